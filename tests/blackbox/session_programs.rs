@@ -80,7 +80,7 @@ async fn programs_run_in_sessions_with_their_exit_codes() {
 
 /// A signal reaches the program, and a lost connection ends it.
 async fn interrupted_and_lost_programs_end(dev: &Dev) {
-    let script = "echo ready; trap 'echo interrupted; exit 5' INT; while :; do sleep 0.05; done";
+    let script = "trap 'echo interrupted; exit 5' INT; echo ready; while :; do sleep 0.05; done";
     let mut client = dev
         .command_at(1, &["session", "exec", "box", "--", "sh", "-c", script])
         .stdout(Stdio::piped())
