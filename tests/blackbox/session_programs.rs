@@ -200,18 +200,18 @@ async fn shell_in_a_session_works_in_a_terminal() {
     std::fs::write(resize, "").unwrap();
     press("until [ \"$(stty size)\" = \"50 120\" ]; do sleep 0.05; done; echo resi\"\"zed\n");
     shown("resized").await;
-    press("echo sl\"\"eeps; sleep 1000\n");
-    shown("sleeps").await;
+    // The output must come from the program itself: a Ctrl-C is lost while the shell is still starting it.
+    press("echo wa\"\"its > text; tail -f text\n");
+    shown("waits").await;
     press("\x03");
     press("echo code-$?\n");
     shown("code-130").await;
     if !lacks("busybox", on_path("busybox")) {
-        press("busybox vi note\n");
+        press("busybox vi note; echo saved-$?\n");
         shown("- note 1/1").await;
         press("ifirst line\x1b");
         shown("- note [Modified]").await;
         press(":wq\n");
-        press("cat note; echo saved-$?\n");
         shown("saved-0").await;
         assert_eq!(exec(&dev, 0, "box", &["cat", "note"]).1, "first line\n");
     }
