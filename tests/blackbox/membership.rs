@@ -150,7 +150,9 @@ async fn reject_removal_that_breaks_quorum(dev: &mut Dev) {
     assert!(refused.to_string().contains("no quorum"), "{refused}");
     client.remove_member(dead_id).await.unwrap();
     let remaining = [dev.file.nodes[leader].id.0, dev.file.nodes[other].id.0];
-    wait_for_voters(&client, &remaining).await;
+    for node in [leader, other] {
+        wait_for_voters(&dev.client_of(node), &remaining).await;
+    }
     assert!(
         dev.cli_output(&["cluster", "status"])
             .contains("! with two voters")

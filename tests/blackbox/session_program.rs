@@ -60,6 +60,10 @@ pub(crate) async fn start(dev: &Dev) -> Session {
 #[ignore = "program of sessions that other tests start"]
 async fn serve() {
     let Ok(port) = std::env::var("PORT") else { return };
+    // First, because the kernel could choose this port for the other listener.
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port.parse().unwrap()))
+        .await
+        .unwrap();
     let tcp = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let tcp_port = tcp.local_addr().unwrap().port();
     tokio::spawn(async move {
@@ -74,9 +78,6 @@ async fn serve() {
         .route("/echo", post(|request: Request| async { request.into_body() }))
         .route("/download/{bytes}", get(download))
         .route("/websocket", get(upgrade));
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port.parse().unwrap()))
-        .await
-        .unwrap();
     axum::serve(listener, router).await.unwrap();
 }
 

@@ -72,6 +72,13 @@ async fn leadership_transfer_does_not_fail_writes() {
         assert_ne!(now, dev.file.nodes[leader].id.0, "{cluster}");
         assert!(n >= 2 || now == to.0, "{cluster}");
         eprintln!("transferred leadership in {took:?}");
+        for node in 0..3 {
+            eventually("the new leader at each node", async || {
+                let known = dev.client_of(node).cluster().await.ok()?.leader?;
+                (known != dev.file.nodes[leader].id).then_some(())
+            })
+            .await;
+        }
         wait_for_writes().await;
     }
     stop.store(true, Ordering::Relaxed);

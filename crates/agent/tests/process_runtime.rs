@@ -402,6 +402,7 @@ async fn unrecorded_session_is_found_by_its_environment() {
         ..spec("lost-1", SLEEP)
     };
     let pid = runtime.start(&spec).await.unwrap().pid.unwrap();
+    wait_for_sleep(pid).await;
     drop(runtime);
     // State after a crash before the process record was written, then without any record.
     for file in ["process.json", "launch.json"] {
@@ -447,6 +448,7 @@ async fn reused_pid_is_neither_adopted_nor_killed() {
     let runtime = open(data.path());
     let spec = spec("reuse-1", SLEEP);
     let pid = runtime.start(&spec).await.unwrap().pid.unwrap();
+    wait_for_sleep(pid).await;
     drop(runtime);
     let program = ProcessId::of(pid).unwrap();
     // Simulates a reboot: shim and program are gone, and other processes use their pids.
@@ -630,8 +632,11 @@ os._exit(6)";
         };
         marked(&mark).iter().filter_map(state).collect::<String>()
     };
+    let gate = data.session("vfork-1").join("home/gate");
     eventually("a child is held before it runs", async || {
-        (states().chars().filter(|state| *state == 'D').count() == 1).then_some(())
+        // Before the gate exists, `D` means that Python waits for the disk.
+        let states = gate.exists().then(&states)?;
+        (states.len() == 2 && states.matches('D').count() == 1).then_some(())
     })
     .await;
     runtime.hibernate(&spec.session_ref()).await.unwrap();
@@ -641,7 +646,6 @@ os._exit(6)";
         states()
     );
     runtime.wake(&spec.session_ref()).await.unwrap();
-    let gate = data.session("vfork-1").join("home/gate");
     tokio::task::spawn_blocking(move || fs::write(gate, b""))
         .await
         .unwrap()
@@ -764,7 +768,8 @@ async fn log_size_is_limited() {
     assert_eq!(next_exit(&mut events).await.1, Exit::Code(0));
     let log = runtime.log_file(&spec.session);
     let size = |path: &Path| fs::metadata(path).unwrap().len();
-    assert!(size(&log) + size(&log.with_extension("1")) <= 256 * 1024);
+    // Files are rotated between lines, so each can exceed its half by a line of 16 KiB with its time.
+    assert!(size(&log) + size(&log.with_extension("1")) <= (256 + 2 * 17) * 1024);
     assert!(fs::read_to_string(&log).unwrap().ends_with("the end\n"));
 }
 
@@ -781,7 +786,10 @@ async fn session_ends_with_its_lifeline() {
         .unwrap();
     let ready = data.session("line-1").join("home/ready");
     eventually("ready", async || ready.exists().then_some(())).await;
-    assert!(data.processes().len() >= 4, "shim, shell and two sleepers");
+    eventually("shim, shell and two sleepers", async || {
+        (data.processes().len() >= 4).then_some(())
+    })
+    .await;
     holder.kill().unwrap();
     holder.wait().unwrap();
     eventually("all ended", async || data.processes().is_empty().then_some(())).await;
@@ -874,6 +882,7 @@ async fn concurrent_starts_through_two_replicas_start_one_program() {
         .map(|started| started.unwrap().pid)
         .collect();
     assert!(pids.iter().all(|pid| *pid == pids[0]), "{pids:?}");
+    wait_for_sleep(pids[0].unwrap()).await;
     // One shim and one program.
     assert_eq!(data.processes().len(), 2);
 }
@@ -940,4 +949,13 @@ async fn demo_is_reachable_after_its_start() {
         .stop(&spec.session_ref(), Stop::with_grace(GRACE))
         .await
         .unwrap();
+}
+
+/// Waits until the shell has become `sleep`. During the `exec`, a process cannot be found by its environment.
+async fn wait_for_sleep(pid: u32) {
+    let read = |file: &str| fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default();
+    eventually("sleep", async || {
+        (read("comm") == b"sleep\n" && !read("environ").is_empty()).then_some(())
+    })
+    .await;
 }

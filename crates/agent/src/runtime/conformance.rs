@@ -416,9 +416,10 @@ async fn adoption(target: &dyn Target) -> Result<(), Violation> {
 /// Interrupts actions at various points, like a killed agent. Repeating the action must succeed.
 async fn interruptions(target: &dyn Target) -> Result<(), Violation> {
     let rule = Rule("an interrupted action can be repeated and leaves no duplicates");
-    let spec = newest(target.sleeper(name("cut-off")));
-    let session = spec.session_ref();
-    for after in INTERRUPT_AFTER {
+    for (round, after) in INTERRUPT_AFTER.into_iter().enumerate() {
+        // The interrupted stop of the previous round may still be running.
+        let spec = newest(target.sleeper(name(&format!("cut-off-{round}"))));
+        let session = spec.session_ref();
         let log_interrupt = |what| tracing::debug!(what, ?after, "interrupting action");
         log_interrupt("start");
         interrupt(after, target.open().start(&spec)).await;
