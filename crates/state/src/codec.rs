@@ -70,7 +70,9 @@ pub(crate) fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
 }
 
 fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    let mut buffer = vec![FORMAT];
+    // Counting the bytes first is faster than growing the buffer.
+    let mut buffer = Vec::with_capacity(1 + usize::try_from(size(value)).unwrap_or(0));
+    buffer.push(FORMAT);
     append(&mut buffer, value);
     buffer
 }

@@ -226,7 +226,7 @@ pub(crate) fn queue(txn: &mut Txn<'_>, new: NewCommand) -> Arc<Command> {
         session: new.session,
         generation: new.generation,
         action: new.action,
-        payload: new.payload,
+        payload: new.payload.into(),
         state: CommandState::Pending { not_before: now },
         run: 1,
         attempts: 0,

@@ -49,7 +49,12 @@ impl State {
             SessionFilter { user: Some(user), .. } => of_index(self.names_of_user(user)),
             SessionFilter {
                 agent: Some(agent), ..
-            } => of_index(self.index.by_agent.get(agent)),
+            } => {
+                let index = self.index.by_agent.get(agent);
+                let summaries = index.into_iter().flat_map(move |all| all.range::<_, str>(names));
+                let sessions = summaries.filter_map(|(name, _)| self.session(name));
+                Box::new(sessions.filter(move |session| filter.matches(session)))
+            }
             SessionFilter {
                 state: Some(state), ..
             } if state != StateKind::Running => of_index(self.index.by_state.get(&state)),

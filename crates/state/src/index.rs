@@ -15,6 +15,7 @@ use crate::placement::Load;
 use crate::record::{
     Agent, ApiToken, Candidate, Command, CommandState, Lease, Session, SessionState, Subject,
 };
+use crate::sessions::summary::SessionSummary;
 use crate::state::{RecordedResult, State};
 
 /// Position of a command in its queue.
@@ -28,7 +29,7 @@ const LAST: QueuePosition = (Revision(u64::MAX), u32::MAX);
 /// All indexes. Sessions are ordered by the given time where there is one.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Indexes {
-    pub(crate) by_agent: OrdMap<AgentId, OrdSet<SessionName>>,
+    pub(crate) by_agent: OrdMap<AgentId, OrdMap<SessionName, SessionSummary>>,
     pub(crate) by_user: OrdMap<UserId, OrdSet<SessionName>>,
     /// Sessions that do not run. There is no set of those that run, because they usually are the majority.
     pub(crate) by_state: OrdMap<StateKind, OrdSet<SessionName>>,
@@ -52,7 +53,7 @@ pub(crate) struct Indexes {
     /// Open commands by line and position. One map for all lines, because a map of its own takes 600 bytes.
     lines: OrdMap<(Line, QueuePosition), CommandId>,
     /// All commands by session and position.
-    by_session: OrdMap<(SessionName, QueuePosition), CommandId>,
+    pub(crate) by_session: OrdMap<(SessionName, QueuePosition), CommandId>,
     /// Open commands that wait to be sent or resent.
     pub(crate) unsent: OrdMap<AgentId, OrdMap<QueuePosition, CommandId>>,
     /// The subset of `unsent` that waits for a backoff.
@@ -193,12 +194,13 @@ impl Indexes {
         let Some(Session { name, .. }) = new.or(old) else {
             return;
         };
-        change_in_map(
-            &mut self.by_agent,
-            before.agent.cloned(),
-            after.agent.cloned(),
-            name,
-        );
+        if let Some(agent) = before.agent.filter(|_| before.agent != after.agent) {
+            drop_from_map(&mut self.by_agent, agent, name);
+        }
+        if let (Some(agent), Some(summary)) = (after.agent, after.summary) {
+            let sessions = self.by_agent.entry(agent.clone()).or_default();
+            sessions.insert(name.clone(), summary);
+        }
         change_in_map(&mut self.by_user, before.user, after.user, name);
         change_in_map(&mut self.by_state, before.state, after.state, name);
         let named = |at: Option<u64>| at.map(|at| (at, name.clone()));
@@ -246,8 +248,14 @@ impl Indexes {
         }
         if let Some(at) = command.state.ended_at() {
             self.ended_commands.insert((at, id.clone()));
-            return;
+        } else {
+            self.add_open_command(command);
         }
+    }
+
+    /// Adds a command to the indexes of open commands.
+    pub(crate) fn add_open_command(&mut self, command: &Command) {
+        let id = &command.id;
         self.queue
             .entry(command.agent.clone())
             .or_default()
@@ -341,6 +349,7 @@ impl Indexes {
 #[derive(PartialEq, Default)]
 struct SessionKeys<'a> {
     agent: Option<&'a AgentId>,
+    summary: Option<SessionSummary>,
     user: Option<UserId>,
     state: Option<StateKind>,
     waits_since: Option<u64>,
@@ -355,6 +364,7 @@ impl<'a> SessionKeys<'a> {
         let waits = session.agent.is_none() && matches!(session.state, SessionState::Pending { .. });
         Self {
             agent: session.agent.as_ref(),
+            summary: Some(SessionSummary::of(session)),
             user: Some(session.user_id),
             state: Some(session.state.kind()).filter(|state| *state != StateKind::Running),
             waits_since: waits.then_some(session.created_at),
@@ -456,8 +466,8 @@ fn drop_from_set<K: Ord + Clone, V: Ord + Clone>(index: &mut OrdMap<K, OrdSet<V>
     }
 }
 
-fn drop_from_map<K: Ord + Clone, P: Ord + Clone>(
-    index: &mut OrdMap<K, OrdMap<P, CommandId>>,
+fn drop_from_map<K: Ord + Clone, P: Ord + Clone, V: Clone>(
+    index: &mut OrdMap<K, OrdMap<P, V>>,
     key: &K,
     place: &P,
 ) {

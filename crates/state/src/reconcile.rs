@@ -5,8 +5,10 @@
 //! again. Sessions that only the agent knows are stopped.
 
 use std::collections::BTreeMap;
+use std::iter;
 use std::sync::Arc;
 
+use regent_types::session::SessionState as StateKind;
 use regent_types::{AgentId, CommandId, SessionName};
 
 use crate::commands::{self, NewCommand};
@@ -26,43 +28,59 @@ pub(crate) fn agent_connected(txn: &mut Txn<'_>, op: &AgentConnected) {
         seed: op.command_seed.clone(),
         next: 0,
     };
-    let mut reported: Option<BTreeMap<_, _>> = op
-        .sessions
-        .as_ref()
-        .map(|sessions| sessions.iter().map(|report| (&report.name, report)).collect());
-    // An agent may have thousands of sessions, and mostly none of them has changed.
-    let mut waiting = Vec::new();
-    for session in live_sessions(txn, &op.agent) {
-        let mut is_recovered = false;
-        if let Some(reported) = &mut reported {
-            match reported.remove(&session.name) {
-                Some(report) if is_current(&session, report) => adopt(txn, &session, report),
-                _ => {
-                    recover(txn, &session, &mut ids);
-                    is_recovered = true;
-                }
-            }
-        }
-        if is_recovered || session.state.is_transitional() {
-            waiting.push(session.name.clone());
-        }
-    }
-    for stray in reported.iter().flat_map(BTreeMap::values) {
-        stop_stray(txn, &op.agent, stray, &mut ids);
-    }
-    for name in waiting {
-        if let Some(session) = txn.state().session(&name).cloned() {
+    let waiting = match &op.sessions {
+        Some(reports) => apply_reports(txn, &op.agent, reports, &mut ids),
+        None => sessions_in(txn, &op.agent, StateKind::is_transitional),
+    };
+    for session in waiting {
+        if let Some(session) = txn.state().session(&session.name).cloned() {
             restart_deadline(txn, &session);
         }
     }
 }
 
+/// Reconciles the sessions of an agent with its reports. Returns the sessions that may wait for the agent.
+fn apply_reports(
+    txn: &mut Txn<'_>,
+    agent: &AgentId,
+    reports: &[ReportedSession],
+    ids: &mut Ids,
+) -> Vec<Arc<Session>> {
+    let sorted: BTreeMap<_, _> = reports.iter().map(|report| (&report.name, report)).collect();
+    let mut reports = sorted.into_values().peekable();
+    let (mut differing, mut strays) = (Vec::new(), Vec::new());
+    let state = txn.state();
+    // Both sequences are sorted by name.
+    for (name, summary) in state.summaries_of_agent(agent) {
+        if summary.state.is_final() {
+            continue;
+        }
+        strays.extend(iter::from_fn(|| reports.next_if(|report| report.name < *name)));
+        let report = reports.next_if(|report| report.name == *name);
+        if !report.is_some_and(|report| summary.matches(report)) {
+            differing.extend(state.session(name).map(|session| (session.clone(), report)));
+        }
+    }
+    let mut waiting = Vec::new();
+    for (session, report) in differing {
+        let report = report.filter(|report| is_current(&session, report));
+        match report {
+            Some(report) => adopt(txn, &session, report),
+            None => recover(txn, &session, ids),
+        }
+        if report.is_none() || session.state.is_transitional() {
+            waiting.push(session);
+        }
+    }
+    for stray in strays.into_iter().chain(reports) {
+        stop_stray(txn, agent, stray, ids);
+    }
+    waiting
+}
+
 /// Pauses the deadlines of an agent's sessions while no connection leads it, and notes why.
 pub(crate) fn agent_offline(txn: &mut Txn<'_>, agent: &AgentId) {
-    for session in live_sessions(txn, agent)
-        .into_iter()
-        .filter(|session| session.state.is_transitional())
-    {
+    for session in sessions_in(txn, agent, StateKind::is_transitional) {
         let note = sessions::offline_note(txn.state(), Some(agent));
         sessions::change(txn, &session, EventKind::SessionUpdated, |session| {
             session.state.set_deadline(None);
@@ -80,7 +98,7 @@ pub(crate) fn agent_removed(txn: &mut Txn<'_>, agent: &AgentId) {
         let failure = commands::failure(txn, "the agent was deleted");
         commands::finish(txn, &command, failure);
     }
-    for session in live_sessions(txn, agent) {
+    for session in sessions_in(txn, agent, |state| !state.is_final()) {
         let lost = SessionState::Lost {
             at: txn.now(),
             command: session.state.stop_command().cloned(),
@@ -106,11 +124,13 @@ impl Ids {
     }
 }
 
-fn live_sessions(txn: &Txn<'_>, agent: &AgentId) -> Vec<Arc<Session>> {
-    txn.state()
-        .sessions_of_agent(agent)
-        .filter(|session| !session.state.is_final())
-        .cloned()
+/// Returns the sessions of an agent whose state satisfies `is_wanted`.
+fn sessions_in(txn: &Txn<'_>, agent: &AgentId, is_wanted: fn(StateKind) -> bool) -> Vec<Arc<Session>> {
+    let state = txn.state();
+    state
+        .summaries_of_agent(agent)
+        .filter(|(_, summary)| is_wanted(summary.state))
+        .filter_map(|(name, _)| state.session(name).cloned())
         .collect()
 }
 

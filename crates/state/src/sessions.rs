@@ -30,6 +30,7 @@ mod hibernation;
 mod overdue;
 mod report;
 mod stopping;
+pub(crate) mod summary;
 
 pub(crate) use hibernation::{hibernate, wake};
 pub(crate) use overdue::{is_due, overdue};
@@ -109,7 +110,7 @@ fn create_with(txn: &mut Txn<'_>, op: &CreateSession, custom: Option<&CustomSess
         template: template.name.clone(),
         manifest,
         state: SessionState::Pending { deadline: None },
-        reason: String::new(),
+        reason: ArcStr::new(),
         note: None,
         restarted: false,
         agent: None,
@@ -123,7 +124,7 @@ fn create_with(txn: &mut Txn<'_>, op: &CreateSession, custom: Option<&CustomSess
         tags,
         placement,
         url: None,
-        metadata: String::new(),
+        metadata: ArcStr::new(),
         created_at: now,
         updated_at: now,
         changed: Revision(0),
@@ -140,7 +141,13 @@ fn create_with(txn: &mut Txn<'_>, op: &CreateSession, custom: Option<&CustomSess
             op.command.clone(),
             None,
         ),
-        Err(reason) => txn.put_session(EventKind::SessionCreated, Session { reason, ..session }),
+        Err(reason) => txn.put_session(
+            EventKind::SessionCreated,
+            Session {
+                reason: reason.into(),
+                ..session
+            },
+        ),
     };
     Ok(Outcome::Session(session))
 }
@@ -287,7 +294,7 @@ pub(crate) fn place_queued(txn: &mut Txn<'_>, waiting: &[(SessionName, CommandId
                 let reason = no_capacity_reason(&reasons);
                 if session.reason != reason {
                     change(txn, &session, EventKind::SessionUpdated, |session| {
-                        session.reason = reason;
+                        session.reason = reason.into();
                     });
                 }
             }
@@ -311,7 +318,7 @@ pub(crate) fn start(
             deadline: deadline(txn, Some(&agent), SEND_TIMEOUT_MS),
         },
         restarted: restart_reason.is_some(),
-        reason: restart_reason.unwrap_or_default(),
+        reason: restart_reason.unwrap_or_default().into(),
         note: offline_note(txn.state(), Some(&agent)),
         agent: Some(agent.clone()),
         generation: session.generation.saturating_add(1),
@@ -349,7 +356,7 @@ pub(crate) fn enter_with(
             session.url = None;
         }
         session.state = state;
-        session.reason = reason;
+        session.reason = reason.into();
         session.note = note;
         session.restarted = false;
         more(session);
@@ -424,10 +431,10 @@ pub(crate) fn wrong_state(session: &Session, possible: &str) -> Rejection {
 /// Updates URL and metadata from a report of the agent. Ignores metadata that is too large.
 pub(crate) fn update_details(session: &mut Session, url: Option<&str>, metadata: Option<&str>) {
     if let Some(url) = url {
-        session.url = (!url.is_empty()).then(|| cut(url.to_owned()));
+        session.url = (!url.is_empty()).then(|| cut(url.to_owned()).into());
     }
     if let Some(metadata) = metadata.filter(|text| !text.is_empty() && text.len() <= MAX_JSON) {
-        metadata.clone_into(&mut session.metadata);
+        session.metadata = metadata.into();
     }
 }
 

@@ -5,6 +5,8 @@
 //! The decoder returns a state only if the trailer matches the records that it has read, so a truncated or corrupt snapshot
 //! is never used.
 
+mod command_indexes;
+
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
@@ -15,6 +17,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use regent_types::Revision;
 
+use self::command_indexes::CommandIndexBuilder;
 use crate::codec::{self, CodecError, FORMAT, MAX_ENCODED};
 use crate::event::{Event, EventId, EventRecord};
 use crate::faults::{self, Fault};
@@ -332,6 +335,7 @@ pub struct StateBuilder {
     trailer: Option<(u64, u64)>,
     /// All manifests so far. Sessions of one template share its manifest in memory.
     manifests: BTreeSet<ArcStr>,
+    commands: CommandIndexBuilder,
 }
 
 impl StateBuilder {
@@ -341,7 +345,7 @@ impl StateBuilder {
     }
 
     /// Returns the state if `reader`, which has read all its records, confirms that it is complete and unchanged.
-    pub fn finish(self, reader: &RecordReader) -> Result<State, CodecError> {
+    pub fn finish(mut self, reader: &RecordReader) -> Result<State, CodecError> {
         let Some((records, content)) = self.trailer else {
             return Err(CodecError::Truncated);
         };
@@ -363,6 +367,7 @@ impl StateBuilder {
                 "its content digest is {found:016x}, not {content:016x}"
             )));
         }
+        self.commands.finish(&mut self.state.index);
         Ok(self.state)
     }
 
@@ -395,12 +400,8 @@ impl StateBuilder {
             Item::Command(mut r) => {
                 let command = Arc::make_mut(&mut r);
                 state.recent.share_agent(&mut command.agent);
-                if let Some(name) = &mut command.session
-                    && let Some((same, _)) = state.sessions.get_key_value(name)
-                {
-                    *name = same.clone();
-                }
-                state.index.add_command(&r);
+                self.commands
+                    .add(command, state.sessions.keys(), &mut state.index);
                 state.commands.insert(r.id.clone(), r);
             }
             Item::Lease(r) => {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
+use regent_types::session::SessionState as StateKind;
 use regent_types::{
     AgentId, CandidateId, ClusterId, CommandId, Epoch, LeaseName, NodeId, Principal, Revision, SessionName,
     TemplateName, TokenId, UserName,
@@ -23,6 +24,7 @@ use crate::record::{
     Agent, ApiToken, Candidate, Command, Lease, LeasePrefix, Member, Restored, Role, Session, Subject,
     Template, User,
 };
+use crate::sessions::summary::SessionSummary;
 
 /// Maximum number of commands that [`State::deliverable`] returns.
 pub const MAX_DELIVERABLE: usize = 64;
@@ -172,12 +174,23 @@ impl State {
 
     /// Returns the sessions of an agent, including ended ones.
     pub fn sessions_of_agent(&self, agent: &AgentId) -> impl Iterator<Item = &Arc<Session>> {
-        self.index
-            .by_agent
-            .get(agent)
-            .into_iter()
-            .flatten()
-            .filter_map(|name| self.sessions.get(name))
+        self.summaries_of_agent(agent)
+            .filter_map(|(name, _)| self.sessions.get(name))
+    }
+
+    /// Returns the number of an agent's sessions that are neither hibernated nor ended.
+    pub fn active_sessions(&self, agent: &AgentId) -> usize {
+        self.summaries_of_agent(agent)
+            .filter(|(_, summary)| !summary.state.is_final() && summary.state != StateKind::Hibernated)
+            .count()
+    }
+
+    /// Returns the summaries of an agent's sessions, sorted by name.
+    pub(crate) fn summaries_of_agent(
+        &self,
+        agent: &AgentId,
+    ) -> impl Iterator<Item = (&SessionName, &SessionSummary)> {
+        self.index.by_agent.get(agent).into_iter().flatten()
     }
 
     /// Returns the owner of a session, or `None` if it was deleted. A later user of the same name is not the owner.

@@ -108,9 +108,10 @@ fn is_word(text: &str, max: usize) -> bool {
     !text.is_empty()
         && text.len() <= max
         && text.as_bytes()[0].is_ascii_alphanumeric()
-        && text
-            .bytes()
-            .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-'))
+        && consists_of(
+            text,
+            &const { alphabet(b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789._-") },
+        )
 }
 
 /// Returns whether the text is a DNS-1123 label of at most `max` bytes.
@@ -121,7 +122,25 @@ fn is_dns_label(text: &str, max: usize) -> bool {
         && text.len() <= max
         && bytes.first().is_some_and(alnum)
         && bytes.last().is_some_and(alnum)
-        && bytes.iter().all(|b| alnum(b) || *b == b'-')
+        && consists_of(
+            text,
+            &const { alphabet(b"abcdefghijklmnopqrstuvwxyz0123456789-") },
+        )
+}
+
+/// Returns whether all bytes are in the alphabet. Comparing ranges instead would mispredict a branch for every other
+/// character of a random id.
+fn consists_of(text: &str, alphabet: &[bool; 256]) -> bool {
+    text.bytes().all(|byte| alphabet[usize::from(byte)])
+}
+
+const fn alphabet(mut bytes: &[u8]) -> [bool; 256] {
+    let mut table = [false; 256];
+    while let [first, rest @ ..] = bytes {
+        table[*first as usize] = true;
+        bytes = rest;
+    }
+    table
 }
 
 text_id!(

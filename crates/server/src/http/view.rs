@@ -91,7 +91,7 @@ fn session_metadata(record: &record::Session) -> Value {
     if let Some(metadata) = metadata.as_object_mut() {
         metadata.remove(LAST_OUTPUT);
         if let Some(address) = &record.url {
-            metadata.insert("address".to_owned(), address.clone().into());
+            metadata.insert("address".to_owned(), address.as_str().into());
         }
     }
     metadata
@@ -116,10 +116,7 @@ pub(super) fn program(record: &record::Session) -> SessionProgram {
 
 /// Converts an agent. `last_heartbeat` is in Unix milliseconds. `state` provides the agent's sessions.
 pub(super) fn agent(record: &record::Agent, state: &State, last_heartbeat: Option<u64>) -> Agent {
-    let active = state
-        .sessions_of_agent(&record.id)
-        .filter(|session| !session.state.is_final() && session.state.kind() != SessionState::Hibernated)
-        .count();
+    let active = state.active_sessions(&record.id);
     let leading = record.leading();
     Agent {
         agent_id: record.id.clone(),
@@ -185,7 +182,7 @@ pub(super) fn command(record: &record::Command) -> Command {
     // A pending retry shows why the last attempt failed. A completed command shows no error.
     let error = match status {
         CommandStatus::Completed => None,
-        _ => error.or_else(|| record.last_error.clone()),
+        _ => error.or_else(|| record.last_error.as_deref().map(str::to_owned)),
     };
     Command {
         command_id: record.id.clone(),
@@ -540,13 +537,13 @@ mod tests {
             session: None,
             generation: 0,
             action: record::Action::Custom("ping".to_owned()),
-            payload: String::new(),
+            payload: "".into(),
             state,
             run: 1,
             attempts: 0,
             unanswered: 0,
             automatic_runs: 0,
-            last_error: last_error.map(str::to_owned),
+            last_error: last_error.map(Into::into),
             expires_at: None,
             created_at: 0,
             sent_at: None,

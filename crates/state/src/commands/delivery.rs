@@ -281,7 +281,7 @@ fn resend_later(txn: &mut Txn<'_>, command: &Command) -> Arc<Command> {
             deadline: not_before,
         },
         unanswered,
-        last_error: Some(error),
+        last_error: Some(error.into()),
         ..command.clone()
     };
     let command = txn.put_command(EventKind::CommandStatus, next);
@@ -316,7 +316,7 @@ fn fail(txn: &mut Txn<'_>, command: &Command, error: &str, retryable: bool) -> A
     let not_before = txn.now().saturating_add(wait);
     let next = Command {
         automatic_runs: n,
-        last_error: Some(cut(error.to_owned())),
+        last_error: Some(cut(error.to_owned()).into()),
         ..next_run(command, not_before)
     };
     let command = txn.put_command(EventKind::CommandStatus, next);

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use arcstr::ArcStr;
 use serde::{Deserialize, Serialize};
 
 use regent_types::{AgentId, CommandId, Epoch, Revision, SessionName};
@@ -22,7 +23,7 @@ pub struct Command {
     /// Requested action.
     pub action: Action,
     /// JSON text. Empty for session actions: their payload is derived from the session when the command is sent.
-    pub payload: String,
+    pub payload: ArcStr,
     /// State, with the data that belongs to it.
     pub state: CommandState,
     /// Number of the current run, from 1. A retry after a failure is a new run.
@@ -35,7 +36,7 @@ pub struct Command {
     /// Number of automatic retries after retryable failures.
     pub automatic_runs: u32,
     /// Error of the last attempt or run, while another one follows.
-    pub last_error: Option<String>,
+    pub last_error: Option<ArcStr>,
     /// Time at which it expires unless it is acknowledged.
     pub expires_at: Option<u64>,
     /// Time of creation.
@@ -47,6 +48,9 @@ pub struct Command {
     /// Revision of the last change.
     pub changed: Revision,
 }
+
+// With the two counters of its `Arc`, a command fits into an allocation of 224 bytes. The next size is 256.
+const _: () = assert!(size_of::<Command>() <= 208);
 
 impl Command {
     /// Returns the time from which it may be sent, if it waits to be sent or resent.

@@ -32,7 +32,7 @@ pub struct Session {
     /// State, with the data that belongs to it.
     pub state: SessionState,
     /// Explanation of the state for users. Use [`Session::message`] to show it.
-    pub reason: String,
+    pub reason: ArcStr,
     /// Why the session makes no progress, or what went wrong in the background.
     pub note: Option<Box<Note>>,
     /// True if `reason` says that the agent had lost the session, so that it was started again. Users still see that
@@ -57,9 +57,9 @@ pub struct Session {
     /// Constraints on the agent. Sessions with equal constraints share them in memory.
     pub placement: Arc<Placement>,
     /// Address reported by the agent. `None` once the session has ended.
-    pub url: Option<String>,
+    pub url: Option<ArcStr>,
     /// JSON text reported by the agent.
-    pub metadata: String,
+    pub metadata: ArcStr,
     /// Time of creation.
     pub created_at: u64,
     /// Time of the last change.
@@ -67,6 +67,9 @@ pub struct Session {
     /// Revision of the last change.
     pub changed: Revision,
 }
+
+// With the two counters of its `Arc`, a session fits into an allocation of 256 bytes. The next size is 320.
+const _: () = assert!(size_of::<Session>() <= 240);
 
 impl Session {
     /// Returns the reason with its note, as shown to users.

@@ -12,6 +12,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 /// Bits of a length in one character. The next bit says whether more characters follow, so all characters are ASCII.
 const LENGTH_BITS: u32 = 6;
 const MORE: u8 = 1 << LENGTH_BITS;
+/// Initial size of the buffer in which tags are packed. Most tags fit without a reallocation.
+const INITIAL_BYTES: usize = 512;
 
 /// Tags of a session, in order. Encoded like a vector of strings. Cheap to clone.
 ///
@@ -66,7 +68,7 @@ fn push(packed: &mut String, tag: &str) {
 
 impl<T: AsRef<str>> FromIterator<T> for Tags {
     fn from_iter<I: IntoIterator<Item = T>>(tags: I) -> Self {
-        let mut packed = String::new();
+        let mut packed = String::with_capacity(INITIAL_BYTES);
         for tag in tags {
             push(&mut packed, tag.as_ref());
         }
@@ -118,7 +120,7 @@ impl<'de> Visitor<'de> for TagsVisitor {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut tags: A) -> Result<Tags, A::Error> {
-        let mut packed = String::new();
+        let mut packed = String::with_capacity(INITIAL_BYTES);
         while tags.next_element_seed(Push(&mut packed))?.is_some() {}
         Ok(Tags(packed.into()))
     }

@@ -113,15 +113,11 @@ pub(crate) fn apply_report(txn: &mut Txn<'_>, session: &Session, report: &Report
             | SessionState::Hibernated { .. }
             | SessionState::Waking { .. },
         ) => {
-            // An agent that reconnects reports all its sessions, mostly without any details.
-            if report.url.is_none() && report.metadata.is_empty() && report.reason.is_empty() {
-                return false;
-            }
             let mut next = session.clone();
             details(&mut next, report);
             // An agent with nothing to explain sends no reason; the previous one stays.
             if !report.reason.is_empty() {
-                next.reason = cut(report.reason.clone());
+                next.reason = cut(report.reason.clone()).into();
                 next.note = None;
                 next.restarted = false;
             }

@@ -32,8 +32,7 @@ struct Correction {
 }
 
 impl Txn<'_> {
-    /// Sets the difference between cluster time and log time, and adjusts the times of all records. It visits the whole
-    /// state, but mostly changes few records.
+    /// Sets the difference between cluster time and log time, and adjusts the times of all records.
     pub(crate) fn correct_time(&mut self, offset_ms: i64) {
         let by_ms = offset_ms.saturating_sub(self.state.time_offset);
         let state = &mut *self.state;
@@ -44,10 +43,26 @@ impl Txn<'_> {
             now: state.now,
         };
         let index = &mut state.index;
-        for (_, old, new) in update(&mut state.sessions, |record| correction.session(record)) {
+        // Each restart of the cluster sets the clock forward. That only moves deadlines, which the indexes contain.
+        let (sessions, commands) = if by_ms > 0 {
+            let with_deadline = index.session_deadlines.iter().map(|(_, name)| name);
+            let open = index.queue.values().flat_map(OrdMap::values);
+            (
+                update_keys(&mut state.sessions, with_deadline, |record| {
+                    correction.session(record);
+                }),
+                update_keys(&mut state.commands, open, |record| correction.command(record)),
+            )
+        } else {
+            (
+                update(&mut state.sessions, |record| correction.session(record)),
+                update(&mut state.commands, |record| correction.command(record)),
+            )
+        };
+        for (_, old, new) in sessions {
             index.change_session(Some(&old), Some(&new));
         }
-        for (_, old, new) in update(&mut state.commands, |record| correction.command(record)) {
+        for (_, old, new) in commands {
             index.remove_command(&old);
             index.add_command(&new);
         }
@@ -86,16 +101,26 @@ fn update<K: Ord + Clone, V: Clone + PartialEq>(
     table: &mut OrdMap<K, Arc<V>>,
     change: impl Fn(&mut V),
 ) -> Vec<(K, Arc<V>, Arc<V>)> {
+    let before = table.clone();
+    update_keys(table, before.keys(), change)
+}
+
+/// Like [`update`], but only for the records with these keys.
+fn update_keys<'a, K: Ord + Clone + 'a, V: Clone + PartialEq>(
+    table: &mut OrdMap<K, Arc<V>>,
+    keys: impl Iterator<Item = &'a K>,
+    change: impl Fn(&mut V),
+) -> Vec<(K, Arc<V>, Arc<V>)> {
     let mut changed = Vec::new();
-    for (key, old) in table.iter() {
+    for key in keys {
+        let Some(old) = table.get(key) else { continue };
         let mut new = V::clone(old);
         change(&mut new);
         if new != **old {
-            changed.push((key.clone(), old.clone(), Arc::new(new)));
+            let new = Arc::new(new);
+            changed.push((key.clone(), old.clone(), new.clone()));
+            table.insert(key.clone(), new);
         }
-    }
-    for (key, _, new) in &changed {
-        table.insert(key.clone(), new.clone());
     }
     changed
 }

@@ -122,7 +122,7 @@ impl AgentFrame {
                 Err(error) => Err(FrameError::payload(kind, &error)),
             };
         }
-        let tagged = serde_json::json!({ "type": kind, "payload": payload });
+        let tagged = Value::from_iter([("type", kind.as_str().into()), ("payload", payload)]);
         serde_json::from_value(tagged)
             .map(ParsedFrame::Frame)
             .map_err(|error| FrameError::payload(kind, &error))
