@@ -89,6 +89,8 @@ impl Server {
     async fn open(mut options: Options) -> Result<Self, Error> {
         options.check().map_err(Error::Options)?;
         regent_tls::install_provider();
+        // Metrics that are created before the recorder is installed are never recorded.
+        http::metrics::install();
         let (http_port, peer_listener) = open_ports(&mut options).await?;
         let (http_addr, peer_addr) = (options.http, options.peer);
         set_default_addresses(&mut options);
@@ -140,6 +142,7 @@ impl Server {
             leader,
             stop.clone(),
         ));
+        tasks.spawn(http::metrics::run_upkeep(stop.clone()));
         tasks.spawn(history::run(history, node.clone(), stop.clone()));
         tasks.spawn(bootstrap::run(cluster.clone(), options.clone(), stop.clone()));
         tasks.spawn(service::run(leader_service.clone(), node.clone(), stop.clone()));
@@ -159,8 +162,8 @@ impl Server {
         tasks.spawn(cluster.confirm_first_read(stop.clone()));
         tasks.close();
 
-        let router = http::router(app.clone());
-        let http = tokio::spawn(http_port.serve(router, options.limits, http_stop.clone()));
+        let service = Arc::new(http::HttpService::new(app.clone()));
+        let http = tokio::spawn(http_port.serve(service, options.limits, http_stop.clone()));
         tracing::info!(node = %app.id(), http = %http_addr, peer = %peer_addr, "node started");
         Ok(Self {
             app,
@@ -291,11 +294,11 @@ enum HttpPort {
 }
 
 impl HttpPort {
-    async fn serve(self, router: axum::Router, limits: Limits, stop: CancellationToken) {
+    async fn serve(self, service: Arc<http::HttpService>, limits: Limits, stop: CancellationToken) {
         match self {
-            Self::Tcp(port) => listener::serve(port, router, limits, stop).await,
-            Self::Tls(port) => listener::serve(port, router, limits, stop).await,
-            Self::Simulated(port) => listener::serve(port, router, limits, stop).await,
+            Self::Tcp(port) => listener::serve(port, service, limits, stop).await,
+            Self::Tls(port) => listener::serve(port, service, limits, stop).await,
+            Self::Simulated(port) => listener::serve(port, service, limits, stop).await,
         }
     }
 }

@@ -50,7 +50,7 @@ pub(super) async fn login(
             .client(info.0.ip(), request.headers())
     });
     let headers = request.headers().clone();
-    let body: api::Login = body::parse(&headers, &body::read(request).await?)?;
+    let body: api::Login = body::parse(&headers, &body::read(&headers, request.into_body()).await?)?;
     let attempt = LOGIN_LIMITER.begin(&body.username, address, Instant::now())?;
     let read = service.read().await.map_err(ApiError::from);
     let view = match read.and_then(|view| require_initialised(&view.state).map(|()| view)) {

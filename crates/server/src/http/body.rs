@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::{HeaderMap, Request, header};
+use axum::http::{HeaderMap, header};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use regent_types::{Code, Problem};
@@ -24,11 +24,10 @@ const MAX_DRAINED_BYTES: usize = 16 << 20;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Reads the whole body.
-pub(super) async fn read(request: Request<Body>) -> Result<Bytes> {
-    let declared = request.headers().get(header::CONTENT_LENGTH);
+pub(super) async fn read(headers: &HeaderMap, mut body: Body) -> Result<Bytes> {
+    let declared = headers.get(header::CONTENT_LENGTH);
     let declared = declared.and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
-    let expects_continue = request.headers().contains_key(header::EXPECT);
-    let mut body = request.into_body();
+    let expects_continue = headers.contains_key(header::EXPECT);
     if declared.is_some_and(|bytes| bytes > MAX_BODY_BYTES as u64) {
         if !expects_continue {
             drain(&mut body).await;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::{FromRequest, FromRequestParts};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, Method, Request, Uri, header};
+use axum::http::{HeaderMap, Method, Request, header};
 use bytes::Bytes;
 use regent_raft::{Proposed, ReadError, View};
 use regent_state::operation::AuditedRequest;
@@ -146,9 +146,13 @@ impl FromRequest<AppState> for WriteRequest {
     async fn from_request(request: Request<Body>, service: &AppState) -> Result<Self> {
         // Authenticates first, so that no large body is read from an unknown client.
         let caller = AuthenticatedCaller::authenticate(service, request.headers()).await?;
-        let headers = request.headers().clone();
-        let (method, uri): (Method, Uri) = (request.method().clone(), request.uri().clone());
-        let body = body::read(request).await?;
+        let (
+            Parts {
+                method, uri, headers, ..
+            },
+            body,
+        ) = request.into_parts();
+        let body = body::read(&headers, body).await?;
         let idempotency = if method == Method::POST {
             idempotency::of(&headers, &caller.principal, &uri, &body)?
         } else {

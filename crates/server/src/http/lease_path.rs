@@ -12,7 +12,7 @@ const LEASES: &str = "/api/v1/leases/";
 const PREFIXES: &str = "/api/v1/lease-prefixes/";
 
 /// Encodes each `/` in a lease name or prefix, so that the path matches its route.
-pub(crate) fn encode<B>(request: &mut Request<B>) {
+pub(super) fn encode<B>(request: &mut Request<B>) {
     let Some(path) = encoded(request.method(), request.uri().path()) else {
         return;
     };

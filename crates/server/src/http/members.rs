@@ -72,7 +72,7 @@ pub(super) async fn join(
         return Err(ApiError::new(Code::NoLeader, detail));
     }
     let headers = request.headers().clone();
-    let body: Join = body::parse(&headers, &body::read(request).await?)?;
+    let body: Join = body::parse(&headers, &body::read(&headers, request.into_body()).await?)?;
     let operation = Operation::AdmitMember(AdmitMember {
         id: node_id(body.node_id)?,
         incarnation: folder_name::read(&body.incarnation).ok_or_else(|| {

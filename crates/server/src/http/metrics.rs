@@ -9,6 +9,7 @@ mod catalogue;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::OnceLock;
+use std::time::Duration;
 use std::time::UNIX_EPOCH;
 
 use axum::extract::State;
@@ -18,6 +19,7 @@ use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 
 use regent_raft::{Alarm, ClusterStatus};
 use regent_state::supported_level;
+use tokio_util::sync::CancellationToken;
 
 use crate::api_error::{ApiError, Result};
 use crate::app::AppState;
@@ -27,6 +29,9 @@ use crate::membership::node_info;
 const BUCKETS: [f64; 14] = [
     0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
 ];
+
+/// Interval of [`run_upkeep`].
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 static RECORDER: OnceLock<Option<PrometheusHandle>> = OnceLock::new();
 
@@ -49,6 +54,19 @@ pub(crate) fn install() -> Option<&'static PrometheusHandle> {
             Some(handle)
         })
         .as_ref()
+}
+
+/// Moves recorded samples into their histograms until `stop` is cancelled. The recorder otherwise keeps each sample until
+/// the next scrape, so a node that is never scraped would grow with every request.
+pub(crate) async fn run_upkeep(stop: CancellationToken) {
+    let Some(handle) = install() else { return };
+    while stop
+        .run_until_cancelled(tokio::time::sleep(UPKEEP_INTERVAL))
+        .await
+        .is_some()
+    {
+        handle.run_upkeep();
+    }
 }
 
 /// Get the metrics

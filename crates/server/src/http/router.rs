@@ -6,42 +6,60 @@
 use std::sync::{Arc, OnceLock};
 
 use axum::Router;
+use axum::extract::Request;
 use axum::http::header;
 use axum::middleware::from_fn_with_state;
-use axum::response::IntoResponse;
+use axum::response::{IntoResponse, Response};
+use futures::FutureExt as _;
 use regent_types::Code;
+use tower::Service as _;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::observe::{RequestObserver, observe};
 use super::{
-    agents, auth, backup, cluster, commands, console, events, health, history, lease_prefixes, leases,
-    members, metrics, openapi, sessions, templates, tokens, users,
+    agents, auth, backup, cluster, commands, console, events, health, history, lease_path, lease_prefixes,
+    leases, members, metrics, openapi, sessions, templates, tokens, users,
 };
 use crate::api_error::{ApiError, Result};
 use crate::app::AppState;
-use crate::streams::browser::{BrowserAccess, dispatch};
+use crate::streams::browser::BrowserAccess;
 use crate::{gateway, streams};
 
-/// Builds the router of a node.
-pub(crate) fn router(service: AppState) -> Router {
-    metrics::install();
-    let browser = BrowserAccess::new(&service);
-    // The document takes megabytes of memory, and few nodes are asked for it.
-    let (routes, document) = routes().split_for_parts();
-    let observer = Arc::new(RequestObserver::new(&service, &document));
-    drop(document);
-    let router = routes
-        .merge(console::routes())
-        .fallback(no_route)
-        .method_not_allowed_fallback(no_method)
-        .layer(from_fn_with_state(observer, observe))
-        .layer(from_fn_with_state(service.clone(), console::allow_other_members))
-        .with_state(service);
-    match browser {
-        // Outside of `observe`, which would add headers to the pages of sessions.
-        Some(browser) => router.layer(from_fn_with_state(browser, dispatch)),
-        None => router,
+/// Answers all HTTP requests of a node.
+pub(crate) struct HttpService {
+    app: AppState,
+    router: Router,
+    browser: Option<BrowserAccess>,
+}
+
+impl HttpService {
+    pub(crate) fn new(app: AppState) -> Self {
+        // The document takes megabytes of memory, and few nodes are asked for it.
+        let (routes, document) = routes().split_for_parts();
+        let observer = Arc::new(RequestObserver::new(&app, &document));
+        drop(document);
+        let router = routes
+            .merge(console::routes())
+            .fallback(no_route)
+            .method_not_allowed_fallback(no_method)
+            .layer(from_fn_with_state(observer, observe))
+            .with_state(app.clone());
+        let browser = BrowserAccess::new(&app);
+        Self { app, router, browser }
+    }
+
+    /// Answers a request. Requests to sessions bypass the router, which would change their paths and headers.
+    pub(crate) async fn respond(&self, request: Request) -> Response {
+        let route = |mut request| {
+            lease_path::encode(&mut request);
+            self.router.clone().call(request).map(IntoResponse::into_response)
+        };
+        let api = |request| console::allow_other_members(&self.app, request, route);
+        match &self.browser {
+            Some(browser) => browser.dispatch(request, api).await,
+            None => api(request).await,
+        }
     }
 }
 

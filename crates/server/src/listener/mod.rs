@@ -9,19 +9,21 @@ mod capacity;
 mod timeouts;
 mod tls;
 
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
+use axum::body::Body;
 use axum::extract::{ConnectInfo, Request};
+use hyper::body::Incoming;
 use hyper::server::conn::http1::Builder;
+use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use hyper_util::service::TowerToHyperService;
 use regent_panics::contain;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use tower::ServiceExt;
 
 pub(crate) use self::accept::{Accept, Simulated};
 pub(crate) use self::timeouts::SlowReader;
@@ -30,7 +32,7 @@ pub(crate) use self::tls::TlsPort;
 use self::accept::Accepted;
 use self::capacity::{Capacity, Slot};
 use self::timeouts::StreamWithTimeouts;
-use crate::http::lease_path;
+use crate::http::HttpService;
 use crate::options::Limits;
 use crate::streams::browser::SessionsOnly;
 
@@ -41,7 +43,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// take.
 pub(crate) async fn serve(
     mut listener: impl Accept,
-    router: Router,
+    service: Arc<HttpService>,
     limits: Limits,
     stop: CancellationToken,
 ) {
@@ -74,7 +76,7 @@ pub(crate) async fn serve(
             }
         };
         let handshake = listener.handshake(raw, from);
-        let (router, stop) = (router.clone(), stop.clone());
+        let (service, stop) = (service.clone(), stop.clone());
         connections.spawn(async move {
             let accepted = tokio::select! {
                 accepted = handshake => accepted,
@@ -82,7 +84,7 @@ pub(crate) async fn serve(
             };
             if let Some(accepted) = accepted {
                 let connection =
-                    serve_connection(accepted, from, slot, router, limits.request_head_timeout, stop);
+                    serve_connection(accepted, from, slot, service, limits.request_head_timeout, stop);
                 let _ = contain(connection).await;
             }
         });
@@ -98,27 +100,28 @@ async fn serve_connection(
     accepted: Accepted,
     from: SocketAddr,
     slot: Slot,
-    router: Router,
+    service: Arc<HttpService>,
     head_timeout: Duration,
     stop: CancellationToken,
 ) {
     let slow_reader = SlowReader::default();
     let of_requests = slow_reader.clone();
-    let service = router.map_request(move |mut request: Request<_>| {
+    let service = service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(ConnectInfo::<SocketAddr>(from));
         if accepted.sessions_only {
             request.extensions_mut().insert(SessionsOnly);
         }
         request.extensions_mut().insert(of_requests.clone());
-        lease_path::encode(&mut request);
-        request
+        let service = service.clone();
+        // Boxed, so that idle connections do not keep the memory of this future.
+        Box::pin(async move { Ok::<_, Infallible>(service.respond(request.map(Body::new)).await) })
     });
     let (client, descriptor) = slot.split();
     let (stream, timer) = StreamWithTimeouts::new(accepted.stream, descriptor, head_timeout, slow_reader);
     let connection = Builder::new()
         .timer(timer)
         .header_read_timeout(timeouts::IDLE_TIMEOUT)
-        .serve_connection(TokioIo::new(stream), TowerToHyperService::new(service))
+        .serve_connection(TokioIo::new(stream), service)
         .with_upgrades();
     let mut connection = pin!(connection);
     let result = tokio::select! {

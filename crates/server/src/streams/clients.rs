@@ -6,11 +6,12 @@
 //! - Wakes a session that hibernated while it was idle, as soon as a connected client sends something. Other hibernated
 //!   sessions stay so: open pages send heartbeats.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use metrics::{Counter, Gauge};
 use parking_lot::Mutex;
 use regent_raft::ConnectionLimits;
 use regent_state::State;
@@ -47,6 +48,8 @@ pub(crate) struct StreamClients {
     max: usize,
     max_per_user: usize,
     stopping: CancellationToken,
+    connected: Gauge,
+    bytes: Counter,
 }
 
 #[derive(Default)]
@@ -57,6 +60,8 @@ struct Clients {
     by_principal: BTreeMap<Principal, usize>,
     /// Number of clients of each session.
     by_session: BTreeMap<SessionName, usize>,
+    /// Sessions used by clients that ended after the last check. Most requests begin and end between two checks.
+    used: BTreeSet<SessionName>,
 }
 
 struct Client {
@@ -102,6 +107,8 @@ impl StreamClients {
             max,
             max_per_user: (max / USER_SHARE).clamp(1, MAX_CLIENTS_PER_USER),
             stopping,
+            connected: metrics::gauge!("regent_stream_clients"),
+            bytes: metrics::counter!("regent_stream_bytes_total"),
         }
     }
 
@@ -141,7 +148,7 @@ impl StreamClients {
                 usage: usage.clone(),
             },
         );
-        metrics::gauge!("regent_stream_clients").increment(1.0);
+        self.connected.increment(1.0);
         Ok(StreamClient {
             clients: self.clone(),
             id,
@@ -152,7 +159,9 @@ impl StreamClients {
     /// Ends the connections of clients that lost their access.
     pub(super) fn check(&self, state: &State, now: u64) -> Checked {
         let mut checked = Checked::default();
-        for client in self.inner.lock().by_id.values_mut() {
+        let mut clients = self.inner.lock();
+        checked.active.extend(std::mem::take(&mut clients.used));
+        for client in clients.by_id.values_mut() {
             let session = state.session(&client.session);
             let session = session.filter(|session| session.created_at == client.created_at);
             let caller = client.caller.revalidate(state, now);
@@ -180,6 +189,7 @@ impl StreamClients {
                 checked.visited.push((caller, session.clone()));
             }
         }
+        drop(clients);
         checked.active.sort_unstable();
         checked.active.dedup();
         checked
@@ -216,7 +226,7 @@ impl StreamClient {
     /// Records that the client transferred bytes.
     pub(crate) fn record_bytes(&self, count: usize) {
         self.usage.is_active.store(true, Ordering::Relaxed);
-        metrics::counter!("regent_stream_bytes_total").increment(count as u64);
+        self.clients.bytes.increment(count as u64);
     }
 
     /// Returns once the client must end, with the reason.
@@ -242,7 +252,10 @@ impl Drop for StreamClient {
         };
         decrement(&mut clients.by_principal, &client.caller.principal);
         decrement(&mut clients.by_session, &client.session);
-        metrics::gauge!("regent_stream_clients").decrement(1.0);
+        if self.usage.is_active.load(Ordering::Relaxed) {
+            clients.used.insert(client.session);
+        }
+        self.clients.connected.decrement(1.0);
     }
 }
 

@@ -31,6 +31,31 @@ async fn program_never_sees_credentials_of_regent() {
     }
 }
 
+#[tokio::test]
+async fn short_request_counts_as_activity() {
+    let site = Site::start().await;
+    let mut client = site.request("GET /", "").await;
+    let mut program = site.accept().await;
+    program.head().await;
+    program.send(EMPTY).await;
+    client.head().await;
+    let path = format!("/sessions/{}", site.session);
+    site.node
+        .until(&path, "it was used", |session| {
+            session["status"]["lastActivity"].is_string()
+        })
+        .await;
+}
+
+#[tokio::test]
+async fn paths_of_the_api_reach_the_program_unchanged() {
+    let site = Site::start().await;
+    let line = "GET /api/v1/leases/jobs/nightly";
+    let _client = site.request(line, "").await;
+    let head = site.accept().await.head().await;
+    assert!(head.starts_with(line), "{head}");
+}
+
 /// Programs may set cookies with any bytes, and so may other sessions of the same domain.
 #[tokio::test]
 async fn cookies_with_unicode_do_not_end_the_access() {

@@ -3,9 +3,8 @@
 //! Pages of all other origins are refused by their browsers. The API accepts no cookies, so a page can only use it with an
 //! API token.
 
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
-use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
 use super::policy::origin;
@@ -17,14 +16,14 @@ const RESPONSE_HEADERS: &str = "etag, retry-after, x-regent-index, x-request-id"
 /// Seconds for which browsers remember the answer. Browsers limit it to two hours.
 const MAX_AGE: &str = "7200";
 
-/// Middleware that adds the headers for pages of members.
-pub(in crate::http) async fn allow_other_members(
-    State(app): State<AppState>,
+/// Passes the request to `next`, and adds the headers for pages of members.
+pub(in crate::http) async fn allow_other_members<F: Future<Output = Response>>(
+    app: &AppState,
     request: Request,
-    next: Next,
+    next: impl FnOnce(Request) -> F,
 ) -> Response {
-    let Some(page) = member_page(&app, &request) else {
-        return next.run(request).await;
+    let Some(page) = member_page(app, &request) else {
+        return next(request).await;
     };
     let is_preflight = request.method() == Method::OPTIONS
         && request
@@ -33,7 +32,7 @@ pub(in crate::http) async fn allow_other_members(
     let mut response = if is_preflight {
         StatusCode::NO_CONTENT.into_response()
     } else {
-        next.run(request).await
+        next(request).await
     };
     let headers = response.headers_mut();
     let mut set = |name: HeaderName, value| headers.insert(name, HeaderValue::from_static(value));

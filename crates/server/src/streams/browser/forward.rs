@@ -332,9 +332,6 @@ impl AsyncWrite for SessionConnection {
 }
 
 /// Body that records its bytes as activity, and fails once its client must end.
-///
-/// It reports no size: from that, axum would add a `Content-Length` of 0 to responses without a body, also for HEAD. Bodies
-/// of a known size have the header.
 struct TrackedBody<B> {
     body: B,
     client: Arc<StreamClient>,

@@ -13,12 +13,10 @@ mod origin;
 mod page;
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 
-use axum::extract::{ConnectInfo, Request, State};
+use axum::extract::{ConnectInfo, Request};
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
-use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use regent_state::record::Session;
 use regent_types::cluster::REQUEST_ID_HEADER;
@@ -67,13 +65,38 @@ struct SessionHost {
 
 impl BrowserAccess {
     /// Returns `None` if the node has no session domain.
-    pub(crate) fn new(app: &AppState) -> Option<Arc<Self>> {
-        Some(Arc::new(Self {
+    pub(crate) fn new(app: &AppState) -> Option<Self> {
+        Some(Self {
             domain: app.options().session_domain.clone()?,
             key: GrantKey::new(&app.options().secret),
             forwarder: Forwarder::new(app.streams().clone()),
             app: app.clone(),
-        }))
+        })
+    }
+
+    /// Serves a request for a session, and passes all others to `api`.
+    pub(crate) async fn dispatch<F: Future<Output = Response>>(
+        &self,
+        request: Request,
+        api: impl FnOnce(Request) -> F,
+    ) -> Response {
+        let host = self.session_host(&request);
+        let sessions_only = request.extensions().get::<SessionsOnly>().is_some();
+        if sessions_only && (host.is_none() || has_api_token(request.headers())) {
+            let detail = "API tokens are accepted only from clients with a certificate; connect to a host name of the API";
+            return problem_response(ApiError::forbidden(detail));
+        }
+        let Some(host) = host else {
+            return api(request).await;
+        };
+        let wants_page = is_navigation(&request);
+        let session = host.session.clone();
+        // Boxed, because this large future would be copied for each request to the API.
+        match Box::pin(self.serve(host, request)).await {
+            Ok(response) => response,
+            Err(error) if wants_page => page::error(&session, &error),
+            Err(error) => problem_response(error),
+        }
     }
 
     /// Returns the session that the request is for, or `None` for a request to the API.
@@ -277,31 +300,6 @@ pub(crate) fn entry_link(
     let url = domain.url(&session.name, port);
     let url = format!("{}{ENTRY_PATH}?grant={grant}", url.trim_end_matches('/'));
     Some((url, expires_at))
-}
-
-/// Middleware that serves requests for sessions. All others continue to the API.
-pub(crate) async fn dispatch(
-    State(access): State<Arc<BrowserAccess>>,
-    request: Request,
-    next: Next,
-) -> Response {
-    let host = access.session_host(&request);
-    let sessions_only = request.extensions().get::<SessionsOnly>().is_some();
-    if sessions_only && (host.is_none() || has_api_token(request.headers())) {
-        let detail =
-            "API tokens are accepted only from clients with a certificate; connect to a host name of the API";
-        return problem_response(ApiError::forbidden(detail));
-    }
-    let Some(host) = host else {
-        return next.run(request).await;
-    };
-    let wants_page = is_navigation(&request);
-    let session = host.session.clone();
-    match access.serve(host, request).await {
-        Ok(response) => response,
-        Err(error) if wants_page => page::error(&session, &error),
-        Err(error) => problem_response(error),
-    }
 }
 
 /// Renders a problem document. For the API, the middleware `observe` does this.
