@@ -35,7 +35,11 @@ pub(crate) fn encode<T: Serialize + ?Sized>(version: u8, value: &T) -> Vec<u8> {
 
 /// Appends the encoding of `value` to `bytes`, without a version byte.
 pub(crate) fn encode_into<T: Serialize + ?Sized>(bytes: &mut Vec<u8>, value: &T) {
-    bincode::DefaultOptions::new()
+    let options = bincode::DefaultOptions::new();
+    // Counting the bytes first is faster than growing the buffer.
+    let size = options.serialized_size(value).ok();
+    bytes.reserve(size.and_then(|size| size.try_into().ok()).unwrap_or(0));
+    options
         .serialize_into(bytes, value)
         .expect("all types have a known length, and writing to a Vec cannot fail");
 }

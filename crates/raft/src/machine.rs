@@ -13,8 +13,8 @@ use std::collections::VecDeque;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -73,6 +73,7 @@ struct PublishedData {
     checkpoints: Mutex<VecDeque<Checkpoint>>,
     /// Whether the next request of openraft for a snapshot must not be refused.
     snapshot_requested: AtomicBool,
+    bytes_since_snapshot: AtomicU64,
 }
 
 impl PublishedState {
@@ -82,6 +83,7 @@ impl PublishedState {
             view: ArcSwap::from_pointee(view),
             checkpoints: Mutex::default(),
             snapshot_requested: AtomicBool::default(),
+            bytes_since_snapshot: AtomicU64::default(),
         }))
     }
 
@@ -103,6 +105,11 @@ impl PublishedState {
     /// Sets whether openraft's next request for a snapshot must not be refused.
     pub(crate) fn request_snapshot(&self, requested: bool) {
         self.0.snapshot_requested.store(requested, Relaxed);
+    }
+
+    /// Returns the size of the operations that were applied after the last snapshot.
+    pub(crate) fn bytes_since_snapshot(&self) -> u64 {
+        self.0.bytes_since_snapshot.load(Relaxed)
     }
 
     fn publish(&self, view: View) {
@@ -199,6 +206,8 @@ impl StateMachine {
                     at: proposal.at,
                 };
                 let applied = self.state.apply(&meta, &request);
+                let bytes = &self.published.0.bytes_since_snapshot;
+                bytes.fetch_add(proposal.body.len() as u64, Relaxed);
                 if encode_result {
                     reply = Bytes::from(encode_applied(&applied));
                 }
@@ -314,6 +323,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> Self::SnapshotBuilder {
+        self.published.0.bytes_since_snapshot.store(0, Relaxed);
         SnapshotWriter {
             state: self.state.clone(),
             meta: self.meta(),
@@ -335,6 +345,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.revision = revision_at(&self.state, self.applied);
         // The old checkpoints are digests of the state that was just replaced.
         self.published.0.checkpoints.lock().clear();
+        self.published.0.bytes_since_snapshot.store(0, Relaxed);
         self.publish(&mut Vec::new());
         info!(last = ?self.applied, "installed snapshot from the leader");
         Ok(())

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use metrics::{Gauge, gauge};
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::metrics::RaftMetrics;
@@ -26,11 +27,16 @@ type Metrics = RaftMetrics<TypeConfig>;
 /// fails.
 pub(crate) async fn follow_raft(context: Arc<NodeContext>, clock: Arc<ClusterClock>, raft: Raft) {
     let mut metrics = raft.metrics();
+    let gauges = RaftGauges::new();
+    let mut membership = None;
     loop {
         let (view, fatal) = {
             let current = metrics.borrow_and_update();
-            set_gauges(&current);
-            context.member_table.set_raft_members(raft_members(&current));
+            if membership.as_ref() != Some(&current.membership_config) {
+                context.member_table.set_raft_members(raft_members(&current));
+                membership = Some(current.membership_config.clone());
+            }
+            gauges.set(&current);
             (
                 leadership(context.node, &current),
                 current.running_state.as_ref().err().map(ToString::to_string),
@@ -97,19 +103,43 @@ fn raft_members(metrics: &Metrics) -> BTreeMap<NodeId, RaftMember> {
     members.collect()
 }
 
-#[allow(clippy::cast_precision_loss)] // gauges are floats; terms and indexes stay far below 2^53
-fn set_gauges(metrics: &Metrics) {
-    metrics::gauge!("regent_raft_term").set(metrics.current_term as f64);
-    metrics::gauge!("regent_raft_is_leader").set(if metrics.state.is_leader() { 1.0 } else { 0.0 });
-    metrics::gauge!("regent_raft_leader_id").set(metrics.current_leader.unwrap_or(0) as f64);
-    metrics::gauge!("regent_raft_last_log_index").set(metrics.last_log_index.unwrap_or(0) as f64);
-    let applied = metrics.last_applied.as_ref().map_or(0, |log_id| log_id.index);
-    metrics::gauge!("regent_raft_applied_index").set(applied as f64);
-    let snapshot = metrics.snapshot.as_ref().map_or(0, |log_id| log_id.index);
-    metrics::gauge!("regent_raft_snapshot_index").set(snapshot as f64);
-    let next = metrics.last_log_index.map_or(0, |last| last + 1);
-    let first = metrics.purged.as_ref().map_or(0, |log_id| log_id.index + 1);
-    metrics::gauge!("regent_log_entries").set(next.saturating_sub(first) as f64);
+/// Gauges of openraft's metrics. They change several times per write, so they are looked up only once.
+struct RaftGauges([(Gauge, ReadMetric); 7]);
+
+type ReadMetric = fn(&Metrics) -> u64;
+
+impl RaftGauges {
+    fn new() -> Self {
+        Self([
+            (gauge!("regent_raft_term"), |raft| raft.current_term),
+            (gauge!("regent_raft_is_leader"), |raft| {
+                raft.state.is_leader().into()
+            }),
+            (gauge!("regent_raft_leader_id"), |raft| {
+                raft.current_leader.unwrap_or(0)
+            }),
+            (gauge!("regent_raft_last_log_index"), |raft| {
+                raft.last_log_index.unwrap_or(0)
+            }),
+            (gauge!("regent_raft_applied_index"), |raft| {
+                raft.last_applied.map_or(0, |last| last.index)
+            }),
+            (gauge!("regent_raft_snapshot_index"), |raft| {
+                raft.snapshot.map_or(0, |last| last.index)
+            }),
+            (gauge!("regent_log_entries"), |raft| {
+                let next = raft.last_log_index.map_or(0, |last| last + 1);
+                next.saturating_sub(raft.purged.map_or(0, |purged| purged.index + 1))
+            }),
+        ])
+    }
+
+    #[allow(clippy::cast_precision_loss)] // gauges are floats; terms and indexes stay far below 2^53
+    fn set(&self, metrics: &Metrics) {
+        for (gauge, read) in &self.0 {
+            gauge.set(read(metrics) as f64);
+        }
+    }
 }
 
 /// Periodically checks whether a quorum is reachable and compares the wall clocks.

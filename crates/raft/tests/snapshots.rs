@@ -8,7 +8,8 @@ use std::fs;
 use std::path::Path;
 
 use regent_raft::{SnapshotPolicy, StartError, workbench::Workbench};
-use support::{Cluster, start, until};
+use regent_state::Operation;
+use support::{Cluster, make_user, soon, start, until};
 
 type Test = anyhow::Result<()>;
 
@@ -26,6 +27,22 @@ async fn stopped_node_leaves_a_snapshot_behind() -> Test {
     cluster.stop_node(node).await;
     assert!(!cluster.snapshots(node).is_empty());
     Ok(())
+}
+
+/// The reports of agents are few entries, but each restart would apply them again.
+#[tokio::test(flavor = "multi_thread")]
+async fn few_large_entries_cause_a_snapshot() {
+    let cluster = Cluster::start().await;
+    let leader = cluster.leader().await;
+    let mut request = make_user("large");
+    if let Operation::CreateUser { password_hash, .. } = &mut request.operation {
+        *password_hash = "x".repeat(600_000);
+    }
+    let deadline = soon();
+    while let Err(error) = cluster.nodes[&leader].propose(&request, deadline).await {
+        assert!(error.is_unknown() && deadline.elapsed().is_zero(), "{error}");
+    }
+    until("a snapshot", || cluster.snapshots(leader).pop()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

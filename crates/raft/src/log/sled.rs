@@ -33,7 +33,7 @@ use crate::folder::DataFolder;
 
 /// Size of sled's page cache; the default is 1 GiB. A small cache is enough: the latest entries are cached by
 /// the log itself, so sled is only read at startup and for followers that are far behind.
-const CACHE_BYTES: u64 = 16 * 1024 * 1024;
+const CACHE_BYTES: u64 = 4 * 1024 * 1024;
 /// Maximum bytes written between two syncs, as estimated by [`SledEngine::count_unsynced`].
 ///
 /// sled considers a segment (512 KiB) stable once it is written, even if it is not synced. It then frees the

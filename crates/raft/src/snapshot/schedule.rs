@@ -26,6 +26,8 @@ const MIN_ENTRIES: u64 = 1_000;
 const RECORDS_PER_ENTRY_UNDER_LOAD: u64 = 4;
 /// Applying an entry takes about as long as reading this many records of a snapshot.
 const RECORDS_PER_ENTRY: u64 = 2;
+/// Large operations count as one entry per this many bytes. For example, an agent reports all its sessions in one entry.
+const BYTES_PER_ENTRY: u64 = 512;
 /// A snapshot is taken if applying the entries after the last one would prolong a restart by one part in this many.
 const WORTHWHILE_PART: u64 = 10;
 /// Pause after a snapshot, as a multiple of the time that it took. Limits the cost to a tenth of a processor.
@@ -78,7 +80,8 @@ pub(crate) async fn take_before_stop(context: &NodeContext, raft: &Raft) {
 
 fn is_worthwhile(context: &NodeContext, raft: &Raft) -> bool {
     let view = context.published.load();
-    let behind = view.applied_index.saturating_sub(snapshot_index(raft));
+    let entries = view.applied_index.saturating_sub(snapshot_index(raft));
+    let behind = entries.max(context.published.bytes_since_snapshot() / BYTES_PER_ENTRY);
     behind >= MIN_ENTRIES.max(records(&view.state) / (RECORDS_PER_ENTRY * WORTHWHILE_PART))
 }
 

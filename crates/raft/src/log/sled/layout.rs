@@ -63,7 +63,7 @@ impl RecordGroup {
     pub(super) const MAX_BYTES: usize = PART_BYTES - LENGTH_BYTES;
 
     pub(super) fn at(first: u64, link: Option<u32>) -> Self {
-        let mut value = Vec::with_capacity(ValueHeader::MAX_BYTES);
+        let mut value = Vec::with_capacity(ValueHeader::MAX_BYTES + PART_BYTES);
         ValueHeader { parts: GROUP, link }.push_to(&mut value);
         let header = value.len();
         Self { first, value, header }
