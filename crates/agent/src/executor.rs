@@ -307,7 +307,10 @@ impl Executor {
                 let start = self.runtime.start(spec);
                 // Removes the previous generation if it still exists.
                 let started = match spec.generation {
-                    0 | 1 => start.await,
+                    0 | 1 => {
+                        self.logs.delete_saved(&spec.session).await;
+                        start.await
+                    }
                     generation => self.logs.save_during(&spec.session, generation - 1, start).await,
                 };
                 started.map(|one| result_of(&one))

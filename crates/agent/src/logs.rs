@@ -72,6 +72,11 @@ impl SessionLogs {
         }
     }
 
+    /// Deletes the saved logs of earlier sessions with this name. They may belong to another user.
+    pub(crate) async fn delete_saved(&self, session: &SessionName) {
+        self.saved.delete(session).await;
+    }
+
     /// Saves the log of a session that an action removes, including what the session prints until its end.
     pub(crate) async fn save_during<T>(
         &self,

@@ -8,7 +8,7 @@ use std::fs;
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use regent_types::stream::LogRequest;
 use regent_types::{LogTime, SessionName};
@@ -23,6 +23,8 @@ pub(crate) const MAX_SAVED_BYTES: usize = 1 << 20;
 pub const MAX_SAVED_LINES: u64 = 20_000;
 /// Time for which a log is saved.
 const RETENTION: Duration = Duration::from_hours(24);
+/// Tolerance for the age of a session. Covers the delay of a request, and the clocks of other hosts of a Kubernetes cluster.
+const AGE_TOLERANCE: Duration = Duration::from_mins(1);
 /// Maximum number of saved logs. The oldest ones are deleted first.
 const MAX_SAVED_LOGS: usize = 1_000;
 
@@ -59,26 +61,50 @@ impl SavedLogs {
         generation: Generation,
         request: &LogRequest,
     ) -> Option<Vec<u8>> {
-        let (path, request) = (self.path(session, generation), request.clone());
-        let log = run_blocking(move || Some(select(&fs::read(path).ok()?, &request).to_vec()));
+        let (path, mut request) = (self.path(session, generation), request.clone());
+        request.since = request.since.max(request.age_ms.map(earliest_line));
+        let log = run_blocking(move || {
+            // Expired logs are only deleted when another one is saved.
+            let age = fs::metadata(&path)
+                .ok()?
+                .modified()
+                .ok()?
+                .elapsed()
+                .unwrap_or_default();
+            let log = fs::read(path).ok().filter(|_| age <= RETENTION)?;
+            Some(select(&log, &request).to_vec())
+        });
         log.await
     }
 
     /// Returns the latest earlier generation with a saved log.
     pub(crate) async fn previous(&self, session: &SessionName, generation: Generation) -> Option<Generation> {
-        let (folder, prefix) = (
-            self.folder.clone(),
-            format!("{}.", files::folder_name(session.as_str())),
-        );
+        let (logs, session) = (self.clone(), session.clone());
         run_blocking(move || {
-            let saved = fs::read_dir(folder).ok()?.flatten();
-            let generations = saved.filter_map(|entry| {
-                let name = entry.file_name().into_string().ok()?;
-                name.strip_prefix(&prefix)?.parse::<Generation>().ok()
-            });
-            generations.filter(|saved| *saved < generation).max()
+            logs.generations(&session)
+                .filter(|saved| *saved < generation)
+                .max()
         })
         .await
+    }
+
+    /// Deletes all logs that were saved under the name of a session.
+    pub(crate) async fn delete(&self, session: &SessionName) {
+        let (logs, session) = (self.clone(), session.clone());
+        run_blocking(move || {
+            for generation in logs.generations(&session) {
+                if let Err(error) = fs::remove_file(logs.path(&session, generation)) {
+                    tracing::warn!(%session, %error, "failed to delete a saved log; it will expire");
+                }
+            }
+        })
+        .await;
+    }
+
+    fn generations(&self, session: &SessionName) -> impl Iterator<Item = Generation> {
+        let prefix = format!("{}.", files::folder_name(session.as_str()));
+        let saved = fs::read_dir(&self.folder).into_iter().flatten().flatten();
+        saved.filter_map(move |entry| entry.file_name().to_str()?.strip_prefix(&prefix)?.parse().ok())
     }
 
     fn path(&self, session: &SessionName, generation: Generation) -> PathBuf {
@@ -132,6 +158,13 @@ impl SavedLogs {
     }
 }
 
+/// Returns the earliest time at which a session of this age can have printed a line.
+fn earliest_line(age_ms: u64) -> LogTime {
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+    let earliest = now.saturating_sub(Duration::from_millis(age_ms) + AGE_TOLERANCE);
+    LogTime::from_unix_ns(earliest.as_nanos().cast_signed())
+}
+
 /// Returns the last complete lines of a log that have at most `max` bytes together.
 pub(crate) fn last_lines(log: &[u8], max: usize) -> &[u8] {
     let Some(start) = log.len().checked_sub(max) else {
@@ -175,6 +208,39 @@ mod tests {
 
     fn line(second: i128, text: &str) -> String {
         format!("{} {text}\n", LogTime::from_unix_ns(second * 1_000_000_000))
+    }
+
+    /// A standby replica keeps the log of a deleted session, whose name another user may choose.
+    #[tokio::test]
+    async fn lines_older_than_the_session_are_hidden() {
+        let data = tempfile::tempdir().unwrap();
+        let (logs, name) = (SavedLogs::new(data.path()), SessionName::new("web").unwrap());
+        let now = i128::from(UNIX_EPOCH.elapsed().unwrap().as_secs());
+        let own = line(now, "own");
+        logs.save(&name, 1, (line(now - 7_200, "secret") + &own).into_bytes())
+            .await;
+        let request = LogRequest {
+            age_ms: Some(3_600_000),
+            ..LogRequest::default()
+        };
+        assert_eq!(logs.read(&name, 1, &request).await, Some(own.into_bytes()));
+    }
+
+    #[tokio::test]
+    async fn deleted_and_expired_logs_cannot_be_read() {
+        let data = tempfile::tempdir().unwrap();
+        let logs = SavedLogs::new(data.path());
+        let names = ["web", "old", "web-2"].map(|name| SessionName::new(name).unwrap());
+        for name in &names {
+            logs.save(name, 1, line(1, "secret").into_bytes()).await;
+        }
+        logs.delete(&names[0]).await;
+        let old = fs::File::open(logs.path(&names[1], 1)).unwrap();
+        old.set_modified(SystemTime::now() - 2 * RETENTION).unwrap();
+        for (name, is_kept) in names.iter().zip([false, false, true]) {
+            let log = logs.read(name, 1, &LogRequest::default()).await;
+            assert_eq!(log.is_some(), is_kept, "{name}");
+        }
     }
 
     #[tokio::test]

@@ -62,13 +62,15 @@ pub(crate) async fn read(
     Query(query): Query<ReadLog>,
     request: Request,
 ) -> Result<Response> {
+    let since = query.since.as_deref().map(parse_since).transpose()?;
+    let session = session_of(&app, &caller, &name).await?;
     let log = LogRequest {
         follow: query.follow,
         tail: query.tail,
-        since: query.since.as_deref().map(parse_since).transpose()?,
+        since,
         previous: query.previous,
+        age_ms: Some(app.node().cluster_now().saturating_sub(session.created_at)),
     };
-    let session = session_of(&app, &caller, &name).await?;
     if session.agent.is_none() {
         return Err(ApiError::new(
             Code::LogNotFound,
