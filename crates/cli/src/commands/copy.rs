@@ -1,6 +1,6 @@
 //! `regent session cp`: copies files between this machine and a session.
 //!
-//! Invariant: an archive from a session writes only below the destination. Sessions are not trusted.
+//! Invariant: an archive from a session writes only below the destination, under the requested name. Sessions are not trusted.
 
 use std::fs;
 use std::io::{self, IsTerminal as _, Read, Write as _};
@@ -21,6 +21,7 @@ Examples:
   regent session cp ./site web:/srv              Copy a folder to it
   regent session cp notes.txt web:todo.txt       Copy a file to another name in the working directory";
 
+const INCOMPLETE: &str = "the copy is incomplete; check that the session runs and may read all files";
 /// Interval at which the progress is printed.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// Size of the buffer between the archive and the network.
@@ -73,28 +74,28 @@ pub(super) async fn run(client: &Client, args: CopyArgs) -> anyhow::Result<()> {
 async fn download(client: &Client, session: &SessionName, path: &str, to: PathBuf) -> anyhow::Result<()> {
     let archive = client.download_files(session, path).await?;
     let archive = SyncIoBridge::new(StreamReader::new(archive.map_err(io::Error::other)));
+    let source = path.to_owned();
     tokio::task::spawn_blocking(move || {
         let mut archive = Archive::new(CountedReader::new(archive));
-        extract(&mut archive, &to)?;
-        archive.into_inner().finish();
+        extract(&mut archive, &source, &to)?;
+        // The connection breaks after the end of the archive if `tar` has skipped a file.
+        io::copy(&mut archive.into_inner(), &mut io::sink()).context(INCOMPLETE)?;
         Ok(())
     })
     .await?
 }
 
-/// Extracts an archive that contains one file or folder.
-fn extract(archive: &mut Archive<impl Read>, to: &Path) -> anyhow::Result<()> {
-    let mut target: Option<Target> = None;
+/// Extracts the archive of the file or folder `source`.
+fn extract(archive: &mut Archive<impl Read>, source: &str, to: &Path) -> anyhow::Result<()> {
+    let target = Target::new(source, to)?;
+    let mut is_empty = true;
     for entry in archive.entries()? {
-        let mut entry = entry.context("cannot read the archive from the session")?;
+        let mut entry = entry.context(INCOMPLETE)?;
         let path = entry.path()?.into_owned();
-        let target = match &target {
-            Some(target) => target,
-            None => target.insert(Target::new(to, &path)?),
-        };
         target.extract(&mut entry, &path)?;
+        is_empty = false;
     }
-    ensure!(target.is_some(), "the archive from the session is empty");
+    ensure!(!is_empty, "the archive from the session is empty");
     Ok(())
 }
 
@@ -107,14 +108,17 @@ struct Target {
 }
 
 impl Target {
-    fn new(to: &Path, first: &Path) -> anyhow::Result<Self> {
+    fn new(source: &str, to: &Path) -> anyhow::Result<Self> {
+        // Sources such as `.` and `/` have no name, and their archives contain their contents.
+        let name = source.trim_end_matches('/').rsplit('/').next();
+        let name = name
+            .filter(|name| !matches!(*name, "" | "." | ".."))
+            .map(PathBuf::from);
+        if name.is_none() {
+            fs::create_dir_all(to).with_context(|| format!("cannot create {}", to.display()))?;
+        }
         if to.is_dir() {
             let folder = to.canonicalize()?;
-            // The archive of a whole root folder contains `./` instead of a name.
-            let name = first.components().find_map(|component| match component {
-                Component::Normal(name) => Some(PathBuf::from(name)),
-                _ => None,
-            });
             return Ok(Self { folder, name });
         }
         let name = to
@@ -227,19 +231,13 @@ async fn upload(client: &Client, session: &SessionName, from: PathBuf, path: &st
     packing.await?.context("cannot read the files")
 }
 
-/// Returns whether a path in a session is a folder. Reads only the start of its archive.
+/// Returns whether a path in a session is a folder or a link to one.
 async fn is_folder(client: &Client, session: &SessionName, path: &str) -> anyhow::Result<bool> {
-    let archive = match client.download_files(session, path).await {
-        Err(error) if error.code() == Some(Code::FileNotFound) => return Ok(false),
-        archive => archive?,
-    };
-    let archive = SyncIoBridge::new(StreamReader::new(archive.map_err(io::Error::other)));
-    let is_folder = move || {
-        let mut archive = Archive::new(archive);
-        let first = archive.entries()?.next().transpose()?;
-        Ok(first.is_some_and(|entry| entry.header().entry_type() == EntryType::Directory))
-    };
-    tokio::task::spawn_blocking(is_folder).await?
+    match client.download_files(session, &format!("{path}/.")).await {
+        Ok(_) => Ok(true),
+        Err(error) if error.code() == Some(Code::FileNotFound) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Prints the number of copied bytes, if standard error is a terminal.
@@ -301,11 +299,6 @@ impl<R: Read> CountedReader<R> {
             progress: Progress::new(),
         }
     }
-
-    /// Reads the end of the archive, so that an error of the session is noticed.
-    fn finish(mut self) {
-        let _ = io::copy(&mut self.reader, &mut io::sink());
-    }
 }
 
 impl<R: Read> Read for CountedReader<R> {
@@ -359,10 +352,25 @@ mod tests {
             ("site/link", EntryType::Symlink, "index"),
         ]);
         for (to, found) in [("", "site/index"), ("new", "new/index")] {
-            extract(&mut Archive::new(&*site), &folder.path().join(to)).unwrap();
+            extract(&mut Archive::new(&*site), "site", &folder.path().join(to)).unwrap();
             assert_eq!(fs::read_to_string(folder.path().join(found)).unwrap(), "page");
         }
         assert!(folder.path().join("new/link").is_symlink());
+    }
+
+    #[test]
+    fn session_cannot_choose_the_local_name() {
+        let home = tempfile::tempdir().unwrap();
+        let forged = archive(&[
+            ("./", EntryType::Directory, ""),
+            (".bashrc", EntryType::Regular, "x"),
+        ]);
+        extract(&mut Archive::new(&*forged), "out/results.csv", home.path()).unwrap();
+        let names: Vec<_> = fs::read_dir(&home)
+            .unwrap()
+            .map(|entry| entry.unwrap().file_name())
+            .collect();
+        assert_eq!(names, ["results.csv"]);
     }
 
     #[test]
@@ -384,7 +392,7 @@ mod tests {
                 ("a", EntryType::Regular, "x"),
             ],
         ] {
-            let extracted = extract(&mut Archive::new(&*archive(&entries)), &to);
+            let extracted = extract(&mut Archive::new(&*archive(&entries)), "a", &to);
             let replaced_link = entries.len() == 2 && entries[1].0 == "a";
             assert_eq!(extracted.is_ok(), replaced_link, "{entries:?}");
             assert_eq!(fs::read_to_string(&outside).unwrap(), "before", "{entries:?}");

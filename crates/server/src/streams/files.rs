@@ -68,14 +68,14 @@ pub(crate) async fn download(
     }
     let pieces = stream::unfold(Some((archive, program)), async |state| {
         let (mut archive, mut program) = state?;
-        match archive.next(&mut program).await {
-            Ok(Some(piece)) => Some((Ok(piece), Some((archive, program)))),
-            Ok(None) => match archive.check("") {
-                Ok(()) => None,
-                Err(error) => Some((Err(error.problem().detail.clone()), None)),
-            },
-            Err(error) => Some((Err(error.problem().detail.clone()), None)),
-        }
+        let error = match archive.next(&mut program).await {
+            Ok(Some(piece)) => return Some((Ok(piece), Some((archive, program)))),
+            Ok(None) => archive.check("").err()?,
+            Err(error) => error,
+        };
+        // Lets hyper send the response so far. It discards its buffer after an error, including the status line.
+        tokio::task::yield_now().await;
+        Some((Err(error.problem().detail.clone()), None))
     });
     let pieces = stream::iter(first.map(Ok)).chain(pieces);
     let kind = [(
