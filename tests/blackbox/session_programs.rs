@@ -1,5 +1,6 @@
 //! Users start programs in sessions and copy files, through nodes to which the agent is not connected.
 
+use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::process::{Command, Output, Stdio};
 
@@ -62,6 +63,7 @@ async fn programs_run_in_sessions_with_their_exit_codes() {
     interrupted_and_lost_programs_end(&dev).await;
     let cat = dev.command_at(2, &["session", "exec", "-i", "box", "--", "cat"]);
     pass_through(cat, 1 << 30);
+    unread_input_does_not_cut_the_output(&dev);
     files_are_copied(&dev);
 
     let other = dev.api(1).user("bob", "user").await;
@@ -97,11 +99,11 @@ async fn interrupted_and_lost_programs_end(dev: &Dev) {
         ("interrupted\n", Some(5))
     );
 
-    for (detach, is_running) in [(false, false), (true, true)] {
-        let marker = format!("{}{}", if detach { 7_000 } else { 8_000 }, dev.pid());
-        let flags: &[&str] = if detach { &["--detach"] } else { &[] };
+    // With `-i`, the input fills all buffers, so that neither node nor agent read from their connections.
+    for (number, flags, is_running) in [(7, &[][..], false), (8, &["-i"], false), (9, &["--detach"], true)] {
+        let marker = format!("{number}000{}", dev.pid());
         let args = [&["session", "exec"], flags, &["box", "--", "sleep", &marker]].concat();
-        let mut client = dev.command_at(1, &args).spawn().unwrap();
+        let mut client = dev.command_at(1, &args).stdin(endless_input()).spawn().unwrap();
         let runs = || {
             !exec(dev, 0, "box", &["pgrep", "-f", &format!("^sleep {marker}")])
                 .1
@@ -117,6 +119,26 @@ async fn interrupted_and_lost_programs_end(dev: &Dev) {
     }
 }
 
+fn endless_input() -> File {
+    File::open("/dev/zero").unwrap()
+}
+
+fn unread_input_does_not_cut_the_output(dev: &Dev) {
+    for node in 0..3 {
+        let mut head = dev.command_at(
+            node,
+            &["session", "exec", "-i", "box", "--", "head", "-c", "10000000"],
+        );
+        let output = head.stdin(endless_input()).output().unwrap();
+        let errors = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(
+            (output.stdout.len(), output.status.code()),
+            (10_000_000, Some(0)),
+            "{errors}"
+        );
+    }
+}
+
 fn files_are_copied(dev: &Dev) {
     let (from, to) = (dev.path().join("site"), dev.path().join("copies"));
     std::fs::create_dir_all(from.join("img")).unwrap();
@@ -128,13 +150,18 @@ fn files_are_copied(dev: &Dev) {
         (output.status.success(), String::from_utf8(output.stderr).unwrap())
     };
     let (from, to) = (from.to_str().unwrap(), to.to_str().unwrap());
+    let prepare = "ln -s site/img link && mkdir locked && touch locked/file && chmod 0 locked/file && ! cat locked/file";
+    // Sessions that run as root can read every file.
+    if exec(dev, 1, "box", &["sh", "-c", prepare]).0 == 0 {
+        assert!(!copy("box:locked", to).0, "an incomplete copy succeeded");
+    }
     for (source, destination) in [
         (from, "box:"),
         (from, "box:new"),
         ("box:site", to),
         ("box:new/img/logo", &format!("{to}/logo")),
-        (&format!("{from}/index"), "box:site/img/"),
-        ("box:site/img", &format!("{to}/img")),
+        (&format!("{from}/index"), "box:link"),
+        ("box:site/img/.", &format!("{to}/img")),
     ] {
         let (copied, error) = copy(source, destination);
         assert!(copied, "{source} to {destination}: {error}");
@@ -283,8 +310,8 @@ async fn sessions_have_names_and_parameters() {
         .send()
         .await
         .unwrap();
-    let events = read_until(events, "session.accessed").await;
-    assert!(events.contains("started \\\"printenv\\\""), "{events}");
+    let events = read_until(events, "started \\\"printenv\\\"").await;
+    assert!(events.contains("session.accessed"), "{events}");
     assert!(
         !events.contains("hunter2"),
         "an event contains a secret: {events}"

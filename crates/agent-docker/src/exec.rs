@@ -34,14 +34,12 @@ impl Backend {
             .await?;
         let started = self.start_exec(&container.id, request, in_shell(&request.command));
         let (exec, stdin, output) = started.await?;
-        let (pid, output) = take_pid(output).await;
-        // Without a shell, the program runs, but it receives no signals.
-        let (exec, stdin, output) = match pid {
-            Some(_) => (exec, stdin, output),
-            None => {
-                self.start_exec(&container.id, request, request.command.clone())
-                    .await?
-            }
+        let (pid, (exec, stdin, output)) = if let Some((pid, output)) = take_pid(output).await? {
+            (Some(pid), (exec, stdin, output))
+        } else {
+            // Without a shell, the program runs, but it receives no signals.
+            let started = self.start_exec(&container.id, request, request.command.clone());
+            (None, started.await?)
         };
         let (output, ended) = notify_at_end(output);
         let exit = exit_code(self.docker.clone(), exec.clone(), ended)

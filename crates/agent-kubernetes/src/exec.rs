@@ -48,13 +48,21 @@ impl Backend {
         };
         let started = start(&self.client, &pod.name, request, command);
         let (mut process, output) = started.await.map_err(failed)?;
-        let (pid, mut output) = take_pid(output).await;
-        if pid.is_none() {
+        let (pid, (mut process, output)) = if let Some((pid, output)) = take_pid(output).await? {
+            (Some(pid), (process, output))
+        } else {
+            // The output also ends if the connection is lost. Only a status proves that the program is not running.
+            let status = process.take_status().expect("not taken before").await;
+            exit_code(status).map_err(|error| RuntimeError::Engine {
+                what: format!("cannot start a program in pod {}", pod.name),
+                retryable: false,
+                source: error.into(),
+            })?;
             // Without a shell, the program runs, but it receives no signals. Before Kubernetes 1.30, the connection also ends
             // with the input.
             let started = start(&self.client, &pod.name, request, request.command.clone());
-            (process, output) = started.await.map_err(failed)?;
-        }
+            (None, started.await.map_err(failed)?)
+        };
         let stdin = process.stdin().filter(|_| request.stdin);
         let size = process.terminal_size();
         let status = process.take_status().expect("taken only here");

@@ -10,11 +10,11 @@ use tokio::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, DuplexStream}
 
 /// Size of the largest part. The shell starts a program for each part, so small parts are slow.
 const MAX_PART_BYTES: usize = 256 << 10;
-/// Passes the parts on to the program in its arguments. Prints its process id to standard error first, unless the image has no
+/// Passes the parts on to the program in its arguments. Prints its process id first, unless the image has no
 /// `dd`. Signals are sent to the process group: the shell and `dd` do nothing, so that the program decides about its end.
 const PASS_ON: &str = r#"
 command -v dd > /dev/null || exit 127
-echo "$$" >&2
+echo "$$"
 exec 3<&0
 trap : HUP INT QUIT TERM
 {
@@ -73,7 +73,7 @@ mod tests {
 
     use super::*;
 
-    fn start(program: &[&str]) -> (Child, DuplexStream) {
+    async fn start(program: &[&str]) -> (Child, DuplexStream) {
         let program: Vec<_> = program.iter().map(ToString::to_string).collect();
         let command = from_parts(&program);
         let mut child = Command::new(&command[0])
@@ -84,6 +84,16 @@ mod tests {
             .process_group(0)
             .spawn()
             .unwrap();
+        let pid = format!("{}\n", child.id().unwrap());
+        let mut printed = vec![0; pid.len()];
+        child
+            .stdout
+            .as_mut()
+            .unwrap()
+            .read_exact(&mut printed)
+            .await
+            .unwrap();
+        assert_eq!(printed, pid.as_bytes());
         let ended = futures::future::pending::<()>().shared();
         let input = send_parts(child.stdin.take().unwrap(), ended);
         (child, input)
@@ -92,7 +102,7 @@ mod tests {
     #[tokio::test]
     async fn program_receives_all_input_and_its_end() {
         let sent: Vec<u8> = (0..3_000_000_u32).map(|number| (number % 251) as u8).collect();
-        let (child, mut input) = start(&["cat"]);
+        let (child, mut input) = start(&["cat"]).await;
         let (output, ()) = tokio::join!(child.wait_with_output(), async {
             input.write_all(&sent).await.unwrap();
             input.shutdown().await.unwrap();
@@ -108,7 +118,8 @@ mod tests {
             "sh",
             "-c",
             "trap 'exit 7' TERM; echo ready; while :; do sleep 0.01; done",
-        ]);
+        ])
+        .await;
         let mut ready = [0; 6];
         child
             .stdout

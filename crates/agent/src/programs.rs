@@ -3,6 +3,7 @@
 //! Invariant: a program ends if its stream breaks, unless the user detached it.
 
 use std::io;
+use std::pin::pin;
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -10,6 +11,7 @@ use regent_client::NodeStream;
 use regent_stream::channels::{FrameReader, FrameWriter};
 use regent_types::exec::{Channel, ExecStatus, SIGNALS};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
+use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use crate::runtime::exec::{ProgramControl, ProgramExit, ProgramOutput, StartedProgram};
@@ -20,24 +22,37 @@ const AGENT_FAILED: i32 = 125;
 const OUTPUT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time for a program to end after its stream broke.
 const HANGUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval of heartbeats while the program does not read its input. The stream is not read then, so only a write can detect
+/// that it is broken.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// Time for the node to read the remaining output after the end of the program.
+const CLOSE_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// Connects a program to its stream until it ends.
 pub(crate) async fn connect(stream: NodeStream, program: StartedProgram) -> io::Result<()> {
-    let (reader, writer) = tokio::io::split(stream);
+    let (mut reader, writer) = tokio::io::split(stream);
     let StartedProgram {
         stdin,
         output,
         exit,
         control,
     } = program;
+    let heartbeat = Notify::new();
     let sent = tokio::select! {
-        sent = send_output(FrameWriter::new(writer), output, exit.clone()) => sent,
-        received = receive_input(FrameReader::new(reader), stdin, &*control) => {
+        sent = send_output(FrameWriter::new(writer), output, exit.clone(), &heartbeat) => sent,
+        received = receive_input(FrameReader::new(&mut reader), stdin, &*control, &heartbeat) => {
             received.and(Err(io::ErrorKind::ConnectionAborted.into()))
         }
     };
     if sent.is_err() {
         hang_up(&*control, &exit).await;
+    } else {
+        // Closing a connection with unread input resets it, which discards output that is not sent yet.
+        let _ = timeout(
+            CLOSE_TIMEOUT,
+            tokio::io::copy(&mut reader, &mut tokio::io::sink()),
+        )
+        .await;
     }
     sent
 }
@@ -64,27 +79,26 @@ async fn send_output(
     mut writer: FrameWriter<impl AsyncWrite + Unpin>,
     mut output: ProgramOutput,
     mut exit: ProgramExit,
+    heartbeat: &Notify,
 ) -> io::Result<()> {
     let mut code = None;
-    loop {
+    let mut is_open = true;
+    while is_open || code.is_none() {
         let is_silent = tokio::time::sleep(OUTPUT_TIMEOUT);
         tokio::select! {
-            piece = output.next() => match piece {
+            piece = output.next(), if is_open => match piece {
                 Some(piece) => {
                     let (channel, bytes) = piece?;
                     writer.send(channel.number(), &bytes).await?;
                 }
-                None => break,
+                None => is_open = false,
             },
             ended = &mut exit, if code.is_none() => code = Some(ended),
             () = is_silent, if code.is_some() => break,
+            () = heartbeat.notified() => writer.send(Channel::Stderr.number(), &[]).await?,
         }
     }
-    let code = match code {
-        Some(code) => code,
-        None => exit.await,
-    };
-    let status = match code {
+    let status = match code.expect("the loop ends only after the program") {
         Ok(exit_code) => ExecStatus {
             exit_code,
             error: None,
@@ -104,6 +118,7 @@ async fn receive_input(
     mut reader: FrameReader<impl AsyncRead + Unpin>,
     mut stdin: Option<Box<dyn AsyncWrite + Send + Unpin>>,
     control: &dyn ProgramControl,
+    heartbeat: &Notify,
 ) -> io::Result<()> {
     while let Some((channel, content)) = reader.next().await? {
         match Channel::from_number(channel) {
@@ -114,7 +129,7 @@ async fn receive_input(
                         open.flush().await
                     };
                     // An error means that the program has closed its input.
-                    if written.await.is_err() {
+                    if with_heartbeats(written, heartbeat).await.is_err() {
                         stdin = None;
                     }
                 }
@@ -144,4 +159,15 @@ async fn receive_input(
         }
     }
     Ok(())
+}
+
+/// Requests heartbeats until a write to the program completes.
+async fn with_heartbeats<T>(write: impl Future<Output = T>, heartbeat: &Notify) -> T {
+    let mut write = pin!(write);
+    loop {
+        match timeout(HEARTBEAT_INTERVAL, &mut write).await {
+            Ok(written) => return written,
+            Err(_) => heartbeat.notify_one(),
+        }
+    }
 }

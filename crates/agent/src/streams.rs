@@ -72,6 +72,10 @@ impl SessionStreams {
                 match tokio::time::timeout(timeout, opened).await {
                     Ok(Ok(target)) => Ok(target),
                     Ok(Err(error)) => Err((code_of(&error, &request.target), error_chain(&error))),
+                    Err(_) if matches!(request.target, StreamTarget::Exec(_)) => Err((
+                        Code::OutcomeUnknown,
+                        "the program did not start in time".to_owned(),
+                    )),
                     Err(_) => Err((Code::PortUnreachable, "the session does not answer".to_owned())),
                 }
             };
@@ -213,6 +217,8 @@ fn code_of(error: &RuntimeError, target: &StreamTarget) -> Code {
         | RuntimeError::GenerationNotFound { .. }
         | RuntimeError::WrongState { .. } => Code::WrongState,
         RuntimeError::PortUnreachable { .. } => Code::PortUnreachable,
+        // The engine may have started the program, so the node must not repeat the request.
+        RuntimeError::Engine { .. } if matches!(target, StreamTarget::Exec(_)) => Code::OutcomeUnknown,
         RuntimeError::Fence(_)
         | RuntimeError::InvalidSpec { .. }
         | RuntimeError::StartFailed { .. }

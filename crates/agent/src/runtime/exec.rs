@@ -15,6 +15,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::oneshot;
 use tokio_util::io::ReaderStream;
 
+use super::RuntimeError;
+
 /// Lines of a log, in pieces of any size. Each line begins with a [`LogTime`](regent_types::LogTime) and a space.
 pub type LogStream = BoxStream<'static, io::Result<Bytes>>;
 /// Output of a program, from [`Channel::Stdout`] and [`Channel::Stderr`].
@@ -32,9 +34,11 @@ pub const SIGNAL_BASE: i32 = 128;
 const READ_BYTES: usize = 32 << 10;
 /// Maximum length of a process id with its line break.
 const MAX_PID_BYTES: usize = 12;
+/// Maximum pieces of standard error that may arrive before the process id. The two outputs have no common order.
+const MAX_EARLY_PIECES: usize = 256;
 
-/// Prints the process id to standard error, and becomes the program.
-const START: &str = r#"echo "$$" >&2; exec "$@""#;
+/// Prints the process id, and becomes the program.
+const START: &str = r#"echo "$$"; exec "$@""#;
 /// Starts the program in the background, unless it does not exist.
 const START_DETACHED: &str = r#"command -v "$1" >/dev/null || { echo "$1: not found" >&2; exit 127; }
 "$@" </dev/null >/dev/null 2>&1 &"#;
@@ -92,36 +96,43 @@ fn script(script: &str, arguments: &[String]) -> Vec<String> {
         .collect()
 }
 
-/// Takes the process id from the start of the output. Returns `None` and the complete output if the shell could not be
-/// started.
-pub async fn take_pid(mut output: ProgramOutput) -> (Option<u32>, ProgramOutput) {
-    let mut received = BytesMut::new();
-    let mut items = Vec::new();
-    let pid = loop {
-        let item = output.next().await;
-        let Some(Ok((channel, bytes))) = &item else {
-            items.extend(item);
-            break None;
-        };
-        received.extend_from_slice(bytes);
-        if let Some(end) = received.iter().position(|byte| *byte == b'\n') {
-            let line = std::str::from_utf8(&received[..end]).unwrap_or_default();
-            let pid = line.trim_end().parse().ok();
-            let rest = received.split_off(end + 1).freeze();
-            match pid {
-                Some(_) if rest.is_empty() => items.clear(),
-                Some(_) => items = vec![Ok((*channel, rest))],
-                None => items.extend(item),
-            }
-            break pid;
-        }
-        let is_pid = received.len() <= MAX_PID_BYTES;
-        items.extend(item);
-        if !is_pid {
-            break None;
-        }
+/// Takes the process id from the start of standard output, and returns it with the remaining output. Returns `None` if the
+/// shell could not be started.
+///
+/// After an error, the program may be running and must not be started again.
+pub async fn take_pid(mut output: ProgramOutput) -> Result<Option<(u32, ProgramOutput)>, RuntimeError> {
+    let failed = |error: io::Error| RuntimeError::Engine {
+        what: "cannot read the output of the program".to_owned(),
+        retryable: false,
+        source: error.into(),
     };
-    (pid, stream::iter(items).chain(output).boxed())
+    let mut stdout = BytesMut::new();
+    let mut early = Vec::new();
+    while let Some((channel, bytes)) = output.next().await.transpose().map_err(failed)? {
+        if channel == Channel::Stderr {
+            if early.len() == MAX_EARLY_PIECES {
+                return Err(failed(io::Error::other("the shell did not print its process id")));
+            }
+            early.push(Ok((channel, bytes)));
+            continue;
+        }
+        stdout.extend_from_slice(&bytes);
+        if let Some(end) = stdout.iter().position(|byte| *byte == b'\n') {
+            let pid = String::from_utf8_lossy(&stdout.split_to(end + 1))
+                .trim_end()
+                .parse();
+            if !stdout.is_empty() {
+                early.push(Ok((channel, stdout.freeze())));
+            }
+            return Ok(pid
+                .ok()
+                .map(|pid| (pid, stream::iter(early).chain(output).boxed())));
+        }
+        if stdout.len() > MAX_PID_BYTES {
+            break;
+        }
+    }
+    Ok(None)
 }
 
 /// Returns the output of a program from one of its pipes.
@@ -144,30 +155,31 @@ mod tests {
 
     use super::*;
 
-    fn output(pieces: &[&'static str]) -> ProgramOutput {
-        let pieces: Vec<_> = pieces
-            .iter()
-            .map(|piece| Ok((Channel::Stderr, Bytes::from_static(piece.as_bytes()))))
-            .collect();
-        stream::iter(pieces).boxed()
-    }
-
     #[tokio::test]
     async fn pid_is_taken_from_the_output() {
+        use Channel::{Stderr, Stdout};
         for (pieces, expected) in [
-            (vec!["12\n"], (Some(12), "")),
-            (vec!["1", "2\r\nerr", "or"], (Some(12), "error")),
-            (vec!["no such file"], (None, "no such file")),
-            (vec!["no\nshell\n"], (None, "no\nshell\n")),
-            (vec![], (None, "")),
+            (vec![(Stdout, "12\n")], Some("12:")),
+            (
+                vec![(Stdout, "1"), (Stdout, "2\r\nout"), (Stdout, "put")],
+                Some("12:output"),
+            ),
+            (vec![(Stderr, "7\n"), (Stdout, "12\n")], Some("12:7\n")),
+            (vec![(Stderr, "early\n"), (Stdout, "12\n")], Some("12:early\n")),
+            (vec![(Stdout, "no such file or directory")], None),
+            (vec![(Stdout, "no\nshell\n")], None),
+            (vec![], None),
         ] {
-            let (pid, rest) = take_pid(output(&pieces)).await;
-            let rest: Vec<u8> = rest
-                .flat_map(|item| stream::iter(item.unwrap().1))
-                .collect()
-                .await;
-            assert_eq!((pid, std::str::from_utf8(&rest).unwrap()), expected, "{pieces:?}");
+            let output = stream::iter(pieces.clone()).map(|(channel, text)| Ok((channel, Bytes::from(text))));
+            let mut taken = None;
+            if let Some((pid, rest)) = take_pid(output.boxed()).await.unwrap() {
+                let rest = rest.map(|piece| piece.unwrap().1.to_vec()).concat().await;
+                taken = Some(format!("{pid}:{}", String::from_utf8_lossy(&rest)));
+            }
+            assert_eq!(taken.as_deref(), expected, "{pieces:?}");
         }
+        let broken = stream::iter([Err(io::ErrorKind::ConnectionReset.into())]);
+        assert!(take_pid(broken.boxed()).await.is_err());
     }
 
     #[test]
@@ -175,7 +187,7 @@ mod tests {
         let run = |command: Vec<String>| Command::new(&command[0]).args(&command[1..]).output().unwrap();
         let words = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
         let started = run(in_shell(&words("printf %s a$b")));
-        assert_eq!(started.stdout, b"a$b");
+        assert!(started.stdout.ends_with(b"\na$b"));
         let request = |command: &str| ExecRequest {
             command: words(command),
             tty: false,

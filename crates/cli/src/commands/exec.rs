@@ -3,6 +3,7 @@
 //! Exits with the code of the program, as `docker exec` does: 125 if Regent failed, 126 if the program cannot be executed, 127
 //! if it does not exist, and 128 plus the number of a signal that killed it.
 
+use std::convert::Infallible;
 use std::io::{IsTerminal as _, Read as _, stdin};
 use std::process::ExitCode;
 
@@ -91,14 +92,16 @@ async fn execute(args: ExecArgs, global: &GlobalOptions) -> anyhow::Result<u8> {
         stdin: args.interactive,
         detach: args.detach,
     };
-    let signals = Signals::new()?;
+    let (signals, repeated) = (Signals::new()?, Signals::new()?.repeated());
     let resized = signal(SignalKind::window_change())?;
     let socket = client.exec(&args.name, &program).await?;
     let _raw = if args.tty { RawTerminal::enter()? } else { None };
     let (sink, messages) = socket.split();
     tokio::select! {
         received = receive(messages) => received,
-        sent = send(sink, signals, args.interactive, args.tty.then_some(resized)) => sent,
+        // If sending fails, output and exit code may still arrive. Otherwise `receive` reports the broken connection.
+        Ok(never) = send(sink, signals, args.interactive, args.tty.then_some(resized)) => match never {},
+        number = repeated => Ok(128 + number),
     }
 }
 
@@ -133,18 +136,17 @@ async fn print(to: &mut (impl AsyncWrite + Unpin), content: &[u8]) -> Result<(),
     Ok(to.flush().await?)
 }
 
-/// Sends input, signals and the size of the terminal. Returns only after an error, or if the same signal arrives twice.
+/// Sends input, signals and the size of the terminal. Returns only after an error.
 async fn send(
     mut sink: SplitSink<WebSocket, Message>,
     mut signals: Signals,
     is_interactive: bool,
     mut resized: Option<Signal>,
-) -> anyhow::Result<u8> {
+) -> anyhow::Result<Infallible> {
     let mut input = is_interactive.then(read_input);
     if resized.is_some() {
         send_size(&mut sink).await?;
     }
-    let mut last_signal = None;
     loop {
         tokio::select! {
             piece = next_piece(&mut input) => if let Some(piece) = piece {
@@ -153,12 +155,7 @@ async fn send(
                 input = None;
                 send_message(&mut sink, Channel::Close, &[Channel::Stdin.number()]).await?;
             },
-            (name, number) = signals.next() => {
-                if last_signal.replace(number) == Some(number) {
-                    return Ok(128 + number);
-                }
-                send_message(&mut sink, Channel::Signal, name.as_bytes()).await?;
-            }
+            (name, _) = signals.next() => send_message(&mut sink, Channel::Signal, name.as_bytes()).await?,
             () = next_size(&mut resized) => send_size(&mut sink).await?,
         }
     }
@@ -236,6 +233,17 @@ impl Signals {
             hang_up: signal(SignalKind::hangup())?,
             quit: signal(SignalKind::quit())?,
         })
+    }
+
+    /// Returns the number of a signal once it has arrived twice in a row.
+    async fn repeated(mut self) -> u8 {
+        let mut last = None;
+        loop {
+            let (_, number) = self.next().await;
+            if last.replace(number) == Some(number) {
+                return number;
+            }
+        }
     }
 
     /// Returns the name and number of the next signal.

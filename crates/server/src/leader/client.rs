@@ -9,6 +9,7 @@ use std::time::Duration;
 use regent_raft::{CallError, Node, ReadError};
 use regent_state::record::WaiterLocation;
 use regent_types::frame::StreamOpenFrame;
+use regent_types::stream::StreamTarget;
 use regent_types::{AgentId, Epoch, LeaseName, NodeId, SessionName, Token};
 use tokio::time::Instant;
 
@@ -158,6 +159,7 @@ impl LeaderClient {
         epoch: Epoch,
         frame: &StreamOpenFrame,
     ) -> Result<(), StreamRequestError> {
+        let starts_program = matches!(frame.target, StreamTarget::Exec(_));
         let frame = serde_json::to_string(frame).expect("a frame has only string keys");
         let request = LeaderRequest::OpenStream(agent, epoch, frame);
         match self
@@ -166,6 +168,8 @@ impl LeaderClient {
         {
             Ok(Some(LeaderResponse::Done)) => Ok(()),
             Ok(Some(LeaderResponse::Unsupported)) => Err(StreamRequestError::Unsupported),
+            // The agent may have received the request. Waiting for its stream prevents a second start.
+            Ok(None) | Err(CallError::NoAnswer(_)) if starts_program => Ok(()),
             _ => Err(StreamRequestError::Disconnected),
         }
     }

@@ -30,6 +30,8 @@ use crate::http::query::Name;
 const MAX_MESSAGE_BYTES: usize = 1 << 20;
 /// Interval of pings while the program prints nothing. Load balancers close connections that are idle for a minute.
 const PING_INTERVAL: Duration = Duration::from_secs(25);
+/// Time for the client to read the remaining output after the end of the program.
+const CLOSE_TIMEOUT: Duration = Duration::from_mins(10);
 /// Maximum size of the command in bytes. The kernel accepts 2 MiB.
 const MAX_COMMAND_BYTES: usize = 128 << 10;
 
@@ -127,7 +129,8 @@ async fn serve(upgraded: OnUpgrade, program: RunningProgram) -> std::result::Res
                         continue;
                     };
                     client.record_copied(Sender::A, content.len());
-                    input.send(*channel, content).await?;
+                    // After an error, output and exit code may still wait to be read.
+                    let _ = input.send(*channel, content).await;
                 }
                 Message::Close(_) => break,
                 Message::Text(_) => {
@@ -148,13 +151,22 @@ async fn serve(upgraded: OnUpgrade, program: RunningProgram) -> std::result::Res
             let Some((channel, content)) = frame? else {
                 return Err(std::io::Error::other("the agent closed the connection").into());
             };
+            if content.is_empty() {
+                // A heartbeat: the program does not read its input, so only a write detects that the client is gone.
+                sink.send(Message::Ping(content)).await?;
+                continue;
+            }
             client.record_copied(Sender::B, content.len());
             let mut message = Vec::with_capacity(content.len() + 1);
             message.push(channel);
             message.extend_from_slice(&content);
             sink.send(Message::binary(message)).await?;
             if channel == Channel::Status.number() {
-                return sink.close().await;
+                sink.close().await?;
+                // `receive` ends first when the client closes. Closing with unread input would reset the connection, which
+                // discards output that is not sent yet.
+                tokio::time::sleep(CLOSE_TIMEOUT).await;
+                return Ok(());
             }
         }
     };

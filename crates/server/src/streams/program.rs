@@ -9,7 +9,7 @@ use tokio::io::{ReadHalf, WriteHalf};
 
 use super::broker::{SessionStream, SessionTarget};
 use super::clients::StreamClient;
-use super::readiness::{describe, session_of};
+use super::readiness::describe;
 use crate::api_error::{ApiError, Result};
 use crate::app::AppState;
 use crate::auth::AuthenticatedCaller;
@@ -29,7 +29,8 @@ pub(super) async fn start(
     request: ExecRequest,
     purpose: String,
 ) -> Result<RunningProgram> {
-    let session = session_of(app, caller, name).await?;
+    // Linearizable, because the local state may be stale right after `session create --wait`.
+    let session = caller.session(&app.read().await?.state, name)?.clone();
     if session.state.kind() != SessionState::Running {
         let hint = match session.state.kind() {
             SessionState::Hibernated => "; wake it first",
