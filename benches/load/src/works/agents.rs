@@ -44,30 +44,21 @@ pub(super) async fn run(cluster: &Cluster, settings: &Settings) -> anyhow::Resul
     register_all(regent, count).await?;
     cluster.settle(settings.settle).await;
     let registered = resident();
-    let (mut agents, failed) = connect_all(regent, count).await?;
-    until("all agents", async || {
-        failed.check()?;
-        let online = online(regent).await?;
-        Ok(online >= count as u64)
-    })
-    .await?;
+    let agents = Connected::start(regent, count).await?;
     cluster.settle(settings.settle).await;
     let logged = last_log_index(regent).await?;
     let begin = Instant::now();
     let used = load::measure_usage(cluster, begin, begin + settings.agents_for).await?;
     let entries = last_log_index(regent).await? - logged;
     let connected = resident();
-    let still = online(regent).await?;
-    failed.check()?;
+    let failure = agents.failure(regent).await?;
     let mut values = Values::new();
     let kb = |mb: f64| mb.max(0.0) * 1000.0 / count as f64;
     values.insert(Metric::AgentKb, kb(connected - registered));
     values.insert(Metric::AgentKbAll, kb(connected - before));
     values.insert(Metric::LogEntries, entries as f64 * 60.0 / used.seconds);
     used.write(&mut values);
-    agents.abort_all();
-    while agents.join_next().await.is_some() {}
-    let failure = (still < count as u64).then(|| format!("{} agents went offline", count as u64 - still));
+    agents.stop(regent).await?;
     Ok(vec![RowResult {
         row: 0,
         values,
@@ -75,12 +66,58 @@ pub(super) async fn run(cluster: &Cluster, settings: &Settings) -> anyhow::Resul
     }])
 }
 
+/// Connected agents without sessions.
+pub(super) struct Connected {
+    tasks: JoinSet<()>,
+    failed: Failed,
+    /// Number of online agents without and with these.
+    others: u64,
+    total: u64,
+}
+
+impl Connected {
+    /// Connects the first `count` registered agents, and waits until they are online.
+    pub(super) async fn start(regent: &Regent, count: usize) -> anyhow::Result<Self> {
+        let others = online(regent).await?;
+        let total = others + count as u64;
+        let (tasks, failed) = connect_all(regent, count).await?;
+        until("all agents", async || {
+            failed.check()?;
+            Ok(online(regent).await? >= total)
+        })
+        .await?;
+        Ok(Self {
+            tasks,
+            failed,
+            others,
+            total,
+        })
+    }
+
+    /// Returns a message if agents went offline.
+    pub(super) async fn failure(&self, regent: &Regent) -> anyhow::Result<Option<String>> {
+        self.failed.check()?;
+        let offline = self.total.saturating_sub(online(regent).await?);
+        Ok((offline > 0).then(|| format!("{offline} agents went offline")))
+    }
+
+    /// Closes the connections, and waits until the agents are offline.
+    pub(super) async fn stop(mut self, regent: &Regent) -> anyhow::Result<()> {
+        self.tasks.shutdown().await;
+        until(
+            "offline agents",
+            async || Ok(online(regent).await? <= self.others),
+        )
+        .await
+    }
+}
+
 fn id(number: usize) -> String {
     format!("bench-many-{number}")
 }
 
 /// Registers the agents. All of them connect with the admin's token.
-async fn register_all(regent: &Regent, count: usize) -> anyhow::Result<()> {
+pub(super) async fn register_all(regent: &Regent, count: usize) -> anyhow::Result<()> {
     let mut tasks = JoinSet::new();
     for task in 0..CONCURRENCY.min(count) {
         let mut connection = regent.connect(task % MEMBERS).await?;

@@ -1,14 +1,14 @@
-//! Growth of costs with the number of sessions: the same measurements with 1 %, 10 % and all of the records.
+//! Growth of costs with the number of sessions and agents: the same measurements with 1 %, 10 % and all of them.
 
 use std::time::Instant;
 
-use anyhow::ensure;
+use anyhow::{bail, ensure};
 
 use super::memory::member_mb;
 use super::observe::{data_mb, metric_value, snapshot_bytes};
 use super::result::RowResult;
 use super::settings::Settings;
-use super::{read, restart, write};
+use super::{agents, read, restart, write};
 use crate::cluster::regent::{Regent, call};
 use crate::cluster::{Cluster, MEMBERS};
 use crate::measure::Metric;
@@ -16,6 +16,8 @@ use crate::measure::Metric;
 const CLIENTS: usize = 64;
 /// Maximum number of runs until the nodes write a snapshot. They write one of a million sessions after 500,000 entries.
 const MAX_RUNS: usize = 20;
+/// One more agent is registered for this many sessions. The limit on open files allows only some of them to connect.
+const SESSIONS_PER_IDLE_AGENT: usize = 10;
 
 /// Returns the number of sessions for a part of all records.
 pub(super) fn count(settings: &Settings, part: usize) -> usize {
@@ -28,30 +30,34 @@ pub(super) async fn run(
     settings: &Settings,
 ) -> anyhow::Result<Vec<RowResult>> {
     cluster.prepare(count(settings, part)).await?;
+    let Cluster::Regent(regent) = &*cluster else {
+        bail!("etcd has no sessions and agents");
+    };
+    let registered = count(settings, part) / SESSIONS_PER_IDLE_AGENT;
+    agents::register_all(regent, registered).await?;
+    let connected = agents::Connected::start(regent, registered.min(settings.agents / part)).await?;
     cluster.settle(settings.settle).await;
-    let before = snapshots(cluster).await?;
+    let before = snapshots(regent).await?;
     // Rate, latencies and CPU usage are those of the writes.
     let mut results = write::run(cluster, CLIENTS, settings).await?;
-    let mut after = snapshots(cluster).await?;
-    if let Cluster::Regent(_) = cluster {
-        // The latencies must be those of writes during a snapshot.
-        for _ in 1..MAX_RUNS {
-            if after.count > before.count {
-                break;
-            }
-            results = write::run(cluster, CLIENTS, settings).await?;
-            after = snapshots(cluster).await?;
+    let mut after = snapshots(regent).await?;
+    // The latencies must be those of writes during a snapshot.
+    for _ in 1..MAX_RUNS {
+        if after.count > before.count {
+            break;
         }
+        results = write::run(cluster, CLIENTS, settings).await?;
+        after = snapshots(regent).await?;
     }
     cluster.settle(settings.settle).await;
     let member = member_mb(cluster)?;
     let data = data_mb(cluster)?;
     let reads = read::run(cluster, CLIENTS, false, settings).await?;
     cluster.settle(settings.settle).await;
-    let list = match cluster {
-        Cluster::Regent(regent) => Some(list_ms(regent).await?),
-        Cluster::Etcd(_) => None,
-    };
+    let list = list_ms(regent).await?;
+    let offline = connected.failure(regent).await?;
+    connected.stop(regent).await?;
+    cluster.settle(settings.settle).await;
     let follower = (cluster.leader().await? + 1) % MEMBERS;
     let ready = restart::one(cluster, follower).await?;
     cluster.ready().await?;
@@ -60,7 +66,8 @@ pub(super) async fn run(
         values.insert(Metric::MemberMb, member);
         values.insert(Metric::DataMb, data);
         values.insert(Metric::Ready, ready);
-        values.extend(list.map(|ms| (Metric::ListMs, ms)));
+        values.insert(Metric::ListMs, list);
+        result.failure = result.failure.take().or_else(|| offline.clone());
         if after.count > before.count {
             let mean = (after.seconds - before.seconds) / (after.count - before.count);
             values.insert(Metric::SnapshotMs, mean * 1000.0);
@@ -102,14 +109,12 @@ struct Snapshots {
     bytes: u64,
 }
 
-async fn snapshots(cluster: &Cluster) -> anyhow::Result<Snapshots> {
+async fn snapshots(regent: &Regent) -> anyhow::Result<Snapshots> {
     let mut all = Snapshots::default();
-    if let Cluster::Regent(regent) = cluster {
-        for (n, member) in regent.members.iter().enumerate() {
-            all.count += of_node(regent, n, "count").await?;
-            all.seconds += of_node(regent, n, "sum").await?;
-            all.bytes = all.bytes.max(snapshot_bytes(&member.data));
-        }
+    for (n, member) in regent.members.iter().enumerate() {
+        all.count += of_node(regent, n, "count").await?;
+        all.seconds += of_node(regent, n, "sum").await?;
+        all.bytes = all.bytes.max(snapshot_bytes(&member.data));
     }
     Ok(all)
 }
