@@ -20,6 +20,7 @@ use crate::error::{engine_error, message};
 
 /// Size of the pieces in which output is read.
 const READ_BYTES: usize = 32 << 10;
+const START_FAILED: &str = "cannot start a program in the session";
 
 impl Backend {
     /// Starts a program in the container of a running session.
@@ -37,6 +38,7 @@ impl Backend {
         let (pid, (exec, stdin, output)) = if let Some((pid, output)) = take_pid(output).await? {
             (Some(pid), (exec, stdin, output))
         } else {
+            self.ensure_not_started(&exec).await?;
             // Without a shell, the program runs, but it receives no signals.
             let started = self.start_exec(&container.id, request, request.command.clone());
             (None, started.await?)
@@ -60,13 +62,30 @@ impl Backend {
         })
     }
 
+    /// Fails unless the engine could not start a program. Its output also ends if the connection is lost.
+    async fn ensure_not_started(&self, exec: &str) -> Result<(), RuntimeError> {
+        let inspected = self
+            .docker
+            .inspect_exec(exec)
+            .await
+            .map_err(engine_error(START_FAILED))?;
+        if inspected.exit_code.is_some_and(|code| code != 0) && inspected.pid.is_none_or(|pid| pid == 0) {
+            return Ok(());
+        }
+        Err(RuntimeError::Engine {
+            what: START_FAILED.to_owned(),
+            retryable: false,
+            source: "/bin/sh did not print its process id; the program may be running".into(),
+        })
+    }
+
     async fn start_exec(
         &self,
         container: &str,
         request: &ExecRequest,
         command: Vec<String>,
     ) -> Result<(String, Box<dyn AsyncWrite + Send + Unpin>, ProgramOutput), RuntimeError> {
-        let failed = || engine_error("cannot start a program in the session");
+        let failed = || engine_error(START_FAILED);
         let options = CreateExecOptions {
             attach_stdin: Some(request.stdin),
             attach_stdout: Some(true),

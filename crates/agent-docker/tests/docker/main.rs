@@ -22,6 +22,7 @@ macro_rules! engine {
 mod agent;
 mod concurrency;
 mod engine_faults;
+mod programs;
 mod pull;
 mod registry;
 mod sessions;

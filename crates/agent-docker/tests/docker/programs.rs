@@ -1,0 +1,39 @@
+//! Programs in containers without a working shell.
+
+use futures::StreamExt as _;
+use regent_agent::runtime::Runtime as _;
+use regent_types::stream::ExecRequest;
+
+use crate::agent::{SLEEP, TestAgent, spec, stop};
+
+/// A program was started twice if the output of its shell ended before the process id.
+#[tokio::test(flavor = "multi_thread")]
+async fn program_starts_once_without_a_working_shell() {
+    let engine = engine!("program_starts_once_without_a_working_shell");
+    let agent = TestAgent::new(engine, "no-shell");
+    let runtime = agent.open().await;
+    let session = spec(&agent.id, "no-shell-1", SLEEP);
+    runtime.start(&session).await.unwrap();
+    let container = agent.container("no-shell-1");
+    let as_root = |script| engine.docker(&["exec", "--user", "0", &container, "ash", "-c", script]);
+    let request = ExecRequest {
+        command: ["ash", "-c", "echo started >> /tmp/starts; exit 3"]
+            .map(str::to_owned)
+            .into(),
+        tty: false,
+        stdin: false,
+        detach: false,
+    };
+    let exec = || runtime.exec(&session.session, session.generation, &request);
+
+    as_root("rm /bin/sh");
+    let program = exec().await.unwrap();
+    assert_eq!(program.output.count().await, 0);
+    assert_eq!(program.exit.await, Ok(3));
+    assert_eq!(as_root("wc -l < /tmp/starts"), "1");
+
+    as_root(r#"printf '#!/bin/ash\nexec ash "$@" > /dev/null\n' > /bin/sh; chmod a+rx /bin/sh"#);
+    assert!(exec().await.is_err());
+    assert_eq!(as_root("wc -l < /tmp/starts"), "2");
+    stop(&runtime, &session).await;
+}
