@@ -8,8 +8,8 @@ use futures::stream::{self, StreamExt as _};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Status;
 use kube::api::{AttachParams, AttachedProcess, TerminalSize as KubernetesSize};
 use regent_agent::runtime::exec::{
-    CANNOT_EXECUTE, NOT_FOUND, ProgramControl, ProgramOutput, StartedProgram, in_shell, kill, output_of,
-    take_pid,
+    CANNOT_EXECUTE, NOT_FOUND, ProgramControl, ProgramExit, ProgramOutput, StartedProgram, in_shell, kill,
+    output_of, take_pid,
 };
 use regent_agent::runtime::{Generation, RuntimeError};
 use regent_types::SessionName;
@@ -17,7 +17,7 @@ use regent_types::exec::{Channel, TerminalSize};
 use regent_types::stream::ExecRequest;
 use tokio::io::AsyncWrite;
 
-use crate::api::{ApiError, NamespaceClient};
+use crate::api::NamespaceClient;
 use crate::backend::Backend;
 use crate::input;
 use crate::names::CONTAINER;
@@ -38,32 +38,33 @@ impl Backend {
     ) -> Result<StartedProgram, RuntimeError> {
         let workload = self.existing_workload(session, generation).await?;
         let pod = running_pod(&workload, session, "start a program in")?;
-        let failed =
-            |error: ApiError| error.with_context(format!("cannot start a program in pod {}", pod.name));
-        let has_parts = request.stdin && !request.tty;
-        let command = if has_parts {
-            input::from_parts(&request.command)
+        let (client, pod) = (&self.client, &pod.name);
+        let writer = if request.stdin && !request.tty {
+            start_shell(client, pod, request, input::writer()).await?
         } else {
-            in_shell(&request.command)
+            None
         };
-        let started = start(&self.client, &pod.name, request, command);
-        let (mut process, output) = started.await.map_err(failed)?;
-        let (pid, (mut process, output)) = if let Some((pid, output)) = take_pid(output).await? {
-            (Some(pid), (process, output))
+        let shell = if let Some((writer, ..)) = &writer {
+            let without_input = ExecRequest {
+                stdin: false,
+                ..request.clone()
+            };
+            start_shell(
+                client,
+                pod,
+                &without_input,
+                input::reader(*writer, &request.command),
+            )
+            .await?
         } else {
-            // The output also ends if the connection is lost. Only a status proves that the program is not running.
-            let status = process.take_status().expect("not taken before").await;
-            exit_code(status).map_err(|error| RuntimeError::Engine {
-                what: format!("cannot start a program in pod {}", pod.name),
-                retryable: false,
-                source: error.into(),
-            })?;
-            // Without a shell, the program runs, but it receives no signals. Before Kubernetes 1.30, the connection also ends
-            // with the input.
-            let started = start(&self.client, &pod.name, request, request.command.clone());
-            (None, started.await.map_err(failed)?)
+            start_shell(client, pod, request, in_shell(&request.command)).await?
         };
-        let stdin = process.stdin().filter(|_| request.stdin);
+        let (pid, (mut process, output)) = match shell {
+            Some((pid, process, output)) => (Some(pid), (process, output)),
+            // Without a shell, the program runs, but it receives no signals.
+            None => (None, start(client, pod, request, request.command.clone()).await?),
+        };
+        let stdin = process.stdin();
         let size = process.terminal_size();
         let status = process.take_status().expect("taken only here");
         let process = Arc::new(process);
@@ -75,20 +76,17 @@ impl Backend {
             exit_code(status)
         };
         let exit = exit.boxed().shared();
-        let stdin = stdin.map(|stdin| -> Box<dyn AsyncWrite + Send + Unpin> {
-            if has_parts && pid.is_some() {
-                Box::new(input::send_parts(stdin, exit.clone()))
-            } else {
-                Box::new(stdin)
-            }
-        });
+        let stdin = match (writer, pid) {
+            (Some((_, writer, _)), Some(pid)) => Some(input_through(writer, pid, exit.clone())),
+            _ => stdin.map(|stdin| Box::new(stdin) as _),
+        };
         Ok(StartedProgram {
             stdin,
             output,
             exit,
             control: Box::new(Control {
                 client: self.client.clone(),
-                pod: pod.name.clone(),
+                pod: pod.clone(),
                 pid,
                 size: size.map(tokio::sync::Mutex::new),
                 _process: process,
@@ -97,12 +95,50 @@ impl Backend {
     }
 }
 
+/// Returns the input of a program that reads from a writer. Closes the connection of the writer when one of them ends.
+fn input_through(
+    mut writer: AttachedProcess,
+    program: u32,
+    exit: ProgramExit,
+) -> Box<dyn AsyncWrite + Send + Unpin> {
+    let stdin = writer.stdin().expect("the writer has an input");
+    let ended = async move {
+        let status = writer.take_status().expect("taken only here");
+        tokio::select! {
+            _ = exit => {}
+            _ = status => {}
+        }
+    };
+    Box::new(input::send_parts(stdin, program, ended))
+}
+
+/// Starts a script that prints its process id. Returns `None` if the image cannot run it.
+async fn start_shell(
+    client: &NamespaceClient,
+    pod: &str,
+    request: &ExecRequest,
+    command: Vec<String>,
+) -> Result<Option<(u32, AttachedProcess, ProgramOutput)>, RuntimeError> {
+    let (mut process, output) = start(client, pod, request, command).await?;
+    if let Some((pid, output)) = take_pid(output).await? {
+        return Ok(Some((pid, process, output)));
+    }
+    // The output also ends if the connection is lost. Only a status proves that the program is not running.
+    let status = process.take_status().expect("not taken before").await;
+    exit_code(status).map_err(|error| RuntimeError::Engine {
+        what: format!("cannot start a program in pod {pod}"),
+        retryable: false,
+        source: error.into(),
+    })?;
+    Ok(None)
+}
+
 async fn start(
     client: &NamespaceClient,
     pod: &str,
     request: &ExecRequest,
     command: Vec<String>,
-) -> Result<(AttachedProcess, ProgramOutput), ApiError> {
+) -> Result<(AttachedProcess, ProgramOutput), RuntimeError> {
     let params = AttachParams {
         container: Some(CONTAINER.to_owned()),
         stdin: request.stdin,
@@ -114,7 +150,10 @@ async fn start(
         max_stdout_buf_size: Some(BUFFER_BYTES),
         max_stderr_buf_size: Some(BUFFER_BYTES),
     };
-    let mut process = client.exec(pod, command, &params).await?;
+    let mut process = client
+        .exec(pod, command, &params)
+        .await
+        .map_err(|error| error.with_context(format!("cannot start a program in pod {pod}")))?;
     let output = stream::select(
         output_of(process.stdout(), Channel::Stdout),
         output_of(process.stderr(), Channel::Stderr),

@@ -1,57 +1,76 @@
-//! Input of programs, with its end.
+//! Sends the input of a program over a second connection, to a shell in the pod that writes it into a pipe.
 //!
-//! Before Kubernetes 1.30, the API server cannot close the input of a program without closing the whole connection, and the
-//! exit code is lost. So the input is sent in parts, each after a line with its size, and a shell in the pod passes them on.
+//! The connection of the program itself is not suitable:
+//! - Before Kubernetes 1.30, the end of the input closes it, and the exit code is lost.
+//! - If the program exits with unread input, the connection is reset, and the last output is lost.
+//! - kube reads no output while it waits to send input, which deadlocks programs such as `gunzip`.
+//!
+//! The shell receives a line with the process id of the program. Parts of the input follow, each after a line with its size.
 //! A part of size 0 ends the input.
 
 use std::io;
 
+use regent_agent::runtime::exec::script;
 use tokio::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, DuplexStream};
 
 /// Size of the largest part. The shell starts a program for each part, so small parts are slow.
 const MAX_PART_BYTES: usize = 256 << 10;
-/// Passes the parts on to the program in its arguments. Prints its process id first, unless the image has no
-/// `dd`. Signals are sent to the process group: the shell and `dd` do nothing, so that the program decides about its end.
-const PASS_ON: &str = r#"
-command -v dd > /dev/null || exit 127
+/// Runs the script in its argument with a new pipe as input. The original input becomes descriptor 3.
+const WITH_PIPE: &str = r#"command -v dd > /dev/null || exit 127; exec 3<&0; : | /bin/sh -c "$1""#;
+/// Prints its process id, and writes the parts into the pipe. Kills the program if the connection is lost, so that it cannot
+/// succeed with incomplete input.
+const WRITE: &str = r#"
+exec 4> "/proc/$$/fd/0" <&3 2> /dev/null
 echo "$$"
-exec 3<&0
-trap : HUP INT QUIT TERM
-{
-  trap '' HUP INT QUIT TERM
-  while read -r size && [ "$size" -gt 0 ]; do
-    dd bs="$size" count=1 iflag=fullblock || exit
-  done <&3 2> /dev/null &
-} | "$@" 3<&-
+read -r program || exit
+while read -r size; do
+  [ "$size" != 0 ] || exit 0
+  dd bs="$size" count=1 iflag=fullblock >&4 || break
+done
+[ "/proc/$program/fd/0" -ef "/proc/$$/fd/4" ] && kill -s KILL "$program"
 "#;
+/// Opens the pipe of the writer, prints its process id, and becomes the program.
+const READ: &str = r#"exec < "/proc/$1/fd/4" || exit; shift; echo "$$"; exec "$@""#;
 
-/// Returns the command that starts a program with the input of [`send_parts`].
-pub(crate) fn from_parts(command: &[String]) -> Vec<String> {
-    let shell = ["/bin/sh", "-c", PASS_ON, "sh"].map(str::to_owned);
-    [&shell, command].concat()
+/// Returns the command that starts the writer of the pipe.
+pub(crate) fn writer() -> Vec<String> {
+    script(WITH_PIPE, &[WRITE.to_owned()])
 }
 
-/// Returns a writer for the input of a program that was started with [`from_parts`]. `ended` completes when the program ends.
+/// Returns the command that starts a program with input from the writer with this process id.
+pub(crate) fn reader(writer: u32, command: &[String]) -> Vec<String> {
+    script(READ, &[&[writer.to_string()], command].concat())
+}
+
+/// Returns the input of a program that was started with [`reader`]. Sends it to `stdin` of the writer until `ended` completes.
 pub(crate) fn send_parts(
     mut stdin: impl AsyncWrite + Send + Unpin + 'static,
-    ended: impl Future + Clone + Send + 'static,
+    program: u32,
+    ended: impl Future<Output = ()> + Send + 'static,
 ) -> DuplexStream {
     let (input, output) = tokio::io::duplex(MAX_PART_BYTES);
     tokio::spawn(async move {
-        let sent = tokio::select! {
-            _ = ended.clone() => return,
-            sent = copy(output, &mut stdin) => sent,
+        let send = async {
+            if let Err(error) = copy(output, &mut stdin, program).await {
+                tracing::debug!(%error, "a program no longer accepts input");
+            }
+            // The connection stays open, because parts may still be in flight.
+            std::future::pending().await
         };
-        if let Err(error) = sent {
-            tracing::debug!(%error, "a program no longer accepts input");
+        tokio::select! {
+            () = ended => {}
+            () = send => {}
         }
-        // Closing `stdin` would close the connection.
-        ended.await;
     });
     input
 }
 
-async fn copy(mut input: DuplexStream, stdin: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+async fn copy(
+    mut input: DuplexStream,
+    stdin: &mut (impl AsyncWrite + Unpin),
+    program: u32,
+) -> io::Result<()> {
+    stdin.write_all(format!("{program}\n").as_bytes()).await?;
     let mut part = vec![0; MAX_PART_BYTES];
     loop {
         let size = input.read(&mut part).await?;
@@ -66,43 +85,42 @@ async fn copy(mut input: DuplexStream, stdin: &mut (impl AsyncWrite + Unpin)) ->
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::process::ExitStatusExt as _;
     use std::process::Stdio;
 
-    use futures::FutureExt as _;
-    use tokio::process::{Child, Command};
+    use tokio::io::{AsyncBufReadExt as _, BufReader};
+    use tokio::process::{Child, ChildStdin, Command};
 
     use super::*;
 
-    async fn start(program: &[&str]) -> (Child, DuplexStream) {
-        let program: Vec<_> = program.iter().map(ToString::to_string).collect();
-        let command = from_parts(&program);
+    /// Starts a command, and reads the process id that it prints.
+    async fn spawn(command: &[String]) -> (Child, u32) {
         let mut child = Command::new(&command[0])
             .args(&command[1..])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            .stderr(Stdio::null())
-            .process_group(0)
             .spawn()
             .unwrap();
-        let pid = format!("{}\n", child.id().unwrap());
-        let mut printed = vec![0; pid.len()];
-        child
-            .stdout
-            .as_mut()
-            .unwrap()
-            .read_exact(&mut printed)
+        let mut pid = String::new();
+        BufReader::new(child.stdout.as_mut().unwrap())
+            .read_line(&mut pid)
             .await
             .unwrap();
-        assert_eq!(printed, pid.as_bytes());
-        let ended = futures::future::pending::<()>().shared();
-        let input = send_parts(child.stdin.take().unwrap(), ended);
-        (child, input)
+        (child, pid.trim().parse().unwrap())
+    }
+
+    /// Returns `cat`, its process id, and the input of its writer.
+    async fn start_cat() -> (Child, u32, ChildStdin) {
+        let (writer, pid) = spawn(&writer()).await;
+        let (child, pid) = spawn(&reader(pid, &["cat".to_owned()])).await;
+        (child, pid, writer.stdin.unwrap())
     }
 
     #[tokio::test]
     async fn program_receives_all_input_and_its_end() {
         let sent: Vec<u8> = (0..3_000_000_u32).map(|number| (number % 251) as u8).collect();
-        let (child, mut input) = start(&["cat"]).await;
+        let (child, pid, stdin) = start_cat().await;
+        let mut input = send_parts(stdin, pid, std::future::pending());
         let (output, ()) = tokio::join!(child.wait_with_output(), async {
             input.write_all(&sent).await.unwrap();
             input.shutdown().await.unwrap();
@@ -113,27 +131,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn program_ends_before_its_input_and_handles_signals() {
-        let (mut child, _input) = start(&[
-            "sh",
-            "-c",
-            "trap 'exit 7' TERM; echo ready; while :; do sleep 0.01; done",
-        ])
-        .await;
-        let mut ready = [0; 6];
-        child
-            .stdout
-            .as_mut()
-            .unwrap()
-            .read_exact(&mut ready)
-            .await
-            .unwrap();
-        let group = format!("-{}", child.id().unwrap());
-        let killed = Command::new("kill")
-            .args(["-s", "TERM", "--", &group])
-            .status()
-            .await;
-        assert!(killed.unwrap().success());
-        assert_eq!(child.wait().await.unwrap().code(), Some(7));
+    async fn incomplete_input_kills_the_program() {
+        for parts in ["", "2\nab", "9\nab"] {
+            let (mut child, pid, mut stdin) = start_cat().await;
+            stdin
+                .write_all(format!("{pid}\n{parts}").as_bytes())
+                .await
+                .unwrap();
+            drop(stdin);
+            assert_eq!(child.wait().await.unwrap().signal(), Some(9), "{parts:?}");
+        }
     }
 }

@@ -87,7 +87,8 @@ pub fn kill(pid: u32, signal: &str) -> Vec<String> {
     script(KILL, &[signal.to_owned(), pid.to_string()])
 }
 
-fn script(script: &str, arguments: &[String]) -> Vec<String> {
+/// Returns the command that runs a script with the shell of a container.
+pub fn script(script: &str, arguments: &[String]) -> Vec<String> {
     let shell = ["/bin/sh", "-c", script, "sh"];
     shell
         .into_iter()
