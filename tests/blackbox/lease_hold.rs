@@ -13,7 +13,7 @@ use std::time::Duration;
 use regent_client::clock::boot_ms;
 use regent_client::guard::validity_ms;
 use regent_client::{LeaderElector, LeadershipStatus};
-use regent_harness::{Dev, eventually, lacks, regent, send};
+use regent_harness::{Dev, eventually, lacks, on_path, regent, send};
 use regent_types::LeaseName;
 use rustix::process::Signal;
 
@@ -520,9 +520,4 @@ fn without_watchdog(processes: BTreeSet<Process>) -> BTreeSet<Process> {
         .into_iter()
         .filter(|process| !is_watchdog(process))
         .collect()
-}
-
-pub(crate) fn on_path(tool: &str) -> bool {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&path).any(|folder| Path::new(&folder).join(tool).exists())
 }

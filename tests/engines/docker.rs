@@ -95,6 +95,24 @@ async fn docker_session_opens_through_every_node() {
 
 #[tokio::test]
 #[ignore = "minutes: tests/suite engines"]
+async fn docker_programs_run_in_sessions() {
+    let Some(engine) = Engine::own("docker_programs_run_in_sessions") else {
+        return;
+    };
+    scenarios::programs_run_in_sessions(&engine).await;
+}
+
+#[tokio::test]
+#[ignore = "minutes: tests/suite engines"]
+async fn docker_logs_survive_failures() {
+    let Some(engine) = Engine::own("docker_logs_survive_failures") else {
+        return;
+    };
+    scenarios::logs_survive_failures(&engine).await;
+}
+
+#[tokio::test]
+#[ignore = "minutes: tests/suite engines"]
 async fn docker_commands_for_an_offline_agent_are_executed_later() {
     let name = "docker_commands_for_an_offline_agent_are_executed_later";
     let Some(engine) = Engine::own(name) else { return };

@@ -164,6 +164,22 @@ async fn kubernetes_session_opens_through_every_node() {
 }
 
 #[tokio::test]
+async fn kubernetes_programs_run_in_sessions() {
+    let Some(namespace) = Namespace::new("programs") else {
+        return;
+    };
+    scenarios::programs_run_in_sessions(&namespace).await;
+}
+
+#[tokio::test]
+async fn kubernetes_logs_survive_failures() {
+    let Some(namespace) = Namespace::new("logs") else {
+        return;
+    };
+    scenarios::logs_survive_failures(&namespace).await;
+}
+
+#[tokio::test]
 async fn kubernetes_slow_start_does_not_delay_others() {
     let Some(namespace) = Namespace::new("parallel") else {
         return;

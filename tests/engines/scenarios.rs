@@ -1,14 +1,13 @@
 //! Scenarios that every runtime must pass: StreamSpace's tests 3.1 and 3.2, a leader that is killed during starts,
 //! parallel starts, and connections to sessions.
 
-use std::process::Command;
 use std::time::Instant;
 
-use regent_harness::content::pass_through;
+use regent_harness::sessions::Scenarios;
 use regent_harness::{eventually, session_state};
-use regent_types::SessionName;
 use regent_types::agent::AgentStatus;
 use regent_types::session::{Session, SessionState};
+use serde_json::json;
 
 use crate::cluster::{Target, TestCluster, session_request};
 use crate::deployment::page_template;
@@ -194,71 +193,44 @@ pub(crate) async fn session_opens_through_every_node(target: &impl Target) {
         let page = request.send().await.unwrap().text().await.unwrap();
         assert_eq!(page.trim(), session.name.as_str(), "through node {}", node.id);
     }
-    for node in 0..3 {
-        programs_logs_and_files(&cluster, &session.name, node);
-    }
-    let cat = ["session", "exec", "-i", session.name.as_str(), "--", "cat"];
-    pass_through(cluster.dev.command_at(0, &cat), 1 << 30);
-    compare_exec(&cluster, target, &session.name);
     stop_sessions(&cluster, target, &[session]).await;
 }
 
-/// Uses everything inside a session through one node.
-fn programs_logs_and_files(cluster: &TestCluster, session: &SessionName, node: usize) {
-    let run = |args: &[&str]| {
-        let output = cluster
-            .dev
-            .command_at(node, &[&["session"], args].concat())
-            .output()
-            .unwrap();
-        let text = |bytes| String::from_utf8(bytes).unwrap();
-        (output.status.code(), text(output.stdout), text(output.stderr))
-    };
-    let (session, file) = (session.as_str(), cluster.dev.path().join(format!("file-{node}")));
-    std::fs::write(&file, "content").unwrap();
-    let script = "echo out; echo err >&2; echo \"logged $$\" >/proc/1/fd/1; exit 3";
-    let ended = run(&["exec", session, "--", "sh", "-c", script]);
-    assert_eq!(
-        ended,
-        (Some(3), "out\n".to_owned(), "err\n".to_owned()),
-        "through node {node}"
-    );
-    assert_eq!(run(&["exec", session, "--", "no-such-program"]).0, Some(127));
-    let log = run(&["logs", "--tail", "1", session]);
-    assert!(log.1.starts_with("logged "), "{log:?}");
-    let (local, remote) = (file.display().to_string(), format!("{session}:/tmp/copy"));
-    for (from, to) in [(&local, &remote), (&remote, &format!("{local}.copy"))] {
-        let copied = run(&["cp", from, to]);
-        assert_eq!(copied.0, Some(0), "{from} to {to}: {}", copied.2);
-    }
-    assert_eq!(
-        std::fs::read_to_string(file.with_extension("copy")).unwrap(),
-        "content"
-    );
+/// Users start programs in sessions, also in a terminal, and copy files.
+pub(crate) async fn programs_run_in_sessions(target: &impl Target) {
+    let scenarios = session_scenarios(target).await;
+    scenarios
+        .programs_run(|session| target.engine_exec(session))
+        .await;
+    scenarios.files_are_copied().await;
+    scenarios.shell_works_in_a_terminal().await;
 }
 
-/// Prints how long a program takes through a node without the agent, and with the client of the engine.
-fn compare_exec(cluster: &TestCluster, target: &impl Target, session: &SessionName) {
-    let median = |run: &dyn Fn() -> Command| {
-        let mut times: Vec<_> = (0..9)
-            .map(|_| {
-                let (mut command, started) = (run(), Instant::now());
-                assert!(command.output().unwrap().status.success());
-                started.elapsed()
-            })
-            .collect();
-        times.sort();
-        times[4]
-    };
-    let exec = ["session", "exec", session.as_str(), "--", "true"];
-    for node in 0..3 {
-        let time = median(&|| cluster.dev.command_at(node, &exec));
-        eprintln!("`session exec` through node {node}: {time:?}");
+/// Users read the logs of failed sessions, and follow those of running ones.
+pub(crate) async fn logs_survive_failures(target: &impl Target) {
+    let mut scenarios = session_scenarios(target).await;
+    scenarios.failed_session_shows_its_last_output().await;
+    scenarios.followed_log_survives_wake_and_failures(2).await;
+}
+
+async fn session_scenarios(target: &impl Target) -> Scenarios {
+    let mut cluster = TestCluster::with_single_agent(target, &[]).await;
+    // The agent of `regent dev` could run this template, too.
+    cluster.dev.kill_agent(0);
+    cluster
+        .dev
+        .agent_status(&cluster.dev.agent_id(), AgentStatus::Offline)
+        .await;
+    let mut spec = target.sleeper();
+    spec["defaultResources"] = json!({ "cpu": "300m", "memory": "32Mi" });
+    cluster.create_template("script", spec).await;
+    Scenarios {
+        dev: cluster.dev,
+        agent: cluster.agent,
+        process: cluster.processes[0],
+        template: "script",
+        folder: "/tmp",
     }
-    eprintln!(
-        "client of the engine: {:?}",
-        median(&|| target.engine_exec(session))
-    );
 }
 
 /// Creates `count` sessions of the template `sleeper` and waits until they run.

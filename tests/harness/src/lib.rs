@@ -4,7 +4,7 @@
 //! - [`tls::Cluster`] runs each node by a command of its own, with certificates.
 //! - [`network`] connects hosts by links that can be cut, [`strace`] observes and fails system calls, [`docker`] starts
 //!   a Docker engine, [`writers`] writes continuously, [`wire`] sends requests and frames without the client.
-//! - [`content`] is for large transfers.
+//! - [`content`] is for large transfers, and [`sessions`] has scenarios for all runtimes.
 //! - Tests wait for a condition with [`eventually`].
 //!
 //! Dropping a value ends all processes that it started. Functions panic on errors, as tests do.
@@ -21,6 +21,7 @@ mod dev;
 pub mod docker;
 pub mod network;
 mod process;
+pub mod sessions;
 pub mod strace;
 pub mod tls;
 mod tools;
@@ -36,7 +37,7 @@ pub use dev::{
     session_state,
 };
 pub use process::{end_processes_mentioning, is_alive, lifeline, processes_mentioning, send};
-pub use tools::lacks;
+pub use tools::{lacks, on_path};
 pub use wait::{WAIT_TIMEOUT, eventually, eventually_or};
 
 /// Returns the path of the `regent` binary that Cargo built with the running test.

@@ -18,3 +18,9 @@ pub fn lacks(need: &str, is_there: bool) -> bool {
     );
     true
 }
+
+/// Returns whether a program is in a folder of `PATH`.
+pub fn on_path(program: &str) -> bool {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    std::env::split_paths(&path).any(|folder| folder.join(program).is_file())
+}

@@ -1,0 +1,95 @@
+//! Scenarios for programs, files and logs of sessions. They use the command line, and every runtime must pass them.
+
+mod files;
+mod logs;
+mod programs;
+mod terminal;
+
+use std::process::Command;
+
+use regent_types::session::{Session, SessionState};
+use regent_types::{AgentId, SessionName};
+
+use crate::{Dev, session_state};
+
+/// Script that runs until SIGTERM, also as process 1 of a container.
+const IDLE: &str = "trap 'exit 0' TERM; sleep 100000 & wait";
+
+/// A cluster with an agent of the runtime under test.
+pub struct Scenarios {
+    pub dev: Dev,
+    pub agent: AgentId,
+    /// Index of the agent's process in `dev`.
+    pub process: usize,
+    /// Template for this agent with the command `sh -c`.
+    pub template: &'static str,
+    /// Writable folder in sessions.
+    pub folder: &'static str,
+}
+
+impl Scenarios {
+    /// Starts a cluster that runs sessions as processes.
+    pub fn with_processes() -> Self {
+        let dev = Dev::start();
+        Self {
+            agent: dev.agent_id(),
+            dev,
+            process: 0,
+            template: "shell-loop",
+            folder: ".",
+        }
+    }
+
+    /// Creates a session that runs a script, and waits for a state.
+    pub async fn start(&self, name: &str, script: &str, state: SessionState) -> Session {
+        let env = "GREETING=two words";
+        self.succeed(
+            0,
+            &[
+                "create",
+                self.template,
+                "--name",
+                name,
+                "--env",
+                env,
+                "--",
+                script,
+            ],
+        );
+        self.state(0, name, state).await
+    }
+
+    /// Waits until a node reports a state of a session.
+    async fn state(&self, node: usize, name: &str, state: SessionState) -> Session {
+        session_state(&self.dev.client_of(node), &SessionName::new(name).unwrap(), state).await
+    }
+
+    /// Returns a subcommand of `regent session` that uses one node.
+    fn command(&self, node: usize, args: &[&str]) -> Command {
+        self.dev.command_at(node, &[&["session"], args].concat())
+    }
+
+    /// Runs a subcommand, and returns its exit code, stdout and stderr.
+    fn run(&self, node: usize, args: &[&str]) -> (i32, String, String) {
+        let output = self.command(node, args).output().unwrap();
+        let text = |bytes| String::from_utf8(bytes).unwrap();
+        (
+            output.status.code().unwrap(),
+            text(output.stdout),
+            text(output.stderr),
+        )
+    }
+
+    /// Runs a subcommand that must succeed, and returns its stdout.
+    #[track_caller]
+    fn succeed(&self, node: usize, args: &[&str]) -> String {
+        let (code, stdout, stderr) = self.run(node, args);
+        assert_eq!(code, 0, "{args:?} through node {node}: {stderr}");
+        stdout
+    }
+
+    /// Runs a program in a session.
+    fn exec(&self, node: usize, session: &str, command: &[&str]) -> (i32, String, String) {
+        self.run(node, &[&["exec", session, "--"], command].concat())
+    }
+}
