@@ -166,7 +166,10 @@ impl Regent {
         while self.agents.len() < count {
             let id = format!("bench-{}", self.agents.len() + 1);
             let key = self.register_agent(&id, Agent::REGION).await?;
-            self.agents.push(Agent::start(self.addresses(), &id, key));
+            // Spreads the agents over the nodes. Real agents choose at random.
+            let mut addresses = self.addresses();
+            addresses.rotate_left(self.agents.len() % self.members.len());
+            self.agents.push(Agent::start(addresses, &id, key));
             for member in 0..self.members.len() {
                 until("the simulated agent", async || {
                     let agent = self
