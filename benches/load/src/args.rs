@@ -26,7 +26,7 @@ const AGENTS_TIME: Duration = Duration::from_secs(30);
 /// Exits with 1 if a request failed or a workload has no result. Missed goals do not change the exit code.
 #[derive(Debug, Parser)]
 pub(crate) struct Args {
-    /// Regent executable [default: release build of this workspace]
+    /// Regent executable [default: build this workspace with the profile `dist`]
     #[arg(long, value_name = "FILE")]
     pub(crate) regent: Option<PathBuf>,
     /// Additional argument for `regent server`, such as `--regent-arg=--snapshot-every=1000`. Can be repeated

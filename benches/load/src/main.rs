@@ -180,18 +180,18 @@ fn program(args: &Args, data: &Path) -> anyhow::Result<TempDir> {
     Ok(folder)
 }
 
-/// Builds the release of the workspace above.
+/// Builds Regent with the profile and the allocator of the container image.
 fn build() -> anyhow::Result<PathBuf> {
     let workspace = own("../..").canonicalize()?;
     let target = workspace.join("target");
     let status = std::process::Command::new("cargo")
         .args([
             "build",
-            "--release",
+            "--profile",
+            "dist",
             "--locked",
             "--package",
             "regent",
-            // Images and releases have it; it takes a fifth of the CPU time off a write.
             "--features",
             "jemalloc",
             "--target-dir",
@@ -201,7 +201,7 @@ fn build() -> anyhow::Result<PathBuf> {
         .status()
         .context("cargo")?;
     ensure!(status.success(), "Regent could not be built");
-    Ok(target.join("release").join(PROGRAM))
+    Ok(target.join("dist").join(PROGRAM))
 }
 
 /// Returns a path in the folder of this package.
