@@ -32,7 +32,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_mins(10);
 pub(crate) async fn connect(stream: NodeStream, program: StartedProgram) -> io::Result<()> {
     let (mut reader, writer) = tokio::io::split(stream);
     let StartedProgram {
-        stdin,
+        mut stdin,
         output,
         exit,
         control,
@@ -40,13 +40,16 @@ pub(crate) async fn connect(stream: NodeStream, program: StartedProgram) -> io::
     let heartbeat = Notify::new();
     let sent = tokio::select! {
         sent = send_output(FrameWriter::new(writer), output, exit.clone(), &heartbeat) => sent,
-        received = receive_input(FrameReader::new(&mut reader), stdin, &*control, &heartbeat) => {
+        received = receive_input(FrameReader::new(&mut reader), &mut stdin, &*control, &heartbeat) => {
             received.and(Err(io::ErrorKind::ConnectionAborted.into()))
         }
     };
-    if sent.is_err() {
+    if sent.is_err() || matches!(exit.peek(), Some(Err(_))) {
         hang_up(&*control, &exit).await;
-    } else {
+    }
+    // An earlier close would look like the end of a complete input.
+    drop(stdin);
+    if sent.is_ok() {
         // Closing a connection with unread input resets it, which discards output that is not sent yet.
         let _ = timeout(
             CLOSE_TIMEOUT,
@@ -116,21 +119,21 @@ async fn send_output(
 /// Passes messages of the client to the program. Returns when the client closes the stream.
 async fn receive_input(
     mut reader: FrameReader<impl AsyncRead + Unpin>,
-    mut stdin: Option<Box<dyn AsyncWrite + Send + Unpin>>,
+    stdin: &mut Option<Box<dyn AsyncWrite + Send + Unpin>>,
     control: &dyn ProgramControl,
     heartbeat: &Notify,
 ) -> io::Result<()> {
     while let Some((channel, content)) = reader.next().await? {
         match Channel::from_number(channel) {
             Some(Channel::Stdin) => {
-                if let Some(open) = &mut stdin {
+                if let Some(open) = stdin {
                     let written = async {
                         open.write_all(&content).await?;
                         open.flush().await
                     };
                     // An error means that the program has closed its input.
                     if with_heartbeats(written, heartbeat).await.is_err() {
-                        stdin = None;
+                        *stdin = None;
                     }
                 }
             }

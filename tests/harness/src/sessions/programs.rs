@@ -1,7 +1,7 @@
 //! Scenario for `regent session exec` without a terminal.
 
 use std::fs::File;
-use std::io::Read as _;
+use std::io::{BufRead as _, BufReader, Read as _};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -23,6 +23,7 @@ impl Scenarios {
         self.print_times(peer(&session.name));
         self.signals_reach_the_program();
         self.lost_connection_ends_the_program().await;
+        self.lost_connection_does_not_end_the_input().await;
         pass_through(self.command(2, &["exec", "-i", SESSION, "--", "cat"]), 1 << 30);
         self.unread_input_does_not_cut_the_output();
         self.refusals_exit_with_125().await;
@@ -94,6 +95,32 @@ impl Scenarios {
             }
             assert_eq!(runs(), survives);
         }
+    }
+
+    /// Regression: a program saw the end of its input and used the incomplete data.
+    async fn lost_connection_does_not_end_the_input(&self) {
+        let marker = format!("{}/complete", self.folder);
+        let script = format!("trap '' HUP; echo $$; cat && touch {marker}");
+        let mut client = self
+            .command(1, &["exec", "-i", SESSION, "--", "sh", "-c", &script])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let mut pid = String::new();
+        BufReader::new(client.stdout.as_mut().unwrap())
+            .read_line(&mut pid)
+            .unwrap();
+        let _input = client.stdin.take();
+        client.kill().unwrap();
+        client.wait().unwrap();
+        let is_missing = |path: &str| self.exec(0, SESSION, &["test", "-e", path]).0 == 1;
+        let process = format!("/proc/{}", pid.trim());
+        eventually("the program to end", || async {
+            is_missing(&process).then_some(())
+        })
+        .await;
+        assert!(is_missing(&marker), "the program saw the end of its input");
     }
 
     fn unread_input_does_not_cut_the_output(&self) {

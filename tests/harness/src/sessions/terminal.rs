@@ -42,8 +42,8 @@ impl Scenarios {
             .await;
         };
         shown("ready").await;
-        press("stty size\n");
-        shown("40 100").await;
+        press("until [ \"$(stty size)\" = \"40 100\" ]; do sleep 0.05; done; echo fi\"\"ts\n");
+        shown("fits").await;
         std::fs::write(resize, "").unwrap();
         press("until [ \"$(stty size)\" = \"50 120\" ]; do sleep 0.05; done; echo resi\"\"zed\n");
         shown("resized").await;
@@ -65,6 +65,9 @@ impl Scenarios {
                 "first line\n"
             );
         }
+        // A Ctrl-D before the prompt is lost.
+        press("PS1=la\"\"st-prompt\n");
+        shown("last-prompt").await;
         press("\x04");
         shown("code 0").await;
         drop(keyboard);
