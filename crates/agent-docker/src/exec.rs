@@ -62,7 +62,7 @@ impl Backend {
         })
     }
 
-    /// Fails unless the engine could not start a program. Its output also ends if the connection is lost.
+    /// Succeeds if the engine confirms that the shell never started. A missing process id may also mean a lost connection.
     async fn ensure_not_started(&self, exec: &str) -> Result<(), RuntimeError> {
         let inspected = self
             .docker

@@ -1,9 +1,7 @@
 //! Starts programs in sessions for users.
 
-use std::sync::Arc;
-
 use futures::SinkExt as _;
-use futures::future::{BoxFuture, FutureExt as _};
+use futures::future::{BoxFuture, FutureExt as _, Shared};
 use futures::stream::{self, StreamExt as _};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Status;
 use kube::api::{AttachParams, AttachedProcess, TerminalSize as KubernetesSize};
@@ -15,7 +13,7 @@ use regent_agent::runtime::{Generation, RuntimeError};
 use regent_types::SessionName;
 use regent_types::exec::{Channel, TerminalSize};
 use regent_types::stream::ExecRequest;
-use tokio::io::AsyncWrite;
+use tokio::io::DuplexStream;
 
 use crate::api::NamespaceClient;
 use crate::backend::Backend;
@@ -44,72 +42,83 @@ impl Backend {
         } else {
             None
         };
-        let shell = if let Some((writer, ..)) = &writer {
+        let mut shell = None;
+        if let Some((writer, _)) = &writer {
             let without_input = ExecRequest {
                 stdin: false,
                 ..request.clone()
             };
-            start_shell(
+            shell = start_shell(
                 client,
                 pod,
                 &without_input,
                 input::reader(*writer, &request.command),
             )
-            .await?
-        } else {
-            start_shell(client, pod, request, in_shell(&request.command)).await?
-        };
-        let (pid, (mut process, output)) = match shell {
-            Some((pid, process, output)) => (Some(pid), (process, output)),
+            .await?;
+        }
+        let writer = writer.filter(|_| shell.is_some());
+        if shell.is_none() {
+            shell = start_shell(client, pod, request, in_shell(&request.command)).await?;
+        }
+        let (
+            pid,
+            Connection {
+                mut process,
+                output,
+                status,
+            },
+        ) = match shell {
+            Some((pid, connection)) => (Some(pid), connection),
             // Without a shell, the program runs, but it receives no signals.
             None => (None, start(client, pod, request, request.command.clone()).await?),
         };
-        let stdin = process.stdin();
-        let size = process.terminal_size();
-        let status = process.take_status().expect("taken only here");
-        let process = Arc::new(process);
-        let running = process.clone();
-        let exit = async move {
-            let status = status.await;
-            // Dropping the process closes the connection to the API server.
-            drop(running);
-            exit_code(status)
-        };
-        let exit = exit.boxed().shared();
-        let stdin = match (writer, pid) {
-            (Some((_, writer, _)), Some(pid)) => Some(input_through(writer, pid, exit.clone())),
-            _ => stdin.map(|stdin| Box::new(stdin) as _),
+        let exit = status.map(exit_code).boxed().shared();
+        let (stdin, exit) = match writer.zip(pid) {
+            Some(((_, writer), pid)) => {
+                let (stdin, exit) = input_through(writer, pid, exit);
+                (Some(Box::new(stdin) as _), exit)
+            }
+            None => (process.stdin().map(|stdin| Box::new(stdin) as _), exit),
         };
         Ok(StartedProgram {
             stdin,
             output,
             exit,
             control: Box::new(Control {
-                client: self.client.clone(),
+                client: client.clone(),
                 pod: pod.clone(),
                 pid,
-                size: size.map(tokio::sync::Mutex::new),
+                size: process.terminal_size().map(tokio::sync::Mutex::new),
                 _process: process,
             }),
         })
     }
 }
 
-/// Returns the input of a program that reads from a writer. Closes the connection of the writer when one of them ends.
-fn input_through(
-    mut writer: AttachedProcess,
-    program: u32,
-    exit: ProgramExit,
-) -> Box<dyn AsyncWrite + Send + Unpin> {
-    let stdin = writer.stdin().expect("the writer has an input");
-    let ended = async move {
-        let status = writer.take_status().expect("taken only here");
+/// Connection to a process in a pod. Dropping `process` closes it.
+struct Connection {
+    process: AttachedProcess,
+    output: ProgramOutput,
+    /// Status at the end of the process, or `None` if the connection is lost.
+    status: Shared<BoxFuture<'static, Option<Status>>>,
+}
+
+/// Returns the input of a program that reads from a writer, and its exit. The exit is an error if the writer fails first.
+fn input_through(writer: Connection, program: u32, exit: ProgramExit) -> (DuplexStream, ProgramExit) {
+    let Connection {
+        mut process, status, ..
+    } = writer;
+    let stdin = process.stdin().expect("the writer has an input");
+    let exit = async move {
+        let _open = process;
         tokio::select! {
-            _ = exit => {}
-            _ = status => {}
+            biased;
+            Ok(1..) | Err(_) = status.map(exit_code) => Err("the input of the program was lost".to_owned()),
+            exit = exit => exit,
         }
     };
-    Box::new(input::send_parts(stdin, program, ended))
+    let exit = exit.boxed().shared();
+    (input::send_parts(stdin, program, exit.clone().map(drop)), exit)
 }
 
 /// Starts a script that prints its process id. Returns `None` if the image cannot run it.
@@ -118,14 +127,18 @@ async fn start_shell(
     pod: &str,
     request: &ExecRequest,
     command: Vec<String>,
-) -> Result<Option<(u32, AttachedProcess, ProgramOutput)>, RuntimeError> {
-    let (mut process, output) = start(client, pod, request, command).await?;
-    if let Some((pid, output)) = take_pid(output).await? {
-        return Ok(Some((pid, process, output)));
+) -> Result<Option<(u32, Connection)>, RuntimeError> {
+    let connection = start(client, pod, request, command).await?;
+    // kube does not end the output after a reset.
+    let taken = tokio::select! {
+        taken = take_pid(connection.output) => taken?,
+        None = connection.status.clone() => None,
+    };
+    if let Some((pid, output)) = taken {
+        return Ok(Some((pid, Connection { output, ..connection })));
     }
-    // The output also ends if the connection is lost. Only a status proves that the program is not running.
-    let status = process.take_status().expect("not taken before").await;
-    exit_code(status).map_err(|error| RuntimeError::Engine {
+    // Only a status proves that the program is not running.
+    exit_code(connection.status.await).map_err(|error| RuntimeError::Engine {
         what: format!("cannot start a program in pod {pod}"),
         retryable: false,
         source: error.into(),
@@ -138,7 +151,7 @@ async fn start(
     pod: &str,
     request: &ExecRequest,
     command: Vec<String>,
-) -> Result<(AttachedProcess, ProgramOutput), RuntimeError> {
+) -> Result<Connection, RuntimeError> {
     let params = AttachParams {
         container: Some(CONTAINER.to_owned()),
         stdin: request.stdin,
@@ -158,7 +171,12 @@ async fn start(
         output_of(process.stdout(), Channel::Stdout),
         output_of(process.stderr(), Channel::Stderr),
     );
-    Ok((process, output.boxed()))
+    let status = process.take_status().expect("taken only here");
+    Ok(Connection {
+        process,
+        output: output.boxed(),
+        status: status.boxed().shared(),
+    })
 }
 
 /// Returns the exit code in the status that the API server sends at the end of a program.
@@ -193,7 +211,7 @@ struct Control {
     pid: Option<u32>,
     size: Option<tokio::sync::Mutex<futures::channel::mpsc::Sender<KubernetesSize>>>,
     /// Keeps the connection open.
-    _process: Arc<AttachedProcess>,
+    _process: AttachedProcess,
 }
 
 impl ProgramControl for Control {

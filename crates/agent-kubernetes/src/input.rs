@@ -16,9 +16,12 @@ use tokio::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, DuplexStream}
 /// Size of the largest part. The shell starts a program for each part, so small parts are slow.
 const MAX_PART_BYTES: usize = 256 << 10;
 /// Runs the script in its argument with a new pipe as input. The original input becomes descriptor 3.
-const WITH_PIPE: &str = r#"command -v dd > /dev/null || exit 127; exec 3<&0; : | /bin/sh -c "$1""#;
-/// Prints its process id, and writes the parts into the pipe. Kills the program if the connection is lost, so that it cannot
-/// succeed with incomplete input.
+const WITH_PIPE: &str =
+    r#"dd iflag=fullblock < /dev/null 2> /dev/null || exit 127; exec 3<&0; : | /bin/sh -c "$1""#;
+/// Prints its process id, and writes the parts into the pipe. Opening a pipe through `/proc` yields either of its ends.
+///
+/// Exits with 0 only after the complete input. After a failure, kills the program if it still reads from the pipe. Otherwise
+/// discards the remaining input.
 const WRITE: &str = r#"
 exec 4> "/proc/$$/fd/0" <&3 2> /dev/null
 echo "$$"
@@ -27,7 +30,12 @@ while read -r size; do
   [ "$size" != 0 ] || exit 0
   dd bs="$size" count=1 iflag=fullblock >&4 || break
 done
-[ "/proc/$program/fd/0" -ef "/proc/$$/fd/4" ] && kill -s KILL "$program"
+if [ "/proc/$program/fd/0" -ef "/proc/$$/fd/4" ]; then
+  kill -s KILL -- "-$program" || kill -s KILL "-$program" || kill -s KILL "$program"
+else
+  dd of=/dev/null bs=65536
+fi
+exit 1
 "#;
 /// Opens the pipe of the writer, prints its process id, and becomes the program.
 const READ: &str = r#"exec < "/proc/$1/fd/4" || exit; shift; echo "$$"; exec "$@""#;
@@ -55,7 +63,7 @@ pub(crate) fn send_parts(
                 tracing::debug!(%error, "a program no longer accepts input");
             }
             // The connection stays open, because parts may still be in flight.
-            std::future::pending().await
+            std::future::pending::<()>().await;
         };
         tokio::select! {
             () = ended => {}

@@ -6,7 +6,7 @@ use regent_types::stream::ExecRequest;
 
 use crate::agent::{SLEEP, TestAgent, spec, stop};
 
-/// A program was started twice if the output of its shell ended before the process id.
+/// Regression: a program was started twice if the output of its shell ended before the process id.
 #[tokio::test(flavor = "multi_thread")]
 async fn program_starts_once_without_a_working_shell() {
     let engine = engine!("program_starts_once_without_a_working_shell");
