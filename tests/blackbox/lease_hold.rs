@@ -6,7 +6,6 @@
 //! Prevents StreamSpace's fault 4: a disconnected leader continued while the next one was active.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 

@@ -8,7 +8,7 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use regent_harness::{Dev, lacks};
+use regent_harness::{Dev, lacks, on_path};
 
 /// Programs that the scripts need.
 const PROGRAMS: [&str; 4] = ["node", "chromium", "Xtigervnc", "xterm"];
@@ -33,13 +33,7 @@ fn ten_thousand_sessions_are_listed() {
 
 /// Runs a script with a new cluster. Panics with its output if it fails.
 fn run(script: &str, flags: &[&str]) {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let is_installed =
-        |program: &&str| std::env::split_paths(&path).any(|folder| folder.join(program).is_file());
-    if PROGRAMS
-        .iter()
-        .any(|program| lacks(program, is_installed(program)))
-    {
+    if PROGRAMS.iter().any(|program| lacks(program, on_path(program))) {
         return;
     }
     let dev = Dev::start_with(flags);

@@ -13,7 +13,7 @@ mod proxies;
 use std::path::{Path, PathBuf};
 
 use regent_client::Client;
-use regent_harness::{Dev, lacks, new_session, session_state};
+use regent_harness::{Dev, lacks, new_session, on_path, session_state};
 use regent_types::SessionName;
 use regent_types::session::{OpenSession, SessionState};
 use regent_types::template::Manifest;
@@ -25,12 +25,7 @@ fn deployed(file: &str) -> PathBuf {
 
 /// Returns whether one of these programs is missing.
 fn lacks_programs(programs: &[&str]) -> bool {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let is_installed =
-        |program: &&str| std::env::split_paths(&path).any(|folder| folder.join(program).is_file());
-    programs
-        .iter()
-        .any(|program| lacks(program, is_installed(program)))
+    programs.iter().any(|program| lacks(program, on_path(program)))
 }
 
 /// Starts a session of a template from `deploy/templates`, and waits until it runs.
