@@ -1,11 +1,13 @@
 //! Connections to ports and programs of sessions.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use regent_types::stream::ExecRequest;
 use regent_types::{Code, Problem, SessionName};
 use tokio_tungstenite::tungstenite::protocol::WebSocketConfig;
 
+use crate::backoff::FullJitter;
+use crate::send::{INITIAL_BACKOFF, MAX_BACKOFF};
 use crate::websocket::{NodeStream, WebSocket, WebSocketError};
 use crate::{Client, Error};
 
@@ -20,7 +22,7 @@ impl Client {
         let mut attempts = Attempts::new(self);
         loop {
             let opened = self.connect_stream_within(attempts.server(), &path, OPEN_TIMEOUT);
-            if let Some(stream) = attempts.finish(opened.await)? {
+            if let Some(stream) = attempts.finish(opened.await).await? {
                 return Ok(stream);
             }
         }
@@ -48,18 +50,22 @@ impl Client {
         attempts.starts_program = true;
         loop {
             let opened = self.open_websocket_within(attempts.server(), &path, config, OPEN_TIMEOUT);
-            if let Some(socket) = attempts.finish(opened.await)? {
+            if let Some(socket) = attempts.finish(opened.await).await? {
                 return Ok(socket);
             }
         }
     }
 }
 
-/// Attempts to open a WebSocket on one server after the other.
+/// Attempts to open a WebSocket on one server after the other. Further rounds follow while the cluster has no leader.
 struct Attempts<'a> {
     client: &'a Client,
     first: usize,
     finished: usize,
+    started: Instant,
+    backoff: FullJitter,
+    /// Whether a server of this round had no leader.
+    lacks_leader: bool,
     /// Whether a request starts a program. After a lost response, another attempt could start it twice.
     starts_program: bool,
 }
@@ -70,6 +76,9 @@ impl<'a> Attempts<'a> {
             client,
             first: client.preferred(),
             finished: 0,
+            started: Instant::now(),
+            backoff: FullJitter::new(INITIAL_BACKOFF, MAX_BACKOFF),
+            lacks_leader: false,
             starts_program: false,
         }
     }
@@ -87,7 +96,7 @@ impl<'a> Attempts<'a> {
     }
 
     /// Returns what was opened, or `None` if the next server must be tried.
-    fn finish<T>(&mut self, opened: Result<T, WebSocketError>) -> Result<Option<T>, Error> {
+    async fn finish<T>(&mut self, opened: Result<T, WebSocketError>) -> Result<Option<T>, Error> {
         let server = self.server();
         let error = match opened {
             Ok(opened) => {
@@ -117,10 +126,19 @@ impl<'a> Attempts<'a> {
         self.finished += 1;
         let may_have_started = self.starts_program
             && matches!(&error, Error::Problem(problem) if problem.code == Code::OutcomeUnknown);
-        if error.is_retryable() && !may_have_started && self.finished < self.client.server_count() {
-            Ok(None)
-        } else {
-            Err(error)
+        if !error.is_retryable() || may_have_started {
+            return Err(error);
         }
+        self.lacks_leader |= matches!(error.code(), Some(Code::NoLeader | Code::NoQuorum));
+        if self.finished.is_multiple_of(self.client.server_count()) {
+            let delay = self.backoff.next_delay();
+            if !std::mem::take(&mut self.lacks_leader)
+                || self.started.elapsed() + delay >= self.client.timeout()
+            {
+                return Err(error);
+            }
+            tokio::time::sleep(delay).await;
+        }
+        Ok(None)
     }
 }

@@ -14,6 +14,7 @@ use futures::StreamExt;
 use regent_client::{Client, Consistency, Error, EventFilter, SessionFilter, Trust};
 use regent_types::lease::AcquireLease;
 use regent_types::session::{CreateSession, PatchSession};
+use regent_types::stream::ExecRequest;
 use regent_types::{Code, LeaseName, Problem, Revision, SessionName, TemplateName, Token};
 use serde_json::{Value, json};
 
@@ -119,6 +120,23 @@ fn name() -> SessionName {
 
 fn client(servers: &[&str]) -> Client {
     Client::new(servers, Some("secret".to_owned())).unwrap()
+}
+
+/// Regression: `session exec` failed during an election.
+#[tokio::test]
+async fn exec_is_retried_until_the_program_may_have_started() {
+    let node = ScriptedNode::start([Code::NoQuorum, Code::NoLeader, Code::OutcomeUnknown].map(problem)).await;
+    let program = ExecRequest {
+        command: vec!["true".to_owned()],
+        tty: false,
+        stdin: false,
+        detach: false,
+    };
+    let error = client(&[&node.url]).exec(&name(), &program).await.err().unwrap();
+    assert_eq!(
+        (error.code(), node.requests().len()),
+        (Some(Code::OutcomeUnknown), 3)
+    );
 }
 
 #[tokio::test]
