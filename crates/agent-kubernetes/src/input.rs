@@ -31,7 +31,7 @@ while read -r size; do
   dd bs="$size" count=1 iflag=fullblock >&4 || break
 done
 if [ "/proc/$program/fd/0" -ef "/proc/$$/fd/4" ]; then
-  kill -s KILL -- "-$program" || kill -s KILL "-$program" || kill -s KILL "$program"
+  kill -KILL "-$program" || kill -KILL "$program"
 else
   dd of=/dev/null bs=65536
 fi

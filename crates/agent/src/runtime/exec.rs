@@ -42,9 +42,8 @@ const START: &str = r#"echo "$$"; exec "$@""#;
 /// Starts the program in the background, unless it does not exist.
 const START_DETACHED: &str = r#"command -v "$1" >/dev/null || { echo "$1: not found" >&2; exit 127; }
 "$@" </dev/null >/dev/null 2>&1 &"#;
-/// Sends a signal to the process group of the program. Shells differ in how they accept its negative number.
-const KILL: &str =
-    r#"kill -s "$1" -- "-$2" 2>/dev/null || kill -s "$1" "-$2" 2>/dev/null || kill -s "$1" "$2""#;
+/// Sends a signal to the process group of the program. Omits `--`, for which busybox fails after sending the signal.
+const KILL: &str = r#"kill "-$1" "-$2" 2>/dev/null || kill "-$1" "$2""#;
 
 /// A program that was started in a session.
 pub struct StartedProgram {
