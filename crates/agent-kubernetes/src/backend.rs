@@ -166,8 +166,9 @@ impl Backend {
         let Some(scope) = self.scope.get() else {
             return Ok(Vec::new());
         };
-        let deployments = self.client.deployments().list(&scope.selector()).await?;
+        // Pods come first: an exit is stored in the Deployment before its pod is deleted, so one of the lists shows it.
         let pods = self.client.pods().list(&scope.selector()).await?;
+        let deployments = self.client.deployments().list(&scope.selector()).await?;
         let start_timeout = u64::try_from(self.options.start_timeout.as_millis()).unwrap_or(u64::MAX);
         let now = now_ms();
         Ok(workload::group(deployments.iter(), pods.iter())
