@@ -39,6 +39,7 @@
 //!
 //! A session ends when its container exits, whatever the exit code. A Deployment restarts such a container immediately,
 //! so the runtime scales it to zero as soon as it sees the exit; the program may have started a second time by then.
+//! The runtime misses an exit if the kubelet removes the exited container before reporting it. The program then runs again.
 //!
 //! A pod that is deleted, evicted or lost with its node does not end the session, because Kubernetes replaces it. Until
 //! then the runtime reports the problem. If a node reboots and keeps the pod, the container did exit. This looks the
