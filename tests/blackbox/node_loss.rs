@@ -127,11 +127,15 @@ async fn start_without_quorum(dev: &mut Dev) -> UnixDatagram {
     })
     .await;
     let api = dev.api(0);
+    // The node answers while it replays its log, and does not know the token at first.
+    eventually("a stale read", || async {
+        (api.get("sessions?consistency=stale").await.status == 200).then_some(())
+    })
+    .await;
     assert_eq!(api.get("/livez").await.status, 200);
     assert_eq!(api.get("/readyz").await.status, 503);
     assert_eq!(api.get("/health").await.body["status"], "unavailable");
     assert_eq!(api.metric("regent_ready", "").await, 0);
-    api.get("sessions?consistency=stale").await.ok(200);
     let refused = api.get("sessions").await;
     assert_eq!(refused.status, 503, "{}", refused.text);
     refused.assert_problem_document();
