@@ -41,3 +41,16 @@ async fn log_of_a_busy_program_stays_small() {
     let agent = dev.client().agent(&dev.agent_id()).await.unwrap();
     assert_eq!((agent.status, agent.epoch), (AgentStatus::Online, epoch));
 }
+
+#[tokio::test]
+async fn log_of_a_process_keeps_the_order_of_both_outputs() {
+    let scenarios = Scenarios::with_processes();
+    let script = "seq 100; echo wrong >&2; exit 3";
+    let failed = scenarios.start("bad", script, SessionState::Failed).await;
+    assert!(failed.last_output.unwrap().ends_with("99\n100\nwrong"));
+    let dev = &scenarios.dev;
+    let tail = dev.cli_output(&["session", "logs", "--tail", "2", "bad"]);
+    assert_eq!(tail, "100\nwrong\n");
+    let list = dev.cli_output(&["session", "list", "--output", "json"]);
+    assert!(list.contains("lastOutput"), "{list}");
+}
