@@ -94,11 +94,18 @@ impl World {
             before.digest(),
             "the digest covers every operation"
         );
-        if applied.is_err() && before.idempotency_count() == self.state.idempotency_count() {
+        if applied.is_err() && before.content_digest() != self.state.content_digest() {
+            // A rejection may only record its idempotency key. Without the key, it must change nothing.
+            let without_key = Request {
+                idempotency: None,
+                ..request
+            };
+            let mut after = before.clone();
+            assert_eq!(after.apply(&meta, &without_key), applied);
             assert_eq!(
                 before.content_digest(),
-                self.state.content_digest(),
-                "{request:?} was rejected, but changed something"
+                after.content_digest(),
+                "{without_key:?} was rejected, but changed something"
             );
         }
         (meta.revision, applied)
