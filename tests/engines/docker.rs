@@ -4,7 +4,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::process::{Command, Stdio};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use regent_harness::docker::Engine;
+use regent_harness::docker::{Engine, OUT_OF_MEMORY_ATTEMPTS};
 use regent_harness::{Dev, eventually, lacks, new_session, regent, restrict, session_state};
 use regent_types::SessionName;
 use regent_types::agent::AgentStatus;
@@ -225,7 +225,7 @@ async fn user_sees_why_a_container_ended() {
             json!({ "baseImage": "127.0.0.1:1/none:1", "defaultResources": resources }),
         )
         .await;
-    let fails_with = async |template: &str, docker_command: Option<&[&str]>, reason: &str| {
+    let failure_of = async |template: &str, docker_command: Option<&[&str]>| {
         let session = cluster
             .client
             .create_session(&session_request(template))
@@ -241,9 +241,19 @@ async fn user_sees_why_a_container_ended() {
             (session.state == SessionState::Failed).then_some(session)
         })
         .await;
-        assert!(ended.reason.contains(reason), "{template}: {}", ended.reason);
+        ended.reason
     };
-    fails_with("greedy", None, "ran out of memory").await;
+    for attempt in 1..=OUT_OF_MEMORY_ATTEMPTS {
+        let reason = failure_of("greedy", None).await;
+        if !reason.contains("ended by signal 9") || attempt == OUT_OF_MEMORY_ATTEMPTS {
+            assert!(reason.contains("ran out of memory"), "{reason}");
+            break;
+        }
+    }
+    let fails_with = async |template: &str, docker_command: Option<&[&str]>, expected: &str| {
+        let reason = failure_of(template, docker_command).await;
+        assert!(reason.contains(expected), "{template}: {reason}");
+    };
     fails_with("fails", None, "exited with code 3").await;
     fails_with("sleeper", Some(&["kill"]), "ended by signal 9").await;
     fails_with("sleeper", Some(&["rm", "-f"]), "removed outside of Regent").await;

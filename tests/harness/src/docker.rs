@@ -6,6 +6,12 @@ use std::sync::{Mutex, OnceLock};
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docker/engine");
 
+/// Attempts of a test to see a container run out of memory.
+///
+/// The engine learns of the exit and of its cause separately, and reports a plain `SIGKILL` if the cause comes too late
+/// (moby/moby#41929). On a busy machine, this affects one container in ten.
+pub const OUT_OF_MEMORY_ATTEMPTS: u64 = 8;
+
 /// Docker engine of a test. It stops when this process ends, even if it is killed, because its script watches a
 /// pipe.
 pub struct Engine {

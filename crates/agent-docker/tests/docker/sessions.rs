@@ -8,6 +8,7 @@ use regent_agent::runtime::{
     Stop,
 };
 use regent_agent_docker::DockerOptions;
+use regent_harness::docker::OUT_OF_MEMORY_ATTEMPTS;
 use regent_harness::eventually;
 use regent_types::UserName;
 use regent_types::template::{ManifestMount, ManifestSecurity};
@@ -120,10 +121,10 @@ async fn every_exit_is_reported_with_its_cause() {
     let agent = TestAgent::new(engine, "ends");
     let runtime = agent.open().await;
     let mut events = runtime.watch();
-    let mut started = Vec::new();
+    let mut started = BTreeMap::new();
     let mut begin = async |spec: StartSpec| {
         runtime.start(&spec).await.unwrap();
-        started.push(spec);
+        started.insert(spec.session.clone(), spec);
     };
     begin(spec(&agent.id, "ends-code", "exit 3")).await;
     assert_eq!(
@@ -131,15 +132,20 @@ async fn every_exit_is_reported_with_its_cause() {
         ("ends-code".to_owned(), Exit::Code(3))
     );
 
-    let greedy = StartSpec {
-        memory_bytes: Some(16 << 20),
-        ..spec(&agent.id, "ends-memory", "exec tail /dev/zero")
-    };
-    begin(greedy).await;
-    assert_eq!(
-        next_exit(&mut events).await,
-        ("ends-memory".to_owned(), Exit::OutOfMemory)
-    );
+    for generation in 1..=OUT_OF_MEMORY_ATTEMPTS {
+        let greedy = StartSpec {
+            generation,
+            memory_bytes: Some(16 << 20),
+            ..spec(&agent.id, "ends-memory", "exec tail /dev/zero")
+        };
+        begin(greedy.clone()).await;
+        let (name, exit) = next_exit(&mut events).await;
+        if exit != Exit::Signal(9) || generation == OUT_OF_MEMORY_ATTEMPTS {
+            assert_eq!((name.as_str(), exit), ("ends-memory", Exit::OutOfMemory));
+            break;
+        }
+        stop(&runtime, &greedy).await;
+    }
 
     begin(spec(&agent.id, "ends-killed", SLEEP)).await;
     let at = Instant::now();
@@ -178,7 +184,7 @@ async fn every_exit_is_reported_with_its_cause() {
         ("ends-killed".to_owned(), ObservedState::Exited(Exit::Signal(9))),
     ]);
     assert_eq!(states, expected);
-    for spec in &started {
+    for spec in started.values() {
         stop(&runtime, spec).await;
         assert_eq!(agent.leftovers(spec.session.as_str()), Vec::<String>::new());
     }

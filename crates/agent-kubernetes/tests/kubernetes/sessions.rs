@@ -8,6 +8,7 @@ use kube::ResourceExt as _;
 use kube::api::{DeleteParams, ListParams};
 use regent_agent::runtime::{Exit, ObservedState, Runtime as _, RuntimeError, RuntimeEvent, StartSpec, Stop};
 use regent_agent_kubernetes::KubernetesOptions;
+use regent_harness::docker::OUT_OF_MEMORY_ATTEMPTS;
 use regent_harness::eventually;
 use regent_types::stream::PortTarget;
 use regent_types::{SessionName, UserName};
@@ -24,12 +25,19 @@ async fn exit_cause_is_reported_and_stored() {
     let runtime = namespace.open().await;
     let mut events = runtime.watch();
 
-    let greedy = shell(
+    let mut greedy = shell(
         session("out-of-memory"),
         r#"x=0123456789abcdef; while :; do x="$x$x"; done"#,
     );
-    runtime.start(&greedy).await.unwrap();
-    assert_eq!(exit_of(&mut events, &greedy.session).await, Exit::OutOfMemory);
+    for generation in 1..=OUT_OF_MEMORY_ATTEMPTS {
+        greedy.generation = generation;
+        runtime.start(&greedy).await.unwrap();
+        let exit = exit_of(&mut events, &greedy.session).await;
+        if exit != Exit::Signal(9) || generation == OUT_OF_MEMORY_ATTEMPTS {
+            assert_eq!(exit, Exit::OutOfMemory);
+            break;
+        }
+    }
 
     let killed = shell(session("killed"), SLEEP);
     runtime.start(&killed).await.unwrap();
