@@ -26,6 +26,17 @@ simulate *ARGS:
 simulate-faults:
     cargo test --release --locked -p regent-simulation --test faults -- --include-ignored --test-threads 1
 
+# Run the property tests with new random seeds, and stop at the first failure.
+properties ROUNDS="20":
+    #!/usr/bin/env bash
+    set -euo pipefail
+    for _ in $(seq {{ROUNDS}}); do
+        export PROPTEST_RNG_SEED=$((RANDOM << 15 | RANDOM))
+        echo "PROPTEST_RNG_SEED=$PROPTEST_RNG_SEED"
+        cargo test --quiet --locked --workspace --test properties
+        cargo test --quiet --locked -p regent-history --lib
+    done
+
 # Compare etcd and Regent on this machine: rates, latencies, CPU and memory (benches/load/README.md).
 bench-etcd *ARGS:
     cargo run --release --locked --manifest-path benches/load/Cargo.toml -- {{ARGS}}
