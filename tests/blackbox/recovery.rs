@@ -5,9 +5,11 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Instant;
 
 use regent_harness::wire::{Api, Socket};
 use regent_harness::{Dev, eventually, free_address, new_session, restrict, session_state};
+use regent_types::Time;
 use regent_types::session::{Session, SessionState};
 use serde_json::{Value, json};
 
@@ -203,6 +205,7 @@ async fn restored_cluster_never_reuses_tokens_and_delays_leases() {
     let mut restore = vec!["cluster", "restore", name, "--data"];
     restore.extend(past.new_cluster(data));
     restore.extend(["--bootstrap-token-file", token_file.to_str().unwrap()]);
+    let restore_began = Instant::now();
     let made = succeed(&past.dev, &restore);
     assert_eq!(made["formerClusterId"], written["clusterId"]);
     assert_ne!(made["clusterId"], written["clusterId"]);
@@ -240,7 +243,15 @@ async fn restored_cluster_never_reuses_tokens_and_delays_leases() {
     let wait: u64 = rejected.header("retry-after").parse().unwrap();
     assert!((3_000..=3_672).contains(&wait), "{wait}");
     let problem = rejected.problem(503, "leases_frozen");
-    assert_eq!(problem["until"], made["noLeaseBefore"]);
+    // The node adds the time between the restore and its start to cluster time, and to all deadlines.
+    let time = |value: &Value| serde_json::from_value::<Time>(value.clone()).unwrap();
+    let moved_ms = time(&problem["until"])
+        .0
+        .checked_sub(time(&made["noLeaseBefore"]).0);
+    assert!(
+        moved_ms.is_some_and(|ms| u128::from(ms) <= restore_began.elapsed().as_millis()),
+        "{problem} after {made}"
+    );
     let key = api.agent(json!({ "agentId": "another" })).await;
     let mut socket = Socket::connect(&api, "agent_id=another&protocol=3", &key).await;
     socket
