@@ -1,4 +1,4 @@
-//! Measures how long it takes to apply one operation to a state with 9,000 sessions: `cargo bench -p regent-micro
+//! Measures how long it takes to apply one operation to a state with 9,000 sessions: `just bench-micro
 //! --bench apply`.
 
 #![allow(missing_docs)] // for code that criterion's macros generate
@@ -10,10 +10,6 @@ use regent_state::{Operation, Outcome};
 use regent_types::LeaseName;
 
 use regent_micro::{BenchState, SESSIONS, connected_agents, create, patch, request};
-
-// The same allocator as in `regent`.
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn apply(c: &mut Criterion) {
     let full = BenchState::filled();

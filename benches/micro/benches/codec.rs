@@ -1,4 +1,4 @@
-//! Measures how long it takes to encode and decode requests, outcomes and log records: `cargo bench -p regent-micro
+//! Measures how long it takes to encode and decode requests, outcomes and log records: `just bench-micro
 //! --bench codec`.
 
 #![allow(missing_docs)] // for code that criterion's macros generate
@@ -10,10 +10,6 @@ use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use regent_micro::{BenchState, SESSIONS, create, patch};
 use regent_raft::workbench::{decode_record, encode_record};
 use regent_state::{Applied, Request, decode_applied, encode_applied};
-
-// The same allocator as in `regent`.
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn codec(c: &mut Criterion) {
     let mut state = BenchState::filled();

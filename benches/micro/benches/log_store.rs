@@ -1,4 +1,4 @@
-//! Measures the log alone: `cargo bench -p regent-micro --bench log_store`.
+//! Measures the log alone: `just bench-micro --bench log_store`.
 //!
 //! Entries are appended in batches, and one sync makes each batch durable. The same happens in a cluster when
 //! entries arrive during a sync. The log is on the disk of the target folder.
@@ -8,6 +8,8 @@
 use std::time::Duration;
 
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
+// Links the allocator.
+use regent_micro as _;
 use regent_raft::MemoryDisk;
 use regent_raft::workbench::Workbench;
 
@@ -17,10 +19,6 @@ const BODY: usize = 300;
 const BATCHES: [u64; 4] = [1, 8, 64, 512];
 /// Length at which the log is purged to half, as it is after snapshots.
 const MAX_ENTRIES: u64 = 50_000;
-
-// The same allocator as in `regent`.
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn append(c: &mut Criterion) {
     let runtime = tokio::runtime::Builder::new_current_thread()

@@ -8,9 +8,6 @@ use std::process::Command;
 
 use regent_micro::{Labelling, running_sessions};
 
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
-
 const SESSIONS: usize = 100_000;
 const VARIANTS: [(&str, &str, Labelling); 3] = [
     ("none", "sessions without tags", Labelling::None),

@@ -11,6 +11,11 @@ use regent_types::{ClusterId, CommandId, NodeId, Revision, SessionName, Template
 
 pub use running::{Labelling, connected_agents, running_sessions};
 
+/// The allocator of images and releases.
+#[cfg(feature = "jemalloc")]
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
 /// Number of sessions. Fewer than the limit of waiting sessions, so that a benchmark can create one more.
 pub const SESSIONS: usize = 9_000;
 
