@@ -1,6 +1,6 @@
 //! Nodes are killed while clients are connected to a session.
 
-use regent_harness::content::check_content;
+use regent_harness::content::{check_content, transfer_size};
 use regent_harness::wire::RawSocket;
 use regent_harness::{Dev, eventually};
 use reqwest::{Method, Response};
@@ -8,7 +8,7 @@ use reqwest::{Method, Response};
 use crate::session_clients::{Browser, echo, half_close, port_forward};
 use crate::session_program;
 
-/// Size of the download. The client reads a part of it in each step, so it lasts until the end.
+/// Full size of the download. The client reads a part of it in each step, so it lasts until the end.
 const DOWNLOAD_BYTES: usize = 1 << 30;
 /// Part of the download that the client reads in one step.
 const PART_BYTES: usize = 8 << 20;
@@ -65,23 +65,26 @@ async fn agent_node(dev: &Dev) -> usize {
 struct Streams {
     socket: RawSocket,
     download: Response,
+    size: usize,
     received: usize,
 }
 
 impl Streams {
     async fn open(dev: &Dev, browser: &Browser, node: usize) -> Self {
         let api = dev.api(node);
-        let download = browser.request(Method::GET, &api, &format!("/download/{DOWNLOAD_BYTES}"));
+        let size = transfer_size(DOWNLOAD_BYTES);
+        let download = browser.request(Method::GET, &api, &format!("/download/{size}"));
         Self {
             socket: browser.websocket(&api).await.unwrap(),
             download: download.send().await.unwrap(),
+            size,
             received: 0,
         }
     }
 
     /// Checks the WebSocket, and reads this number of bytes or the rest of the download.
     async fn continue_with(&mut self, bytes: usize) {
-        let end = DOWNLOAD_BYTES.min(self.received + bytes);
+        let end = self.size.min(self.received + bytes);
         while self.received < end {
             let part = self
                 .download

@@ -9,7 +9,7 @@
 //! operation, and a node sends HTTP responses. Each folder is opened in a separate process.
 
 use std::collections::BTreeMap;
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::hash::Hash as _;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -228,11 +228,11 @@ fn crash_everywhere(
         .collect();
     // Many crashes leave identical folders. Keep the latest moment of each, because the number of confirmed
     // writes only grows.
-    let mut different: BTreeMap<u64, (usize, Unsynced)> = BTreeMap::new();
+    let mut different: BTreeMap<u32, (usize, Unsynced)> = BTreeMap::new();
     for (moment, unsynced) in &crashes {
-        let mut hasher = DefaultHasher::new();
+        let mut hasher = crc32fast::Hasher::new();
         history.image(*moment, *unsynced).hash(&mut hasher);
-        different.insert(hasher.finish(), (*moment, *unsynced));
+        different.insert(hasher.finalize(), (*moment, *unsynced));
     }
     eprintln!(
         "{} crashes at {} moments leave {} different folders",

@@ -222,7 +222,9 @@ impl History {
             match &event.what {
                 Operation::Write { at, bytes, .. } if certain => write(&mut content, *at, bytes),
                 Operation::Write { at, bytes, .. } => surviving.write(&mut content, *at, bytes),
-                Operation::SetLen { len, .. } if certain || surviving.of(1) == 1 => content.resize(*len, 0),
+                Operation::SetLen { len, .. } if certain || surviving.of(1) == 1 => {
+                    set_len(&mut content, *len)
+                }
                 _ => {}
             }
         }
@@ -233,9 +235,15 @@ impl History {
 fn write(content: &mut Vec<u8>, at: usize, bytes: &[u8]) {
     let end = at + bytes.len();
     if content.len() < end {
-        content.resize(end, 0);
+        set_len(content, end);
     }
     content[at..end].copy_from_slice(bytes);
+}
+
+/// Truncates a file or extends it with zeros. Without optimisation, `Vec::resize` writes one byte at a time.
+fn set_len(content: &mut Vec<u8>, len: usize) {
+    content.truncate(len);
+    content.extend_from_slice(&vec![0; len - content.len()]);
 }
 
 /// Decides deterministically which unsynced writes survive.
@@ -291,7 +299,7 @@ impl SurvivingWrites {
                 write(content, begin, &bytes[begin - at..end - at]);
             } else if way == 5 && content.len() < end {
                 // The new file length survived, but the data did not.
-                content.resize(end, 0);
+                set_len(content, end);
             }
         }
     }

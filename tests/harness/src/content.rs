@@ -17,6 +17,15 @@ static CONTENT: LazyLock<Vec<u8>> = LazyLock::new(|| {
     std::iter::repeat_with(next).take(CONTENT_BYTES).collect()
 });
 
+/// Returns the size for a large transfer: all of `full` in `tests/suite`, which sets `REGENT_FULL_TRANSFERS`, and otherwise an
+/// eighth. A debug build needs more than a minute for a GiB.
+pub fn transfer_size(full: usize) -> usize {
+    match std::env::var_os("REGENT_FULL_TRANSFERS") {
+        Some(_) => full,
+        None => full / 8,
+    }
+}
+
 /// Returns the content from an offset to the end of its repetition, but at most `limit` bytes.
 pub fn content(offset: usize, limit: usize) -> &'static [u8] {
     let start = offset % CONTENT_BYTES;
@@ -34,8 +43,10 @@ pub fn check_content(mut offset: usize, mut received: &[u8]) {
     }
 }
 
-/// Runs a command that copies its input to its output, such as `cat`, and checks that `size` bytes return.
-pub fn pass_through(mut command: Command, size: usize) {
+/// Runs a command that copies its input to its output, such as `cat`, and checks that all bytes of a
+/// [large transfer](transfer_size) return.
+pub fn pass_through(mut command: Command, full_size: usize) {
+    let size = transfer_size(full_size);
     let mut client = command
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())

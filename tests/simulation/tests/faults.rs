@@ -21,6 +21,8 @@ fn assert_detected(fault: &str, seeds: u64, seconds: u64, by: &[&str]) {
             &seeds,
             "--seconds",
             &seconds,
+            "--jobs",
+            "1",
             "--stop",
             "--fault",
             fault,
