@@ -24,7 +24,7 @@ simulate *ARGS:
 
 # Prove that the simulation detects broken rules; some minutes.
 simulate-faults:
-    cargo test --release --locked -p regent-simulation --test faults -- --include-ignored --test-threads 1
+    cargo test --release --locked -p regent-simulation --test faults -- --include-ignored
 
 # Run the property tests with new random seeds, and stop at the first failure.
 properties ROUNDS="20":
@@ -33,7 +33,7 @@ properties ROUNDS="20":
     for _ in $(seq {{ROUNDS}}); do
         export PROPTEST_RNG_SEED=$((RANDOM << 15 | RANDOM))
         echo "PROPTEST_RNG_SEED=$PROPTEST_RNG_SEED"
-        cargo test --quiet --locked --workspace --test properties
+        cargo test --quiet --locked --workspace --test state --test properties
         cargo test --quiet --locked -p regent-history --lib
     done
 
@@ -43,7 +43,7 @@ bench-etcd *ARGS:
 
 # Measure single steps of a write: apply, encode, decode, log.
 bench-micro *ARGS:
-    cargo bench --locked -p regent-micro {{ARGS}}
+    cargo bench --locked --profile dist -p regent-micro --features jemalloc {{ARGS}}
 
 # Start three nodes and an agent on this machine.
 dev *ARGS:

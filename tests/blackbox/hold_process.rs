@@ -4,9 +4,8 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant};
 
-use regent_harness::{Dev, WAIT_TIMEOUT, eventually, eventually_or, regent, send};
+use regent_harness::{Dev, eventually, eventually_or, regent, send, until};
 use rustix::process::Signal;
 
 use crate::process::{Process, referring_to};
@@ -163,12 +162,5 @@ fn in_ms(text: &str) -> u64 {
 }
 
 pub(crate) async fn wait_for_exit(process: &mut Child) -> ExitStatus {
-    let deadline = Instant::now() + WAIT_TIMEOUT;
-    loop {
-        if let Some(status) = process.try_wait().unwrap() {
-            return status;
-        }
-        assert!(Instant::now() < deadline, "the process did not end");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    until("the end of the process", || process.try_wait().unwrap()).await
 }

@@ -1,6 +1,6 @@
 //! The REST API through three nodes: all of them apply the same roles, tokens, quotas, idempotency keys and events.
 //!
-//! Responses of a single node are tested in `crates/server/tests/http`.
+//! Responses of a single node are tested in `crates/server/tests/server/http`.
 
 use std::collections::BTreeSet;
 

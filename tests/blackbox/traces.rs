@@ -2,7 +2,7 @@
 
 use std::net::TcpListener;
 use std::process::Command;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use axum::Router;
 use axum::body::Bytes;
@@ -14,6 +14,7 @@ use opentelemetry_proto::tonic::common::v1::KeyValue;
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use opentelemetry_proto::tonic::trace::v1::Span;
 use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
+use parking_lot::Mutex;
 use prost::Message as _;
 use regent_client::CommandFilter;
 use regent_harness::{Dev, eventually, is_alive, regent, send, session_state};
@@ -73,7 +74,7 @@ impl Collector {
     }
 
     fn all(&self) -> Vec<ExportedSpan> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 
     /// Returns the spans with this name that belong to a command.
@@ -98,7 +99,7 @@ async fn receive(State(collector): State<Collector>, headers: HeaderMap, body: B
             });
         }
     }
-    let mut all = collector.0.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut all = collector.0.lock();
     all.extend(seen);
 }
 

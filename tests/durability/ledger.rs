@@ -2,10 +2,11 @@
 //! never be missing.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use regent_client::SessionFilter;
 use regent_harness::{Dev, eventually};
 use reqwest::StatusCode;
@@ -154,8 +155,8 @@ impl Ledger {
         Load { stop, writers }
     }
 
-    fn known(&self) -> std::sync::MutexGuard<'_, BTreeSet<String>> {
-        self.acknowledged.lock().unwrap_or_else(PoisonError::into_inner)
+    fn known(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.acknowledged.lock()
     }
 }
 

@@ -11,9 +11,10 @@ use std::io::Write as _;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use regent_client::Client;
 use regent_harness::network::Network;
 use regent_harness::{eventually, lifeline, processes_mentioning, regent, restrict, send};
@@ -146,7 +147,7 @@ impl Cluster {
             .status()
             .unwrap();
         assert!(mounted.success(), "cannot mount the disk of a node");
-        let mut mounts = self.mounts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut mounts = self.mounts.lock();
         mounts.push(data);
     }
 
@@ -184,8 +185,8 @@ impl Cluster {
     }
 
     /// Returns the number of changes that were made, by kind.
-    pub(crate) fn changes(&self) -> std::sync::MutexGuard<'_, BTreeMap<&'static str, usize>> {
-        self.changes.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn changes(&self) -> MutexGuard<'_, BTreeMap<&'static str, usize>> {
+        self.changes.lock()
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -369,8 +370,8 @@ impl Cluster {
         self.processes().insert(name.to_owned(), process);
     }
 
-    fn processes(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Process>> {
-        self.processes.lock().unwrap_or_else(PoisonError::into_inner)
+    fn processes(&self) -> MutexGuard<'_, BTreeMap<String, Process>> {
+        self.processes.lock()
     }
 
     /// Returns the pid of a process that is running.
@@ -540,7 +541,7 @@ impl Cluster {
             self.signal(&name, Signal::CONT);
             self.kill(&name);
         }
-        for mount in self.mounts.lock().unwrap_or_else(PoisonError::into_inner).iter() {
+        for mount in self.mounts.lock().iter() {
             if keep {
                 let _ = Command::new("cp")
                     .arg("-r")

@@ -25,9 +25,9 @@ mod versions;
 mod workload;
 
 use std::fmt;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use regent_harness::network::Network;
 use regent_harness::{lacks, strace};
 
@@ -108,7 +108,7 @@ impl Args {
 /// Waits for other runs in this process. Each run needs all processors of a small machine.
 fn exclusive() -> MutexGuard<'static, ()> {
     static RUNNING: Mutex<()> = Mutex::new(());
-    RUNNING.lock().unwrap_or_else(PoisonError::into_inner)
+    RUNNING.lock()
 }
 
 /// Returns which optional tools this machine has.

@@ -4,10 +4,11 @@
 //! by the cluster.
 
 use std::io::Write as _;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use regent_harness::eventually;
 use regent_harness::network::Cut;
 use regent_harness::strace::Tracer;
@@ -152,10 +153,10 @@ impl ActiveFault {
                         // Moves the leadership away and back. A node that leads again must not continue with its
                         // old leader state.
                         let to = if turn % 2 == 0 {
-                            *lock(&leader) = cluster.leader().await;
+                            *leader.lock() = cluster.leader().await;
                             None
                         } else {
-                            let back = *lock(&leader);
+                            let back = *leader.lock();
                             back.and_then(|node| cluster.id(node)).map(NodeId)
                         };
                         let members = cluster.members();
@@ -411,10 +412,6 @@ async fn wait_at_most<T>(
 ) -> Result<T, String> {
     let waited = tokio::time::timeout(timeout, eventually(what, look)).await;
     waited.map_err(|_| format!("timed out after {timeout:?} waiting for: {what}"))
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Fills the disk that contains this file.

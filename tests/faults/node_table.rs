@@ -3,7 +3,7 @@
 //! Hosts are numbered from 0 and always exist. Nodes join and leave. A node id is never reused: if a host gets a
 //! new node after its old one was removed, the new node has a new id.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
 
 /// Version that a node runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -113,6 +113,6 @@ impl NodeTable {
     }
 
     fn lock(&self) -> MutexGuard<'_, Hosts> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

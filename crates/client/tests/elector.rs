@@ -13,6 +13,7 @@ use axum::http::{HeaderMap, Response, StatusCode, Uri};
 use futures::StreamExt as _;
 use regent_client::clock::boot_ms;
 use regent_client::{Client, LeaderElector, Leadership, LeadershipStatus, LossReason};
+use regent_harness::until;
 use regent_types::lease::AcquireLease;
 use regent_types::{Code, LeaseName, Problem, Token};
 use serde_json::{Value, json};
@@ -190,16 +191,6 @@ async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
     tokio::time::timeout(TEST_TIMEOUT, future)
         .await
         .expect("timed out")
-}
-
-async fn eventually(expectation: &str, mut condition: impl FnMut() -> bool) {
-    with_timeout(async {
-        while !condition() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    })
-    .await;
-    assert!(condition(), "{expectation}");
 }
 
 async fn lead(elector: &LeaderElector) -> Leadership {
@@ -405,8 +396,8 @@ async fn resign_and_drop_release_the_lease() {
     let changes = leadership.changes();
     std::thread::spawn(move || drop(leadership)).join().unwrap();
     assert_eq!(*changes.borrow(), LeadershipStatus::Lost(LossReason::Resigned));
-    eventually("the dropped leadership is released", || {
-        node.requests("release").len() == 2
+    until("the dropped leadership is released", || {
+        (node.requests("release").len() == 2).then_some(())
     })
     .await;
 }
@@ -442,13 +433,16 @@ async fn dropped_campaign_leaves_the_queue() {
         let elector = elector(&[&node.url]);
         async move { elector.campaign().await.map(drop) }
     });
-    eventually("the candidate waits in the queue", || {
-        node.requests("acquire").len() == 1
+    until("the candidate waits in the queue", || {
+        (node.requests("acquire").len() == 1).then_some(())
     })
     .await;
     assert!(!closed.load(Ordering::SeqCst));
     campaign.abort();
-    eventually("the connection is closed", || closed.load(Ordering::SeqCst)).await;
+    until("the connection is closed", || {
+        closed.load(Ordering::SeqCst).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]

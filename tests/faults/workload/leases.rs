@@ -2,9 +2,10 @@
 //! sends requests with expired tokens.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rand::RngExt as _;
 use regent_client::clock::boot_ms;
 use regent_client::{LeaderElector, Leadership, LeadershipStatus};
@@ -47,11 +48,11 @@ impl Leases {
     }
 
     pub(crate) fn all(&self) -> BTreeMap<&'static str, Lease> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 
     fn of<T>(&self, lease: &'static str, change: impl FnOnce(&mut Lease) -> T) -> T {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         change(all.entry(lease).or_default())
     }
 

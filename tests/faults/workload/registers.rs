@@ -2,10 +2,11 @@
 //! conditional (`If-Match`).
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rand::RngExt as _;
 use regent_harness::eventually;
 use regent_history::register::{Call, INITIAL, Op};
@@ -61,7 +62,7 @@ impl Registers {
 
     /// Returns the recorded calls by register.
     pub(crate) fn calls(&self) -> BTreeMap<String, Vec<Call>> {
-        self.calls.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.calls.lock().clone()
     }
 
     /// Writes and reads a register through one node. Returns whether both succeeded.
@@ -96,7 +97,7 @@ impl Registers {
     }
 
     fn record(&self, name: &str, call: Call) {
-        let mut calls = self.calls.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut calls = self.calls.lock();
         calls.entry(name.to_owned()).or_default().push(call);
     }
 

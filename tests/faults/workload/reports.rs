@@ -3,10 +3,11 @@
 //! This client plays an agent. It connects to one node and then to another, and completes a command over the first
 //! connection. The result of a command contains the epoch of the connection that completed it.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{SinkExt as _, StreamExt as _};
+use parking_lot::Mutex;
 use rand::RngExt as _;
 use regent_harness::eventually;
 use regent_history::fencing::{Grant, Use};
@@ -77,7 +78,7 @@ impl Reports {
     /// Returns the granted epochs and the accepted reports of each agent.
     pub(crate) fn known(&self) -> Vec<(&'static str, Vec<Grant>, Vec<Use>)> {
         let known = self.0.iter().map(|agent| {
-            let known = agent.known.lock().unwrap_or_else(PoisonError::into_inner);
+            let known = agent.known.lock();
             (agent.name, known.0.clone(), known.1.clone())
         });
         known.collect()
@@ -135,15 +136,11 @@ impl Agent {
         self.wait_until_isolated(run, first, &command, hold).await;
         let (mut new, new_epoch) = self.connect(run, second).await?;
         let known = run.now();
-        self.known
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .0
-            .push(Grant {
-                to: format!("a connection to node {}", second + 1),
-                token: new_epoch,
-                known,
-            });
+        self.known.lock().0.push(Grant {
+            to: format!("a connection to node {}", second + 1),
+            token: new_epoch,
+            known,
+        });
         let invoked = run.now();
         let sent = complete(&mut old, &json!(command), &run_of_it, old_epoch).await;
         if sent.is_some() {
@@ -154,7 +151,7 @@ impl Agent {
             })
             .await;
             if self.is_completed_by(run, second, &command, old_epoch).await {
-                let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut known = self.known.lock();
                 known.1.push(Use {
                     by: format!("command {command} completed over node {}", first + 1),
                     token: old_epoch,

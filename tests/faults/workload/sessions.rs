@@ -6,9 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use regent_harness::{eventually, processes_mentioning};
@@ -131,7 +132,7 @@ impl Sessions {
     }
 
     pub(crate) fn record<T>(&self, with: impl FnOnce(&mut Record) -> T) -> T {
-        with(&mut self.record.lock().unwrap_or_else(PoisonError::into_inner))
+        with(&mut self.record.lock())
     }
 
     /// Returns all session starts in their order, and for each power loss of the host the number of starts before

@@ -1,10 +1,11 @@
 //! Watch workload: one watch per node that resumes at any node. Also records the Raft term and the state digest
 //! that each node reports.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use parking_lot::Mutex;
 use regent_client::EventFilter;
 use regent_history::Violation;
 use regent_history::watch::{self, Event, Watched};
@@ -30,12 +31,12 @@ impl Watches {
     }
 
     pub(crate) fn watched(&self) -> Vec<Watched> {
-        lock(&self.watched).clone()
+        self.watched.lock().clone()
     }
 
     /// Reports watches that could not resume.
     pub(crate) fn broken(&self) -> Result<(), Violation> {
-        let broken = lock(&self.broken).clone();
+        let broken = self.broken.lock().clone();
         if broken.is_empty() {
             return Ok(());
         }
@@ -44,12 +45,12 @@ impl Watches {
 
     /// Returns node id, time and term of each observation.
     pub(crate) fn terms(&self) -> Vec<(u64, u64, u64)> {
-        lock(&self.terms).clone()
+        self.terms.lock().clone()
     }
 
     /// Returns node id, log index and the node's digest at that index.
     pub(crate) fn digests(&self) -> Vec<(u64, u64, u64)> {
-        lock(&self.digests).clone()
+        self.digests.lock().clone()
     }
 
     async fn watch(self: Arc<Self>, run: Arc<Run>, node: usize) {
@@ -57,7 +58,7 @@ impl Watches {
         while run.node_on(node).await {
             // A watch ends if its position was pruned. A new watch then starts from the present.
             let at = {
-                let mut watched = lock(&self.watched);
+                let mut watched = self.watched.lock();
                 watched.push(Watched {
                     watcher: format!("watcher {} from node {}", segment, node + 1),
                     events: Vec::new(),
@@ -75,7 +76,9 @@ impl Watches {
                     Some(Ok(event)) => event,
                     // No events are pruned during a run, so a watch that cannot resume has lost events.
                     Some(Err(error)) => {
-                        lock(&self.broken).push(format!("watcher {segment} from node {}: {error}", node + 1));
+                        self.broken
+                            .lock()
+                            .push(format!("watcher {segment} from node {}: {error}", node + 1));
                         break;
                     }
                     None => break,
@@ -83,7 +86,7 @@ impl Watches {
                 let (revision, number) = event.id.split_once('.').expect("an id has two parts");
                 let id = (revision.parse().unwrap(), number.parse().unwrap());
                 let content = serde_json::to_string(&event).unwrap();
-                lock(&self.watched)[at].events.push(Event { id, content });
+                self.watched.lock()[at].events.push(Event { id, content });
             }
             run.pause(Duration::from_millis(100)).await;
         }
@@ -97,20 +100,16 @@ impl Watches {
                 let now = run.now();
                 // A node that has just started reports term 0 until it knows the current one.
                 if seen.term > 0 {
-                    lock(&self.terms).push((id, now, seen.term));
+                    self.terms.lock().push((id, now, seen.term));
                 }
                 let own = seen.members.into_iter().find(|member| member.id.0 == id);
                 if let Some(digest) = own.and_then(|own| own.digest) {
                     let (index, digest) = digest.split_once(':').expect("a digest is of an index");
                     let digest = u64::from_str_radix(digest, 16).expect("a digest is a number");
-                    lock(&self.digests).push((id, index.parse().unwrap(), digest));
+                    self.digests.lock().push((id, index.parse().unwrap(), digest));
                 }
             }
             run.pause(Duration::from_millis(300)).await;
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -8,8 +8,8 @@ use std::net::{IpAddr, Ipv4Addr, TcpListener};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::{Mutex, MutexGuard};
 
+use parking_lot::{Mutex, MutexGuard};
 use regent_client::Client;
 use regent_types::agent::{Agent, AgentStatus};
 use regent_types::session::{CreateSession, Session, SessionState};
@@ -393,9 +393,7 @@ impl Dev {
     }
 
     fn children(&self) -> MutexGuard<'_, BTreeMap<String, Child>> {
-        self.started
-            .lock()
-            .unwrap_or_else(std::sync::PoisonError::into_inner)
+        self.started.lock()
     }
 
     /// Returns the pid of a process that the test started under this name.

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use regent_raft::Node;
@@ -138,8 +139,7 @@ impl Cluster {
         member.status = Arc::default();
         let status = member.status.clone();
         member.machine.switch_on(now, async move {
-            let set_status =
-                |what: ProcessStatus| *status.lock().unwrap_or_else(PoisonError::into_inner) = what;
+            let set_status = |what: ProcessStatus| *status.lock() = what;
             match Server::start(options).await {
                 Ok(server) => {
                     set_status(ProcessStatus::Running(server.node().clone()));
@@ -160,7 +160,7 @@ impl Cluster {
         if !member.machine.is_on() {
             return;
         }
-        *member.status.lock().unwrap_or_else(PoisonError::into_inner) = ProcessStatus::Starting;
+        *member.status.lock() = ProcessStatus::Starting;
         member.machine.switch_off();
         // Writes survive the end of a process. A power cut loses those that were not synced.
         if power {
@@ -191,7 +191,7 @@ impl Cluster {
     /// Returns the status of a node's process.
     pub fn status(&self, host: Host) -> ProcessStatus {
         let status = &self.members[host].status;
-        status.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        status.lock().clone()
     }
 
     /// Returns a node if its process runs. It may be suspended.

@@ -1,10 +1,11 @@
 //! Runs one seed: starts a cluster, injects faults while clients use it, heals it, and checks the result.
 
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use regent_agent::runtime::ObservedState;
@@ -95,7 +96,7 @@ static PANICKED: Mutex<Vec<String>> = Mutex::new(Vec::new());
 pub fn run(plan: &Plan, trace: &Trace) -> std::io::Result<Report> {
     let folder = snapshot_folder()?;
     std::panic::set_hook(Box::new(|panic| {
-        let mut panicked = PANICKED.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut panicked = PANICKED.lock();
         panicked.push(panic.to_string());
         let stack = std::backtrace::Backtrace::force_capture();
         tracing::error!(%panic, %stack, "panicked");
@@ -131,7 +132,7 @@ pub fn run(plan: &Plan, trace: &Trace) -> std::io::Result<Report> {
     };
     let verdict = simulation.run(plan);
     // A panic is the most likely cause of other violations.
-    let panicked = std::mem::take(&mut *PANICKED.lock().unwrap_or_else(PoisonError::into_inner));
+    let panicked = std::mem::take(&mut *PANICKED.lock());
     let verdict = if panicked.is_empty() {
         verdict
     } else {
@@ -316,7 +317,7 @@ impl Simulation {
         let mut asked: Vec<Option<u64>> = vec![None; size];
         let end = self.now + limit_ms;
         loop {
-            let known = serving.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let known = serving.lock().clone();
             if (0..size).all(|host| known.contains(&host)) {
                 return Ok(());
             }
@@ -337,7 +338,7 @@ impl Simulation {
                 handle.spawn(async move {
                     let read = node.read(Instant::now() + Duration::from_secs(5)).await;
                     if read.is_ok_and(|view| view.state.cluster_id().is_some()) {
-                        serving.lock().unwrap_or_else(PoisonError::into_inner).push(host);
+                        serving.lock().push(host);
                     }
                 });
             }

@@ -6,8 +6,9 @@
 
 use std::fmt;
 use std::io::Write;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use xxhash_rust::xxh3::Xxh3;
 
 /// Trace of one run. Clones share it.
@@ -39,7 +40,7 @@ impl Trace {
     /// Adds a line. `now` is the simulated time in milliseconds.
     pub fn note(&self, now: u64, what: fmt::Arguments<'_>) {
         let line = format!("{now} {what}\n");
-        let mut inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut inner = self.0.lock();
         inner.hash.update(line.as_bytes());
         inner.lines += 1;
         if let Some(kept) = &mut inner.kept {
@@ -50,7 +51,7 @@ impl Trace {
 
     /// Returns the hash and the number of lines.
     pub fn sum(&self) -> (u64, u64) {
-        let inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let inner = self.0.lock();
         (inner.hash.digest(), inner.lines)
     }
 }

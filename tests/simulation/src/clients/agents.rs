@@ -7,12 +7,13 @@
 //! share it.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::SplitStream;
 use futures::{SinkExt, StreamExt};
 use hyper::Method;
+use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use regent_agent::action::{Action, result_of};
@@ -86,7 +87,7 @@ pub struct TargetState {
 impl Target {
     /// Locks the state.
     pub fn lock(&self) -> MutexGuard<'_, TargetState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -429,7 +430,7 @@ impl Agent {
     /// Passes the permit to running actions, and records how long this replica considers itself the leader.
     fn record_permit(&mut self) {
         let permit = self.session.permit();
-        *self.permit.lock().unwrap_or_else(PoisonError::into_inner) = permit;
+        *self.permit.lock() = permit;
         let held = permit.map(|(token, _)| token.0);
         let (now, name) = (self.context.now(), self.config.name());
         let lease = LeaseName::of_agent(&self.config.agent).to_string();
@@ -460,7 +461,7 @@ impl Agent {
         let (permit, context) = (self.permit.clone(), self.context.clone());
         tokio::spawn(async move {
             let permitted = |token: Token| {
-                let permit = *permit.lock().unwrap_or_else(PoisonError::into_inner);
+                let permit = *permit.lock();
                 config.replica.is_none()
                     || permit.is_some_and(|(own, until)| own == token && boot_ms() < until)
             };

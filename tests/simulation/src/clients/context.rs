@@ -1,7 +1,9 @@
 //! State of the simulation that clients and agents need.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::history::History;
 use crate::machine::Rate;
@@ -36,7 +38,7 @@ impl ClientContext {
 
     /// Locks the recorded history.
     pub fn history(&self) -> MutexGuard<'_, History> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+        self.history.lock()
     }
 }
 

@@ -1,0 +1,14 @@
+//! Tests the REST API of a single node that keeps its log in memory, over a real socket.
+//!
+//! Each test starts its own node on free ports, so that tests run in parallel and in any order.
+
+mod agents;
+mod console;
+mod events;
+mod leases;
+mod limits;
+mod sessions;
+mod support;
+mod surface;
+mod users;
+mod waiting;

@@ -1,0 +1,4 @@
+//! Tests streams to sessions with real nodes, and with agents and programs that are part of the test.
+
+mod browser;
+mod support;

@@ -1,0 +1,207 @@
+//! Nodes with one session whose program is the test itself.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::BytesMut;
+use regent_harness::WAIT_TIMEOUT;
+use regent_stream::ByteStream;
+use regent_types::stream::StreamReply;
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::timeout;
+use tokio_tungstenite::connect_async_with_config;
+use tokio_tungstenite::tungstenite::client::IntoClientRequest as _;
+
+use crate::harness::{Agent, Node, NodeSettings, TOKEN};
+
+/// A cluster of one node, a running session and its program.
+pub(crate) struct Site {
+    pub(crate) node: Node,
+    pub(crate) session: String,
+    /// Accepts the connections that reach the session.
+    program: TcpListener,
+    /// `NAME=VALUE` of the cookie that gives access to the session.
+    pub(crate) cookie: String,
+    /// The agent refuses to wake the session.
+    pub(crate) fails_to_wake: Arc<AtomicBool>,
+}
+
+impl Site {
+    pub(crate) async fn start() -> Self {
+        let settings = NodeSettings {
+            stale_after: Duration::from_mins(10),
+            ..NodeSettings::default()
+        };
+        let node = Node::single(settings).await;
+        let program = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        node.register("a").await;
+        let mut agent = node.dial("a", TOKEN).await.unwrap();
+        let hello = json!({"protocol": 3, "features": ["streams"], "runtimeId": "r", "sessions": []});
+        agent.send("hello", hello).await;
+        agent.expect("welcome").await;
+        let fails_to_wake = Arc::new(AtomicBool::new(false));
+        let port = program.local_addr().unwrap().port();
+        tokio::spawn(serve_agent(agent, port, fails_to_wake.clone()));
+        let session = node.create_session().await;
+        node.until(&format!("/sessions/{session}"), "it runs", |s| {
+            s["state"] == "running"
+        })
+        .await;
+        let mut site = Self {
+            node,
+            session,
+            program,
+            cookie: String::new(),
+            fails_to_wake,
+        };
+        site.cookie = site.enter(TOKEN).await;
+        site
+    }
+
+    pub(crate) async fn hibernate(&self) {
+        let path = format!("/sessions/{}", self.session);
+        let (status, answer) = self
+            .node
+            .call("PUT", &format!("{path}/hibernate"), json!(null))
+            .await;
+        assert_eq!(status, 202, "{answer}");
+        self.node
+            .until(&path, "it is hibernated", |s| s["state"] == "hibernated")
+            .await;
+    }
+
+    /// Exchanges an entry link for a cookie.
+    pub(crate) async fn enter(&self, token: &str) -> String {
+        let path = format!("/sessions/{}/open", self.session);
+        let (status, link) = self.node.call_as(token, "POST", &path, json!({})).await;
+        assert_eq!(status, 200, "{link}");
+        let link = link["url"].as_str().unwrap();
+        let (_, path) = link.split_once("/.regent/").unwrap();
+        let answer = self
+            .send(&format!(
+                "GET /.regent/{path} HTTP/1.1\r\nHost: {}\r\n\r\n",
+                self.host()
+            ))
+            .await
+            .head()
+            .await;
+        let (_, cookie) = answer
+            .split_once("set-cookie: ")
+            .unwrap_or_else(|| panic!("{answer}"));
+        cookie.split(';').next().unwrap().to_owned()
+    }
+
+    pub(crate) fn host(&self) -> String {
+        format!("{}.apps.test", self.session)
+    }
+
+    /// Sends a request to the node.
+    pub(crate) async fn send(&self, request: &str) -> Wire {
+        let mut wire = Wire(TcpStream::connect(&self.node.http).await.unwrap());
+        wire.send(request).await;
+        wire
+    }
+
+    /// Sends a request with the cookie. `headers` end with a line break.
+    pub(crate) async fn request(&self, line: &str, headers: &str) -> Wire {
+        let (host, cookie) = (self.host(), &self.cookie);
+        self.send(&format!(
+            "{line} HTTP/1.1\r\nHost: {host}\r\nCookie: {cookie}\r\n{headers}\r\n"
+        ))
+        .await
+    }
+
+    /// Returns the next connection to the program.
+    pub(crate) async fn accept(&self) -> Wire {
+        let accepted = timeout(WAIT_TIMEOUT, self.program.accept()).await;
+        Wire(accepted.expect("a connection to the program").unwrap().0)
+    }
+}
+
+/// A TCP connection that is read and written as text.
+pub(crate) struct Wire(pub(crate) TcpStream);
+
+impl Wire {
+    pub(crate) async fn send(&mut self, text: &str) {
+        self.0.write_all(text.as_bytes()).await.unwrap();
+    }
+
+    /// Reads the head of a message, with names of headers in lower case.
+    pub(crate) async fn head(&mut self) -> String {
+        let mut head = Vec::new();
+        let read = async {
+            while !head.ends_with(b"\r\n\r\n") {
+                head.push(self.0.read_u8().await.unwrap());
+            }
+        };
+        let complete = timeout(WAIT_TIMEOUT, read).await;
+        let head = String::from_utf8_lossy(&head).into_owned();
+        assert!(complete.is_ok(), "incomplete head: {head}");
+        head
+    }
+
+    /// Reads `length` bytes.
+    pub(crate) async fn body(&mut self, length: usize) -> String {
+        let mut body = vec![0; length];
+        let read = timeout(WAIT_TIMEOUT, self.0.read_exact(&mut body)).await;
+        read.expect("a body").unwrap();
+        String::from_utf8(body).unwrap()
+    }
+
+    /// Reads until the other side closes the connection.
+    pub(crate) async fn rest(&mut self) -> String {
+        let mut rest = Vec::new();
+        let read = timeout(WAIT_TIMEOUT, self.0.read_to_end(&mut rest)).await;
+        // An error means that the other side has reset the connection.
+        let _ = read.expect("the end of the connection");
+        String::from_utf8_lossy(&rest).into_owned()
+    }
+
+    /// Waits until the other side closes the connection.
+    pub(crate) async fn closed(&mut self) {
+        self.rest().await;
+    }
+}
+
+/// Serves commands and streams as an agent does. All streams lead to the same port.
+async fn serve_agent(mut agent: Agent, port: u16, fails_to_wake: Arc<AtomicBool>) {
+    while let Ok(frame) = agent.next().await {
+        let payload = &frame["payload"];
+        match frame["type"].as_str().unwrap() {
+            "command" => {
+                let mut done = json!({"commandId": payload["commandId"], "run": payload["run"]});
+                agent.send("ack", done.clone()).await;
+                if payload["action"] == "wake_session" && fails_to_wake.load(Ordering::Relaxed) {
+                    done["error"] = json!("no memory");
+                    agent.send("failed", done).await;
+                    continue;
+                }
+                done["result"] = json!({"url": format!("http://127.0.0.1:{port}/")});
+                agent.send("complete", done).await;
+            }
+            "stream_open" => {
+                tokio::spawn(open_stream(payload.clone(), port));
+            }
+            _ => {}
+        }
+    }
+}
+
+async fn open_stream(request: Value, port: u16) {
+    let url = request["url"].as_str().unwrap().replace("http", "ws");
+    let id = request["streamId"].as_str().unwrap();
+    let mut dial = format!("{url}/api/v1/agents/streams/{id}?agent_id=a")
+        .into_client_request()
+        .unwrap();
+    let token = format!("Bearer {TOKEN}").parse().unwrap();
+    dial.headers_mut().insert("authorization", token);
+    let target = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
+    let (socket, _) = connect_async_with_config(dial, None, true).await.unwrap();
+    // The node sends nothing before the reply, so no bytes are lost here.
+    let mut stream = ByteStream::client(socket.into_inner(), BytesMut::new());
+    stream.send_reply(&StreamReply::Opened).await.unwrap();
+    let _ = regent_stream::copy(stream, target, |_, _| {}).await;
+}

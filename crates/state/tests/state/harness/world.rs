@@ -1,0 +1,166 @@
+//! A state with its log and clock.
+//!
+//! After each operation it checks the invariants of the state, and that a rejection changed nothing. [`World::verify`]
+//! checks that replicas reach the same state.
+
+use std::fmt::Write as _;
+
+use regent_state::{
+    Applied, Caller, EventId, Idempotency, Leadership, Meta, Operation, Rejection, Request, State,
+    StateDecoder,
+};
+use regent_types::{NodeId, Revision, TokenId};
+
+use super::{show, step};
+
+/// Start time of all stories. Output shows times relative to it.
+pub(crate) const BEGIN: u64 = 1_700_000_000_000;
+
+pub(crate) struct World {
+    pub(crate) state: State,
+    pub(crate) now: u64,
+    pub(crate) leadership: Leadership,
+    pub(crate) caller: Caller,
+    pub(crate) idempotency: Option<Idempotency>,
+    log: Vec<(Meta, Vec<u8>)>,
+    outcomes: Vec<Applied>,
+    snapshot: Option<(usize, Vec<Vec<u8>>)>,
+}
+
+impl Default for World {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl World {
+    pub(crate) fn new() -> Self {
+        Self {
+            state: State::new(),
+            now: BEGIN,
+            leadership: Leadership {
+                term: 1,
+                node: NodeId(1),
+            },
+            caller: Caller::Node(NodeId(1)),
+            idempotency: None,
+            log: Vec::new(),
+            outcomes: Vec::new(),
+            snapshot: None,
+        }
+    }
+
+    /// Returns the cluster time. [`World::now`] is the log time.
+    pub(crate) fn cluster_now(&self) -> u64 {
+        self.state.cluster_time(self.now)
+    }
+
+    /// Executes a step and returns its output.
+    pub(crate) fn step(&mut self, line: &str) -> String {
+        step::run(self, line)
+    }
+
+    /// Applies an operation as the current caller and returns its result and events as text.
+    pub(crate) fn apply(&mut self, operation: Operation) -> String {
+        let (revision, applied) = self.apply_quietly(operation);
+        let mut text = format!("@{revision} {}\n", show::applied(&applied));
+        for (id, event) in self.state.events().from(EventId(revision, 0)) {
+            assert_eq!(id.0, revision, "an event of another revision");
+            writeln!(text, "   {}", show::event(event)).unwrap();
+        }
+        text
+    }
+
+    pub(crate) fn apply_quietly(&mut self, operation: Operation) -> (Revision, Applied) {
+        let request = Request {
+            caller: self.caller.clone(),
+            idempotency: self.idempotency.clone(),
+            operation,
+        };
+        let meta = Meta {
+            revision: Revision(self.log.len() as u64 + 1),
+            leadership: self.leadership,
+            at: self.now,
+        };
+        let before = self.state.clone();
+        let applied = self.state.apply(&meta, &request);
+        self.log.push((meta, request.encode()));
+        self.outcomes.push(applied.clone());
+        self.state
+            .check()
+            .unwrap_or_else(|e| panic!("after {request:?}: {e}"));
+        assert_ne!(
+            self.state.digest(),
+            before.digest(),
+            "the digest covers every operation"
+        );
+        if applied.is_err() && before.content_digest() != self.state.content_digest() {
+            // A rejection may only record its idempotency key. Without the key, it must change nothing.
+            let without_key = Request {
+                idempotency: None,
+                ..request
+            };
+            let mut after = before.clone();
+            assert_eq!(after.apply(&meta, &without_key), applied);
+            assert_eq!(
+                before.content_digest(),
+                after.content_digest(),
+                "{without_key:?} was rejected, but changed something"
+            );
+        }
+        (meta.revision, applied)
+    }
+
+    /// Returns all requests so far.
+    pub(crate) fn requests(&self) -> impl Iterator<Item = Request> {
+        self.log.iter().map(|(_, bytes)| Request::decode(bytes).unwrap())
+    }
+
+    /// Returns the results of all requests so far.
+    pub(crate) fn outcomes(&self) -> impl Iterator<Item = &Applied> {
+        self.outcomes.iter()
+    }
+
+    /// Takes a snapshot from which [`World::verify`] replays the rest of the log.
+    pub(crate) fn take_snapshot(&mut self) {
+        self.snapshot = Some((self.log.len(), self.state.encode_chunks().collect()));
+    }
+
+    /// Checks that replicas reach the same state from the log, from the log after a snapshot, and from a current
+    /// snapshot.
+    pub(crate) fn verify(&self) {
+        let mut replica = State::new();
+        self.replay(&mut replica, 0);
+        if let Some((at, chunks)) = &self.snapshot {
+            let mut restored = decode(chunks);
+            self.replay(&mut restored, *at);
+        }
+        let copy = decode(&self.state.encode_chunks().collect::<Vec<_>>());
+        copy.check().unwrap();
+        assert_eq!(
+            bytes(&copy),
+            bytes(&self.state),
+            "a snapshot that was read is another"
+        );
+    }
+
+    fn replay(&self, replica: &mut State, from: usize) {
+        for (meta, request) in &self.log[from..] {
+            let _: Result<_, Rejection> = replica.apply(meta, &Request::decode(request).unwrap());
+        }
+        assert_eq!(replica.digest(), self.state.digest(), "the digests differ");
+        assert_eq!(bytes(replica), bytes(&self.state), "the states differ");
+    }
+}
+
+pub(crate) fn decode(chunks: &[Vec<u8>]) -> State {
+    let mut decoder = StateDecoder::new();
+    for chunk in chunks {
+        decoder.push(chunk).unwrap();
+    }
+    decoder.finish().unwrap()
+}
+
+pub(crate) fn bytes(state: &State) -> Vec<u8> {
+    state.encode_chunks().flatten().collect()
+}

@@ -1,0 +1,11 @@
+//! Tests of the state machine through its public API.
+
+#![allow(clippy::unwrap_used, reason = "clippy.toml allows it only in test functions")]
+
+mod golden;
+mod harness;
+mod limits;
+mod properties;
+mod restore;
+mod restored;
+mod story;

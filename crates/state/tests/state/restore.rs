@@ -1,0 +1,265 @@
+//! Checks what is allowed in a restored cluster, and when. `properties.rs` checks that restored states are consistent.
+
+use regent_state::operation::AgentConnected;
+use regent_state::record::WaiterLocation;
+use regent_state::{
+    Applied, Caller, LEASE_FREEZE_MS, Leadership, Meta, Operation, Outcome, REVISION_BASE_STEP, Rejection,
+    Request, RestoreError, RestorePlan, State,
+};
+use regent_types::lease::MAX_TTL_MS;
+use regent_types::{AgentId, ClusterId, CommandId, LeaseName, NodeId, ReplicaName, Revision, Token, TokenId};
+
+use crate::harness::world::{World, bytes};
+use crate::restored::{self, plan};
+
+fn apply(state: &mut State, at: u64, caller: Caller, operation: Operation) -> Applied {
+    let meta = Meta {
+        revision: Revision(state.revision().0 + 1),
+        leadership: Leadership {
+            term: 10,
+            node: NodeId(7),
+        },
+        at,
+    };
+    let request = Request {
+        caller,
+        idempotency: None,
+        operation,
+    };
+    let applied = state.apply(&meta, &request);
+    state.check().unwrap();
+    applied
+}
+
+fn acquire(state: &mut State, at: u64) -> Applied {
+    let operation = Operation::AcquireLease {
+        name: LeaseName::new("jobs").unwrap(),
+        holder: "me".to_owned(),
+        ttl_ms: 5_000,
+    };
+    apply(
+        state,
+        at,
+        Caller::Token(TokenId::new("fresh").unwrap()),
+        operation,
+    )
+}
+
+fn connect(state: &mut State, at: u64, replica: &str) -> Applied {
+    let operation = Operation::AgentConnected(AgentConnected {
+        agent: AgentId::new("dev").unwrap(),
+        replica: ReplicaName::new(replica).unwrap(),
+        since: state.revision(),
+        node: NodeId(7),
+        protocol: 3,
+        stale_ms: 30_000,
+        token: TokenId::new("fresh").unwrap(),
+        runtime_id: String::new(),
+        holds: None,
+        at: WaiterLocation {
+            node: NodeId(7),
+            start: 1,
+        },
+        sessions: Some(Vec::new()),
+        command_seed: CommandId::new("seed").unwrap(),
+    });
+    apply(state, at, Caller::Node(NodeId(7)), operation)
+}
+
+fn told(lines: &[&str]) -> World {
+    let mut world = World::new();
+    for line in ["init", "agent dev sessions=5", "connect dev sessions="]
+        .iter()
+        .chain(lines)
+    {
+        world.step(line);
+    }
+    world
+}
+
+#[test]
+fn leases_and_connections_wait_for_old_leases() {
+    let world = told(&[
+        "acquire jobs holder=old ttl=5s",
+        "campaign jobs candidate=a holder=next ttl=5s node=1",
+    ]);
+    let old = &world.state;
+    let jobs = LeaseName::new("jobs").unwrap();
+    let before = old.lease(&jobs).unwrap().token;
+    let at = world.now + 60_000;
+    let mut new = old.restored_as(&plan(old, at)).unwrap();
+    const { assert!(LEASE_FREEZE_MS > MAX_TTL_MS) };
+    for (now, left) in [(at, LEASE_FREEZE_MS), (at + LEASE_FREEZE_MS - 1, 1)] {
+        let refused = Err(Rejection::LeasesFrozen {
+            until: at + LEASE_FREEZE_MS,
+            for_ms: left,
+        });
+        assert_eq!(acquire(&mut new, now), refused);
+        assert_eq!(connect(&mut new, now, ""), refused, "it would lead at once");
+        assert_eq!(connect(&mut new, now, "one"), refused);
+        assert_eq!(new.leases_frozen(now), Some(at + LEASE_FREEZE_MS));
+    }
+    let granted = acquire(&mut new, at + LEASE_FREEZE_MS).unwrap();
+    let Outcome::Lease(lease) = granted else {
+        panic!("{granted:?}");
+    };
+    assert!(lease.token > before && lease.token.0 > REVISION_BASE_STEP);
+    let connected = connect(&mut new, at + LEASE_FREEZE_MS, "").unwrap();
+    assert!(matches!(connected, Outcome::Connected { token: Some(token), .. } if token > lease.token));
+}
+
+/// A time correction moves deadlines, but a client of the old cluster may hold its lease for the full time.
+#[test]
+fn time_correction_does_not_shorten_the_wait() {
+    let world = told(&[]);
+    let at = world.now;
+    let mut new = world.state.restored_as(&plan(&world.state, at)).unwrap();
+    let correct = Operation::CorrectTime {
+        offset_ms: i64::try_from(2 * LEASE_FREEZE_MS).unwrap(),
+    };
+    apply(&mut new, at, Caller::Node(NodeId(7)), correct).unwrap();
+    assert!(matches!(
+        acquire(&mut new, at + LEASE_FREEZE_MS - 1),
+        Err(Rejection::LeasesFrozen { for_ms: 1, .. })
+    ));
+    acquire(&mut new, at + LEASE_FREEZE_MS).unwrap();
+}
+
+#[test]
+fn dead_old_cluster_needs_no_wait() {
+    let world = told(&[]);
+    let confirmed = RestorePlan {
+        old_cluster_is_dead: true,
+        ..plan(&world.state, world.now)
+    };
+    let mut new = world.state.restored_as(&confirmed).unwrap();
+    assert_eq!(new.leases_frozen(world.now), None);
+    acquire(&mut new, world.now).unwrap();
+    connect(&mut new, world.now, "").unwrap();
+}
+
+/// Two clusters may be restored from one backup. The second restore must know the revisions of the first cluster, or
+/// both would issue the same tokens.
+#[test]
+fn second_restore_issues_higher_tokens() {
+    let world = told(&[]);
+    let confirmed = |above: u64| RestorePlan {
+        old_cluster_is_dead: true,
+        above: Revision(above),
+        ..plan(&world.state, world.now)
+    };
+    let mut first = world.state.restored_as(&confirmed(0)).unwrap();
+    let token = |applied: Applied| match applied.unwrap() {
+        Outcome::Lease(lease) => lease.token,
+        other => panic!("{other:?}"),
+    };
+    let of_first = token(acquire(&mut first, world.now));
+    let mut second = world.state.restored_as(&confirmed(first.revision().0)).unwrap();
+    let of_second = token(acquire(&mut second, world.now));
+    assert!(of_second > of_first);
+    assert_eq!(second.revision_base(), first.revision_base() + REVISION_BASE_STEP);
+    // Without `above` the second restore cannot know that.
+    let without_above = world.state.restored_as(&confirmed(0)).unwrap();
+    assert_eq!(without_above.revision_base(), first.revision_base());
+}
+
+#[test]
+fn tokens_of_the_old_cluster_are_rejected() {
+    let world = told(&["acquire jobs holder=old ttl=5s"]);
+    let jobs = LeaseName::new("jobs").unwrap();
+    let before: Token = world.state.lease(&jobs).unwrap().token;
+    let confirmed = RestorePlan {
+        old_cluster_is_dead: true,
+        ..plan(&world.state, world.now)
+    };
+    let mut new = world.state.restored_as(&confirmed).unwrap();
+    acquire(&mut new, world.now).unwrap();
+    let release = Operation::ReleaseLease {
+        name: jobs,
+        token: before,
+    };
+    let caller = Caller::Token(TokenId::new("fresh").unwrap());
+    assert_eq!(
+        apply(&mut new, world.now, caller, release),
+        Err(Rejection::LeaseLost)
+    );
+}
+
+/// The backup was taken while sessions were being started and hibernated.
+#[test]
+fn transitional_sessions_are_settled_by_a_restore() {
+    let world = told(&[
+        "create starting command=c1",
+        "sent c1",
+        "create sleeping command=c2",
+        "sent c2",
+        "complete c2",
+        "hibernate sleeping command=c3",
+        "sent c3",
+        "create running command=c4",
+        "sent c4",
+        "complete c4",
+    ]);
+    restored::check(&world.state, world.now, true);
+    let confirmed = RestorePlan {
+        old_cluster_is_dead: true,
+        keep_tokens: true,
+        ..plan(&world.state, world.now)
+    };
+    let new = world.state.restored_as(&confirmed).unwrap();
+    let is = |name: &str| {
+        let session = new.session(&name.parse().unwrap()).unwrap();
+        (session.state.as_str(), session.message().into_owned())
+    };
+    assert_eq!(is("starting"), ("failed", "start failed: restored".to_owned()));
+    assert_eq!(
+        is("sleeping"),
+        ("running", "hibernating failed: restored".to_owned())
+    );
+    assert_eq!(is("running").0, "running");
+    let agent = new.agent(&AgentId::new("dev").unwrap()).unwrap();
+    assert!(
+        agent.offline_reason.contains("restored"),
+        "{}",
+        agent.offline_reason
+    );
+}
+
+#[test]
+fn invalid_restores_are_rejected() {
+    let empty = State::new();
+    let nothing = RestorePlan {
+        index: 1,
+        ..plan(&told(&[]).state, 1)
+    };
+    assert_eq!(empty.restored_as(&nothing).unwrap_err(), RestoreError::Empty);
+    let world = told(&[]);
+    let nobody = RestorePlan {
+        admin_token: None,
+        ..plan(&world.state, world.now)
+    };
+    assert_eq!(
+        world.state.restored_as(&nobody).unwrap_err(),
+        RestoreError::LockedOut
+    );
+    let above = Revision((1 << 53) - 5);
+    let exhausted = RestorePlan {
+        above,
+        ..plan(&world.state, world.now)
+    };
+    assert_eq!(
+        world.state.restored_as(&exhausted).unwrap_err(),
+        RestoreError::Exhausted { above }
+    );
+}
+
+/// The snapshot of a cluster that was not restored has no record of a restore.
+#[test]
+fn only_restored_clusters_record_a_restore() {
+    let world = told(&[]);
+    let new = world.state.restored_as(&plan(&world.state, world.now)).unwrap();
+    assert!(world.state.restored().is_none());
+    assert!(bytes(&new).len() > 100);
+    assert_ne!(new.content_digest(), world.state.content_digest());
+    assert_eq!(new.cluster_id(), Some(&ClusterId::new("new").unwrap()));
+}
