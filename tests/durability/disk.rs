@@ -223,7 +223,7 @@ impl History {
                 Operation::Write { at, bytes, .. } if certain => write(&mut content, *at, bytes),
                 Operation::Write { at, bytes, .. } => surviving.write(&mut content, *at, bytes),
                 Operation::SetLen { len, .. } if certain || surviving.of(1) == 1 => {
-                    set_len(&mut content, *len)
+                    set_len(&mut content, *len);
                 }
                 _ => {}
             }

@@ -9,7 +9,7 @@ use regent_state::{
     Applied, Caller, EventId, Idempotency, Leadership, Meta, Operation, Rejection, Request, State,
     StateDecoder,
 };
-use regent_types::{NodeId, Revision, TokenId};
+use regent_types::{NodeId, Revision};
 
 use super::{show, step};
 
