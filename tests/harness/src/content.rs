@@ -17,8 +17,8 @@ static CONTENT: LazyLock<Vec<u8>> = LazyLock::new(|| {
     std::iter::repeat_with(next).take(CONTENT_BYTES).collect()
 });
 
-/// Returns the size for a large transfer: all of `full` in `tests/suite`, which sets `REGENT_FULL_TRANSFERS`, and otherwise an
-/// eighth. A debug build needs more than a minute for a GiB.
+/// Returns an eighth of `full`, because a debug build needs a minute for a GiB. Returns all of it if
+/// `REGENT_FULL_TRANSFERS` is set, as in `tests/suite`.
 pub fn transfer_size(full: usize) -> usize {
     match std::env::var_os("REGENT_FULL_TRANSFERS") {
         Some(_) => full,

@@ -14,12 +14,12 @@ pub async fn eventually<T>(what: &str, look: impl AsyncFnMut() -> Option<T>) -> 
     eventually_or(what, &|| String::from("nothing more is known"), look).await
 }
 
-/// Like [`eventually`], for a condition that is not asynchronous.
+/// Polls a synchronous condition, as [`eventually`] does.
 pub async fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     eventually(what, || std::future::ready(look())).await
 }
 
-/// Reads a value until it matches. The panic reports the last one.
+/// Reads a value until it matches. The panic reports the last value.
 pub async fn eventually_matches<T: Debug>(
     what: &str,
     read: impl AsyncFn() -> T,
@@ -50,7 +50,7 @@ pub async fn eventually_or<T>(
         }
         assert!(
             Instant::now() < deadline,
-            "timed out after {WAIT_TIMEOUT:?} waiting for {what}: {}",
+            "timed out after {WAIT_TIMEOUT:?} waiting for: {what}: {}",
             seen()
         );
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -76,7 +76,7 @@ impl Node {
             nodes.push(Self {
                 server: Some(server),
                 http,
-                client: reqwest::Client::new(),
+                client: reqwest::Client::builder().timeout(WAIT_TIMEOUT).build().unwrap(),
                 _data: data,
             });
         }
