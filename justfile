@@ -43,7 +43,7 @@ bench-etcd *ARGS:
 
 # Measure single steps of a write: apply, encode, decode, log.
 bench-micro *ARGS:
-    cargo bench --locked --profile dist -p regent-micro --features jemalloc {{ARGS}}
+    cargo bench --locked -p regent-micro --features jemalloc {{ARGS}}
 
 # Start three nodes and an agent on this machine.
 dev *ARGS:
