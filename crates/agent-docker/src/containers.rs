@@ -24,7 +24,7 @@ use crate::options::DockerOptions;
 
 /// Timeout for the removal of a container by another client.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout of inspecting one container while all are listed.
+/// Timeout of inspecting a listed container that runs or is paused. Its summary is used afterwards.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Containers inspected in parallel while all are listed.
 const PARALLEL_INSPECTIONS: usize = 16;
@@ -248,6 +248,13 @@ impl Backend {
     ) -> Result<Option<SessionContainer>, RuntimeError> {
         let id = summary.id.clone().unwrap_or_default();
         let inspection = self.inspect_with_markers(scope, id.clone(), markers);
+        let status = match summary.state {
+            Some(ContainerSummaryStateEnum::RUNNING) => ContainerStateStatusEnum::RUNNING,
+            Some(ContainerSummaryStateEnum::PAUSED) => ContainerStateStatusEnum::PAUSED,
+            // The summary has neither the exit code nor the start time that a hibernation marker refers to. So wait
+            // for the engine, which does not answer for a container while it starts it.
+            _ => return inspection.await,
+        };
         let error = match tokio::time::timeout(INSPECT_TIMEOUT, inspection).await {
             Ok(Ok(container)) => return Ok(container),
             Ok(Err(error)) => error,
@@ -256,12 +263,6 @@ impl Backend {
                 retryable: true,
                 source: Box::new(elapsed),
             },
-        };
-        let status = match summary.state {
-            Some(ContainerSummaryStateEnum::RUNNING) => ContainerStateStatusEnum::RUNNING,
-            Some(ContainerSummaryStateEnum::PAUSED) => ContainerStateStatusEnum::PAUSED,
-            // The summary has neither the exit code nor the start time that a hibernation marker refers to.
-            _ => return Err(error),
         };
         tracing::warn!(container = id, %error, "failed to inspect container; using its summary");
         let labels = summary.labels.unwrap_or_default();

@@ -6,6 +6,8 @@ use regent_agent::runtime::{Exit, ObservedState, Runtime as _, RuntimeEvent, Sta
 use regent_agent_docker::{DockerOptions, DockerRuntime};
 use regent_harness::docker::Engine;
 use regent_harness::eventually;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{UnixListener, UnixStream};
 
 use crate::agent::{GRACE, SLEEP, TestAgent, next, next_exit, spec, stop};
 
@@ -73,6 +75,54 @@ async fn blocked_container_does_not_hide_others() {
     assert_eq!(listed, expected);
     stopped.unwrap();
     stop(&runtime, &other).await;
+}
+
+/// A busy engine needs seconds to inspect a container. If the container does not run, its summary is no substitute, and
+/// the short timeout for running containers failed the whole action.
+#[tokio::test(flavor = "multi_thread")]
+async fn slow_inspection_of_a_stopped_container_is_awaited() {
+    let engine = engine!("slow_inspection_of_a_stopped_container_is_awaited");
+    let agent = TestAgent::new(engine, "slow-inspection");
+    let runtime = agent.open().await;
+    let spec = spec(&agent.id, "slow-inspection-1", SLEEP);
+    runtime.start(&spec).await.unwrap();
+    runtime.hibernate(&spec.session_ref()).await.unwrap();
+
+    let socket = agent.data.path().join("slow.sock");
+    let proxy = UnixListener::bind(&socket).unwrap();
+    let inspection = format!("/containers/{}/json", agent.container("slow-inspection-1"));
+    tokio::spawn(delay_requests(proxy, engine.host.clone(), inspection));
+    let options = DockerOptions {
+        host: format!("unix://{}", socket.display()),
+        ..agent.options()
+    };
+    let listed = agent.open_with(options).await.list().await.unwrap();
+    let states: Vec<ObservedState> = listed.iter().map(|one| one.state).collect();
+    assert_eq!(states, [ObservedState::Hibernated]);
+    stop(&runtime, &spec).await;
+}
+
+/// Forwards connections to the engine, and delays the requests for one path.
+async fn delay_requests(proxy: UnixListener, engine: String, path: String) {
+    /// Longer than the runtime waits for a running container.
+    const DELAY: Duration = Duration::from_secs(3);
+    while let Ok((client, _)) = proxy.accept().await {
+        let engine = UnixStream::connect(engine.trim_start_matches("unix://")).await;
+        let (mut from_engine, mut to_engine) = engine.unwrap().into_split();
+        let (mut from_client, mut to_client) = client.into_split();
+        tokio::spawn(async move { tokio::io::copy(&mut from_engine, &mut to_client).await });
+        let path = path.clone();
+        tokio::spawn(async move {
+            let mut buffer = vec![0; 64 << 10];
+            while let Ok(size @ 1..) = from_client.read(&mut buffer).await {
+                if String::from_utf8_lossy(&buffer[..size]).contains(&path) {
+                    tokio::time::sleep(DELAY).await;
+                }
+                to_engine.write_all(&buffer[..size]).await?;
+            }
+            std::io::Result::Ok(())
+        });
+    }
 }
 
 /// Containers end when their engine stops. The runtime must reconnect and report that the control plane has to start
