@@ -1,8 +1,13 @@
 //! Starts a private Docker engine for tests, and runs `docker` commands against it as a user would.
+//!
+//! Each engine has its own network namespace. A test that asks for an engine moves there with its runtime, so that it
+//! reaches the ports of containers. It must do so before it opens a socket or starts a process.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::sync::{Mutex, OnceLock};
+
+use crate::network::Inside;
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docker/engine");
 
@@ -65,12 +70,16 @@ impl Engine {
     /// skipped and returns `None`.
     pub fn shared(test: &str) -> Option<&'static Self> {
         static SHARED: OnceLock<Result<Engine, String>> = OnceLock::new();
-        usable(test, SHARED.get_or_init(Self::start).as_ref())
+        usable(test, SHARED.get_or_init(Self::start).as_ref()).inspect(|engine| engine.enter())
     }
 
     /// Starts an engine for one test, for example for a test that stops it.
     pub fn own(test: &str) -> Option<Self> {
-        usable(test, Self::start())
+        usable(test, Self::start()).inspect(Self::enter)
+    }
+
+    fn enter(&self) {
+        Inside::of_process(self.script.id()).enter_with_runtime();
     }
 
     /// Sends a command to the engine's script, and waits until it is done.

@@ -10,6 +10,9 @@
 
 use std::process::{Command, Output, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc;
+
+use tokio::runtime::{Handle, RuntimeFlavor};
 
 /// Number of networks that this process has created.
 static COUNT: AtomicUsize = AtomicUsize::new(0);
@@ -139,9 +142,39 @@ impl Network {
 }
 
 /// Moves threads to a host. Created by [`Network::inside`].
+#[derive(Clone)]
 pub struct Inside(String);
 
 impl Inside {
+    /// Returns a handle to the network namespace of a process.
+    pub(crate) fn of_process(pid: u32) -> Self {
+        Self(format!("/proc/{pid}/ns/net"))
+    }
+
+    /// Like [`Inside::enter`], but also moves the workers of the current runtime, which must be idle.
+    pub(crate) fn enter_with_runtime(&self) {
+        self.enter();
+        let runtime = Handle::try_current().ok();
+        let Some(runtime) = runtime.filter(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread)
+        else {
+            return;
+        };
+        // Each task blocks its worker until `releases` is dropped, so the next task runs on another worker.
+        let mut releases = Vec::new();
+        for _ in 0..runtime.metrics().num_workers() {
+            let (entered, has_entered) = mpsc::channel();
+            let (release, released) = mpsc::channel::<()>();
+            let inside = self.clone();
+            runtime.spawn(async move {
+                inside.enter();
+                entered.send(()).expect("the test waits for it");
+                let _ = released.recv();
+            });
+            has_entered.recv().expect("the worker may enter the namespace");
+            releases.push(release);
+        }
+    }
+
     /// Moves this thread to the host. Threads and processes that it starts afterwards run there too.
     pub fn enter(&self) {
         let namespace = std::fs::File::open(&self.0).expect("the namespace was made before");
