@@ -7,7 +7,7 @@ use clap::Subcommand;
 use regent_agent::lifeline::{Lifeline, ProcessId};
 use regent_agent::runtime::process::{demo, exec, shim};
 
-use crate::hold::{terminal, watchdog};
+use crate::hold::{launcher, terminal, watchdog};
 use crate::output;
 
 #[derive(Debug, Subcommand)]
@@ -38,6 +38,8 @@ pub(crate) enum Command {
     },
     /// Run the program of `regent lease hold`, and stop it before the lease ends.
     Watchdog(watchdog::WatchdogArgs),
+    /// Start the program of `regent lease hold` so that it dies with the watchdog.
+    Launch(launcher::LaunchArgs),
     /// Make a process group the foreground group of the terminal.
     Terminal {
         /// Number of the process group.
@@ -65,6 +67,7 @@ pub(crate) fn run(command: Command) -> ExitCode {
             }
         }
         Command::Watchdog(args) => watchdog::main(&args),
+        Command::Launch(args) => launcher::main(&args),
         Command::Terminal { group } => terminal::restore(group),
     }
 }

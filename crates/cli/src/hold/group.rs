@@ -6,7 +6,6 @@
 //! Invariant: a group is signalled only if its number cannot have been reused. The watchdog ensures this by not reaping the
 //! group leader, `hold` by checking which process has the number.
 
-use std::ffi::OsStr;
 use std::io;
 
 use procfs::process::{Process, all_processes};
@@ -49,29 +48,6 @@ impl ProcessGroup {
     }
 }
 
-/// Returns the groups of processes that were started with these variables (`NAME=value`), except this process's group.
-pub(super) fn find_by_environment(variables: &[String]) -> Vec<ProcessGroup> {
-    let own = rustix::process::getpgrp();
-    let has_variables = |process: &Process| {
-        process.environ().is_ok_and(|environment| {
-            let mut variables = variables.iter().filter_map(|variable| variable.split_once('='));
-            variables.all(|(name, value)| {
-                environment
-                    .get(OsStr::new(name))
-                    .is_some_and(|found| found == value)
-            })
-        })
-    };
-    let Ok(processes) = processes() else {
-        return Vec::new();
-    };
-    processes
-        .filter(|process| process.pid().unsigned_abs() != std::process::id() && has_variables(process))
-        .filter_map(|process| ProcessGroup::new(group_of(&process)?))
-        .filter(|group| group.pid() != own)
-        .collect()
-}
-
 fn processes() -> io::Result<impl Iterator<Item = Process>> {
     let all = all_processes().map_err(io::Error::other)?;
     Ok(all.filter_map(Result::ok))
@@ -87,30 +63,19 @@ fn group_of(process: &Process) -> Option<i32> {
 mod tests {
     use std::os::unix::process::CommandExt as _;
     use std::process::Command;
-    use std::time::{Duration, Instant};
 
     use super::*;
 
     #[test]
     fn group_is_alive_until_its_last_process_ends() {
-        // Distinguishes this group from leftovers of earlier test runs.
-        let marker = format!("test process {}", std::process::id());
         let mut leader = Command::new("sh")
             .args(["-c", "sleep 60 & exit 0"])
             .process_group(0)
-            .env("REGENT_TEST_GROUP", &marker)
             .spawn()
             .unwrap();
         let group = ProcessGroup::new(leader.id().try_into().unwrap()).unwrap();
         leader.wait().unwrap();
         assert!(group.is_alive().unwrap(), "the child of the leader still runs");
-        // The environment of a process is empty for a moment during exec.
-        let deadline = Instant::now() + Duration::from_secs(10);
-        while find_by_environment(&[format!("REGENT_TEST_GROUP={marker}")]) != [group] {
-            assert!(Instant::now() < deadline, "the group was not found");
-            std::thread::yield_now();
-        }
-        assert_eq!(find_by_environment(&["REGENT_TEST_GROUP=test".to_owned()]), []);
         group.signal(Signal::KILL).unwrap();
         while group.is_alive().unwrap() {
             std::thread::yield_now();

@@ -1,5 +1,5 @@
 //! The `hold` process after it has acquired the lease: starts the watchdog, reports each renewal to it, and forwards
-//! signals. Stops the program itself if the watchdog has ended.
+//! signals. Kills the program itself if the watchdog has ended.
 //!
 //! Invariant: a renewal is reported only after the cluster has acknowledged it, so the watchdog never overestimates the
 //! validity of the lease. When the validity ends, this process kills the program's group too, whatever the watchdog does.
@@ -19,6 +19,7 @@ use regent_agent::lifeline::ProcessId;
 use regent_client::clock::boot_ms;
 use regent_client::guard::validity_ms;
 use regent_client::{Leadership, LeadershipStatus};
+use regent_types::duration::HumanDuration;
 use rustix::process::Signal;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
@@ -26,10 +27,10 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{Signal as Stream, signal};
 
 use super::exit_code::{HOLD_FAILED, LEASE_LOST, NOT_EXECUTABLE, NOT_FOUND};
-use super::group::{ProcessGroup, find_by_environment};
+use super::group::ProcessGroup;
 use super::messages::{WatchdogCommand, WatchdogEvent};
 use super::plan::KillSchedule;
-use super::{signals, terminal};
+use super::{HoldArgs, signals, terminal};
 use crate::{output, secrets};
 
 /// Timeout for the watchdog to start and connect.
@@ -79,8 +80,6 @@ struct Program {
 struct Holder {
     leadership: Leadership,
     schedule: KillSchedule,
-    /// Variables for the program: names and values.
-    environment: [(&'static str, String); 2],
     watchdog: Child,
     events: tokio::io::Lines<BufReader<OwnedReadHalf>>,
     commands: OwnedWriteHalf,
@@ -95,15 +94,14 @@ struct Holder {
 /// Runs the program while holding the lease. Returns the exit code for `hold`.
 pub(super) async fn run(
     leadership: Leadership,
-    ttl: Duration,
-    at_least: Duration,
-    program: &[OsString],
+    args: &HoldArgs,
     signals: &mut ForwardedSignals,
 ) -> (anyhow::Result<u8>, Leadership) {
+    let at_least = args.at_least.map(HumanDuration::duration).unwrap_or_default();
     let release_at = tokio::time::Instant::now() + at_least;
-    match Holder::start(leadership, ttl, program).await {
+    match Holder::start(leadership, args).await {
         Ok(mut holder) => {
-            let code = holder.watch(program, signals).await;
+            let code = holder.watch(&args.program, signals).await;
             // The watchdog exits after its last message.
             let _ = holder.watchdog.wait();
             // If the program could not be started, release the lease immediately: another machine may be able to start it.
@@ -128,22 +126,17 @@ async fn wait_until_lost(leadership: &Leadership) {
 }
 
 impl Holder {
-    async fn start(
-        leadership: Leadership,
-        ttl: Duration,
-        program: &[OsString],
-    ) -> Result<Self, (anyhow::Error, Leadership)> {
-        let validity_ms = validity_ms(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
+    async fn start(leadership: Leadership, args: &HoldArgs) -> Result<Self, (anyhow::Error, Leadership)> {
+        let validity_ms = validity_ms(args.ttl.millis());
         let environment = [
             ("REGENT_LEASE_NAME", leadership.lease().to_string()),
             ("REGENT_LEASE_TOKEN", leadership.token().to_string()),
         ];
-        match start_watchdog(validity_ms, &environment, program).await {
+        match start_watchdog(validity_ms, &environment, args).await {
             Ok((watchdog, stream)) => {
                 let (reader, commands) = stream.into_split();
                 Ok(Self {
                     schedule: KillSchedule::new(validity_ms),
-                    environment,
                     watchdog,
                     events: BufReader::new(reader).lines(),
                     commands,
@@ -174,7 +167,10 @@ impl Holder {
                     };
                     match event {
                         WatchdogEvent::Started(pid) => sent = self.program_started(pid).await,
-                        WatchdogEvent::StartFailed(errno) => return Ok(report_start_failure(program, errno)),
+                        WatchdogEvent::StartFailed(errno) => {
+                            self.program = None;
+                            return Ok(report_start_failure(program, errno));
+                        }
                         WatchdogEvent::TooLate => {
                             anyhow::bail!("the lease expires too soon to start the program: use a longer --ttl")
                         }
@@ -237,7 +233,7 @@ impl Holder {
     /// Kills the program when the validity of the lease ends. The watchdog should have stopped it before.
     fn kill_program(&mut self) {
         self.killed = true;
-        for group in self.program_groups() {
+        if let Some(group) = self.program_group() {
             let _ = group.signal(Signal::KILL);
         }
     }
@@ -249,66 +245,42 @@ impl Holder {
             .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
 
-    /// Stops the program if the watchdog has ended or does not respond.
+    /// Kills the program if the watchdog has ended or does not respond, and waits for its end.
     async fn stop_without_watchdog(&mut self) -> anyhow::Result<u8> {
         let _ = self.watchdog.kill();
-        let groups = self.program_groups();
-        for group in &groups {
-            let _ = group.terminate();
-        }
-        let latest_kill = self.valid_until.saturating_sub(self.schedule.kill_ms);
-        let kill_at = (boot_ms() + self.schedule.term_ms).min(latest_kill);
-        while boot_ms() < kill_at && any_alive(&groups) {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        for group in &groups {
+        // The kernel kills a frozen watchdog at this time.
+        let is_lease_over = boot_ms() + self.schedule.kill_ms >= self.valid_until;
+        if let Some(group) = self.program_group() {
             let _ = group.signal(Signal::KILL);
+            let deadline = tokio::time::Instant::now() + KILL_TIMEOUT;
+            while group.is_alive().unwrap_or(true) {
+                if tokio::time::Instant::now() >= deadline {
+                    anyhow::bail!("the watchdog has ended, and the program still runs after SIGKILL");
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
         }
-        let deadline = tokio::time::Instant::now() + KILL_TIMEOUT;
-        while any_alive(&groups) {
-            anyhow::ensure!(
-                tokio::time::Instant::now() < deadline,
-                "the watchdog has ended, and the program still runs after SIGKILL"
-            );
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        if self.lease_lost || self.killed {
-            return Ok(LEASE_LOST);
+        if self.lease_lost || self.killed || is_lease_over {
+            return Ok(self.exit_code(LEASE_LOST, true));
         }
         anyhow::bail!("the watchdog has ended, so the program was stopped")
     }
 
-    /// Returns the process groups of the program.
-    fn program_groups(&self) -> Vec<ProcessGroup> {
-        if let Some(Program { group, leader }) = self.program {
-            let number = group.pid().as_raw_nonzero().get().unsigned_abs();
-            // If another process has this PID now, the program's group is empty and its number was reused.
-            let reused = ProcessId::of(number).is_ok_and(|now| leader != Some(now));
-            return if reused { Vec::new() } else { vec![group] };
-        }
-        // The watchdog was killed before it could report the program. Find it by its variables.
-        let variables = self
-            .environment
-            .each_ref()
-            .map(|(name, value)| format!("{name}={value}"));
-        let watchdog = i32::try_from(self.watchdog.id()).ok().and_then(ProcessGroup::new);
-        find_by_environment(&variables)
-            .into_iter()
-            .filter(|group| Some(*group) != watchdog)
-            .collect()
+    /// Returns the process group of the program. The watchdog reports it before the program starts.
+    fn program_group(&self) -> Option<ProcessGroup> {
+        let Program { group, leader } = self.program?;
+        let number = group.pid().as_raw_nonzero().get().unsigned_abs();
+        // If another process has this PID now, the program's group is empty and its number was reused.
+        let is_reused = ProcessId::of(number).is_ok_and(|now| leader != Some(now));
+        (!is_reused).then_some(group)
     }
-}
-
-/// Returns whether any group has a running process, or cannot be checked.
-fn any_alive(groups: &[ProcessGroup]) -> bool {
-    groups.iter().any(|group| group.is_alive().unwrap_or(true))
 }
 
 /// Starts the watchdog and waits for its connection.
 async fn start_watchdog(
     validity_ms: u64,
     environment: &[(&str, String)],
-    program: &[OsString],
+    args: &HoldArgs,
 ) -> anyhow::Result<(Child, UnixStream)> {
     // An abstract socket needs no writable directory. Any process on this machine can connect to it, so check the PID.
     let socket = secrets::random("regent-hold-");
@@ -328,8 +300,9 @@ async fn start_watchdog(
             "--socket",
         ])
         .arg(&socket)
+        .args(args.pid_namespace.then_some("--pid-namespace"))
         .arg("--")
-        .args(program)
+        .args(&args.program)
         .envs(environment.iter().map(|(name, value)| (name, value)))
         .process_group(0)
         .spawn()
@@ -358,6 +331,9 @@ async fn start_watchdog(
 
 /// Prints why the program could not be started, and returns the exit code.
 fn report_start_failure(program: &[OsString], errno: i32) -> u8 {
+    if errno == 0 {
+        return HOLD_FAILED;
+    }
     let error = io::Error::from_raw_os_error(errno);
     let code = match error.kind() {
         io::ErrorKind::NotFound => NOT_FOUND,

@@ -26,9 +26,9 @@ pub(super) enum WatchdogCommand {
 /// Message from the watchdog to `hold`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum WatchdogEvent {
-    /// The program runs with this PID, which is also its process group.
+    /// The program is about to start with this PID, which is also its process group.
     Started(i32),
-    /// The program could not be started, with this `errno`.
+    /// The program could not be started, with this `errno`; 0 if the launcher has printed the reason.
     StartFailed(i32),
     /// The remaining validity of the lease was too short to start the program.
     TooLate,

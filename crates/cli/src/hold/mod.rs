@@ -6,16 +6,17 @@
 //! - `holder` runs in the `hold` process: it acquires and renews the lease, and reports its validity to the watchdog.
 //! - `watchdog` is a separate process and the parent of the program. It stops the program in time, even if `hold` was
 //!   killed or is frozen. `plan` decides when, `messages` is the protocol between both processes.
+//! - `launcher` starts the program so that it dies with the watchdog, and `backstop` covers a frozen watchdog.
 //! - `group` signals the program's process group, `terminal` gives it access to the terminal.
 //!
 //! Invariant: the program's process group has ended before the lease is no longer valid, whatever happens to `hold`, to the
-//! watchdog or to any single node of the cluster. Not covered are processes that leave the group (`setsid`), work that the
-//! program started elsewhere, and a machine that freezes `hold` and the watchdog but not the program. Fencing tokens
-//! protect against these cases (docs/elections.md).
+//! watchdog, to both, or to any single node of the cluster. docs/elections.md lists what is not covered.
 
+mod backstop;
 mod exit_code;
 mod group;
 mod holder;
+pub(crate) mod launcher;
 mod messages;
 mod plan;
 mod signals;
@@ -40,10 +41,10 @@ const WAITING_NOTICE_DELAY: Duration = Duration::from_secs(1);
 
 const HELP: &str = "\
 The program and its process group are stopped (SIGTERM, then SIGKILL) before another candidate
-can acquire the lease, even if this command is killed. The signals TERM, INT, HUP, QUIT, USR1
-and USR2 are forwarded to the program. Its environment contains REGENT_LEASE_NAME and
-REGENT_LEASE_TOKEN, the fencing token. With a --ttl below 3s, the failure of a cluster node can
-also stop the program.
+can acquire the lease, even if this command is killed or frozen. The signals TERM, INT, HUP,
+QUIT, USR1 and USR2 are forwarded to the program. Its environment contains REGENT_LEASE_NAME
+and REGENT_LEASE_TOKEN, the fencing token. With a --ttl below 3s, the failure of a cluster node
+can also stop the program.
 
 Examples:
   Run a service on one machine at a time, with others as standby:
@@ -76,6 +77,11 @@ pub(crate) struct HoldArgs {
     /// Keep the lease at least this long, even if the program ends earlier.
     #[arg(long, value_name = "DURATION")]
     at_least: Option<HumanDuration>,
+    /// Run the program in its own PID namespace, so that its daemons are stopped too.
+    ///
+    /// The program then sees only its own processes. Needs root or unprivileged user namespaces.
+    #[arg(long)]
+    pid_namespace: bool,
     /// Description of the holder, shown to others [default: HOSTNAME/PID].
     #[arg(long)]
     holder: Option<String>,
@@ -98,11 +104,11 @@ pub(crate) fn run(args: HoldArgs, global: &GlobalOptions) -> ExitCode {
 
 async fn hold(args: HoldArgs, global: &GlobalOptions) -> anyhow::Result<u8> {
     let mut signals = holder::ForwardedSignals::new().context("cannot install signal handlers")?;
-    let holder = args.holder.unwrap_or_else(default_holder);
+    let holder = args.holder.clone().unwrap_or_else(default_holder);
     let ttl = Duration::from_millis(args.ttl.millis());
     let name = args.name.clone();
     let client = cluster_client::connect(global)?;
-    let mut elector = LeaderElector::new(client.clone(), args.name, holder).ttl(ttl);
+    let mut elector = LeaderElector::new(client.clone(), name.clone(), holder).ttl(ttl);
     if let Some(wait) = args.wait {
         elector = elector.wait(wait.duration());
     }
@@ -137,8 +143,7 @@ async fn hold(args: HoldArgs, global: &GlobalOptions) -> anyhow::Result<u8> {
         // Closing the connection also removes this candidate from the queue.
         signal = signals.next() => return Ok(exit_code::for_signal(signal)),
     };
-    let at_least = args.at_least.map(HumanDuration::duration).unwrap_or_default();
-    let (code, leadership) = holder::run(leadership, ttl, at_least, &args.program, &mut signals).await;
+    let (code, leadership) = holder::run(leadership, &args, &mut signals).await;
     // Only now, after the program has ended.
     if let Err(error) = leadership.resign().await {
         let error = anyhow::Error::new(error);

@@ -91,6 +91,12 @@ impl Plan {
         self.lease_ended
     }
 
+    /// Returns the time at which the kernel kills the watchdog, and so the program: after the latest SIGKILL of this plan,
+    /// and before the validity ends.
+    pub(super) fn last_resort(&self) -> u64 {
+        self.valid_until.saturating_sub(self.schedule.kill_ms / 2)
+    }
+
     /// Updates the plan after an event.
     pub(super) fn handle(&mut self, now: u64, event: Event) {
         let grace = match event {

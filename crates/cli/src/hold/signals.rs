@@ -6,13 +6,28 @@
 use std::io;
 
 use procfs::process::Process;
-use tokio::signal::unix::SignalKind;
+use tokio::signal::unix::{SignalKind, signal};
 
 /// Returns the signals to forward.
 pub(super) fn forwarded() -> io::Result<Vec<SignalKind>> {
     let status = Process::myself().and_then(|process| process.status());
     let ignored = status.map_err(io::Error::other)?.sigign;
     Ok(without_ignored(ignored))
+}
+
+/// Installs empty handlers for all signals that `hold` forwards. The parents of the program must outlive it even if a
+/// service manager sends SIGTERM to all processes. Handlers are used because ignoring a signal requires `unsafe` code, and
+/// would be inherited by the program.
+pub(super) fn survive_forwarded() -> io::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_io()
+        .build()?;
+    let _entered = runtime.enter();
+    for kind in forwarded()? {
+        // The handler stays installed after this is dropped.
+        drop(signal(kind)?);
+    }
+    Ok(())
 }
 
 /// Returns all signals that are not in a bit mask of ignored signals.

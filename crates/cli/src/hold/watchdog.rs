@@ -1,5 +1,5 @@
 //! The watchdog: parent process of the program. Stops the program before another candidate can acquire the lease, even if
-//! `hold` was killed or is frozen.
+//! `hold` was killed or is frozen. If the watchdog is killed or frozen itself, `backstop` stops the program.
 //!
 //! A single thread without tokio waits in `poll` for the socket to `hold`, for the program's pidfd and for a timer. The
 //! timer's clock continues while the machine is suspended, so the watchdog acts immediately after a resume. The watchdog
@@ -12,23 +12,26 @@ use std::ffi::OsString;
 use std::io::{self, Read as _, Write as _};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::linux::net::SocketAddrExt as _;
-use std::os::unix::net::{SocketAddr, UnixStream};
-use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
-use std::process::{Child, Command, ExitCode, ExitStatus};
+use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
+use std::os::unix::process::CommandExt as _;
+use std::process::{Child, Command, ExitCode};
 use std::time::Duration;
 
 use regent_client::clock::boot_ms;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::process::{Pid, PidfdFlags, Signal, WaitId, WaitIdOptions, pidfd_open, waitid};
+use rustix::net::sockopt::socket_peercred;
+use rustix::process::{Pid, PidfdFlags, Signal, WaitId, WaitIdOptions, getpgid, pidfd_open, waitid};
 use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, timerfd_create, timerfd_settime,
 };
-use tokio::signal::unix::signal;
 
-use super::exit_code;
+use super::backstop::{GroupKiller, KillTimer};
 use super::group::ProcessGroup;
+use super::launcher::{LaunchArgs, Stage};
 use super::messages::{MAX_LINE, WatchdogCommand, WatchdogEvent};
 use super::plan::{Action, Event, KillSchedule, Plan};
+use super::{exit_code, signals};
+use crate::secrets;
 
 /// Timeout for the first message of `hold`, which sends it immediately after the connection.
 const FIRST_COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,6 +50,9 @@ pub(crate) struct WatchdogArgs {
     /// Time in milliseconds for which the lease is valid after a renewal.
     #[arg(long)]
     pub(super) validity_ms: u64,
+    /// Run the program in a PID namespace.
+    #[arg(long)]
+    pub(super) pid_namespace: bool,
     /// Program to run, with its arguments.
     #[arg(last = true, required = true)]
     pub(super) program: Vec<OsString>,
@@ -81,6 +87,11 @@ enum Terminal {
 
 struct Watchdog {
     connection: Option<Connection>,
+    /// `None` once the program was killed or has ended.
+    kill_timer: Option<KillTimer>,
+    group_killer: Option<GroupKiller>,
+    /// The `errno` with which the program could not be started.
+    start_failure: Option<i32>,
     plan: Plan,
     program: Child,
     group: ProcessGroup,
@@ -92,7 +103,7 @@ struct Watchdog {
 
 impl Watchdog {
     fn start(args: &WatchdogArgs) -> io::Result<Self> {
-        survive_forwarded_signals()?;
+        signals::survive_forwarded()?;
         let mut connection = Connection {
             stream: UnixStream::connect_addr(&SocketAddr::from_abstract_name(&args.socket)?)?,
             partial_line: Vec::new(),
@@ -108,23 +119,34 @@ impl Watchdog {
             TimerfdClockId::Boottime,
             TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK,
         )?;
-        let started = Command::new(&args.program[0])
-            .args(&args.program[1..])
-            .process_group(0)
-            .spawn();
-        let program = match started {
-            Ok(program) => program,
-            Err(error) => {
-                let errno = error.raw_os_error().unwrap_or_default();
-                connection.send(WatchdogEvent::StartFailed(errno));
-                return Err(error);
-            }
+        let mut kill_timer = KillTimer::new()?;
+        kill_timer.set(plan.last_resort())?;
+        let mut group_killer = GroupKiller::start()?;
+        let launch = LaunchArgs {
+            socket: secrets::random("regent-launch-"),
+            stage: if args.pid_namespace {
+                Stage::Unshare
+            } else {
+                Stage::Exec
+            },
+            program: args.program.clone(),
         };
+        let listener = UnixListener::bind_addr(&SocketAddr::from_abstract_name(&launch.socket)?)?;
+        let program = launch.command().process_group(0).spawn()?;
         let pid = Pid::from_child(&program);
         let group = ProcessGroup::new(pid.as_raw_nonzero().get()).expect("a child never has PID 1");
+        if let Some(killer) = &mut group_killer {
+            killer.arm(group)?;
+        }
         connection.send(WatchdogEvent::Started(pid.as_raw_nonzero().get()));
+        let start_failure = permit_start(&listener, &program, group).inspect_err(|_| {
+            let _ = group.signal(Signal::KILL);
+        })?;
         Ok(Self {
             connection: Some(connection),
+            kill_timer: Some(kill_timer),
+            group_killer,
+            start_failure,
             plan,
             program,
             group,
@@ -152,8 +174,11 @@ impl Watchdog {
             while let Some(action) = self.plan.next_action(boot_ms()) {
                 let _ = match action {
                     Action::Terminate => self.group.terminate(),
-                    Action::Kill => self.group.signal(Signal::KILL),
+                    Action::Kill => self.group.signal(Signal::KILL).map(|()| self.kill_timer = None),
                 };
+            }
+            if let Some(timer) = &mut self.kill_timer {
+                timer.set(self.plan.last_resort())?;
             }
             if !self.program_ended && self.has_program_ended()? {
                 self.program_ended = true;
@@ -241,9 +266,7 @@ impl Watchdog {
     /// Returns whether the program has ended, without reaping it. Continues a program that was stopped from the terminal:
     /// the user's shell does not know it and could not continue it.
     fn has_program_ended(&self) -> io::Result<bool> {
-        let pid = WaitId::Pid(Pid::from_child(&self.program));
-        let ended = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
-        if waitid(pid, ended)?.is_some() {
+        if has_exited(&self.program)? {
             return Ok(true);
         }
         let pid = WaitId::Pid(Pid::from_child(&self.program));
@@ -256,14 +279,19 @@ impl Watchdog {
 
     /// Returns the terminal, reaps the program and reports its exit code.
     fn finish(mut self) -> io::Result<()> {
+        // The number of the group can be reused once the program is reaped.
+        (self.kill_timer, self.group_killer) = (None, None);
         if let Terminal::BorrowedFrom(owner) = self.terminal {
             return_terminal(self.group, owner);
         }
-        let code = exit_code_of(self.program.wait()?);
+        let code = exit_code::for_status(self.program.wait()?);
         if let Some(mut connection) = self.connection {
-            connection.send(WatchdogEvent::Exited {
-                code,
-                lease_ended: self.plan.lease_ended(),
+            connection.send(match self.start_failure {
+                Some(errno) => WatchdogEvent::StartFailed(errno),
+                None => WatchdogEvent::Exited {
+                    code,
+                    lease_ended: self.plan.lease_ended(),
+                },
             });
         }
         Ok(())
@@ -319,19 +347,34 @@ impl Connection {
     }
 }
 
-/// Installs empty handlers for all signals that `hold` forwards. The watchdog must outlive the program even if a service
-/// manager sends SIGTERM to all processes. Handlers are used because ignoring a signal requires `unsafe` code, and would be
-/// inherited by the program.
-fn survive_forwarded_signals() -> io::Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_io()
-        .build()?;
-    let _entered = runtime.enter();
-    for kind in super::signals::forwarded()? {
-        // The handler stays installed after this is dropped.
-        drop(signal(kind)?);
-    }
-    Ok(())
+/// Lets the launcher start the program. Returns the `errno` if that failed, or `None` if the program runs.
+fn permit_start(listener: &UnixListener, launcher: &Child, group: ProcessGroup) -> io::Result<Option<i32>> {
+    let mut stream = loop {
+        let timeout = Timespec::try_from(STOPPING_POLL_INTERVAL).expect("a short interval");
+        if poll(&mut [PollFd::new(listener, PollFlags::IN)], Some(&timeout)).is_ok_and(|ready| ready > 0) {
+            // Any process on this machine can connect to an abstract socket.
+            let (stream, _) = listener.accept()?;
+            if getpgid(Some(socket_peercred(&stream)?.pid)) == Ok(group.pid()) {
+                break stream;
+            }
+        }
+        if has_exited(launcher)? {
+            // It has printed the reason.
+            return Ok(Some(0));
+        }
+    };
+    stream.write_all(&[0])?;
+    let mut errno = [0; 4];
+    Ok(stream
+        .read_exact(&mut errno)
+        .ok()
+        .map(|()| i32::from_ne_bytes(errno)))
+}
+
+/// Returns whether a child has ended, without reaping it.
+fn has_exited(child: &Child) -> io::Result<bool> {
+    let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+    Ok(waitid(WaitId::Pid(Pid::from_child(child)), options)?.is_some())
 }
 
 /// Makes `to` the foreground group of the terminal again. Only a process in the foreground group may do this, so a helper is
@@ -342,11 +385,4 @@ fn return_terminal(from: ProcessGroup, to: ProcessGroup) {
         .arg(to.pid().as_raw_nonzero().to_string())
         .process_group(from.pid().as_raw_nonzero().get())
         .status();
-}
-
-fn exit_code_of(status: ExitStatus) -> u8 {
-    match status.code() {
-        Some(code) => u8::try_from(code).unwrap_or(u8::MAX),
-        None => exit_code::for_signal(status.signal().unwrap_or_default()),
-    }
 }
