@@ -66,6 +66,22 @@ groups:
         annotations:
           summary: "disk syncs on node {{ $labels.instance }} are slow"
           runbook: docs/operations/alerts.md#regentslowdisk
+      - alert: RegentDiskHung
+        expr: regent_log_running_sync_seconds > 10
+        for: 0s
+        labels:
+          severity: critical
+        annotations:
+          summary: "the disk of node {{ $labels.instance }} hangs"
+          runbook: docs/operations/alerts.md#regentdiskhung
+      - alert: RegentTooSlow
+        expr: regent_alarms{kind=~"slow_disk|slow_network"} > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "a disk or the network is too slow for the election timeout"
+          runbook: docs/operations/alerts.md#regenttooslow
       - alert: RegentDiskAlmostFull
         expr: regent_disk_free_bytes < 536870912 + 3 * regent_snapshot_bytes
         for: 1m

@@ -229,8 +229,11 @@ async fn agents_leases_templates_and_cluster(dev: &Dev) {
         dev.cli_error(&["lease", "verify", "jobs/one", "--token", &token])
             .contains("lease_lost")
     );
-    dev.cli_output(&["lease", "acquire", "jobs/one", "--holder", "me"]);
-    dev.cli_output(&["lease", "force-release", "jobs/one"]);
+    dev.cli_output(&["lease", "acquire", "jobs/one", "--holder", "me", "--ttl", "1h"]);
+    let (code, _, note) = dev.cli(&["lease", "force-release", "jobs/one"]);
+    assert!(code == 0 && note.contains("--now"), "{note}");
+    assert_eq!(dev.json(&["lease", "get", "jobs/one"])["revoked"], true);
+    dev.cli_output(&["lease", "force-release", "jobs/one", "--now"]);
     assert!(
         dev.cli_error(&["lease", "get", "jobs/one"])
             .contains("lease_not_found")

@@ -21,6 +21,8 @@ use crate::process::{Frozen, Process};
 
 /// Default of `--ttl` in milliseconds.
 const TTL: u64 = 5_000;
+/// Writes the time once.
+const WRITE_TIME: &str = r#"read up rest < /proc/uptime; echo "$up" > "$OUT""#;
 /// Number of leases that are held while the Raft leader changes.
 const HOLDERS: usize = 12;
 
@@ -65,6 +67,9 @@ async fn program_runs_only_while_its_lease_is_held() {
         stops_program_if_hold_is_killed(&dev),
         stops_program_if_hold_is_frozen(&dev),
         stops_program_if_watchdog_is_killed(&dev),
+        stops_program_without_hold_and_watchdog(&dev, "both-killed", Signal::KILL),
+        stops_program_without_hold_and_watchdog(&dev, "both-frozen", Signal::STOP),
+        pid_namespace_ends_daemons(&dev),
         lets_program_read_from_the_terminal(&dev),
         keeps_lease_for_at_least_the_given_time(&dev),
         survives_logout_without_temporary_directory(&dev),
@@ -262,7 +267,7 @@ async fn waits_for_manually_acquired_lease(dev: &Dev) {
         .unwrap();
     wait_for_candidates(dev, "hand", 1).await;
     dev.assert_table(&["lease", "get", "hand"], &["CANDIDATES"], &["a", "1"]);
-    dev.cli_output(&["lease", "force-release", "hand", "--reason", "of a test"]);
+    dev.cli_output(&["lease", "force-release", "hand", "--now", "--reason", "of a test"]);
     assert_eq!(wait_for_exit(&mut waiting).await.code(), Some(0));
     // The lease must be confirmed: without a confirmation, it is taken back earlier than this.
     let end = boot_ms() + 4_000;
@@ -289,7 +294,7 @@ async fn survives_upgrade_while_waiting(dev: &Dev) {
     let new_version = executable.with_extension("new");
     std::fs::write(&new_version, "another version").unwrap();
     std::fs::rename(&new_version, &executable).unwrap();
-    dev.cli_output(&["lease", "force-release", "upgrade", "--reason", "of a test"]);
+    dev.cli_output(&["lease", "force-release", "upgrade", "--now"]);
     assert_eq!(hold.exit_code().await, 7, "{}", hold.errors());
 }
 
@@ -298,14 +303,21 @@ async fn stops_program_after_losing_the_lease(dev: &Dev) {
     let mut hold = Hold::start(dev, "lost", &[], &["sh", "-c", STUBBORN]);
     hold.wait_for_output().await;
     let processes = hold.descendants();
+    // The next program started immediately after a forced release, while the first one still ran.
+    let mut next = Hold::start(dev, "lost", &[], &["sh", "-c", WRITE_TIME]);
+    wait_for_candidates(dev, "lost", 1).await;
     let reason = Some("maintenance");
-    client.force_release_lease(&lease("lost"), reason).await.unwrap();
+    let revoked = client.force_release_lease(&lease("lost"), reason).await.unwrap();
+    assert!(revoked.revoked);
+    assert!(client.verify_lease(&revoked.name, revoked.token).await.is_err());
     // The last renewal was sent earlier than this.
     let valid_until = boot_ms() + validity_ms(TTL);
     assert_eq!(hold.exit_code().await, 124);
     assert!(hold.errors().contains("lost"), "{}", hold.errors());
     wait_for_end_of_all("the program to end", &processes).await;
     assert!(hold.last_write() < valid_until);
+    assert_eq!(next.exit_code().await, 0, "{}", next.errors());
+    assert!(next.first_write() > hold.last_write(), "the programs overlapped");
     // A program that handles SIGTERM has time to shut down.
     let polite =
         r#"trap 'echo bye >> "$OUT"; exit 0' TERM; echo ready >> "$OUT"; while :; do sleep 0.05; done"#;
@@ -327,8 +339,7 @@ async fn stops_program_if_hold_is_killed(dev: &Dev) {
     wait_for_end_of_all("the program to end after hold was killed", &processes).await;
     let last = hold.last_write();
     assert!(last < killed_at + validity_ms(TTL), "{last} {killed_at}");
-    let now = r#"read up rest < /proc/uptime; echo "$up" > "$OUT""#;
-    let mut next = Hold::start(dev, "killed", &["--wait", "60s"], &["sh", "-c", now]);
+    let mut next = Hold::start(dev, "killed", &["--wait", "60s"], &["sh", "-c", WRITE_TIME]);
     assert_eq!(next.exit_code().await, 0, "{}", next.errors());
     assert!(next.last_write() > last, "{} {last}", next.last_write());
 }
@@ -362,6 +373,47 @@ async fn stops_program_if_watchdog_is_killed(dev: &Dev) {
     assert!(held.is_err(), "the lease was not released: {held:?}");
 }
 
+/// `pkill regent` reaches both processes, and the program then ran forever. The writer is a child of the program, which a
+/// parent-death signal alone would not reach.
+async fn stops_program_without_hold_and_watchdog(dev: &Dev, name: &str, signal: Signal) {
+    let hold = Hold::start(dev, name, &[], &["sh", "-c", STUBBORN]);
+    hold.wait_for_output().await;
+    let processes = hold.descendants();
+    let both = [hold.pid(), watchdog(&processes).pid];
+    // Stopped first, so that neither reacts to the end of the other.
+    for signal in [Signal::STOP, signal] {
+        for pid in both {
+            send(pid, signal);
+        }
+    }
+    let mut next = Hold::start(dev, name, &[], &["sh", "-c", WRITE_TIME]);
+    wait_for_end_of_all("the program to end without hold and the watchdog", &processes).await;
+    assert_eq!(next.exit_code().await, 0, "{}", next.errors());
+    assert!(next.first_write() > hold.last_write(), "the programs overlapped");
+}
+
+async fn pid_namespace_ends_daemons(dev: &Dev) {
+    let can = Command::new("unshare")
+        .args(["--pid", "--fork", "--mount-proc", "true"])
+        .output();
+    if lacks("netns", can.is_ok_and(|output| output.status.success())) {
+        return;
+    }
+    let flags = ["--pid-namespace"];
+    for (program, code) in [("exit $(($$ + 40))", 42), ("kill -TERM $$", 128 + 15)] {
+        let mut hold = Hold::start(dev, "namespace", &flags, &["sh", "-c", program]);
+        assert_eq!(hold.exit_code().await, code, "{}", hold.errors());
+    }
+    let mut missing = Hold::start(dev, "namespace", &flags, &["/nowhere"]);
+    assert_eq!(missing.exit_code().await, 127, "{}", missing.errors());
+    let daemon = r#"setsid sh -c 'echo ready > "$OUT"; exec sleep 600' & wait"#;
+    let hold = Hold::start(dev, "namespace", &flags, &["sh", "-c", daemon]);
+    hold.wait_for_output().await;
+    let processes = hold.descendants();
+    let _frozen = [Frozen::new(hold.pid()), Frozen::new(watchdog(&processes).pid)];
+    wait_for_end_of_all("the daemon to end", &processes).await;
+}
+
 async fn lets_program_read_from_the_terminal(dev: &Dev) {
     if lacks("script", on_path("script")) {
         return;
@@ -391,7 +443,7 @@ async fn lets_program_read_from_the_terminal(dev: &Dev) {
     wait_for_exit(&mut script).await;
 }
 
-/// The watchdog stops the program before the lease expires. If the watchdog is frozen, `hold` does it.
+/// The watchdog stops the program before the lease expires. If the watchdog is frozen, the kernel does it.
 async fn stops_program_without_renewals(mut dev: Dev) {
     let mut plain = Hold::start(&dev, "plain", &[], &["sh", "-c", STUBBORN]);
     let mut alone = Hold::start(&dev, "alone", &[], &["sh", "-c", STUBBORN]);

@@ -15,8 +15,6 @@ use serde_json::{Value, json};
 
 use crate::sessions::{process_of, running_sessions};
 
-/// Each restored cluster starts at a revision that is higher by at least this.
-const REVISION_BASE_STEP: u64 = 1 << 40;
 const NEW_TOKEN: &str = "the-new-administrators-token";
 
 /// A cluster with records of all kinds, and the new cluster that replaces it.
@@ -209,7 +207,7 @@ async fn restored_cluster_never_reuses_tokens_and_delays_leases() {
     let made = succeed(&past.dev, &restore);
     assert_eq!(made["formerClusterId"], written["clusterId"]);
     assert_ne!(made["clusterId"], written["clusterId"]);
-    assert!(made["revision"].as_u64().unwrap() > REVISION_BASE_STEP);
+    assert!(made["revision"].as_u64() > written["revision"].as_u64());
     assert!(made["noLeaseBefore"].is_string());
     let before = content(&new);
     fail(&past.dev, &restore, &["is not empty"]);
@@ -262,20 +260,15 @@ async fn restored_cluster_never_reuses_tokens_and_delays_leases() {
     assert!(reason.contains("the cluster was restored"), "{reason}");
     let last_revision = api.get("cluster").await.header("x-regent-index").to_owned();
 
-    // Restore the same backup again, above the revisions of the first restored cluster and without a delay for leases.
+    // Restore the same backup again, without a delay for leases. The backup does not know the first restored cluster.
     past.dev.kill_node(0);
     past.serve_at(&home);
     let again = past.path("again");
     let mut restore = vec!["cluster", "restore", name, "--data"];
     restore.extend(past.new_cluster(again.to_str().unwrap()));
-    restore.extend([
-        "--keep-tokens",
-        "--old-cluster-is-dead",
-        "--above-revision",
-        &last_revision,
-    ]);
+    restore.extend(["--keep-tokens", "--old-cluster-is-dead"]);
     let made = succeed(&past.dev, &restore);
-    assert!(made["revision"].as_u64().unwrap() > 2 * REVISION_BASE_STEP);
+    let first_revision = made["revision"].as_u64().unwrap();
     assert!(made["noLeaseBefore"].is_null());
     drop(restore);
     past.start(&again).await;
@@ -293,7 +286,7 @@ async fn restored_cluster_never_reuses_tokens_and_delays_leases() {
     let client = past.dev.client_of(0);
     eventually("the agent in the new cluster", || async {
         let agent = client.agent(&agent).await.ok()?;
-        agent.token.filter(|token| token.0 > 2 * REVISION_BASE_STEP)
+        agent.token.filter(|token| token.0 > first_revision)
     })
     .await;
     for before in &past.sessions {
@@ -312,7 +305,27 @@ async fn restored_cluster_never_reuses_tokens_and_delays_leases() {
         .collect::<String>()
         .parse()
         .unwrap();
-    assert!(highest > 2 * REVISION_BASE_STEP, "{fence}");
+    assert!(highest > first_revision, "{fence}");
+
+    // The agent also follows a third cluster from the same backup, which has never heard of the agent's current one.
+    past.dev.kill_node(0);
+    let third = past.path("third");
+    let mut restore = vec!["cluster", "restore", name, "--data"];
+    restore.extend(past.new_cluster(third.to_str().unwrap()));
+    restore.extend(["--keep-tokens", "--old-cluster-is-dead"]);
+    succeed(&past.dev, &restore);
+    drop(restore);
+    past.start(&third).await;
+    let new_token = past.dev.agent_online(&agent).await.token.unwrap();
+    assert!(new_token.0 > highest.max(token));
+    eventually("the agent to follow", || async {
+        (past.agent_file("cluster.json")["clusterId"] != made["clusterId"]).then_some(())
+    })
+    .await;
+    for before in &past.sessions {
+        let now = session_state(&client, &before.name, SessionState::Running).await;
+        assert_eq!(process_of(&now), process_of(before), "{} was restarted", now.name);
+    }
 }
 
 impl OldCluster {
@@ -440,7 +453,9 @@ async fn cluster_recovers_from_the_data_of_one_node() {
     let agent = past.dev.agent_id();
     eventually("the agent in the new cluster", || async {
         let agent = client.agent(&agent).await.ok()?;
-        agent.token.filter(|token| token.0 > REVISION_BASE_STEP)
+        agent
+            .token
+            .filter(|token| Some(token.0) > recovered["made"]["revision"].as_u64())
     })
     .await;
 

@@ -15,6 +15,7 @@ mod crash_points;
 mod disk;
 mod failing_sync;
 mod full_disk;
+mod hung_disk;
 mod ledger;
 mod synced;
 mod workload;

@@ -166,6 +166,45 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: 'regent_log_running_sync_seconds{instance="a:8000"}'
+        values: '0 2 62'
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: RegentDiskHung
+        exp_alerts: []
+      - eval_time: 2m
+        alertname: RegentDiskHung
+        exp_alerts:
+          - exp_labels:
+              severity: critical
+              instance: "a:8000"
+            exp_annotations:
+              summary: "the disk of node a:8000 hangs"
+              runbook: docs/operations/alerts.md#regentdiskhung
+
+  - interval: 1m
+    input_series:
+      - series: 'regent_alarms{instance="a:8000",kind="slow_network"}'
+        values: '0 1+0x10'
+      - series: 'regent_alarms{instance="a:8000",kind="clock"}'
+        values: '1+0x10'
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: RegentTooSlow
+        exp_alerts: []
+      - eval_time: 8m
+        alertname: RegentTooSlow
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              instance: "a:8000"
+              kind: "slow_network"
+            exp_annotations:
+              summary: "a disk or the network is too slow for the election timeout"
+              runbook: docs/operations/alerts.md#regenttooslow
+
+  - interval: 1m
+    input_series:
       - series: 'regent_disk_free_bytes{instance="a:8000"}'
         values: '1e9 1e9 6e8 6e8 6e8 6e8'
       - series: 'regent_snapshot_bytes{instance="a:8000"}'

@@ -16,7 +16,7 @@ const MAX_LEASES = 1_000;
 
 const COLUMNS: Column<Lease>[] = [
   { title: 'Lease', show: (lease) => <span title={lease.name}>{lease.name}</span>, by: (lease) => lease.name, class: 'grow' },
-  { title: 'Holder', show: (lease) => <span title={lease.owner}>{lease.holder}</span>, by: (lease) => lease.holder },
+  { title: 'Holder', show: (lease) => <span title={lease.owner}>{lease.holder}{lease.revoked && ' (revoked)'}</span>, by: (lease) => lease.holder },
   { title: 'Owner', show: (lease) => lease.owner, by: (lease) => lease.owner, class: 'wide' },
   { title: 'Remaining', show: (lease) => <Remaining lease={lease} />, by: (lease) => lease.remainingMs ?? 0 },
   { title: 'Queue', show: (lease) => <Queue lease={lease} />, by: (lease) => lease.candidates.length, class: 'wide' },
@@ -72,11 +72,11 @@ function Queue({ lease }: { lease: Lease }) {
 
 function ReleaseButton({ lease }: { lease: Lease }) {
   const release = async () => {
-    const next = lease.candidates[0] ? `${lease.candidates[0].holder} gets it.` : 'Any program can acquire it.';
-    const text = `${lease.holder} loses the lease ${lease.name}, and may still act for a moment. ${next}`;
+    const next = lease.candidates[0] ? `${lease.candidates[0].holder} gets it` : 'Any program can acquire it';
+    const text = `${lease.holder} loses the lease ${lease.name}. ${next} within ${duration(lease.ttlMs)}, when its TTL is over.`;
     if (await ask('Take this lease away?', text, 'Release lease')) {
       await attempt(() => send('DELETE', `/leases/${encodeURIComponent(lease.name)}`));
     }
   };
-  return <button type="button" onClick={release} aria-label={`Release ${lease.name}`}>Release</button>;
+  return <button type="button" onClick={release} disabled={lease.revoked} aria-label={`Release ${lease.name}`}>Release</button>;
 }

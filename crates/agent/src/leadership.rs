@@ -35,6 +35,10 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
 /// operator acts.
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
 
+/// A leading replica leaves a node that does not answer within this fraction of the TTL. With the interval of keepalives,
+/// more than half of the TTL remains to reach another node.
+const PATIENCE_PER_TTL: u64 = 4;
+
 /// Replica name and lease settings of an agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Candidacy {
@@ -185,6 +189,12 @@ impl Leadership {
     /// Returns whether the replica holds a token, even if it does not lead yet.
     pub(crate) fn has_token(&self) -> bool {
         self.held.is_some()
+    }
+
+    /// Returns the longest time that the replica may wait for one node, or `None` if it has no lease to lose.
+    pub(crate) fn patience(&self) -> Option<Millis> {
+        let held = self.held.as_ref();
+        held.map(|held| held.guard.ttl_ms() / PATIENCE_PER_TTL)
     }
 
     /// Handles `welcome`. `token` is the lease that the node confirms.

@@ -1,20 +1,20 @@
-//! State of the connection to a node: the answer to `hello`, heartbeats, and the silence timeout.
+//! State of the connection to a node: the answer to `hello`, heartbeats, and the timeout of pings.
 //!
-//! Invariant: the agent leaves a node that does not answer `hello` within [`WELCOME_TIMEOUT`], and a node that
-//! sends nothing for two and a half heartbeat intervals.
+//! Invariant: the agent leaves a node that does not answer `hello` within [`WELCOME_TIMEOUT`], and a node that sends
+//! nothing after a ping. It does so early enough to renew its lease through another node.
 
 use crate::clock::Millis;
 
 /// Timeout for the answer to `hello`. Equals the node's deadline for a write.
 const WELCOME_TIMEOUT: Millis = 10_000;
-/// Time without traffic after which the node counts as unreachable, in tenths of the heartbeat interval. By
-/// then, two pings were not answered.
-const SILENCE_TIMEOUT_TENTHS: u64 = 25;
-/// Lower bound of the silence timeout, because a busy node may answer late.
-const MIN_SILENCE_TIMEOUT: Millis = 2_000;
+/// Timeout for the answer to the ping of a heartbeat, in tenths of the heartbeat interval. A node that is too busy to read
+/// still sends its own ping once per interval.
+const PING_TIMEOUT_TENTHS: u64 = 12;
+/// Lower bound of that timeout, because a busy node may answer late.
+const MIN_PING_TIMEOUT: Millis = 1_500;
 /// Lower bound of the heartbeat interval that a node can request.
 const MIN_HEARTBEAT_INTERVAL: Millis = 100;
-/// Upper bound of the heartbeat interval. The silence timeout depends on it.
+/// Upper bound of the heartbeat interval. The timeout of a ping depends on it.
 const MAX_HEARTBEAT_INTERVAL: Millis = 3_600_000;
 
 /// State of the connection to a node.
@@ -33,6 +33,8 @@ pub(crate) struct Heartbeats {
     interval: Millis,
     next: Millis,
     last_traffic: Millis,
+    /// Time by which the node must send something, because a ping is unanswered.
+    answer_deadline: Option<Millis>,
     /// When `hello` was sent again after a takeover. `None` once it is answered.
     second_hello_at: Option<Millis>,
 }
@@ -68,6 +70,7 @@ impl Liveness {
             interval,
             next: now + interval,
             last_traffic: now,
+            answer_deadline: None,
             second_hello_at: None,
         });
         interval
@@ -77,6 +80,7 @@ impl Liveness {
     pub(crate) fn second_hello_sent(&mut self, now: Millis) {
         if let Self::Welcomed(heartbeats) = self {
             heartbeats.second_hello_at = Some(now);
+            heartbeats.answer_deadline = None;
         }
     }
 
@@ -84,6 +88,14 @@ impl Liveness {
     pub(crate) fn record_traffic(&mut self, now: Millis) {
         if let Self::Welcomed(heartbeats) = self {
             heartbeats.last_traffic = now;
+            heartbeats.answer_deadline = None;
+        }
+    }
+
+    /// Records a ping that the node must answer within `timeout`.
+    pub(crate) fn record_ping(&mut self, now: Millis, timeout: Millis) {
+        if let Self::Welcomed(heartbeats) = self {
+            heartbeats.record_ping(now, timeout);
         }
     }
 
@@ -104,9 +116,11 @@ impl Liveness {
             Self::Disconnected => None,
             Self::AwaitingWelcome { since } => Some(since + WELCOME_TIMEOUT),
             Self::Welcomed(heartbeats) => {
-                let due = heartbeats.next.min(heartbeats.silence_timeout_at());
                 let welcome = heartbeats.second_hello_at.map(|sent| sent + WELCOME_TIMEOUT);
-                Some(welcome.map_or(due, |welcome| welcome.min(due)))
+                [Some(heartbeats.next), heartbeats.answer_deadline, welcome]
+                    .into_iter()
+                    .flatten()
+                    .min()
             }
         }
     }
@@ -114,7 +128,7 @@ impl Liveness {
 
 impl Heartbeats {
     fn tick(&mut self, now: Millis) -> Due {
-        if now >= self.silence_timeout_at() {
+        if self.answer_deadline.is_some_and(|deadline| now >= deadline) {
             let silent = now.saturating_sub(self.last_traffic);
             return Due::Reconnect(format!("received nothing for {silent} ms"));
         }
@@ -129,10 +143,21 @@ impl Heartbeats {
         }
         // Counts from now, so that a suspended agent does not send missed heartbeats in a burst.
         self.next = now + self.interval;
+        self.record_ping(
+            now,
+            (self.interval * PING_TIMEOUT_TENTHS / 10).max(MIN_PING_TIMEOUT),
+        );
         Due::SendHeartbeat
     }
 
-    fn silence_timeout_at(&self) -> Millis {
-        self.last_traffic + (self.interval * SILENCE_TIMEOUT_TENTHS / 10).max(MIN_SILENCE_TIMEOUT)
+    fn record_ping(&mut self, now: Millis, timeout: Millis) {
+        // The node reads nothing while it handles `hello`.
+        if self.second_hello_at.is_none() {
+            let deadline = now + timeout;
+            self.answer_deadline = Some(
+                self.answer_deadline
+                    .map_or(deadline, |earlier| earlier.min(deadline)),
+            );
+        }
     }
 }

@@ -1,8 +1,8 @@
 //! Cluster that a data folder belongs to.
 //!
 //! A node that was restored from an old backup, or that belongs to another cluster, must not stop this
-//! agent's sessions. Invariant: a data folder changes to another cluster only if that cluster was restored or
-//! recovered from its current one, and the revision base never decreases. After such a change, the agent
+//! agent's sessions. Invariant: a data folder changes to another cluster only if both descend from the same
+//! first cluster by restores or recoveries, and the revision base never decreases. After such a change, the agent
 //! rejects the old cluster, even if it is still running.
 
 use std::io;
@@ -50,25 +50,27 @@ pub(crate) enum ClusterCheck {
 
 /// Compares the cluster in a node's `welcome` with the data folder's.
 pub(crate) fn check_cluster(ours: Option<&ClusterIdentity>, welcome: &Welcome) -> ClusterCheck {
-    let former = &welcome.former_cluster_ids;
-    match ours {
-        Some(ours) if ours.cluster_id != welcome.cluster_id => {
-            if former.contains(&ours.cluster_id) && welcome.base > ours.base {
-                return ClusterCheck::AcceptedIfSaved(ClusterIdentity {
-                    cluster_id: welcome.cluster_id.clone(),
-                    base: welcome.base,
-                    origin: Some(ours.origin().clone()),
-                });
-            }
-            ClusterCheck::OtherCluster(ours.cluster_id.clone())
-        }
-        Some(ours) if ours.base > welcome.base => ClusterCheck::OlderBase(ours.base),
-        Some(ours) if ours.base == welcome.base => ClusterCheck::Accepted,
-        Some(_) | None => ClusterCheck::AcceptedIfSaved(ClusterIdentity {
-            cluster_id: welcome.cluster_id.clone(),
-            base: welcome.base,
-            origin: ours.map_or_else(|| former.last().cloned(), |ours| ours.origin.clone()),
-        }),
+    let found = ClusterIdentity {
+        cluster_id: welcome.cluster_id.clone(),
+        base: welcome.base,
+        origin: welcome.former_cluster_ids.last().cloned(),
+    };
+    let Some(ours) = ours else {
+        return ClusterCheck::AcceptedIfSaved(found);
+    };
+    let is_same = ours.cluster_id == found.cluster_id;
+    // A cluster that was restored from an older backup does not know the current one, only their common origin.
+    if !is_same && ours.origin() != found.origin() {
+        ClusterCheck::OtherCluster(ours.cluster_id.clone())
+    } else if found.base > ours.base {
+        ClusterCheck::AcceptedIfSaved(ClusterIdentity {
+            origin: Some(ours.origin().clone()).filter(|origin| *origin != found.cluster_id),
+            ..found
+        })
+    } else if is_same && found.base == ours.base {
+        ClusterCheck::Accepted
+    } else {
+        ClusterCheck::OlderBase(ours.base)
     }
 }
 

@@ -613,7 +613,11 @@ impl AgentService {
             self.backoff.reset();
         }
         let server = &self.options.servers[self.server % self.options.servers.len()];
-        let wait = self.backoff.next_delay();
+        let mut wait = self.backoff.next_delay();
+        // Also after its guard has expired: the TTL restarts when the cluster has a quorum again.
+        if let Some(patience) = self.session.patience() {
+            wait = wait.min(Duration::from_millis(patience / 2));
+        }
         tracing::warn!(%server, reason, wait_ms = wait.as_millis(), "not connected; retrying");
         self.server += 1;
         self.attempt = Some(self.connect_after(wait));

@@ -333,6 +333,11 @@ impl ControlSession {
         self.leadership.as_ref().and_then(Leadership::permit)
     }
 
+    /// Returns the longest time that a replica with a lease may wait for a node to answer, or before it connects again.
+    pub fn patience(&self) -> Option<Millis> {
+        self.leadership.as_ref().and_then(Leadership::patience)
+    }
+
     /// Returns the highest fencing token seen.
     pub fn highest_token(&self) -> Token {
         self.highest
@@ -355,7 +360,9 @@ impl ControlSession {
             }
             ClusterCheck::OlderBase(ours) => {
                 let Welcome { node, base, .. } = welcome;
-                self.reconnect(format!("node {node} has revision base {base}, older than {ours}"));
+                self.reconnect(format!(
+                    "node {node} has revision base {base}, but the current cluster has {ours}"
+                ));
                 return;
             }
             ClusterCheck::OtherCluster(ours) => {
@@ -425,6 +432,14 @@ impl ControlSession {
         }
         while let Some(effect) = self.leadership.as_mut().and_then(Leadership::next_effect) {
             match effect {
+                // The answer to a keepalive also waits for the leader. Only a ping shows that this node is frozen.
+                LeadershipEffect::Send(frame @ AgentFrame::LeaseKeepalive(_)) => {
+                    self.send(frame);
+                    if let Some(patience) = self.patience() {
+                        self.connection.record_ping(now, patience);
+                        self.effects.push_back(Effect::Ping);
+                    }
+                }
                 LeadershipEffect::Send(frame) => self.send(frame),
                 LeadershipEffect::TakeOver(token) => self.effects.push_back(Effect::TakeOver(token)),
                 LeadershipEffect::Resume => {

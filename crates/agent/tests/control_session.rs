@@ -472,19 +472,38 @@ fn agent_follows_a_restored_cluster_and_rejects_the_old_one() {
     assert_eq!(session.next_effect(), Some(Effect::SaveCluster(followed.clone())));
     assert!(session.is_up());
 
-    for (membership, offered) in [(old.clone(), restored(5)), (followed, welcome(&old))] {
+    let answer_of = |name: &str, base, former: &[&str]| {
         let mut session = ControlSession::new(InitialState {
-            membership: Some(membership),
+            membership: Some(followed.clone()),
             ..InitialState::default()
         });
         session.connected(0, &[]);
-        session.frame(0, offered);
-        let words = effects(&mut session);
-        assert!(
-            words[1].starts_with("end: these servers are of cluster"),
-            "{words:?}"
-        );
+        let ServerFrame::Welcome(offered) = welcome(&cluster(base)) else {
+            unreachable!("it is a welcome");
+        };
+        let offered = Welcome {
+            cluster_id: named(name),
+            former_cluster_ids: former.iter().copied().map(named).collect(),
+            ..offered
+        };
+        session.frame(0, ServerFrame::Welcome(offered));
+        (session.is_up(), effects(&mut session).swap_remove(1))
+    };
+    // A cluster from an older backup does not know the current one. The agent exited, and its programs ran on unmanaged.
+    assert!(answer_of("sibling", 10, &["first"]).0);
+    for (name, base, former) in [
+        ("old", 5, &["first"][..]),
+        ("first", 0, &[]),
+        ("twin", 9, &["first"]),
+    ] {
+        let (is_up, effect) = answer_of(name, base, former);
+        assert!(!is_up && effect.starts_with("reconnect"), "{name}: {effect}");
     }
+    let (_, effect) = answer_of("foreign", 10, &["other"]);
+    assert!(
+        effect.starts_with("end: these servers are of cluster"),
+        "{effect}"
+    );
 }
 
 #[test]

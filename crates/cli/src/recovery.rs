@@ -40,8 +40,8 @@ Without --old-cluster-is-dead, the new cluster grants no leases and accepts no a
 hour, because programs may still act under leases of the old cluster. With --keep-tokens, tokens
 that were revoked after the backup are valid again.
 
---above-revision is required if a cluster was already restored from the same backup and used. It
-keeps revisions and fencing tokens unique.
+Check the clock of this machine first. New fencing tokens follow from it, so that they are higher
+than those of all earlier clusters.
 
 Example:
   regent cluster restore monday.backup --data /var/lib/regent --node-id 1 \\
@@ -93,7 +93,7 @@ pub(crate) struct NewClusterArgs {
     /// File with a new API token for an administrator, at least 16 characters.
     #[arg(long, value_name = "FILE")]
     bootstrap_token_file: Option<PathBuf>,
-    /// Last revision of an earlier cluster that was restored from the same backup.
+    /// Start above this revision; needed only after a restore with a clock that was ahead.
     #[arg(long, value_name = "REVISION")]
     above_revision: Option<Revision>,
 }
@@ -417,6 +417,12 @@ fn print_new_cluster(
         counts(&founded.content),
         founded.revision
     ))?;
+    if founded.revision > recovery::revision_at(recovery::wall_ms()) {
+        output::note(
+            "warning: the old revisions are ahead of this machine's clock; check the clock. For a later restore, pass the \
+             last revision of this cluster as --above-revision, or fencing tokens may fall",
+        );
+    }
     output::line(match (args.keep_tokens, &args.bootstrap_token_file) {
         (true, _) => {
             "all API tokens are valid, including those that were revoked after this data was written"

@@ -102,12 +102,20 @@ impl Client {
         self.fetch(ApiRequest::get(["leases", name.as_str()])).await
     }
 
-    /// Revokes a lease from its holder. The reason appears in the event.
-    pub async fn force_release_lease(&self, name: &LeaseName, reason: Option<&str>) -> Result<(), Error> {
-        let reason = reason.map(|reason| ("reason", reason.to_owned()));
-        self.send(ApiRequest::delete(["leases", name.as_str()]).query(reason))
+    /// Takes a lease from its holder. The next candidate gets it once its TTL is over. The reason appears in the event.
+    pub async fn force_release_lease(&self, name: &LeaseName, reason: Option<&str>) -> Result<Lease, Error> {
+        self.fetch(force_release(name, reason)).await
+    }
+
+    /// Like [`Client::force_release_lease`], but promotes the next candidate immediately. Both may then act until the TTL
+    /// is over.
+    pub async fn force_release_lease_now(
+        &self,
+        name: &LeaseName,
+        reason: Option<&str>,
+    ) -> Result<Lease, Error> {
+        self.fetch(force_release(name, reason).query([("now", true.to_string())]))
             .await
-            .map(drop)
     }
 
     /// Returns all reserved lease prefixes.
@@ -236,11 +244,15 @@ impl LeaseWatch {
     }
 }
 
+fn force_release(name: &LeaseName, reason: Option<&str>) -> ApiRequest {
+    ApiRequest::delete(["leases", name.as_str()]).query(reason.map(|reason| ("reason", reason.to_owned())))
+}
+
 /// Returns the holder after an event, or `None` if the event does not concern the holder: changes of the queue and
 /// events of a newer version.
 fn leader_after(event: &Event) -> Option<Result<Option<Leader>, serde_json::Error>> {
     match event.kind.as_str() {
-        "lease.state" if event.record.is_null() => Some(Ok(None)),
+        "lease.state" if event.record.is_null() || event.record["revoked"] == true => Some(Ok(None)),
         "lease.state" | "lease.granted" => Some(serde_json::from_value(event.record.clone()).map(Some)),
         "lease.released" | "lease.expired" | "lease.force_released" => Some(Ok(None)),
         _ => None,

@@ -55,7 +55,7 @@ pub fn wall_ms() -> u64 {
 }
 
 /// Converts a duration to milliseconds.
-pub(crate) fn millis(duration: Duration) -> u64 {
+pub fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 

@@ -5,12 +5,14 @@
 //! the crate uses the type aliases below instead of openraft's generics.
 
 use std::fmt;
-use std::time::Duration;
 
 use bytes::Bytes;
 use regent_state::Leadership;
 use regent_types::NodeId;
 use serde::{Deserialize, Serialize};
+
+use crate::clocks::millis;
+use crate::timing::Timing;
 
 openraft::declare_raft_types!(
     /// The openraft type configuration of a Regent cluster.
@@ -100,37 +102,6 @@ impl fmt::Display for Member {
     }
 }
 
-/// Raft timeouts.
-///
-/// A failed leader is replaced after its lease (`election_max`), a random election timeout between
-/// `election_min` and `election_max`, and one round of votes: 0.5 to 0.75 s with the defaults. If its process
-/// has ended, it is replaced immediately (see `elections`).
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Timing {
-    /// Interval of the leader's heartbeats.
-    pub heartbeat: Duration,
-    /// Minimum election timeout; must exceed `heartbeat`.
-    pub election_min: Duration,
-    /// Maximum election timeout and duration of the leader lease; must exceed `election_min`.
-    pub election_max: Duration,
-    /// Timeout for sending and installing one snapshot.
-    pub snapshot_timeout: Duration,
-}
-
-impl Default for Timing {
-    fn default() -> Self {
-        Self {
-            // Tolerates five late heartbeats. A single node that misses more cannot disturb the leader: with
-            // pre-vote, the term only changes after a majority has lost contact with the leader.
-            heartbeat: Duration::from_millis(75),
-            election_min: Duration::from_millis(150),
-            election_max: Duration::from_millis(375),
-            // openraft's default of 200 ms is too short for a snapshot of several hundred megabytes.
-            snapshot_timeout: Duration::from_mins(5),
-        }
-    }
-}
-
 /// Decides when a snapshot is taken and how many log entries are kept.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotPolicy {
@@ -163,19 +134,20 @@ const MAX_PAYLOAD_ENTRIES: u64 = 4_096;
 /// Returns openraft's settings for this cluster.
 ///
 /// # Errors
-/// The timeouts are inconsistent: `heartbeat < election_min < election_max` must hold.
+/// The election timeout is zero.
 pub(crate) fn raft_config(
     cluster: &str,
     timing: &Timing,
     snapshots: &SnapshotPolicy,
 ) -> Result<openraft::Config, openraft::ConfigError> {
-    let millis = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
-    let election_max = millis(timing.election_max);
     openraft::Config {
         cluster_name: cluster.to_owned(),
-        heartbeat_interval: millis(timing.heartbeat),
-        election_timeout_min: millis(timing.election_min),
-        election_timeout_max: election_max,
+        // `elections` sends heartbeats and starts elections. openraft's timers could not do that both quickly and on
+        // slow disks, because their intervals are also the timeouts of requests. Only that meaning remains.
+        enable_tick: false,
+        heartbeat_interval: millis(timing.election_timeout),
+        election_timeout_min: millis(timing.vote_timeout()),
+        election_timeout_max: millis(timing.vote_timeout()) + 1,
         install_snapshot_timeout: millis(timing.snapshot_timeout),
         max_payload_entries: MAX_PAYLOAD_ENTRIES,
         snapshot_policy: openraft::SnapshotPolicy::LogsSinceLast(snapshots.every.max(1)),
@@ -187,16 +159,10 @@ pub(crate) fn raft_config(
         purge_batch_size: (snapshots.keep / 10).clamp(1, 1_000),
         // No artificial delay: batches form while a sync is in flight.
         api_batch_linger_ms: 0,
-        // A node that was disconnected must not raise the term and depose a healthy leader.
-        enable_pre_vote: Some(true),
         // A restored leader would reuse its old first log id instead of appending a new blank entry. The
         // state is rebuilt in memory after a restart, so a read index could then return stale data. The lease
         // clock of the previous process is lost as well.
         enable_leader_restore: Some(false),
-        // Without this, a leader that lost its quorum in a partial partition would keep resetting its
-        // followers' election timers (openraft #2080). openraft requires at least twice the maximum election
-        // timeout.
-        quorum_loss_probe_interval: Some(election_max.saturating_mul(2)),
         ..openraft::Config::default()
     }
     .validate()
@@ -209,18 +175,8 @@ mod tests {
     #[test]
     fn defaults_are_accepted_by_openraft() {
         let config = raft_config("regent", &Timing::default(), &SnapshotPolicy::default()).unwrap();
-        assert_eq!(config.enable_pre_vote, Some(true));
         assert_eq!(config.enable_leader_restore, Some(false));
         assert!(config.install_snapshot_timeout > 60_000);
-    }
-
-    #[test]
-    fn heartbeat_longer_than_election_timeout_is_refused() {
-        let timing = Timing {
-            heartbeat: Duration::from_secs(9),
-            ..Timing::default()
-        };
-        assert!(raft_config("regent", &timing, &SnapshotPolicy::default()).is_err());
     }
 
     #[test]

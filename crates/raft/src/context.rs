@@ -5,8 +5,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
-use openraft::Instant as _;
-use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 use regent_state::Leadership;
 use regent_types::NodeId;
@@ -15,10 +13,14 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::config::{Member, Timing};
+use crate::config::Member;
+use crate::error::Unavailable;
+use crate::failure_detector::{Heartbeats, LeaderState};
 use crate::identity::NodeIdentity;
+use crate::log::LogProgress;
 use crate::machine::{PublishedState, Raft};
 use crate::member_table::MemberTable;
+use crate::timing::{HEARTBEAT_INTERVAL, Timing};
 use crate::transport::peers::Peers;
 
 /// Leadership of the cluster, as known to this node.
@@ -57,11 +59,15 @@ pub(crate) struct NodeContext {
     pub(crate) peers: Arc<Peers>,
     /// openraft; set once the cluster is formed.
     pub(crate) raft: OnceLock<Raft>,
+    pub(crate) log: LogProgress,
     pub(crate) published: PublishedState,
+    pub(crate) heartbeats: Heartbeats,
     pub(crate) leadership: watch::Sender<LeadershipView>,
     pub(crate) halt: watch::Sender<Option<Halt>>,
     /// Time since which no quorum is reachable.
     pub(crate) quorum_lost_since: Mutex<Option<Instant>>,
+    /// Time since which this node has no working leader, and no election runs.
+    pub(crate) leader_lost_since: Mutex<Option<Instant>>,
     /// Stops all tasks and closes all connections.
     pub(crate) stop: CancellationToken,
     /// Tasks that use the port, the log or openraft. Shutdown waits for them.
@@ -143,33 +149,61 @@ impl NodeContext {
         ids.into_iter().map(|id| (id, addresses(id))).collect()
     }
 
-    /// Returns true if this node leads, but no quorum has confirmed it within the maximum election timeout.
-    /// Another leader may exist, so entries that are appended now may never be committed.
-    pub(crate) fn is_leader_without_quorum(&self) -> bool {
-        let Some(raft) = self.raft.get() else { return false };
-        let metrics = raft.metrics();
-        let metrics = metrics.borrow_watched();
-        if !metrics.state.is_leader() || metrics.membership_config.voter_ids().count() < 2 {
-            return false;
-        }
-        // `None` means that a quorum has just elected this node.
-        metrics
-            .last_quorum_acked
-            .is_some_and(|at| at.elapsed() > self.timing.election_max)
+    /// Returns true if the voters for which `counts` is true are a majority.
+    pub(crate) fn is_quorum(&self, counts: impl Fn(NodeId) -> bool) -> bool {
+        let voters = self.voters();
+        voters.iter().filter(|id| counts(**id)).count() > voters.len() / 2
     }
 
     /// Returns true if no quorum is reachable at this moment.
     pub(crate) fn misses_quorum(&self) -> bool {
-        let voters = self.voters();
-        let reachable = voters.iter().filter(|id| self.peers.is_reachable(**id)).count();
-        #[allow(clippy::cast_precision_loss)] // a cluster has few voters
-        metrics::gauge!("regent_raft_reachable_voters").set(reachable as f64);
-        reachable < voters.len() / 2 + 1 || self.is_leader_without_quorum()
+        !self.is_quorum(|id| self.peers.is_reachable(id))
+            || self.leader_state() == LeaderState::LeadingWithoutQuorum
     }
 
-    /// Returns true if no quorum has been reachable for longer than the maximum election timeout.
+    /// Returns true if no quorum has been reachable for longer than the election timeout.
     pub(crate) fn is_quorum_lost(&self) -> bool {
-        let since = *self.quorum_lost_since.lock();
-        since.is_some_and(|since| since.elapsed() > self.timing.election_max) && self.misses_quorum()
+        self.has_lasted(&self.quorum_lost_since) && self.misses_quorum()
+    }
+
+    /// Returns true if this node has had no working leader for longer than the election timeout, and could not start an
+    /// election. Usually the other members still reach the leader.
+    pub(crate) fn is_leader_lost(&self) -> bool {
+        self.has_lasted(&self.leader_lost_since) && self.leader_state() == LeaderState::Missing
+    }
+
+    fn has_lasted(&self, since: &Mutex<Option<Instant>>) -> bool {
+        let since = *since.lock();
+        since.is_some_and(|since| since.elapsed() > self.timing.election_timeout)
+    }
+
+    /// See [`crate::Node::check_available`].
+    pub(crate) fn check_available(&self) -> Result<(), Unavailable> {
+        if let Some(why) = self.halt_reason() {
+            Err(Unavailable::Stopped(why))
+        } else if self.must_yield_to_others() {
+            Err(Unavailable::Stopped("its disk hangs".to_owned()))
+        } else if self.is_quorum_lost() {
+            Err(Unavailable::NoQuorum(self.peers.reachable()))
+        } else if self.is_leader_lost() {
+            Err(Unavailable::NoLeader(self.peers.reachable()))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// See [`crate::Node::leader_is_gone`].
+    pub(crate) async fn leader_is_gone(&self, leader: NodeId) {
+        let mut leadership = self.leadership.subscribe();
+        while leadership
+            .borrow_and_update()
+            .leader
+            .is_none_or(|current| current == leader)
+            && !self.is_leader_lost()
+            && !self.is_quorum_lost()
+        {
+            // Never fails with a closed channel: `self` holds the sender.
+            let _ = tokio::time::timeout(HEARTBEAT_INTERVAL, leadership.changed()).await;
+        }
     }
 }

@@ -1,133 +1,101 @@
-//! Starts elections earlier than openraft's timers.
+//! Sends heartbeats, starts elections, and answers both for other nodes.
 //!
-//! openraft only sees that heartbeats are missing. It therefore waits for the end of the leader's lease and an election
-//! timeout. Two cases need not wait:
+//! openraft counts the votes and stores them. This module decides when they are requested, by the
+//! [`LeaderState`] of the failure detector (docs/decisions/0032).
 //!
-//! - **The process of the leader has ended.** The kernel then closes its connections and its port immediately.
-//! - **The cluster was restarted.** No member has a leader, so a leader is elected once a quorum is connected.
-//!
-//! Invariant: this never replaces a leader that a quorum can reach. Each election begins with a pre-vote, which changes
-//! nothing. Members reject it until the lease of their leader has expired, and a member ends that lease early only if it
-//! has found itself that the leader's process has ended. So a member that is wrong about this cannot win.
+//! Invariant: a leader that works for a quorum is never replaced. Each election begins with a pre-vote, which changes
+//! nothing, and a member grants it only if it has no working leader itself. So a member that is wrong cannot win.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::async_runtime::watch::WatchReceiver;
-use openraft::raft::TransferLeaderRequest;
+use futures::FutureExt;
+use openraft::error::RaftError;
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
+};
 use regent_types::NodeId;
 use tokio::time::sleep;
 
-use crate::config::Vote;
+use crate::config::{TypeConfig, Vote};
 use crate::context::NodeContext;
+use crate::failure_detector::{LeaderState, node_of};
 use crate::machine::Raft;
-use crate::transport::channel::ConnectionState;
-use crate::transport::peers::Peer;
+use crate::timing::HEARTBEAT_INTERVAL;
 
-/// Interval between two pre-votes. The other members may notice the end of the leader some milliseconds later.
-const RETRY_INTERVAL: Duration = Duration::from_millis(20);
-/// Maximum number of pre-votes. After that, the timers of openraft start the election.
-const MAX_PRE_VOTES: usize = 10;
+/// Delay before the first repetition of a pre-vote; it doubles up to the longest round trip. The other members may notice
+/// the failure of the leader some milliseconds later.
+const MIN_PRE_VOTE_BACKOFF: Duration = Duration::from_millis(10);
 /// Interval of checking connections while no quorum is connected.
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(25);
 
-/// Starts elections until the node stops. `was_restarted` is false while the cluster is being formed.
-pub(crate) async fn run(context: Arc<NodeContext>, raft: Raft, was_restarted: bool) {
-    let elections = async {
-        if was_restarted {
-            elect_first_leader(&context, &raft).await;
+/// Sends heartbeats and starts elections until the node stops.
+pub(crate) async fn run(context: Arc<NodeContext>, raft: Raft) {
+    let mut backoff = MIN_PRE_VOTE_BACKOFF;
+    let steps = async {
+        loop {
+            backoff = step(&context, &raft, backoff).await;
         }
-        replace_ended_leaders(&context, &raft).await;
     };
-    tokio::select! {
-        () = elections => {}
-        () = context.stop.cancelled() => {}
-    }
+    context.stop.run_until_cancelled(steps).await;
 }
 
-/// Starts an election once a quorum is connected. If there is a leader, its followers reject the pre-votes.
-async fn elect_first_leader(context: &NodeContext, raft: &Raft) {
-    let vote = current_vote(raft);
-    while !is_quorum_connected(context) {
-        sleep(QUORUM_CHECK_INTERVAL).await;
-        if current_vote(raft) != vote {
-            return;
+/// Does what is due, and waits for the next step. Returns the backoff of the next pre-vote.
+async fn step(context: &NodeContext, raft: &Raft, backoff: Duration) -> Duration {
+    match context.leader_state() {
+        // Heartbeats to a minority would keep it from electing another leader together with the rest.
+        LeaderState::LeadingWithoutQuorum if !context.is_quorum(|id| context.peers.responds(id)) => {
+            sleep(QUORUM_CHECK_INTERVAL).await;
         }
-    }
-    request_pre_votes(context, raft, vote).await;
-}
-
-fn is_quorum_connected(context: &NodeContext) -> bool {
-    let voters = context.voters();
-    let is_connected = |id: NodeId| context.peers.get(id).is_some_and(|peer| peer.control.is_up());
-    let connected = voters
-        .iter()
-        .filter(|id| **id == context.node || is_connected(**id));
-    connected.count() > voters.len() / 2
-}
-
-/// Starts an election whenever the process of the current leader has ended.
-async fn replace_ended_leaders(context: &NodeContext, raft: &Raft) {
-    let mut leadership = context.leadership.subscribe();
-    loop {
-        let leader = leadership.borrow_and_update().leader;
-        let peer = leader.and_then(|leader| context.peers.get(leader));
-        let ended = async {
-            match &peer {
-                Some(peer) => process_ended(peer).await,
-                // This node leads, or there is no leader.
-                None => std::future::pending().await,
+        LeaderState::Leading | LeaderState::LeadingWithoutQuorum => {
+            // Fails only if openraft has stopped.
+            let _ = raft.trigger().heartbeat().await;
+            sleep(HEARTBEAT_INTERVAL).await;
+        }
+        LeaderState::Following(leader) => {
+            let _ = tokio::time::timeout(HEARTBEAT_INTERVAL, connection_changed(context, leader)).await;
+        }
+        LeaderState::Missing if may_campaign(context) => {
+            if backoff == MIN_PRE_VOTE_BACKOFF && context.voters().contains(&context.node) {
+                tracing::info!(node = %context.node, "no working leader; requesting pre-votes");
             }
-        };
-        tokio::select! {
-            () = ended => {}
-            changed = leadership.changed() => match changed {
-                Ok(()) => continue,
-                Err(_) => return,
-            },
+            request_pre_votes(context, raft).await;
+            sleep(backoff).await;
+            return (backoff * 2).min(context.timing.max_round_trip());
         }
-        let vote = current_vote(raft);
-        if vote.committed && Some(NodeId(vote.leader_id.node_id)) == leader {
-            tracing::info!(node = %context.node, leader = vote.leader_id.node_id, "the leader's process has ended; starting an election");
-            replace_leader(context, raft, vote).await;
-        }
-        if leadership.changed().await.is_err() {
+        LeaderState::Electing | LeaderState::Missing => sleep(QUORUM_CHECK_INTERVAL).await,
+    }
+    MIN_PRE_VOTE_BACKOFF
+}
+
+/// Returns when the control connection to a peer breaks or an attempt to connect ends, as when its process has ended.
+async fn connection_changed(context: &NodeContext, id: NodeId) {
+    if let Some(peer) = context.peers.get(id) {
+        let mut state = peer.control.state();
+        state.mark_unchanged();
+        if state.changed().await.is_ok() {
             return;
         }
     }
+    std::future::pending().await
 }
 
-/// Returns once the process of a peer has ended: its port refuses connections, and none of its connections is left.
-///
-/// A firewall can refuse connections to a peer that is alive. But then the peer's own connections to this node remain, or
-/// no traffic passes at all.
-async fn process_ended(peer: &Peer) {
-    let mut state = peer.control.state();
-    loop {
-        let refuses = |state: &ConnectionState| matches!(state, ConnectionState::Down { refuses: true, .. });
-        if state.wait_for(refuses).await.is_err() {
-            // The peer was removed.
-            return std::future::pending().await;
-        }
-        if !peer.has_accepted_connections() {
-            return;
-        }
-        sleep(RETRY_INTERVAL).await;
+fn may_campaign(context: &NodeContext) -> bool {
+    let is_connected =
+        |id| id == context.node || context.peers.get(id).is_some_and(|peer| peer.control.is_up());
+    context.halt_reason().is_none() && !context.is_disk_hung() && context.is_quorum(is_connected)
+}
+
+/// Requests pre-votes. openraft starts an election once a quorum has granted them.
+pub(crate) async fn request_pre_votes(context: &NodeContext, raft: &Raft) {
+    let vote = context.log.position().vote;
+    if let Some(vote) = vote.filter(|vote| vote.committed && node_of(*vote) != context.node) {
+        end_lease(raft, vote).await;
     }
+    let _ = raft.trigger().elect(true).await;
 }
 
-async fn replace_leader(context: &NodeContext, raft: &Raft, vote: Vote) {
-    end_lease(raft, vote).await;
-    request_pre_votes(context, raft, vote).await;
-}
-
-/// Makes this node act as if the process of the leader had ended.
-#[cfg(feature = "faults")]
-pub(crate) async fn suspect_leader(context: &NodeContext, raft: &Raft) {
-    replace_leader(context, raft, current_vote(raft)).await;
-}
-
-/// Ends the lease of the leader on this node, so that this node grants pre-votes and votes.
+/// Ends openraft's leader lease on this node. openraft requests no pre-votes before that.
 ///
 /// openraft has no call for this. But a leader that transfers its leadership asks all members to end its lease, and only
 /// the new leader to start an election. Here the former leader is named as the new one, so no election starts.
@@ -137,20 +105,50 @@ async fn end_lease(raft: &Raft, vote: Vote) {
     let _ = raft.handle_transfer_leader(request).await;
 }
 
-/// Requests pre-votes until an election has begun, so that `vote` is outdated.
-async fn request_pre_votes(context: &NodeContext, raft: &Raft, vote: Vote) {
-    for _ in 0..MAX_PRE_VOTES {
-        // A node that has diverged must not lead, and a trigger ignores that openraft's elections are disabled.
-        if context.halt_reason().is_some() || current_vote(raft) != vote {
-            return;
-        }
-        if raft.trigger().elect(true).await.is_err() {
-            return;
-        }
-        sleep(RETRY_INTERVAL).await;
-    }
+/// Answers whether this node would vote for a candidate.
+pub(crate) fn answer_pre_vote(
+    context: &NodeContext,
+    request: &VoteRequest<TypeConfig>,
+) -> VoteResponse<TypeConfig> {
+    let needs_leader = match context.leader_state() {
+        LeaderState::Missing | LeaderState::LeadingWithoutQuorum => true,
+        LeaderState::Leading | LeaderState::Following(_) | LeaderState::Electing => false,
+    };
+    let own = context.log.position();
+    let is_granted = needs_leader
+        && !context.is_disk_hung()
+        && request.last_log_id >= own.last
+        && Some(request.vote) >= own.vote;
+    let vote = own.vote.unwrap_or_else(|| Vote::new(0, context.node.0));
+    VoteResponse::new(vote, own.last, is_granted)
 }
 
-fn current_vote(raft: &Raft) -> Vote {
-    raft.metrics().borrow_watched().vote
+/// Answers a vote request, regardless of openraft's leader lease: a quorum has granted the candidate's pre-vote, or the
+/// leader has chosen it.
+pub(crate) async fn answer_vote(
+    raft: &Raft,
+    mut request: VoteRequest<TypeConfig>,
+) -> Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> {
+    request.leadership_transfer = true;
+    raft.vote(request).await
+}
+
+/// Answers a heartbeat. If its leader is known, this does not wait for running syncs as openraft would.
+///
+/// That is safe: the answer only confirms that this node has not voted for a later candidate. The leader commits no entry
+/// because of it.
+pub(crate) async fn answer_heartbeat(
+    context: &NodeContext,
+    raft: &Raft,
+    request: AppendEntriesRequest<TypeConfig>,
+) -> Result<AppendEntriesResponse<TypeConfig>, RaftError<TypeConfig>> {
+    context.heartbeats.record(request.vote);
+    if !request.entries.is_empty() || context.log.position().vote != Some(request.vote) {
+        return raft.append_entries(request).await;
+    }
+    // Passes the commit index on. With a hung disk, the unanswered requests would pile up in openraft.
+    if !context.is_disk_hung() {
+        let _ = raft.append_entries(request).now_or_never();
+    }
+    Ok(AppendEntriesResponse::Success)
 }

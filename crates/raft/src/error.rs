@@ -38,7 +38,7 @@ pub enum ProposeError {
     /// lost.
     #[error("the outcome of the write is unknown")]
     OutcomeUnknown,
-    /// This node is stopping, has failed, or has diverged from the majority. The write was not appended.
+    /// This node is stopping, has failed, has a hung disk, or has diverged from the majority. The write was not appended.
     #[error("this node does not serve requests: {0}")]
     Stopped(String),
 }
@@ -80,9 +80,36 @@ pub enum ReadError {
     /// Too many reads are waiting.
     #[error("too many reads in flight; retry later")]
     Busy,
-    /// This node is stopping, has failed, or has diverged from the majority.
+    /// This node is stopping, has failed, has a hung disk, or has diverged from the majority.
     #[error("this node does not serve requests: {0}")]
     Stopped(String),
+}
+
+/// Reason why this node accepts neither writes nor linearizable reads. The lists contain the reachable members.
+pub(crate) enum Unavailable {
+    Stopped(String),
+    NoQuorum(Vec<NodeId>),
+    NoLeader(Vec<NodeId>),
+}
+
+impl From<Unavailable> for ProposeError {
+    fn from(reason: Unavailable) -> Self {
+        match reason {
+            Unavailable::Stopped(why) => Self::Stopped(why),
+            Unavailable::NoQuorum(reachable) => Self::NoQuorum { reachable },
+            Unavailable::NoLeader(reachable) => Self::NoLeader { reachable },
+        }
+    }
+}
+
+impl From<Unavailable> for ReadError {
+    fn from(reason: Unavailable) -> Self {
+        match reason {
+            Unavailable::Stopped(why) => Self::Stopped(why),
+            Unavailable::NoQuorum(reachable) => Self::NoQuorum { reachable },
+            Unavailable::NoLeader(reachable) => Self::NoLeader { reachable },
+        }
+    }
 }
 
 /// Reason why a call to another node failed.

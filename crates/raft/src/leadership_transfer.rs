@@ -7,7 +7,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::context::NodeContext;
 use crate::error::TransferError;
 
-/// Transfers the leadership to `to`, or to any reachable voter that has all log entries. See
+/// Transfers the leadership to `to`, or to any reachable voter with a working disk that has caught up. See
 /// [`crate::Node::transfer`].
 pub(crate) async fn transfer(
     context: &NodeContext,
@@ -17,18 +17,19 @@ pub(crate) async fn transfer(
     let raft = context.raft.get().ok_or(TransferError::NotLeader)?;
     let mut metrics = raft.metrics();
     let mut leadership = context.leadership.subscribe();
+    // Under load, followers with slow disks never have the latest entry. The target receives the rest during the transfer.
+    let last = metrics.borrow_watched().last_log_index;
     let target = loop {
         let caught_up = {
             let metrics = metrics.borrow_and_update();
             let Some(replication) = metrics.replication.as_ref().filter(|_| metrics.state.is_leader()) else {
                 return Err(TransferError::NotLeader);
             };
-            let last = metrics.last_log_index;
             let candidates: Vec<u64> = metrics
                 .membership_config
                 .voter_ids()
                 .filter(|id| *id != context.node.0 && to.is_none_or(|to| to.0 == *id))
-                .filter(|id| context.peers.is_reachable(NodeId(*id)))
+                .filter(|id| context.has_working_disk(NodeId(*id)))
                 .collect();
             if candidates.is_empty() {
                 return Err(TransferError::NoCandidate);

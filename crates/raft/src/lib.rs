@@ -5,7 +5,8 @@
 //!
 //! - `node` is the public handle; `start` creates a node, and `bootstrap` forms a new cluster.
 //! - `propose` and `read` implement writes and linearizable reads on any node.
-//! - `watch` and `monitor` detect failures and report the health of the cluster.
+//! - `failure_detector` decides whether the leader works, `elections` replaces it, and `timing` has their timeouts.
+//! - `watch`, `monitor` and `slowness` detect other failures and report the health of the cluster.
 //! - `identity` and `member_table` decide which peers may connect; `members` changes the Raft membership.
 //! - `clock` and `cluster_clock` keep the time that entries are stamped with.
 //! - `machine` applies entries; `log` and `snapshot` store them.
@@ -32,6 +33,7 @@ mod descriptors;
 mod digest;
 mod elections;
 mod error;
+mod failure_detector;
 mod folder;
 #[doc(hidden)]
 pub mod fuzzing;
@@ -54,17 +56,19 @@ mod peer_handler;
 mod propose;
 mod read;
 mod refusal;
+mod slowness;
 mod snapshot;
 mod sockets;
 mod start;
 mod status;
+mod timing;
 mod transport;
 mod watch;
 #[doc(hidden)]
 pub mod workbench;
 
 pub use backup::{Backup, BackupInfo};
-pub use config::{MAX_PROPOSAL, SnapshotPolicy, Timing};
+pub use config::{MAX_PROPOSAL, SnapshotPolicy};
 pub use connection_limiter::{ConnectionLimiter, ConnectionPermit};
 pub use context::LeadershipView;
 pub use descriptors::ConnectionLimits;
@@ -82,4 +86,5 @@ pub use snapshot::SnapshotError;
 pub use sockets::tls::Tls;
 pub use sockets::{Port, Sockets, Stream, Tcp};
 pub use status::{Alarm, ClusterStatus, Health, MemberStatus, Role};
+pub use timing::{DEFAULT_ELECTION_TIMEOUT, ELECTION_TIMEOUTS, Timing};
 pub use transport::wire::MAX_CALL;

@@ -17,6 +17,7 @@ mod engine;
 mod error;
 pub(crate) mod fuzzing;
 mod memory;
+mod progress;
 mod record;
 mod recovery;
 mod sled;
@@ -31,6 +32,7 @@ mod tests;
 
 pub use self::error::LogError;
 pub use self::memory::MemoryDisk;
+pub(crate) use self::progress::{LogPosition, LogProgress, SyncTimes};
 pub(crate) use self::record::{decode_entry, encode_entry};
 pub(crate) use self::store::Log;
 

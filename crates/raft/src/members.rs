@@ -17,8 +17,9 @@ use crate::config::Member;
 use crate::context::NodeContext;
 use crate::error::ChangeError;
 use crate::joining::MemberInfo;
-use crate::monitor::{Monitor, REPORT_INTERVAL, exchange_reports};
+use crate::monitor::{Monitor, exchange_reports};
 use crate::node::Node;
+use crate::timing::REPORT_INTERVAL;
 
 /// The Raft membership as seen by the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]

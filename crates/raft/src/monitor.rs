@@ -17,20 +17,12 @@ use crate::clocks::{self, millis, signed};
 use crate::cluster_clock::ClusterClock;
 use crate::context::{Halt, NodeContext};
 use crate::digest::{self, DigestComparison};
+use crate::failure_detector::LeaderState;
 use crate::leadership_transfer::transfer;
 use crate::status::{Alarm, ClusterStatus, Health, MemberStatus, Report, Role};
+use crate::timing::REPORT_INTERVAL;
 use crate::transport::channel::ConnectionState;
 use crate::transport::wire::{Request, Response};
-
-/// Interval between status reports. A suspended peer, whose connection stays open, is detected after about
-/// one second.
-pub(crate) const REPORT_INTERVAL: Duration = Duration::from_millis(500);
-
-/// Timeout of one report.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// A connected peer without contact for longer than this counts as unreachable: it missed two reports.
-pub(crate) const PEER_TIMEOUT: Duration = Duration::from_millis(1_250);
 
 /// Time that a diverged leader has to transfer its leadership before it stops serving requests.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -93,6 +85,7 @@ impl Monitor {
             clock_offset_ms: signed(wall_ms) - signed(view.state.cluster_time(log_now)),
             wrong_clocks: self.clock.wrong_clocks(),
             checkpoints: context.published.checkpoints(),
+            syncs: context.log.sync_times(),
         }
     }
 
@@ -103,6 +96,9 @@ impl Monitor {
             self.clock.follow(report.log_now);
         }
         self.clock.record_wall_clock(from, report.wall_ms);
+        if let Some(peer) = self.context.peers.get(from) {
+            peer.speed.lock().syncs = report.syncs;
+        }
         self.reports.lock().insert(from, report);
         self.compare_digests();
     }
@@ -127,7 +123,7 @@ impl Monitor {
             let mut alarms = self.digest_alarms.lock();
             let known = found
                 .as_ref()
-                .is_none_or(|found| alarms.iter().any(|alarm| is_same_problem(alarm, found)));
+                .is_none_or(|found| alarms.iter().any(|alarm| alarm.is_same_problem(found)));
             *alarms = found.iter().cloned().collect();
             !known
         };
@@ -148,7 +144,11 @@ impl Monitor {
     pub(crate) fn status(&self) -> ClusterStatus {
         let context = &self.context;
         let own_report = self.report();
-        let leadership = *context.leadership.borrow();
+        let mut leadership = *context.leadership.borrow();
+        // openraft learns of a new leader only after it has synced its vote, and therefore never with a hung disk.
+        if let (true, LeaderState::Following(leader)) = (context.is_disk_hung(), context.leader_state()) {
+            leadership.leader = Some(leader);
+        }
         let reports = self.reports.lock();
         let voters = context.voters();
         let members = context
@@ -172,6 +172,7 @@ impl Monitor {
         let mut alarms: Vec<Alarm> = clocks.wrong_clocks.iter().copied().map(Alarm::from).collect();
         drop(reports);
         alarms.extend(self.digest_alarms.lock().iter().cloned());
+        alarms.extend(context.slowness_alarms());
         ClusterStatus {
             cluster_id: context.identity.cluster_id(),
             node: context.node,
@@ -181,6 +182,7 @@ impl Monitor {
             members,
             health: self.health(),
             clock_offset_ms,
+            running_sync: own_report.syncs.running,
             alarms,
         }
     }
@@ -248,8 +250,14 @@ impl Monitor {
         if self.context.raft.get().is_none() {
             return Health::Starting(self.waiting_for.lock().clone());
         }
+        if self.context.is_disk_hung() {
+            return Health::HungDisk;
+        }
         if self.context.is_quorum_lost() {
             return Health::NoQuorum;
+        }
+        if self.context.is_leader_lost() {
+            return Health::NoLeader;
         }
         if self.context.leadership.borrow().leader.is_none() {
             return Health::Starting("a leader".to_owned());
@@ -284,31 +292,19 @@ pub(crate) async fn exchange_reports(monitor: Arc<Monitor>, id: NodeId) {
         }
         if peer.control.is_up() {
             let request = Request::Status(monitor.report());
-            if let Ok(Response::Status(report)) =
-                peer.control.call(request, Instant::now() + REPORT_TIMEOUT).await
-            {
+            let sent_at = Instant::now();
+            // Long, so that a round trip far above the limit is still measured.
+            let deadline = sent_at + monitor.context.timing.vote_timeout();
+            if let Ok(Response::Status(report)) = peer.control.call(request, deadline).await {
+                peer.speed.lock().record_round_trip(sent_at.elapsed());
                 monitor.receive_report(id, report);
             }
         }
     }
 }
 
-/// Stops serving requests, because the state of this node is wrong. First transfers the leadership and
-/// prevents another election of this node.
+/// Stops serving requests, because the state of this node is wrong. First transfers the leadership.
 async fn stop_diverged_node(context: &NodeContext, index: u64) {
-    if let Some(raft) = context.raft.get() {
-        raft.runtime_config().elect(false);
-        let _ = transfer(context, None, Instant::now() + TRANSFER_TIMEOUT).await;
-    }
+    let _ = transfer(context, None, Instant::now() + TRANSFER_TIMEOUT).await;
     context.halt(Halt::Diverged(index));
-}
-
-/// Returns true if both alarms report the same problem, possibly at different log indexes.
-fn is_same_problem(a: &Alarm, b: &Alarm) -> bool {
-    match (a, b) {
-        (Alarm::Diverged { node: a, .. }, Alarm::Diverged { node: b, .. }) => a == b,
-        (Alarm::DigestSplit { .. }, Alarm::DigestSplit { .. })
-        | (Alarm::Clock { .. }, Alarm::Clock { .. }) => true,
-        _ => false,
-    }
 }

@@ -15,6 +15,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::cluster_clock::ClusterClock;
 use crate::context::{Halt, LeadershipView, NodeContext};
 use crate::error::{CallError, ProposeError, ReadError, TransferError};
+use crate::failure_detector::LeaderState;
 use crate::identity_store::IdentityStore;
 use crate::leadership_transfer::transfer;
 use crate::machine::View;
@@ -102,6 +103,28 @@ impl Node {
     /// leadership and a view with all writes that were acknowledged before this call.
     pub async fn confirm(&self, deadline: Instant) -> Result<(Leadership, Arc<View>), ReadError> {
         self.parts.reads.confirm(deadline).await
+    }
+
+    /// Returns true if this node leads, and a quorum has confirmed that within the election timeout.
+    pub fn leads_with_quorum(&self) -> bool {
+        self.parts.context.leader_state() == LeaderState::Leading
+    }
+
+    /// Fails if a request should go to another node instead of waiting here, because this node has been cut off from the
+    /// quorum or the leader for longer than an election timeout, or does not work. Succeeds during an election.
+    pub fn check_available(&self) -> Result<(), ReadError> {
+        Ok(self.parts.context.check_available()?)
+    }
+
+    /// Waits until a request that was sent to `leader` should no longer wait for it: another node leads, or this node
+    /// cannot reach a leader.
+    pub async fn leader_is_gone(&self, leader: NodeId) {
+        self.parts.context.leader_is_gone(leader).await;
+    }
+
+    /// Returns the time without a heartbeat after which a follower starts an election.
+    pub fn election_timeout(&self) -> Duration {
+        self.parts.context.timing.election_timeout
     }
 
     /// Returns cluster time in milliseconds. Exact on the leader, which stamps entries with this clock; an
@@ -217,7 +240,7 @@ impl Node {
     #[cfg(feature = "faults")]
     pub async fn suspect_leader(&self) {
         if let Some(raft) = self.parts.context.raft.get() {
-            crate::elections::suspect_leader(&self.parts.context, raft).await;
+            crate::elections::request_pre_votes(&self.parts.context, raft).await;
         }
     }
 

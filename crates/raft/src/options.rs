@@ -8,11 +8,12 @@ use std::sync::Arc;
 
 use regent_types::NodeId;
 
-use crate::config::{SnapshotPolicy, Timing};
+use crate::config::SnapshotPolicy;
 use crate::error::StartError;
 use crate::log::{Log, MemoryDisk};
 use crate::offload::Offload;
 use crate::sockets::Sockets;
+use crate::timing::Timing;
 
 /// Settings of one cluster member.
 #[derive(Debug)]

@@ -9,6 +9,7 @@ use futures::future::BoxFuture;
 use regent_types::NodeId;
 
 use crate::context::NodeContext;
+use crate::elections;
 use crate::identity_store::IdentityStore;
 use crate::machine::Raft;
 use crate::manifest::IdentityReply;
@@ -83,18 +84,19 @@ impl NodePeerHandler {
                 let timeout = clamp_timeout(timeout_ms);
                 Response::ReadIndex(self.reads.read_index_for_peer(timeout).await)
             }
-            (Request::Vote(request), Some(raft)) => match raft.vote(request).await {
+            (Request::Vote(request), Some(raft)) => match elections::answer_vote(raft, request).await {
                 Ok(response) => Response::Vote(response),
                 Err(error) => Response::Failed(error.to_string()),
             },
-            (Request::PreVote(request), Some(raft)) => match raft.pre_vote(request).await {
-                Ok(response) => Response::Vote(response),
-                Err(error) => Response::Failed(error.to_string()),
-            },
-            (Request::Append(request), Some(raft)) => match raft.append_entries(request).await {
-                Ok(response) => Response::Append(response),
-                Err(error) => Response::Failed(error.to_string()),
-            },
+            (Request::PreVote(request), Some(_)) => {
+                Response::Vote(elections::answer_pre_vote(&self.context, &request))
+            }
+            (Request::Append(request), Some(raft)) => {
+                match elections::answer_heartbeat(&self.context, raft, request).await {
+                    Ok(response) => Response::Append(response),
+                    Err(error) => Response::Failed(error.to_string()),
+                }
+            }
             (Request::TransferLeader(request), Some(raft)) => {
                 match raft.handle_transfer_leader(request).await {
                     Ok(response) => Response::TransferLeader(response),

@@ -25,9 +25,11 @@ use tokio::time::{Instant, timeout_at};
 use crate::clocks::millis;
 use crate::cluster_clock::ClusterClock;
 use crate::config::{MAX_PROPOSAL, Proposal, TypeConfig};
-use crate::context::{LeadershipView, NodeContext};
+use crate::context::NodeContext;
 use crate::error::ProposeError;
+use crate::failure_detector::LeaderState;
 use crate::gather::gather;
+use crate::timing::HEARTBEAT_INTERVAL;
 use crate::transport::channel::RequestError;
 use crate::transport::wire::{ProposeReply, Request as PeerRequest, Response};
 
@@ -147,21 +149,14 @@ impl Proposals {
         let mut leadership = context.leadership.subscribe();
         let mut rejected_without_quorum = false;
         loop {
-            if let Some(why) = context.halt_reason() {
-                return Err(ProposeError::Stopped(why));
-            }
-            if context.is_quorum_lost() {
-                return Err(ProposeError::NoQuorum {
-                    reachable: context.peers.reachable(),
-                });
-            }
+            context.check_available()?;
             let view = *leadership.borrow_and_update();
             let queue = match view.leader {
                 Some(leader) if leader == context.node => view.mine.map(|_| &self.local),
                 // A leader that missed two heartbeats may have failed, and a proposal sent to it would have
                 // an unknown outcome. Wait until it responds again or another leader is elected.
                 Some(leader) => {
-                    let silent = context.peers.is_silent(leader, 2 * context.timing.heartbeat);
+                    let silent = context.peers.is_silent(leader, 2 * HEARTBEAT_INTERVAL);
                     (!silent).then_some(&self.forward)
                 }
                 None => None,
@@ -280,7 +275,7 @@ async fn run_local(proposals: &Proposals, mut queue: mpsc::Receiver<PendingPropo
         }
         let rejection = if context.leadership.borrow().mine.is_none() {
             Some(ProposeReply::NotLeader)
-        } else if context.is_leader_without_quorum() {
+        } else if context.leader_state() != LeaderState::Leading {
             Some(ProposeReply::NoQuorum)
         } else {
             None
@@ -395,14 +390,9 @@ async fn forward(context: &NodeContext, leader: Option<NodeId>, batch: Vec<Pendi
     }
 }
 
-/// Waits until another node has led for so long that `leader` will not respond anymore.
+/// Waits until `leader` has been gone for so long that it will not respond anymore.
 async fn deposed(context: &NodeContext, leader: NodeId) {
-    let mut leadership = context.leadership.subscribe();
-    let another_leads = |view: &LeadershipView| view.leader.is_some_and(|current| current != leader);
-    if leadership.wait_for(another_leads).await.is_err() {
-        // The node is stopping, which also ends the call.
-        std::future::pending::<()>().await;
-    }
+    context.leader_is_gone(leader).await;
     tokio::time::sleep(DEPOSED_LEADER_TIMEOUT).await;
 }
 

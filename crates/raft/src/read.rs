@@ -127,14 +127,7 @@ impl Reads {
         let context = &self.context;
         let mut leadership = context.leadership.subscribe();
         loop {
-            if let Some(why) = context.halt_reason() {
-                return Err(ReadError::Stopped(why));
-            }
-            if context.is_quorum_lost() {
-                return Err(ReadError::NoQuorum {
-                    reachable: context.peers.reachable(),
-                });
-            }
+            context.check_available()?;
             leadership.borrow_and_update();
             let rejected_without_quorum = match self.join_round(deadline).await? {
                 ReadIndexReply::At(log_id) => return Ok(log_id),
@@ -195,9 +188,8 @@ pub(crate) async fn run(context: Arc<NodeContext>, mut queue: ReadQueue) {
         if waiting.is_empty() {
             continue;
         }
-        // If a round takes longer than an election timeout, the leader has probably failed. The reads then
-        // join another round.
-        let round = round(&context, Instant::now() + context.timing.election_max);
+        // The reads of a round that fails join another one.
+        let round = round(&context, Instant::now() + context.timing.read_round_timeout());
         let result = tokio::select! {
             result = round => result,
             () = context.stop.cancelled() => return,
@@ -213,7 +205,10 @@ async fn round(context: &NodeContext, deadline: Instant) -> ReadIndexReply {
     let leader = context.leadership.borrow().leader;
     match leader {
         Some(leader) if leader == context.node => leader_round(context, deadline).await,
-        Some(leader) => ask_leader(context, leader, deadline).await,
+        Some(leader) => tokio::select! {
+            reply = ask_leader(context, leader, deadline) => reply,
+            () = context.leader_is_gone(leader) => ReadIndexReply::NotLeader,
+        },
         None => ReadIndexReply::NotLeader,
     }
 }
@@ -222,6 +217,10 @@ async fn leader_round(context: &NodeContext, deadline: Instant) -> ReadIndexRepl
     let Some(raft) = context.raft.get() else {
         return ReadIndexReply::NotLeader;
     };
+    // A round sends heartbeats, which `elections` has stopped for a reason.
+    if context.is_quorum_lost() {
+        return ReadIndexReply::NoQuorum;
+    }
     let timeout = deadline.saturating_duration_since(Instant::now());
     let option = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(timeout);
     match timeout_at(deadline, raft.get_read_log_id(option)).await {

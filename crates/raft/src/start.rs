@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use futures::future::BoxFuture;
 use openraft::error::{InitializeError, RaftError};
@@ -16,13 +15,14 @@ use crate::cluster_clock::ClusterClock;
 use crate::config::{Member, SnapshotPolicy, raft_config};
 use crate::context::{Halt, LeadershipView, NodeContext};
 use crate::error::StartError;
+use crate::failure_detector::Heartbeats;
 use crate::identity::{NodeIdentity, members_text};
 use crate::identity_store::{self, IdentityStore};
 use crate::log::Log;
 use crate::machine::{Raft, StateMachine};
 use crate::manifest::{ClusterManifest, IdentityRecord};
 use crate::member_table::MemberTable;
-use crate::monitor::{Monitor, PEER_TIMEOUT};
+use crate::monitor::Monitor;
 use crate::node::{Node, NodeParts};
 use crate::options::Options;
 use crate::peer_handler::{NodePeerHandler, PeerService};
@@ -33,11 +33,7 @@ use crate::sockets::Port;
 use crate::transport::listener;
 use crate::transport::network::NetworkFactory;
 use crate::transport::peers::Peers;
-use crate::{bootstrap, elections, members, watch as watchers};
-
-/// Timeout of a replication request; the connection is then replaced. Far longer than a slow sync, because
-/// all requests in flight must be sent again.
-const REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
+use crate::{bootstrap, elections, members, slowness, watch as watchers};
 
 impl Node {
     /// Opens the data folder and the peer port, and starts the node in the background. Returns before the
@@ -79,15 +75,18 @@ async fn start(options: Options, service: Arc<dyn PeerService>) -> Result<Node, 
             http: options.advertise_http,
         },
         configured_members: options.members,
+        peers: Arc::new(Peers::new(&identity, options.timing.peer_timeout(), &stop)),
         timing: options.timing,
-        peers: Arc::new(Peers::new(&identity, PEER_TIMEOUT, &stop)),
         identity: identity.clone(),
         member_table,
         raft: OnceLock::new(),
+        log: log.progress(),
         published,
+        heartbeats: Heartbeats::default(),
         leadership: watch::Sender::new(LeadershipView::default()),
         halt: watch::Sender::new(None),
         quorum_lost_since: Mutex::new(None),
+        leader_lost_since: Mutex::new(None),
         stop: stop.clone(),
         tasks: TaskTracker::new(),
     });
@@ -120,6 +119,7 @@ async fn start(options: Options, service: Arc<dyn PeerService>) -> Result<Node, 
     tasks.spawn(propose::run(parts.proposals.clone(), proposal_queues));
     tasks.spawn(read::run(context.clone(), read_queue));
     tasks.spawn(watchers::watch_quorum(context.clone(), clock.clone()));
+    tasks.spawn(slowness::run(context.clone()));
     tasks.spawn(watchers::stop_on_failure(context.clone()));
     tasks.spawn(watchers::watch_store(context.clone(), log.failed()));
     context.peers.set(&context.known_members());
@@ -191,7 +191,7 @@ async fn start_raft(
     let network = NetworkFactory {
         identity: context.identity.clone(),
         peers: context.peers.clone(),
-        timeout: REPLICATION_TIMEOUT,
+        timeout: context.timing.replication_timeout(),
     };
     let raft = Raft::new(context.node.0, Arc::new(config), network, log, machine)
         .await
@@ -207,7 +207,7 @@ async fn start_raft(
 
     let initialized = raft.is_initialized().await.map_err(|error| error.to_string())?;
     let tasks = &context.tasks;
-    tasks.spawn(elections::run(context.clone(), raft.clone(), initialized));
+    tasks.spawn(elections::run(context.clone(), raft.clone()));
     tasks.spawn(schedule::run(context.clone(), raft.clone()));
     if context.identity.is_bootstrap_node() && !initialized {
         bootstrap::distribute_manifest(context, &manifest).await;

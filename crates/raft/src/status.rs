@@ -1,9 +1,12 @@
 //! Status of the cluster and its members, for the API and for operators.
 
+use std::time::Duration;
+
 use regent_types::{ClusterId, NodeId, Revision};
 use serde::{Deserialize, Serialize};
 
 use crate::clock::WrongClock;
+use crate::log::SyncTimes;
 
 /// Status of the cluster as seen by one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,6 +27,8 @@ pub struct ClusterStatus {
     pub health: Health,
     /// The leader's wall clock minus cluster time, in milliseconds.
     pub clock_offset_ms: i64,
+    /// Time for which the current sync of the reporting node has been running; zero if none runs.
+    pub running_sync: Duration,
     /// Problems that need an operator.
     pub alarms: Vec<Alarm>,
 }
@@ -88,6 +93,10 @@ pub enum Health {
     Serving,
     /// No quorum is reachable. Only stale reads are served.
     NoQuorum,
+    /// A quorum is reachable, but no leader, and no election starts. Only stale reads are served.
+    NoLeader,
+    /// A sync does not complete. The node serves requests only if the others cannot do without it.
+    HungDisk,
     /// The node's state differs from the majority's. It serves no requests.
     Diverged,
     /// The node is shutting down.
@@ -97,10 +106,11 @@ pub enum Health {
 }
 
 /// A problem that needs an operator.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Alarm {
     /// The wall clock of a member differs from the majority's, or from cluster time if there is no majority.
     /// The leader detects this, and all nodes report the leader's result.
+    #[error("the clock of node {node} is off by {offset_ms} ms")]
     Clock {
         /// The member with the wrong clock.
         node: NodeId,
@@ -108,17 +118,105 @@ pub enum Alarm {
         offset_ms: i64,
     },
     /// Members have different states, and no majority agrees on one of them.
+    #[error("the nodes have different states at revision {revision}, and none has a majority")]
     DigestSplit {
         /// Log index of the latest checkpoint that differs.
         revision: u64,
     },
     /// A member's state differs from the majority's.
+    #[error("the state of node {node} differs from the majority's at revision {revision}")]
     Diverged {
         /// The diverged member.
         node: NodeId,
         /// Log index of the latest checkpoint that differs.
         revision: u64,
     },
+    /// A sync of a member does not complete.
+    #[error("the disk of node {node} hangs: a sync has been running for {} s", running.as_secs())]
+    HungDisk {
+        /// The member with the hung disk.
+        node: NodeId,
+        /// Time since the sync started.
+        running: Duration,
+    },
+    /// The latest sync of a member is too slow for the election timeout.
+    #[error("a disk sync of node {node} took {} ms, and the limit is {} ms", sync.as_millis(), limit.as_millis())]
+    SlowDisk {
+        /// The member with the slow disk.
+        node: NodeId,
+        /// Duration of the sync.
+        sync: Duration,
+        /// Longest sync that the election timeout supports.
+        limit: Duration,
+    },
+    /// The network between the reporting node and a member is too slow for the election timeout.
+    #[error("the round trip to node {node} takes {} ms, and the limit is {} ms", round_trip.as_millis(), limit.as_millis())]
+    SlowNetwork {
+        /// The distant member.
+        node: NodeId,
+        /// Shortest of the latest round trips.
+        round_trip: Duration,
+        /// Longest round trip that the election timeout supports.
+        limit: Duration,
+    },
+}
+
+impl Alarm {
+    /// All values of [`Alarm::kind`].
+    pub const KINDS: [&str; 6] = [
+        "clock",
+        "digest_split",
+        "diverged",
+        "hung_disk",
+        "slow_disk",
+        "slow_network",
+    ];
+
+    /// Returns the name used in metrics.
+    pub fn kind(&self) -> &'static str {
+        match self {
+            Self::Clock { .. } => "clock",
+            Self::DigestSplit { .. } => "digest_split",
+            Self::Diverged { .. } => "diverged",
+            Self::HungDisk { .. } => "hung_disk",
+            Self::SlowDisk { .. } => "slow_disk",
+            Self::SlowNetwork { .. } => "slow_network",
+        }
+    }
+
+    /// Returns what an operator should do.
+    pub fn remedy(&self) -> &'static str {
+        match self {
+            Self::Clock { .. } => "synchronise it with NTP",
+            Self::DigestSplit { .. } => {
+                "stop all writes, keep all data directories, and restore from a backup"
+            }
+            Self::Diverged { .. } => "replace the node and keep its data directory for a bug report",
+            Self::HungDisk { .. } => {
+                "repair the disk or replace the node; if the disk is only slow, raise --election-timeout on all nodes"
+            }
+            Self::SlowDisk { .. } => {
+                "use a faster disk, or raise --election-timeout on all nodes to half the sync time or more"
+            }
+            Self::SlowNetwork { .. } => "raise --election-timeout on all nodes to four times the round trip",
+        }
+    }
+
+    /// Returns true if both alarms report the same problem, possibly with different measurements.
+    pub(crate) fn is_same_problem(&self, other: &Self) -> bool {
+        (self.kind(), self.node()) == (other.kind(), other.node())
+    }
+
+    fn node(&self) -> Option<NodeId> {
+        match self {
+            Self::DigestSplit { .. } => None,
+            Self::Clock { node, .. }
+            | Self::Diverged { node, .. }
+            | Self::HungDisk { node, .. }
+            | Self::SlowDisk { node, .. }
+            | Self::SlowNetwork { node, .. } => Some(*node),
+        }
+    }
 }
 
 impl From<WrongClock> for Alarm {
@@ -146,4 +244,5 @@ pub(crate) struct Report {
     pub(crate) wrong_clocks: Vec<WrongClock>,
     /// Latest state digests, oldest first.
     pub(crate) checkpoints: Vec<crate::digest::Checkpoint>,
+    pub(crate) syncs: SyncTimes,
 }

@@ -10,6 +10,7 @@ use metrics::{Gauge, gauge};
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::metrics::RaftMetrics;
+use parking_lot::Mutex;
 use regent_state::Leadership;
 use regent_types::NodeId;
 use tokio::sync::watch;
@@ -18,8 +19,10 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use crate::cluster_clock::ClusterClock;
 use crate::config::{TypeConfig, leadership_of};
 use crate::context::{Halt, LeadershipView, NodeContext};
+use crate::failure_detector::LeaderState;
 use crate::machine::Raft;
 use crate::member_table::RaftMember;
+use crate::timing::HEARTBEAT_INTERVAL;
 
 type Metrics = RaftMetrics<TypeConfig>;
 
@@ -142,9 +145,9 @@ impl RaftGauges {
     }
 }
 
-/// Periodically checks whether a quorum is reachable and compares the wall clocks.
+/// Periodically checks whether a quorum and the leader are reachable, and compares the wall clocks.
 pub(crate) async fn watch_quorum(context: Arc<NodeContext>, clock: Arc<ClusterClock>) {
-    let mut tick = interval(context.timing.heartbeat);
+    let mut tick = interval(HEARTBEAT_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
@@ -152,14 +155,25 @@ pub(crate) async fn watch_quorum(context: Arc<NodeContext>, clock: Arc<ClusterCl
             () = context.stop.cancelled() => return,
         }
         clock.compare_wall_clocks();
-        let lost = context.misses_quorum();
-        let mut since = context.quorum_lost_since.lock();
-        *since = match (*since, lost) {
-            (_, false) => None,
-            (None, true) => Some(Instant::now()),
-            (since, true) => since,
-        };
+        let reachable = context
+            .voters()
+            .into_iter()
+            .filter(|id| context.peers.is_reachable(*id));
+        #[allow(clippy::cast_precision_loss)] // a cluster has few voters
+        gauge!("regent_raft_reachable_voters").set(reachable.count() as f64);
+        let misses_quorum = context.misses_quorum();
+        track(&context.quorum_lost_since, misses_quorum);
+        // No election can start without a quorum, so that time does not count.
+        let misses_leader =
+            !misses_quorum && context.raft.get().is_some() && context.leader_state() == LeaderState::Missing;
+        track(&context.leader_lost_since, misses_leader);
     }
+}
+
+/// Keeps the time since which a condition holds.
+fn track(since: &Mutex<Option<Instant>>, holds: bool) {
+    let mut since = since.lock();
+    *since = holds.then(|| since.unwrap_or_else(Instant::now));
 }
 
 /// Marks the node as failed if its log store fails.

@@ -11,7 +11,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use regent_raft::{MemoryDisk, SnapshotPolicy, Sockets, has_log};
+use regent_raft::ELECTION_TIMEOUTS;
+pub use regent_raft::{DEFAULT_ELECTION_TIMEOUT, MemoryDisk, SnapshotPolicy, Sockets, has_log};
 pub use regent_tls::{Credentials, Files, HttpClientAuth, HttpFiles};
 use regent_types::NodeId;
 use regent_types::lease::{MAX_TTL_MS, MIN_TTL_DEV_MS, MIN_TTL_MS};
@@ -44,6 +45,9 @@ pub struct Options {
     pub members: BTreeMap<NodeId, String>,
     /// Secret that all members share, at least 16 bytes.
     pub secret: Vec<u8>,
+    /// Time without a heartbeat of the leader after which a node starts an election. The limits for syncs and round trips
+    /// grow with it.
+    pub election_timeout: Duration,
     /// Heartbeat interval of agents.
     pub heartbeat: Duration,
     /// Time without a heartbeat after which an agent is offline. Must be more than twice the heartbeat interval.
@@ -129,6 +133,7 @@ impl Options {
             advertise_peer: String::new(),
             members: BTreeMap::new(),
             secret,
+            election_timeout: DEFAULT_ELECTION_TIMEOUT,
             heartbeat: DEFAULT_HEARTBEAT,
             stale_after: DEFAULT_STALE_AFTER,
             bootstrap_token: None,
@@ -154,6 +159,13 @@ impl Options {
     pub fn check(&self) -> Result<(), String> {
         if self.node.0 == 0 {
             return Err("the node id must be at least 1".to_owned());
+        }
+        if !ELECTION_TIMEOUTS.contains(&self.election_timeout) {
+            return Err(format!(
+                "election-timeout must be between {:?} and {:?}",
+                ELECTION_TIMEOUTS.start(),
+                ELECTION_TIMEOUTS.end()
+            ));
         }
         if self.heartbeat.is_zero() || self.stale_after <= self.heartbeat.saturating_mul(2) {
             return Err(format!(

@@ -9,8 +9,8 @@ use tokio::time::Instant;
 
 use crate::cluster::ClusterHandle;
 
-/// Timeout of the write that proves readiness. Longer than a leader election.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout of the write that proves readiness, in election timeouts. Covers an election, or two of the slowest syncs.
+const PROBE_TIMEOUT_FACTOR: u32 = 4;
 /// Time for which a successful write or a failed probe is reused. Bounds the writes that probes cause.
 const PROBE_VALIDITY: Duration = Duration::from_secs(1);
 
@@ -63,7 +63,8 @@ impl Readiness {
             // Changes nothing unless old records are due for removal.
             operation: Operation::Prune,
         };
-        match self.cluster.try_propose(&request, PROBE_TIMEOUT).await {
+        let timeout = self.cluster.node().election_timeout() * PROBE_TIMEOUT_FACTOR;
+        match self.cluster.try_propose(&request, timeout).await {
             Ok(_) => {
                 *failed_probe = None;
                 Ok(())
@@ -91,6 +92,11 @@ impl Readiness {
             }
             Health::Starting(what) => reasons.push(format!("the node is starting; it waits for {what}")),
             Health::NoQuorum => reasons.push("the node cannot reach a quorum".to_owned()),
+            Health::NoLeader => reasons.push("the node cannot reach a leader".to_owned()),
+            Health::HungDisk => reasons.push(format!(
+                "the disk hangs: a sync has been running for {} s",
+                status.running_sync.as_secs()
+            )),
             Health::Diverged => reasons.push("the node's state differs from the majority's".to_owned()),
             Health::Stopping => reasons.push("the node is stopping".to_owned()),
             Health::Failed(reason) => reasons.push(format!("the node failed: {reason}")),

@@ -5,6 +5,7 @@ pub use regent_raft::offline::{
     RestoredCluster, restore,
 };
 pub use regent_raft::{BackupInfo, SnapshotError};
+pub use regent_state::revision_at;
 use regent_types::TokenId;
 
 use crate::ids;

@@ -267,7 +267,10 @@ fn raft_options(
         advertise_http: options.advertise_http.clone(),
         members: options.members.clone(),
         secret: ClusterSecret::new(&options.secret)?,
-        timing: Timing::default(),
+        timing: Timing {
+            election_timeout: options.election_timeout,
+            ..Timing::default()
+        },
         snapshots: options.snapshots.clone(),
         listener: peer_listener,
         sockets: peer_sockets(options),

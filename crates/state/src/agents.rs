@@ -272,6 +272,12 @@ fn check_replica_naming(txn: &Txn<'_>, agent: &Agent, op: &AgentConnected) -> Re
                     agent.id, lease.ttl_ms
                 )))
             }
+            Some(lease) if !named && lease.renewed_by == RenewedBy::Revoked => {
+                Err(Rejection::WrongState(format!(
+                    "a replica was leading agent {} and may still act; its revoked lease expires within {} ms",
+                    agent.id, lease.ttl_ms
+                )))
+            }
             Some(_) | None => Ok(()),
         },
     }

@@ -247,6 +247,7 @@ fn dispatch(txn: &mut Txn<'_>, operation: &Operation) -> Applied {
         Operation::RetryCommand { id } => commands::retry(txn, id),
         Operation::AcquireLease { name, holder, ttl_ms } => leases::acquire(txn, name, holder, *ttl_ms),
         Operation::ReleaseLease { name, token } => leases::release(txn, name, *token),
+        Operation::RevokeLease { name, reason } => leases::revoke(txn, name, reason),
         Operation::ForceReleaseLease { name, reason } => leases::force_release(txn, name, reason),
         Operation::Prune => prune::prune(txn),
         Operation::Campaign(op) => leases::queue::campaign(txn, op),

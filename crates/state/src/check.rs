@@ -85,7 +85,7 @@ impl State {
                     && match &lease.renewed_by {
                         RenewedBy::Gateway(holder, epoch) => holder == replica && *epoch == connection.epoch,
                         RenewedBy::Replica(holder) => holder == replica,
-                        RenewedBy::Holder | RenewedBy::Candidacy(..) => false,
+                        RenewedBy::Holder | RenewedBy::Candidacy(..) | RenewedBy::Revoked => false,
                     }
             });
             if !held {

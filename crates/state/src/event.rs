@@ -100,7 +100,7 @@ pub enum EventKind {
     LeaseGranted,
     LeaseReleased,
     LeaseExpired,
-    /// The lease was revoked.
+    /// The lease was taken from its holder. Unless it was also ended, `LeaseExpired` follows when its TTL is over.
     LeaseForceReleased,
     /// The template was created or updated.
     TemplateApplied,

@@ -15,6 +15,7 @@ use regent_types::{AgentId, Epoch, LeaseName, Principal, ReplicaName, Revision, 
 use crate::agents;
 use crate::event::EventKind;
 use crate::faults::{self, Fault};
+use crate::level::REVOCATION_LEVEL;
 use crate::limits::{MAX_LEASES, MAX_LEASES_EACH};
 use crate::operation::Leadership;
 use crate::outcome::{Applied, Outcome, RecordKind, Rejection};
@@ -125,7 +126,7 @@ fn grant(
         granted_at: txn.now(),
         renewed_by,
     };
-    txn.put_lease(lease)
+    txn.put_lease(EventKind::LeaseGranted, lease, "")
 }
 
 /// Releases a lease.
@@ -141,24 +142,60 @@ pub(crate) fn release(txn: &mut Txn<'_>, name: &LeaseName, token: Token) -> Appl
             lease.owner
         )));
     }
-    if lease.token != token {
+    if !lease.is_held_under(token) {
         return Err(Rejection::LeaseLost);
     }
     end(txn, &lease, EventKind::LeaseReleased, "");
     Ok(Outcome::Lease(lease))
 }
 
-/// Revokes a lease.
+/// Revokes a lease. The next candidate gets it once its TTL is over.
+pub(crate) fn revoke(txn: &mut Txn<'_>, name: &LeaseName, reason: &str) -> Applied {
+    let lease = find_as_operator(txn, name)?;
+    Ok(Outcome::Lease(stop_renewals(txn, lease, reason)))
+}
+
+/// Ends a lease immediately, although its holder may still act.
 pub(crate) fn force_release(txn: &mut Txn<'_>, name: &LeaseName, reason: &str) -> Applied {
-    txn.actor.require(Role::Operator, "revoke leases")?;
-    let Some(lease) = txn.state().lease(name).cloned() else {
-        return Err(Rejection::NotFound {
-            noun: RecordKind::Lease,
-            name: name.to_string(),
-        });
-    };
+    let lease = find_as_operator(txn, name)?;
     end(txn, &lease, EventKind::LeaseForceReleased, reason);
     Ok(Outcome::Lease(lease))
+}
+
+fn find_as_operator(txn: &Txn<'_>, name: &LeaseName) -> Result<Arc<Lease>, Rejection> {
+    txn.actor.require(Role::Operator, "revoke leases")?;
+    txn.state()
+        .lease(name)
+        .cloned()
+        .ok_or_else(|| Rejection::NotFound {
+            noun: RecordKind::Lease,
+            name: name.to_string(),
+        })
+}
+
+/// Marks a lease as revoked, and closes the connection of a replica that holds it.
+fn stop_renewals(txn: &mut Txn<'_>, lease: Arc<Lease>, why: &str) -> Arc<Lease> {
+    let kind = EventKind::LeaseForceReleased;
+    match lease.renewed_by {
+        RenewedBy::Revoked => lease,
+        // No holder counts down the TTL of this lease. It ends together with the connection.
+        RenewedBy::Gateway(..) => {
+            end(txn, &lease, kind, why);
+            lease
+        }
+        RenewedBy::Holder | RenewedBy::Candidacy(..) | RenewedBy::Replica(_) => {
+            let revoked = txn.put_lease(kind, lease_as_revoked(&lease), why);
+            depose_replica(txn, &lease, kind, why);
+            revoked
+        }
+    }
+}
+
+fn lease_as_revoked(lease: &Lease) -> Lease {
+    Lease {
+        renewed_by: RenewedBy::Revoked,
+        ..lease.clone()
+    }
 }
 
 /// Ends expired leases, after removing candidates whose server process died. Rejected if another leadership than the
@@ -192,6 +229,7 @@ pub(crate) fn expire(
             RenewedBy::Holder | RenewedBy::Candidacy(..) | RenewedBy::Replica(_) => {
                 "not renewed in time".to_owned()
             }
+            RenewedBy::Revoked => "it was revoked, and its TTL is over".to_owned(),
         };
         end(txn, &lease, EventKind::LeaseExpired, &reason);
         ended += 1;
@@ -215,7 +253,7 @@ pub(crate) fn release_abandoned(
         .is_some_and(|connection| connection.epoch > epoch);
     let owner = Principal::Agent(agent.clone());
     let lease = txn.state().lease(name).cloned();
-    match lease.filter(|lease| !is_back && lease.token == token && lease.owner == owner) {
+    match lease.filter(|lease| !is_back && lease.is_held_under(token) && lease.owner == owner) {
         Some(lease) => {
             end(
                 txn,
@@ -246,38 +284,36 @@ pub(crate) fn grant_to_connection(
 /// Ends a lease and promotes the next candidate. If an agent's lease was not released by its holder, the agent's
 /// connection is closed as well.
 fn end(txn: &mut Txn<'_>, lease: &Lease, kind: EventKind, why: &str) {
-    let Some(agent) = lease.name.agent() else {
-        txn.remove_lease(kind, &lease.name, why);
-        queue::promote(txn, &lease.name);
+    if let (RenewedBy::Gateway(replica, epoch), Some(agent)) = (&lease.renewed_by, lease.name.agent()) {
+        agents::drop_connection(txn, &agent, replica, *epoch, kind, &disconnect_reason(kind, why));
+        return;
+    }
+    txn.remove_lease(kind, &lease.name, why);
+    depose_replica(txn, lease, kind, why);
+    queue::promote(txn, &lease.name);
+}
+
+/// Ends the leadership of the replica that held `lease`, if it is the lease of an agent with replicas.
+fn depose_replica(txn: &mut Txn<'_>, lease: &Lease, kind: EventKind, why: &str) {
+    let (RenewedBy::Replica(replica), Some(agent)) = (&lease.renewed_by, lease.name.agent()) else {
         return;
     };
-    let reason = &match (kind, why) {
+    match connection_of_holder(txn, &agent, replica, lease.token) {
+        // The replica did not respond or was evicted. Its connection is closed, too, so that a stalled process notices it
+        // when it continues.
+        Some(epoch) if kind != EventKind::LeaseReleased => {
+            agents::drop_connection(txn, &agent, replica, epoch, kind, &disconnect_reason(kind, why));
+        }
+        Some(_) | None => agents::leader_released(txn, &agent),
+    }
+}
+
+fn disconnect_reason(kind: EventKind, why: &str) -> String {
+    match (kind, why) {
         (EventKind::LeaseForceReleased, "") => "its lease was revoked by an operator".to_owned(),
         (EventKind::LeaseForceReleased, why) => format!("its lease was revoked by an operator: {why}"),
         (_, "") => "its lease was released".to_owned(),
         (_, why) => why.to_owned(),
-    };
-    match &lease.renewed_by {
-        RenewedBy::Gateway(replica, epoch) => {
-            agents::drop_connection(txn, &agent, replica, *epoch, kind, reason);
-        }
-        RenewedBy::Replica(replica) => {
-            let over = connection_of_holder(txn, &agent, replica, lease.token);
-            txn.remove_lease(kind, &lease.name, why);
-            match over {
-                // The replica did not respond or was evicted. Its connection is closed, too, so that a stalled process
-                // notices it when it continues.
-                Some(epoch) if kind != EventKind::LeaseReleased => {
-                    agents::drop_connection(txn, &agent, replica, epoch, kind, reason);
-                }
-                Some(_) | None => agents::leader_released(txn, &agent),
-            }
-            queue::promote(txn, &lease.name);
-        }
-        RenewedBy::Holder | RenewedBy::Candidacy(..) => {
-            txn.remove_lease(kind, &lease.name, why);
-            queue::promote(txn, &lease.name);
-        }
     }
 }
 
@@ -295,8 +331,8 @@ fn connection_of_holder(
     (leads || epoch.0 < token.0).then_some(epoch)
 }
 
-/// Removes the leases, candidates and reserved names of a user or agent that is being deleted. A later one of the same
-/// name must not inherit them.
+/// Revokes the leases of a user or agent that is being deleted, and removes its candidates and reserved names. A later one
+/// of the same name must not inherit them.
 pub(crate) fn remove_owner(txn: &mut Txn<'_>, owner: &Principal, why: &str) {
     prefixes::forget_holder(txn, owner);
     // Candidates first, so that they are not promoted.
@@ -308,17 +344,37 @@ pub(crate) fn remove_owner(txn: &mut Txn<'_>, owner: &Principal, why: &str) {
     }
     let names = txn.state().index.leases_of.get(owner).cloned();
     for name in names.unwrap_or_default() {
-        if let Some(lease) = txn.state().lease(&name).cloned() {
-            end(txn, &lease, EventKind::LeaseReleased, why);
+        match txn.state().lease(&name).cloned() {
+            Some(lease) if waits_for_ttl(txn) => drop(stop_renewals(txn, lease, why)),
+            Some(lease) => end(txn, &lease, EventKind::LeaseReleased, why),
+            None => {}
         }
     }
 }
 
-/// Ends `agent/{id}` because the agent is being deleted. Its candidates are removed, not promoted.
+/// Returns false for log entries of versions that ended the leases of a deleted owner immediately.
+fn waits_for_ttl(txn: &Txn<'_>) -> bool {
+    txn.state().feature_level() >= REVOCATION_LEVEL
+}
+
+/// Ends `agent/{id}` because the agent is being deleted, or revokes it if a replica holds it. Its candidates are removed,
+/// not promoted.
 pub(crate) fn end_with_agent(txn: &mut Txn<'_>, agent: &AgentId) {
     let name = LeaseName::of_agent(agent);
-    queue::remove_all(txn, &name, "the agent was deleted");
-    txn.remove_lease(EventKind::LeaseReleased, &name, "the agent was deleted");
+    let why = "the agent was deleted";
+    queue::remove_all(txn, &name, why);
+    let Some(lease) = txn.state().lease(&name).cloned() else {
+        return;
+    };
+    match lease.renewed_by {
+        RenewedBy::Revoked => {}
+        RenewedBy::Replica(_) if waits_for_ttl(txn) => {
+            txn.put_lease(EventKind::LeaseForceReleased, lease_as_revoked(&lease), why);
+        }
+        RenewedBy::Holder | RenewedBy::Gateway(..) | RenewedBy::Candidacy(..) | RenewedBy::Replica(_) => {
+            txn.remove_lease(EventKind::LeaseReleased, &name, why);
+        }
+    }
 }
 
 fn invalid(field: &str, message: String) -> Rejection {

@@ -63,7 +63,7 @@ pub use members::{MAX_MEMBERS, check_agent_pattern};
 pub use operation::{Caller, Idempotency, Leadership, Meta, Operation, Request};
 pub use outcome::{Applied, Outcome, RecordKind, Rejection};
 pub use prune::{ENDED_RETENTION_MS, EVENT_RETENTION_MS, IDEMPOTENCY_RETENTION_MS, MAX_PRUNED};
-pub use restore::{LEASE_FREEZE_MS, MAX_LINEAGE, REVISION_BASE_STEP, RestoreError, RestorePlan};
+pub use restore::{LEASE_FREEZE_MS, MAX_LINEAGE, RestoreError, RestorePlan, revision_at};
 pub use snapshot::{MAX_CHUNK, RecordReader, Records, StateBuilder, StateDecoder};
 pub use state::{MAX_DELIVERABLE, State};
 pub use tokens::MAX_TOKENS_PER_SUBJECT;

@@ -17,7 +17,9 @@ use regent_types::{
 };
 
 use crate::faults;
-use crate::level::{FIRST_LEVEL, LATEST_LEVEL, SESSION_ACCESS_LEVEL, UnsupportedLevel, check_level};
+use crate::level::{
+    FIRST_LEVEL, LATEST_LEVEL, REVOCATION_LEVEL, SESSION_ACCESS_LEVEL, UnsupportedLevel, check_level,
+};
 use crate::record::{Capacity, Quota, Role, Scheduling, WaiterLocation};
 
 pub use arguments::{
@@ -241,7 +243,7 @@ pub enum Operation {
     },
     /// Releases a lease.
     ReleaseLease { name: LeaseName, token: Token },
-    /// Revokes a lease.
+    /// Ends a lease immediately, although its holder may still act.
     ForceReleaseLease {
         name: LeaseName,
         /// Explanation for users.
@@ -325,6 +327,8 @@ pub enum Operation {
         /// Kind of the access, for users. Must not contain secrets.
         purpose: String,
     },
+    /// Refuses further renewals of a lease. It ends when its TTL is over, so that its holder has stopped by then.
+    RevokeLease { name: LeaseName, reason: String },
 }
 
 impl Operation {
@@ -343,6 +347,8 @@ impl Operation {
         match self {
             Self::PutTemplate { name, .. } if faults::needs_next_level(name) => LATEST_LEVEL + 1,
             Self::CreateCustomSession(_) | Self::AccessSession { .. } => SESSION_ACCESS_LEVEL,
+            // Below this level, a deletion would hand the leases of the owner over while their holders still act.
+            Self::RevokeLease { .. } | Self::DeleteUser { .. } | Self::DeleteAgent { .. } => REVOCATION_LEVEL,
             // Proposed only after all members have confirmed that they support the new level.
             Self::RaiseFeatureLevel { .. }
             | Self::CreateToken(_)
@@ -358,12 +364,10 @@ impl Operation {
             | Self::PutTemplate { .. }
             | Self::DeleteTemplate { .. }
             | Self::CreateUser { .. }
-            | Self::DeleteUser { .. }
             | Self::SetPassword { .. }
             | Self::SetQuota { .. }
             | Self::DeleteToken { .. }
             | Self::RegisterAgent(_)
-            | Self::DeleteAgent { .. }
             | Self::SetScheduling { .. }
             | Self::AgentConnected(_)
             | Self::AgentDisconnected { .. }

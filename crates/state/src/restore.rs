@@ -3,7 +3,8 @@
 //!
 //! The old cluster may have continued after that state, and its clients and agents may still act. Therefore:
 //!
-//! - The revision base is raised, so that all new tokens, epochs and event ids are higher than the old ones.
+//! - Revisions continue at a value that follows from the wall clock ([`revision_at`]). So all new tokens, epochs and event
+//!   ids are higher than those of every earlier cluster, also of those that the restored state does not know.
 //! - All leases end. No new ones are granted until the longest possible lease of the old cluster has expired, unless
 //!   the operator confirms that the old cluster is dead ([`LEASE_FREEZE_MS`]).
 //! - All connections are closed. Agents cannot connect until leases are granted again, because a connection can lead.
@@ -28,8 +29,12 @@ use crate::state::{ClusterIdentity, State};
 use crate::txn::Txn;
 use crate::{agents, commands, sessions, tokens};
 
-/// Revision bases are multiples of this. No log reaches this length: 2^40 entries are 35 years at 1,000 per second.
-pub const REVISION_BASE_STEP: u64 = 1 << 40;
+/// Start of [`revision_at`]: 2025-01-01 in milliseconds since the Unix epoch.
+const REVISION_EPOCH_MS: u64 = 1_735_689_600_000;
+/// Growth of [`revision_at`]. No cluster writes two million entries per second, and revisions last for 139 years.
+const REVISIONS_PER_MS: u64 = 2_048;
+/// Revisions that are skipped if the clock is behind the old revisions: 35 years at 1,000 entries per second.
+const REVISION_GAP: u64 = 1 << 40;
 /// Upper limit of revisions. JSON numbers are exact below it.
 const REVISIONS_END: u64 = 1 << 53;
 /// Time for which no lease is granted after a restore, in milliseconds: the maximum TTL plus twice the maximum error of
@@ -59,7 +64,7 @@ pub struct RestorePlan {
     pub term: u64,
     /// Wall clock time in milliseconds.
     pub at: u64,
-    /// Minimum for the new revision base. Needed if another cluster was already restored from the same backup.
+    /// All new revisions are higher than this one. Needed only after a restore with a clock that was ahead.
     pub above: Revision,
     /// Keep API tokens valid.
     pub keep_tokens: bool,
@@ -75,10 +80,12 @@ pub enum RestoreError {
     /// The state was never initialized.
     #[error("the state is empty: its cluster was never initialized, so there is nothing to restore")]
     Empty,
-    /// The revision base has reached its maximum.
-    #[error("the revision base cannot be higher than revision {above}: the maximum is {REVISIONS_END}")]
+    /// Revisions have reached their maximum.
+    #[error(
+        "revisions cannot continue above {above}: the maximum is {REVISIONS_END}; check the clock and --above-revision"
+    )]
     Exhausted {
-        /// The revision base must be higher than this.
+        /// The new revisions must be higher than this.
         above: Revision,
     },
     /// The new cluster would have no valid credentials.
@@ -98,11 +105,7 @@ impl State {
         let Some(identity) = self.identity.clone() else {
             return Err(RestoreError::Empty);
         };
-        let above = self.revision.max(plan.above);
-        let exhausted = RestoreError::Exhausted { above };
-        let base = (above.0 / REVISION_BASE_STEP + 1).checked_mul(REVISION_BASE_STEP);
-        let base = base.filter(|base| base + REVISION_BASE_STEP <= REVISIONS_END);
-        let base = base.ok_or(exhausted)?;
+        let revision = first_revision(self.revision.max(plan.above), plan.at)?;
         let admin = match plan.admin_token {
             None => None,
             Some(_) => Some(admin_name(self).ok_or(RestoreError::NoAdmin)?),
@@ -113,8 +116,8 @@ impl State {
         }
 
         let mut state = self.clone();
-        state.revision_base = base;
-        state.revision = Revision(base + plan.index);
+        state.revision_base = revision.0 - plan.index;
+        state.revision = revision;
         state.now = state.now.max(plan.at);
         let meta = Meta {
             revision: state.revision,
@@ -134,6 +137,32 @@ impl State {
         state.digest = state.contribution.finish(&Ok(crate::Outcome::Done));
         Ok(state)
     }
+}
+
+/// Returns the first revision of a cluster that is restored at this wall clock time, in milliseconds since the Unix epoch.
+/// It grows faster than any log, so it is higher than all revisions that exist at that time.
+pub fn revision_at(wall_ms: u64) -> Revision {
+    Revision(
+        wall_ms
+            .saturating_sub(REVISION_EPOCH_MS)
+            .saturating_mul(REVISIONS_PER_MS),
+    )
+}
+
+/// Returns the first revision of the new cluster. It is higher than `above`, even if a clock is or was wrong.
+fn first_revision(above: Revision, wall_ms: u64) -> Result<Revision, RestoreError> {
+    let by_clock = revision_at(wall_ms);
+    let first = if by_clock > above {
+        by_clock.0
+    } else {
+        above.0.saturating_add(REVISION_GAP)
+    };
+    if first > REVISIONS_END - REVISION_GAP {
+        return Err(RestoreError::Exhausted {
+            above: above.max(by_clock),
+        });
+    }
+    Ok(Revision(first))
 }
 
 /// Sets the new cluster id and records the former ones.

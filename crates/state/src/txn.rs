@@ -183,15 +183,15 @@ impl<'a> Txn<'a> {
         }
     }
 
-    /// Grants a lease.
-    pub(crate) fn put_lease(&mut self, lease: Lease) -> Arc<Lease> {
+    /// Grants or revokes a lease. `kind` and `reason` go into the event.
+    pub(crate) fn put_lease(&mut self, kind: EventKind, lease: Lease, reason: &str) -> Arc<Lease> {
         let lease = Arc::new(lease);
         if let Some(old) = self.state.leases.insert(lease.name.clone(), lease.clone()) {
             self.state.index.remove_lease(&old);
         }
         self.state.index.add_lease(&lease);
         self.state.contribution.changed(Table::Lease as u8, &lease);
-        self.emit(EventKind::LeaseGranted, EventRecord::Lease(lease.clone()));
+        self.emit_with_reason(kind, EventRecord::Lease(lease.clone()), reason);
         lease
     }
 

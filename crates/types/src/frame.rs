@@ -96,8 +96,8 @@ pub struct Reason {
 pub struct Welcome {
     /// Id of the cluster. An agent accepts commands from one cluster only.
     pub cluster_id: ClusterId,
-    /// Revision base of the cluster, which grows with each restore. An agent rejects a base lower than the last one,
-    /// because the node then runs on outdated data.
+    /// Revision at which the cluster was restored, or 0. It grows with each restore. An agent rejects a lower base than
+    /// the last one, because the node then runs on outdated data.
     pub base: u64,
     /// Epoch of this connection.
     pub epoch: Epoch,

@@ -88,6 +88,9 @@ pub struct Lease {
     pub ttl_ms: u64,
     /// Remaining time in milliseconds according to the leader; `null` in stale reads.
     pub remaining_ms: Option<u64>,
+    /// True if the lease was taken from its holder. It cannot be renewed, and ends when its TTL is over.
+    #[serde(default)]
+    pub revoked: bool,
     /// Time of the grant.
     pub granted_at: Time,
     /// Candidates in the queue, next holder first. Lists contain at most 10 candidates per lease.

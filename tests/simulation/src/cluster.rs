@@ -20,7 +20,7 @@ pub const TOKEN: &str = "regent_the_first_token_of_this_cluster";
 /// Port of the REST API and the agent gateway.
 pub const HTTP: u16 = 8_000;
 /// Port for traffic between nodes.
-const PEER: u16 = 7_000;
+pub const PEER: u16 = 7_000;
 /// Delay after which a node that has exited is started again.
 const RESTART_DELAY_MS: u64 = 500;
 
@@ -62,6 +62,8 @@ pub struct Cluster {
     pub members: Vec<Member>,
     network: Network,
     snapshots: SnapshotPolicy,
+    /// Whether agents have a shorter heartbeat interval and stale time than by default, so that short faults matter.
+    pub has_short_heartbeats: bool,
     /// Unexpected errors with which nodes exited.
     pub failures: Vec<String>,
 }
@@ -95,6 +97,7 @@ impl Cluster {
                 every,
                 keep: rng.random_range(0..=every),
             },
+            has_short_heartbeats: true,
             failures: Vec::new(),
         }
     }
@@ -130,8 +133,10 @@ impl Cluster {
         options.members = members(size);
         options.bootstrap_token = Some(TOKEN.to_owned());
         options.dev = true;
-        options.heartbeat = Duration::from_secs(2);
-        options.stale_after = Duration::from_secs(6);
+        if self.has_short_heartbeats {
+            options.heartbeat = Duration::from_secs(2);
+            options.stale_after = Duration::from_secs(6);
+        }
         options.memory = Some(member.disk.clone());
         options.snapshots = self.snapshots.clone();
         options.sockets = Some(self.network.sockets(host));

@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use anyhow::Context;
 use clap::Parser;
-use regent_simulation::run::{Plan, run};
+use regent_simulation::run::{Environment, Plan, run};
 use regent_simulation::trace::Trace;
 
 /// Environment variable that `random.c` reads.
@@ -29,6 +29,9 @@ struct Args {
     /// Simulated seconds with faults in each run
     #[arg(long, default_value_t = 60)]
     seconds: u64,
+    /// Check availability instead: cause each tolerable fault once, with syncs and round trips of this many milliseconds
+    #[arg(long, value_name = "SYNC:ROUND_TRIP")]
+    availability: Option<Environment>,
     /// Number of seeds to run in parallel [default: number of processors]
     #[arg(long)]
     jobs: Option<usize>,
@@ -112,6 +115,9 @@ fn run_in_subprocess(args: &Args, seed: u64) -> anyhow::Result<(bool, u64)> {
     if let Some(fault) = &args.fault {
         command.args(["--fault", fault]);
     }
+    if let Some(environment) = &args.availability {
+        command.args(["--availability", &environment.to_string()]);
+    }
     if let Some(trace) = &args.trace {
         command.arg("--trace").arg(trace);
     }
@@ -151,6 +157,7 @@ fn run_seed(args: &Args) -> anyhow::Result<ExitCode> {
     let plan = Plan {
         seed: args.seed,
         faults_ms: args.seconds * 1_000,
+        availability: args.availability,
     };
     let report = run(&plan, &Trace::kept(kept))?;
     println!("simulated_ms {}\n{report}", report.simulated_ms);

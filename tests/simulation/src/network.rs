@@ -73,6 +73,8 @@ pub(crate) struct Inner {
     pub(crate) ports: BTreeMap<(Host, u16), Listener>,
     /// Machines without power.
     powered_off: BTreeSet<Host>,
+    /// Ports at which a firewall drops everything. The connections that their machine opens still work.
+    blocked: BTreeSet<(Host, u16)>,
     pub(crate) connections: BTreeMap<u64, Connection>,
     pub(crate) next_connection: u64,
     events: BinaryHeap<Reverse<(u64, u64, NetworkEvent)>>,
@@ -216,6 +218,7 @@ impl Network {
             links: BTreeMap::new(),
             ports: BTreeMap::new(),
             powered_off: BTreeSet::new(),
+            blocked: BTreeSet::new(),
             connections: BTreeMap::new(),
             next_connection: 0,
             events: BinaryHeap::new(),
@@ -252,9 +255,16 @@ impl Network {
         change(self.lock().links.entry((from, to)).or_default());
     }
 
-    /// Removes all partitions and delays.
+    /// Drops all traffic to a port, also on existing connections.
+    pub fn block(&self, host: Host, port: u16) {
+        self.lock().blocked.insert((host, port));
+    }
+
+    /// Removes all partitions, blocks and delays.
     pub fn heal(&self) {
-        self.lock().links.clear();
+        let mut inner = self.lock();
+        inner.links.clear();
+        inner.blocked.clear();
     }
 
     /// Resets all connections between two machines.
@@ -310,9 +320,11 @@ impl Inner {
         self.links.get(&(from, to)).copied().unwrap_or_default()
     }
 
-    /// Returns whether data from one machine can reach the other.
-    fn passes(&self, from: Host, to: Host) -> bool {
-        from == to || !(self.link(from, to).cut || self.powered_off.contains(&to))
+    /// Returns whether data of a connection can get from one machine to the other.
+    fn passes(&self, id: u64, from: Host, to: Host) -> bool {
+        let connection = self.connections.get(&id);
+        let is_blocked = connection.is_some_and(|one| self.blocked.contains(&(one.server.host, one.port)));
+        from == to || !(self.link(from, to).cut || self.powered_off.contains(&to) || is_blocked)
     }
 
     pub(crate) fn delay(&mut self, from: Host, to: Host) -> u64 {
@@ -337,7 +349,7 @@ impl Inner {
             self.connections.remove(&id);
             return;
         }
-        if !self.passes(from, to) {
+        if !self.passes(id, from, to) {
             return self.schedule(self.now + CONNECT_RETRY_MS, NetworkEvent::ConnectRequest(id));
         }
         let made = match self.ports.get_mut(&(to, port)) {
@@ -363,7 +375,7 @@ impl Inner {
             return;
         };
         let (from, to) = (connection.server.host, connection.client.host);
-        if !self.passes(from, to) {
+        if !self.passes(id, from, to) {
             return self.schedule(
                 self.now + CONNECT_RETRY_MS,
                 NetworkEvent::ConnectResponse(id, made),
@@ -421,7 +433,7 @@ impl Inner {
         };
         let (from, to) = (connection.end(side.other()).host, connection.end(side).host);
         connection.end(side).scheduled = false;
-        if !self.passes(from, to) {
+        if !self.passes(id, from, to) {
             let now = self.now;
             let Some(connection) = self.connections.get_mut(&id) else {
                 return;

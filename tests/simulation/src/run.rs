@@ -1,5 +1,7 @@
 //! Runs one seed: starts a cluster, injects faults while clients use it, heals it, and checks the result.
 
+mod availability;
+
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,6 +16,7 @@ use regent_state::record::SessionState;
 use regent_types::{AgentId, ReplicaName};
 use tokio::time::Instant;
 
+pub use self::availability::Environment;
 use crate::clients::agents::{self, AgentConfig, Target};
 use crate::clients::context::{ClientContext, Location};
 use crate::clients::history::History;
@@ -44,6 +47,8 @@ pub struct Plan {
     pub seed: u64,
     /// Duration of the phase with faults, in milliseconds.
     pub faults_ms: u64,
+    /// Replaces random faults with a check of availability in this environment.
+    pub availability: Option<Environment>,
 }
 
 /// Result of a run.
@@ -78,7 +83,7 @@ impl fmt::Display for Report {
         if let Err(violation) = &self.verdict {
             write!(
                 f,
-                "\n{violation}\nreproduce with: just simulate --seed {}",
+                "\n{violation}\nreproduce with the same flags: just simulate --seed {}",
                 self.seed
             )?;
         }
@@ -130,7 +135,10 @@ pub fn run(plan: &Plan, trace: &Trace) -> std::io::Result<Report> {
         recovered_ms: None,
         injector: None,
     };
-    let verdict = simulation.run(plan);
+    let verdict = match plan.availability {
+        Some(environment) => simulation.check_availability(environment),
+        None => simulation.run(plan),
+    };
     // A panic is the most likely cause of other violations.
     let panicked = std::mem::take(&mut *PANICKED.lock());
     let verdict = if panicked.is_empty() {

@@ -47,3 +47,23 @@ fn same_seed_gives_the_same_run() {
     let other = text(&simulate(&["--seed", "78", "--seconds", "3"]));
     assert!(!other.contains(&first), "another seed gives another run: {other}");
 }
+
+/// Syncs of 150 ms or a round trip of 60 ms left the cluster without a leader, and a frozen node cost an agent its lease.
+#[test]
+fn slow_disks_and_default_ttls_tolerate_any_one_fault() {
+    let run = simulate(&["--availability", "300:0"]);
+    assert!(run.status.success(), "{}", text(&run));
+}
+
+#[test]
+fn slow_disks_in_distant_zones_tolerate_any_one_fault() {
+    let run = simulate(&["--availability", "1000:200"]);
+    assert!(run.status.success(), "{}", text(&run));
+}
+
+#[test]
+fn too_slow_network_is_reported_with_the_flag() {
+    let output = text(&simulate(&["--availability", "0:600"]));
+    assert!(output.contains("the round trip to node 2 takes 60"), "{output}");
+    assert!(output.contains("raise --election-timeout"), "{output}");
+}

@@ -60,12 +60,17 @@ pub(crate) enum Command {
         name: LeaseName,
     },
     /// Take a lease away from its holder (operators only).
+    ///
+    /// Renewals fail immediately. The next candidate gets the lease when its TTL is over, so that the holder has stopped.
     ForceRelease {
         /// Name of the lease.
         name: LeaseName,
         /// Reason, shown in the event.
         #[arg(long, value_name = "TEXT")]
         reason: Option<String>,
+        /// Do not wait for the TTL. Safe only if the holder is known to have stopped.
+        #[arg(long)]
+        now: bool,
     },
     /// Reserve lease names for certain users and agents.
     #[command(subcommand)]
@@ -119,7 +124,11 @@ const COLUMNS: [&str; 8] = [
 fn row(l: &Lease) -> Vec<String> {
     vec![
         l.name.to_string(),
-        l.holder.clone(),
+        if l.revoked {
+            format!("{} (revoked)", l.holder)
+        } else {
+            l.holder.clone()
+        },
         l.owner.clone(),
         l.token.to_string(),
         HumanDuration(l.ttl_ms).to_string(),
@@ -178,8 +187,19 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
         }
         Command::Watch { name } => watch(client, &name, format).await,
         Command::Prefix(command) => prefix(client, command, format).await,
-        Command::ForceRelease { name, reason } => {
-            Ok(client.force_release_lease(&name, reason.as_deref()).await?)
+        Command::ForceRelease { name, reason, now } => {
+            if now {
+                client.force_release_lease_now(&name, reason.as_deref()).await?;
+            } else {
+                let lease = client.force_release_lease(&name, reason.as_deref()).await?;
+                if lease.revoked {
+                    output::note(&format!(
+                        "revoked lease {name}; it ends within {}. If its holder has stopped, --now ends it immediately",
+                        HumanDuration(lease.ttl_ms)
+                    ));
+                }
+            }
+            Ok(())
         }
         Command::Hold(_) => unreachable!("handled by `hold::run`"),
     }

@@ -79,6 +79,13 @@ pub(crate) struct ServerConfig {
     #[arg(long, value_name = "ENTRIES")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) snapshot_every: Option<NonZeroU64>,
+    /// Elect another leader after this time without its heartbeat [default: 750ms].
+    ///
+    /// Must be at least three times the round trip between nodes, and half the time of a disk sync. `regent cluster status`
+    /// reports if it is too short. Use the same value on all nodes, from 300ms to 10s.
+    #[arg(long, value_name = "DURATION")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) election_timeout: Option<HumanDuration>,
     /// Export traces to this OpenTelemetry collector [default: disabled].
     ///
     /// The protocol is OTLP over HTTP, with a base URL such as `http://127.0.0.1:4318`.

@@ -57,6 +57,11 @@ pub(crate) async fn run(config: ServerConfig) -> anyhow::Result<ExitCode> {
     let options = options(&config, joined)?;
     let node = options.node;
     let tls = options.tls.clone();
+    if cfg!(debug_assertions) && !config.dev {
+        tracing::warn!(
+            "this is a debug build, which is several times slower; build with --release for installations and measurements"
+        );
+    }
     raise_open_file_limit();
     let server = tokio::select! {
         server = Server::start(options) => server.with_context(|| format!("node {node} cannot start"))?,
@@ -193,6 +198,9 @@ fn options(config: &ServerConfig, joined: Option<PathBuf>) -> anyhow::Result<Opt
             .map(|(id, address)| (NodeId(id), address))
             .collect(),
         secret: secret.into_bytes(),
+        election_timeout: config
+            .election_timeout
+            .map_or(regent_server::DEFAULT_ELECTION_TIMEOUT, HumanDuration::duration),
         heartbeat,
         stale_after,
         bootstrap_token: read_bootstrap_secret(config.bootstrap_token_file.as_deref(), config)?,

@@ -8,6 +8,7 @@ use tracing::error;
 
 use super::engine::Engine;
 use super::error::LogError;
+use super::progress::LogProgress;
 use super::tail::Tail;
 use crate::config::{LogId, Vote};
 use crate::offload::Offload;
@@ -20,6 +21,7 @@ pub(super) struct LogCore {
     pub(super) budget: Arc<Semaphore>,
     /// The first error, once the log has failed.
     pub(super) failed: watch::Sender<Option<String>>,
+    pub(super) progress: LogProgress,
     pub(super) offload: Offload,
     // Dropped last: receivers may reopen the engine as soon as this is closed.
     pub(super) ended: watch::Sender<()>,

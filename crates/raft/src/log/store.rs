@@ -15,11 +15,13 @@ use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use tokio::time::Instant;
 use tracing::info;
 
 use super::engine::{Engine, MAX_METADATA};
 use super::error::LogError;
 use super::memory::MemoryDisk;
+use super::progress::LogProgress;
 use super::record;
 use super::recovery::{decode, recover};
 use super::sled::SledEngine;
@@ -116,7 +118,10 @@ impl Log {
             vote: queued.vote,
             committed: queued.committed,
         };
+        let progress = LogProgress::default();
+        progress.update(|position| (position.vote, position.last) = (queued.vote, queued.last));
         let core = Arc::new(LogCore {
+            progress,
             engine,
             queued: Mutex::new(queued),
             budget: Arc::new(Semaphore::new(QUEUE_BYTES)),
@@ -131,6 +136,11 @@ impl Log {
     /// Returns where this node runs blocking work.
     pub(crate) fn offload(&self) -> Offload {
         self.core.offload
+    }
+
+    /// Returns a handle to the latest vote and entry, and to the duration of syncs.
+    pub(crate) fn progress(&self) -> LogProgress {
+        self.core.progress.clone()
     }
 
     /// Returns a receiver of the first error. Once it is set, the log refuses all writes and the node must
@@ -365,6 +375,10 @@ impl RaftLogStorage<TypeConfig> for Log {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let vote = *vote;
+        self.core.progress.update(|position| {
+            position.vote = Some(vote);
+            position.voted_at = Some(Instant::now());
+        });
         self.write_durably(|result| WriteRequest::Vote { vote, result })
             .await?;
         self.core.queued().vote = Some(vote);
@@ -409,6 +423,7 @@ impl RaftLogStorage<TypeConfig> for Log {
                 queued.last = Some(entry.log_id);
                 queued.tail.push(entry.clone());
             }
+            self.core.progress.update(|position| position.last = queued.last);
         }
         Ok(self
             .send(WriteRequest::Append {
@@ -429,6 +444,7 @@ impl RaftLogStorage<TypeConfig> for Log {
             queued.truncations += 1;
             queued.last = last.max(queued.purged);
             queued.tail.truncate(from);
+            self.core.progress.update(|position| position.last = queued.last);
         }
         Ok(self
             .write_durably(|result| WriteRequest::Truncate { last, result })
@@ -445,6 +461,7 @@ impl RaftLogStorage<TypeConfig> for Log {
             queued.first = upto.index + 1;
             queued.last = queued.last.max(Some(upto));
             queued.tail.purge(upto.index);
+            self.core.progress.update(|position| position.last = queued.last);
         }
         Ok(self.send(WriteRequest::Purge(upto)).await?)
     }

@@ -172,6 +172,7 @@ struct WrittenBatch {
 }
 
 fn write_batch(core: &LogCore, state: &mut EngineState, batch: Vec<WriteRequest>) -> WrittenBatch {
+    core.progress.start_sync();
     let mut completions = Vec::new();
     let mut must_sync = false;
     let mut outcome = core.check();
@@ -211,6 +212,7 @@ fn sync_batch(core: &LogCore, state: &mut EngineState, written: WrittenBatch) {
         outcome = note_committed(core, state).and_then(|()| core.engine.sync(&state.watermark()));
         metrics::histogram!("regent_log_sync_seconds").record(started.elapsed());
     }
+    core.progress.complete_sync();
     match outcome {
         Ok(()) => {
             core.written_below(state.next());
@@ -332,7 +334,11 @@ fn purge_step(core: &LogCore, below: u64) -> bool {
     if core.check().is_err() {
         return false;
     }
-    match core.engine.purge(below, PURGE_STEP) {
+    // The engine may sync during a purge.
+    core.progress.start_sync();
+    let purged = core.engine.purge(below, PURGE_STEP);
+    core.progress.complete_sync();
+    match purged {
         Ok(more) => more,
         Err(cause) => {
             core.poison(&cause);

@@ -20,8 +20,9 @@ use regent_types::{ClusterId, TemplateName, UserName};
 use tempfile::TempDir;
 
 use super::*;
-use crate::config::{Proposal, SnapshotPolicy, Timing, Vote, raft_config};
+use crate::config::{Proposal, SnapshotPolicy, Vote, raft_config};
 use crate::log::MemoryDisk;
+use crate::timing::Timing;
 
 async fn open(log: Log, data: &Path) -> (Log, StateMachine, PublishedState) {
     let (machine, published) = StateMachine::open(data, &log).await.unwrap();

@@ -46,8 +46,8 @@ pub struct FirstMember {
 pub struct RestoreOptions {
     /// Current wall clock in milliseconds since the Unix epoch.
     pub at: u64,
-    /// Revisions of the new cluster start above this one. Set it to the latest revision of an earlier cluster
-    /// that was restored from the same backup.
+    /// Revisions of the new cluster start above this one. Needed only after a restore with a clock that was
+    /// ahead.
     pub above: Revision,
     /// Keep existing API tokens valid.
     pub keep_tokens: bool,

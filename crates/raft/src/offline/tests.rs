@@ -117,7 +117,7 @@ fn founder(data: &Path) -> FirstMember {
 
 fn terms() -> RestoreOptions {
     RestoreOptions {
-        at: 5_000,
+        at: 1_800_000_000_000,
         above: Revision(0),
         keep_tokens: false,
         old_cluster_is_dead: false,
@@ -212,7 +212,7 @@ async fn recovered_cluster_contains_whole_log() {
     let data = parent.path().join("new");
     let founded = survivors.recover(&founder(&data), &terms()).await.unwrap();
     assert_eq!(founded.former, ClusterId::new("test").unwrap());
-    assert_eq!(founded.revision.0, regent_state::REVISION_BASE_STEP + 11);
+    assert_eq!(founded.revision, regent_state::revision_at(terms().at));
     assert_eq!(
         fs::read_dir(parent.path()).unwrap().count(),
         1,

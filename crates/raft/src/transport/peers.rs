@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use parking_lot::Mutex;
 use regent_types::NodeId;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -14,11 +15,15 @@ use super::addresses::Addresses;
 use super::channel::{Channel, ConnectionState};
 use super::wire::Purpose;
 use crate::identity::NodeIdentity;
+use crate::slowness::PeerSpeed;
 
 /// Another member.
 pub(crate) struct Peer {
     pub(crate) addrs: Arc<Addresses>,
     last_contact: Arc<LastContact>,
+    /// Last response on the control connection. Other contact does not prove that requests reach the peer.
+    last_response: Arc<LastContact>,
+    pub(crate) speed: Mutex<PeerSpeed>,
     /// Cancelled when the member is removed; closes its connections.
     pub(crate) removed: CancellationToken,
     pub(crate) control: Channel,
@@ -39,9 +44,21 @@ struct LastContact {
 }
 
 impl LastContact {
+    fn new(start: Instant) -> Arc<Self> {
+        Arc::new(Self {
+            start,
+            at: AtomicU64::new(0),
+        })
+    }
+
     fn now(&self) {
         let ms = u64::try_from(self.start.elapsed().as_millis()).unwrap_or(u64::MAX - 1);
         self.at.fetch_max(ms + 1, Ordering::Relaxed);
+    }
+
+    fn elapsed(&self) -> Option<Duration> {
+        let at = self.at.load(Ordering::Relaxed).checked_sub(1)?;
+        Some(self.start.elapsed().saturating_sub(Duration::from_millis(at)))
     }
 }
 
@@ -61,20 +78,22 @@ impl Peer {
         }
     }
 
-    /// Returns true if a connection from the peer is open.
-    pub(crate) fn has_accepted_connections(&self) -> bool {
-        Arc::strong_count(&self.accepted) > 1
+    /// Returns true if the process of the peer has ended: its port refuses connections, and none of its connections is
+    /// left.
+    ///
+    /// A firewall can refuse connections to a peer that is alive. But then the peer's own connections to this node remain,
+    /// or no traffic passes at all.
+    pub(crate) fn has_ended(&self) -> bool {
+        let refuses = matches!(
+            *self.control.state().borrow(),
+            ConnectionState::Down { refuses: true, .. }
+        );
+        refuses && Arc::strong_count(&self.accepted) == 1
     }
 
     /// Returns the time since the last contact, or `None` if there was none.
     pub(crate) fn silence(&self) -> Option<Duration> {
-        let at = self.last_contact.at.load(Ordering::Relaxed).checked_sub(1)?;
-        Some(
-            self.last_contact
-                .start
-                .elapsed()
-                .saturating_sub(Duration::from_millis(at)),
-        )
+        self.last_contact.elapsed()
     }
 }
 
@@ -162,28 +181,26 @@ impl Peers {
 
     fn connect(&self, id: NodeId, addr: &str) -> Peer {
         let addrs = Arc::new(Addresses::new(addr));
-        let last_contact = Arc::new(LastContact {
-            start: self.start,
-            at: AtomicU64::new(0),
-        });
-        let on_receive: Arc<dyn Fn() + Send + Sync> = {
-            let last_contact = last_contact.clone();
-            Arc::new(move || last_contact.now())
-        };
+        let (last_contact, last_response) = (LastContact::new(self.start), LastContact::new(self.start));
         let removed = self.stop.child_token();
-        let open = |purpose| {
+        let open = |purpose, times: Vec<Arc<LastContact>>| {
             Channel::spawn(
                 self.identity.clone(),
                 id,
                 addrs.clone(),
                 purpose,
-                on_receive.clone(),
+                Arc::new(move || times.iter().for_each(|time| time.now())),
                 removed.clone(),
             )
         };
         Peer {
-            control: open(Purpose::Control),
-            work: open(Purpose::Work),
+            control: open(
+                Purpose::Control,
+                vec![last_contact.clone(), last_response.clone()],
+            ),
+            work: open(Purpose::Work, vec![last_contact.clone()]),
+            last_response,
+            speed: Mutex::default(),
             addrs,
             last_contact,
             removed,
@@ -199,6 +216,12 @@ impl Peers {
     /// last lost. A restarted peer connects to this node before this node has reconnected to it.
     pub(crate) fn is_reachable(&self, id: NodeId) -> bool {
         id == self.own_id || self.get(id).is_some_and(|peer| peer.is_alive(self.timeout))
+    }
+
+    /// Returns true if `id` has responded to a request of this node within the timeout.
+    pub(crate) fn responds(&self, id: NodeId) -> bool {
+        let silence = self.get(id).and_then(|peer| peer.last_response.elapsed());
+        id == self.own_id || silence.is_some_and(|silence| silence <= self.timeout)
     }
 
     /// Returns true if there was no contact with `id` within the given time.

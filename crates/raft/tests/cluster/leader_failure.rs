@@ -1,20 +1,17 @@
-//! Tests of elections that start before openraft's timers. The timeouts are so long that no other election takes place.
+//! Tests of the failure detector. Most have an election timeout so long that it starts no election.
 
 use std::collections::BTreeMap;
 use std::net::TcpListener;
-use std::time::Duration;
 
 use regent_harness::until;
-use regent_raft::{Options, Timing};
+use regent_raft::{Alarm, DEFAULT_ELECTION_TIMEOUT, Options, Timing};
 use regent_types::NodeId;
 
 use crate::support::{CONDITION_TIMEOUT, Cluster, Test, failure, make_user, start, within};
 
 fn endless_lease() -> Timing {
     Timing {
-        election_min: 4 * CONDITION_TIMEOUT,
-        election_max: 5 * CONDITION_TIMEOUT,
-        heartbeat: Duration::from_millis(75),
+        election_timeout: 4 * CONDITION_TIMEOUT,
         ..Timing::default()
     }
 }
@@ -78,9 +75,29 @@ async fn wrong_suspicion_does_not_replace_the_leader() -> Test {
     let term = cluster.nodes[&leader].status().term;
     let follower = cluster.follower().await;
     cluster.nodes[&follower].suspect_leader().await;
+    // The first suspicion made the follower grant every pre-vote for the rest of the term.
+    let other = 6 - leader - follower;
+    for round in 0..10 {
+        cluster.nodes[&other].suspect_leader().await;
+        cluster.write(other, &format!("user-{round}")).await?;
+    }
     for node in cluster.nodes.values() {
         let status = node.status();
         assert_eq!((status.leader, status.term), (Some(NodeId(leader)), term));
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn too_slow_disk_raises_an_alarm_that_names_the_flag() -> Test {
+    let cluster = Cluster::start().await;
+    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    cluster.disks[&follower].set_sync_takes(DEFAULT_ELECTION_TIMEOUT * 3);
+    cluster.write(leader, "slow").await?;
+    let is_slow = |alarm: &Alarm| matches!(alarm, Alarm::SlowDisk { node, .. } if node.0 == follower);
+    for node in cluster.nodes.values() {
+        let alarm = until("the alarm", || node.status().alarms.into_iter().find(is_slow)).await;
+        assert!(alarm.remedy().contains("--election-timeout"));
     }
     Ok(())
 }

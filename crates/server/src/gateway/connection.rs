@@ -93,6 +93,7 @@ pub(super) struct Connection {
     next_ping_at: u64,
     renewal_in_flight: bool,
     renewed_at: Option<u64>,
+    renewal_retry_at: Option<u64>,
     /// Leases for which the agent campaigns. The agent's own lease stays here while it is held.
     campaigns: BTreeMap<LeaseName, leases::Campaign>,
     /// Epoch of the first join on this socket. Part of the candidate ids of its lease campaigns.
@@ -134,6 +135,7 @@ impl Connection {
             next_ping_at,
             renewal_in_flight: false,
             renewed_at: None,
+            renewal_retry_at: None,
             campaigns: BTreeMap::new(),
             first_epoch: None,
             own_grace_ms: None,
@@ -171,6 +173,7 @@ impl Connection {
                     Some(self.next_ping_at),
                     self.next_dispatch_at,
                     self.next_campaign_retry(),
+                    self.renewal_retry_at,
                 ]
                 .into_iter()
                 .flatten()
@@ -371,7 +374,7 @@ impl Connection {
                 self.send(
                     &ServerFrame::Welcome(Welcome {
                         cluster_id,
-                        base: state.revision_base(),
+                        base: state.restored().map_or(0, |restored| restored.revision.0),
                         epoch,
                         token,
                         heartbeat_ms: self.params.heartbeat_ms,
@@ -501,11 +504,12 @@ impl Connection {
             ConnectionPhase::AwaitingHello { .. }
             | ConnectionPhase::Joining { .. }
             | ConnectionPhase::Closed => {}
-            ConnectionPhase::Joined { protocol, .. } => {
+            ConnectionPhase::Joined { protocol, token, .. } => {
                 let stale_ms = self.stale_ms();
                 if now >= self.received_at + stale_ms {
                     return self.close(CLOSE_TRY_LATER, format!("no frame within {stale_ms} ms"));
                 }
+                self.retry_renewal(token, now);
                 if now >= self.next_ping_at {
                     self.next_ping_at = now + self.params.heartbeat_ms;
                     if protocol == V2 {
@@ -543,6 +547,14 @@ impl Connection {
             );
         }
         self.close(CLOSE_GOING_AWAY, reason.to_owned());
+    }
+
+    /// Handles that this node cannot renew leases at the moment. Only a replica is disconnected: its lease is short, and
+    /// outlives the connection.
+    pub(super) fn on_unavailable(&mut self, wall: Time) {
+        if self.is_replica() {
+            self.disconnect_agent("this node cannot reach the leader; connect to another node", wall);
+        }
     }
 
     /// Handles the end of the socket.

@@ -7,7 +7,7 @@
 
 use regent_state::operation::AgentConnected;
 use regent_state::{Operation, Rejection};
-use regent_types::Epoch;
+use regent_types::{Epoch, LeaseName};
 
 use crate::app::AppState;
 
@@ -22,6 +22,7 @@ pub(super) async fn reject_duplicate(
         agent,
         replica,
         since,
+        holds,
         ..
     }) = operation
     else {
@@ -37,6 +38,12 @@ pub(super) async fn reject_duplicate(
     let Some(previous) = previous.filter(|found| found.epoch.0 <= since.0 && Some(found.epoch) != own) else {
         return Ok(());
     };
+    // Only the process of the previous connection knows its token. If that node is frozen, waiting for the ping would cost
+    // the replica its lease.
+    let lease = view.state.lease(&LeaseName::of_agent(agent));
+    if lease.is_some_and(|lease| Some(lease.token) == *holds) {
+        return Ok(());
+    }
     let is_alive = service
         .leader()
         .is_agent_alive(previous.node, agent.clone(), previous.epoch)

@@ -3,7 +3,8 @@
 //! Without a connection to the leader, or without a quorum behind it, a node can neither dispatch commands nor
 //! renew leases. If it kept its agents, their leases would expire although another node could serve them. While
 //! it holds agents, it therefore confirms the leader's quorum periodically, without writing to the log. If no
-//! confirmation succeeds for [`quorum_timeout`], it closes their connections so that they reconnect elsewhere.
+//! confirmation succeeds for [`quorum_timeout`], it closes their connections so that they reconnect elsewhere. A
+//! leading replica has less time; its first renewal that fails here closes its connection.
 //!
 //! A node that is out of service closes its connections too, because its state may be wrong.
 

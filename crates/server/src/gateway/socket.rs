@@ -444,6 +444,9 @@ impl ConnectionDriver {
                     .on_dispatch_result(dispatched, decided, (&node.view().state, now, wall));
             }
             Completion::Renewed(name, token, seq, result) => {
+                if result.is_err() && node.check_available().is_err() {
+                    self.connection.on_unavailable(wall);
+                }
                 self.connection.on_renewal_result(&name, token, seq, result, wall);
             }
             Completion::Campaigned(name, decided) => {

@@ -1,6 +1,6 @@
 //! Describes problems of the cluster and how to resolve them, for `GET /cluster`.
 
-use regent_raft::{Alarm, ClusterStatus, Health, MemberStatus};
+use regent_raft::{ClusterStatus, Health, MemberStatus};
 use regent_state::State;
 use regent_types::NodeId;
 
@@ -27,7 +27,12 @@ pub(super) fn find(
         )),
         Health::Failed(why) => found.push(format!("node {} (the queried node) has failed: {why}", status.node)),
         Health::Starting(what) => found.push(format!("node {} (the queried node) is waiting for {what}", status.node)),
-        Health::Serving | Health::NoQuorum | Health::Stopping => {}
+        Health::NoLeader => found.push(format!(
+            "node {} (the queried node) has no working connection to a leader: check that the peer ports of all nodes are \
+             reachable in both directions",
+            status.node
+        )),
+        Health::Serving | Health::NoQuorum | Health::HungDisk | Health::Stopping => {}
     }
     if reachable < quorum {
         found.push(format!(
@@ -54,19 +59,7 @@ pub(super) fn find(
         ));
     }
     for alarm in &status.alarms {
-        found.push(match alarm {
-            Alarm::Clock { node, offset_ms } => {
-                format!("the clock of node {node} is off by {offset_ms} ms; synchronise it with NTP")
-            }
-            Alarm::DigestSplit { revision } => format!(
-                "the nodes have different states at revision {revision}, and none has a majority: stop all writes, keep \
-                 all data directories, and restore from a backup"
-            ),
-            Alarm::Diverged { node, revision } => format!(
-                "the state of node {node} differs from the majority's at revision {revision}: replace the node and keep \
-                 its data directory for a bug report"
-            ),
-        });
+        found.push(format!("{alarm}; {}", alarm.remedy()));
     }
     for member in &status.members {
         if let Some(removed) = state.member(member.id).filter(|known| !known.is_live()) {

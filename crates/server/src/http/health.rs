@@ -4,7 +4,6 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use regent_raft::Alarm;
 use regent_state::supported_level;
 use regent_types::cluster::Version;
 use serde::Serialize;
@@ -99,7 +98,7 @@ pub(super) async fn health(State(service): State<AppState>) -> Response {
     {
         reasons.push(format!("node {} is unreachable", member.id));
     }
-    reasons.extend(cluster.alarms.iter().map(alarm));
+    reasons.extend(cluster.alarms.iter().map(ToString::to_string));
     let status = match (is_ready, reasons.is_empty()) {
         (true, true) => "ok",
         (true, false) => "degraded",
@@ -120,20 +119,6 @@ pub(super) async fn health(State(service): State<AppState>) -> Response {
         version: env!("CARGO_PKG_VERSION"),
     };
     (code, Json(body)).into_response()
-}
-
-fn alarm(alarm: &Alarm) -> String {
-    match alarm {
-        Alarm::Clock { node, offset_ms } => {
-            format!("the clock of node {node} is off by {offset_ms} ms")
-        }
-        Alarm::DigestSplit { revision } => {
-            format!("the nodes have different states at revision {revision}, and none has a majority")
-        }
-        Alarm::Diverged { node, revision } => {
-            format!("the state of node {node} differs from the majority's at revision {revision}")
-        }
-    }
 }
 
 /// Get the version

@@ -341,7 +341,11 @@ pub(super) async fn verify(
     request
         .caller
         .revalidate(&view.state, request.service.node().cluster_now())?;
-    match view.state.lease(&name).filter(|lease| lease.token == body.token) {
+    match view
+        .state
+        .lease(&name)
+        .filter(|lease| lease.is_held_under(body.token))
+    {
         Some(lease) => {
             let confirmed = api::LeaseConfirmed {
                 token: lease.token,
@@ -360,18 +364,22 @@ pub(super) async fn verify(
 pub(super) struct ForceRelease {
     /// Reason to record in the event, up to 200 characters.
     reason: Option<String>,
+    /// Promote the next candidate immediately, although the holder may act until its TTL is over.
+    #[serde(default)]
+    now: bool,
 }
 
 /// Force-release a lease
 ///
-/// Takes the lease from its holder. The event `lease.force_released` records the caller and the reason.
-/// Requires the role operator.
+/// Takes the lease from its holder: renewals fail from now on. The lease shows `revoked` until its TTL is over, and
+/// then goes to the next candidate. The event `lease.force_released` records the caller and the reason. Requires the
+/// role operator.
 #[utoipa::path(delete, path = "/api/v1/leases/{name}", tag = "leases",
     params(("name" = String, Path, description = "Lease name, with `/` encoded as `%2F`"), ForceRelease),
-    responses((status = 200, description = "The lease before its release", body = api::Lease), WriteProblems))]
+    responses((status = 200, description = "The lease that was taken from its holder", body = api::Lease), WriteProblems))]
 pub(super) async fn force_release(
     Name(name): Name<LeaseName>,
-    Query(ForceRelease { reason }): Query<ForceRelease>,
+    Query(ForceRelease { reason, now }): Query<ForceRelease>,
     request: WriteRequest,
 ) -> Result<Response> {
     let reason = reason.unwrap_or_default();
@@ -381,9 +389,12 @@ pub(super) async fn force_release(
             format!("must have at most {MAX_REASON_CHARS} characters and no control characters"),
         ));
     }
-    let done = request
-        .propose(Operation::ForceReleaseLease { name, reason })
-        .await?;
+    let operation = if now {
+        Operation::ForceReleaseLease { name, reason }
+    } else {
+        Operation::RevokeLease { name, reason }
+    };
+    let done = request.propose(operation).await?;
     let Outcome::Lease(lease) = &done.outcome else {
         return Err(done.unexpected());
     };

@@ -161,17 +161,12 @@ fn sample(service: &AppState) {
 fn alarms(status: &ClusterStatus) {
     #[allow(clippy::cast_precision_loss)] // offsets are far below 2^53 ms
     metrics::gauge!("regent_clock_offset_seconds").set(status.clock_offset_ms as f64 / 1_000.0);
-    let kind = |alarm: &Alarm| match alarm {
-        Alarm::Clock { .. } => "clock",
-        Alarm::DigestSplit { .. } => "digest_split",
-        Alarm::Diverged { .. } => "diverged",
-    };
-    let kinds = ["clock", "digest_split", "diverged"];
+    metrics::gauge!("regent_log_running_sync_seconds").set(status.running_sync);
     set_counts(
         "regent_alarms",
         "kind",
-        kinds.into_iter(),
-        status.alarms.iter().map(kind),
+        Alarm::KINDS.into_iter(),
+        status.alarms.iter().map(Alarm::kind),
     );
 }
 

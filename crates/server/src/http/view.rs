@@ -228,6 +228,7 @@ pub(super) fn lease<'a>(
         token: record.token,
         ttl_ms: record.ttl_ms,
         remaining_ms,
+        revoked: record.renewed_by == record::RenewedBy::Revoked,
         granted_at: Time(record.granted_at),
         candidates: queue
             .into_iter()

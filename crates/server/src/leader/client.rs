@@ -211,6 +211,7 @@ impl LeaderClient {
     ) -> Result<T, ReadError> {
         let mut last_error = ReadError::Timeout;
         while Instant::now() < deadline {
+            self.node.check_available()?;
             match self.try_call(&request, deadline).await {
                 Ok(response) => {
                     return response.and_then(convert).ok_or_else(|| {
@@ -246,19 +247,7 @@ impl LeaderClient {
                 CallError::UnknownNode(_) | CallError::Unreachable(_) | CallError::Refused(_) => self.no_leader(),
             }),
             // A partitioned leader never answers, but its successor does.
-            () = self.leader_changed(leader) => Err(self.no_leader()),
-        }
-    }
-
-    /// Waits until this node knows that `leader` no longer leads.
-    async fn leader_changed(&self, leader: NodeId) {
-        let mut leadership = self.node.leadership();
-        let has_node_stopped = leadership
-            .wait_for(|now| now.leader != Some(leader))
-            .await
-            .is_err();
-        if has_node_stopped {
-            std::future::pending::<()>().await;
+            () = self.node.leader_is_gone(leader) => Err(self.no_leader()),
         }
     }
 

@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
-use regent_raft::clocks::boot_ms;
+use regent_raft::clocks::{boot_ms, millis};
 use regent_raft::{ChangeError, Node, ReadError, TransferError, View};
 use regent_state::faults::{self, Fault};
 use regent_state::record::WaiterLocation;
@@ -27,9 +27,11 @@ use super::state::{Expired, LeaderState};
 
 /// Timeout for proposing expired leases. They expire again later if the proposal fails.
 const EXPIRE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval at which the lease clock is compared with the replicated state, in case an event was missed. Also bounds how
-/// late a leader notices that its machine was suspended.
+/// Interval at which the lease clock is compared with the replicated state, in case an event was missed.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval at which the leader checks its quorum. Well below the shortest election timeout, because a longer pause counts
+/// as a gap.
+const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Log entries that a node may lag and still become a voter. A node applies that many in well under a second.
 pub(crate) const MAX_VOTER_LAG: u64 = 1_000;
 
@@ -61,6 +63,10 @@ impl LeaderService {
             None => node.confirm(deadline).await?.0,
         };
         let (mut state, view) = self.lock_state(leadership)?;
+        // A slow round can succeed during a gap. A lease that is overdue then is not lost: its TTL will restart.
+        if !state.has_quorum() && !faults::seeded(Fault::KeepaliveUnconfirmed) {
+            return Err(ReadError::Timeout);
+        }
         Ok(state.renew(&view.state, leases, boot_ms()))
     }
 
@@ -198,9 +204,10 @@ impl LeaderService {
                 *guard = Some(LeaderState::new(leadership, &view.state, now));
             }
         }
-        let state = MutexGuard::map(guard, |state| {
+        let mut state = MutexGuard::map(guard, |state| {
             state.as_mut().expect("every arm above leaves a state")
         });
+        state.observe_quorum(node.leads_with_quorum(), now, millis(node.election_timeout()));
         Ok((state, view))
     }
 
@@ -209,6 +216,9 @@ impl LeaderService {
         let Ok((mut state, view)) = self.lock_state(leadership) else {
             return (Expired::default(), RESYNC_INTERVAL);
         };
+        if !state.has_quorum() {
+            return (Expired::default(), QUORUM_CHECK_INTERVAL);
+        }
         let now = boot_ms();
         if resync {
             state.resync(&view.state, now);
@@ -239,7 +249,7 @@ pub(crate) async fn run(leader: Arc<LeaderService>, node: Node, stop: Cancellati
             if expired != Expired::default() {
                 tokio::spawn(expire(node.clone(), mine, expired));
             }
-            sleep = next.min(RESYNC_INTERVAL);
+            sleep = next.min(QUORUM_CHECK_INTERVAL);
         }
         tokio::select! {
             () = stop.cancelled() => return,

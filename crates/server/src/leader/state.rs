@@ -29,6 +29,8 @@ pub(super) struct LeaderState {
     /// Wall-clock time of the last contact with each agent.
     last_contact: BTreeMap<AgentId, u64>,
     pub(super) waiters: WaiterLiveness,
+    /// Last time at which the leader was seen with a quorum. `None` if it has been seen without one since.
+    quorum_seen_at: Option<u64>,
 }
 
 /// Leases and candidates that have expired.
@@ -52,9 +54,29 @@ impl LeaderState {
             activity: SessionActivity::new(state.log_time()),
             last_contact: BTreeMap::new(),
             waiters: WaiterLiveness::default(),
+            quorum_seen_at: Some(now),
         };
         new.expect_waiters(state, now);
         new
+    }
+
+    /// Records whether the leader has a quorum. Restarts all deadlines after a gap, in which no holder could renew. More
+    /// than `max_pause_ms` between two calls is a gap too: the leader itself was frozen.
+    pub(super) fn observe_quorum(&mut self, has_quorum: bool, now: u64, max_pause_ms: u64) {
+        let had_gap = self
+            .quorum_seen_at
+            .is_none_or(|at| now.saturating_sub(at) > max_pause_ms);
+        if has_quorum && had_gap {
+            tracing::info!("the quorum is back; restarted the TTLs of all leases");
+            self.clock.restart(now);
+            self.waiters.restart(now);
+        }
+        self.quorum_seen_at = has_quorum.then_some(now);
+    }
+
+    /// Returns false during a gap in the quorum. Nothing expires then.
+    pub(super) fn has_quorum(&self) -> bool {
+        self.quorum_seen_at.is_some()
     }
 
     /// Applies the events that are new since the last call.
@@ -71,6 +93,11 @@ impl LeaderState {
                     let is_promotion = ended.contains(&(id.0, lease.name.clone()));
                     self.record_grant(lease, is_promotion, now);
                 }
+                // A revoked lease keeps its deadline.
+                EventRecord::Lease(lease)
+                    if state
+                        .lease(&lease.name)
+                        .is_some_and(|now| now.token == lease.token) => {}
                 EventRecord::Lease(lease) => {
                     self.clock.remove(&lease.name, lease.token);
                     ended.insert((id.0, lease.name.clone()));
@@ -90,7 +117,11 @@ impl LeaderState {
                 self.clock.promote(name, token, ttl_ms, now);
             }
             // A gateway is never a waiting candidate. It replaces its own lease when its agent reconnects.
-            RenewedBy::Gateway(..) | RenewedBy::Holder | RenewedBy::Candidacy(..) | RenewedBy::Replica(_) => {
+            RenewedBy::Gateway(..)
+            | RenewedBy::Holder
+            | RenewedBy::Candidacy(..)
+            | RenewedBy::Replica(_)
+            | RenewedBy::Revoked => {
                 self.clock.grant(name, token, ttl_ms, now);
                 if let Some(agent) = lease.name.agent() {
                     self.record_contact(agent);
@@ -128,7 +159,7 @@ impl LeaderState {
         for (name, token) in leases {
             let ttl = state
                 .lease(name)
-                .filter(|lease| lease.token == *token)
+                .filter(|lease| lease.is_held_under(*token))
                 .and_then(|_| self.clock.renew(name, *token, now));
             if ttl.is_some()
                 && let Some(agent) = name.agent()

@@ -1,7 +1,7 @@
 //! Decides when leases expire. Pure: the time is a parameter.
 //!
 //! Only the leader's clock expires leases. It belongs to one leadership and starts with full TTLs, because a new leader
-//! does not know when its predecessor last renewed a lease.
+//! does not know when its predecessor last renewed a lease. A gap in the quorum restarts them, too.
 //!
 //! Clock rates may differ by [`MAX_CLOCK_DRIFT_PERCENT`], called rho below. The leader expires a lease at
 //! TTL * (1 + 2 rho) after it received the last renewal. The holder stops at TTL * (1 - 2 rho) after it sent that renewal,
@@ -117,6 +117,18 @@ impl LeaseClock {
         };
         self.put(name.clone(), renewed);
         Some(ttl_ms)
+    }
+
+    /// Restarts all TTLs, because holders could not renew for some time. Leases whose expiry may be in the log stay expired.
+    pub(crate) fn restart(&mut self, now: u64) {
+        let running = self.entries.iter().filter(|(_, entry)| !entry.is_expiring);
+        let running: Vec<_> = running
+            .map(|(name, entry)| (name.clone(), entry.clone()))
+            .collect();
+        for (name, entry) in running {
+            self.delete(&name);
+            self.insert(name, entry.token, entry.ttl_ms, now, entry.is_confirmed);
+        }
     }
 
     /// Expires a promoted candidate's lease now, if the candidate has not renewed it yet. Returns whether it did so.

@@ -36,6 +36,13 @@ impl WaiterLiveness {
         self.deadlines.entry(process).or_insert(now + TIMEOUT_MS);
     }
 
+    /// Restarts the timeouts of all processes.
+    pub(crate) fn restart(&mut self, now: u64) {
+        for deadline in self.deadlines.values_mut() {
+            *deadline = now + TIMEOUT_MS;
+        }
+    }
+
     /// Returns the processes whose timeout has passed. They are returned again after [`RETRY_INTERVAL_MS`].
     pub(crate) fn take_expired(&mut self, now: u64) -> Vec<WaiterLocation> {
         let mut expired = Vec::new();

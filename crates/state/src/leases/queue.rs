@@ -40,8 +40,8 @@ pub(crate) fn campaign(txn: &mut Txn<'_>, op: &Campaign) -> Applied {
         return Ok(Outcome::Lease(lease));
     };
     if lease.owner == owner {
-        let resumes =
-            op.resume == Some(lease.token) && (op.connection.is_none() || lease.renewed_by == renewed_by);
+        let resumes = op.resume.is_some_and(|token| lease.is_held_under(token))
+            && (op.connection.is_none() || lease.renewed_by == renewed_by);
         // A restarted replica does not know its token. Its former process may still act under it, so it does not get it
         // back.
         let asks_again = matches!(&lease.renewed_by, RenewedBy::Candidacy(id, _) if *id == op.candidate)

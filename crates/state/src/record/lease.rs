@@ -25,6 +25,13 @@ pub struct Lease {
     pub renewed_by: RenewedBy,
 }
 
+impl Lease {
+    /// Returns true if `token` is the token of this grant, and the lease was not revoked.
+    pub fn is_held_under(&self, token: Token) -> bool {
+        self.token == token && self.renewed_by != RenewedBy::Revoked
+    }
+}
+
 /// Party that renews a lease. Only that party may repeat the request that acquired it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RenewedBy {
@@ -36,6 +43,9 @@ pub enum RenewedBy {
     Candidacy(CandidateId, WaiterLocation),
     /// A replica of the agent, for `agent/{id}`. The lease outlives the replica's connection.
     Replica(ReplicaName),
+    /// The lease was revoked and cannot be renewed or released. It exists until its TTL is over, because its holder may
+    /// still act.
+    Revoked,
 }
 
 /// A reserved prefix of lease names.

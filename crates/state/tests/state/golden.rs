@@ -72,6 +72,7 @@ agent dev2
 connect dev2
 create web command=w1 named manifest={}
 access web purpose=exec
+revoke-lease jobs reason=why
 prune
 ";
 
@@ -129,11 +130,12 @@ fn name(request: &Request) -> &'static str {
         Op::DeleteLeasePrefix { .. } => "DeleteLeasePrefix",
         Op::CreateCustomSession(_) => "CreateCustomSession",
         Op::AccessSession { .. } => "AccessSession",
+        Op::RevokeLease { .. } => "RevokeLease",
     }
 }
 
 /// Number of operations in [`name`].
-const VARIANTS: usize = 50;
+const VARIANTS: usize = 51;
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {

@@ -33,6 +33,7 @@ const LEASES: [&str; 3] = ["jobs", "agent/dev", "agent/east"];
 fn begin(world: &mut World) {
     for line in [
         "init",
+        "raise-level 3",
         "user alice sessions=4 memory=3Gi",
         "user bob role=operator",
         "agent dev sessions=3",
@@ -157,6 +158,7 @@ fn line(world: &World, at: usize, (kind, a, b): Choice) -> String {
             "expire {lease} {}",
             pick(&["", "", "leadership=9/9", "token=2"], b)
         ),
+        34 if a.is_multiple_of(3) => format!("revoke-lease {} as={caller}", pick(&["jobs", "agent/dev"], b)),
         34 => format!(
             "{} {agent} as={caller}",
             pick(&["cordon", "drain", "uncordon", "force-release agent/dev"], b)

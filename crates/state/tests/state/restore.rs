@@ -3,8 +3,8 @@
 use regent_state::operation::AgentConnected;
 use regent_state::record::WaiterLocation;
 use regent_state::{
-    Applied, Caller, LEASE_FREEZE_MS, Leadership, Meta, Operation, Outcome, REVISION_BASE_STEP, Rejection,
-    Request, RestoreError, RestorePlan, State,
+    Applied, Caller, LEASE_FREEZE_MS, Leadership, Meta, Operation, Outcome, Rejection, Request, RestoreError,
+    RestorePlan, State,
 };
 use regent_types::lease::MAX_TTL_MS;
 use regent_types::{AgentId, ClusterId, CommandId, LeaseName, NodeId, ReplicaName, Revision, Token, TokenId};
@@ -103,7 +103,7 @@ fn leases_and_connections_wait_for_old_leases() {
     let Outcome::Lease(lease) = granted else {
         panic!("{granted:?}");
     };
-    assert!(lease.token > before && lease.token.0 > REVISION_BASE_STEP);
+    assert!(lease.token > before);
     let connected = connect(&mut new, at + LEASE_FREEZE_MS, "").unwrap();
     assert!(matches!(connected, Outcome::Connected { token: Some(token), .. } if token > lease.token));
 }
@@ -138,29 +138,45 @@ fn dead_old_cluster_needs_no_wait() {
     connect(&mut new, world.now, "").unwrap();
 }
 
-/// Two clusters may be restored from one backup. The second restore must know the revisions of the first cluster, or
-/// both would issue the same tokens.
-#[test]
-fn second_restore_issues_higher_tokens() {
-    let world = told(&[]);
-    let confirmed = |above: u64| RestorePlan {
+/// 2027-01-01 in milliseconds since the Unix epoch.
+const NEW_YEAR: u64 = 1_798_761_600_000;
+
+/// Restores a state, and returns the new state and the token of a lease in it.
+fn restore_and_acquire(old: &State, at: u64, above: Revision) -> (State, u64) {
+    let confirmed = RestorePlan {
         old_cluster_is_dead: true,
-        above: Revision(above),
-        ..plan(&world.state, world.now)
+        above,
+        ..plan(old, at)
     };
-    let mut first = world.state.restored_as(&confirmed(0)).unwrap();
-    let token = |applied: Applied| match applied.unwrap() {
-        Outcome::Lease(lease) => lease.token,
+    let mut new = old.restored_as(&confirmed).unwrap();
+    match acquire(&mut new, at).unwrap() {
+        Outcome::Lease(lease) => (new, lease.token.0),
         other => panic!("{other:?}"),
-    };
-    let of_first = token(acquire(&mut first, world.now));
-    let mut second = world.state.restored_as(&confirmed(first.revision().0)).unwrap();
-    let of_second = token(acquire(&mut second, world.now));
-    assert!(of_second > of_first);
-    assert_eq!(second.revision_base(), first.revision_base() + REVISION_BASE_STEP);
-    // Without `above` the second restore cannot know that.
-    let without_above = world.state.restored_as(&confirmed(0)).unwrap();
-    assert_eq!(without_above.revision_base(), first.revision_base());
+    }
+}
+
+/// A restore from an older backup issued lower tokens than the cluster that was restored or recovered before it.
+#[test]
+fn tokens_grow_with_every_sequence_of_restores() {
+    let short = told(&[]).state;
+    let long = told(&["prune"; 3_000]).state;
+    for sources in 0..27 {
+        let (mut latest, mut highest) = (long.clone(), long.revision().0);
+        for (step, source) in (0..).zip([sources % 3, sources / 3 % 3, sources / 9]) {
+            let old = [&short, &long, &latest][source];
+            let (new, token) = restore_and_acquire(old, NEW_YEAR + step, Revision(0));
+            assert!(token > highest, "step {step} of sequence {sources}");
+            (latest, highest) = (new, token);
+        }
+    }
+}
+
+#[test]
+fn tokens_grow_after_a_restore_with_a_wrong_clock() {
+    let backup = told(&[]).state;
+    let (ahead, first) = restore_and_acquire(&backup, NEW_YEAR + 86_400_000, Revision(0));
+    assert!(restore_and_acquire(&ahead, NEW_YEAR, Revision(0)).1 > first);
+    assert!(restore_and_acquire(&backup, NEW_YEAR, ahead.revision()).1 > first);
 }
 
 #[test]

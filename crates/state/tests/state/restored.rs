@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use regent_state::record::{CommandState, Subject};
-use regent_state::{EventKind, REVISION_BASE_STEP, RestorePlan, State};
+use regent_state::{EventKind, RestorePlan, State};
 use regent_types::{ClusterId, NodeId, Revision, TokenId};
 
 use super::harness::world::{bytes, decode};
@@ -40,11 +40,10 @@ pub(crate) fn check(old: &State, at: u64, keep_tokens: bool) {
     assert_eq!(bytes(&copy), bytes(&new));
 
     assert_eq!(new.cluster_id(), Some(&plan.cluster));
-    assert_eq!(new.revision_base() % REVISION_BASE_STEP, 0);
     assert_eq!(new.revision().0, new.revision_base() + plan.index);
     assert!(new.now() >= old.now().max(at));
     assert!(
-        new.revision_base() > old.revision().0,
+        new.revision() > old.revision(),
         "a token of the new cluster may be one of the old"
     );
     let restored = new.restored().unwrap();
@@ -87,7 +86,7 @@ pub(crate) fn check(old: &State, at: u64, keep_tokens: bool) {
         ..plan
     });
     let third = third.unwrap();
-    assert_eq!(third.revision_base(), new.revision_base() + REVISION_BASE_STEP);
+    assert!(third.revision() > new.revision());
     let from = &third.restored().unwrap().from;
     assert_eq!(
         from[..2],

@@ -203,6 +203,10 @@ struct Agent {
     socket: Option<SplitStream<Socket>>,
     outgoing: Option<mpsc::Sender<Message>>,
     dialing: bool,
+    /// Node of the current or the last connection.
+    node: usize,
+    /// Number of attempts to connect since the last connection was welcomed.
+    attempts: u32,
     next_dial: Option<Instant>,
 }
 
@@ -234,7 +238,7 @@ async fn run_process(
     location: Location,
     config: &AgentConfig,
     target: &Target,
-    rng: StdRng,
+    mut rng: StdRng,
 ) -> Fatal {
     let known = {
         let mut host = target.lock();
@@ -263,6 +267,8 @@ async fn run_process(
         location,
         config: config.clone(),
         target: target.clone(),
+        node: rng.random_range(0..context.nodes),
+        attempts: 0,
         rng,
         session: ControlSession::new(known),
         permit: Arc::default(),
@@ -311,12 +317,18 @@ impl Agent {
             return;
         }
         self.dialing = true;
-        let node = self.rng.random_range(0..self.context.nodes);
+        self.attempts += 1;
+        self.node = (self.node + 1) % self.context.nodes;
+        let (node, registers) = (self.node, !self.session.was_welcomed());
         let (context, location, config) = (self.context.clone(), self.location, self.config.clone());
         let (target, events) = (self.target.clone(), self.events.clone());
         tokio::spawn(async move {
             let found = target.lock().sessions.values().cloned().collect();
-            let socket = timeout(DIAL_TIMEOUT, connect(&context, location, &config, node)).await;
+            let socket = timeout(
+                DIAL_TIMEOUT,
+                connect(&context, location, &config, node, registers),
+            )
+            .await;
             let _ = events
                 .send(TaskEvent::Connected(socket.ok().flatten().map(Box::new), found))
                 .await;
@@ -383,13 +395,18 @@ impl Agent {
         self.outgoing = None;
     }
 
+    /// Schedules an attempt at the next node. Like the shipped agent, it makes the first one soon.
     fn schedule_dial(&mut self) {
-        let pause = Duration::from_millis(self.rng.random_range(20..600));
+        let longest = if self.attempts == 0 { 100 } else { 500 };
+        let pause = Duration::from_millis(self.rng.random_range(0..longest));
         self.next_dial.get_or_insert(Instant::now() + pause);
     }
 
     fn apply_effects(&mut self) -> Option<Fatal> {
         self.record_permit();
+        if self.session.is_up() {
+            self.attempts = 0;
+        }
         while let Some(effect) = self.session.next_effect() {
             match effect {
                 Effect::Send(frame) => self.send(Message::text(frame.to_text(Time(wall_ms())))),
@@ -553,21 +570,24 @@ async fn execute(
     }
 }
 
-/// Registers the agent at a node and connects to it.
+/// Connects to a node. With `registers`, first registers the agent there.
 async fn connect(
     context: &ClientContext,
     location: Location,
     config: &AgentConfig,
     node: usize,
+    registers: bool,
 ) -> Option<Socket> {
     let mut client = Client::new(context.clone(), location.host, config.name());
     let body = json!({
         "agentId": config.agent, "platform": "process",
         "capacity": {"maxSessions": 1_000, "cpu": "1000 cores", "memory": "4Ti"},
     });
-    client
-        .call(node, ApiRequest::new(Method::POST, "/agents/register", body))
-        .await;
+    if registers {
+        client
+            .call(node, ApiRequest::new(Method::POST, "/agents/register", body))
+            .await;
+    }
     let to = address(node, HTTP).to_string();
     let replica = match &config.replica {
         Some(replica) => format!("&replica={replica}"),

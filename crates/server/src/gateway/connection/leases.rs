@@ -19,7 +19,7 @@ use crate::leases::keepalive::KeepaliveError;
 
 /// Leases that one connection may hold or campaign for.
 const MAX_LEASES: usize = 10_000;
-/// Delay before an undecided campaign is proposed again.
+/// Delay before an undecided campaign or a failed renewal is repeated.
 const RETRY_MS: u64 = 500;
 
 /// A campaign for a lease. The campaign for the agent's own lease stays while the lease is held.
@@ -258,7 +258,7 @@ impl Connection {
                     && lease.token.0 > campaign.decided_at.0
             }
             RenewedBy::Candidacy(id, _) => id == candidate,
-            RenewedBy::Holder | RenewedBy::Gateway(..) => false,
+            RenewedBy::Holder | RenewedBy::Gateway(..) | RenewedBy::Revoked => false,
         }
     }
 
@@ -361,10 +361,24 @@ impl Connection {
         let is_recent = self
             .renewed_at
             .is_some_and(|at| now < at + self.params.heartbeat_ms / 2);
-        if self.renewal_in_flight || is_recent {
+        if !is_recent {
+            self.start_renewal(token, now);
+        }
+    }
+
+    /// Repeats a failed renewal of the agent's own lease if that is due. The next heartbeat could be too late.
+    pub(super) fn retry_renewal(&mut self, token: Option<Token>, now: u64) {
+        if let (Some(token), Some(_)) = (token, self.renewal_retry_at.take_if(|at| now >= *at)) {
+            self.start_renewal(token, now);
+        }
+    }
+
+    fn start_renewal(&mut self, token: Token, now: u64) {
+        if self.renewal_in_flight {
             return;
         }
         self.renewal_in_flight = true;
+        self.renewal_retry_at = None;
         self.renewed_at = Some(now);
         self.effects.push(Effect::Renew {
             name: self.own_lease(),
@@ -419,6 +433,9 @@ impl Connection {
             }
             // The next renewal may succeed. If none does, the quorum monitor disconnects the agents.
             Err(KeepaliveError::Unavailable(error)) => {
+                if seq.is_none() {
+                    self.renewal_retry_at = self.renewed_at.map(|at| at + RETRY_MS);
+                }
                 tracing::debug!(lease = %name, %error, "lease renewal was not confirmed");
             }
         }

@@ -425,6 +425,23 @@ fn heartbeat_renews_the_lease_and_losing_it_closes() {
     assert_eq!(connection.disconnect_epoch(), None);
 }
 
+/// Three short faults that each hit one heartbeat expired the lease of an agent.
+#[test]
+fn failed_renewal_is_repeated_before_the_next_heartbeat() {
+    let mut world = World::new();
+    let mut connection = world.joined();
+    world.now += HEARTBEAT;
+    connection.on_timer(world.now, Time(0));
+    world.text(&mut connection, r#"{"type":"heartbeat","payload":{}}"#);
+    let (name, token, seq) = world.renewals.pop().unwrap();
+    connection.on_renewal_result(&name, token, seq, Err(unavailable()), Time(0));
+    let retry_at = connection.next_timer().unwrap();
+    assert!(retry_at < world.now + HEARTBEAT);
+    connection.on_timer(retry_at, Time(0));
+    world.settle(&mut connection);
+    assert_eq!(world.renewals, [(name, token, seq)]);
+}
+
 /// The lease of a busy agent expired because its heartbeats waited behind its reports.
 #[test]
 fn any_frame_renews_the_agents_lease() {

@@ -33,7 +33,7 @@ pub(super) const METRICS: &[(&str, Kind, &[&str], &str)] = &[
         "regent_alarms",
         Gauge,
         &["kind"],
-        "Problems that need attention, as in /health: clock, digest_split or diverged",
+        "Problems that need attention, as in /health: clock, digest_split, diverged, hung_disk, slow_disk or slow_network",
     ),
     (
         "regent_clock_offset_seconds",
@@ -131,6 +131,12 @@ pub(super) const METRICS: &[(&str, Kind, &[&str], &str)] = &[
         Histogram,
         &[],
         "Time to sync the log to disk",
+    ),
+    (
+        "regent_log_running_sync_seconds",
+        Gauge,
+        &[],
+        "Time for which the current sync of the log has been running; 0 if none runs",
     ),
     (
         "regent_log_appended_entries_total",

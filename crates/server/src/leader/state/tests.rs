@@ -156,3 +156,44 @@ fn candidates_of_a_dead_node_are_skipped() {
     assert_eq!(next.take_expired(&state, 50_000 + TIMEOUT_MS - 1).candidates, []);
     assert_eq!(next.take_expired(&state, 50_000 + TIMEOUT_MS).candidates.len(), 1);
 }
+
+/// Leases that were overdue when the quorum returned expired at once, although their holders could not renew them.
+#[test]
+fn gap_in_the_quorum_restarts_all_ttls() {
+    let (state, name, token) = held();
+    let mut leader = LeaderState::new(LEADERSHIP, &state, 0);
+    leader.observe_quorum(false, 500, 750);
+    assert!(!leader.has_quorum());
+    leader.observe_quorum(true, 5_000, 750);
+    assert_eq!(leader.clock.remaining(&name, 5_000), Some(TTL));
+    leader.observe_quorum(true, 5_700, 750);
+    assert_eq!(leader.clock.remaining(&name, 5_700), Some(300), "no gap");
+    // The leader was frozen, and sees its quorum again before it has noticed the loss.
+    leader.observe_quorum(true, 9_000, 750);
+    assert_eq!(leader.renew(&state, &[(name, token)], 9_900), [Some(TTL)]);
+}
+
+#[test]
+fn gap_does_not_revive_a_lease_whose_expiry_was_proposed() {
+    let (state, name, token) = held();
+    let mut leader = LeaderState::new(LEADERSHIP, &state, 0);
+    assert_eq!(leader.take_expired(&state, 1_020).leases.len(), 1);
+    leader.observe_quorum(true, 5_000, 750);
+    assert_eq!(leader.renew(&state, &[(name, token)], 5_000), [None]);
+}
+
+#[test]
+fn revoked_lease_takes_no_renewals_and_keeps_its_deadline() {
+    let (mut state, name, token) = held();
+    let mut leader = LeaderState::new(LEADERSHIP, &state, 0);
+    let revoke = Operation::RevokeLease {
+        name: name.clone(),
+        reason: String::new(),
+    };
+    apply(&mut state, Caller::Token(TokenId::new("t").unwrap()), revoke);
+    leader.follow(&state, 100);
+    let lease = [(name, token)];
+    assert_eq!(leader.renew(&state, &lease, 100), [None]);
+    assert_eq!(leader.take_expired(&state, 1_019), Expired::default());
+    assert_eq!(leader.take_expired(&state, 1_020).leases, lease);
+}

@@ -175,8 +175,9 @@ pub(crate) fn command(r: &Command) -> String {
 }
 
 pub(crate) fn lease(r: &Lease) -> String {
+    let revoked = if r.is_held_under(r.token) { "" } else { "revoked " };
     format!(
-        "lease {} held by {:?} ({}) under {} for {} ms",
+        "{revoked}lease {} held by {:?} ({}) under {} for {} ms",
         r.name, r.holder, r.owner, r.token, r.ttl_ms
     )
 }

@@ -795,6 +795,13 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
             (op, false)
         }
         "reserve-no-more" => (Operation::DeleteLeasePrefix { prefix: lease(step) }, false),
+        "revoke-lease" => (
+            Operation::RevokeLease {
+                name: lease(step),
+                reason: step.text("reason", ""),
+            },
+            false,
+        ),
         "force-release" => (
             Operation::ForceReleaseLease {
                 name: lease(step),
