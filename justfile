@@ -22,6 +22,12 @@ fault-proofs:
 simulate *ARGS:
     cargo run --release --locked -p regent-simulation --bin simulate -- {{ARGS}}
 
+# Simulate each tolerable fault on slow disks and networks, and check that it costs no lease and no working leader.
+simulate-availability *ARGS="--seeds 10":
+    for environment in 0:0 300:0 20:100 0:200 300:200 1000:0 1000:200; do \
+        cargo run --release --locked -p regent-simulation --bin simulate -- --availability $environment {{ARGS}} || exit; \
+    done
+
 # Prove that the simulation detects broken rules; some minutes.
 simulate-faults:
     cargo test --release --locked -p regent-simulation --test faults -- --include-ignored
@@ -41,13 +47,18 @@ properties ROUNDS="20":
 bench-etcd *ARGS:
     cargo run --release --locked --manifest-path benches/load/Cargo.toml -- {{ARGS}}
 
+# Compare the time to elect a leader with etcd's, on slow disks and networks; needs etcd and strace.
+bench-elections *ARGS:
+    cargo build --release --locked
+    benches/elections --regent target/release/regent {{ARGS}}
+
 # Measure single steps of a write: apply, encode, decode, log.
 bench-micro *ARGS:
     cargo bench --locked -p regent-micro --features jemalloc {{ARGS}}
 
 # Start three nodes and an agent on this machine.
 dev *ARGS:
-    cargo run --release -- dev {{ARGS}}
+    cargo run -- dev {{ARGS}}
 
 # Test the Kubernetes runtime and manifests on a real cluster, and record the result for CI (tests/suite); 10 minutes.
 test-kubernetes:
