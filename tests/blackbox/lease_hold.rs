@@ -406,6 +406,19 @@ async fn pid_namespace_ends_daemons(dev: &Dev) {
     }
     let mut missing = Hold::start(dev, "namespace", &flags, &["/nowhere"]);
     assert_eq!(missing.exit_code().await, 127, "{}", missing.errors());
+    // `timeout` creates a process group. The child of the second program outlives it.
+    let cleans_up =
+        r#"trap 'echo cleaned >> "$OUT"; exit' TERM; echo ready > "$OUT"; while :; do sleep 0.02; done"#;
+    for program in [
+        &["timeout", "600", "sh", "-c", cleans_up][..],
+        &["sh", "-c", r#"setsid sh -c "$0" & wait"#, cleans_up],
+    ] {
+        let mut hold = Hold::start(dev, "namespace", &flags, program);
+        hold.wait_for_output().await;
+        send(hold.pid(), Signal::TERM);
+        hold.exit_code().await;
+        assert!(hold.wait_for_output().await.contains("cleaned"), "{program:?}");
+    }
     let daemon = r#"setsid sh -c 'echo ready > "$OUT"; exec sleep 600' & wait"#;
     let hold = Hold::start(dev, "namespace", &flags, &["sh", "-c", daemon]);
     hold.wait_for_output().await;

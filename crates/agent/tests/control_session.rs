@@ -403,7 +403,7 @@ fn older_base_is_rejected_and_newer_base_is_saved_first() {
     session.frame(0, welcome(&cluster(7)));
     let words = effects(&mut session);
     assert!(
-        words[1].starts_with("reconnect: node 1 has revision base 7, older than 8"),
+        words[1].starts_with("reconnect: node 1 has revision base 7, but the current cluster has 8"),
         "{words:?}"
     );
     assert!(!session.is_up());

@@ -15,13 +15,18 @@ use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixStream};
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::process::{Command, ExitCode, ExitStatus};
+use std::time::Duration;
 
 use anyhow::Context as _;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
-use rustix::process::{Pid, Signal, WaitOptions, getegid, geteuid, set_parent_process_death_signal, wait};
+use nix::sys::signal::{SIGKILL, SIGTERM, kill};
+use rustix::process::{
+    Pid, Signal, WaitOptions, getegid, geteuid, getpid, set_parent_process_death_signal, wait,
+};
 use rustix::thread::{CapabilitySet, capabilities, configure_capability_in_ambient_set, set_capabilities};
 
+use super::plan::LEFTOVER_GRACE_MS;
 use super::{exit_code, signals};
 use crate::output;
 
@@ -87,31 +92,32 @@ fn launch(args: &LaunchArgs) -> anyhow::Result<u8> {
         )?;
     }
     set_parent_process_death_signal(Some(Signal::KILL)).context("cannot set the parent-death signal")?;
-    let mut program = Command::new(&args.program[0]);
-    program.args(&args.program[1..]);
+    let next = |stage| {
+        let args = args.clone();
+        LaunchArgs { stage, ..args }.command()
+    };
     match args.stage {
         Stage::Exec => {
             let watchdog = wait_for_watchdog(&args.socket)?;
-            Ok(report_failure(watchdog, &program.exec()))
+            let error = Command::new(&args.program[0]).args(&args.program[1..]).exec();
+            Ok(report_failure(watchdog, &error))
         }
         Stage::Unshare => {
             signals::survive_forwarded()?;
-            let init = LaunchArgs {
-                stage: Stage::Init,
-                ..args.clone()
-            };
-            Ok(exit_code::for_status(init.command().status()?))
+            Ok(exit_code::for_status(next(Stage::Init).status()?))
         }
         Stage::Init => {
+            // Outside a namespace, `end_leftovers` would kill every process of the user.
+            anyhow::ensure!(
+                getpid().is_init(),
+                "this is not the init process of a PID namespace"
+            );
             mount_proc().context("cannot mount /proc in the PID namespace: omit --pid-namespace")?;
-            let watchdog = wait_for_watchdog(&args.socket)?;
-            match program.spawn() {
-                Ok(program) => {
-                    drop(watchdog);
-                    Ok(reap_until_exit(Pid::from_child(&program))?)
-                }
-                Err(error) => Ok(report_failure(watchdog, &error)),
-            }
+            let program = Pid::from_child(&next(Stage::Exec).spawn()?);
+            signals::relay_to_group(program)?;
+            let code = reap_until_exit(program)?;
+            end_leftovers();
+            Ok(code)
         }
     }
 }
@@ -183,4 +189,15 @@ fn reap_until_exit(program: Pid) -> io::Result<u8> {
             Err(errno) => return Err(errno.into()),
         }
     }
+}
+
+/// Asks all other processes of the namespace to end, and kills them after the grace period.
+fn end_leftovers() {
+    let all = nix::unistd::Pid::from_raw(-1);
+    let _ = kill(all, SIGTERM);
+    std::thread::spawn(move || {
+        std::thread::sleep(Duration::from_millis(LEFTOVER_GRACE_MS));
+        let _ = kill(all, SIGKILL);
+    });
+    while matches!(wait(WaitOptions::empty()), Ok(_) | Err(rustix::io::Errno::INTR)) {}
 }

@@ -15,7 +15,7 @@ const MAX_KILL_LEAD_MS: u64 = 2_000;
 /// holder may already be active.
 const LOST_FRACTION: u64 = 2;
 /// Time for remaining processes of the group to stop after the program has ended.
-const LEFTOVER_GRACE_MS: u64 = 500;
+pub(super) const LEFTOVER_GRACE_MS: u64 = 500;
 
 /// Times of the signals, in milliseconds before the end of the validity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

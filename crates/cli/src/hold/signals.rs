@@ -6,6 +6,7 @@
 use std::io;
 
 use procfs::process::Process;
+use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Returns the signals to forward.
@@ -27,6 +28,26 @@ pub(super) fn survive_forwarded() -> io::Result<()> {
         // The handler stays installed after this is dropped.
         drop(signal(kind)?);
     }
+    Ok(())
+}
+
+/// Passes the forwarded signals on to the process group that `program` leads, if it has created one, as `timeout` and
+/// shells do. Otherwise the program is in the group of this process and gets them directly.
+pub(super) fn relay_to_group(program: Pid) -> io::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_io()
+        .build()?;
+    for kind in forwarded()? {
+        let _entered = runtime.enter();
+        let mut received = signal(kind)?;
+        let relayed = Signal::from_named_raw(kind.as_raw_value()).expect("a standard signal");
+        runtime.spawn(async move {
+            while received.recv().await.is_some() {
+                let _ = kill_process_group(program, relayed);
+            }
+        });
+    }
+    std::thread::spawn(move || runtime.block_on(std::future::pending::<()>()));
     Ok(())
 }
 

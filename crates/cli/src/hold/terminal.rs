@@ -7,6 +7,7 @@
 use std::io::{IsTerminal as _, stdin};
 use std::process::ExitCode;
 
+use nix::sys::signal::{SIGTTOU, SigSet};
 use rustix::process::{Pid, Signal, getpgrp};
 use rustix::termios::{tcgetpgrp, tcsetpgrp};
 
@@ -30,6 +31,8 @@ pub(super) fn pass_to(group: ProcessGroup) -> Option<Pid> {
 
 /// Runs `regent internal terminal`: passes the foreground from this process's group to another.
 pub(crate) fn restore(group: i32) -> ExitCode {
+    // The program may have left another group in the foreground. SIGTTOU would then stop this process.
+    let _ = SigSet::from(SIGTTOU).thread_block();
     let restored = ProcessGroup::new(group).is_some_and(|group| tcsetpgrp(stdin(), group.pid()).is_ok());
     if restored {
         ExitCode::SUCCESS

@@ -200,6 +200,8 @@ async fn force_release_event_contains_caller_and_reason() {
     node.post(&format!("{LEASE}/renew"), json!({ "token": token }))
         .await
         .is_problem(409, "lease_lost");
+    assert_eq!(node.get(LEASE).await.is(200).body["holder"], "first");
+    node.delete(&format!("{LEASE}?now=true")).await.is(200);
     assert_eq!(next.await.unwrap().is(200).body["holder"], "next");
     let too_long = format!("{LEASE}?reason={}", "x".repeat(201));
     assert_eq!(node.delete(&too_long).await.is(400).fields(), ["reason"]);
