@@ -77,7 +77,7 @@ async fn connection_changed(context: &NodeContext, id: NodeId) {
             return;
         }
     }
-    std::future::pending().await
+    std::future::pending::<()>().await;
 }
 
 fn may_campaign(context: &NodeContext) -> bool {

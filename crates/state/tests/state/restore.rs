@@ -159,7 +159,7 @@ fn restore_and_acquire(old: &State, at: u64, above: Revision) -> (State, u64) {
 #[test]
 fn tokens_grow_with_every_sequence_of_restores() {
     let short = told(&[]).state;
-    let long = told(&["prune"; 3_000]).state;
+    let long = told(&vec!["prune"; 3_000]).state;
     for sources in 0..27 {
         let (mut latest, mut highest) = (long.clone(), long.revision().0);
         for (step, source) in (0..).zip([sources % 3, sources / 3 % 3, sources / 9]) {

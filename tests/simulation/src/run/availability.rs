@@ -149,8 +149,9 @@ impl Simulation {
             client.switch_on(self.now, async {});
         }
         self.run_for(CALM_MS)?;
-        self.require_no_alarm()?;
-        self.run_until_all_serve("the first start", START_TIMEOUT_MS)?;
+        let started = self.run_until_all_serve("the first start", START_TIMEOUT_MS);
+        // An alarm explains why the cluster does not serve.
+        self.require_no_alarm().and(started)?;
         let leaderships = self.observer.leaderships.len();
         for agent in 0..AGENT_MACHINES {
             self.agents[agent].0.ttl_ms = millis(LEASE_TTL * environment.ttl_factor());
