@@ -102,7 +102,7 @@ async fn follow(
             match parse(id) {
                 Some(id) => history.watched[at].events.push(Event {
                     id,
-                    content: content.to_owned(),
+                    content: without_timestamps(content),
                 }),
                 None => history.unexpected.push(format!("an event has the id {id}")),
             }
@@ -116,4 +116,13 @@ async fn follow(
 fn parse(id: &str) -> Option<(u64, u64)> {
     let (revision, number) = id.split_once('.')?;
     Some((revision.parse().ok()?, number.parse().ok()?))
+}
+
+/// Replaces the timestamps in the JSON of an event. They change if cluster time is set back after the event.
+fn without_timestamps(json: &str) -> String {
+    let is_timestamp = |text: &str| text.len() == "2025-01-01T00:00:00.000Z".len() && text.ends_with('Z');
+    let parts = json
+        .split('"')
+        .map(|part| if is_timestamp(part) { "" } else { part });
+    parts.collect::<Vec<_>>().join("\"")
 }
