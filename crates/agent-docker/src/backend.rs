@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use bollard::Docker;
 use parking_lot::Mutex;
-use regent_agent::fence::{Fence, FenceError};
-use regent_agent::runtime::direct::DirectConnector;
-use regent_agent::runtime::{RuntimeError, RuntimeEvent};
+use regent_runtime::direct::DirectConnector;
+use regent_runtime::fence::{Fence, FenceError};
+use regent_runtime::{RuntimeError, RuntimeEvent};
 use regent_types::{ClusterId, Token};
 use tokio::sync::{OnceCell, broadcast};
 

@@ -12,7 +12,7 @@ use bollard::query_parameters::{
     ListContainersOptionsBuilder, RemoveContainerOptionsBuilder, StopContainerOptionsBuilder,
 };
 use futures::{StreamExt as _, TryStreamExt as _};
-use regent_agent::runtime::{Exit, Observed, ObservedState, RuntimeError, SessionRef};
+use regent_runtime::{Exit, Observed, ObservedState, RuntimeError, SessionRef};
 use regent_types::{SessionName, Time, Token};
 use tokio::time::Instant;
 

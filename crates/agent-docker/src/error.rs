@@ -1,7 +1,7 @@
 //! Classifies errors of the Docker engine and converts them to [`RuntimeError`].
 
 use bollard::errors::Error;
-use regent_agent::runtime::RuntimeError;
+use regent_runtime::RuntimeError;
 
 /// Returns the HTTP status code if the engine sent a response.
 pub(crate) fn status(error: &Error) -> Option<u16> {

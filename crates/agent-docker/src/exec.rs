@@ -5,10 +5,10 @@ use bollard::container::LogOutput;
 use bollard::exec::{CreateExecOptions, ResizeExecOptions, StartExecOptions, StartExecResults};
 use futures::future::{BoxFuture, FutureExt as _};
 use futures::stream::StreamExt as _;
-use regent_agent::runtime::exec::{
+use regent_runtime::exec::{
     ProgramControl, ProgramOutput, StartedProgram, in_shell, kill, notify_at_end, take_pid,
 };
-use regent_agent::runtime::{Generation, RuntimeError};
+use regent_runtime::{Generation, RuntimeError};
 use regent_types::SessionName;
 use regent_types::exec::{Channel, TerminalSize};
 use regent_types::stream::ExecRequest;

@@ -1,11 +1,11 @@
 //! Tracks running containers so that the exit of each session is reported exactly once.
 //!
-//! The tracker is kept in memory only. After an agent restart, [`Runtime::list`](regent_agent::Runtime::list) returns
+//! The tracker is kept in memory only. After an agent restart, [`Runtime::list`](regent_runtime::Runtime::list) returns
 //! the exits that happened before it, and tracking starts again with the containers found there.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use regent_agent::runtime::{Exit, Generation};
+use regent_runtime::{Exit, Generation};
 use regent_types::SessionName;
 use tokio::time::Instant;
 

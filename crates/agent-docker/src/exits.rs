@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use regent_agent::runtime::{Exit, RuntimeError, RuntimeEvent};
+use regent_runtime::{Exit, RuntimeError, RuntimeEvent};
 use regent_types::SessionName;
 use tokio::time::Instant;
 

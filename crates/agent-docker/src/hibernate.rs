@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use regent_agent::runtime::{HibernateMode, Observed, RuntimeError, SessionRef};
+use regent_runtime::{HibernateMode, Observed, RuntimeError, SessionRef};
 
 use crate::backend::Backend;
 use crate::containers::{ContainerPhase, SessionContainer};

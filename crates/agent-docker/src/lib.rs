@@ -14,7 +14,7 @@
 //! # Fencing
 //!
 //! Container labels are immutable, so the fencing token is kept in a file. The replicas of an agent run on one host and
-//! share that file ([`regent_agent::fence`]). A new leader raises the token before its first action, and every action
+//! share that file ([`regent_runtime::fence`]). A new leader raises the token before its first action, and every action
 //! checks it first. Container names contain session and generation, and the engine rejects duplicate names, so two
 //! leaders cannot start the same generation twice.
 //!

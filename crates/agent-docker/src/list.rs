@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use regent_agent::runtime::{Exit, Observed, ObservedState, RuntimeError};
+use regent_runtime::{Exit, Observed, ObservedState, RuntimeError};
 use regent_types::SessionName;
 
 use crate::backend::Backend;

@@ -3,8 +3,8 @@
 use bollard::container::LogOutput;
 use bollard::query_parameters::LogsOptionsBuilder;
 use futures::stream::StreamExt as _;
-use regent_agent::runtime::exec::LogStream;
-use regent_agent::runtime::{Generation, RuntimeError};
+use regent_runtime::exec::LogStream;
+use regent_runtime::{Generation, RuntimeError};
 use regent_types::stream::LogRequest;
 use regent_types::{LogTime, SessionName};
 

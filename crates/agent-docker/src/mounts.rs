@@ -8,7 +8,7 @@ use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Component, Path, PathBuf};
 
 use bollard::models::{Mount, MountType, MountVolumeOptions};
-use regent_agent::runtime::{SessionRef, StartSpec};
+use regent_runtime::{SessionRef, StartSpec};
 use regent_types::template::ManifestMount;
 
 use crate::names::{Scope, VolumePurpose};

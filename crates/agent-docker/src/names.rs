@@ -7,8 +7,8 @@
 use std::collections::HashMap;
 
 use bollard::models::ContainerInspectResponse;
-use regent_agent::names::{MAX_LABEL, dns_label};
-use regent_agent::runtime::{Generation, HibernateMode, SessionRef, StartSpec};
+use regent_runtime::names::{MAX_LABEL, dns_label};
+use regent_runtime::{Generation, HibernateMode, SessionRef, StartSpec};
 use regent_types::{AgentId, ClusterId, SessionName, Token, UserName};
 use serde::{Deserialize, Serialize};
 

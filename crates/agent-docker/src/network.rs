@@ -9,7 +9,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use bollard::models::{EndpointSettings, NetworkConnectRequest, NetworkCreateRequest};
 use bollard::query_parameters::ListNetworksOptionsBuilder;
-use regent_agent::runtime::RuntimeError;
+use regent_runtime::RuntimeError;
 
 use crate::backend::Backend;
 use crate::error::{engine_error, is_conflict, is_missing, message, status};

@@ -8,8 +8,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use bollard::models::ContainerInspectResponse;
-use regent_agent::runtime::direct::DirectError;
-use regent_agent::runtime::{Generation, RuntimeError};
+use regent_runtime::direct::DirectError;
+use regent_runtime::{Generation, RuntimeError};
 use regent_types::SessionName;
 use regent_types::stream::PortTarget;
 use tokio::net::TcpStream;

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bollard::models::{ContainerStateStatusEnum, HealthStatusEnum};
-use regent_agent::runtime::RuntimeError;
+use regent_runtime::RuntimeError;
 use tokio::io::AsyncReadExt as _;
 use tokio::time::Instant;
 

@@ -6,13 +6,14 @@ use std::sync::Arc;
 use bollard::{API_DEFAULT_VERSION, Docker};
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt as _};
-use regent_agent::fence::Fence;
-use regent_agent::runtime::exec::{LogStream, StartedProgram};
-use regent_agent::runtime::{
+use regent_runtime::exec::{LogStream, StartedProgram};
+use regent_runtime::fence::Fence;
+use regent_runtime::{
     Generation, Observed, Runtime, RuntimeError, RuntimeEvent, RuntimeKind, SessionRef, StartSpec, Stop,
     TemplateKind,
 };
 use regent_stream::BoxedDuplex;
+use regent_types::agent::Isolation;
 use regent_types::stream::{ExecRequest, LogRequest, PortTarget};
 use regent_types::{ClusterId, SessionName, Token};
 use tokio::sync::broadcast;
@@ -137,6 +138,10 @@ fn connect_error(host: &str, source: bollard::errors::Error) -> RuntimeError {
 impl Runtime for DockerRuntime {
     fn kind(&self) -> RuntimeKind {
         RuntimeKind::Docker
+    }
+
+    fn isolation(&self) -> Isolation {
+        Isolation::Container
     }
 
     fn runtime_id(&self) -> &str {

@@ -12,7 +12,7 @@ use bollard::models::{
     ContainerCreateBody, EndpointSettings, HostConfig, HostConfigLogConfig, Mount, NetworkingConfig,
     PortBinding, RestartPolicy, RestartPolicyNameEnum,
 };
-use regent_agent::runtime::{HibernateMode, StartSpec};
+use regent_runtime::{HibernateMode, StartSpec};
 use regent_types::template::ManifestPort;
 
 use crate::mounts::{Volumes, mounts};
@@ -224,7 +224,7 @@ mod tests {
     use std::time::Duration;
 
     use bollard::models::MountType;
-    use regent_agent::runtime::{ContainerSpec, PortSpec};
+    use regent_runtime::{ContainerSpec, PortSpec};
     use regent_types::template::{ManifestMount, ManifestSecurity};
     use regent_types::{AgentId, ClusterId, SessionName, TemplateName, Token, UserName};
 
@@ -232,6 +232,7 @@ mod tests {
 
     fn spec() -> StartSpec {
         StartSpec {
+            network: regent_types::template::Network::Outbound,
             session: SessionName::new("alice-web-1").unwrap(),
             generation: 3,
             token: Token(7),

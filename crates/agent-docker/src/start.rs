@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use bollard::query_parameters::CreateContainerOptionsBuilder;
-use regent_agent::runtime::{Observed, RuntimeError, RuntimeEvent, SessionRef, StartSpec};
+use regent_runtime::{Observed, RuntimeError, RuntimeEvent, SessionRef, StartSpec};
 use tokio::time::Instant;
 
 use crate::backend::{Backend, POLL_INTERVAL};

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use bollard::models::Volume;
-use regent_agent::runtime::{Generation, RuntimeError, SessionRef, Stop};
+use regent_runtime::{Generation, RuntimeError, SessionRef, Stop};
 use regent_types::SessionName;
 
 use crate::backend::Backend;

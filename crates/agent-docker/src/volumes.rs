@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use bollard::models::{Volume, VolumeCreateRequest};
 use bollard::query_parameters::{ListVolumesOptionsBuilder, RemoveVolumeOptions};
-use regent_agent::runtime::RuntimeError;
+use regent_runtime::RuntimeError;
 use regent_types::SessionName;
 
 use crate::backend::Backend;

@@ -14,7 +14,7 @@ use kube::api::{
 use kube::config::{Config, KubeConfigOptions, Kubeconfig};
 use kube::core::Status;
 use kube::{Client, Resource};
-use regent_agent::runtime::RuntimeError;
+use regent_runtime::RuntimeError;
 use serde::Deserialize as _;
 use serde_json::Value;
 use tokio::io::DuplexStream;

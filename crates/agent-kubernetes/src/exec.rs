@@ -5,11 +5,11 @@ use futures::future::{BoxFuture, FutureExt as _, Shared};
 use futures::stream::{self, StreamExt as _};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Status;
 use kube::api::{AttachParams, AttachedProcess, TerminalSize as KubernetesSize};
-use regent_agent::runtime::exec::{
+use regent_runtime::exec::{
     CANNOT_EXECUTE, NOT_FOUND, ProgramControl, ProgramExit, ProgramOutput, StartedProgram, in_shell, kill,
     output_of, take_pid,
 };
-use regent_agent::runtime::{Generation, RuntimeError};
+use regent_runtime::{Generation, RuntimeError};
 use regent_types::SessionName;
 use regent_types::exec::{Channel, TerminalSize};
 use regent_types::stream::ExecRequest;

@@ -12,9 +12,9 @@ use std::path::PathBuf;
 
 use kube::ResourceExt;
 use kube::api::DynamicObject;
-use regent_agent::fence::FenceError;
-use regent_agent::names::{MAX_LABEL, dns_label};
-use regent_agent::runtime::RuntimeError;
+use regent_runtime::RuntimeError;
+use regent_runtime::fence::FenceError;
+use regent_runtime::names::{MAX_LABEL, dns_label};
 use regent_types::{AgentId, Token};
 use serde_json::json;
 

@@ -8,8 +8,8 @@
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::ResourceExt;
 use kube::api::{DeleteParams, DynamicObject, Preconditions};
-use regent_agent::fence::FenceError;
-use regent_agent::runtime::RuntimeError;
+use regent_runtime::RuntimeError;
+use regent_runtime::fence::FenceError;
 use regent_types::Token;
 use serde_json::{Value, json};
 

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use regent_agent::runtime::{Observed, ObservedState, RuntimeError, SessionRef};
+use regent_runtime::{Observed, ObservedState, RuntimeError, SessionRef};
 use tokio::time::Instant;
 
 use crate::backend::Backend;

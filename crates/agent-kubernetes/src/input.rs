@@ -10,7 +10,7 @@
 
 use std::io;
 
-use regent_agent::runtime::exec::script;
+use regent_runtime::exec::script;
 use tokio::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, DuplexStream};
 
 /// Size of the largest part. The shell starts a program for each part, so small parts are slow.

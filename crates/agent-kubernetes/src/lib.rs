@@ -22,7 +22,7 @@
 //! # Fencing
 //!
 //! A `ConfigMap` stores the highest fencing token. A new leader raises it before its first action, and every action
-//! reads it first and rejects an older token. [`take_over`](regent_agent::Runtime::take_over) then writes the new token
+//! reads it first and rejects an older token. [`take_over`](regent_runtime::Runtime::take_over) then writes the new token
 //! to every object. Existing objects are changed and deleted only at the resource version that was read, and only if
 //! their token is not newer. If a former leader read the `ConfigMap` before the takeover, the API server therefore
 //! rejects its write, because the object has a newer version.

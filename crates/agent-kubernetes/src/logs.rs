@@ -3,9 +3,9 @@
 use futures::io::AsyncBufReadExt as _;
 use futures::stream::{self, StreamExt as _};
 use kube::api::LogParams;
-use regent_agent::runtime::exec::LogStream;
-use regent_agent::runtime::{Generation, RuntimeError};
-use regent_agent::saved_logs::{MAX_SAVED_LINES, SavedLogs};
+use regent_runtime::exec::LogStream;
+use regent_runtime::saved_logs::{MAX_SAVED_LINES, SavedLogs};
+use regent_runtime::{Generation, RuntimeError};
 use regent_types::stream::LogRequest;
 use regent_types::{LogTime, SessionName};
 

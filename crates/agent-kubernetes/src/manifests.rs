@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use regent_agent::runtime::StartSpec;
+use regent_runtime::StartSpec;
 use serde_json::{Value, json};
 
 use crate::names::{Scope, annotation, label};
@@ -163,7 +163,7 @@ mod tests {
 
     use k8s_openapi::api::apps::v1::Deployment;
     use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Service};
-    use regent_agent::runtime::PortSpec;
+    use regent_runtime::PortSpec;
     use regent_types::template::{ManifestPort, ManifestToleration};
     use regent_types::{AgentId, ClusterId, Token};
     use serde::Serialize;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use kube::api::{ApiResource, DynamicObject};
 use kube::runtime::watcher::Event;
-use regent_agent::runtime::{Exit, Generation, RuntimeEvent};
+use regent_runtime::{Exit, Generation, RuntimeEvent};
 use regent_types::{SessionName, Token};
 use tokio::time::Instant;
 

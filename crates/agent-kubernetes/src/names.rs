@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use regent_agent::names::{MAX_LABEL, dns_label};
+use regent_runtime::names::{MAX_LABEL, dns_label};
 use regent_types::{AgentId, ClusterId, SessionName, TemplateName, Token};
 use sha2::{Digest, Sha256};
 

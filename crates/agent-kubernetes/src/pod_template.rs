@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use regent_agent::names::{MAX_LABEL, dns_label};
-use regent_agent::runtime::StartSpec;
+use regent_runtime::StartSpec;
+use regent_runtime::names::{MAX_LABEL, dns_label};
 use serde_json::{Value, json};
 
 use crate::names::{CONTAINER, HOME_VOLUME};

@@ -5,7 +5,7 @@
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt;
 use kube::api::DynamicObject;
-use regent_agent::runtime::{Exit, Generation};
+use regent_runtime::{Exit, Generation};
 use serde::Deserialize;
 use serde_json::Value;
 

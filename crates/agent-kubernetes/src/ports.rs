@@ -5,7 +5,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use regent_agent::runtime::{Generation, ObservedState, RuntimeError};
+use regent_runtime::{Generation, ObservedState, RuntimeError};
 use regent_stream::BoxedDuplex;
 use regent_types::SessionName;
 use regent_types::stream::PortTarget;

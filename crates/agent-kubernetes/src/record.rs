@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use kube::ResourceExt as _;
 use kube::api::DynamicObject;
-use regent_agent::runtime::{Exit, Generation, RuntimeError};
+use regent_runtime::{Exit, Generation, RuntimeError};
 use regent_types::{SessionName, Token};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};

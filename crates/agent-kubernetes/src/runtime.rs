@@ -4,12 +4,13 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt};
-use regent_agent::runtime::exec::{LogStream, StartedProgram};
-use regent_agent::runtime::{
+use regent_runtime::exec::{LogStream, StartedProgram};
+use regent_runtime::{
     Generation, Observed, Runtime, RuntimeError, RuntimeEvent, RuntimeKind, SessionRef, StartSpec, Stop,
     TemplateKind,
 };
 use regent_stream::BoxedDuplex;
+use regent_types::agent::Isolation;
 use regent_types::stream::{ExecRequest, LogRequest, PortTarget};
 use regent_types::{ClusterId, SessionName, Token};
 use tokio::sync::broadcast;
@@ -57,6 +58,10 @@ impl KubernetesRuntime {
 impl Runtime for KubernetesRuntime {
     fn kind(&self) -> RuntimeKind {
         RuntimeKind::Kubernetes
+    }
+
+    fn isolation(&self) -> Isolation {
+        Isolation::Container
     }
 
     fn runtime_id(&self) -> &str {

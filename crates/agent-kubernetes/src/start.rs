@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use kube::ResourceExt;
 use kube::api::DynamicObject;
-use regent_agent::runtime::{Observed, RuntimeError, SessionRef, StartSpec, Stop};
+use regent_runtime::{Observed, RuntimeError, SessionRef, StartSpec, Stop};
 use regent_types::Token;
 use serde_json::{Value, json};
 use tokio::time::Instant;

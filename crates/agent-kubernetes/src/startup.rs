@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use regent_agent::runtime::{RuntimeError, RuntimeEvent, SessionRef};
+use regent_runtime::{RuntimeError, RuntimeEvent, SessionRef};
 use regent_types::SessionName;
 use tokio::time::Instant;
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use kube::ResourceExt;
 use kube::api::{DeleteParams, DynamicObject, Preconditions};
-use regent_agent::runtime::{RuntimeError, SessionRef, Stop};
+use regent_runtime::{RuntimeError, SessionRef, Stop};
 use tokio::time::Instant;
 
 use crate::backend::{Backend, ChangeWaiter};

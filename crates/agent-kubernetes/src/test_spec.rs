@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use regent_agent::runtime::{ContainerSpec, StartSpec};
+use regent_runtime::{ContainerSpec, StartSpec};
 use regent_types::{AgentId, SessionName, TemplateName, Token, UserName};
 
 use crate::options::KubernetesOptions;
@@ -31,6 +31,7 @@ pub(crate) fn spec() -> StartSpec {
         memory_bytes: Some(64 << 20),
         persistent_home: false,
         port: None,
+        network: regent_types::template::Network::Outbound,
         hibernate: None,
         container: ContainerSpec::default(),
         metadata: BTreeMap::from([("colour".to_owned(), "blue".to_owned())]),

@@ -3,7 +3,7 @@
 //! A session that exited or is being stopped keeps that phase: no transition here brings it back.
 
 use kube::api::DynamicObject;
-use regent_agent::runtime::{Generation, RuntimeError, SessionRef};
+use regent_runtime::{Generation, RuntimeError, SessionRef};
 use regent_types::{SessionName, Token};
 
 use crate::backend::Backend;

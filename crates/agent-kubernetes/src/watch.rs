@@ -13,7 +13,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use kube::runtime::WatchStreamExt as _;
 use kube::runtime::watcher::{self, Event, watcher};
-use regent_agent::runtime::{Exit, Generation, RuntimeError, RuntimeEvent, SessionRef};
+use regent_runtime::{Exit, Generation, RuntimeError, RuntimeEvent, SessionRef};
 use regent_types::SessionName;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use kube::ResourceExt;
 use kube::api::DynamicObject;
-use regent_agent::runtime::{Exit, Generation, Observed, ObservedState, RuntimeError};
+use regent_runtime::{Exit, Generation, Observed, ObservedState, RuntimeError};
 use regent_types::SessionName;
 
 use crate::names::label;

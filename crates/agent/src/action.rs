@@ -11,7 +11,7 @@ use regent_types::{AgentId, Cpu, Memory, SessionName, TemplateName, Token, UserI
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::runtime::{
+use regent_runtime::{
     ContainerSpec, Generation, HibernateMode, Observed, PortSpec, SessionRef, StartSpec, Stop,
 };
 
@@ -211,6 +211,7 @@ fn start(agent: &AgentId, payload: StartPayload, token: Token) -> Result<StartSp
             container_port: Some(port.container_port).filter(|&port| port > 0),
             ready_within: READY_TIMEOUT,
         }),
+        network: spec.network,
         hibernate: spec.hibernate.map(|mode| match mode {
             template::HibernateMode::Pause => HibernateMode::Pause,
             template::HibernateMode::Restart => HibernateMode::Restart,

@@ -5,7 +5,7 @@ use regent_client::{Error as ClientError, WebSocketError};
 use regent_types::ClusterId;
 
 use crate::connection::Connection;
-use crate::runtime::{Observed, RuntimeError};
+use regent_runtime::{Observed, RuntimeError};
 
 /// A running connection attempt.
 pub(crate) type ConnectAttempt = BoxFuture<'static, Result<NewConnection, ConnectError>>;

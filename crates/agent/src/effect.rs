@@ -6,7 +6,7 @@ use regent_types::frame::{AgentFrame, CommandFrame, StreamOpenFrame};
 
 use crate::journal::RunKey;
 use crate::membership::ClusterIdentity;
-use crate::runtime::SessionRef;
+use regent_runtime::SessionRef;
 
 /// An effect to carry out.
 #[derive(Debug, Clone, PartialEq)]

@@ -6,7 +6,7 @@ use regent_client::Error as ClientError;
 
 use crate::effect::Fatal;
 use crate::executor::ExecutorError;
-use crate::runtime::RuntimeError;
+use regent_runtime::RuntimeError;
 
 /// Reason why the agent exited.
 #[derive(Debug, thiserror::Error)]

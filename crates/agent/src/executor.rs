@@ -24,14 +24,14 @@ use regent_types::{AgentId, Token};
 
 use crate::action::{Action, CommandScope, result_of};
 use crate::clock::unix_ms;
-use crate::fence::{Fence, FenceError};
 use crate::journal::{Intent, Journal, Outcome, RunKey};
 use crate::logs::SessionLogs;
 use crate::permit::{NotPermitted, Permit};
 use crate::reconcile;
 use crate::runs::key_of;
-use crate::runtime::{Observed, Runtime, RuntimeError, SessionRef, Stop};
-use crate::saved_logs::SavedLogs;
+use regent_runtime::fence::{Fence, FenceError};
+use regent_runtime::saved_logs::SavedLogs;
+use regent_runtime::{Observed, Runtime, RuntimeError, SessionRef, Stop, run_blocking};
 
 /// Maximum duration of an action, also if the control plane sets no deadline. Later commands for the session
 /// wait for it, and an engine may never answer.
@@ -341,14 +341,6 @@ fn not_permitted(error: &NotPermitted) -> Outcome {
         error: error.to_string(),
         retryable: true,
     }
-}
-
-/// Runs blocking work on a thread of tokio's blocking pool, within the current span.
-pub(crate) async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    let span = tracing::Span::current();
-    tokio::task::spawn_blocking(move || span.in_scope(work))
-        .await
-        .expect("blocking work does not panic and ends before the tokio runtime")
 }
 
 /// Joins the messages of an error and all its causes.

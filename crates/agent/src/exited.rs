@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use regent_types::SessionName;
 
 use crate::clock::Millis;
-use crate::runtime::{Exit, Generation};
+use regent_runtime::{Exit, Generation};
 
 /// Maximum number of tracked sessions. The next `hello` reports the others.
 const MAX_TRACKED: usize = 4096;

@@ -7,24 +7,21 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::fence;
-use crate::files::from_json;
 use crate::journal::Entry;
 use crate::membership::ClusterIdentity;
-use crate::runtime::process::{ExitRecord, LaunchRecord, ProcessRecord};
+use regent_runtime::fence;
+use regent_runtime::files::from_json;
 
 /// Decodes a file. The first byte selects its type, the rest is its content.
 pub fn file(bytes: &[u8]) {
     let Some((kind, content)) = bytes.split_first() else {
         return;
     };
-    match kind % 6 {
+    match kind % 4 {
         0 => check_round_trip::<fence::FenceRecord>(content),
         1 => check_round_trip::<Entry>(content),
         2 => check_round_trip::<ClusterIdentity>(content),
-        3 => check_round_trip::<LaunchRecord>(content),
-        4 => check_round_trip::<ProcessRecord>(content),
-        _ => check_round_trip::<ExitRecord>(content),
+        _ => check_round_trip::<regent_runtime::StartSpec>(content),
     }
 }
 
@@ -48,14 +45,13 @@ fn check_round_trip<T: Serialize + DeserializeOwned + Debug>(content: &[u8]) {
 /// Returns valid files as a seed corpus.
 #[must_use]
 pub fn files() -> Vec<Vec<u8>> {
-    let id = serde_json::json!("1:2");
     let spec = serde_json::json!({
         "session": "alice-demo-1", "generation": 1, "token": 3, "agent": "a", "user": "alice", "template": "demo",
         "image": null, "command": "sleep", "args": ["1"], "env": {"A": "b"}, "cpu_milli": 100, "memory_bytes": null,
         "persistent_home": false, "port": {"container_port": 80, "ready_within": {"secs": 1, "nanos": 0}},
         "hibernate": "stop", "metadata": {},
     });
-    let files: [(u8, Value); 7] = [
+    let files: [(u8, Value); 5] = [
         (0, serde_json::json!({ "token": 7 })),
         (
             1,
@@ -74,21 +70,7 @@ pub fn files() -> Vec<Vec<u8>> {
             }),
         ),
         (2, serde_json::json!({ "clusterId": "c", "base": 7 })),
-        (
-            3,
-            serde_json::json!({
-                "spec": spec, "folder": "/f", "home": "/h", "program": "/bin/sleep", "args": [], "env": {}, "port": 1,
-                "log_bytes": 9, "lifeline": id, "cgroup": null,
-            }),
-        ),
-        (
-            4,
-            serde_json::json!({ "shim": id, "program": id, "boot": "b", "started_at_ms": 1, "limits": {} }),
-        ),
-        (
-            5,
-            serde_json::json!({ "program": id, "exit": { "how": "code", "value": 1 }, "at_ms": 1 }),
-        ),
+        (3, spec),
     ];
     files
         .iter()

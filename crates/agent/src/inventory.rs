@@ -13,7 +13,7 @@ use crate::clock::Millis;
 use crate::exited::ExitedSessions;
 use crate::logs::LAST_OUTPUT;
 use crate::report;
-use crate::runtime::{Exit, Generation, Observed, ObservedState};
+use regent_runtime::{Exit, Generation, Observed, ObservedState};
 
 /// Sessions of this agent.
 #[derive(Debug, Default)]

@@ -6,11 +6,10 @@
 //!   `leadership` (leader election between replicas), `membership` (cluster of the data folder), `runs`
 //!   (queued, running and finished commands), `inventory` and `exited` (sessions of this agent), `liveness`
 //!   (heartbeats and timeouts) and `report` (frames for the control plane).
-//! - [`executor`] executes commands while the [`permit`] is valid: it checks the [`fence`], records the
-//!   intent in the [`journal`], runs the [`action`] on the [`runtime`] and records the outcome.
+//! - [`executor`] executes commands while the [`permit`] is valid: it checks the fence, records the
+//!   intent in the [`journal`], runs the [`action`] on the [runtime](regent_runtime) and records the outcome.
 //! - [`reconcile`] finds out after a crash which actions had completed.
 //! - `streams` connects clients to ports, `logs` and `programs` of sessions.
-//! - [`runtime`] is the interface to the backend that runs sessions, and contains the process runtime.
 //!
 //! Sessions outlive the agent, which may be killed and restarted at any time.
 
@@ -22,27 +21,21 @@ mod effect;
 mod error;
 pub mod executor;
 mod exited;
-pub mod fence;
-pub mod files;
 #[doc(hidden)]
 pub mod fuzzing;
 mod inventory;
 pub mod journal;
 mod leadership;
-pub mod lifeline;
 mod liveness;
 mod logs;
 mod membership;
 mod memory_limit;
-pub mod names;
 mod options;
 pub mod permit;
 mod programs;
 pub mod reconcile;
 mod report;
 mod runs;
-pub mod runtime;
-pub mod saved_logs;
 mod service;
 pub mod session;
 mod shutdown;
@@ -51,6 +44,5 @@ mod streams;
 pub use error::Error;
 pub use membership::cluster_of;
 pub use options::{LEASE_TTL, Options, machine_capacity};
-pub use runtime::{Runtime, RuntimeKind};
 pub use service::run;
 pub use shutdown::stop_sessions;

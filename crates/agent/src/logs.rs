@@ -11,9 +11,9 @@ use regent_types::{LogTime, SessionName};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::runtime::exec::LogStream;
-use crate::runtime::{Exit, Generation, Observed, ObservedState, Runtime, RuntimeError};
-use crate::saved_logs::{MAX_SAVED_BYTES, MAX_SAVED_LINES, SavedLogs, last_lines};
+use regent_runtime::exec::LogStream;
+use regent_runtime::saved_logs::{MAX_SAVED_BYTES, MAX_SAVED_LINES, SavedLogs, last_lines};
+use regent_runtime::{Exit, Generation, Observed, ObservedState, Runtime, RuntimeError};
 
 /// Timeout for opening the log of a session that is being stopped.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);

@@ -13,7 +13,7 @@ use regent_types::{AgentId, Cpu, LeaseName, Memory, ReplicaName};
 
 use crate::leadership::Candidacy;
 use crate::memory_limit::memory_limit;
-use crate::runtime::RuntimeKind;
+use regent_runtime::RuntimeKind;
 
 /// Default TTL of a replica's lease. Long enough to survive a leader election of the control plane with two
 /// keepalives, and short enough to replace a dead replica quickly.

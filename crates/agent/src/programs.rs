@@ -14,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-use crate::runtime::exec::{ProgramControl, ProgramExit, ProgramOutput, StartedProgram};
+use regent_runtime::exec::{ProgramControl, ProgramExit, ProgramOutput, StartedProgram};
 
 /// Exit code if the agent or the engine failed.
 const AGENT_FAILED: i32 = 125;

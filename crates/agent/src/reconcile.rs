@@ -11,7 +11,7 @@ use regent_types::SessionName;
 
 use crate::action::{ActionKind, result_of};
 use crate::journal::{Intent, Outcome};
-use crate::runtime::{Observed, ObservedState};
+use regent_runtime::{Observed, ObservedState};
 
 /// Returns the outcome of an interrupted action if `found`, the list of all sessions, shows that it
 /// completed.
@@ -40,7 +40,7 @@ mod tests {
     use regent_types::Token;
 
     use super::*;
-    use crate::runtime::Exit;
+    use regent_runtime::Exit;
 
     fn intent(action: &str, generation: u64) -> Intent {
         Intent {

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::action;
 use crate::journal::{Outcome, RunKey};
 use crate::logs::LAST_OUTPUT;
-use crate::runtime::{Exit, Generation, Observed, ObservedState};
+use regent_runtime::{Exit, Generation, Observed, ObservedState};
 
 /// Returns the frame that reports the outcome of a run.
 pub(crate) fn outcome(key: RunKey, outcome: Outcome) -> AgentFrame {

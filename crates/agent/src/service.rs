@@ -29,16 +29,17 @@ use crate::action::CommandScope;
 use crate::attempt::{ConnectAttempt, ConnectError, NewConnection};
 use crate::connection::{Connection, ConnectionEvent, NodeAddress};
 use crate::error::Error;
-use crate::executor::{Executor, Recovered, Takeover, error_chain, run_blocking};
-use crate::files;
+use crate::executor::{Executor, Recovered, Takeover, error_chain};
 use crate::journal::Outcome;
 use crate::membership::cluster_file;
 use crate::options::Options;
 use crate::permit::Permit;
-use crate::runtime::{Exit, Generation, Observed, ObservedState, Runtime, RuntimeEvent};
 use crate::session::{ClusterIdentity, ControlSession, Effect, Fatal, InitialState};
 use crate::shutdown;
 use crate::streams::SessionStreams;
+use regent_runtime::files;
+use regent_runtime::run_blocking;
+use regent_runtime::{Exit, Generation, Observed, ObservedState, Runtime, RuntimeEvent};
 
 /// Upper bound of the first reconnect delay.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
@@ -341,6 +342,7 @@ impl AgentService {
             metadata: serde_json::json!({
                 "version": env!("CARGO_PKG_VERSION"),
                 "runtime": self.runtime.kind(),
+                "isolation": self.runtime.isolation(),
                 "runs": self.runtime.template_kinds(),
             }),
         }

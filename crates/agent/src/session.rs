@@ -34,7 +34,7 @@ use crate::membership::{self, ClusterCheck};
 use crate::report;
 pub use crate::runs::{MAX_PARALLEL, MAX_QUEUED, MAX_REMEMBERED, key_of};
 use crate::runs::{RunStatus, RunTable};
-use crate::runtime::{Exit, Generation, Observed, SessionRef};
+use regent_runtime::{Exit, Generation, Observed, SessionRef};
 
 /// Minimum interval between progress reports of one command.
 const PROGRESS_INTERVAL: Millis = 1_000;
@@ -601,7 +601,7 @@ impl ControlSession {
 /// Returns the outcome of a command with an outdated fencing token.
 fn stale_token(asked: Token, highest: Token) -> Outcome {
     Outcome::Failed {
-        error: crate::fence::FenceError::Fenced { asked, highest }.to_string(),
+        error: regent_runtime::fence::FenceError::Fenced { asked, highest }.to_string(),
         retryable: false,
     }
 }

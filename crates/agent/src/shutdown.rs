@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use regent_types::Token;
 
-use crate::runtime::{Runtime, SessionRef, Stop};
+use regent_runtime::{Runtime, SessionRef, Stop};
 
 /// Grace period of each session before it is killed.
 const STOP_GRACE: Duration = Duration::from_secs(2);

@@ -24,8 +24,8 @@ use crate::connection::NodeAddress;
 use crate::executor::error_chain;
 use crate::logs::SessionLogs;
 use crate::programs;
-use crate::runtime::exec::{self, LogStream, StartedProgram};
-use crate::runtime::{Runtime, RuntimeError};
+use regent_runtime::exec::{self, LogStream, StartedProgram};
+use regent_runtime::{Runtime, RuntimeError};
 
 /// Concurrent streams of an agent. Each takes two file descriptors.
 const MAX_STREAMS: usize = 8_192;

@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 
 use regent_agent::journal::{Outcome, RunKey};
-use regent_agent::runtime::{Exit, Observed, ObservedState};
 use regent_agent::session::{
     ClusterIdentity, ControlSession, EXITED_SESSION_RETENTION, Effect, Fatal, InitialState, MAX_PARALLEL,
     MAX_QUEUED, MAX_REMEMBERED,
 };
+use regent_runtime::{Exit, Observed, ObservedState};
 use regent_types::frame::{AgentFrame, CommandFrame, Reason, ServerFrame, Welcome};
 use regent_types::session::SessionState;
 use regent_types::{ClusterId, CommandId, Epoch, NodeId, SessionName, Token};

@@ -9,7 +9,7 @@ use std::process::{Command, ExitCode};
 use std::task::Poll;
 
 use anyhow::Context as _;
-use regent_agent::runtime::process::own_executable;
+use regent_agent_process::own_executable;
 use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, kill_process, wait};
 use tokio::signal::unix::{SignalKind, signal};
 

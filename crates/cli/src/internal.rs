@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Subcommand;
-use regent_agent::lifeline::{Lifeline, ProcessId};
-use regent_agent::runtime::process::{demo, exec, shim};
+use regent_agent_process::{demo, exec, shim};
+use regent_runtime::lifeline::{Lifeline, ProcessId};
 
 use crate::hold::{launcher, terminal, watchdog};
 use crate::output;

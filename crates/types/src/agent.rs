@@ -32,6 +32,30 @@ pub enum SchedulingState {
     Draining,
 }
 
+/// Separation of an agent's sessions from each other and from the agent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "lowercase")]
+pub enum Isolation {
+    /// All sessions run as the agent's user. Only for users who trust each other.
+    None,
+    /// Each session runs in Linux namespaces of its own.
+    Sandbox,
+    /// Each session is a container or a pod.
+    Container,
+}
+
+impl Isolation {
+    /// Returns the name used by the API and the command line.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::None => "none",
+            Self::Sandbox => "sandbox",
+            Self::Container => "container",
+        }
+    }
+}
+
 /// Capacity of an agent. A resource without a limit is not considered when sessions are placed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

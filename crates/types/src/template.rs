@@ -93,7 +93,10 @@ pub struct ManifestSpec {
     /// Method of hibernation [default: `pause` for processes, `restart` for containers and pods].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hibernate: Option<HibernateMode>,
-    /// Security settings of containers. Ignored for processes.
+    /// Connections that sessions may open [default: `outbound`]. Agents without isolation reject `none`.
+    #[serde(default, skip_serializing_if = "Network::is_default")]
+    pub network: Network,
+    /// Security settings of containers. Ignored for processes, except that they reject `runtime`.
     #[serde(default, skip_serializing_if = "ManifestSecurity::is_default")]
     pub security: ManifestSecurity,
     /// Kubernetes only: labels that the node of the pod must have.
@@ -116,6 +119,25 @@ pub enum HibernateMode {
     Pause,
     /// Stops the program and starts it again later. Data in memory is lost.
     Restart,
+}
+
+/// Connections that a session may open: `outbound` or `none`. Its ports open through Regent in both cases.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "lowercase")]
+pub enum Network {
+    /// The session can connect to other machines.
+    #[default]
+    Outbound,
+    /// The session can connect only to itself.
+    None,
+}
+
+impl Network {
+    #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+    fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// A port of a template.
@@ -179,6 +201,10 @@ pub struct ManifestSecurity {
     /// Linux capabilities to keep, such as `NET_BIND_SERVICE`. All others are dropped.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub capabilities: Vec<String>,
+    /// Container runtime, such as `runsc` for gVisor: Docker's `--runtime`, or `runtimeClassName` on Kubernetes
+    /// [default: that of the engine].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub runtime: Option<String>,
 }
 
 impl ManifestSecurity {

@@ -6,11 +6,9 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
-use regent_agent::runtime::{
-    ContainerSpec, Exit, Observed, PortSpec, Runtime, RuntimeEvent, StartSpec, Stop,
-};
 use regent_agent_docker::{DockerOptions, DockerRuntime};
 use regent_harness::docker::Engine;
+use regent_runtime::{ContainerSpec, Exit, Observed, PortSpec, Runtime, RuntimeEvent, StartSpec, Stop};
 use regent_types::template::ManifestPort;
 use regent_types::{AgentId, ClusterId, SessionName, TemplateName, Token, UserName};
 
@@ -115,6 +113,7 @@ pub(crate) fn spec(agent: &AgentId, session: &str, script: &str) -> StartSpec {
         memory_bytes: None,
         persistent_home: false,
         port: None,
+        network: regent_types::template::Network::Outbound,
         hibernate: None,
         container: ContainerSpec::default(),
         metadata: BTreeMap::from([("colour".to_owned(), "blue".to_owned())]),

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use regent_agent::runtime::{Exit, ObservedState, Runtime as _, RuntimeError, StartSpec, Stop};
 use regent_agent_docker::DockerRuntime;
+use regent_runtime::{Exit, ObservedState, Runtime as _, RuntimeError, StartSpec, Stop};
 use regent_types::{ClusterId, Token};
 
 use crate::agent::{SLEEP, TestAgent, next_exit, spec, stop};

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use regent_agent::runtime::{Exit, ObservedState, Runtime as _, RuntimeEvent, StartSpec, Stop};
 use regent_agent_docker::{DockerOptions, DockerRuntime};
 use regent_harness::docker::Engine;
 use regent_harness::eventually;
+use regent_runtime::{Exit, ObservedState, Runtime as _, RuntimeEvent, StartSpec, Stop};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{UnixListener, UnixStream};
 

@@ -28,7 +28,7 @@ mod registry;
 mod sessions;
 
 use futures::future::{BoxFuture, FutureExt as _};
-use regent_agent::runtime::{Runtime, StartSpec, conformance};
+use regent_runtime::{Runtime, StartSpec, conformance};
 use regent_types::SessionName;
 
 use agent::{SERVE_PORTS, SLEEP, TestAgent, spec, with_port};

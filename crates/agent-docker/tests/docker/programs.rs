@@ -1,7 +1,7 @@
 //! Programs in containers without a working shell.
 
 use futures::StreamExt as _;
-use regent_agent::runtime::Runtime as _;
+use regent_runtime::Runtime as _;
 use regent_types::stream::ExecRequest;
 
 use crate::agent::{SLEEP, TestAgent, spec, stop};

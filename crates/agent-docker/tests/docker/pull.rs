@@ -6,8 +6,8 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures::StreamExt as _;
-use regent_agent::runtime::{ObservedState, Runtime as _, RuntimeError, RuntimeEvent, StartSpec};
 use regent_agent_docker::{DockerOptions, DockerRuntime, PullPolicy};
+use regent_runtime::{ObservedState, Runtime as _, RuntimeError, RuntimeEvent, StartSpec};
 use regent_types::Token;
 
 use crate::agent::{SLEEP, TestAgent, spec, stop, write};

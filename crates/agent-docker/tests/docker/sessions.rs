@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use regent_agent::runtime::{
-    ContainerSpec, Exit, HibernateMode, ObservedState, Runtime as _, RuntimeError, RuntimeEvent, StartSpec,
-    Stop,
-};
 use regent_agent_docker::DockerOptions;
 use regent_harness::docker::OUT_OF_MEMORY_ATTEMPTS;
 use regent_harness::eventually;
+use regent_runtime::{
+    ContainerSpec, Exit, HibernateMode, ObservedState, Runtime as _, RuntimeError, RuntimeEvent, StartSpec,
+    Stop,
+};
 use regent_types::UserName;
 use regent_types::template::{ManifestMount, ManifestSecurity};
 
@@ -25,6 +25,7 @@ async fn container_is_isolated_and_limits_apply() {
         memory_bytes: Some(64 << 20),
         container: ContainerSpec {
             security: ManifestSecurity {
+                runtime: None,
                 read_only_root_filesystem: true,
                 run_as_user: Some(4321),
                 capabilities: vec![],

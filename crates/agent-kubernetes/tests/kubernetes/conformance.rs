@@ -1,8 +1,8 @@
 //! Runs the conformance suite that every runtime has to pass.
 
 use futures::future::BoxFuture;
-use regent_agent::runtime::conformance::{Target, check};
-use regent_agent::runtime::{HibernateMode, Runtime, StartSpec};
+use regent_runtime::conformance::{Target, check};
+use regent_runtime::{HibernateMode, Runtime, StartSpec};
 use regent_types::SessionName;
 
 use crate::exits_only::ExitsOnly;

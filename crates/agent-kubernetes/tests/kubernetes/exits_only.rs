@@ -3,13 +3,14 @@
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
-use regent_agent::runtime::exec::{LogStream, StartedProgram};
-use regent_agent::runtime::{
+use regent_agent_kubernetes::KubernetesRuntime;
+use regent_runtime::exec::{LogStream, StartedProgram};
+use regent_runtime::{
     Generation, Observed, Runtime, RuntimeError, RuntimeEvent, RuntimeKind, SessionRef, StartSpec, Stop,
     TemplateKind,
 };
-use regent_agent_kubernetes::KubernetesRuntime;
 use regent_stream::BoxedDuplex;
+use regent_types::agent::Isolation;
 use regent_types::stream::{ExecRequest, LogRequest, PortTarget};
 use regent_types::{ClusterId, SessionName, Token};
 
@@ -20,6 +21,10 @@ pub(crate) struct ExitsOnly(pub(crate) KubernetesRuntime);
 impl Runtime for ExitsOnly {
     fn kind(&self) -> RuntimeKind {
         self.0.kind()
+    }
+
+    fn isolation(&self) -> Isolation {
+        Isolation::Container
     }
 
     fn runtime_id(&self) -> &str {

@@ -16,9 +16,9 @@ use k8s_openapi::api::rbac::v1::{Role, RoleBinding};
 use kube::api::{Api, DeleteParams, ListParams, PostParams};
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Client, Config, Resource, ResourceExt};
-use regent_agent::runtime::{ContainerSpec, PortSpec, Runtime as _, RuntimeEvent, StartSpec, Stop};
 use regent_agent_kubernetes::{KubernetesOptions, KubernetesRuntime};
 use regent_harness::{eventually, lacks};
+use regent_runtime::{ContainerSpec, PortSpec, Runtime as _, RuntimeEvent, StartSpec, Stop};
 use regent_types::template::ManifestPort;
 use regent_types::{AgentId, ClusterId, SessionName, TemplateName, Token, UserName};
 use serde::de::DeserializeOwned;
@@ -274,6 +274,7 @@ pub(crate) fn shell(name: SessionName, line: &str) -> StartSpec {
         memory_bytes: Some(32 << 20),
         persistent_home: false,
         port: None,
+        network: regent_types::template::Network::Outbound,
         hibernate: None,
         container: ContainerSpec::default(),
         metadata: BTreeMap::new(),

@@ -6,9 +6,9 @@ use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolumeClaim, Service};
 use kube::ResourceExt as _;
 use kube::api::{DeleteParams, Patch, PatchParams};
-use regent_agent::fence::FenceError;
-use regent_agent::runtime::{PortSpec, Runtime as _, RuntimeError, RuntimeEvent, SessionRef, StartSpec};
 use regent_agent_kubernetes::KubernetesRuntime;
+use regent_runtime::fence::FenceError;
+use regent_runtime::{PortSpec, Runtime as _, RuntimeError, RuntimeEvent, SessionRef, StartSpec};
 use regent_types::{ClusterId, Token};
 use serde_json::json;
 

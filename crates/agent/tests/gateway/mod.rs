@@ -13,12 +13,13 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt};
-use regent_agent::runtime::exec::{LogStream, StartedProgram};
-use regent_agent::runtime::{
+use regent_runtime::exec::{LogStream, StartedProgram};
+use regent_runtime::{
     Generation, Observed, ObservedState, Runtime, RuntimeError, RuntimeEvent, RuntimeKind, SessionRef,
     StartSpec, Stop, TemplateKind,
 };
 use regent_stream::BoxedDuplex;
+use regent_types::agent::Isolation;
 use regent_types::frame::{AgentFrame, CommandFrame, Hello, ParsedFrame, ServerFrame};
 use regent_types::stream::{ExecRequest, LogRequest, PortTarget};
 use regent_types::{CommandId, SessionName, Token};
@@ -335,6 +336,10 @@ impl Runtime for FakeRuntime {
     }
 
     #[allow(clippy::unnecessary_literal_bound)] // the trait defines the signature
+    fn isolation(&self) -> Isolation {
+        Isolation::None
+    }
+
     fn runtime_id(&self) -> &str {
         "fake:1"
     }

@@ -8,9 +8,9 @@ mod random_walk;
 use std::collections::BTreeMap;
 
 use regent_agent::journal::Outcome;
-use regent_agent::runtime::{Exit, Observed, ObservedState};
 use regent_agent::session::{Candidacy, ControlSession, Effect, InitialState, key_of};
 use regent_client::guard::validity_ms;
+use regent_runtime::{Exit, Observed, ObservedState};
 use regent_types::frame::{
     AgentFrame, CommandFrame, LeaseGrantedFrame, LeaseLostFrame, LeaseObservedFrame, LeaseRefusedFrame,
     LeaseRenewedFrame, ReleaseOnDisconnect, ServerFrame, Welcome,

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use regent_agent::journal::RunKey;
-use regent_agent::runtime::Exit;
 use regent_agent::session::{Effect, key_of};
 use regent_client::guard::validity_ms;
+use regent_runtime::Exit;
 use regent_types::Token;
 use regent_types::frame::{AgentFrame, CommandFrame, ServerFrame};
 

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 
-use regent_agent::runtime::process::UserIds;
+use regent_agent_process::UserIds;
 use regent_types::duration::HumanDuration;
 use regent_types::{AgentId, Cpu, Memory, ReplicaName};
 use serde::{Deserialize, Serialize};
@@ -46,7 +46,7 @@ impl RuntimeKind {
     }
 }
 
-impl From<RuntimeKind> for regent_agent::RuntimeKind {
+impl From<RuntimeKind> for regent_runtime::RuntimeKind {
     fn from(kind: RuntimeKind) -> Self {
         match kind {
             RuntimeKind::Process => Self::Process,

@@ -4,8 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use regent_agent::Runtime;
-use regent_agent::runtime::process::{ProcessOptions, ProcessRuntime, UserIds};
+use regent_agent_process::{ProcessOptions, ProcessRuntime, UserIds};
+use regent_runtime::Runtime;
 use regent_types::AgentId;
 
 use super::config::{AgentConfig, RuntimeKind};
@@ -94,8 +94,8 @@ fn reject_settings_of_other_runtimes(config: &AgentConfig, kind: RuntimeKind) ->
 pub(crate) mod docker {
     use std::time::Duration;
 
-    use regent_agent::fence::Fence;
     use regent_agent_docker::{DockerOptions, DockerRuntime};
+    use regent_runtime::fence::Fence;
     use regent_types::ClusterId;
     use regent_types::duration::HumanDuration;
 
@@ -180,7 +180,7 @@ pub(crate) mod docker {
                 .docker_pull_timeout
                 .map_or(defaults.pull_timeout, HumanDuration::duration),
             registry_config: config.docker_registry_config.clone(),
-            regent_executable: Some(regent_agent::runtime::process::own_executable()?),
+            regent_executable: Some(regent_agent_process::own_executable()?),
             ..defaults
         })
     }

@@ -15,10 +15,10 @@ use std::task::Poll;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use regent_agent::lifeline::ProcessId;
 use regent_client::clock::boot_ms;
 use regent_client::guard::validity_ms;
 use regent_client::{Leadership, LeadershipStatus};
+use regent_runtime::lifeline::ProcessId;
 use regent_types::duration::HumanDuration;
 use rustix::process::Signal;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};

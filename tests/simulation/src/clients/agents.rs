@@ -19,13 +19,13 @@ use rand::{RngExt, SeedableRng};
 use regent_agent::action::{Action, result_of};
 use regent_agent::journal::{Intent, Outcome, RunKey};
 use regent_agent::reconcile;
-use regent_agent::runtime::{Observed, ObservedState, SessionRef};
 use regent_agent::session::{
     Candidacy, ClusterIdentity, ControlSession, Effect, Fatal, InitialState, key_of,
 };
 use regent_history::effects;
 use regent_raft::clocks::wall_ms;
 use regent_raft::{Sockets, Stream};
+use regent_runtime::{Observed, ObservedState, SessionRef};
 use regent_types::frame::{CLOSE_SUPERSEDED, CommandFrame, PROTOCOL, Reason, ServerFrame};
 use regent_types::{AgentId, LeaseName, ReplicaName, SessionName, Time, Token};
 use serde_json::json;

@@ -13,12 +13,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use regent_types::stream::LogRequest;
 use regent_types::{LogTime, SessionName};
 
-use crate::executor::run_blocking;
+use crate::Generation;
 use crate::files;
-use crate::runtime::Generation;
+use crate::run_blocking;
 
 /// Maximum size of a saved log.
-pub(crate) const MAX_SAVED_BYTES: usize = 1 << 20;
+pub const MAX_SAVED_BYTES: usize = 1 << 20;
 /// Lines that are read to save a log. More than fit, unless they are short.
 pub const MAX_SAVED_LINES: u64 = 20_000;
 /// Time for which a log is saved.
@@ -55,7 +55,7 @@ impl SavedLogs {
     }
 
     /// Returns the requested lines of a saved log.
-    pub(crate) async fn read(
+    pub async fn read(
         &self,
         session: &SessionName,
         generation: Generation,
@@ -78,7 +78,7 @@ impl SavedLogs {
     }
 
     /// Returns the latest earlier generation with a saved log.
-    pub(crate) async fn previous(&self, session: &SessionName, generation: Generation) -> Option<Generation> {
+    pub async fn previous(&self, session: &SessionName, generation: Generation) -> Option<Generation> {
         let (logs, session) = (self.clone(), session.clone());
         run_blocking(move || {
             logs.generations(&session)
@@ -89,7 +89,7 @@ impl SavedLogs {
     }
 
     /// Deletes all logs that were saved under the name of a session.
-    pub(crate) async fn delete(&self, session: &SessionName) {
+    pub async fn delete(&self, session: &SessionName) {
         let (logs, session) = (self.clone(), session.clone());
         run_blocking(move || {
             for generation in logs.generations(&session) {
@@ -166,7 +166,7 @@ fn earliest_line(age_ms: u64) -> LogTime {
 }
 
 /// Returns the last complete lines of a log that have at most `max` bytes together.
-pub(crate) fn last_lines(log: &[u8], max: usize) -> &[u8] {
+pub fn last_lines(log: &[u8], max: usize) -> &[u8] {
     let Some(start) = log.len().checked_sub(max) else {
         return log;
     };

@@ -59,8 +59,9 @@ impl FenceError {
     }
 }
 
+/// Content of the fence file.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct FenceRecord {
+pub struct FenceRecord {
     token: Token,
 }
 

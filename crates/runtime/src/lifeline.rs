@@ -167,7 +167,7 @@ pub fn wait_any(processes: &[&ProcessHandle], timeout: Option<Duration>) -> io::
 }
 
 /// Calls `poll(2)`. May return early if a signal interrupts it.
-pub(crate) fn poll_for(fds: &mut [PollFd<'_>], timeout: Option<Duration>) -> io::Result<()> {
+pub fn poll_for(fds: &mut [PollFd<'_>], timeout: Option<Duration>) -> io::Result<()> {
     let timeout = timeout.map(|t| Timespec {
         tv_sec: i64::try_from(t.as_secs()).unwrap_or(i64::MAX),
         tv_nsec: t.subsec_nanos().into(),
@@ -253,7 +253,7 @@ pub async fn ended(held: ProcessHandle) -> io::Result<()> {
 }
 
 /// Reads the status of a process, which may be a zombie. Returns `NotFound` if there is none.
-pub(crate) fn stat(pid: u32) -> io::Result<Stat> {
+pub fn stat(pid: u32) -> io::Result<Stat> {
     let stat = Process::new(pid.cast_signed()).and_then(|process| process.stat());
     stat.map_err(|error| match error {
         ProcError::NotFound(_) => io::ErrorKind::NotFound.into(),
@@ -262,7 +262,7 @@ pub(crate) fn stat(pid: u32) -> io::Result<Stat> {
 }
 
 /// Returns whether a process is a zombie.
-pub(crate) fn is_dead(stat: &Stat) -> bool {
+pub fn is_dead(stat: &Stat) -> bool {
     matches!(stat.state, 'Z' | 'X')
 }
 

@@ -14,13 +14,13 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::future::{BoxFuture, FutureExt};
-use regent_agent::lifeline::{Lifeline, ProcessId};
-use regent_agent::runtime::process::{ProcessOptions, ProcessRuntime, UserIds};
-use regent_agent::runtime::{
+use regent_agent_process::{ProcessOptions, ProcessRuntime, UserIds};
+use regent_harness::{eventually, lacks};
+use regent_runtime::lifeline::{Lifeline, ProcessId};
+use regent_runtime::{
     ContainerSpec, Exit, ObservedState, PortSpec, Runtime, RuntimeError, RuntimeEvent, SessionRef, StartSpec,
     Stop, conformance,
 };
-use regent_harness::{eventually, lacks};
 use regent_types::{AgentId, SessionName, TemplateName, Token, UserName};
 
 const GRACE: Duration = Duration::from_secs(20);
@@ -67,6 +67,7 @@ fn spec(session: &str, script: &str) -> StartSpec {
         memory_bytes: None,
         persistent_home: false,
         port: None,
+        network: regent_types::template::Network::Outbound,
         hibernate: None,
         container: ContainerSpec::default(),
         metadata: BTreeMap::from([("colour".to_owned(), "blue".to_owned())]),

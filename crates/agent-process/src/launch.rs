@@ -14,12 +14,12 @@ use std::time::{Duration, Instant};
 use regent_types::SessionName;
 use rustix::event::{PollFd, PollFlags};
 
-use super::super::{ENV_SESSION, ObservedState, RuntimeError, StartSpec};
 use super::engine::{Engine, LaunchedSession, describe};
 use super::layout::{ENV_FOLDER, ENV_SHIM, LaunchRecord, SessionFolder, ShimReply, private_folder};
 use super::users;
-use crate::files;
-use crate::lifeline::poll_for;
+use regent_runtime::files;
+use regent_runtime::lifeline::poll_for;
+use regent_runtime::{ENV_SESSION, ObservedState, RuntimeError, StartSpec};
 
 /// Timeout for the shim to start the program: two syncs and two execs on a busy machine.
 const LAUNCH_TIMEOUT: Duration = Duration::from_secs(30);

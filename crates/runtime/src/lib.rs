@@ -19,19 +19,25 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use regent_stream::BoxedDuplex;
+use regent_types::agent::Isolation;
 use regent_types::problem::quoted;
 use regent_types::stream::{ExecRequest, LogRequest, PortTarget};
-use regent_types::template::{ManifestMount, ManifestPort, ManifestSecurity, ManifestToleration};
+use regent_types::template::{ManifestMount, ManifestPort, ManifestSecurity, ManifestToleration, Network};
 use regent_types::{AgentId, ClusterId, SessionName, TemplateName, Token, UserId, UserName};
 use serde::{Deserialize, Serialize};
+use tokio::sync::broadcast;
 
+use crate::exec::{LogStream, StartedProgram};
 use crate::fence::FenceError;
-use crate::runtime::exec::{LogStream, StartedProgram};
 
 pub mod conformance;
 pub mod direct;
 pub mod exec;
-pub mod process;
+pub mod fence;
+pub mod files;
+pub mod lifeline;
+pub mod names;
+pub mod saved_logs;
 
 /// Backend that runs an agent's sessions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -185,6 +191,9 @@ pub struct StartSpec {
     pub persistent_home: bool,
     /// Port that the session serves, if any.
     pub port: Option<PortSpec>,
+    /// Connections that the session may open. A runtime that cannot enforce this must reject the start.
+    #[serde(default)]
+    pub network: Network,
     /// Way to hibernate the session. `None` uses the runtime's default.
     pub hibernate: Option<HibernateMode>,
     /// Settings for runtimes with containers.
@@ -310,6 +319,23 @@ pub enum ObservedState {
     Hibernated,
     /// The program exited. Its folder or container exists until the session is stopped.
     Exited(Exit),
+}
+
+impl ObservedState {
+    /// Returns an error unless the session is running. `action` completes the sentence "cannot ... session".
+    pub fn require_running(self, session: &SessionName, action: &'static str) -> Result<(), RuntimeError> {
+        let state = match self {
+            Self::Running => return Ok(()),
+            Self::Hibernated => "is hibernated".to_owned(),
+            Self::Exited(exit) => exit.to_string(),
+        };
+        let session = session.clone();
+        Err(RuntimeError::WrongState {
+            session,
+            action,
+            state,
+        })
+    }
 }
 
 /// A session that exists in the backend.
@@ -477,6 +503,16 @@ pub enum RuntimeError {
 }
 
 impl RuntimeError {
+    /// Returns an error unless the existing generation of a session is the requested one.
+    pub fn check_generation(session: &SessionName, have: Generation, asked: Generation) -> Result<(), Self> {
+        let session = session.clone();
+        match have.cmp(&asked) {
+            std::cmp::Ordering::Equal => Ok(()),
+            std::cmp::Ordering::Greater => Err(Self::StaleGeneration { session, have, asked }),
+            std::cmp::Ordering::Less => Err(Self::GenerationNotFound { session, have, asked }),
+        }
+    }
+
     /// Returns whether a retry may succeed without any other change.
     pub fn is_retryable(&self) -> bool {
         match self {
@@ -495,6 +531,20 @@ impl RuntimeError {
     }
 }
 
+/// Returns the events of a channel for [`Runtime::watch`]. A receiver that falls behind gets [`RuntimeEvent::Lagged`].
+pub fn subscribe(events: &broadcast::Sender<RuntimeEvent>) -> BoxStream<'static, RuntimeEvent> {
+    Box::pin(futures::stream::unfold(
+        events.subscribe(),
+        |mut events| async move {
+            match events.recv().await {
+                Ok(event) => Some((event, events)),
+                Err(broadcast::error::RecvError::Lagged(_)) => Some((RuntimeEvent::Lagged, events)),
+                Err(broadcast::error::RecvError::Closed) => None,
+            }
+        },
+    ))
+}
+
 /// Runs sessions. Every implementation must keep the rules in the module documentation.
 ///
 /// Calls may take long, because a stop waits for its grace period. Callers may run calls for different
@@ -502,6 +552,9 @@ impl RuntimeError {
 pub trait Runtime: Send + Sync + 'static {
     /// Returns the kind of this runtime.
     fn kind(&self) -> RuntimeKind;
+
+    /// Returns how this runtime separates sessions from each other and from the agent.
+    fn isolation(&self) -> Isolation;
 
     /// Identifies the backend. Two replicas have the same id if and only if each finds the other's sessions.
     fn runtime_id(&self) -> &str;
@@ -577,4 +630,12 @@ pub trait Runtime: Send + Sync + 'static {
     /// Returns a stream of future events. Sessions started by an earlier agent process send events only after
     /// the first `list`.
     fn watch(&self) -> BoxStream<'static, RuntimeEvent>;
+}
+
+/// Runs blocking work on a thread for that purpose, in the current span.
+pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    let span = tracing::Span::current();
+    tokio::task::spawn_blocking(move || span.in_scope(work))
+        .await
+        .expect("blocking work does not panic and ends before the tokio runtime")
 }

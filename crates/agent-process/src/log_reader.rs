@@ -12,10 +12,10 @@ use regent_types::LogTime;
 use regent_types::stream::LogRequest;
 use tokio::io::AsyncReadExt as _;
 
-use super::super::Generation;
-use super::super::exec::LogStream;
 use super::layout::SessionFolder;
-use crate::executor::run_blocking;
+use regent_runtime::Generation;
+use regent_runtime::exec::LogStream;
+use regent_runtime::run_blocking;
 
 /// Interval at which a followed log is checked for new lines.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(100);

@@ -13,7 +13,7 @@ use rustix::process::Signal;
 
 use super::limits;
 use super::scan::Scan;
-use crate::lifeline::{ProcessHandle, ProcessId, wait_any};
+use regent_runtime::lifeline::{ProcessHandle, ProcessId, wait_any};
 
 /// Timeout for processes to end after SIGKILL. Only a process blocked in the kernel takes long.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);

@@ -24,10 +24,10 @@ use std::path::{Path, PathBuf};
 use regent_types::{SessionName, TemplateName};
 use serde::{Deserialize, Serialize};
 
-use super::super::{Exit, StartSpec};
 use super::limits::AppliedLimits;
-use crate::files;
-use crate::lifeline::ProcessId;
+use regent_runtime::files;
+use regent_runtime::lifeline::ProcessId;
+use regent_runtime::{Exit, StartSpec};
 
 /// Environment variable that marks every process of a session. Contains the path of the session's folder,
 /// which distinguishes agents with different data folders on the same machine.

@@ -72,7 +72,7 @@ pub fn in_shell(command: &[String]) -> Vec<String> {
 }
 
 /// Returns a request that starts a program in the background.
-pub(crate) fn detached(request: &ExecRequest) -> ExecRequest {
+pub fn detached(request: &ExecRequest) -> ExecRequest {
     ExecRequest {
         command: script(START_DETACHED, &request.command),
         tty: false,

@@ -14,11 +14,11 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::ExitCode;
 
-use regent_agent::lifeline::ProcessId;
-use regent_agent::runtime::process::{
+use regent_agent_process::{
     ProcessOptions, ProcessRuntime, demo::demo_main, exec::exec_main, shim::shim_main,
 };
-use regent_agent::runtime::{ContainerSpec, Runtime, StartSpec};
+use regent_runtime::lifeline::ProcessId;
+use regent_runtime::{ContainerSpec, Runtime, StartSpec};
 use regent_types::{AgentId, SessionName, TemplateName, Token, UserName};
 
 fn main() -> anyhow::Result<ExitCode> {
@@ -84,6 +84,7 @@ async fn lifeline(data: &str, session: &str, script: &str) -> anyhow::Result<Exi
         memory_bytes: None,
         persistent_home: false,
         port: None,
+        network: regent_types::template::Network::Outbound,
         hibernate: None,
         container: ContainerSpec::default(),
         metadata: BTreeMap::new(),

@@ -24,14 +24,14 @@ use rustix::termios::Winsize;
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::net::unix::pipe;
 
-use super::super::exec::{
-    CANNOT_EXECUTE, NOT_FOUND, ProgramControl, ProgramExit, SIGNAL_BASE, StartedProgram, output_of,
-};
-use super::super::{Generation, ObservedState, RuntimeError};
 use super::engine::{Engine, io_error};
 use super::layout::{ENV_FOLDER, LaunchRecord, SessionFolder};
 use super::scan::Scan;
-use crate::lifeline::ProcessId;
+use regent_runtime::exec::{
+    CANNOT_EXECUTE, NOT_FOUND, ProgramControl, ProgramExit, SIGNAL_BASE, StartedProgram, output_of,
+};
+use regent_runtime::lifeline::ProcessId;
+use regent_runtime::{Generation, ObservedState, RuntimeError};
 
 /// Marks programs that must end with the agent that started them. Contains the process of that agent.
 pub(super) const ENV_STARTED_BY: &str = "REGENT_STARTED_BY";

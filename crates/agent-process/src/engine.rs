@@ -16,18 +16,18 @@ use parking_lot::Mutex;
 use regent_types::stream::{LogRequest, PortTarget};
 use regent_types::{SessionName, Token};
 
-use super::super::exec::LogStream;
-use super::super::{
-    Exit, Generation, HibernateMode, Observed, ObservedState, RuntimeError, SessionRef, StartSpec, Stop,
-};
 use super::layout::{self, LaunchRecord, Layout, ProcessRecord, SessionFolder, boot_id};
 use super::options::ProcessOptions;
 use super::scan::Scan;
 use super::sockets::KnownListeners;
 use super::{limits, log_reader, signals, sockets};
-use crate::fence::Fence;
-use crate::files;
-use crate::lifeline::ProcessId;
+use regent_runtime::exec::LogStream;
+use regent_runtime::fence::Fence;
+use regent_runtime::files;
+use regent_runtime::lifeline::ProcessId;
+use regent_runtime::{
+    Exit, Generation, HibernateMode, Observed, ObservedState, RuntimeError, SessionRef, StartSpec, Stop,
+};
 
 /// Time for a shim to exit after its program. It terminates leftover processes for up to two seconds and
 /// syncs a file.

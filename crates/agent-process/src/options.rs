@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use super::limits;
 use super::users::UserIds;
-use crate::lifeline::ProcessId;
+use regent_runtime::lifeline::ProcessId;
 
 /// Default limit of a session's log in bytes, for both files together.
 const DEFAULT_LOG_BYTES: u64 = 8 * 1024 * 1024;

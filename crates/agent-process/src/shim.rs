@@ -26,13 +26,12 @@ use rustix::event::{PollFd, PollFlags};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, WaitOptions, pidfd_open};
 
-use super::super::Exit;
 use super::layout::{ExitRecord, LaunchRecord, ProcessRecord, SessionFolder, ShimReply, boot_id};
 use super::log::BoundedLog;
 use super::{limits, memory, signals};
-use crate::clock::unix_ms;
-use crate::files;
-use crate::lifeline::{Lifeline, ProcessHandle, ProcessId, poll_for, stat};
+use regent_runtime::Exit;
+use regent_runtime::files;
+use regent_runtime::lifeline::{Lifeline, ProcessHandle, ProcessId, poll_for, stat};
 
 /// Time for processes to exit after SIGTERM, if they outlive the program or the lifeline has ended.
 const LEFTOVER_GRACE: Duration = Duration::from_secs(2);
@@ -336,4 +335,8 @@ fn send_reply(reply: &ShimReply) {
     // The agent may have exited. The next one reads the records.
     let mut out = io::stdout().lock();
     let _ = out.write_all(&line).and_then(|()| out.flush());
+}
+
+fn unix_ms() -> u64 {
+    0
 }

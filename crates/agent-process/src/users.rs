@@ -22,7 +22,7 @@ use regent_types::problem::quoted;
 use serde::{Deserialize, Serialize};
 
 use super::layout::{Layout, private_folder};
-use crate::files;
+use regent_runtime::files;
 
 /// Capabilities that the agent needs to manage processes and files of other users, by bit and name.
 const CAPABILITIES: [(u32, &str); 6] = [

@@ -14,10 +14,10 @@ use procfs::process::{Process, Stat, all_processes};
 use procfs::{ProcError, ProcResult};
 use regent_types::{SessionName, Token};
 
-use super::super::{ENV_GENERATION, ENV_SESSION, ENV_TOKEN, Generation};
 use super::exec::ENV_STARTED_BY;
 use super::layout::{ENV_FOLDER, ENV_SHIM};
-use crate::lifeline::{ProcessId, is_dead, stat};
+use regent_runtime::lifeline::{ProcessId, is_dead, stat};
+use regent_runtime::{ENV_GENERATION, ENV_SESSION, ENV_TOKEN, Generation};
 
 /// Maximum number of attempts to find the new parents of processes that were orphaned during the scan.
 const MAX_PARENT_LOOKUPS: usize = 10;

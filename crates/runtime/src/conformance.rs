@@ -4,6 +4,7 @@
 //! sessions, and then call [`check`]. All runtimes share this suite, so that all keep the same rules. It uses
 //! sessions named `conformance-*`, removes them afterwards, and needs a backend without sessions.
 
+mod isolation;
 mod programs;
 
 use std::net::Ipv4Addr;
@@ -21,6 +22,7 @@ use super::{
     Exit, Generation, HibernateMode, ObservedState, Runtime, RuntimeError, RuntimeEvent, StartSpec, Stop,
 };
 use crate::fence::FenceError;
+pub use isolation::{Address, Surroundings, check_isolation};
 
 /// Timeout for an event. Only a runtime that fails the test waits this long.
 const EVENT_TIMEOUT: Duration = Duration::from_mins(1);

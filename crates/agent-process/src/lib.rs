@@ -19,17 +19,18 @@ use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt};
 use parking_lot::Mutex;
 use regent_stream::BoxedDuplex;
+use regent_types::agent::Isolation;
 use regent_types::stream::{ExecRequest, LogRequest, PortTarget};
 use regent_types::{SessionName, Token};
 use tokio::sync::{Semaphore, broadcast};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::exec::{LogStream, StartedProgram};
-use super::{
+use regent_runtime::exec::{LogStream, StartedProgram};
+use regent_runtime::lifeline::{self, ProcessId};
+use regent_runtime::{
     Generation, Observed, ObservedState, Runtime, RuntimeError, RuntimeEvent, RuntimeKind, SessionRef,
     StartSpec, Stop, TemplateKind,
 };
-use crate::lifeline::{self, ProcessId};
 
 pub mod demo;
 mod engine;
@@ -48,7 +49,6 @@ mod sockets;
 mod users;
 
 use engine::{Engine, LaunchedSession};
-pub(crate) use layout::{ExitRecord, LaunchRecord, ProcessRecord};
 pub use options::{ProcessOptions, own_executable};
 pub use users::UserIds;
 
@@ -130,6 +130,10 @@ impl ProcessRuntime {
 impl Runtime for ProcessRuntime {
     fn kind(&self) -> RuntimeKind {
         RuntimeKind::Process
+    }
+
+    fn isolation(&self) -> Isolation {
+        Isolation::None
     }
 
     fn runtime_id(&self) -> &str {

@@ -8,8 +8,8 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::time::timeout;
 
 use super::{EVENT_TIMEOUT, GRACE, Rule, Target, Violation, name, newest};
-use crate::runtime::exec::{LogStream, NOT_FOUND, StartedProgram, detached};
-use crate::runtime::{Runtime, RuntimeError, StartSpec, Stop};
+use crate::exec::{LogStream, NOT_FOUND, StartedProgram, detached};
+use crate::{Runtime, RuntimeError, StartSpec, Stop};
 
 pub(super) async fn logs(target: &dyn Target) -> Result<(), Violation> {
     let rule = Rule("the log has both outputs with their times, and ends with the session");
@@ -137,7 +137,7 @@ pub(super) async fn programs(target: &dyn Target) -> Result<(), Violation> {
     rule.equal("leftovers", target.leftovers(&spec.session).await, Vec::new())
 }
 
-async fn start(
+pub(super) async fn start(
     rule: Rule,
     runtime: &dyn Runtime,
     spec: &StartSpec,
@@ -154,7 +154,7 @@ async fn start(
 }
 
 /// Waits for the end of a program. Returns its outputs and exit code.
-async fn end(rule: Rule, mut program: StartedProgram) -> Result<(String, String, i32), Violation> {
+pub(super) async fn end(rule: Rule, mut program: StartedProgram) -> Result<(String, String, i32), Violation> {
     let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
     let ended = timeout(EVENT_TIMEOUT, async {
         while let Some(piece) = program.output.next().await {
