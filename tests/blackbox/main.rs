@@ -14,6 +14,7 @@ mod getting_started;
 mod hold_process;
 mod http_certificate;
 mod installed_files;
+mod isolation;
 mod keepalives;
 mod lease_hold;
 mod membership;

@@ -1,8 +1,6 @@
-//! Replaces hidden subcommands of the `regent` executable in the tests of this crate:
+//! Replaces the `regent` executable in the tests of this crate:
 //!
-//! - `shim FILE` is `regent internal shim --spec FILE`.
-//! - `exec FOLDER -- PROGRAM ARGUMENTS` is `regent internal exec`.
-//! - `demo` is `regent internal demo`.
+//! - `internal ...` runs the programs of the process runtime.
 //! - `ports` listens on `PORT` and on another port. Each connection receives the number of the other port as a line, and
 //!   then its own bytes back.
 //! - `lifeline DATA SESSION SCRIPT` starts a session with this process as its lifeline, and waits to be
@@ -11,31 +9,23 @@
 use std::collections::BTreeMap;
 use std::io::{self, Write as _};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
-use std::path::Path;
 use std::process::ExitCode;
 
-use regent_agent_process::{
-    ProcessOptions, ProcessRuntime, demo::demo_main, exec::exec_main, shim::shim_main,
-};
+use regent_agent_process::{ProcessOptions, ProcessRuntime, run_internal};
 use regent_runtime::lifeline::ProcessId;
 use regent_runtime::{ContainerSpec, Runtime, StartSpec};
 use regent_types::{AgentId, SessionName, TemplateName, Token, UserName};
 
 fn main() -> anyhow::Result<ExitCode> {
+    if let Some(code) = run_internal() {
+        return Ok(code);
+    }
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     match arguments[..] {
-        ["shim", file] => Ok(shim_main(Path::new(file))),
-        ["exec", folder, "--", program, ref rest @ ..] => {
-            let rest: Vec<String> = rest.iter().map(|&text| text.to_owned()).collect();
-            Ok(exec_main(Path::new(folder), program, &rest))
-        }
-        ["demo"] => Ok(demo_main()),
         ["ports"] => ports(),
         ["lifeline", data, session, script] => lifeline(data, session, script),
-        _ => anyhow::bail!(
-            "usage: shim FILE | exec FOLDER -- PROGRAM ARGUMENTS | demo | ports | lifeline DATA SESSION SCRIPT"
-        ),
+        _ => anyhow::bail!("usage: internal ... | ports | lifeline DATA SESSION SCRIPT"),
     }
 }
 
@@ -64,8 +54,7 @@ fn echo(mut client: TcpStream, port: u16) -> io::Result<u64> {
 
 #[tokio::main(flavor = "current_thread")]
 async fn lifeline(data: &str, session: &str, script: &str) -> anyhow::Result<ExitCode> {
-    let mut options = ProcessOptions::new(data)?;
-    options.shim = vec![std::env::current_exe()?.into(), "shim".into()];
+    let mut options = ProcessOptions::new(data, None)?;
     options.lifeline = Some(ProcessId::current()?);
     let runtime = ProcessRuntime::open(options)?;
     let spec = StartSpec {

@@ -24,7 +24,7 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 const STACK_BYTES: usize = 128 * 1024;
 
 /// Main function of `regent internal demo`.
-pub fn demo_main() -> ExitCode {
+pub(crate) fn demo_main() -> ExitCode {
     match serve() {
         Ok(never) => match never {},
         Err(error) => {

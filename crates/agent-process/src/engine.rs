@@ -1,664 +1,393 @@
 //! Actions of the process runtime, as blocking functions.
 //!
-//! Each action locks the session, checks the fence, inspects the session and then acts. Invariant: decisions
-//! are based only on data read from disk and `/proc` under the session's lock, never on state in memory. A
-//! failed start terminates all its processes before it returns the error.
+//! Each action locks the session, checks the fence, inspects the session and then acts. Invariant: decisions are based only
+//! on data read from disk and `/proc` under the session's lock, never on state in memory. A failed start terminates all its
+//! processes before it returns the error.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
 use std::process::Child;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use regent_types::stream::{LogRequest, PortTarget};
-use regent_types::{SessionName, Token};
-
-use super::layout::{self, LaunchRecord, Layout, ProcessRecord, SessionFolder, boot_id};
-use super::options::ProcessOptions;
-use super::scan::Scan;
-use super::sockets::KnownListeners;
-use super::{limits, log_reader, signals, sockets};
 use regent_runtime::exec::LogStream;
 use regent_runtime::fence::Fence;
-use regent_runtime::files;
 use regent_runtime::lifeline::ProcessId;
 use regent_runtime::{
     Exit, Generation, HibernateMode, Observed, ObservedState, RuntimeError, SessionRef, StartSpec, Stop,
+    files,
 };
+use regent_types::stream::{LogRequest, PortTarget};
+use regent_types::{SessionName, Token};
 
-/// Time for a shim to exit after its program. It terminates leftover processes for up to two seconds and
-/// syncs a file.
-const SHIM_EXIT_TIMEOUT: Duration = Duration::from_secs(4);
+use crate::family::Family;
+use crate::inspect::Inspection;
+use crate::launch::LAUNCH_TIMEOUT;
+use crate::layout::{LaunchRecord, Layout, SessionFolder, SessionLock, boot_id};
+use crate::options::ProcessOptions;
+use crate::sandbox::factory::Sandboxes;
+use crate::sockets::{self, KnownListeners};
+use crate::trash::Trash;
+use crate::{cgroup, log_reader, signals};
 
 /// Grace period for replacing an older generation, and for hibernating a session by stopping it.
 const REPLACE_GRACE: Duration = Duration::from_secs(10);
-
-/// Maximum number of times that a list inspects sessions again that are being replaced at that moment. After
-/// that it omits them, and the command that replaces them reports the result.
-const MAX_RESCANS: usize = 3;
+/// Interval at which a start of an earlier agent is checked for its result.
+const LAUNCH_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Session that was started or already existed.
 #[derive(Debug)]
-pub(super) struct LaunchedSession {
-    pub(super) observed: Observed,
+pub(crate) struct LaunchedSession {
+    pub(crate) observed: Observed,
     /// Process to watch, if the session is running.
-    pub(super) shim: Option<ProcessId>,
+    pub(crate) shim: Option<ProcessId>,
     /// Handle to the shim if it is a child of this process, to reap it when it ends.
-    pub(super) child: Option<Child>,
+    pub(crate) child: Option<Child>,
     /// Time to wait for the port, if the session was just started.
-    pub(super) ready_within: Option<Duration>,
+    pub(crate) ready_within: Option<Duration>,
 }
 
-/// Meaning of the end of a watched process.
-#[derive(Debug)]
-pub(super) enum AfterEnd {
-    /// The session exited.
-    SessionExited { token: Token, exit: Exit },
-    /// Only the shim ended. The program is still running.
-    ProgramStillRunning { program: ProcessId },
-    /// The session was stopped, hibernated or replaced.
-    Ignore,
-}
-
-/// State of a session, with the process to watch.
-pub(super) struct Inspection {
-    pub(super) observed: Observed,
-    watch: Option<ProcessId>,
-    pub(super) launch: Option<LaunchRecord>,
-}
-
-impl Inspection {
-    /// Returns whether the session was started, but has neither a process nor a recorded exit.
-    fn vanished(&self) -> bool {
-        self.observed.state == ObservedState::Exited(Exit::Unknown)
+impl From<Inspection> for LaunchedSession {
+    fn from(inspection: Inspection) -> Self {
+        Self {
+            observed: inspection.observed,
+            shim: inspection.shim,
+            child: None,
+            ready_within: None,
+        }
     }
 }
 
+/// Way to a port of a session.
+pub(crate) enum Route {
+    /// Addresses of this machine at which a process of the session listens.
+    Machine(Vec<SocketAddr>),
+    /// Port in the network of the sandbox.
+    Sandbox(u16),
+}
+
 #[derive(Debug)]
-pub(super) struct Engine {
-    pub(super) options: ProcessOptions,
-    pub(super) layout: Layout,
+pub(crate) struct Engine {
+    pub(crate) options: ProcessOptions,
+    pub(crate) layout: Layout,
+    /// `None` if sessions run without isolation.
+    pub(crate) sandboxes: Option<Sandboxes>,
+    pub(crate) trash: Trash,
+    /// Persistent home folders may be on another file system than the other data.
+    homes_trash: Trash,
     fence: Fence,
-    boot: String,
+    pub(crate) boot: String,
     /// Ports assigned by this process. The kernel may offer a port again before the session has bound it.
-    pub(super) ports: Mutex<BTreeMap<SessionName, u16>>,
+    pub(crate) ports: Mutex<BTreeMap<SessionName, u16>>,
     listeners: KnownListeners,
 }
 
 impl Engine {
-    pub(super) fn open(options: ProcessOptions) -> Result<Self, RuntimeError> {
-        let layout = Layout::open(&options.data).map_err(io_error(format!(
-            "cannot open the data folder {}",
-            options.data.display()
-        )))?;
-        if let Some(ids) = options.users {
-            layout
-                .prepare_users(ids, &options.regent)
-                .map_err(io_error("cannot prepare separate Unix users for sessions"))?;
-        }
-        let fence = Fence::open(layout.data())?;
-        signals::kill_orphaned_programs(&layout.sessions())
-            .map_err(io_error("cannot end programs of a former agent"))?;
-        Ok(Self {
-            options,
-            layout,
-            fence,
+    pub(crate) fn open(options: ProcessOptions) -> Result<Self, RuntimeError> {
+        let unusable = || io_error(format!("cannot open the data folder {}", options.data.display()));
+        let no_sandbox = || io_error("cannot run sessions in a sandbox");
+        let layout = Layout::open(&options.data).map_err(unusable())?;
+        let trash = |path| Trash::open(path, options.regent.clone()).map_err(unusable());
+        let sandboxes = options
+            .sandbox
+            .as_ref()
+            .map(|sandbox| Sandboxes::new(sandbox, &layout));
+        let engine = Self {
+            sandboxes: sandboxes.transpose().map_err(no_sandbox())?,
+            trash: trash(layout.data().join("trash"))?,
+            homes_trash: trash(layout.homes().join(".trash"))?,
+            fence: Fence::open(layout.data())?,
             boot: boot_id(),
             ports: Mutex::default(),
             listeners: KnownListeners::default(),
-        })
+            layout,
+            options,
+        };
+        if let Some(sandboxes) = &engine.sandboxes {
+            engine.probe(sandboxes.unassigned_user()).map_err(no_sandbox())?;
+        }
+        Ok(engine)
     }
 
-    pub(super) fn data(&self) -> &Path {
-        self.layout.data()
-    }
-
-    pub(super) fn log_file(&self, session: &SessionName) -> PathBuf {
-        self.layout.session(session).log_file()
-    }
-
-    pub(super) fn take_over(&self, token: Token) -> Result<(), RuntimeError> {
+    pub(crate) fn take_over(&self, token: Token) -> Result<(), RuntimeError> {
         Ok(self.fence.admit(token)?)
     }
 
-    pub(super) fn start(&self, spec: &StartSpec) -> Result<LaunchedSession, RuntimeError> {
-        let lock = self.lock(&spec.session)?;
-        self.fence.admit(spec.token)?;
-        let folder = self.layout.session(&spec.session);
-        match self.inspect(&folder, &Scan::take().map_err(io_error("cannot read /proc"))?)? {
-            Some(inspection) if inspection.observed.generation > spec.generation => {
-                return Err(RuntimeError::StaleGeneration {
-                    session: spec.session.clone(),
-                    have: inspection.observed.generation,
-                    asked: spec.generation,
-                });
-            }
-            Some(inspection) if inspection.observed.generation == spec.generation => {
-                return Ok(LaunchedSession {
-                    shim: inspection.watch,
-                    child: None,
-                    ready_within: None,
-                    observed: inspection.observed,
-                });
-            }
-            // Removes an older generation, or the remains of a start during which the agent was killed.
-            _ => self.remove(&spec.session, &folder, REPLACE_GRACE)?,
+    pub(crate) fn start(&self, spec: &StartSpec) -> Result<LaunchedSession, RuntimeError> {
+        let session = &spec.session;
+        let (lock, folder) = self.begin(&spec.session_ref())?;
+        if let Some(inspection) = self.inspect(&folder)?
+            && inspection.observed.generation >= spec.generation
+        {
+            RuntimeError::check_generation(session, inspection.observed.generation, spec.generation)?;
+            return Ok(inspection.into());
         }
-        let launched = self.launch(spec, &folder);
-        if launched.is_err() {
-            match self.remove(&spec.session, &folder, Duration::ZERO) {
+        // Removes an older generation, or the remains of a start during which the agent was killed.
+        self.remove(&folder, REPLACE_GRACE)
+            .map_err(stop_incomplete(session))?;
+        self.launch(spec, &folder)
+            .inspect_err(|_| match self.remove(&folder, Duration::ZERO) {
                 Ok(()) => lock.remove(),
-                Err(error) => {
-                    tracing::error!(session = %spec.session, %error, "failed to clean up after a failed start");
-                }
-            }
-        }
-        launched
+                Err(error) => tracing::error!(%session, %error, "failed to clean up after a failed start"),
+            })
     }
 
-    pub(super) fn stop(&self, session: &SessionRef, how: Stop) -> Result<(), RuntimeError> {
-        let lock = self.lock(&session.session)?;
-        self.fence.admit(session.token)?;
-        let folder = self.layout.session(&session.session);
-        if let Some(inspection) =
-            self.inspect(&folder, &Scan::take().map_err(io_error("cannot read /proc"))?)?
-            && inspection.observed.generation > session.generation
-        {
-            return Err(RuntimeError::StaleGeneration {
-                session: session.session.clone(),
-                have: inspection.observed.generation,
-                asked: session.generation,
-            });
+    pub(crate) fn stop(&self, target: &SessionRef, how: Stop) -> Result<(), RuntimeError> {
+        let session = &target.session;
+        let (lock, folder) = self.begin(target)?;
+        if let Some(Inspection { launch, .. }) = self.inspect(&folder)? {
+            let spec = &launch.spec;
+            if spec.generation > target.generation {
+                RuntimeError::check_generation(session, spec.generation, target.generation)?;
+            }
+            if how.delete_home && spec.persistent_home {
+                self.terminate(&folder, &launch, how.grace)
+                    .map_err(stop_incomplete(session))?;
+                self.delete_home(spec)
+                    .map_err(io_error("cannot delete the session's home folder"))?;
+            }
         }
-        let launch = folder
-            .launch()
-            .map_err(|error| stop_incomplete(&session.session, &error))?;
-        self.remove(&session.session, &folder, how.grace)?;
-        if let Some(LaunchRecord { spec, .. }) =
-            launch.filter(|launch| how.delete_home && launch.spec.persistent_home)
-        {
-            self.delete_home(&spec)?;
-        }
+        self.remove(&folder, how.grace)
+            .map_err(stop_incomplete(session))?;
         lock.remove();
         Ok(())
     }
 
     /// Deletes a persistent home folder, unless another session uses it.
-    fn delete_home(&self, spec: &StartSpec) -> Result<(), RuntimeError> {
-        let failed = io_error("cannot delete the session's home folder");
-        let delete = || {
-            for entry in fs::read_dir(self.layout.sessions())? {
-                let other = SessionFolder { path: entry?.path() };
-                let same = |other: LaunchRecord| {
-                    let other = other.spec;
-                    other.persistent_home
-                        && (other.home_owner(), &other.template) == (spec.home_owner(), &spec.template)
-                };
-                if other.launch()?.is_some_and(same) {
-                    tracing::info!(session = %spec.session, "keeping the home folder: another session uses it");
-                    return Ok(());
-                }
-            }
-            match fs::remove_dir_all(self.layout.home(&spec.home_owner(), &spec.template)) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-                _ => Ok(()),
-            }
+    fn delete_home(&self, spec: &StartSpec) -> io::Result<()> {
+        let owner = spec.home_owner();
+        let _lock = self.layout.lock_homes(&owner)?;
+        let shares_home = |LaunchRecord { spec: other, .. }| {
+            other.persistent_home
+                && other.session != spec.session
+                && (&other.home_owner(), &other.template) == (&owner, &spec.template)
         };
-        delete().map_err(failed)
+        for other in self.layout.session_folders()? {
+            if other.launch()?.is_some_and(shares_home) {
+                tracing::info!(session = %spec.session, "keeping the home folder: another session uses it");
+                return Ok(());
+            }
+        }
+        self.homes_trash
+            .discard(&self.layout.home(&owner, &spec.template))?;
+        files::sync_folder(&self.layout.user_home(&owner))
     }
 
-    pub(super) fn hibernate(&self, session: &SessionRef) -> Result<Observed, RuntimeError> {
-        let _lock = self.lock(&session.session)?;
-        self.fence.admit(session.token)?;
-        let folder = self.layout.session(&session.session);
-        let scan = Scan::take().map_err(io_error("cannot read /proc"))?;
-        let inspection = self.inspect_existing(&session.session, session.generation, &folder, &scan)?;
-        let mut observed = inspection.observed;
-        if let ObservedState::Exited(exit) = observed.state {
-            return Err(RuntimeError::WrongState {
-                session: session.session.clone(),
-                action: "hibernate",
-                state: exit.to_string(),
-            });
-        }
-        // Marks the session first. After a crash it is reported as hibernated, and the redelivered command
-        // completes the rest.
-        if observed.state == ObservedState::Running {
+    pub(crate) fn hibernate(&self, target: &SessionRef) -> Result<Observed, RuntimeError> {
+        let (_lock, folder) = self.begin(target)?;
+        let mut inspection = self.inspect_existing(&target.session, target.generation)?;
+        // Marks the session first. After a crash it is reported as hibernated, and the redelivered command completes the rest.
+        if inspection.observed.state != ObservedState::Hibernated {
+            inspection
+                .observed
+                .state
+                .require_running(&target.session, "hibernate")?;
             folder
                 .mark_hibernated()
                 .map_err(io_error("cannot mark the session as hibernated"))?;
         }
-        match hibernate_mode(inspection.launch.as_ref()) {
-            HibernateMode::Pause => signals::freeze(&folder.path),
-            HibernateMode::Restart => signals::terminate_members(&folder.path, REPLACE_GRACE, None)
-                .and_then(|()| signals::terminate_shims(&folder.path, SHIM_EXIT_TIMEOUT)),
+        match (inspection.launch.hibernate_mode(), &inspection.running) {
+            (HibernateMode::Pause, Some(running)) => signals::freeze(running),
+            (HibernateMode::Pause, None) => Err(io::Error::other("its process record is damaged")),
+            (HibernateMode::Restart, _) => self.terminate(&folder, &inspection.launch, REPLACE_GRACE),
         }
-        .map_err(|error| stop_incomplete(&session.session, &error))?;
-        observed.state = ObservedState::Hibernated;
-        Ok(observed)
+        .map_err(stop_incomplete(&target.session))?;
+        inspection.observed.state = ObservedState::Hibernated;
+        Ok(inspection.observed)
     }
 
-    pub(super) fn wake(&self, session: &SessionRef) -> Result<LaunchedSession, RuntimeError> {
-        let _lock = self.lock(&session.session)?;
-        self.fence.admit(session.token)?;
-        let folder = self.layout.session(&session.session);
-        let scan = Scan::take().map_err(io_error("cannot read /proc"))?;
-        let inspection = self.inspect_existing(&session.session, session.generation, &folder, &scan)?;
-        let Inspection {
-            mut observed,
-            watch,
-            launch,
-        } = inspection;
-        let unmark = || {
-            files::remove_synced(&folder.hibernated_file())
-                .map_err(io_error("cannot remove the session's hibernation mark"))
+    pub(crate) fn wake(&self, target: &SessionRef) -> Result<LaunchedSession, RuntimeError> {
+        let session = &target.session;
+        let (_lock, folder) = self.begin(target)?;
+        let mut inspection = self.inspect_existing(session, target.generation)?;
+        let is_hibernated = inspection.observed.state == ObservedState::Hibernated;
+        let woken = if is_hibernated && inspection.launch.hibernate_mode() == HibernateMode::Restart {
+            // An interrupted hibernate or wake may have left processes, which would otherwise run twice.
+            self.terminate(&folder, &inspection.launch, Duration::ZERO)
+                .map_err(stop_incomplete(session))?;
+            let spec = StartSpec {
+                token: target.token,
+                ..inspection.launch.spec
+            };
+            // After a failure, the mark and the files still exist, so the session stays hibernated.
+            self.launch(&spec, &folder)?
+        } else {
+            if !is_hibernated {
+                inspection.observed.state.require_running(session, "wake")?;
+            }
+            // Also for a running session, because an interrupted wake may have resumed only some processes.
+            let thawed = inspection.running.as_ref().map_or(Ok(()), signals::thaw);
+            thawed.map_err(io_error("cannot resume the session's processes"))?;
+            inspection.observed.state = ObservedState::Running;
+            inspection.into()
         };
-        match (observed.state, hibernate_mode(launch.as_ref())) {
-            (ObservedState::Exited(exit), _) => Err(RuntimeError::WrongState {
-                session: session.session.clone(),
-                action: "wake",
-                state: exit.to_string(),
-            }),
-            (ObservedState::Hibernated, HibernateMode::Restart) => {
-                let mut spec = launch.expect("this mode is only set by a launch record").spec;
-                spec.token = session.token;
-                // Terminates leftover processes of an interrupted hibernate or wake, which would otherwise
-                // run twice.
-                signals::terminate_shims(&folder.path, Duration::ZERO)
-                    .and_then(|()| signals::terminate_members(&folder.path, Duration::ZERO, None))
-                    .map_err(|error| stop_incomplete(&session.session, &error))?;
-                for old in [folder.process_file(), folder.exit_file()] {
-                    files::remove_synced(&old).map_err(io_error("cannot remove an old session record"))?;
-                }
-                let launched = self.launch(&spec, &folder).inspect_err(|_| {
-                    // The mark and the files still exist, so the session stays hibernated.
-                    let ended = signals::terminate_shims(&folder.path, Duration::ZERO)
-                        .and_then(|()| signals::terminate_members(&folder.path, Duration::ZERO, None));
-                    if let Err(error) = ended {
-                        tracing::error!(session = %session.session, %error, "failed to clean up after a failed wake");
-                    }
-                })?;
-                unmark()?;
-                Ok(launched)
-            }
-            (ObservedState::Running | ObservedState::Hibernated, _) => {
-                // Also applies to running sessions, because an interrupted wake may have resumed only some
-                // processes.
-                signals::thaw(&folder.path).map_err(io_error("cannot resume the session's processes"))?;
-                unmark()?;
-                observed.state = ObservedState::Running;
-                Ok(LaunchedSession {
-                    observed,
-                    shim: watch,
-                    child: None,
-                    ready_within: None,
-                })
-            }
-        }
+        files::remove_synced(&folder.hibernated_file())
+            .map_err(io_error("cannot remove the hibernation mark"))?;
+        Ok(woken)
     }
 
-    /// Lists all sessions. Returns the process to watch for each session that has not exited.
-    pub(super) fn list(&self) -> Result<Vec<(Observed, Option<ProcessId>)>, RuntimeError> {
-        let mut folders = BTreeSet::new();
-        let sessions = self.layout.sessions();
-        for entry in fs::read_dir(&sessions).map_err(io_error("cannot read the sessions folder"))? {
-            folders.insert(entry.map_err(io_error("cannot read the sessions folder"))?.path());
-        }
-        let scan = Scan::take().map_err(io_error("cannot read /proc"))?;
-        folders.extend(scan.folders(&sessions));
-        let mut found = Vec::with_capacity(folders.len());
-        let mut vanished_sessions = Vec::new();
-        for path in folders {
-            let folder = SessionFolder { path };
-            match self.inspect(&folder, &scan)? {
-                Some(inspection) if inspection.vanished() => {
-                    vanished_sessions.push((folder, inspection.observed.pid));
-                }
-                Some(inspection) => found.push((inspection.observed, inspection.watch)),
-                None => {}
-            }
-        }
-        // A list takes no locks. If a session starts after the scan, its record exists but the scan lacks its
-        // process. So sessions without a process are checked again with a newer scan.
-        for _ in 0..MAX_RESCANS {
-            if vanished_sessions.is_empty() {
-                break;
-            }
-            let scan = Scan::take().map_err(io_error("cannot read /proc"))?;
-            for (folder, before) in std::mem::take(&mut vanished_sessions) {
-                match self.inspect(&folder, &scan)? {
-                    Some(inspection) if inspection.vanished() && inspection.observed.pid != before => {
-                        vanished_sessions.push((folder, inspection.observed.pid));
-                    }
-                    Some(inspection) => found.push((inspection.observed, inspection.watch)),
-                    None => {}
-                }
-            }
+    /// Lists all sessions, each with its shim if that is running.
+    pub(crate) fn list(&self) -> Result<Vec<(Observed, Option<ProcessId>)>, RuntimeError> {
+        let mut found = Vec::new();
+        for folder in self
+            .layout
+            .session_folders()
+            .map_err(io_error("cannot read the sessions folder"))?
+        {
+            found.extend(
+                self.inspect(&folder)?
+                    .map(|session| (session.observed, session.shim)),
+            );
         }
         found.sort_by(|(a, _), (b, _)| a.session.cmp(&b.session));
         Ok(found)
     }
 
-    /// Returns the addresses of a port that a program of the session listens on. Without this check, users could connect to
-    /// other sessions and to services of this machine.
-    pub(super) fn addresses(
+    /// Returns the way to a port of a running session. Without a sandbox, checks that a process of the session listens on
+    /// it. Otherwise users could connect to other sessions and to services of this machine.
+    pub(crate) fn route(
         &self,
         session: &SessionName,
         generation: Generation,
         target: PortTarget,
-    ) -> Result<Vec<SocketAddr>, RuntimeError> {
-        let folder = self.layout.session(session);
-        let wrong_state = |state: &str| RuntimeError::WrongState {
-            session: session.clone(),
-            action: "connect to",
-            state: state.to_owned(),
-        };
-        let hibernated = folder.is_hibernated();
-        if hibernated.map_err(io_error("cannot read the session's hibernation mark"))? {
-            return Err(wrong_state("is hibernated"));
+    ) -> Result<Route, RuntimeError> {
+        let inspection = self.inspect_existing(session, generation)?;
+        inspection.observed.state.require_running(session, "connect to")?;
+        let (PortTarget(requested), launch) = (target, &inspection.launch);
+        let port = requested.or(launch.port);
+        let port = port.ok_or_else(|| unreachable(session, target, "its template names no port"))?;
+        if launch.sandbox.is_some() {
+            return Ok(Route::Sandbox(port));
         }
-        self.listeners.addresses(session, generation, target, || {
-            let scan = Scan::take().map_err(io_error("cannot read /proc"))?;
-            let inspection = self.inspect_existing(session, generation, &folder, &scan)?;
-            if let ObservedState::Exited(exit) = inspection.observed.state {
-                return Err(wrong_state(&exit.to_string()));
-            }
-            let unreachable = |reason: &str| RuntimeError::PortUnreachable {
-                session: session.clone(),
-                target,
-                reason: reason.to_owned(),
-            };
-            let PortTarget(requested) = target;
-            let assigned = inspection.observed.port;
+        let addresses = self.listeners.addresses(session, generation, target, || {
             // A program that listens on `PORT` is also reached by the port that its template names.
-            let of_template = inspection
-                .launch
-                .and_then(|launch| launch.spec.port?.container_port);
-            let assigned = assigned.filter(|_| requested.is_none() || requested == of_template);
-            let ports: Vec<u16> = requested.into_iter().chain(assigned).collect();
-            if ports.is_empty() {
-                return Err(unreachable("its template names no port"));
-            }
-            let processes = scan.members(&folder.path);
+            let of_template = launch.spec.port.as_ref().and_then(|port| port.container_port);
+            let ports = std::iter::once(port).chain(launch.port.filter(|_| Some(port) == of_template));
+            let members = Family::of(launch.shim)
+                .members()
+                .map_err(io_error("cannot read /proc"))?;
+            let processes: Vec<ProcessId> = members.iter().map(|member| member.process).collect();
             for port in ports {
                 let found = sockets::listener(port, &processes);
                 if let Some(found) = found.map_err(io_error("cannot read the sockets of this machine"))? {
                     return Ok(found);
                 }
             }
-            Err(unreachable("no program of the session listens on it"))
-        })
+            Err(unreachable(session, target, NO_LISTENER))
+        });
+        addresses.map(Route::Machine)
     }
 
     /// Reads the log of a session.
-    pub(super) fn logs(
+    pub(crate) fn logs(
         &self,
         session: &SessionName,
         generation: Generation,
         request: &LogRequest,
     ) -> Result<LogStream, RuntimeError> {
-        let folder = self.layout.session(session);
-        let launch = folder
-            .launch()
-            .map_err(io_error("cannot read the launch record"))?;
-        let session = session.clone();
-        let have = launch.map(|launch| launch.spec.generation);
-        match have {
-            None => return Err(RuntimeError::NotFound { session }),
-            Some(have) if have > generation => {
-                return Err(RuntimeError::StaleGeneration {
-                    session,
-                    have,
-                    asked: generation,
-                });
-            }
-            Some(have) if have < generation => {
-                return Err(RuntimeError::GenerationNotFound {
-                    session,
-                    have,
-                    asked: generation,
-                });
-            }
-            Some(_) => {}
-        }
-        match log_reader::read(folder, generation, request) {
+        let inspection = self.inspect_existing(session, generation)?;
+        match log_reader::read(self.layout.session(session), generation, inspection.shim, request) {
             // The shim has not opened the log yet.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(RuntimeError::NotFound { session }),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(RuntimeError::NotFound {
+                session: session.clone(),
+            }),
             read => read.map_err(io_error("cannot read the session's log")),
         }
     }
 
-    /// Determines the meaning of the end of a watched process.
-    pub(super) fn after_end(
+    /// Returns the exit of a session after its shim has ended. Returns `None` if it was stopped, hibernated or replaced.
+    pub(crate) fn exit_after(
         &self,
         session: &SessionName,
-        generation: Generation,
-        process: ProcessId,
-    ) -> Result<AfterEnd, RuntimeError> {
-        let lock = self.lock(session)?;
-        let folder = self.layout.session(session);
-        let Some(inspection) =
-            self.inspect(&folder, &Scan::take().map_err(io_error("cannot read /proc"))?)?
-        else {
-            if !folder.path.exists() {
-                lock.remove();
-            }
-            return Ok(AfterEnd::Ignore);
-        };
-        let Inspection { observed, watch, .. } = inspection;
-        let recorded = folder
-            .running()
-            .map_err(io_error("cannot read the process record"))?;
-        if observed.generation != generation
-            || recorded.is_some_and(|r| r.shim != process && r.program != process)
-        {
-            return Ok(AfterEnd::Ignore);
-        }
-        Ok(match (observed.state, watch) {
-            (ObservedState::Exited(exit), _) => AfterEnd::SessionExited {
-                token: observed.token,
-                exit,
-            },
-            (ObservedState::Running | ObservedState::Hibernated, Some(next)) if next != process => {
-                AfterEnd::ProgramStillRunning { program: next }
-            }
-            (ObservedState::Running | ObservedState::Hibernated, _) => AfterEnd::Ignore,
-        })
-    }
-
-    fn lock(&self, session: &SessionName) -> Result<layout::SessionLock, RuntimeError> {
-        self.layout
+        shim: ProcessId,
+    ) -> Result<Option<(Token, Exit)>, RuntimeError> {
+        let lock = self
+            .layout
             .lock(session)
-            .map_err(io_error("cannot lock the session"))
-    }
-
-    pub(super) fn inspect_existing(
-        &self,
-        session: &SessionName,
-        asked: Generation,
-        folder: &SessionFolder,
-        scan: &Scan,
-    ) -> Result<Inspection, RuntimeError> {
-        let inspection = self
-            .inspect(folder, scan)?
-            .ok_or_else(|| RuntimeError::NotFound {
-                session: session.clone(),
-            })?;
-        let have = inspection.observed.generation;
-        let session = session.clone();
-        match have.cmp(&asked) {
-            std::cmp::Ordering::Equal => Ok(inspection),
-            std::cmp::Ordering::Greater => Err(RuntimeError::StaleGeneration { session, have, asked }),
-            std::cmp::Ordering::Less => Err(RuntimeError::GenerationNotFound { session, have, asked }),
+            .map_err(io_error("cannot lock the session"))?;
+        let folder = self.layout.session(session);
+        if !folder.path.exists() {
+            lock.remove();
         }
+        let inspection = self
+            .inspect(&folder)?
+            .filter(|inspection| inspection.launch.shim == shim);
+        Ok(
+            inspection.and_then(|Inspection { observed, .. }| match observed.state {
+                ObservedState::Exited(exit) => Some((observed.token, exit)),
+                ObservedState::Running | ObservedState::Hibernated => None,
+            }),
+        )
     }
 
-    /// Inspects a session. Returns `None` if it was never started or only remains of a failed start exist.
-    fn inspect(&self, folder: &SessionFolder, scan: &Scan) -> Result<Option<Inspection>, RuntimeError> {
-        let read = |what| io_error(format!("cannot read {what} of {}", folder.path.display()));
-        let launch = folder.launch().map_err(read("the launch record"))?;
-        let running = folder.running().map_err(read("the process record"))?;
-        let ended = folder.ended().map_err(read("the exit record"))?;
-        let hibernated = folder.is_hibernated().map_err(read("the hibernation mark"))?;
-        let running = running.filter(|_| launch.is_some());
-
-        let Some(launch) = launch else {
-            return Ok(scan.find_unrecorded(&folder.path).map(|found| {
-                let observed = Observed {
-                    session: found.session,
-                    generation: found.generation,
-                    token: found.token,
-                    state: if hibernated {
-                        ObservedState::Hibernated
-                    } else {
-                        ObservedState::Running
-                    },
-                    pid: Some(found.process.pid),
-                    port: found.port,
-                    url: found.port.map(url),
-                    started_at_ms: None,
-                    metadata: BTreeMap::from([("found".to_owned(), "by its environment".to_owned())]),
-                };
-                let watch = scan.shims(&folder.path).first().copied().or(Some(found.process));
-                Inspection {
-                    observed,
-                    watch,
-                    launch: None,
-                }
-            }));
-        };
-        let same_boot = running.as_ref().is_some_and(|running| running.boot == self.boot);
-        let program = running.as_ref().map(|running| running.program);
-        let program_alive = program.filter(|p| same_boot && scan.has_member(&folder.path, *p));
-        let shim_alive = scan.shims(&folder.path).first().copied();
-        let exit = ended
-            .filter(|ended| Some(ended.program) == program)
-            .map(|ended| ended.exit);
-
-        let (state, watch) = match (program, exit) {
-            (_, None) if program_alive.is_some() => {
-                let state = if hibernated {
-                    ObservedState::Hibernated
-                } else {
-                    ObservedState::Running
-                };
-                (state, shim_alive.or(program_alive))
-            }
-            _ if hibernated && hibernate_mode(Some(&launch)) == HibernateMode::Restart => {
-                (ObservedState::Hibernated, None)
-            }
-            (Some(_), Some(exit)) => (ObservedState::Exited(exit), None),
-            // The program has ended and the shim is about to record its exit.
-            (Some(_), None) if shim_alive.is_some() => (ObservedState::Running, shim_alive),
-            (Some(_), None) => (ObservedState::Exited(Self::late_exit(folder, program)), None),
-            // The agent or the machine went down before the start was recorded.
-            (None, _) => match scan.find_unrecorded(&folder.path) {
-                Some(found) => {
-                    let mut inspection = Inspection {
-                        observed: describe(&launch, None, ObservedState::Running, folder),
-                        watch: shim_alive.or(Some(found.process)),
-                        launch: Some(launch),
-                    };
-                    inspection.observed.pid = Some(found.process.pid);
-                    return Ok(Some(inspection));
-                }
-                None => return Ok(None),
-            },
-        };
-        let observed = describe(&launch, running.as_ref(), state, folder);
-        Ok(Some(Inspection {
-            observed,
-            watch,
-            launch: Some(launch),
-        }))
-    }
-
-    /// Reads the exit record again when program and shim have ended. The shim may have written it between
-    /// reading the record and scanning the processes.
-    fn late_exit(folder: &SessionFolder, program: Option<ProcessId>) -> Exit {
-        let ended = folder.ended().ok().flatten();
-        ended
-            .filter(|ended| Some(ended.program) == program)
-            .map_or(Exit::Unknown, |ended| ended.exit)
+    /// Locks a session and checks the fence. Waits for the result of a start during which an earlier agent was killed.
+    fn begin(&self, target: &SessionRef) -> Result<(SessionLock, SessionFolder), RuntimeError> {
+        let lock = self
+            .layout
+            .lock(&target.session)
+            .map_err(io_error("cannot lock the session"))?;
+        self.fence.admit(target.token)?;
+        let folder = self.layout.session(&target.session);
+        let deadline = Instant::now() + LAUNCH_TIMEOUT;
+        while !folder.process_file().exists()
+            && self
+                .inspect(&folder)?
+                .is_some_and(|session| session.shim.is_some())
+            && Instant::now() < deadline
+        {
+            std::thread::sleep(LAUNCH_INTERVAL);
+        }
+        Ok((lock, folder))
     }
 
     /// Terminates all processes of a session and removes its folder. Keeps persistent home folders.
-    fn remove(
-        &self,
-        session: &SessionName,
-        folder: &SessionFolder,
-        grace: Duration,
-    ) -> Result<(), RuntimeError> {
-        let stop_incomplete = |error: io::Error| stop_incomplete(session, &error);
-        let launch = folder.launch().map_err(stop_incomplete)?;
-        let cgroup = launch.as_ref().and_then(|launch| launch.cgroup.as_deref());
-        if !folder.process_file().try_exists().map_err(stop_incomplete)? {
-            // The start was never confirmed. Its shim must not start the program now.
-            signals::terminate_shims(&folder.path, Duration::ZERO).map_err(stop_incomplete)?;
+    pub(crate) fn remove(&self, folder: &SessionFolder, grace: Duration) -> io::Result<()> {
+        if !folder.path.try_exists()? {
+            return Ok(());
         }
-        signals::terminate_members(&folder.path, grace, cgroup).map_err(stop_incomplete)?;
-        signals::terminate_shims(&folder.path, SHIM_EXIT_TIMEOUT).map_err(stop_incomplete)?;
-        if let Some(cgroup) = cgroup {
-            limits::remove_cgroup(cgroup).map_err(stop_incomplete)?;
+        if let Some(launch) = folder.launch()? {
+            self.terminate(folder, &launch, grace)?;
+            self.ports.lock().remove(&launch.spec.session);
+            self.listeners.remove(&launch.spec.session);
         }
-        match fs::remove_dir_all(&folder.path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(stop_incomplete(error)),
-            _ => files::sync_folder(&self.layout.sessions()).map_err(stop_incomplete)?,
+        for entry in fs::read_dir(&folder.path)? {
+            self.trash.discard(&entry?.path())?;
         }
-        self.ports.lock().remove(session);
-        self.listeners.remove(session);
-        Ok(())
+        fs::remove_dir(&folder.path)?;
+        files::sync_folder(&self.layout.sessions())
+    }
+
+    /// Terminates all processes of a session and removes its control group.
+    fn terminate(&self, folder: &SessionFolder, launch: &LaunchRecord, grace: Duration) -> io::Result<()> {
+        if launch.boot != self.boot {
+            return Ok(());
+        }
+        signals::terminate(launch.shim, self.process_record(folder, launch)?.as_ref(), grace)?;
+        launch.cgroup.as_deref().map_or(Ok(()), cgroup::remove)
     }
 }
 
-pub(super) fn describe(
-    launch: &LaunchRecord,
-    running: Option<&ProcessRecord>,
-    state: ObservedState,
-    folder: &SessionFolder,
-) -> Observed {
-    let spec = &launch.spec;
-    let mut metadata = spec.metadata.clone();
-    metadata.insert("log".to_owned(), folder.log_file().to_string_lossy().into_owned());
-    if let Some(running) = running {
-        metadata.insert("cpuLimit".to_owned(), running.limits.cpu.clone());
-        metadata.insert("memoryLimit".to_owned(), running.limits.memory.clone());
-    }
-    Observed {
-        session: spec.session.clone(),
-        generation: spec.generation,
-        token: spec.token,
-        state,
-        pid: running.map(|running| running.program.pid),
-        port: launch.port,
-        url: launch.port.map(url),
-        started_at_ms: running.map(|running| running.started_at_ms),
-        metadata,
+/// Reason why a port is unreachable.
+pub(crate) const NO_LISTENER: &str = "no program of the session listens on it";
+
+pub(crate) fn unreachable(session: &SessionName, target: PortTarget, reason: &str) -> RuntimeError {
+    RuntimeError::PortUnreachable {
+        session: session.clone(),
+        target,
+        reason: reason.to_owned(),
     }
 }
 
-fn url(port: u16) -> String {
-    format!("http://127.0.0.1:{port}/")
-}
-
-/// Returns the hibernation mode. A session with a damaged record can only be paused.
-fn hibernate_mode(launch: Option<&LaunchRecord>) -> HibernateMode {
-    launch
-        .and_then(|launch| launch.spec.hibernate)
-        .unwrap_or(HibernateMode::Pause)
-}
-
-fn stop_incomplete(session: &SessionName, error: &io::Error) -> RuntimeError {
-    RuntimeError::StopIncomplete {
+fn stop_incomplete(session: &SessionName) -> impl FnOnce(io::Error) -> RuntimeError {
+    |error| RuntimeError::StopIncomplete {
         session: session.clone(),
         left: error.to_string(),
     }
 }
 
-pub(super) fn io_error(what: impl Into<String>) -> impl FnOnce(io::Error) -> RuntimeError {
+pub(crate) fn io_error(what: impl Into<String>) -> impl FnOnce(io::Error) -> RuntimeError {
     let what = what.into();
     move |source| RuntimeError::Io { what, source }
 }

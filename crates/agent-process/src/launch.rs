@@ -1,156 +1,231 @@
 //! Starts a session's shim, which starts the program.
 //!
-//! Invariant: the launch record is synced before any process starts, so an interrupted start can be found and
-//! cleaned up. After an error, the caller must remove what was created.
+//! Invariant: the launch record names the shim and is durable before the shim starts anything, so an interrupted start can
+//! be found. After an error, the caller must remove what was created.
 
 use std::collections::BTreeMap;
-use std::io::{self, Read};
+use std::fs;
+use std::io;
 use std::net::{Ipv4Addr, TcpListener};
-use std::os::fd::AsFd;
-use std::path::Path;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use regent_runtime::lifeline::ProcessId;
+use regent_runtime::{ObservedState, RuntimeError, StartSpec, files};
 use regent_types::SessionName;
-use rustix::event::{PollFd, PollFlags};
+use regent_types::template::Network;
 
-use super::engine::{Engine, LaunchedSession, describe};
-use super::layout::{ENV_FOLDER, ENV_SHIM, LaunchRecord, SessionFolder, ShimReply, private_folder};
-use super::users;
-use regent_runtime::files;
-use regent_runtime::lifeline::poll_for;
-use regent_runtime::{ENV_SESSION, ObservedState, RuntimeError, StartSpec};
+use crate::cgroup;
+use crate::channel::{self, Failure, Reply, failed};
+use crate::engine::{Engine, LaunchedSession};
+use crate::inspect::describe;
+use crate::layout::{LaunchRecord, ProcessRecord, SessionFolder, private_folder};
+use crate::parent::Program;
+use crate::sandbox::{Plan, User, view};
 
-/// Timeout for the shim to start the program: two syncs and two execs on a busy machine.
-const LAUNCH_TIMEOUT: Duration = Duration::from_secs(30);
-
+/// Timeout for the shim to start the program on a busy machine.
+pub(crate) const LAUNCH_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of attempts to find a port that no other session uses.
 const MAX_PORT_ATTEMPTS: usize = 64;
-
-/// Maximum size of the shim's reply.
-const MAX_REPLY: usize = 64 * 1024;
-
 /// `PATH` of sessions if the agent itself has none.
-const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+pub(crate) const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+/// Port in a sandbox if the template names no number.
+const DEFAULT_PORT: u16 = 8080;
 
 impl Engine {
-    /// Starts the shim and waits until it has started the program. After an error, the caller must remove
-    /// what was created.
-    pub(super) fn launch(
+    /// Starts a session and waits until its program runs.
+    pub(crate) fn launch(
         &self,
         spec: &StartSpec,
         folder: &SessionFolder,
     ) -> Result<LaunchedSession, RuntimeError> {
-        let failed = |what: &str, error: &io::Error| RuntimeError::StartFailed {
-            session: spec.session.clone(),
-            reason: format!("{what}: {error}"),
-        };
-        if let Err(reason) = check(spec) {
-            return Err(RuntimeError::InvalidSpec {
-                session: spec.session.clone(),
-                reason,
-            });
+        let session = spec.session.clone();
+        if let Err(reason) = self.check(spec) {
+            return Err(RuntimeError::InvalidSpec { session, reason });
         }
-        let launch = self
-            .prepare(spec, folder)
-            .map_err(|error| failed("cannot prepare the session's folder", &error))?;
-        let Some((program, arguments)) = self.options.shim.split_first() else {
-            return Err(failed(
-                "cannot start the shim",
-                &io::ErrorKind::InvalidInput.into(),
-            ));
+        let user = self
+            .sandboxes
+            .as_ref()
+            .map(|sandboxes| sandboxes.user(&self.layout, &spec.home_owner()));
+        let user = user.transpose().map_err(failed("cannot assign a Unix user"));
+        let (running, child) = match user.and_then(|user| self.start_shim(spec, folder, user)) {
+            Ok(started) => started,
+            Err(Failure {
+                reason,
+                permanent: true,
+            }) => return Err(RuntimeError::InvalidSpec { session, reason }),
+            Err(Failure { reason, .. }) => return Err(RuntimeError::StartFailed { session, reason }),
         };
-        let mut child = Command::new(program)
-            .args(arguments)
-            .arg(folder.launch_file())
-            .env_clear()
-            .env(ENV_SHIM, &folder.path)
-            .env(ENV_SESSION, spec.session.as_str())
-            .current_dir("/")
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::null())
-            .spawn()
-            .map_err(|error| failed("cannot start the shim", &error))?;
-        let reply = read_reply(&mut child);
-        let running = match reply {
-            Ok(ShimReply::Started(running)) => running,
-            Ok(ShimReply::Failed { reason, permanent }) => {
-                kill_and_reap(&mut child);
-                let session = spec.session.clone();
-                return Err(if permanent {
-                    RuntimeError::InvalidSpec { session, reason }
-                } else {
-                    RuntimeError::StartFailed { session, reason }
-                });
-            }
-            Err(error) => {
-                kill_and_reap(&mut child);
-                return Err(failed("the shim did not reply", &error));
-            }
-        };
-        tracing::info!(
-            session = %spec.session, generation = spec.generation, pid = running.program.pid, "session started"
-        );
+        tracing::info!(%session, generation = spec.generation, pid = running.program.pid, "session started");
         Ok(LaunchedSession {
-            observed: describe(&launch, Some(&running), ObservedState::Running, folder),
-            shim: Some(running.shim),
+            observed: describe(&running.launch, Some(&running), ObservedState::Running, folder),
+            shim: Some(running.launch.shim),
             child: Some(child),
             ready_within: spec.port.as_ref().map(|port| port.ready_within),
         })
     }
 
+    /// Rejects specifications that can never start, or that ask for more protection than this agent has.
+    fn check(&self, spec: &StartSpec) -> Result<(), String> {
+        if spec.command.is_empty() {
+            return Err("the template has no command".to_owned());
+        }
+        if spec.network == Network::None && self.sandboxes.is_none() {
+            return Err("`network: none` needs an agent with --isolation sandbox".to_owned());
+        }
+        if spec.container.security.runtime.is_some() {
+            return Err("`security.runtime` needs an agent that runs containers".to_owned());
+        }
+        spec.check_env()
+    }
+
+    /// Starts the shim, in a sandbox if there is a user. The shim loads while the launch record is written.
+    pub(crate) fn start_shim(
+        &self,
+        spec: &StartSpec,
+        folder: &SessionFolder,
+        user: Option<User>,
+    ) -> Result<(ProcessRecord, Child), Failure> {
+        let (channel, mut child) = self.spawn_shim(folder).map_err(failed("cannot start the shim"))?;
+        let shim = ProcessId::of(child.id()).map_err(failed("cannot start the shim"));
+        let started = shim.and_then(|shim| {
+            self.prepare(spec, folder, shim, user)
+                .map_err(failed("cannot prepare the session's folder"))?;
+            let reply =
+                channel::send(&channel, &Reply::Done, &[]).and_then(|()| channel::receive::<Reply>(&channel));
+            let reply = reply.inspect_err(|_| drop(crate::signals::kill_family(shim)));
+            reply.map_err(failed("the shim did not reply"))?.done()?;
+            let running = folder
+                .running()
+                .and_then(|running| Ok(running.ok_or(io::ErrorKind::NotFound)?));
+            running.map_err(failed("cannot read the process record"))
+        });
+        if started.is_err() {
+            // Both calls fail only if the shim has already ended.
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+        Ok((started?, child))
+    }
+
+    fn spawn_shim(&self, folder: &SessionFolder) -> io::Result<(OwnedFd, Child)> {
+        let (channel, other) = channel::pair(LAUNCH_TIMEOUT)?;
+        let mut shim = Command::new(&self.options.regent);
+        shim.args(["internal", "shim"])
+            .arg(&folder.path)
+            .env_clear()
+            .current_dir("/");
+        Ok((
+            channel,
+            shim.stdin(other)
+                .stdout(Stdio::null())
+                .stderr(Stdio::null())
+                .spawn()?,
+        ))
+    }
+
     /// Creates the session's folders and its launch record.
-    fn prepare(&self, spec: &StartSpec, folder: &SessionFolder) -> io::Result<LaunchRecord> {
+    fn prepare(
+        &self,
+        spec: &StartSpec,
+        folder: &SessionFolder,
+        shim: ProcessId,
+        user: Option<User>,
+    ) -> io::Result<()> {
+        // Another session cannot delete the home folder between its creation and the launch record.
+        let _lock = spec
+            .persistent_home
+            .then(|| self.layout.lock_homes(&spec.home_owner()))
+            .transpose()?;
         let home = if spec.persistent_home {
             self.layout.home(&spec.home_owner(), &spec.template)
         } else {
             folder.home()
         };
         private_folder(&folder.path)?;
-        let user_id = match self.options.users {
-            Some(ids) => Some(self.layout.user_id(ids, &spec.home_owner())?),
-            None => None,
-        };
         private_folder(&home)?;
-        if let Some(id) = user_id {
-            users::allow_traversal(&folder.path, id)?;
-            std::os::unix::fs::chown(&home, Some(id), Some(id))?;
+        // A process record tells that this start is complete.
+        self.trash.discard(&folder.process_file())?;
+        let sandbox = self.sandboxes.as_ref().zip(user);
+        let sandbox =
+            sandbox.map(|(sandboxes, user)| sandboxes.plan(&self.options.regent, home.clone(), user));
+        if sandbox.is_some() {
+            self.trash.discard(&folder.tmp())?;
+            private_folder(&folder.tmp())?;
         }
-        files::sync_folder(&self.layout.sessions())?;
-        let port = spec
-            .port
-            .as_ref()
-            .map(|_| self.free_port(&spec.session))
-            .transpose()?;
-        let regent = self.options.regent.to_string_lossy();
-        let resolve = |text: &str| text.replace("{regent}", &regent);
-        let program = if spec.command == "regent" {
-            regent.clone().into_owned()
-        } else {
-            resolve(&spec.command)
-        };
-        let cgroup = self
-            .options
-            .cgroup
-            .as_ref()
-            .filter(|_| spec.cpu_milli.is_some() || spec.memory_bytes.is_some())
-            .map(|parent| parent.join(format!("regent-{}-{}", spec.session, spec.generation)));
+        if let Some(User::Assigned(id)) = user {
+            for path in [&home, &folder.tmp()] {
+                std::os::unix::fs::lchown(path, Some(id), Some(id))?;
+            }
+        }
+        let port = spec.port.as_ref().map(|port| match sandbox {
+            Some(_) => Ok(port.container_port.unwrap_or(DEFAULT_PORT)),
+            None => self.free_port(&spec.session),
+        });
+        let port = port.transpose()?;
+        let has_limits = spec.cpu_milli.is_some() || spec.memory_bytes.is_some();
+        let parent = self.options.cgroup.as_ref();
+        let parent =
+            parent.filter(|parent| sandbox.is_some() || (has_limits && cgroup::has_controllers(parent)));
         let launch = LaunchRecord {
             spec: spec.clone(),
-            folder: folder.path.clone(),
-            env: environment(spec, folder, &home, port),
-            home,
-            user_id,
-            program,
-            args: spec.args.iter().map(|arg| resolve(arg)).collect(),
+            shim,
+            boot: self.boot.clone(),
+            program: self.program(spec, home, port, sandbox.as_ref()),
+            sandbox,
             port,
             log_bytes: self.options.log_bytes,
             lifeline: self.options.lifeline,
-            cgroup,
+            cgroup: parent
+                .map(|parent| parent.join(format!("regent-{}-{}-{}", spec.session, shim.pid, shim.start))),
         };
         files::write_json(&folder.launch_file(), &launch)?;
-        Ok(launch)
+        files::sync_folder(&self.layout.sessions())
+    }
+
+    /// Returns the program as the session sees it. Takes only `PATH` from the agent's environment. Templates cannot override
+    /// the variables that identify the session.
+    fn program(&self, spec: &StartSpec, home: PathBuf, port: Option<u16>, sandbox: Option<&Plan>) -> Program {
+        let (home, regent, user) = match sandbox {
+            Some(_) => (
+                Path::new("/home").join(files::folder_name(spec.user.as_str())),
+                PathBuf::from(view::REGENT),
+                spec.user.to_string(),
+            ),
+            None => (home, self.options.regent.clone(), own_user_name()),
+        };
+        let defaults = [
+            (
+                "PATH",
+                std::env::var("PATH").unwrap_or_else(|_| DEFAULT_PATH.to_owned()),
+            ),
+            ("LANG", "C.UTF-8".to_owned()),
+            ("SHELL", default_shell().to_owned()),
+            ("USER", user.clone()),
+            ("LOGNAME", user),
+        ];
+        let fixed = spec
+            .regent_env()
+            .into_iter()
+            .chain([("HOME", home.to_string_lossy().into_owned())]);
+        let fixed = fixed.chain(port.map(|port| ("PORT", port.to_string())));
+        let mut env: BTreeMap<String, String> = defaults.map(|(name, value)| (name.to_owned(), value)).into();
+        env.extend(spec.env.clone());
+        env.extend(fixed.map(|(name, value)| (name.to_owned(), value)));
+        let resolve = |text: &str| text.replace("{regent}", &regent.to_string_lossy());
+        Program {
+            path: resolve(if spec.command == "regent" {
+                "{regent}"
+            } else {
+                &spec.command
+            }),
+            args: spec.args.iter().map(|arg| resolve(arg)).collect(),
+            env,
+            home,
+            regent,
+        }
     }
 
     /// Returns a free loopback port that this process has not assigned to another session.
@@ -170,75 +245,20 @@ impl Engine {
     }
 }
 
-/// Rejects specifications that can never start.
-fn check(spec: &StartSpec) -> Result<(), String> {
-    if spec.command.is_empty() {
-        return Err("the template has no command".to_owned());
+/// Returns the login shell of sessions.
+pub(crate) fn default_shell() -> &'static str {
+    if Path::new("/bin/bash").exists() {
+        "/bin/bash"
+    } else {
+        "/bin/sh"
     }
-    spec.check_env()
 }
 
-/// Returns the environment of a session's program. Takes only `PATH` from the agent's environment. Templates
-/// cannot override variables that Regent sets.
-fn environment(
-    spec: &StartSpec,
-    folder: &SessionFolder,
-    home: &Path,
-    port: Option<u16>,
-) -> BTreeMap<String, String> {
-    let path = std::env::var("PATH").unwrap_or_else(|_| DEFAULT_PATH.to_owned());
-    let mut env = BTreeMap::from([
-        ("PATH".to_owned(), path),
-        ("LANG".to_owned(), "C.UTF-8".to_owned()),
-    ]);
-    env.extend(spec.env.iter().map(|(name, value)| (name.clone(), value.clone())));
-    let places = [
-        (ENV_FOLDER, folder.path.to_string_lossy().into_owned()),
-        ("HOME", home.to_string_lossy().into_owned()),
-    ];
-    let ours = spec.regent_env().into_iter().chain(places);
-    env.extend(ours.map(|(name, value)| (name.to_owned(), value)));
-    env.remove(ENV_SHIM);
-    if let Some(port) = port {
-        env.insert("PORT".to_owned(), port.to_string());
-    }
-    env
-}
-
-/// Reads the shim's reply, which is one line.
-fn read_reply(child: &mut Child) -> io::Result<ShimReply> {
-    let mut output = child
-        .stdout
-        .take()
-        .ok_or_else(|| io::Error::other("the shim has no output pipe"))?;
-    let until = Instant::now() + LAUNCH_TIMEOUT;
-    let mut line = Vec::new();
-    let mut chunk = [0; 4096];
-    while !line.ends_with(b"\n") {
-        let left = until.saturating_duration_since(Instant::now());
-        if left.is_zero() {
-            return Err(io::ErrorKind::TimedOut.into());
-        }
-        let mut fds = [PollFd::from_borrowed_fd(output.as_fd(), PollFlags::IN)];
-        poll_for(&mut fds, Some(left))?;
-        if fds[0].revents().is_empty() {
-            continue;
-        }
-        let n = output.read(&mut chunk)?;
-        if n == 0 || line.len() + n > MAX_REPLY {
-            return Err(io::Error::new(
-                io::ErrorKind::UnexpectedEof,
-                "the shim exited without a reply",
-            ));
-        }
-        line.extend_from_slice(&chunk[..n]);
-    }
-    serde_json::from_slice(&line).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
-}
-
-/// Kills and reaps a shim that failed to start its program.
-fn kill_and_reap(child: &mut Child) {
-    // Both calls fail only if the shim has already ended.
-    let _ = child.kill();
-    let _ = child.wait();
+/// Returns the name of the agent's Unix user, or its id if it has none.
+fn own_user_name() -> String {
+    let id = rustix::process::geteuid().as_raw().to_string();
+    let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
+    let entry = users.lines().find(|line| line.split(':').nth(2) == Some(&id));
+    let name = entry.and_then(|line| line.split(':').next()).map(str::to_owned);
+    name.or_else(|| std::env::var("USER").ok()).unwrap_or(id)
 }

@@ -1,21 +1,23 @@
 //! Files of the process runtime: folders, session records and session locks.
 //!
 //! ```text
-//! DATA/sessions/NAME/launch.json      specification of the start, synced before any process starts
+//! DATA/sessions/NAME/launch.json      specification and shim of the start, synced before the program starts
 //!                    process.json     pids and start times, written by the shim after the start
 //!                    exit.json        exit status, written by the shim before it exits
 //!                    hibernated.json  exists while the session is hibernated; hard link to launch.json
+//!                    socket           accepts requests of the agent
 //!                    log, log.1       output of the program, limited in size
 //!                    home/            home folder, unless it is persistent
+//!                    tmp/             `/tmp` of a sandbox
 //! DATA/homes/USER.ID/TEMPLATE/        persistent home folder, shared by a user's sessions of a template
 //! DATA/locks/NAME.lock                locked during each action on the session, across processes
-//! DATA/users.lock                     locked while a Unix user is assigned
+//! DATA/trash/, DATA/homes/.trash/     folders that are being deleted
+//! DATA/probe/                         session with which the agent tests its sandbox
 //! ```
 //!
 //! Invariant: records are replaced atomically, and the session's folder is removed last. So a reader can
 //! always tell what was requested, what is running and how it exited.
 
-use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
@@ -24,28 +26,23 @@ use std::path::{Path, PathBuf};
 use regent_types::{SessionName, TemplateName};
 use serde::{Deserialize, Serialize};
 
-use super::limits::AppliedLimits;
-use regent_runtime::files;
 use regent_runtime::lifeline::ProcessId;
-use regent_runtime::{Exit, StartSpec};
+use regent_runtime::{Exit, HibernateMode, StartSpec, files};
 
-/// Environment variable that marks every process of a session. Contains the path of the session's folder,
-/// which distinguishes agents with different data folders on the same machine.
-pub(crate) const ENV_FOLDER: &str = "REGENT_SESSION_DIR";
-/// Environment variable that marks the shim, which does not count as a process of the session.
-pub(crate) const ENV_SHIM: &str = "REGENT_SHIM_DIR";
+use crate::cgroup::Cgroup;
+use crate::parent::Program;
+use crate::sandbox::Plan;
 
 /// Content of `launch.json`: everything that the shim needs.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct LaunchRecord {
     pub(crate) spec: StartSpec,
-    pub(crate) folder: PathBuf,
-    pub(crate) home: PathBuf,
-    /// Unix user and group id of the program. `None` runs it as the agent's user.
-    pub(crate) user_id: Option<u32>,
-    pub(crate) program: String,
-    pub(crate) args: Vec<String>,
-    pub(crate) env: BTreeMap<String, String>,
+    pub(crate) shim: ProcessId,
+    /// Boot id of the machine. Pids and start times are valid only until the next boot.
+    pub(crate) boot: String,
+    pub(crate) program: Program,
+    /// `None` runs the program as the agent's user, without isolation.
+    pub(crate) sandbox: Option<Plan>,
     pub(crate) port: Option<u16>,
     pub(crate) log_bytes: u64,
     pub(crate) lifeline: Option<ProcessId>,
@@ -53,36 +50,29 @@ pub(crate) struct LaunchRecord {
     pub(crate) cgroup: Option<PathBuf>,
 }
 
+impl LaunchRecord {
+    pub(crate) fn hibernate_mode(&self) -> HibernateMode {
+        self.spec.hibernate.unwrap_or(HibernateMode::Pause)
+    }
+}
+
 /// Content of `process.json`: processes that the shim started.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct ProcessRecord {
-    pub(crate) shim: ProcessId,
+    /// Copy of the launch record, so that one damaged file does not lose the session.
+    pub(crate) launch: LaunchRecord,
+    /// Parent of the session's programs: the first process of the sandbox, or else the shim.
+    pub(crate) parent: ProcessId,
     pub(crate) program: ProcessId,
-    /// Boot id of the machine. Pids and start times are valid only until the next boot.
-    pub(crate) boot: String,
+    pub(crate) cgroup: Option<Cgroup>,
     pub(crate) started_at_ms: u64,
-    pub(crate) limits: AppliedLimits,
 }
 
 /// Content of `exit.json`: exit status of the program.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct ExitRecord {
-    pub(crate) program: ProcessId,
+    pub(crate) shim: ProcessId,
     pub(crate) exit: Exit,
-    pub(crate) at_ms: u64,
-}
-
-/// Reply of the shim to the agent, one line of JSON on its standard output.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum ShimReply {
-    Started(ProcessRecord),
-    Failed {
-        reason: String,
-        /// True if a retry cannot succeed.
-        #[serde(rename = "for_good")]
-        permanent: bool,
-    },
 }
 
 /// Paths in a data folder.
@@ -95,7 +85,7 @@ impl Layout {
     /// Creates the folders, accessible only to the agent's user, because home folders and logs are private.
     pub(crate) fn open(data: &Path) -> io::Result<Self> {
         private_folder(data)?;
-        // Session processes are identified by this path, so it must be canonical.
+        // The path identifies the runtime, so it must be canonical.
         let layout = Self {
             data: data.canonicalize()?,
         };
@@ -119,6 +109,13 @@ impl Layout {
         }
     }
 
+    pub(crate) fn session_folders(&self) -> io::Result<Vec<SessionFolder>> {
+        let entries = fs::read_dir(self.sessions())?;
+        entries
+            .map(|entry| Ok(SessionFolder { path: entry?.path() }))
+            .collect()
+    }
+
     pub(crate) fn homes(&self) -> PathBuf {
         self.data.join("homes")
     }
@@ -130,6 +127,11 @@ impl Layout {
 
     pub(crate) fn home(&self, owner: &str, template: &TemplateName) -> PathBuf {
         self.user_home(owner).join(files::folder_name(template.as_str()))
+    }
+
+    /// Locks the persistent home folders of a user until the returned file is closed.
+    pub(crate) fn lock_homes(&self, owner: &str) -> io::Result<File> {
+        lock_folder(&self.user_home(owner))
     }
 
     /// Locks a session until the returned guard is dropped. Blocks until the lock is free.
@@ -204,8 +206,22 @@ impl SessionFolder {
         self.path.join("home")
     }
 
+    pub(crate) fn tmp(&self) -> PathBuf {
+        self.path.join("tmp")
+    }
+
     pub(crate) fn launch(&self) -> io::Result<Option<LaunchRecord>> {
-        tolerant(&self.launch_file())
+        match tolerant(&self.launch_file())? {
+            None => Ok(self.running()?.map(|running| running.launch)),
+            launch => Ok(launch),
+        }
+    }
+
+    /// Writes the process record. It needs no sync, because its pids mean nothing after a power failure.
+    pub(crate) fn record(&self, running: &ProcessRecord) -> io::Result<()> {
+        let temporary = self.path.join(".process.json");
+        fs::write(&temporary, serde_json::to_vec(running)?)?;
+        fs::rename(temporary, self.process_file())
     }
 
     pub(crate) fn running(&self) -> io::Result<Option<ProcessRecord>> {
@@ -231,8 +247,7 @@ impl SessionFolder {
     }
 }
 
-/// Reads a record and ignores it if it is damaged. Writes are atomic, so only a disk error or an external
-/// change can damage a record. The session's state then comes from its processes.
+/// Reads a record and ignores it if it is damaged, for example by a disk error.
 fn tolerant<T: serde::de::DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
     match files::read_json(path) {
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
@@ -246,6 +261,14 @@ fn tolerant<T: serde::de::DeserializeOwned>(path: &Path) -> io::Result<Option<T>
 /// Creates a folder and its parents, accessible only to this user.
 pub(crate) fn private_folder(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
+}
+
+/// Creates a private folder and locks it across processes, until the returned file is closed.
+pub(crate) fn lock_folder(path: &Path) -> io::Result<File> {
+    private_folder(path)?;
+    let folder = File::open(path)?;
+    folder.lock()?;
+    Ok(folder)
 }
 
 /// Returns the id of the last boot, or an empty text if the system has none.

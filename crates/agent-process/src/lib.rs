@@ -1,11 +1,16 @@
-//! Process runtime: runs sessions as processes of this machine, without further software.
+//! Process runtime: runs sessions as processes of this machine, each in a sandbox or all as the agent's user.
 //!
-//! Each session's program runs under a [`shim`] process that outlives the agent. All state is on disk
-//! (`layout`) and in `/proc` (`scan`), so a restarted agent adopts all sessions, and replicas can share a
-//! data folder. Actions hold the session's file lock, which the kernel releases if the process dies.
+//! Each session runs below a `shim` process that outlives the agent. All state is on disk (`layout`), so a restarted agent
+//! adopts all sessions, and replicas can share a data folder. Actions hold the session's file lock, which the kernel releases
+//! if the process dies.
 //!
-//! The actions are synchronous (`engine`) and run on tokio's blocking threads. This module implements the
-//! [`Runtime`] trait, waits for ports and watches for exits.
+//! | runs in | modules |
+//! | --- | --- |
+//! | the agent | `engine` (the actions, on blocking threads), `inspect`, `launch`, `exec`, `probe`, `users`, `trash` |
+//! | the shim | `shim`, `sandbox`, `log`, `memory` |
+//! | the parent of a session's programs | `parent`, and `sandbox::init` in a sandbox |
+//!
+//! This module implements the [`Runtime`] trait, waits for ports and watches for exits.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,40 +21,50 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use futures::stream::{self, BoxStream, StreamExt};
+use futures::stream::BoxStream;
 use parking_lot::Mutex;
 use regent_stream::BoxedDuplex;
 use regent_types::agent::Isolation;
 use regent_types::stream::{ExecRequest, LogRequest, PortTarget};
 use regent_types::{SessionName, Token};
+use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, broadcast};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use regent_runtime::exec::{LogStream, StartedProgram};
 use regent_runtime::lifeline::{self, ProcessId};
 use regent_runtime::{
-    Generation, Observed, ObservedState, Runtime, RuntimeError, RuntimeEvent, RuntimeKind, SessionRef,
-    StartSpec, Stop, TemplateKind,
+    Generation, Observed, Runtime, RuntimeError, RuntimeEvent, RuntimeKind, SessionRef, StartSpec, Stop,
+    TemplateKind,
 };
 
-pub mod demo;
+mod cgroup;
+mod channel;
+mod demo;
 mod engine;
-pub mod exec;
+mod exec;
+mod family;
+mod inspect;
+mod internal;
 mod launch;
 mod layout;
-mod limits;
 mod log;
 mod log_reader;
 mod memory;
 mod options;
-mod scan;
-pub mod shim;
+mod parent;
+mod probe;
+mod sandbox;
+mod shim;
 mod signals;
 mod sockets;
+mod trash;
 mod users;
 
-use engine::{Engine, LaunchedSession};
-pub use options::{ProcessOptions, own_executable};
+use engine::{Engine, LaunchedSession, NO_LISTENER, Route, unreachable};
+pub use internal::run_internal;
+pub use options::{ProcessOptions, SandboxOptions, own_executable};
+pub use trash::empty_folder;
 pub use users::UserIds;
 
 /// Capacity of the event channel. More than the number of sessions that can exit at the same time on one
@@ -60,8 +75,9 @@ const EVENT_BUFFER: usize = 1024;
 /// need threads, too.
 const MAX_SEARCHES: usize = 8;
 
-/// Interval between connection attempts to a session's port.
-const PORT_INTERVAL: Duration = Duration::from_millis(20);
+/// Bounds of the interval between connection attempts to a new session's port. It grows with the time waited.
+const MIN_PORT_INTERVAL: Duration = Duration::from_millis(1);
+const MAX_PORT_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs sessions as processes of this machine. Requires a tokio runtime.
 #[derive(Debug)]
@@ -85,7 +101,7 @@ impl ProcessRuntime {
     /// Opens a data folder. The first [`Runtime::list`] finds the sessions that are running there.
     pub fn open(options: ProcessOptions) -> Result<Self, RuntimeError> {
         let engine = Engine::open(options)?;
-        let runtime_id = format!("process:{}:{}", machine_id(), engine.data().display());
+        let runtime_id = format!("process:{}:{}", machine_id(), engine.layout.data().display());
         let stopped = CancellationToken::new();
         let state = ProcessRuntimeState {
             engine,
@@ -103,7 +119,7 @@ impl ProcessRuntime {
 
     /// Returns the path of a session's log, even if the session does not exist.
     pub fn log_file(&self, session: &SessionName) -> PathBuf {
-        self.state.engine.log_file(session)
+        self.state.engine.layout.session(session).log_file()
     }
 
     async fn finish_start(&self, launched: LaunchedSession) -> Result<Observed, RuntimeError> {
@@ -117,13 +133,28 @@ impl ProcessRuntime {
             self.state
                 .watch(&observed.session, observed.generation, shim, child);
         }
-        match (observed.port, ready_within) {
-            (Some(port), Some(limit)) if observed.state == ObservedState::Running => {
-                wait_for_port(port, limit, shim).await;
-            }
-            _ => {}
+        if let (Some(port), Some(limit), Some(shim)) = (observed.port, ready_within, shim)
+            && tokio::time::timeout(limit, self.wait_for_port(&observed.session, port, shim))
+                .await
+                .is_err()
+        {
+            tracing::debug!(port, "session does not accept connections on its port yet");
         }
         Ok(observed)
+    }
+
+    /// Returns when the port accepts connections or the session has ended.
+    async fn wait_for_port(&self, session: &SessionName, port: u16, shim: ProcessId) {
+        let engine = &self.state.engine;
+        let folder = engine.layout.session(session).path;
+        let is_open = async || match engine.sandboxes {
+            Some(_) => matches!(exec::connect(&folder, port).await, Ok(Some(_))),
+            None => TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await.is_ok(),
+        };
+        let began = tokio::time::Instant::now();
+        while !is_open().await && shim.is_alive() {
+            tokio::time::sleep((began.elapsed() / 10).clamp(MIN_PORT_INTERVAL, MAX_PORT_INTERVAL)).await;
+        }
     }
 }
 
@@ -133,7 +164,10 @@ impl Runtime for ProcessRuntime {
     }
 
     fn isolation(&self) -> Isolation {
-        Isolation::None
+        match self.state.engine.sandboxes {
+            Some(_) => Isolation::Sandbox,
+            None => Isolation::None,
+        }
     }
 
     fn runtime_id(&self) -> &str {
@@ -205,17 +239,19 @@ impl Runtime for ProcessRuntime {
     ) -> BoxFuture<'a, Result<BoxedDuplex, RuntimeError>> {
         Box::pin(async move {
             let name = session.clone();
-            let addresses = {
+            let route = {
                 let _permit = self.state.searches.acquire().await;
-                let find = move |engine: &Engine| engine.addresses(&name, generation, target);
+                let find = move |engine: &Engine| engine.route(&name, generation, target);
                 self.state.blocking(find).await?
             };
-            let connected = tokio::net::TcpStream::connect(&*addresses).await;
-            let stream = connected.map_err(|error| RuntimeError::PortUnreachable {
-                session: session.clone(),
-                target,
-                reason: error.to_string(),
-            })?;
+            let connected = match route {
+                Route::Machine(addresses) => TcpStream::connect(&*addresses).await.map(Some),
+                Route::Sandbox(port) => {
+                    exec::connect(&self.state.engine.layout.session(session).path, port).await
+                }
+            };
+            let stream = connected.map_err(|error| unreachable(session, target, &error.to_string()))?;
+            let stream = stream.ok_or_else(|| unreachable(session, target, NO_LISTENER))?;
             let _ = stream.set_nodelay(true);
             let stream: BoxedDuplex = Box::new(stream);
             Ok(stream)
@@ -242,23 +278,22 @@ impl Runtime for ProcessRuntime {
         request: &'a ExecRequest,
     ) -> BoxFuture<'a, Result<StartedProgram, RuntimeError>> {
         Box::pin(async move {
-            let (name, planned) = (session.clone(), request.clone());
-            let plan = move |engine: &Engine| engine.plan_exec(&name, generation, &planned);
-            let plan = self.state.blocking(plan).await?;
-            plan.start(request)
-                .map_err(engine::io_error("cannot start a program in the session"))
+            let name = session.clone();
+            let inspect = move |engine: &Engine| engine.inspect_existing(&name, generation);
+            let state = self.state.blocking(inspect).await?.observed.state;
+            state.require_running(session, "start a program in")?;
+            let started = exec::start(&self.state.engine.layout.session(session).path, request).await;
+            // The session may have received the request, so it must not be repeated.
+            started.map_err(|error| RuntimeError::Engine {
+                what: "cannot start a program in the session".to_owned(),
+                retryable: false,
+                source: error.into(),
+            })
         })
     }
 
     fn watch(&self) -> BoxStream<'static, RuntimeEvent> {
-        stream::unfold(self.state.events.subscribe(), |mut events| async move {
-            match events.recv().await {
-                Ok(event) => Some((event, events)),
-                Err(broadcast::error::RecvError::Lagged(_)) => Some((RuntimeEvent::Lagged, events)),
-                Err(broadcast::error::RecvError::Closed) => None,
-            }
-        })
-        .boxed()
+        regent_runtime::subscribe(&self.state.events)
     }
 }
 
@@ -283,7 +318,7 @@ impl ProcessRuntimeState {
         }
     }
 
-    /// Waits in the background until a shim ends, or a program without a shim, and sends the exit event.
+    /// Waits in the background until a shim ends, and sends the exit event.
     fn watch(
         self: &Arc<Self>,
         session: &SessionName,
@@ -301,46 +336,37 @@ impl ProcessRuntimeState {
         let (weak, stopped) = (Arc::downgrade(self), self.stopped.clone());
         let session = session.clone();
         tokio::spawn(async move {
-            let mut next = Some((process, child));
-            while let Some((process, child)) = next.take() {
-                let waited = tokio::select! {
-                    waited = wait_for_end(process, child) => waited,
-                    () = stopped.cancelled() => return,
-                };
-                if let Err(error) = waited {
-                    tracing::error!(%session, %process, %error, "failed to watch for the session's exit");
+            let waited = tokio::select! {
+                waited = wait_for_end(process, child) => waited,
+                () = stopped.cancelled() => return,
+            };
+            if let Err(error) = waited {
+                tracing::error!(%session, %process, %error, "failed to watch for the session's exit");
+            }
+            let Some(state) = weak.upgrade() else { return };
+            let name = session.clone();
+            // Waits for the session's lock. A running stop removes the session first, so no event is sent for it.
+            match state
+                .blocking(move |engine| engine.exit_after(&name, process))
+                .await
+            {
+                Ok(Some((token, exit))) => {
+                    tracing::info!(%session, generation, %exit, "session exited");
+                    let event = RuntimeEvent::Exited {
+                        session: session.clone(),
+                        generation,
+                        token,
+                        exit,
+                    };
+                    // Fails without receivers, which can call `list` later.
+                    let _ = state.events.send(event);
                 }
-                let Some(state) = weak.upgrade() else { return };
-                let name = session.clone();
-                // Waits for the session's lock. A running stop removes the session first, so no event is sent
-                // for it.
-                match state
-                    .blocking(move |engine| engine.after_end(&name, generation, process))
-                    .await
-                {
-                    Ok(engine::AfterEnd::SessionExited { token, exit }) => {
-                        tracing::info!(%session, generation, %exit, "session exited");
-                        let event = RuntimeEvent::Exited {
-                            session: session.clone(),
-                            generation,
-                            token,
-                            exit,
-                        };
-                        // Fails without receivers, which can call `list` later.
-                        let _ = state.events.send(event);
-                    }
-                    Ok(engine::AfterEnd::ProgramStillRunning { program }) => next = Some((program, None)),
-                    Ok(engine::AfterEnd::Ignore) => {}
-                    Err(error) => {
-                        tracing::error!(%session, %error, "failed to read the session's exit status");
-                    }
-                }
-                if next.is_none() {
-                    let mut watched = state.watched.lock();
-                    if watched.get(&session) == Some(&process) {
-                        watched.remove(&session);
-                    }
-                }
+                Ok(None) => {}
+                Err(error) => tracing::error!(%session, %error, "failed to read the session's exit status"),
+            }
+            let mut watched = state.watched.lock();
+            if watched.get(&session) == Some(&process) {
+                watched.remove(&session);
             }
         });
     }
@@ -357,24 +383,6 @@ async fn wait_for_end(process: ProcessId, child: Option<Child>) -> io::Result<()
             .map_err(io::Error::other)??;
     }
     Ok(())
-}
-
-/// Returns when the port accepts connections, the session has ended, or the timeout expires.
-async fn wait_for_port(port: u16, limit: Duration, shim: Option<ProcessId>) {
-    let ready = async {
-        while tokio::net::TcpStream::connect((Ipv4Addr::LOCALHOST, port))
-            .await
-            .is_err()
-        {
-            if shim.is_some_and(|shim| !shim.is_alive()) {
-                return;
-            }
-            tokio::time::sleep(PORT_INTERVAL).await;
-        }
-    };
-    if tokio::time::timeout(limit, ready).await.is_err() {
-        tracing::debug!(port, "session does not accept connections on its port yet");
-    }
 }
 
 /// Returns an id that distinguishes this machine from others with the same data folder path.

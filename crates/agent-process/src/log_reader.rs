@@ -2,15 +2,15 @@
 
 use std::collections::VecDeque;
 use std::fs::File;
-use std::io::{self, BufRead as _, BufReader, Seek as _, SeekFrom};
+use std::io::{self, BufRead as _, BufReader, Read as _, Seek as _, SeekFrom};
 use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures::StreamExt as _;
+use regent_runtime::lifeline::ProcessId;
 use regent_types::LogTime;
 use regent_types::stream::LogRequest;
-use tokio::io::AsyncReadExt as _;
 
 use super::layout::SessionFolder;
 use regent_runtime::Generation;
@@ -18,7 +18,7 @@ use regent_runtime::exec::LogStream;
 use regent_runtime::run_blocking;
 
 /// Interval at which a followed log is checked for new lines.
-const FOLLOW_INTERVAL: Duration = Duration::from_millis(100);
+const FOLLOW_INTERVAL: Duration = Duration::from_millis(200);
 /// Size of the pieces in which the log is read.
 const READ_BYTES: usize = 64 * 1024;
 /// Attempts to open both files between two rotations.
@@ -28,25 +28,31 @@ const MAX_OPEN_ATTEMPTS: usize = 8;
 pub(super) fn read(
     folder: SessionFolder,
     generation: Generation,
+    shim: Option<ProcessId>,
     request: &LogRequest,
 ) -> io::Result<LogStream> {
     let mut files = open_files(&folder)?;
     if request.since.is_some() || request.tail.is_some() {
         skip_lines(&mut files, request)?;
     }
-    let mut files = files.into_iter().map(tokio::fs::File::from_std);
-    let current = files.next().expect("the newest file always exists");
+    let current = files.pop_front().expect("the newest file always exists");
     let reader = LogReader {
         folder,
         generation,
+        shim,
         current,
-        next: files.collect(),
+        next: files,
         follows: request.follow,
     };
     let lines = futures::stream::unfold(reader, |mut reader| async {
-        match reader.read().await {
-            Ok(bytes) if bytes.is_empty() => None,
-            read => Some((read, reader)),
+        loop {
+            let read;
+            (read, reader) = run_blocking(move || (reader.read(), reader)).await;
+            match read {
+                Ok(bytes) if bytes.is_empty() && reader.follows => tokio::time::sleep(FOLLOW_INTERVAL).await,
+                Ok(bytes) if bytes.is_empty() => return None,
+                read => return Some((read, reader)),
+            }
         }
     });
     Ok(lines.boxed())
@@ -55,77 +61,56 @@ pub(super) fn read(
 struct LogReader {
     folder: SessionFolder,
     generation: Generation,
-    current: tokio::fs::File,
-    next: VecDeque<tokio::fs::File>,
+    /// Shim that writes the log. No record is read while it runs and keeps its file.
+    shim: Option<ProcessId>,
+    current: File,
+    next: VecDeque<File>,
     follows: bool,
 }
 
-/// State of the log after all of it was read.
-enum Continuation {
-    /// The session may write more to the same file.
-    Wait,
-    /// The shim writes to another file now.
-    Rotated(File),
-    /// The session has ended.
-    End,
-}
-
 impl LogReader {
-    /// Returns the next bytes, or none at the end.
-    async fn read(&mut self) -> io::Result<Bytes> {
+    /// Returns the next bytes, or none if there are no more at the moment.
+    fn read(&mut self) -> io::Result<Bytes> {
         loop {
-            let bytes = read_piece(&mut self.current).await?;
-            if !bytes.is_empty() {
-                return Ok(bytes);
+            let mut bytes = Vec::new();
+            if (&self.current).take(READ_BYTES as u64).read_to_end(&mut bytes)? > 0 {
+                return Ok(bytes.into());
             }
             if let Some(next) = self.next.pop_front() {
                 self.current = next;
-                continue;
-            }
-            if !self.follows {
+            } else if !self.follows || !self.notice_change()? {
                 return Ok(Bytes::new());
-            }
-            let inode = self.current.metadata().await?.ino();
-            let (folder, generation) = (self.folder.clone(), self.generation);
-            match run_blocking(move || continuation(&folder, generation, inode)).await? {
-                Continuation::Wait => tokio::time::sleep(FOLLOW_INTERVAL).await,
-                // The file may have received its last lines since it was read.
-                Continuation::Rotated(file) => self.next.push_back(tokio::fs::File::from_std(file)),
-                Continuation::End => self.follows = false,
             }
         }
     }
-}
 
-async fn read_piece(file: &mut tokio::fs::File) -> io::Result<Bytes> {
-    let mut bytes = BytesMut::with_capacity(READ_BYTES);
-    file.read_buf(&mut bytes).await?;
-    Ok(bytes.freeze())
-}
-
-fn continuation(folder: &SessionFolder, generation: Generation, inode: u64) -> io::Result<Continuation> {
-    // A newer generation has another log in the same folder.
-    if folder
-        .launch()?
-        .is_none_or(|launch| launch.spec.generation != generation)
-    {
-        return Ok(Continuation::End);
+    /// Returns whether the log was rotated or has ended. The current file may have received its last lines since it was read.
+    fn notice_change(&mut self) -> io::Result<bool> {
+        let newest = match File::open(self.folder.log_file()) {
+            // The shim is rotating the log, or the session was removed.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            file => Some(file?),
+        };
+        let inode = self.current.metadata()?.ino();
+        let rotated = newest.filter(|file| file.metadata().is_ok_and(|newest| newest.ino() != inode));
+        if rotated.is_none() && self.shim.is_some_and(ProcessId::is_alive) {
+            return Ok(false);
+        }
+        // Before the launch record, which a wake replaces before it removes the mark.
+        let is_hibernated = self.folder.is_hibernated()?;
+        // A newer generation has another log in the same folder.
+        let launch = self
+            .folder
+            .launch()?
+            .filter(|launch| launch.spec.generation == self.generation);
+        self.shim = launch.map(|launch| launch.shim);
+        match (self.shim, rotated) {
+            (Some(_), Some(file)) => self.next.push_back(file),
+            (Some(shim), None) if is_hibernated || shim.is_alive() => return Ok(false),
+            _ => self.follows = false,
+        }
+        Ok(true)
     }
-    match File::open(folder.log_file()) {
-        Ok(file) if file.metadata()?.ino() != inode => return Ok(Continuation::Rotated(file)),
-        Ok(_) => {}
-        // The shim is rotating the log.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Continuation::Wait),
-        Err(error) => return Err(error),
-    }
-    let is_running = folder
-        .running()?
-        .is_some_and(|running| running.shim.is_alive() || running.program.is_alive());
-    Ok(if is_running || folder.is_hibernated()? {
-        Continuation::Wait
-    } else {
-        Continuation::End
-    })
 }
 
 /// Opens the files of the log, oldest first.
@@ -194,7 +179,7 @@ mod tests {
     use super::*;
 
     fn texts(folder: &SessionFolder, request: &LogRequest) -> Vec<String> {
-        let lines = futures::executor::block_on_stream(read(folder.clone(), 1, request).unwrap());
+        let lines = futures::executor::block_on_stream(read(folder.clone(), 1, None, request).unwrap());
         let text: Vec<u8> = lines.flat_map(|bytes| bytes.unwrap().to_vec()).collect();
         let lines = String::from_utf8(text).unwrap();
         lines

@@ -1,59 +1,52 @@
-//! Measures a session's memory, to enforce a limit without control groups.
+//! Enforces a session's memory limit without control groups, by measuring its processes.
 //!
-//! `RLIMIT_DATA` is not suitable, because it also counts memory that is reserved but unused, such as thread
-//! stacks. Java would fail far below its limit.
+//! `RLIMIT_DATA` is not suitable, because it also counts memory that is reserved but unused, such as thread stacks. Java
+//! would fail far below its limit.
 
-use std::path::Path;
 use std::time::Duration;
 
 use procfs::ProcResult;
 use procfs::process::Process;
 
-use super::scan::Scan;
+use crate::family::Member;
 
 /// Interval between memory checks. Shorter peaks are not noticed.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns the memory that the session of this shim uses, if it exceeds `limit`. Both in bytes.
-pub(crate) fn excess(folder: &Path, limit: u64) -> Option<u64> {
-    let members = descendants().unwrap_or_else(|_| {
-        // The kernel does not list children.
-        let members = Scan::take().map(|scan| scan.members(folder)).unwrap_or_default();
-        let open = |pid: u32| Process::new(pid.cast_signed()).ok();
-        members
-            .into_iter()
-            .filter_map(|member| open(member.pid))
-            .collect()
-    });
-    let sum = |used: fn(&Process) -> ProcResult<u64>| -> u64 {
-        members.iter().filter_map(|process| used(process).ok()).sum()
+/// Returns the processes to kill so that the others use at most `limit` bytes, each with its size. Chooses the largest ones,
+/// as the kernel would.
+pub(crate) fn victims(members: &[Member], limit: u64) -> Vec<(Member, u64)> {
+    let measure = |used: fn(&Process) -> ProcResult<u64>| -> Vec<(Member, u64)> {
+        let size = |member: &Member| Some((*member, used(&open(member)?).ok()?));
+        members.iter().filter_map(size).collect()
     };
+    let sum = |sizes: &[(Member, u64)]| sizes.iter().map(|(_, size)| size).sum::<u64>();
     // The exact value is slower to read and never higher, so it is read only if needed.
-    (sum(resident) > limit)
-        .then(|| sum(proportional))
-        .filter(|used| *used > limit)
+    if sum(&measure(resident)) <= limit {
+        return Vec::new();
+    }
+    let mut sizes = measure(proportional);
+    sizes.sort_by_key(|(_, size)| *size);
+    let mut total = 0;
+    sizes.retain(|(_, size)| {
+        total += size;
+        total > limit
+    });
+    sizes
 }
 
-/// Returns all descendants of this process.
-fn descendants() -> ProcResult<Vec<Process>> {
-    let mut found = Vec::new();
-    let mut next = children(&Process::myself()?)?;
-    while let Some(pid) = next.pop() {
-        // Skips processes that have ended since they were listed.
-        if let Ok(process) = Process::new(pid.cast_signed()) {
-            next.extend(children(&process).unwrap_or_default());
-            found.push(process);
-        }
+/// Opens a thread of the process. After its first thread has exited, only the others show the memory.
+fn open(member: &Member) -> Option<Process> {
+    let process = Process::new(member.process.pid.cast_signed()).ok()?;
+    if member.state != 'Z' {
+        return Some(process);
     }
-    Ok(found)
-}
-
-fn children(process: &Process) -> ProcResult<Vec<u32>> {
-    let mut children = Vec::new();
-    for thread in process.tasks()? {
-        children.extend(thread?.children()?);
-    }
-    Ok(children)
+    let other = process
+        .tasks()
+        .ok()?
+        .flatten()
+        .find(|task| task.tid != process.pid)?;
+    Process::new(other.tid).ok()
 }
 
 /// Returns the resident memory, including file pages and all shared pages.

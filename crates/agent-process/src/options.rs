@@ -1,28 +1,25 @@
 //! Configuration of the process runtime.
 
-use std::ffi::OsString;
 use std::io;
 use std::path::PathBuf;
 
-use super::limits;
-use super::users::UserIds;
 use regent_runtime::lifeline::ProcessId;
+
+use crate::cgroup;
+use crate::users::UserIds;
 
 /// Default limit of a session's log in bytes, for both files together.
 const DEFAULT_LOG_BYTES: u64 = 8 * 1024 * 1024;
+/// Default limit of processes and threads. A desktop with a browser has about a thousand.
+const DEFAULT_PIDS_LIMIT: u64 = 2048;
 
 /// Configuration of a process runtime.
 #[derive(Debug, Clone)]
 pub struct ProcessOptions {
     /// Data folder, created if missing. Replicas on the same host share it.
     pub data: PathBuf,
-    /// Command that runs the shim. The path of a launch file is appended. By default, this executable with
-    /// `internal shim --spec`.
-    pub shim: Vec<OsString>,
-    /// Command that enters a session and becomes another program. The session's folder and the program are appended. By
-    /// default, this executable with `internal exec`.
-    pub exec: Vec<OsString>,
-    /// Executable that `regent` and `{regent}` in a template's command refer to. By default, this executable.
+    /// Executable that calls [`run_internal`](crate::run_internal), and that `regent` and `{regent}` in a template's command
+    /// refer to. By default, this executable.
     pub regent: PathBuf,
     /// Process with which all sessions must end.
     pub lifeline: Option<ProcessId>,
@@ -31,31 +28,44 @@ pub struct ProcessOptions {
     /// Control group (v2) in which sessions get their own groups. By default, the group that is delegated to
     /// this process, if any.
     pub cgroup: Option<PathBuf>,
-    /// Range of Unix user ids for sessions, one per Regent user. `None` runs all sessions as the agent's
-    /// user.
-    pub users: Option<UserIds>,
+    /// Settings of the sandbox. `None` runs all sessions as the agent's user, without isolation.
+    pub sandbox: Option<SandboxOptions>,
+}
+
+/// Configuration of the sandboxes of sessions.
+#[derive(Debug, Clone)]
+pub struct SandboxOptions {
+    /// Absolute paths that sessions can read in addition to the system's folders.
+    pub shared: Vec<PathBuf>,
+    /// Files that sessions must not read, besides the data folder. Their whole folders are hidden.
+    pub secrets: Vec<PathBuf>,
+    /// Range of Unix user ids for sessions, one per Regent user. Used only by an agent that runs as root.
+    pub users: UserIds,
+    /// Maximum number of processes and threads: of each user if the agent runs as root, otherwise of each session.
+    pub pids_limit: u64,
+}
+
+impl Default for SandboxOptions {
+    fn default() -> Self {
+        Self {
+            shared: Vec::new(),
+            secrets: Vec::new(),
+            users: UserIds::default(),
+            pids_limit: DEFAULT_PIDS_LIMIT,
+        }
+    }
 }
 
 impl ProcessOptions {
     /// Returns the default configuration for a data folder.
-    pub fn new(data: impl Into<PathBuf>) -> io::Result<Self> {
-        let regent = own_executable()?;
-        let shim = [
-            regent.as_os_str(),
-            "internal".as_ref(),
-            "shim".as_ref(),
-            "--spec".as_ref(),
-        ];
-        let exec = [regent.as_os_str(), "internal".as_ref(), "exec".as_ref()];
+    pub fn new(data: impl Into<PathBuf>, sandbox: Option<SandboxOptions>) -> io::Result<Self> {
         Ok(Self {
             data: data.into(),
-            shim: shim.map(OsString::from).to_vec(),
-            exec: exec.map(OsString::from).to_vec(),
-            regent,
+            regent: own_executable()?,
             lifeline: None,
             log_bytes: DEFAULT_LOG_BYTES,
-            cgroup: limits::delegated_cgroup(),
-            users: None,
+            cgroup: cgroup::delegated(),
+            sandbox,
         })
     }
 }

@@ -1,159 +1,107 @@
-//! Shim: the small process between the agent and a session's program.
+//! Shim: the small process between the agent and a session, and the ancestor of all processes of that session.
 //!
-//! The program must outlive the agent, and a restarted agent must learn the exit status of a program that is
-//! not its child. So each program is the child of a shim, which uses few resources: it has no tokio runtime
-//! and sleeps in `poll`.
+//! A session must outlive the agent, and a restarted agent must learn the exit status of a program that is not its child.
+//! The shim starts the program, directly or in a sandbox, copies its output to the log and enforces the memory limit. After
+//! the program has exited, it terminates the other processes and writes `exit.json`.
 //!
-//! The shim creates a kernel session, applies the limits, starts the program, records both processes and
-//! copies the output to the log. After the program exits, it terminates leftover processes and writes
-//! `exit.json`. It is the subreaper of the session: orphaned processes become its children, so they can be
-//! found, and a second thread reaps them.
-//!
-//! Invariant: once the shim has replied `started`, either a process of the session is running or `exit.json`
-//! is synced. There is one exception. If the lifeline ends, the shim terminates the session and exits without
-//! `exit.json`, because the session did not exit on its own and must be restarted.
+//! Invariant: the shim exits only after all its descendants, and after `exit.json` is synced. There is one exception. If the
+//! lifeline ends, the shim writes no `exit.json`, because the session did not exit on its own and must be restarted.
 
+use std::collections::BTreeSet;
 use std::fs;
-use std::io::{self, Read, Write};
-use std::os::fd::{AsFd, RawFd};
-use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::io::{self, PipeReader, Read as _};
+use std::os::fd::{AsFd as _, RawFd};
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
-use std::process::{Child, Command, ExitCode, ExitStatus, Stdio};
-use std::sync::mpsc::{self, Receiver, TryRecvError};
-use std::time::{Duration, Instant};
+use std::process::{ExitCode, ExitStatus};
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use rustix::event::{PollFd, PollFlags};
-use rustix::io::Errno;
-use rustix::process::{Pid, PidfdFlags, Signal, WaitOptions, pidfd_open};
+use nix::sys::signal::SigSet;
+use regent_runtime::lifeline::{Lifeline, ProcessHandle, ProcessId, stat};
+use regent_runtime::{Exit, files};
+use rustix::process::Signal;
 
-use super::layout::{ExitRecord, LaunchRecord, ProcessRecord, SessionFolder, ShimReply, boot_id};
-use super::log::BoundedLog;
-use super::{limits, memory, signals};
-use regent_runtime::Exit;
-use regent_runtime::files;
-use regent_runtime::lifeline::{Lifeline, ProcessHandle, ProcessId, poll_for, stat};
+use crate::cgroup::{self, Cgroup};
+use crate::channel::{self, Failure, Reply, failed};
+use crate::family::Family;
+use crate::layout::{ExitRecord, LaunchRecord, ProcessRecord, SessionFolder};
+use crate::log::BoundedLog;
+use crate::memory;
+use crate::parent::Parent;
+use crate::sandbox::Sandbox;
+use crate::signals::{self, RESCAN_INTERVAL};
 
 /// Time for processes to exit after SIGTERM, if they outlive the program or the lifeline has ended.
 const LEFTOVER_GRACE: Duration = Duration::from_secs(2);
+/// Size of the read buffer.
+const READ_BUFFER_BYTES: usize = 16 * 1024;
+/// Maximum capacity of a pipe, unless root raises it.
+const MAX_PIPE_BYTES: usize = 1 << 20;
 
-/// Interval of polling program and lifeline where the kernel has no pidfds.
-const POLL_WITHOUT_PIDFD: Duration = Duration::from_millis(200);
-
-/// Stack size of the thread that reaps children.
-const REAPER_STACK: usize = 64 * 1024;
-
-/// Size of the read buffer, equal to the capacity of a pipe.
-const READ_BUFFER_BYTES: usize = 64 * 1024;
-
-/// Main function of `regent internal shim --spec FILE`. Replies with one line on standard output.
-///
-/// Closes all files except the standard ones, so the caller must not have opened any.
-pub fn shim_main(launch_file: &Path) -> ExitCode {
-    match close_inherited_files()
-        .map_err(|error| failed("cannot close inherited files", &error))
-        .and_then(|()| run(launch_file))
-    {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            send_reply(&failure);
-            ExitCode::FAILURE
-        }
-    }
+/// Main function of `regent internal shim FOLDER`. Standard input is a channel to the agent, which first confirms that the
+/// launch record is durable and then receives the result of the start.
+pub(crate) fn main(folder: &Path) -> ExitCode {
+    let folder = SessionFolder {
+        path: folder.to_owned(),
+    };
+    let Err(failure) = run(&folder) else {
+        return ExitCode::SUCCESS;
+    };
+    let _ = ProcessId::current().and_then(signals::kill_family);
+    // The agent may have exited. The next one finds no process record.
+    let _ = channel::send(io::stdin(), &Reply::Failed(failure), &[]);
+    ExitCode::FAILURE
 }
 
-fn run(launch_file: &Path) -> Result<(), ShimReply> {
-    let launch = files::read_json::<LaunchRecord>(launch_file)
-        .and_then(|launch| launch.ok_or_else(|| io::ErrorKind::NotFound.into()))
-        .map_err(|error| failed("cannot read the launch file", &error))?;
-    let folder = SessionFolder {
-        path: launch.folder.clone(),
-    };
-    // Fails if this process already leads a process group, for example if a shell started it.
-    if let Err(error) = rustix::process::setsid()
-        && rustix::process::getsid(None) != Ok(rustix::process::getpid())
-    {
-        return Err(failed("cannot create a kernel session", &error.into()));
-    }
-    rustix::process::set_child_subreaper(Some(rustix::process::getpid()))
-        .map_err(|error| failed("cannot become a subreaper", &error.into()))?;
-    let lifeline = match launch.lifeline.map(Lifeline::open).transpose() {
-        Ok(Some(lifeline)) if lifeline.has_ended() => {
-            let ended = io::Error::other("the process has already ended");
-            return Err(failed("cannot watch the lifeline", &ended));
-        }
-        Ok(lifeline) => lifeline,
-        Err(error) => return Err(failed("cannot watch the lifeline", &error)),
-    };
-    let spec = &launch.spec;
-    let limits = limits::apply(launch.cgroup.as_deref(), spec.cpu_milli, spec.memory_bytes)
-        .map_err(|error| failed("cannot apply the limits", &error))?;
-
-    files::reserve(&folder.exit_file()).map_err(|error| failed("cannot reserve disk space", &error))?;
-    let (output, writer) = io::pipe().map_err(|error| failed("cannot create a pipe", &error))?;
-    let mut child = start_program(&launch, writer)?;
-    let started = (|| {
-        let program = ProcessId {
-            pid: child.id(),
-            start: stat(child.id())?.starttime,
-        };
-        let shim = ProcessId::current()?;
-        let running = ProcessRecord {
-            shim,
-            program,
-            boot: boot_id(),
-            started_at_ms: unix_ms(),
-            limits: limits.applied,
-        };
-        files::write_json(&folder.process_file(), &running)?;
-        Ok(running)
-    })();
-    let running = match started {
-        Ok(running) => running,
-        Err(error) => {
-            terminate_leftovers(&launch);
-            // Reaps the program, so that nothing is left when the error is reported.
-            let _ = child.wait();
-            return Err(failed("cannot record the start", &error));
-        }
-    };
-    let program = running.program;
-    // Before the reply, so that the log of a started session can be read.
-    let mut log = BoundedLog::open(folder.log_file(), launch.log_bytes);
-    send_reply(&ShimReply::Started(running));
-
-    let exit = supervise(
-        &launch,
-        limits.watched_memory,
-        &child,
-        lifeline.as_ref(),
-        output,
-        &mut log,
-    );
-    // The session ended together with `regent dev`. Without an exit record it counts as missing, as after a
-    // power failure, and the next start restarts it.
+fn run(folder: &SessionFolder) -> Result<(), Failure> {
+    detach().map_err(failed("cannot detach from the agent"))?;
+    channel::receive::<Reply>(io::stdin()).map_err(failed("the agent did not confirm the start"))?;
+    let launch = folder
+        .launch()
+        .and_then(|launch| Ok(launch.ok_or(io::ErrorKind::NotFound)?));
+    let launch = launch.map_err(failed("cannot read the launch record"))?;
+    let lifeline = launch.lifeline.map(Lifeline::open).transpose();
+    let lifeline = lifeline.map_err(failed("cannot watch the lifeline"))?;
     if lifeline.as_ref().is_some_and(Lifeline::has_ended) {
-        return Ok(());
+        return Err(failed("cannot watch the lifeline")(io::Error::other(
+            "the process has already ended",
+        )));
     }
-    let exit = exit.unwrap_or_else(|error| {
-        log.append(format!("regent: the program can no longer be watched: {error}\n").as_bytes());
+    files::reserve(&folder.exit_file()).map_err(failed("cannot reserve disk space"))?;
+    let mut session = Supervisor::start(&launch, folder)?;
+    folder
+        .record(&session.running)
+        .map_err(failed("cannot record the start"))?;
+    // The agent may have exited. The next one reads the records.
+    let _ = channel::send(io::stdin(), &Reply::Done, &[]);
+
+    let exit = session.supervise(lifeline.as_ref()).unwrap_or_else(|error| {
+        session.note(&format!("the program can no longer be watched: {error}"));
+        let _ = signals::kill_family(launch.shim);
         Exit::Unknown
     });
-    if let Err(error) = files::write_reserved(
-        &folder.exit_file(),
-        &ExitRecord {
-            program,
-            exit,
-            at_ms: unix_ms(),
-        },
-    ) {
-        log.append(format!("regent: cannot record the exit status: {error}\n").as_bytes());
+    if let Some(path) = &launch.cgroup {
+        // Fails if the shim itself is in the group. The agent then removes it.
+        let _ = cgroup::remove(path);
+    }
+    // Without an exit record the session counts as missing, as after a power failure, and the next start restarts it.
+    if !lifeline.as_ref().is_some_and(Lifeline::has_ended)
+        && let Err(error) = files::write_reserved(
+            &folder.exit_file(),
+            &ExitRecord {
+                shim: launch.shim,
+                exit,
+            },
+        )
+    {
+        session.note(&format!("cannot record the exit status: {error}"));
     }
     Ok(())
 }
 
-/// Closes files that the agent inherited from its supervisor. Otherwise the session, which outlives the
-/// agent, would keep the agent's locks and sockets open.
-fn close_inherited_files() -> io::Result<()> {
+/// Drops what the agent inherited from its supervisor: open files, ignored and blocked signals, and the kernel session.
+fn detach() -> io::Result<()> {
     let numbers: Vec<RawFd> = fs::read_dir("/proc/self/fd")?
         .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
         .filter(|number| *number > 2)
@@ -162,181 +110,188 @@ fn close_inherited_files() -> io::Result<()> {
         // Fails for the descriptor that listed this folder, which is already closed.
         let _ = nix::unistd::close(number);
     }
-    Ok(())
-}
-
-fn start_program(launch: &LaunchRecord, writer: io::PipeWriter) -> Result<Child, ShimReply> {
-    let stderr = writer
-        .try_clone()
-        .map_err(|error| failed("cannot duplicate a file descriptor", &error))?;
-    let mut command = Command::new(&launch.program);
-    if let Some(id) = launch.user_id {
-        // Also drops root's supplementary groups. The program must own the pipe to open `/dev/stdout`.
-        command.uid(id).gid(id);
-        std::os::unix::fs::fchown(&writer, Some(id), Some(id))
-            .map_err(|error| failed("cannot change the owner of the output pipe", &error))?;
+    SigSet::empty().thread_set_mask()?;
+    // Programs inherit ignored signals, but not handlers.
+    let ignored = stat(std::process::id())?.sigignore;
+    let mut ignored: Vec<i32> = (1..32)
+        .filter(|number| ignored >> (number - 1) & 1 == 1)
+        .collect();
+    ignored.retain(|number| !signal_hook::consts::FORBIDDEN.contains(number));
+    for number in ignored {
+        signal_hook::flag::register(number, Arc::default())?;
     }
-    command
-        .args(&launch.args)
-        .env_clear()
-        .envs(&launch.env)
-        .current_dir(&launch.home)
-        .stdin(Stdio::null())
-        .stdout(writer)
-        .stderr(stderr)
-        .process_group(0)
-        .spawn()
-        .map_err(|error| failed(&format!("cannot start {:?}", launch.program), &error))
+    rustix::process::setsid()?;
+    Ok(rustix::process::set_child_subreaper(Some(
+        rustix::process::getpid(),
+    ))?)
 }
 
-/// Copies the program's output until the program exits. Terminates the session if the lifeline ends or if the
-/// session uses more than `memory_limit` bytes. Finally terminates leftover processes.
-fn supervise(
-    launch: &LaunchRecord,
-    memory_limit: Option<u64>,
-    child: &Child,
-    lifeline: Option<&Lifeline>,
-    mut output: io::PipeReader,
-    log: &mut BoundedLog,
-) -> io::Result<Exit> {
-    // The child has not been reaped, so its pid cannot be reused yet.
-    let pidfd = pidfd_open(Pid::from_child(child), PidfdFlags::empty()).ok();
-    let exited = reap_children(Pid::from_child(child))?;
-    let held = lifeline.and_then(Lifeline::handle);
-    let has_pidfds = pidfd.is_some() && held.is_none_or(|held| held.pidfd().is_some());
-    let mut buffer = vec![0; READ_BUFFER_BYTES];
-    let mut output_open = true;
-    let interval = match memory_limit {
-        Some(_) => Some(memory::CHECK_INTERVAL),
-        None => (!has_pidfds).then_some(POLL_WITHOUT_PIDFD),
-    };
-    let mut memory_checked = Instant::now();
-    let exit = loop {
-        let mut fds = Vec::with_capacity(3);
-        if output_open {
-            fds.push(PollFd::from_borrowed_fd(output.as_fd(), PollFlags::IN));
-        }
-        fds.extend(
-            pidfd
+/// Running session, as its shim sees it.
+struct Supervisor<'a> {
+    running: ProcessRecord,
+    parent: Parent<'a>,
+    sandbox: Option<Sandbox>,
+    /// Output of the program. `None` after all processes have closed it.
+    output: Option<PipeReader>,
+    log: BoundedLog,
+}
+
+impl<'a> Supervisor<'a> {
+    fn start(launch: &'a LaunchRecord, folder: &SessionFolder) -> Result<Self, Failure> {
+        let log = BoundedLog::open(folder.log_file(), launch.log_bytes);
+        let listener = channel::listen(&folder.path).map_err(failed("cannot create the session's socket"))?;
+        let (mut output, writer) = io::pipe().map_err(failed("cannot create a pipe"))?;
+        // The session can open the pipe through `/proc` and take bytes that the shim is about to read.
+        rustix::io::ioctl_fionbio(&output, true).map_err(failed("cannot configure a pipe"))?;
+        let enter_cgroup = |pid| {
+            let cgroup = launch
+                .cgroup
                 .as_ref()
-                .map(|fd| PollFd::from_borrowed_fd(fd.as_fd(), PollFlags::IN)),
-        );
-        fds.extend(
-            held.and_then(ProcessHandle::pidfd)
-                .map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)),
-        );
-        poll_for(&mut fds, interval)?;
-        if output_open && !fds[0].revents().is_empty() {
-            match output.read(&mut buffer)? {
-                0 => output_open = false,
-                n => log.append(&buffer[..n]),
-            }
+                .map(|path| Cgroup::create(path, &launch.spec, pid));
+            cgroup
+                .transpose()
+                .map_err(failed("cannot create the session's control group"))
+        };
+        let new_parent =
+            |listener| Parent::new(&launch.program, listener).map_err(failed("cannot handle signals"));
+        let (mut parent, sandbox, cgroup, program);
+        if let Some(plan) = &launch.sandbox {
+            parent = new_parent(None)?;
+            let mut created = Sandbox::create(launch, plan, folder, listener, writer, &mut output)?;
+            cgroup = enter_cgroup(created.init.pid)?;
+            program = created.start()?;
+            sandbox = Some(created);
+        } else {
+            parent = new_parent(Some(listener))?;
+            cgroup = enter_cgroup(launch.shim.pid)?;
+            let pid = parent.start_main(writer.as_fd())?.as_raw_pid().unsigned_abs();
+            let start = stat(pid).map_err(failed("cannot read /proc"))?.starttime;
+            (program, sandbox) = (ProcessId { pid, start }, None);
         }
-        match exited.try_recv() {
-            Ok(status) => break exit_of(status, launch.cgroup.as_deref()),
-            Err(TryRecvError::Empty) => {}
-            Err(TryRecvError::Disconnected) => return Err(io::ErrorKind::NotFound.into()),
-        }
-        if lifeline.is_some_and(Lifeline::has_ended) {
-            log.append(b"regent: terminated, because the process that it was started for has ended\n");
-            terminate_leftovers(launch);
-            let status = exited.recv().map_err(io::Error::other)?;
-            break exit_of(status, None);
-        }
-        if let Some(limit) = memory_limit
-            && memory_checked.elapsed() >= memory::CHECK_INTERVAL
-        {
-            memory_checked = Instant::now();
-            if let Some(used) = memory::excess(&launch.folder, limit) {
-                let text = format!(
-                    "regent: terminated, because it used {used} bytes of memory; its limit is {limit}\n"
-                );
-                log.append(text.as_bytes());
-                signals::terminate_members(&launch.folder, Duration::ZERO, None)?;
-                break Exit::OutOfMemory;
-            }
-        }
-    };
-    terminate_leftovers(launch);
-    drain(&mut output, &mut buffer, log);
-    Ok(exit)
-}
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let running = ProcessRecord {
+            launch: launch.clone(),
+            parent: sandbox.as_ref().map_or(launch.shim, |sandbox| sandbox.init),
+            program,
+            cgroup,
+            started_at_ms: u64::try_from(now.as_millis()).unwrap_or_default(),
+        };
+        Ok(Self {
+            running,
+            parent,
+            sandbox,
+            output: Some(output),
+            log,
+        })
+    }
 
-/// Starts a thread that reaps the program and the session's orphans. Returns a channel for the program's exit
-/// status.
-fn reap_children(program: Pid) -> io::Result<Receiver<ExitStatus>> {
-    let (sender, exited) = mpsc::sync_channel(1);
-    let reap = move || {
-        loop {
-            match rustix::process::wait(WaitOptions::empty()) {
-                Ok(Some((pid, status))) if pid == program => {
-                    // Fails only if the receiver has returned an error.
-                    let _ = sender.send(ExitStatus::from_raw(status.as_raw()));
+    /// Serves the session until all its processes have ended. Returns the exit status of the program.
+    fn supervise(&mut self, lifeline: Option<&Lifeline>) -> io::Result<Exit> {
+        let cgroup = self.running.cgroup.clone();
+        let has_memory_controller = cgroup.as_ref().is_some_and(|cgroup| cgroup.limits_memory);
+        let memory_limit = self
+            .running
+            .launch
+            .spec
+            .memory_bytes
+            .filter(|_| !has_memory_controller);
+        let pidfd = lifeline.and_then(Lifeline::handle).and_then(ProcessHandle::pidfd);
+        let polls_lifeline = lifeline.is_some() && pidfd.is_none();
+        let mut family = Family::of(self.running.parent);
+        let (mut terminated, mut is_out_of_memory) = (BTreeSet::new(), false);
+        let mut next_check =
+            (memory_limit.is_some() || polls_lifeline).then(|| Instant::now() + memory::CHECK_INTERVAL);
+        let mut kill_at = None;
+        while self.parent.has_children {
+            let watched = [
+                self.output.as_ref().map(PipeReader::as_fd),
+                self.sandbox.as_ref().and_then(Sandbox::channel),
+                pidfd.filter(|_| kill_at.is_none()),
+            ];
+            let timeout = next_check.map(|at| at.saturating_duration_since(Instant::now()));
+            let [has_output, has_news, is_cut] = self.parent.wait(watched, timeout)?;
+            if has_output {
+                self.copy_output(READ_BUFFER_BYTES);
+            }
+            if let Some(sandbox) = self.sandbox.as_mut().filter(|_| has_news) {
+                sandbox.receive();
+            }
+            let now = Instant::now();
+            if kill_at.is_none() {
+                let is_cut = is_cut || (polls_lifeline && lifeline.is_some_and(Lifeline::has_ended));
+                if is_cut {
+                    self.note("terminated, because the process that it was started for has ended");
                 }
-                Ok(_) | Err(Errno::INTR) => {}
-                // Without children, no orphans can appear either.
+                if is_cut || self.status().is_some() {
+                    (kill_at, next_check) = (Some(now + LEFTOVER_GRACE), Some(now));
+                }
+            }
+            if !self.parent.has_children || next_check.is_none_or(|at| at > now) {
+                continue;
+            }
+            next_check = Some(now + kill_at.map_or(memory::CHECK_INTERVAL, |_| RESCAN_INTERVAL));
+            match (kill_at, memory_limit) {
+                (Some(at), _) if at <= now => signals::kill_session(&self.running, &mut family)?,
+                (Some(_), _) => signals::send_term(&family.members()?, &mut terminated),
+                (None, Some(limit)) => is_out_of_memory |= self.limit_memory(&mut family, limit)?,
+                (None, None) => {}
+            }
+        }
+        self.copy_output(MAX_PIPE_BYTES);
+        if let Some(sandbox) = &mut self.sandbox {
+            sandbox.receive();
+        }
+        is_out_of_memory |= cgroup.is_some_and(|cgroup| cgroup.ran_out_of_memory());
+        Ok(
+            match self.status().map(|status| (status.code(), status.signal())) {
+                Some((Some(code), _)) => Exit::Code(code),
+                Some((_, Some(signal))) if signal == Signal::KILL.as_raw() && is_out_of_memory => {
+                    Exit::OutOfMemory
+                }
+                Some((_, Some(signal))) => Exit::Signal(signal),
+                _ => Exit::Unknown,
+            },
+        )
+    }
+
+    /// Returns the exit status of the program, after it has ended.
+    fn status(&self) -> Option<ExitStatus> {
+        self.sandbox
+            .as_ref()
+            .map_or(self.parent.status, |sandbox| sandbox.status)
+    }
+
+    /// Kills the largest processes until the others fit into the limit. Returns whether the program was among them.
+    fn limit_memory(&mut self, family: &mut Family, limit: u64) -> io::Result<bool> {
+        let victims = memory::victims(&family.members()?, limit);
+        for (victim, size) in &victims {
+            victim.signal(Signal::KILL);
+            self.note(&format!(
+                "killed a process of {size} bytes, because the session exceeded its memory limit of {limit} bytes"
+            ));
+        }
+        Ok(victims
+            .iter()
+            .any(|(victim, _)| victim.process == self.running.program))
+    }
+
+    /// Copies available output to the log, up to about `limit` bytes.
+    fn copy_output(&mut self, limit: usize) {
+        let mut buffer = [0; READ_BUFFER_BYTES];
+        let mut copied = 0;
+        while let Some(output) = self.output.as_mut().filter(|_| copied < limit) {
+            match output.read(&mut buffer) {
+                Ok(0) => self.output = None,
+                Ok(size) => {
+                    self.log.append(&buffer[..size]);
+                    copied += size;
+                }
                 Err(_) => return,
             }
         }
-    };
-    std::thread::Builder::new().stack_size(REAPER_STACK).spawn(reap)?;
-    Ok(exited)
-}
-
-/// Terminates leftover processes of the session. The agent's later scans find any that survive.
-fn terminate_leftovers(launch: &LaunchRecord) {
-    let _ = signals::terminate_members(&launch.folder, LEFTOVER_GRACE, None);
-}
-
-/// Reads the remaining output from the pipe, without waiting for processes that may still hold it open.
-fn drain(output: &mut io::PipeReader, buffer: &mut [u8], log: &mut BoundedLog) {
-    if rustix::fs::fcntl_setfl(output.as_fd(), rustix::fs::OFlags::NONBLOCK).is_err() {
-        return;
     }
-    // Limited, because a surviving process could keep writing. All output of the ended ones fits.
-    for _ in 0..32 {
-        match output.read(buffer) {
-            Ok(n) if n > 0 => log.append(&buffer[..n]),
-            _ => return,
-        }
+
+    fn note(&mut self, text: &str) {
+        self.log.append(format!("regent: {text}\n").as_bytes());
     }
-}
-
-fn exit_of(status: ExitStatus, cgroup: Option<&Path>) -> Exit {
-    match (status.code(), status.signal()) {
-        (Some(code), _) => Exit::Code(code),
-        (None, Some(signal))
-            if signal == Signal::KILL.as_raw() && cgroup.is_some_and(limits::ran_out_of_memory) =>
-        {
-            Exit::OutOfMemory
-        }
-        (None, Some(signal)) => Exit::Signal(signal),
-        (None, None) => Exit::Unknown,
-    }
-}
-
-fn failed(what: &str, error: &io::Error) -> ShimReply {
-    let permanent = matches!(
-        error.kind(),
-        io::ErrorKind::NotFound
-            | io::ErrorKind::PermissionDenied
-            | io::ErrorKind::InvalidInput
-            | io::ErrorKind::ArgumentListTooLong
-    ) || error.raw_os_error() == Some(rustix::io::Errno::NOEXEC.raw_os_error());
-    ShimReply::Failed {
-        reason: format!("{what}: {error}"),
-        permanent,
-    }
-}
-
-fn send_reply(reply: &ShimReply) {
-    let mut line = serde_json::to_vec(reply).expect("a reply can be encoded");
-    line.push(b'\n');
-    // The agent may have exited. The next one reads the records.
-    let mut out = io::stdout().lock();
-    let _ = out.write_all(&line).and_then(|()| out.flush());
-}
-
-fn unix_ms() -> u64 {
-    0
 }

@@ -1,158 +1,172 @@
-//! Terminates, pauses and resumes all processes of a session, including all descendants.
+//! Terminates, pauses and resumes all processes of a session.
 //!
-//! Sends signals through pidfds that were checked against the start time of the process, so a process that
-//! reuses a pid is never hit. Repeated scans find new children. Invariant: [`terminate_members`] succeeds only
-//! after a scan found no process of the session.
+//! Signals go through pidfds that were checked against the start time of the process, so a process that reuses a pid is
+//! never hit. Invariant: [`terminate`] succeeds only after the shim has ended, which outlives all its descendants.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
-use rustix::process::Signal;
+use regent_runtime::lifeline::ProcessId;
+use rustix::process::{Pid, Signal, kill_process_group};
 
-use super::limits;
-use super::scan::Scan;
-use regent_runtime::lifeline::{ProcessHandle, ProcessId, wait_any};
+use crate::cgroup::Cgroup;
+use crate::family::{Family, Member};
+use crate::layout::ProcessRecord;
 
 /// Timeout for processes to end after SIGKILL. Only a process blocked in the kernel takes long.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// Timeout for all processes to stop after SIGSTOP.
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time for which children wait until their parents have stopped.
+const ORDERED_FREEZE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval between searches for new children.
+pub(crate) const RESCAN_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval between checks whether processes have stopped.
+pub(crate) const FREEZE_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Interval between scans for new children.
-const RESCAN_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Sends SIGTERM to all processes of the session in this folder, SIGKILL after `grace`, and waits until all
-/// have ended. The error lists processes that are still running.
-pub(crate) fn terminate_members(folder: &Path, grace: Duration, cgroup: Option<&Path>) -> io::Result<()> {
-    let grace_end = Instant::now() + grace;
+/// Sends SIGTERM to all processes of a session and SIGKILL after `grace`. Waits until the shim has ended.
+pub(crate) fn terminate(shim: ProcessId, running: Option<&ProcessRecord>, grace: Duration) -> io::Result<()> {
+    let Some(shim) = shim.open()? else {
+        return running.map_or(Ok(()), kill_without_shim);
+    };
+    shim.signal(Signal::CONT)?;
+    let Some(running) = running else {
+        // The start was never confirmed. The shim must not start the program now.
+        shim.signal(Signal::STOP)?;
+        kill_family(shim.process())?;
+        shim.signal(Signal::KILL)?;
+        return ended(shim.wait(Some(KILL_TIMEOUT))?);
+    };
+    let mut family = Family::of(running.parent);
     let mut signalled = BTreeSet::new();
-    loop {
-        let members = Scan::take()?.members(folder);
-        if members.is_empty() {
-            return Ok(());
+    let deadline = Instant::now() + grace;
+    while Instant::now() < deadline {
+        send_term(&family.members()?, &mut signalled);
+        running.cgroup.as_ref().map_or(Ok(()), Cgroup::thaw)?;
+        if shim.wait(Some(RESCAN_INTERVAL))? {
+            return kill_without_shim(running);
         }
-        let left = grace_end.saturating_duration_since(Instant::now());
-        if left.is_zero() {
-            break;
-        }
-        let handles = open_all(&members)?;
-        for handle in &handles {
-            if signalled.insert(handle.process()) {
-                handle.signal(Signal::TERM)?;
-                // A stopped process handles SIGTERM only after it continues.
-                handle.signal(Signal::CONT)?;
-            }
-        }
-        wait_all(&handles, left.min(RESCAN_INTERVAL))?;
     }
     let deadline = Instant::now() + KILL_TIMEOUT;
-    loop {
-        if let Some(cgroup) = cgroup {
-            limits::kill_cgroup(cgroup);
+    while Instant::now() < deadline {
+        kill_session(running, &mut family)?;
+        if shim.wait(Some(RESCAN_INTERVAL))? {
+            return kill_without_shim(running);
         }
-        let members = Scan::take()?.members(folder);
-        if members.is_empty() {
-            return Ok(());
-        }
-        if Instant::now() >= deadline {
-            let left: Vec<String> = members.iter().map(|process| process.pid.to_string()).collect();
-            return Err(io::Error::other(format!(
-                "processes {} are still running after SIGKILL",
-                left.join(", ")
-            )));
-        }
-        let handles = open_all(&members)?;
-        for handle in &handles {
-            handle.signal(Signal::KILL)?;
-        }
-        wait_all(&handles, RESCAN_INTERVAL)?;
+    }
+    ended(false)
+}
+
+fn ended(has_ended: bool) -> io::Result<()> {
+    has_ended
+        .then_some(())
+        .ok_or_else(|| io::Error::other("processes are still running after SIGKILL"))
+}
+
+/// Sends SIGTERM to the members that have not received it yet.
+pub(crate) fn send_term(members: &[Member], signalled: &mut BTreeSet<ProcessId>) {
+    for member in members.iter().filter(|member| signalled.insert(member.process)) {
+        member.signal(Signal::TERM);
+        // A stopped process handles SIGTERM only after it continues.
+        member.signal(Signal::CONT);
     }
 }
 
-/// Waits until the shims of this folder exit, which they do after their program. Kills them after `timeout`.
-pub(crate) fn terminate_shims(folder: &Path, timeout: Duration) -> io::Result<()> {
-    let grace_end = Instant::now() + timeout;
-    let deadline = grace_end + KILL_TIMEOUT;
-    loop {
-        let shims = Scan::take()?.shims(folder);
-        if shims.is_empty() {
-            return Ok(());
-        }
-        let now = Instant::now();
-        if now >= deadline {
-            return Err(io::Error::other("the shim is still running after SIGKILL"));
-        }
-        let handles = open_all(&shims)?;
-        if now >= grace_end {
-            for handle in &handles {
-                handle.signal(Signal::KILL)?;
-            }
-        }
-        wait_all(&handles, RESCAN_INTERVAL)?;
+/// Sends SIGKILL to all processes of a session except its shim.
+pub(crate) fn kill_session(running: &ProcessRecord, family: &mut Family) -> io::Result<()> {
+    if running.launch.sandbox.is_some() {
+        // The kernel then kills the whole PID namespace, however fast its processes multiply.
+        return running
+            .parent
+            .open()?
+            .map_or(Ok(()), |init| init.signal(Signal::KILL));
     }
-}
-
-/// Kills programs that users started through an agent that has ended.
-pub(crate) fn kill_orphaned_programs(sessions: &Path) -> io::Result<()> {
-    for handle in open_all(&Scan::take()?.orphaned_programs(sessions))? {
-        handle.signal(Signal::KILL)?;
+    for member in family.members()? {
+        member.signal(Signal::KILL);
     }
     Ok(())
 }
 
-/// Stops all processes of the session with SIGSTOP and repeats this until a scan finds no running process.
+/// Kills what is left of a session after its shim has ended. Processes are left only if the shim was killed.
+pub(crate) fn kill_without_shim(running: &ProcessRecord) -> io::Result<()> {
+    if let Some(cgroup) = &running.cgroup {
+        cgroup.kill();
+    }
+    for process in [running.parent, running.program] {
+        let Some(handle) = process.open()? else { continue };
+        handle.signal(Signal::STOP)?;
+        kill_family(process)?;
+        // Also reaches orphans. The id of a process group cannot be reused while its leader exists.
+        if let Some(group) = Pid::from_raw(process.pid.cast_signed()) {
+            let _ = kill_process_group(group, Signal::KILL);
+        }
+        handle.signal(Signal::KILL)?;
+        ended(handle.wait(Some(KILL_TIMEOUT))?)?;
+    }
+    Ok(())
+}
+
+/// Kills the descendants of a process until none is left.
+pub(crate) fn kill_family(root: ProcessId) -> io::Result<()> {
+    let mut family = Family::of(root);
+    let deadline = Instant::now() + KILL_TIMEOUT;
+    loop {
+        let members = family.members()?;
+        if members.is_empty() || Instant::now() >= deadline {
+            return ended(members.is_empty());
+        }
+        for member in &members {
+            member.signal(Signal::KILL);
+        }
+        std::thread::sleep(FREEZE_INTERVAL);
+    }
+}
+
+/// Pauses all processes of a session, with the cgroup freezer if the session has one.
 ///
-/// A process in uninterruptible sleep stops only when it wakes. The parent of a stopped `vfork` child does
-/// not wake before the child continues. Such a process counts as stopped once it was signalled, because it
-/// runs no code of its own before it stops.
-pub(crate) fn freeze(folder: &Path) -> io::Result<()> {
-    let deadline = Instant::now() + FREEZE_TIMEOUT;
+/// With signals, parents stop before their children. Otherwise a shell would see that its job has stopped.
+pub(crate) fn freeze(running: &ProcessRecord) -> io::Result<()> {
+    if let Some(cgroup) = running.cgroup.as_ref().filter(|cgroup| cgroup.freezes) {
+        return cgroup.freeze(FREEZE_TIMEOUT);
+    }
+    let began = Instant::now();
+    let mut family = Family::of(running.parent);
     let mut signalled = BTreeSet::new();
     loop {
-        let mut unstopped = Scan::take()?.unstopped(folder);
-        unstopped.retain(|(process, sleeps)| !(*sleeps && signalled.contains(process)));
-        let unstopped: Vec<ProcessId> = unstopped.into_iter().map(|(process, _)| process).collect();
+        // The parent of a stopped `vfork` child sleeps in state D, and stops before it runs its own code again. State Z hides
+        // the state of the other threads.
+        let is_stopped = |member: &Member| match member.state {
+            'T' | 't' => true,
+            'D' | 'Z' => signalled.contains(&member.process),
+            _ => false,
+        };
+        let members = family.members()?.into_iter().filter(|member| !is_stopped(member));
+        let unstopped: BTreeMap<u32, Member> = members.map(|member| (member.process.pid, member)).collect();
         if unstopped.is_empty() {
             return Ok(());
         }
-        if Instant::now() >= deadline {
+        if began.elapsed() >= FREEZE_TIMEOUT {
             return Err(io::Error::other("processes are still running after SIGSTOP"));
         }
-        for handle in open_all(&unstopped)? {
-            handle.signal(Signal::STOP)?;
-            signalled.insert(handle.process());
+        for member in unstopped.values() {
+            if !unstopped.contains_key(&member.parent) || began.elapsed() >= ORDERED_FREEZE_TIMEOUT {
+                member.signal(Signal::STOP);
+                signalled.insert(member.process);
+            }
         }
+        std::thread::sleep(FREEZE_INTERVAL);
     }
 }
 
-/// Resumes all processes of the session.
-pub(crate) fn thaw(folder: &Path) -> io::Result<()> {
-    // Stopped processes start no children, so one scan finds all of them.
-    for handle in open_all(&Scan::take()?.members(folder))? {
-        handle.signal(Signal::CONT)?;
+/// Resumes all processes of a session. With signals, children continue before their parents.
+pub(crate) fn thaw(running: &ProcessRecord) -> io::Result<()> {
+    if let Some(cgroup) = running.cgroup.as_ref().filter(|cgroup| cgroup.freezes) {
+        return cgroup.thaw();
+    }
+    // Stopped processes start no children, so one search finds all of them.
+    for member in Family::of(running.parent).members()?.iter().rev() {
+        member.signal(Signal::CONT);
     }
     Ok(())
-}
-
-fn open_all(processes: &[ProcessId]) -> io::Result<Vec<ProcessHandle>> {
-    processes
-        .iter()
-        .filter_map(|process| process.open().transpose())
-        .collect()
-}
-
-fn wait_all(handles: &[ProcessHandle], limit: Duration) -> io::Result<()> {
-    let until = Instant::now() + limit;
-    let mut left: Vec<&ProcessHandle> = handles.iter().collect();
-    loop {
-        left.retain(|handle| !handle.has_ended());
-        let time = until.saturating_duration_since(Instant::now());
-        if left.is_empty() || time.is_zero() {
-            return Ok(());
-        }
-        wait_any(&left, Some(time))?;
-    }
 }

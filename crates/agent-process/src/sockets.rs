@@ -1,7 +1,7 @@
 //! Finds the sockets on which the processes of a session listen.
 //!
-//! A search reads all processes of the machine. [`KnownListeners`] remembers its result, so that further connections to the
-//! same port need a single system call. Invariant: a remembered socket is used only while the session's process has it open.
+//! A search reads all sockets of the machine. [`KnownListeners`] remembers its result, so that further connections to the
+//! same port need no search. Invariant: a remembered socket is used only while the session's process has it open.
 
 use std::collections::BTreeMap;
 use std::fs;

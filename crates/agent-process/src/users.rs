@@ -1,51 +1,40 @@
-//! Separate Unix users for the sessions of each Regent user, if the agent runs as root.
+//! Unix users for the sandboxes of an agent that runs as root: one for each Regent user.
 //!
-//! Prevents sessions from reading the agent's token, and the home folders and environments of other users.
-//! The user ids need no entry in `/etc/passwd`, and each group id equals its user id. The group of the folder
-//! `homes/USER` records the assigned id, so two users with files never share an id.
-//!
-//! Invariant: root owns all folders between the data folder and a home folder, so a session cannot replace a
-//! path that the agent changes or removes as root.
+//! Namespaces separate the sessions. Separate users also separate the kernel's quotas, such as those of processes and inotify
+//! instances. The group of the folder `homes/USER` records the assigned id, and a link in [`CLAIMS`] keeps other agents of the
+//! machine from assigning it. Invariant: two users with files in one data folder never share an id.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::fmt;
-use std::fs::{self, File, OpenOptions, Permissions};
+use std::fs;
 use std::io;
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, chown};
-use std::os::unix::process::CommandExt as _;
-use std::path::Path;
-use std::process::{Command, Stdio};
+use std::os::unix::fs::{MetadataExt as _, chown, symlink};
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use procfs::process::Process;
+use regent_runtime::files;
 use regent_types::problem::quoted;
+use rustix::process::{Gid, Uid};
 use serde::{Deserialize, Serialize};
 
-use super::layout::{Layout, private_folder};
-use regent_runtime::files;
+use crate::layout::{Layout, lock_folder, private_folder};
 
-/// Capabilities that the agent needs to manage processes and files of other users, by bit and name.
-const CAPABILITIES: [(u32, &str); 6] = [
-    (0, "CAP_CHOWN"),
-    (1, "CAP_DAC_OVERRIDE"),
-    (5, "CAP_KILL"),
-    (6, "CAP_SETGID"),
-    (7, "CAP_SETUID"),
-    (19, "CAP_SYS_PTRACE"),
-];
+/// Folder with a link for each assigned id of this machine, to the folder of its owner.
+const CLAIMS: &str = "/run/regent-users";
 
-/// Mode bits that let others enter a folder without listing it.
-const TRAVERSABLE: u32 = 0o011;
-
-/// Mode of a folder that its group may enter without listing it.
-const TRAVERSABLE_BY_GROUP: u32 = 0o710;
-
-/// Inclusive range of user ids for sessions.
+/// Inclusive range of user ids for sessions. The last one is reserved for the test of the sandbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct UserIds {
     first: u32,
     last: u32,
+}
+
+impl UserIds {
+    /// Returns the id that no user gets.
+    pub(crate) fn reserved(self) -> u32 {
+        self.last
+    }
 }
 
 impl Default for UserIds {
@@ -76,7 +65,7 @@ impl FromStr for UserIds {
         });
         range
             // The kernel uses the highest number for "no user".
-            .filter(|ids| 0 < ids.first && ids.first <= ids.last && ids.last < u32::MAX)
+            .filter(|ids| 0 < ids.first && ids.first < ids.last && ids.last < u32::MAX)
             .ok_or_else(|| {
                 format!(
                     "{} is not a range of user ids; use a range such as {}",
@@ -102,97 +91,66 @@ impl From<UserIds> for String {
 }
 
 impl Layout {
-    /// Lets session users enter the home folders, and checks that one of them can run `program` there.
-    pub(super) fn prepare_users(&self, ids: UserIds, program: &Path) -> io::Result<()> {
-        check_capabilities()?;
-        let mut before = Vec::new();
-        for folder in [self.data().to_owned(), self.sessions(), self.homes()] {
-            let permissions = fs::metadata(&folder)?.permissions();
-            fs::set_permissions(&folder, Permissions::from_mode(permissions.mode() | TRAVERSABLE))?;
-            before.push((folder, permissions));
-        }
-        let run = Command::new(program)
-            .arg("--version")
-            .env_clear()
-            .uid(ids.first)
-            .gid(ids.first)
-            .current_dir(self.homes())
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .status();
-        if let Err(error) = run {
-            for (folder, permissions) in before {
-                fs::set_permissions(folder, permissions)?;
+    /// Claims the ids that this data folder assigned before the machine started.
+    pub(crate) fn claim_assigned_ids(&self) -> io::Result<()> {
+        let lock = lock_folder(Path::new(CLAIMS));
+        let _lock = lock.map_err(|error| io::Error::other(format!("cannot use {CLAIMS}: {error}")))?;
+        for (id, folder) in self.assigned_ids()? {
+            if id != 0 && !claim(id, &folder)? {
+                tracing::warn!(id, folder = %folder.display(), "another agent has assigned the same Unix user; their quotas are shared");
             }
-            let text = format!(
-                "user {} cannot run {} in {}: {error}",
-                ids.first,
-                program.display(),
-                self.homes().display()
-            );
-            return Err(io::Error::new(error.kind(), text));
         }
         Ok(())
     }
 
     /// Returns the Unix user id of a home folder's owner. Assigns a free id to a new owner.
-    pub(super) fn user_id(&self, ids: UserIds, owner: &str) -> io::Result<u32> {
-        let _held = self.lock_users()?;
+    pub(crate) fn user_id(&self, ids: UserIds, owner: &str) -> io::Result<u32> {
+        let _lock = lock_folder(Path::new(CLAIMS))?;
         let folder = self.user_home(owner);
-        let range = ids.first..=ids.last;
-        match fs::metadata(&folder) {
-            Ok(metadata) if range.contains(&metadata.gid()) => return Ok(metadata.gid()),
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
-        let taken: BTreeSet<u32> = fs::read_dir(self.homes())?
-            .map(|entry| Ok(entry?.metadata()?.gid()))
-            .collect::<io::Result<_>>()?;
-        let id = range.clone().find(|id| !taken.contains(id)).ok_or_else(|| {
-            io::Error::other(format!(
-                "all user ids in {ids} are in use; configure a larger range, or remove folders of former users from {}",
-                self.homes().display()
-            ))
-        })?;
+        let range = ids.first..ids.reserved();
         private_folder(&folder)?;
-        allow_traversal(&folder, id)?;
-        files::sync_folder(&self.homes())?;
-        Ok(id)
+        let assigned = fs::metadata(&folder)?.gid();
+        if range.contains(&assigned) {
+            return Ok(assigned);
+        }
+        let taken = self.assigned_ids()?;
+        for id in range.filter(|id| !taken.contains_key(id)) {
+            if claim(id, &folder)? {
+                chown(&folder, None, Some(id))?;
+                files::sync_folder(&folder)?;
+                return Ok(id);
+            }
+        }
+        Err(io::Error::other(format!(
+            "all user ids in {ids} are in use; configure a larger range, or remove folders of former users from {}",
+            self.homes().display()
+        )))
     }
 
-    /// Locks the assignment of user ids across the replicas that share the data folder.
-    fn lock_users(&self) -> io::Result<File> {
-        let file = OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .mode(0o600)
-            .open(self.data().join("users.lock"))?;
-        file.lock()?;
-        Ok(file)
+    fn assigned_ids(&self) -> io::Result<BTreeMap<u32, PathBuf>> {
+        let entries = fs::read_dir(self.homes())?;
+        entries
+            .map(|entry| entry.and_then(|entry| Ok((entry.metadata()?.gid(), entry.path()))))
+            .collect()
     }
 }
 
-/// Lets a user enter a folder that root owns.
-pub(super) fn allow_traversal(folder: &Path, id: u32) -> io::Result<()> {
-    chown(folder, None, Some(id))?;
-    fs::set_permissions(folder, Permissions::from_mode(TRAVERSABLE_BY_GROUP))
+/// Claims an id for a folder. Returns false if another existing folder has it.
+fn claim(id: u32, folder: &Path) -> io::Result<bool> {
+    let link = Path::new(CLAIMS).join(id.to_string());
+    if fs::metadata(&link).is_ok_and(|owner| owner.gid() == id) {
+        return Ok(fs::read_link(&link)? == folder);
+    }
+    // Fails if there is no stale link. Any other error also fails the next call.
+    let _ = fs::remove_file(&link);
+    symlink(folder, link).map(|()| true)
 }
 
-fn check_capabilities() -> io::Result<()> {
-    let status = Process::myself()
-        .and_then(|process| process.status())
-        .map_err(io::Error::other)?;
-    let missing = CAPABILITIES
-        .iter()
-        .filter(|(bit, _)| status.capeff >> bit & 1 == 0);
-    let missing: Vec<&str> = missing.map(|(_, name)| *name).collect();
-    if missing.is_empty() {
-        return Ok(());
-    }
-    let text = format!("the agent lacks the capabilities {}", missing.join(", "));
-    Err(io::Error::new(io::ErrorKind::PermissionDenied, text))
+/// Changes the user of this process for good, and drops its other groups. The process must have one thread.
+pub(crate) fn become_user(user: Uid, group: Gid) -> io::Result<()> {
+    rustix::thread::set_thread_groups(&[])?;
+    rustix::thread::set_thread_res_gid(group, group, group)?;
+    Ok(rustix::thread::set_thread_res_uid(user, user, user)?)
 }
 
 #[cfg(test)]
@@ -203,7 +161,7 @@ mod tests {
     fn invalid_ranges_are_rejected() {
         let ids = UserIds::default();
         assert_eq!(ids.to_string().parse(), Ok(ids));
-        for bad in ["", "7", "0-9", "9-8", "1-4294967295", "a-b"] {
+        for bad in ["", "7", "0-9", "9-8", "9-9", "1-4294967295", "a-b"] {
             assert!(bad.parse::<UserIds>().is_err(), "{bad:?}");
         }
     }

@@ -1,10 +1,10 @@
 //! `regent internal`: programs that other commands start as separate processes. Not for direct use.
+//!
+//! Those of the process runtime are in [`regent_agent_process::run_internal`].
 
-use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Subcommand;
-use regent_agent_process::{demo, exec, shim};
 use regent_runtime::lifeline::{Lifeline, ProcessId};
 
 use crate::hold::{launcher, terminal, watchdog};
@@ -12,22 +12,6 @@ use crate::output;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Start the program of a session, wait for it and record its exit status.
-    Shim {
-        /// File that describes the program.
-        #[arg(long)]
-        spec: PathBuf,
-    },
-    /// Enter a session and become another program.
-    Exec {
-        /// Folder of the session.
-        folder: PathBuf,
-        /// Program and arguments.
-        #[arg(last = true, required = true)]
-        command: Vec<String>,
-    },
-    /// Run the web server of the built-in template `demo`.
-    Demo,
     /// Print the OpenAPI document, from which the types of the web console are generated.
     Openapi,
     /// Run until `regent dev` ends. All processes of `dev` watch this one.
@@ -51,9 +35,6 @@ pub(crate) enum Command {
 /// Runs the program.
 pub(crate) fn run(command: Command) -> ExitCode {
     match command {
-        Command::Shim { spec } => shim::shim_main(&spec),
-        Command::Exec { folder, command } => exec::exec_main(&folder, &command[0], &command[1..]),
-        Command::Demo => demo::demo_main(),
         Command::Openapi => match output::line(regent_server::openapi_json()) {
             Ok(()) => ExitCode::SUCCESS,
             Err(_) => ExitCode::FAILURE,

@@ -49,6 +49,9 @@ const USAGE: u8 = 2;
 
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
+    if let Some(code) = regent_agent_process::run_internal() {
+        return code;
+    }
     regent_panics::exit_on_panic(logging::report_panic, || logging::stop(None));
     regent_tls::install_provider();
     match Args::from_process() {
@@ -93,7 +96,6 @@ fn run(args: Args) -> anyhow::Result<ExitCode> {
         return Ok(code);
     }
     match command {
-        // Without a tokio runtime: each session has a shim process, which must use few resources.
         Command::Internal { command } => return Ok(internal::run(command)),
         Command::Server(flags) => {
             let config = settings::load(global.config.as_deref(), *flags)?;

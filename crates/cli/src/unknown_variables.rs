@@ -8,7 +8,7 @@ use crate::settings::{Settings as _, variable};
 
 /// Known variables that are not settings of `server` or `agent run`, in lower case and without `REGENT_`. They belong to
 /// client commands, builds, tests and the files in `deploy/`, or are set for sessions and for programs of `lease hold`.
-const OTHER_VARIABLES: [&str; 23] = [
+const OTHER_VARIABLES: [&str; 21] = [
     "url",
     "token",
     "config",
@@ -26,8 +26,6 @@ const OTHER_VARIABLES: [&str; 23] = [
     "agent",
     "user",
     "fencing_token",
-    "session_dir",
-    "shim_dir",
     "cluster",
     "image",
     "port",

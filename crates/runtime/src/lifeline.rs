@@ -261,9 +261,9 @@ pub fn stat(pid: u32) -> io::Result<Stat> {
     })
 }
 
-/// Returns whether a process is a zombie.
+/// Returns whether a process is a zombie. Its first thread alone can be one while others go on.
 pub fn is_dead(stat: &Stat) -> bool {
-    matches!(stat.state, 'Z' | 'X')
+    matches!(stat.state, 'Z' | 'X') && stat.num_threads <= 1
 }
 
 #[cfg(test)]

@@ -11,6 +11,8 @@ use std::cmp::Ordering;
 use std::fmt;
 
 use regent_types::AgentId;
+use regent_types::agent::Isolation;
+use regent_types::template::{ManifestSecurity, Network};
 use serde::Deserialize;
 
 use crate::limits::MAX_PLACEMENT_REASONS;
@@ -25,13 +27,13 @@ pub(crate) fn choose(
     wanted: &Placement,
     manifest: &str,
 ) -> Result<AgentId, Vec<(AgentId, String)>> {
-    let methods = start_methods(manifest);
+    let needs = Needs::of(manifest);
     let mut by_load = state.index.by_load.iter();
     let best = by_load.find(|Load { agent, .. }| {
         state.agent(agent).is_some_and(|agent| {
             unsuitability(state, agent, wanted).is_none()
                 && missing_capacity(agent, cpu, memory).is_none()
-                && incompatibility(agent, &methods).is_none()
+                && incompatibility(agent, &needs).is_none()
         })
     });
     match best {
@@ -42,7 +44,7 @@ pub(crate) fn choose(
             .take(MAX_PLACEMENT_REASONS)
             .map(|agent| {
                 let why = unsuitability(state, agent, wanted)
-                    .or_else(|| incompatibility(agent, &methods))
+                    .or_else(|| incompatibility(agent, &needs))
                     .or_else(|| missing_capacity(agent, cpu, memory));
                 (
                     agent.id.clone(),
@@ -88,6 +90,8 @@ enum Obstacle<'a> {
     },
     NeedsImage,
     NeedsCommand,
+    /// Contains the setting of the template.
+    CannotEnforce(&'static str),
     Sessions {
         max: u32,
     },
@@ -125,6 +129,9 @@ impl fmt::Display for Obstacle<'_> {
             } => write!(f, "has no label {key}={wanted}"),
             Self::NeedsImage => f.write_str("it runs container images, but the template has none"),
             Self::NeedsCommand => f.write_str("it runs commands, but the template has only an image"),
+            Self::CannotEnforce(setting) => {
+                write!(f, "its isolation cannot enforce `{setting}` of the template")
+            }
             Self::Sessions { max } => write!(f, "it has its maximum of {max} sessions"),
             Self::Cpu { wanted, free, max } => {
                 write!(f, "{wanted}m CPU requested, but only {free}m of {max}m are free")
@@ -165,41 +172,80 @@ const IMAGE: &str = "image";
 const COMMAND: &str = "command";
 const REGENT: &str = "regent";
 
-/// Returns the ways in which the template can be started. Empty if the manifest is unclear.
-fn start_methods(manifest: &str) -> Vec<&'static str> {
-    #[derive(Default, Deserialize)]
-    #[serde(default, rename_all = "camelCase")]
-    struct Spec {
-        base_image: String,
-        command: Vec<String>,
-    }
-    #[derive(Deserialize)]
-    struct Manifest {
-        #[serde(default)]
-        spec: Spec,
-    }
-    let Ok(Manifest { spec }) = serde_json::from_str(manifest) else {
-        return Vec::new();
-    };
-    let mut methods = Vec::new();
-    if !spec.base_image.is_empty() {
-        methods.push(IMAGE);
-    }
-    if let Some(program) = spec.command.first() {
-        methods.push(COMMAND);
-        if spec.base_image.is_empty() && program == "regent" {
-            methods.push(REGENT);
-        }
-    }
-    methods
+/// Abilities that a template needs from an agent.
+#[derive(Default)]
+struct Needs {
+    /// Ways in which the template can be started. Empty if the manifest is unclear.
+    methods: Vec<&'static str>,
+    no_network: bool,
+    container_runtime: bool,
 }
 
-/// Returns why the agent cannot run the template. Agents that do not report capabilities are assumed to run everything.
-fn incompatibility(agent: &Agent, methods: &[&str]) -> Option<Obstacle<'static>> {
+impl Needs {
+    fn of(manifest: &str) -> Self {
+        #[derive(Default, Deserialize)]
+        #[serde(default, rename_all = "camelCase")]
+        struct Spec {
+            base_image: String,
+            command: Vec<String>,
+            network: Network,
+            security: ManifestSecurity,
+        }
+        #[derive(Deserialize)]
+        struct Manifest {
+            #[serde(default)]
+            spec: Spec,
+        }
+        let Ok(Manifest { spec }) = serde_json::from_str(manifest) else {
+            return Self::default();
+        };
+        let mut methods = Vec::new();
+        if !spec.base_image.is_empty() {
+            methods.push(IMAGE);
+        }
+        if let Some(program) = spec.command.first() {
+            methods.push(COMMAND);
+            if spec.base_image.is_empty() && program == "regent" {
+                methods.push(REGENT);
+            }
+        }
+        Self {
+            methods,
+            no_network: spec.network == Network::None,
+            container_runtime: spec.security.runtime.is_some(),
+        }
+    }
+}
+
+impl Agent {
+    /// Returns the isolation that the agent reported when it registered.
+    pub fn isolation(&self) -> Option<Isolation> {
+        #[derive(Deserialize)]
+        struct AgentMetadata {
+            isolation: Isolation,
+        }
+        Some(
+            serde_json::from_str::<AgentMetadata>(&self.metadata)
+                .ok()?
+                .isolation,
+        )
+    }
+}
+
+/// Returns why the agent cannot run the template. Agents that do not report capabilities are assumed to run everything, but
+/// to enforce nothing.
+fn incompatibility(agent: &Agent, needs: &Needs) -> Option<Obstacle<'static>> {
     #[derive(Deserialize)]
     struct AgentMetadata {
         runs: Option<Vec<String>>,
     }
+    if needs.no_network && matches!(agent.isolation(), None | Some(Isolation::None)) {
+        return Some(Obstacle::CannotEnforce("network: none"));
+    }
+    if needs.container_runtime && agent.isolation() != Some(Isolation::Container) {
+        return Some(Obstacle::CannotEnforce("security.runtime"));
+    }
+    let methods = &needs.methods;
     let runs = serde_json::from_str::<AgentMetadata>(&agent.metadata)
         .ok()?
         .runs?;

@@ -106,8 +106,8 @@ pub struct RegisterAgent {
     /// Labels that sessions can request: up to 64, with keys and values of up to 256 bytes.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
-    /// Custom JSON of up to 64 KiB. Placement reads one field: `runs`, an array of the kinds of templates that the
-    /// agent supports (`command`, `image`, `regent`).
+    /// Custom JSON of up to 64 KiB. Placement reads two fields: `runs`, an array of the kinds of templates that the
+    /// agent supports (`command`, `image`, `regent`), and `isolation` (`none`, `sandbox`, `container`).
     #[serde(default)]
     pub metadata: serde_json::Value,
 }
@@ -131,6 +131,9 @@ pub struct Agent {
     pub agent_id: AgentId,
     /// Runtime of the agent: `process`, `docker`, `kubernetes` or a custom value.
     pub platform: String,
+    /// Separation of the agent's sessions; `null` if the agent does not report it.
+    #[serde(default)]
+    pub isolation: Option<Isolation>,
     /// Region of the agent; may be empty.
     pub region: String,
     /// Connection status.

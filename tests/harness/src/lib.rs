@@ -37,7 +37,7 @@ pub use dev::{
     session_state,
 };
 pub use process::{end_processes_mentioning, is_alive, lifeline, processes_mentioning, send};
-pub use tools::{lacks, on_path};
+pub use tools::{has_sandbox, lacks, on_path};
 pub use wait::{WAIT_TIMEOUT, eventually, eventually_matches, eventually_or, until};
 
 /// Returns the path of the `regent` binary that Cargo built with the running test.

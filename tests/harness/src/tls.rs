@@ -277,6 +277,7 @@ impl Cluster {
         let mut command = Command::new(regent());
         command
             .args(["agent", "run", "--agent-id", id.as_str(), "--runtime", "process"])
+            .args(["--isolation", "none"])
             .args([
                 "--servers",
                 &self.urls().join(","),

@@ -24,3 +24,12 @@ pub fn on_path(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path).any(|folder| folder.join(program).is_file())
 }
+
+/// Returns whether this user can run the sandbox of the process runtime. Does not use the code under test.
+pub fn has_sandbox() -> bool {
+    let script = "bwrap --unshare-all --cap-add ALL --uid 0 --ro-bind / / --proc /proc --dev /dev --size 4096 --tmpfs /tmp \
+        sh -ec 'echo 0 >/proc/sys/net/ipv4/ip_unprivileged_port_start; unshare --user true' \
+        && slirp4netns --version && exec 3<>/dev/net/tun && { [ $(id -u) != 0 ] || [ -w /run ]; }";
+    let checked = std::process::Command::new("sh").args(["-c", script]).output();
+    checked.is_ok_and(|output| output.status.success())
+}

@@ -1,9 +1,11 @@
 //! Settings of `regent agent run`.
 
 use std::net::IpAddr;
-use std::num::NonZeroUsize;
+use std::num::{NonZeroU64, NonZeroUsize};
 use std::path::{Path, PathBuf};
 
+use figment::Figment;
+use figment::providers::{Format as _, Toml};
 use regent_agent_process::UserIds;
 use regent_types::duration::HumanDuration;
 use regent_types::{AgentId, Cpu, Memory, ReplicaName};
@@ -54,6 +56,17 @@ impl From<RuntimeKind> for regent_runtime::RuntimeKind {
             RuntimeKind::Kubernetes => Self::Kubernetes,
         }
     }
+}
+
+/// Separation of the sessions of the process runtime.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Isolation {
+    /// Each session has its own processes, files and network. Needs bubblewrap and slirp4netns.
+    #[default]
+    Sandbox,
+    /// All sessions run as the agent's user. Only for users who trust each other.
+    None,
 }
 
 /// Condition for pulling an image of a Docker session.
@@ -182,7 +195,29 @@ pub(crate) struct AgentConfig {
     #[arg(long, value_name = "DURATION", help_heading = "Replicas")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) release_on_disconnect: Option<HumanDuration>,
-    /// Range of Unix user IDs for sessions [default: 70000-99999].
+    /// Separation of sessions from each other and from the agent [default: sandbox].
+    ///
+    /// The agent tests its sandbox at the start, and exits if the test fails.
+    #[arg(long, value_name = "MODE", value_enum, help_heading = "Process runtime")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) isolation: Option<Isolation>,
+    /// File or folder that sandboxes can read, besides /usr, /etc and /opt; repeatable.
+    ///
+    /// Sessions can also connect to Unix sockets in it.
+    #[arg(long, value_name = "PATH", help_heading = "Process runtime")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) process_share: Vec<PathBuf>,
+    /// Maximum number of processes and threads in a sandbox [default: 2048].
+    ///
+    /// If the agent runs as root, the limit applies to all sessions of a user together.
+    #[arg(long, value_name = "N", help_heading = "Process runtime")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) process_pids_limit: Option<NonZeroU64>,
+    /// Configuration file that contains the API token.
+    #[arg(skip)]
+    #[serde(skip)]
+    pub(crate) file_with_token: Option<PathBuf>,
+    /// Range of Unix user IDs for sandboxes [default: 70000-99999].
     ///
     /// An agent that runs as root gives each user's sessions a Unix user ID of their own.
     #[arg(long, value_name = "FIRST-LAST", help_heading = "Process runtime")]
@@ -344,6 +379,9 @@ impl Settings for AgentConfig {
         "cpu",
         "memory",
         "parallel",
+        "isolation",
+        "process-share",
+        "process-pids-limit",
         "process-users",
         "docker-host",
         "docker-publish",
@@ -370,6 +408,7 @@ impl Settings for AgentConfig {
     ];
     const LISTS: &'static [&'static str] = &[
         "labels",
+        "process-share",
         "docker-allow-bind",
         "docker-allow-capability",
         "kubernetes-allow-capability",
@@ -392,6 +431,11 @@ impl AgentConfig {
         let (token, token_file) = (flags.token.is_some(), flags.token_file.is_some());
         let join_token_file = flags.join_token_file.is_some();
         let mut config = load(file, flags)?;
+        let has_token = |file: &&Path| {
+            let text = std::fs::read_to_string(file).unwrap_or_default();
+            Figment::from(Toml::string(&text)).contains("token")
+        };
+        config.file_with_token = file.filter(has_token).map(Path::to_owned);
         if join_token_file {
             (config.token, config.token_file) = (None, None);
         } else if token_file {
@@ -405,7 +449,7 @@ impl AgentConfig {
 
 #[cfg(test)]
 mod tests {
-    use figment::providers::{Data, Toml};
+    use figment::providers::Data;
 
     use super::*;
     use crate::settings::combine;

@@ -4,11 +4,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use regent_agent_process::{ProcessOptions, ProcessRuntime, UserIds};
+use regent_agent_process::{ProcessOptions, ProcessRuntime, SandboxOptions};
 use regent_runtime::Runtime;
 use regent_types::AgentId;
 
-use super::config::{AgentConfig, RuntimeKind};
+use super::config::{AgentConfig, Isolation, RuntimeKind};
 use crate::lifeline::Lifeline;
 use crate::usage_error::UsageError;
 
@@ -23,10 +23,17 @@ pub(crate) async fn open(
     reject_settings_of_other_runtimes(config, kind)?;
     match kind {
         RuntimeKind::Process => {
-            let mut process = ProcessOptions::new(data)?;
-            process.lifeline = lifeline.id();
-            let runtime = open_process_runtime(process, config.process_users)?;
-            Ok(Arc::new(runtime))
+            let mut options = ProcessOptions::new(data, sandbox_options(config)?)?;
+            options.lifeline = lifeline.id();
+            let context = if options.sandbox.is_some() {
+                "the process runtime cannot start (for users who trust each other, --isolation none needs no sandbox)"
+            } else {
+                tracing::warn!(
+                    "isolation is none: sessions can read the agent's API token and each other's files"
+                );
+                "the process runtime cannot start"
+            };
+            Ok(Arc::new(ProcessRuntime::open(options).context(context)?))
         }
         #[cfg(feature = "docker")]
         RuntimeKind::Docker => docker::open(config, agent, data).await,
@@ -39,36 +46,50 @@ pub(crate) async fn open(
     }
 }
 
-/// Creates the process runtime. An agent that runs as root separates its users by Unix user IDs, if the system permits it.
-fn open_process_runtime(
-    mut options: ProcessOptions,
-    users: Option<UserIds>,
-) -> anyhow::Result<ProcessRuntime> {
-    const NO_ISOLATION: &str = "sessions run as the agent's own user and can read its API token and the files of other \
-                                sessions; use this agent for users who trust each other";
-    if rustix::process::geteuid().is_root() {
-        options.users = Some(users.unwrap_or_default());
-        match ProcessRuntime::open(options.clone()) {
-            // Continue without isolation only if the configuration does not require it.
-            Err(error) if users.is_none() => {
-                tracing::warn!(
-                    error = format!("{:#}", anyhow::Error::new(error)),
-                    "{NO_ISOLATION}"
-                );
-            }
-            runtime => return runtime.context("the process runtime cannot start"),
+/// Returns the settings of the sandbox, or `None` if the configuration explicitly asks for no isolation.
+fn sandbox_options(config: &AgentConfig) -> Result<Option<SandboxOptions>, UsageError> {
+    let reject = |text: &str| Err(UsageError(text.to_owned()));
+    if config.isolation.unwrap_or_default() == Isolation::None {
+        if config.process_users.is_some()
+            || config.process_pids_limit.is_some()
+            || !config.process_share.is_empty()
+        {
+            return reject(
+                "process-users, process-share and process-pids-limit have no effect with isolation none: remove them",
+            );
         }
-        options.users = None;
-    } else if users.is_some() {
-        return Err(UsageError(
-            "process-users requires an agent that runs as root: run it as root, or remove process-users"
-                .to_owned(),
-        )
-        .into());
-    } else {
-        tracing::warn!("{NO_ISOLATION}");
+        return Ok(None);
     }
-    ProcessRuntime::open(options).context("the process runtime cannot start")
+    if config.process_users.is_some() && !rustix::process::geteuid().is_root() {
+        return reject(
+            "process-users requires an agent that runs as root: run it as root, or remove process-users",
+        );
+    }
+    if config
+        .process_share
+        .iter()
+        .any(|path| !path.is_absolute() || path.parent().is_none())
+    {
+        return reject("process-share must be an absolute path other than /");
+    }
+    let secrets = [
+        &config.token_file,
+        &config.join_token_file,
+        &config.key_file,
+        &config.file_with_token,
+    ];
+    // A join token may be deleted after its use, and a token may come through a pipe.
+    let secrets = secrets
+        .into_iter()
+        .flatten()
+        .filter(|path| path.is_file() && path.canonicalize().is_ok());
+    let defaults = SandboxOptions::default();
+    Ok(Some(SandboxOptions {
+        shared: config.process_share.clone(),
+        secrets: secrets.cloned().collect(),
+        users: config.process_users.unwrap_or_default(),
+        pids_limit: config.process_pids_limit.map_or(defaults.pids_limit, u64::from),
+    }))
 }
 
 /// Rejects settings that would have no effect because they belong to another runtime.
@@ -76,9 +97,12 @@ fn reject_settings_of_other_runtimes(config: &AgentConfig, kind: RuntimeKind) ->
     let settings = serde_json::to_value(config).unwrap_or_default();
     for other in [RuntimeKind::Process, RuntimeKind::Docker, RuntimeKind::Kubernetes] {
         let prefix = format!("{}-", other.as_str());
+        let belongs = |key: &&String| {
+            key.starts_with(&prefix) || (other == RuntimeKind::Process && *key == "isolation")
+        };
         let foreign = settings
             .as_object()
-            .and_then(|settings| settings.keys().find(|key| key.starts_with(&prefix)));
+            .and_then(|settings| settings.keys().find(belongs));
         if let Some(key) = foreign.filter(|_| other != kind) {
             return Err(UsageError(format!(
                 "{key} has no effect on the runtime {}: remove it, or set runtime to {}",

@@ -85,7 +85,7 @@ fn label(text: &str) -> Result<(String, String), String> {
     }
 }
 
-const COLUMNS: [&str; 9] = [
+const COLUMNS: [&str; 10] = [
     "ID",
     "PLATFORM",
     "REGION",
@@ -94,6 +94,7 @@ const COLUMNS: [&str; 9] = [
     "SESSIONS",
     "LEADER",
     "NODE",
+    "ISOLATION",
     "LAST HEARTBEAT",
 ];
 
@@ -120,6 +121,7 @@ fn row(a: &Agent) -> Vec<String> {
         ),
         leader(a),
         or_dash(a.node.as_ref()),
+        a.isolation.map_or("-", |isolation| isolation.as_str()).to_owned(),
         or_dash(a.last_heartbeat.as_ref()),
     ]
 }

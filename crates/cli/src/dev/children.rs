@@ -3,7 +3,6 @@
 //! All of them watch the keeper, a process that ends together with `dev`, even if `dev` is killed.
 //! Invariant: when [`Children::end`] returns, no process of the cluster is left, session processes included.
 
-use std::ffi::OsStr;
 use std::fs::{File, OpenOptions};
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -179,7 +178,7 @@ impl Children {
                 let _ = child.process.kill().await;
             }
         }
-        // Listed before they are killed: an exiting process has no arguments and no environment left to be found by,
+        // Listed before they are killed: an exiting process has no arguments left to be found by,
         // but still holds its ports.
         let mut running = processes_in(folder);
         let _ = self.keeper.kill().await;
@@ -205,8 +204,8 @@ fn is_running(process: &Process) -> bool {
     })
 }
 
-/// Returns the processes that belong to the cluster in `folder`: Regent's own by their arguments, sessions by their
-/// environment.
+/// Returns the processes that belong to the cluster in `folder`: Regent's own, by their arguments. A shim
+/// outlives the processes of its session.
 fn processes_in(folder: &Path) -> Vec<Process> {
     let folder = folder.to_string_lossy();
     let own = std::env::current_exe().ok();
@@ -216,12 +215,6 @@ fn processes_in(folder: &Path) -> Vec<Process> {
             && process
                 .cmdline()
                 .is_ok_and(|args| args.iter().any(|arg| arg.contains(&*folder)))
-            || process.environ().is_ok_and(|variables| {
-                variables.contains_key(OsStr::new("REGENT_SESSION"))
-                    && variables
-                        .values()
-                        .any(|value| value.to_string_lossy().contains(&*folder))
-            })
     };
     let Ok(processes) = all_processes() else {
         return Vec::new();

@@ -110,6 +110,9 @@ pub(crate) async fn run(args: DevArgs) -> anyhow::Result<ExitCode> {
     match result {
         Ok(file) => {
             let printed = print_ready(&file);
+            if args.runtime == RuntimeKind::Process {
+                output::note("sessions run as your Unix user, without isolation (--isolation none)");
+            }
             // A script may close the output after it has read the first line.
             let printed = printed.or_else(|error| output::is_closed(&error).then_some(()).ok_or(error));
             if printed.is_ok() {
@@ -121,6 +124,10 @@ pub(crate) async fn run(args: DevArgs) -> anyhow::Result<ExitCode> {
             if args.runtime == RuntimeKind::Docker {
                 let agent = AgentId::new(AGENT)?;
                 runtimes::docker::end_sessions(&agent, &folder.agent_data(&agent)).await?;
+            }
+            if temporary.is_some() {
+                // Home folders may be too deep or too restricted for the removal of `TempDir`.
+                regent_agent_process::empty_folder(&path).context("cannot delete the temporary directory")?;
             }
             Ok(ExitCode::SUCCESS)
         }

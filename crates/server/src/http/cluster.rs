@@ -8,8 +8,10 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use axum::response::Response;
 use regent_raft::View;
+use regent_state::State;
 use regent_state::operation::AuditedRequest;
 use regent_state::record::Role;
+use regent_types::agent::Isolation;
 use regent_types::cluster::{Cluster, Member, Transfer};
 use regent_types::{Revision, Time};
 use tokio::time::{Instant, timeout};
@@ -28,6 +30,8 @@ use crate::leader::client::LeaderChangeError;
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time that this node waits to learn the new leader after a successful transfer.
 const NEW_LEADER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of agents that one finding names.
+const MAX_NAMED_AGENTS: usize = 5;
 
 /// Get the cluster status
 ///
@@ -100,6 +104,7 @@ pub(super) fn cluster_status(service: &AppState, view: &View) -> Cluster {
              the previous cluster may still be active; no action is needed"
         ));
     }
+    findings.extend(shared_without_isolation(&view.state));
     Cluster {
         cluster_id: status.cluster_id,
         former_cluster_ids: view.state.former_clusters().to_vec(),
@@ -130,4 +135,28 @@ pub(super) fn cluster_status(service: &AppState, view: &View) -> Cluster {
             })
             .collect(),
     }
+}
+
+/// Returns a warning if sessions of different users share an agent without isolation.
+fn shared_without_isolation(state: &State) -> Option<String> {
+    let shared = state.agents().values().filter(|agent| {
+        let live = state
+            .sessions_of_agent(&agent.id)
+            .filter(|session| !session.state.kind().is_final());
+        let mut users = live.map(|session| &session.user);
+        agent.allocated.sessions > 1
+            && agent.isolation() == Some(Isolation::None)
+            && users.next().is_some_and(|first| users.any(|user| user != first))
+    });
+    let names: Vec<&str> = shared
+        .take(MAX_NAMED_AGENTS)
+        .map(|agent| agent.id.as_str())
+        .collect();
+    (!names.is_empty()).then(|| {
+        format!(
+            "sessions of different users run without isolation on agent {}, and can read each other's files and the agent's \
+             token; unless these users trust each other, use --isolation sandbox",
+            names.join(", ")
+        )
+    })
 }

@@ -121,6 +121,7 @@ pub(super) fn agent(record: &record::Agent, state: &State, last_heartbeat: Optio
     Agent {
         agent_id: record.id.clone(),
         platform: record.platform.clone(),
+        isolation: record.isolation(),
         region: record.region.clone(),
         status: if record.is_online() {
             AgentStatus::Online

@@ -5,17 +5,19 @@
 //! with the tests.
 #![allow(clippy::unwrap_used, reason = "clippy.toml allows it only in test functions")]
 
+mod programs;
+mod sandbox;
+
 use std::collections::BTreeMap;
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use futures::StreamExt;
 use futures::future::{BoxFuture, FutureExt};
-use regent_agent_process::{ProcessOptions, ProcessRuntime, UserIds};
-use regent_harness::{eventually, lacks};
+use regent_agent_process::{ProcessOptions, ProcessRuntime, SandboxOptions};
+use regent_harness::eventually;
 use regent_runtime::lifeline::{Lifeline, ProcessId};
 use regent_runtime::{
     ContainerSpec, Exit, ObservedState, PortSpec, Runtime, RuntimeError, RuntimeEvent, SessionRef, StartSpec,
@@ -36,18 +38,10 @@ fn regent() -> PathBuf {
     let path = test.parent().unwrap().parent().unwrap().join("examples/shim");
     assert!(
         path.exists(),
-        "{} is missing: cargo build -p regent-agent --examples",
+        "{} is missing: cargo build -p regent-agent-process --examples",
         path.display()
     );
     path
-}
-
-fn open(data: &Path) -> ProcessRuntime {
-    let mut options = ProcessOptions::new(data).unwrap();
-    options.regent = regent();
-    options.shim = vec![regent().into(), "shim".into()];
-    options.exec = vec![regent().into(), "exec".into()];
-    ProcessRuntime::open(options).unwrap()
 }
 
 fn spec(session: &str, script: &str) -> StartSpec {
@@ -75,24 +69,59 @@ fn spec(session: &str, script: &str) -> StartSpec {
 }
 
 /// Data folder of a test. Dropping it kills all its processes.
-struct Data(tempfile::TempDir);
+struct Data {
+    top: tempfile::TempDir,
+    sandbox: Option<SandboxOptions>,
+}
 
 impl Data {
     fn new() -> Self {
-        Self(tempfile::tempdir().unwrap())
+        Self {
+            top: tempfile::tempdir_in(std::env::temp_dir().canonicalize().unwrap()).unwrap(),
+            sandbox: None,
+        }
     }
 
-    fn path(&self) -> &Path {
-        self.0.path()
+    /// Returns the folder around the data folder.
+    fn top(&self) -> &Path {
+        self.top.path()
+    }
+
+    fn path(&self) -> PathBuf {
+        self.top().join("data")
+    }
+
+    fn options(&self) -> ProcessOptions {
+        ProcessOptions {
+            regent: regent(),
+            ..ProcessOptions::new(self.path(), self.sandbox.clone()).unwrap()
+        }
+    }
+
+    fn open(&self) -> ProcessRuntime {
+        ProcessRuntime::open(self.options()).unwrap()
     }
 
     fn session(&self, session: &str) -> PathBuf {
-        self.path().canonicalize().unwrap().join("sessions").join(session)
+        self.path().join("sessions").join(session)
+    }
+
+    fn shim(&self, session: &str) -> ProcessId {
+        let record = fs::read(self.session(session).join("launch.json")).unwrap();
+        serde_json::from_value(serde_json::from_slice::<serde_json::Value>(&record).unwrap()["shim"].take())
+            .unwrap()
     }
 
     fn processes(&self) -> Vec<u32> {
-        let mark = self.path().canonicalize().unwrap().join("sessions/");
-        marked(mark.to_str().unwrap())
+        marked(self.session("").to_str().unwrap())
+    }
+
+    async fn wait_for_empty_trash(&self) {
+        let is_empty = |trash| fs::read_dir(self.path().join(trash)).unwrap().count() == 0;
+        eventually("an empty trash", async || {
+            ["trash", "homes/.trash"].into_iter().all(is_empty).then_some(())
+        })
+        .await;
     }
 }
 
@@ -107,16 +136,9 @@ impl Drop for Data {
     }
 }
 
-/// Returns the running processes with this text in their environment. Does not use the code under test.
+/// Returns the running processes with this text in their environment or arguments. Does not use the code under test.
 fn marked(mark: &str) -> Vec<u32> {
-    let pids = fs::read_dir("/proc")
-        .unwrap()
-        .filter_map(|e| e.unwrap().file_name().to_str()?.parse().ok());
-    pids.filter(|pid: &u32| {
-        let environ = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-        environ.windows(mark.len()).any(|part| part == mark.as_bytes()) && ProcessId::of(*pid).is_ok()
-    })
-    .collect()
+    regent_harness::processes_mentioning(mark)
 }
 
 async fn next_exit(events: &mut futures::stream::BoxStream<'static, RuntimeEvent>) -> (String, Exit) {
@@ -141,7 +163,7 @@ fn log_text(runtime: &ProcessRuntime, session: &SessionName) -> String {
 
 impl conformance::Target for Data {
     fn open(&self) -> Box<dyn Runtime> {
-        Box::new(open(self.path()))
+        Box::new(Data::open(self))
     }
 
     fn sleeper(&self, session: SessionName) -> StartSpec {
@@ -161,7 +183,7 @@ impl conformance::Target for Data {
 
     fn server(&self, session: SessionName) -> StartSpec {
         StartSpec {
-            command: regent().to_str().unwrap().to_owned(),
+            command: "regent".to_owned(),
             args: vec!["ports".to_owned()],
             port: Some(PortSpec {
                 container_port: None,
@@ -201,7 +223,7 @@ async fn process_runtime_conforms() {
 #[tokio::test(flavor = "multi_thread")]
 async fn program_gets_a_clean_environment_and_its_output_is_logged() {
     let data = Data::new();
-    let runtime = open(data.path());
+    let runtime = data.open();
     let mut spec = spec("env-1", "env; pwd; echo oops >&2; exit 3");
     spec.env = BTreeMap::from([
         ("COLOUR".to_owned(), "blue".to_owned()),
@@ -230,14 +252,16 @@ async fn program_gets_a_clean_environment_and_its_output_is_logged() {
             "COLOUR",
             "HOME",
             "LANG",
+            "LOGNAME",
             "PATH",
             "PORT",
             "REGENT_AGENT",
             "REGENT_FENCING_TOKEN",
             "REGENT_GENERATION",
             "REGENT_SESSION",
-            "REGENT_SESSION_DIR",
             "REGENT_USER",
+            "SHELL",
+            "USER",
         ]
     );
     for line in [
@@ -258,103 +282,80 @@ async fn program_gets_a_clean_environment_and_its_output_is_logged() {
     assert_eq!(started.metadata["colour"], "blue");
 }
 
-/// Regression: sessions inherited a lock that the supervisor had opened for the agent, and held it after the
-/// agent's exit.
+/// Regression: sessions inherited a lock that the supervisor had opened for the agent, and the signals that `nohup` ignores.
 #[tokio::test(flavor = "multi_thread")]
-async fn sessions_do_not_inherit_open_files() {
+async fn sessions_inherit_no_open_files_or_ignored_signals() {
     let data = Data::new();
-    let mut options = ProcessOptions::new(data.path()).unwrap();
-    // The shell opens file 9 for the shim, like a supervisor for the agent.
-    let script = format!("exec {} shim \"$0\" 9</dev/zero", regent().display());
-    options.shim = vec!["/bin/sh".into(), "-c".into(), script.into()];
-    let runtime = ProcessRuntime::open(options).unwrap();
-    let started = runtime.start(&spec("files-1", SLEEP)).await.unwrap();
-    let program = started.pid.unwrap();
-    let shim = procfs::process::Process::new(program.cast_signed())
-        .unwrap()
-        .stat()
-        .unwrap()
-        .ppid;
-    for process in [program.cast_signed(), shim] {
+    let agent = "trap '' HUP INT TERM; exec \"$@\" 9</dev/zero";
+    let mut agent = Command::new("sh")
+        .args(["-c", agent, "sh"])
+        .args([
+            regent(),
+            "lifeline".into(),
+            data.path(),
+            "files-1".into(),
+            SLEEP.into(),
+        ])
+        .spawn()
+        .unwrap();
+    let runtime = data.open();
+    let started = async || runtime.list().await.unwrap().first()?.pid;
+    let program = eventually("the session", started).await;
+    for process in [program, data.shim("files-1").pid] {
         let files = fs::read_dir(format!("/proc/{process}/fd")).unwrap();
         let files: Vec<_> = files
             .filter_map(|file| fs::read_link(file.unwrap().path()).ok())
             .collect();
         assert!(!files.contains(&"/dev/zero".into()), "{files:?}");
     }
+    let script = format!("cat /proc/self/status /proc/{program}/status | grep -c '^SigIgn:.*0000$'");
+    assert_eq!(
+        programs::run(&runtime, &spec("files-1", ""), &script).await,
+        "2\n"
+    );
+    agent.kill().unwrap();
+    agent.wait().unwrap();
 }
 
-/// Regression: sessions could read the agent's token, and the home folders and environments of other users.
+/// Regression: a process with the right variables became the session of another user.
 #[tokio::test(flavor = "multi_thread")]
-async fn sessions_cannot_read_data_of_other_users() {
-    if lacks("root", rustix::process::geteuid().is_root()) {
-        return;
-    }
+async fn environment_does_not_make_a_process_a_session() {
     let data = Data::new();
-    fs::set_permissions(data.path(), fs::Permissions::from_mode(0o711)).unwrap();
-    let mut options = ProcessOptions::new(data.path().join("agent")).unwrap();
-    options.regent = "/bin/true".into();
-    options.shim = vec![regent().into(), "shim".into()];
-    options.exec = vec![regent().into(), "exec".into()];
-    options.users = Some(UserIds::default());
-    let runtime = ProcessRuntime::open(options).unwrap();
-    let token = data.path().join("agent/token");
-    fs::write(&token, "secret").unwrap();
-    fs::set_permissions(&token, fs::Permissions::from_mode(0o600)).unwrap();
-
-    let of = |user: &str, session: &str, script: &str| StartSpec {
-        user: UserName::new(user).unwrap(),
-        persistent_home: true,
-        ..spec(session, script)
-    };
-    let alice = of(
-        "alice",
-        "alice-1",
-        "umask 0; echo secret > file; touch ready; exec sleep 1000",
-    );
-    let pid = runtime.start(&alice).await.unwrap().pid.unwrap();
-    let home = data
-        .path()
-        .join("agent/homes")
-        .join(alice.home_owner())
-        .join("script");
-    eventually("ready", async || home.join("ready").exists().then_some(())).await;
-
-    let script = |session: &str| {
-        let launch = data.path().join("agent/sessions/alice-1/launch.json");
-        let files = [
-            home.join("file"),
-            format!("/proc/{pid}/environ").into(),
-            launch,
-            token.clone(),
-        ];
-        let files: Vec<String> = files.iter().map(|file| file.display().to_string()).collect();
-        let script = format!(
-            "cat {} | wc -c; id -u; id -G; echo done > /dev/stderr",
-            files.join(" ")
-        );
-        of("bob", session, &script)
-    };
-    let mut events = runtime.watch();
-    for session in ["bob-1", "bob-2"] {
-        let bob = script(session);
-        runtime.start(&bob).await.unwrap();
-        next_exit(&mut events).await;
-        let log = log_text(&runtime, &bob.session);
-        assert_eq!(log.matches("Permission denied").count(), 4, "{log}");
-        // Each session runs as the second user of the range, without other groups.
-        assert!(log.ends_with("\n0\n70001\n70001\ndone\n"), "{log}");
-    }
-    runtime
-        .stop(&alice.session_ref(), Stop::with_grace(GRACE))
-        .await
+    let runtime = data.open();
+    let mut impostor = Command::new("sleep")
+        .arg("1000")
+        .envs([("REGENT_SESSION", "work"), ("REGENT_GENERATION", "1")])
+        .envs([
+            ("REGENT_SESSION_DIR", data.session("work")),
+            ("HOME", data.session("work/home")),
+        ])
+        .spawn()
         .unwrap();
+    assert_eq!(runtime.list().await.unwrap(), Vec::new());
+    let spec = spec("work", SLEEP);
+    assert_ne!(runtime.start(&spec).await.unwrap().pid, Some(impostor.id()));
+    programs::stop(&runtime, &spec).await;
+    assert!(impostor.try_wait().unwrap().is_none());
+    impostor.kill().unwrap();
+    impostor.wait().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn protection_that_needs_isolation_is_refused() {
+    let data = Data::new();
+    let (mut offline, mut gvisor) = (spec("offline", SLEEP), spec("gvisor", SLEEP));
+    offline.network = regent_types::template::Network::None;
+    gvisor.container.security.runtime = Some("runsc".to_owned());
+    for spec in [offline, gvisor] {
+        let error = data.open().start(&spec).await.unwrap_err();
+        assert!(matches!(error, RuntimeError::InvalidSpec { .. }), "{error:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn exit_without_an_agent_is_found_with_its_code() {
     let data = Data::new();
-    let runtime = open(data.path());
+    let runtime = data.open();
     let spec = spec("late-1", "while [ ! -e go ]; do sleep 0.01; done; exit 9");
     runtime.start(&spec).await.unwrap();
     drop(runtime);
@@ -364,20 +365,21 @@ async fn exit_without_an_agent_is_found_with_its_code() {
         folder.join("exit.json").exists().then_some(())
     })
     .await;
-    let listed = open(data.path()).list().await.unwrap();
+    let listed = data.open().list().await.unwrap();
     assert_eq!(listed[0].state, ObservedState::Exited(Exit::Code(9)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn adopted_session_is_watched_for_its_exit() {
     let data = Data::new();
-    let pid = open(data.path())
+    let pid = data
+        .open()
         .start(&spec("adopt-1", SLEEP))
         .await
         .unwrap()
         .pid
         .unwrap();
-    let runtime = open(data.path());
+    let runtime = data.open();
     let mut events = runtime.watch();
     assert_eq!(runtime.list().await.unwrap()[0].pid, Some(pid));
     assert!(
@@ -394,59 +396,23 @@ async fn adopted_session_is_watched_for_its_exit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unrecorded_session_is_found_by_its_environment() {
-    let data = Data::new();
-    let runtime = open(data.path());
-    let spec = StartSpec {
-        generation: 4,
-        token: Token(8),
-        ..spec("lost-1", SLEEP)
-    };
-    let pid = runtime.start(&spec).await.unwrap().pid.unwrap();
-    wait_for_sleep(pid).await;
-    drop(runtime);
-    // State after a crash before the process record was written, then without any record.
-    for file in ["process.json", "launch.json"] {
-        fs::remove_file(data.session("lost-1").join(file)).unwrap();
-        let listed = open(data.path()).list().await.unwrap();
-        assert_eq!(listed.len(), 1, "without {file}");
-        let found = &listed[0];
-        assert_eq!(
-            (found.generation, found.token, found.pid, found.state),
-            (4, Token(8), Some(pid), ObservedState::Running)
-        );
-    }
-    open(data.path())
-        .stop(&spec.session_ref(), Stop::with_grace(GRACE))
-        .await
-        .unwrap();
-    assert_eq!(data.processes(), Vec::<u32>::new());
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn damaged_record_does_not_lose_the_session() {
     let data = Data::new();
     let spec = spec("torn-1", SLEEP);
-    open(data.path()).start(&spec).await.unwrap();
     for file in ["process.json", "launch.json"] {
+        data.open().start(&spec).await.unwrap();
         fs::write(data.session("torn-1").join(file), "{").unwrap();
-        assert_eq!(
-            open(data.path()).list().await.unwrap().len(),
-            1,
-            "with a damaged {file}"
-        );
+        let listed = data.open().list().await.unwrap();
+        assert_eq!(listed[0].state, ObservedState::Running, "with a damaged {file}");
+        programs::stop(&data.open(), &spec).await;
+        assert_eq!(data.processes(), Vec::<u32>::new());
     }
-    open(data.path())
-        .stop(&spec.session_ref(), Stop::with_grace(GRACE))
-        .await
-        .unwrap();
-    assert_eq!(data.processes(), Vec::<u32>::new());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reused_pid_is_neither_adopted_nor_killed() {
     let data = Data::new();
-    let runtime = open(data.path());
+    let runtime = data.open();
     let spec = spec("reuse-1", SLEEP);
     let pid = runtime.start(&spec).await.unwrap().pid.unwrap();
     wait_for_sleep(pid).await;
@@ -465,13 +431,17 @@ async fn reused_pid_is_neither_adopted_nor_killed() {
     .await;
     let mut stranger = Command::new("sleep").arg("1000").spawn().unwrap();
     let other = ProcessId::of(stranger.id()).unwrap();
-    let record = data.session("reuse-1").join("process.json");
-    let mut json: serde_json::Value = serde_json::from_slice(&fs::read(&record).unwrap()).unwrap();
-    json["program"] = other.to_string().into();
-    json["shim"] = other.to_string().into();
-    fs::write(&record, json.to_string()).unwrap();
+    let shim = data.shim("reuse-1");
+    for file in ["process.json", "launch.json"] {
+        let record = data.session("reuse-1").join(file);
+        let mut text = fs::read_to_string(&record).unwrap();
+        for process in [shim, program] {
+            text = text.replace(&process.to_string(), &other.to_string());
+        }
+        fs::write(&record, text.replace(r#""boot":""#, r#""boot":"earlier-"#)).unwrap();
+    }
 
-    let runtime = open(data.path());
+    let runtime = data.open();
     let listed = runtime.list().await.unwrap();
     assert_eq!(listed[0].state, ObservedState::Exited(Exit::Unknown));
     runtime
@@ -485,35 +455,9 @@ async fn reused_pid_is_neither_adopted_nor_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn session_continues_without_its_shim_and_its_exit_is_noticed() {
-    let data = Data::new();
-    let runtime = open(data.path());
-    let mut events = runtime.watch();
-    let spec = spec("noshim-1", SLEEP);
-    let pid = runtime.start(&spec).await.unwrap().pid.unwrap();
-    let record: serde_json::Value =
-        serde_json::from_slice(&fs::read(data.session("noshim-1").join("process.json")).unwrap()).unwrap();
-    let shim: ProcessId = record["shim"].as_str().unwrap().parse().unwrap();
-    Command::new("kill")
-        .args(["-9", &shim.pid.to_string()])
-        .status()
-        .unwrap();
-    eventually("shim gone", async || (!shim.is_alive()).then_some(())).await;
-    assert_eq!(runtime.list().await.unwrap()[0].state, ObservedState::Running);
-    Command::new("kill")
-        .args(["-9", &pid.to_string()])
-        .status()
-        .unwrap();
-    assert_eq!(
-        next_exit(&mut events).await,
-        ("noshim-1".to_owned(), Exit::Unknown)
-    );
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn stop_terminates_all_descendants() {
     let data = Data::new();
-    let runtime = open(data.path());
+    let runtime = data.open();
     // The last two processes are an orphan and a daemon that can be identified only by its ancestors.
     let script = "trap '' TERM; (sleep 1000 & sleep 1000) & setsid sleep 1000 & env -i sleep 1000 & \
                   (sh -c 'echo $$ > orphan' &); (env -i setsid /bin/sh -c 'echo $$ > daemon; exec /bin/sleep 1000' &); \
@@ -542,7 +486,7 @@ async fn stop_terminates_all_descendants() {
 #[tokio::test(flavor = "multi_thread")]
 async fn leftover_processes_end_with_the_program() {
     let data = Data::new();
-    let runtime = open(data.path());
+    let runtime = data.open();
     let mut events = runtime.watch();
     runtime
         .start(&spec("daemon-1", "setsid -f sleep 1000; exit 4"))
@@ -558,7 +502,7 @@ async fn leftover_processes_end_with_the_program() {
 #[tokio::test(flavor = "multi_thread")]
 async fn hibernate_stops_all_processes_and_wake_resumes_them() {
     let data = Data::new();
-    let runtime = open(data.path());
+    let runtime = data.open();
     let script =
         "(while :; do echo x >> child; sleep 0.01; done) & while :; do echo x >> parent; sleep 0.01; done";
     let spec = spec("freeze-1", script);
@@ -573,7 +517,7 @@ async fn hibernate_stops_all_processes_and_wake_resumes_them() {
     let program_states = || {
         let stat = |pid: &u32| fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
         let state = |pid: &u32| stat(pid).rsplit_once(") ").unwrap().1.chars().next().unwrap();
-        let mark = format!("REGENT_SESSION_DIR={}", data.session("freeze-1").display());
+        let mark = format!("HOME={}", data.session("freeze-1").display());
         marked(&mark).iter().map(state).collect::<String>()
     };
     let frozen = program_states();
@@ -615,7 +559,7 @@ os._exit(6)";
         return;
     }
     let data = Data::new();
-    let runtime = open(data.path());
+    let runtime = data.open();
     let mut events = runtime.watch();
     let spec = StartSpec {
         command: "python3".to_owned(),
@@ -623,7 +567,7 @@ os._exit(6)";
         ..spec("vfork-1", "")
     };
     runtime.start(&spec).await.unwrap();
-    let mark = format!("REGENT_SESSION_DIR={}", data.session("vfork-1").display());
+    let mark = format!("HOME={}", data.session("vfork-1").display());
     let states = || {
         let read = |pid: &u32| fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
         let state = |pid: &u32| {
@@ -660,7 +604,7 @@ os._exit(6)";
 #[tokio::test(flavor = "multi_thread")]
 async fn persistent_home_is_deleted_only_on_request_and_if_unused() {
     let data = Data::new();
-    let runtime = open(data.path());
+    let runtime = data.open();
     let [first, second] = ["home-1", "home-2"].map(|name| StartSpec {
         persistent_home: true,
         ..spec(name, SLEEP)
@@ -688,7 +632,7 @@ async fn persistent_home_is_deleted_only_on_request_and_if_unused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unknown_program_is_named_in_the_error_and_leaves_nothing() {
     let data = Data::new();
-    let runtime = open(data.path());
+    let runtime = data.open();
     let spec = StartSpec {
         command: "no-such-program".to_owned(),
         ..spec("unknown-1", "")
@@ -704,8 +648,9 @@ async fn unknown_program_is_named_in_the_error_and_leaves_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn environment_variable_name_with_equals_sign_is_rejected() {
     let data = Data::new();
-    let env = BTreeMap::from([("REGENT_SESSION_DIR=/elsewhere".to_owned(), String::new())]);
-    let error = open(data.path())
+    let env = BTreeMap::from([("REGENT_SESSION=other".to_owned(), String::new())]);
+    let error = data
+        .open()
         .start(&StartSpec {
             env,
             ..spec("pose-1", SLEEP)
@@ -719,8 +664,8 @@ async fn environment_variable_name_with_equals_sign_is_rejected() {
 #[tokio::test(flavor = "multi_thread")]
 async fn start_is_rolled_back_if_the_shim_does_not_reply() {
     let data = Data::new();
-    let mut options = ProcessOptions::new(data.path()).unwrap();
-    options.shim = vec!["/bin/false".into()];
+    let mut options = data.options();
+    options.regent = "/bin/false".into();
     let runtime = ProcessRuntime::open(options).unwrap();
     let error = runtime.start(&spec("silent-1", SLEEP)).await.unwrap_err();
     assert!(matches!(error, RuntimeError::StartFailed { .. }), "{error:?}");
@@ -729,15 +674,15 @@ async fn start_is_rolled_back_if_the_shim_does_not_reply() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn memory_limit_is_enforced_and_reported() {
+async fn reserved_memory_does_not_count() {
     let data = Data::new();
-    let runtime = open(data.path());
+    let runtime = data.open();
     let mut events = runtime.watch();
     let limited = |name, script| StartSpec {
         memory_bytes: Some(64 << 20),
         ..spec(name, script)
     };
-    // Reserved but unused memory does not count. Regression: Java failed far below its limit.
+    // Regression: Java failed far below its limit.
     let reserves = "dd if=/dev/null bs=256M count=1";
     let started = runtime.start(&limited("memory-1", reserves)).await.unwrap();
     assert!(
@@ -746,18 +691,12 @@ async fn memory_limit_is_enforced_and_reported() {
         started.metadata
     );
     assert_eq!(next_exit(&mut events).await.1, Exit::Code(0));
-    // Fills its block and then waits, because nothing reads the pipe.
-    let uses = "dd if=/dev/zero bs=256M count=1 | sleep 1000";
-    runtime.start(&limited("memory-2", uses)).await.unwrap();
-    assert_eq!(next_exit(&mut events).await.1, Exit::OutOfMemory);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn log_size_is_limited() {
     let data = Data::new();
-    let mut options = ProcessOptions::new(data.path()).unwrap();
-    options.shim = vec![regent().into(), "shim".into()];
-    options.exec = vec![regent().into(), "exec".into()];
+    let mut options = data.options();
     options.log_bytes = 256 * 1024;
     let runtime = ProcessRuntime::open(options).unwrap();
     let mut events = runtime.watch();
@@ -794,7 +733,7 @@ async fn session_ends_with_its_lifeline() {
     holder.kill().unwrap();
     holder.wait().unwrap();
     eventually("all ended", async || data.processes().is_empty().then_some(())).await;
-    let listed = open(data.path()).list().await.unwrap();
+    let listed = data.open().list().await.unwrap();
     assert_eq!(
         listed[0].state,
         ObservedState::Exited(Exit::Unknown),
@@ -812,9 +751,7 @@ async fn nothing_starts_if_the_lifeline_has_ended() {
     };
     gone.wait().unwrap();
     assert!(Lifeline::open(process).unwrap().has_ended());
-    let mut options = ProcessOptions::new(data.path()).unwrap();
-    options.shim = vec![regent().into(), "shim".into()];
-    options.exec = vec![regent().into(), "exec".into()];
+    let mut options = data.options();
     options.lifeline = Some(process);
     let error = ProcessRuntime::open(options)
         .unwrap()
@@ -828,7 +765,7 @@ async fn nothing_starts_if_the_lifeline_has_ended() {
 #[tokio::test(flavor = "multi_thread")]
 async fn fifty_sessions_start_in_parallel() {
     let data = Data::new();
-    let runtime = open(data.path());
+    let runtime = data.open();
     let specs: Vec<StartSpec> = (0..50)
         .map(|n| StartSpec {
             port: Some(PortSpec {
@@ -846,7 +783,7 @@ async fn fifty_sessions_start_in_parallel() {
     ports.sort_unstable();
     ports.dedup();
     assert_eq!(ports.len(), 50, "two sessions got the same port");
-    let other = open(data.path());
+    let other = data.open();
     let listed = other.list().await.unwrap();
     assert_eq!(
         listed
@@ -874,7 +811,7 @@ async fn fifty_sessions_start_in_parallel() {
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_starts_through_two_replicas_start_one_program() {
     let data = Data::new();
-    let replicas = [open(data.path()), open(data.path())];
+    let replicas = [data.open(), data.open()];
     let spec = spec("race-1", SLEEP);
     let starts = (0..8).map(|n| replicas[n % 2].start(&spec));
     let pids: Vec<_> = futures::future::join_all(starts)
@@ -891,7 +828,7 @@ async fn concurrent_starts_through_two_replicas_start_one_program() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unusual_user_names_get_separate_homes_fault_17() {
     let data = Data::new();
-    let runtime = open(data.path());
+    let runtime = data.open();
     let long = format!("A{}", "b".repeat(127));
     let users = ["a.b@example.org", "a+b", "Alice_", "alice", "a..", long.as_str()];
     let mut events = runtime.watch();
@@ -929,10 +866,10 @@ async fn unusual_user_names_get_separate_homes_fault_17() {
 async fn demo_is_reachable_after_its_start() {
     use std::io::{Read, Write};
     let data = Data::new();
-    let runtime = open(data.path());
+    let runtime = data.open();
     let spec = StartSpec {
         command: "regent".to_owned(),
-        args: vec!["demo".to_owned()],
+        args: vec!["internal".to_owned(), "demo".to_owned()],
         port: Some(PortSpec {
             container_port: None,
             ready_within: TIMEOUT,

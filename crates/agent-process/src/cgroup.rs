@@ -1,0 +1,179 @@
+//! Control groups (v2) of sessions: limits of CPU and memory, and the freezer.
+//!
+//! Sessions get one only if the agent may create groups. Without the memory controller, the shim enforces that limit
+//! (`memory`). Without the CPU controller, the CPU is not limited. Invariant: sessions report the limits that were applied,
+//! not the requested ones.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use regent_runtime::StartSpec;
+use serde::{Deserialize, Serialize};
+
+use crate::signals::FREEZE_INTERVAL;
+
+/// Period of the CPU quota in microseconds, the kernel's default.
+const CPU_PERIOD_US: u64 = 100_000;
+/// Minimum CPU quota in microseconds that the kernel accepts.
+const CPU_QUOTA_MIN_US: u64 = 1_000;
+/// Mount points of cgroup v2: alone, or beside v1.
+const MOUNTS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
+
+/// Returns the group in which sessions can have their own groups. That is the parent of this process's group if the service
+/// manager delegated it (`Delegate=yes` and `DelegateSubgroup=` in systemd), or the root group if this process is in it.
+pub(crate) fn delegated() -> Option<PathBuf> {
+    let own = fs::read_to_string("/proc/self/cgroup").ok()?;
+    let own = own.lines().find_map(|line| line.strip_prefix("0::/"))?;
+    let mut mounts = MOUNTS.into_iter().map(Path::new);
+    let mount = mounts.find(|mount| mount.join("cgroup.controllers").exists())?;
+    let parent = mount.join(Path::new(own).parent().unwrap_or(Path::new("")));
+    let is_delegated = ["trusted.delegate", "user.delegate"].into_iter().any(|name| {
+        let mut value = [0; 8];
+        rustix::fs::getxattr(&parent, name, &mut value).is_ok_and(|n| value.get(..n) == Some(b"1".as_slice()))
+    });
+    let is_writable = rustix::fs::access(&parent, rustix::fs::Access::WRITE_OK).is_ok();
+    (is_writable && (is_delegated || own.is_empty())).then_some(parent)
+}
+
+/// Returns whether groups in `parent` can limit CPU or memory.
+pub(crate) fn has_controllers(parent: &Path) -> bool {
+    let controllers = fs::read_to_string(parent.join("cgroup.controllers")).unwrap_or_default();
+    let mut controllers = controllers.split_ascii_whitespace();
+    controllers.any(|controller| controller == "memory" || controller == "cpu")
+}
+
+/// Control group of a session.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Cgroup {
+    pub(crate) path: PathBuf,
+    pub(crate) limits_cpu: bool,
+    pub(crate) limits_memory: bool,
+    /// Hibernation may freeze the group: the kernel has a freezer, and the shim is outside of the group.
+    pub(crate) freezes: bool,
+}
+
+impl Cgroup {
+    /// Creates a group with the limits that its controllers offer, and moves a process into it.
+    pub(crate) fn create(path: &Path, spec: &StartSpec, pid: u32) -> io::Result<Self> {
+        for controller in ["+cpu", "+memory"] {
+            // Fails if the controller is not available. The writes below then fail, too.
+            let _ = fs::write(path.with_file_name("cgroup.subtree_control"), controller);
+        }
+        fs::create_dir(path)?;
+        let set = |file: &str, value: String| fs::write(path.join(file), value).is_ok();
+        let limits_memory = spec.memory_bytes.is_some_and(|bytes| {
+            // The file is missing if the kernel has no swap accounting.
+            set("memory.swap.max", "0".to_owned());
+            set("memory.max", bytes.to_string())
+        });
+        let limits_cpu = spec.cpu_milli.is_some_and(|milli| {
+            let quota = (milli.saturating_mul(CPU_PERIOD_US) / 1000).max(CPU_QUOTA_MIN_US);
+            set("cpu.max", format!("{quota} {CPU_PERIOD_US}"))
+        });
+        fs::write(path.join("cgroup.procs"), pid.to_string())?;
+        Ok(Self {
+            path: path.to_owned(),
+            limits_cpu,
+            limits_memory,
+            freezes: pid != std::process::id() && path.join("cgroup.freeze").exists(),
+        })
+    }
+
+    /// Returns whether the kernel killed a process of the group because of its memory limit.
+    pub(crate) fn ran_out_of_memory(&self) -> bool {
+        let events = fs::read_to_string(self.path.join("memory.events")).unwrap_or_default();
+        let killed = events.lines().find_map(|line| line.strip_prefix("oom_kill "));
+        killed.is_some_and(|count| count != "0")
+    }
+
+    /// Freezes the group and waits until all its processes have stopped.
+    pub(crate) fn freeze(&self, timeout: Duration) -> io::Result<()> {
+        fs::write(self.path.join("cgroup.freeze"), "1")?;
+        let deadline = Instant::now() + timeout;
+        while !fs::read_to_string(self.path.join("cgroup.events"))?.contains("frozen 1") {
+            if Instant::now() >= deadline {
+                return Err(io::Error::other(
+                    "processes are still running in the frozen group",
+                ));
+            }
+            std::thread::sleep(FREEZE_INTERVAL);
+        }
+        Ok(())
+    }
+
+    /// Resumes the processes of the group. Succeeds if the group no longer exists.
+    pub(crate) fn thaw(&self) -> io::Result<()> {
+        let file = self.path.join("cgroup.freeze");
+        match self.freezes.then(|| fs::write(&file, "0")) {
+            Some(Err(error)) if file.exists() => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Kills all processes of the group.
+    pub(crate) fn kill(&self) {
+        // The file is missing before Linux 5.14. `remove` fails if processes are left.
+        let _ = fs::write(self.path.join("cgroup.kill"), "1");
+    }
+}
+
+/// Removes a group. Fails if it still contains processes.
+pub(crate) fn remove(path: &Path) -> io::Result<()> {
+    match fs::remove_dir(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Describes the applied limits, as entries of the session's metadata.
+pub(crate) fn describe_limits(spec: &StartSpec, cgroup: Option<&Cgroup>) -> [(String, String); 2] {
+    let cpu = match spec.cpu_milli {
+        None => "none requested".to_owned(),
+        Some(milli) if cgroup.is_some_and(|cgroup| cgroup.limits_cpu) => {
+            format!("{milli}m for the session (cgroup)")
+        }
+        Some(_) => "not applied: the agent has no delegated control group (v2)".to_owned(),
+    };
+    let memory = match spec.memory_bytes {
+        None => "none requested".to_owned(),
+        Some(bytes) if cgroup.is_some_and(|cgroup| cgroup.limits_memory) => {
+            format!("{bytes} bytes for the session (cgroup)")
+        }
+        Some(bytes) => format!("{bytes} bytes for the session (checked every second)"),
+    };
+    [("cpuLimit".to_owned(), cpu), ("memoryLimit".to_owned(), memory)]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_applied_limits_are_reported() {
+        let spec = StartSpec {
+            cpu_milli: Some(250),
+            memory_bytes: Some(64 << 20),
+            ..crate::probe::spec()
+        };
+        // A normal folder is enough here. In a control group, the kernel provides the files.
+        let parent = tempfile::tempdir().unwrap();
+        let cgroup = Cgroup::create(&parent.path().join("regent-a-1"), &spec, 7).unwrap();
+        let read = |file: &str| fs::read_to_string(cgroup.path.join(file)).unwrap();
+        assert_eq!(
+            ["cpu.max", "memory.max", "cgroup.procs"].map(read),
+            ["25000 100000", "67108864", "7"]
+        );
+        let [(_, cpu), (_, memory)] = describe_limits(&spec, Some(&cgroup));
+        assert!(
+            cpu.starts_with("250m") && memory.contains("cgroup"),
+            "{cpu}, {memory}"
+        );
+        let [(_, cpu), (_, memory)] = describe_limits(&spec, None);
+        assert!(
+            cpu.starts_with("not applied") && memory.contains("every second"),
+            "{cpu}, {memory}"
+        );
+    }
+}

@@ -1,0 +1,123 @@
+//! Finds the processes of a session: the descendants of one process.
+//!
+//! That process is a subreaper or the first process of a PID namespace, so orphans and daemons stay its descendants.
+//! Invariant: membership follows only from parents, which a process cannot choose.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io;
+use std::os::unix::fs::DirEntryExt as _;
+use std::path::Path;
+
+use regent_runtime::lifeline::{ProcessId, is_dead, stat};
+use rustix::process::Signal;
+
+/// Running process of a session.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Member {
+    pub(crate) process: ProcessId,
+    pub(crate) parent: u32,
+    /// State as in `ps`.
+    pub(crate) state: char,
+}
+
+impl Member {
+    /// Sends a signal. Ignores a process that has ended or has become another user, because callers list the members again.
+    pub(crate) fn signal(&self, signal: Signal) {
+        if let Ok(Some(handle)) = self.process.open() {
+            let _ = handle.signal(signal);
+        }
+    }
+}
+
+/// Descendants of a process.
+#[derive(Debug)]
+pub(crate) struct Family {
+    root: ProcessId,
+    /// Inode in `/proc` of each process that is no member. Such a process never becomes one, so it is read only once.
+    strangers: BTreeMap<u32, u64>,
+}
+
+impl Family {
+    pub(crate) fn of(root: ProcessId) -> Self {
+        Self {
+            root,
+            strangers: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the running descendants, parents before their children. May miss a process that starts or loses its parent
+    /// during the call.
+    pub(crate) fn members(&mut self) -> io::Result<Vec<Member>> {
+        // Only kernels with `CONFIG_PROC_CHILDREN` list the children of a process.
+        let scanned = if Path::new("/proc/thread-self/children").exists() {
+            None
+        } else {
+            Some(self.scan()?)
+        };
+        let mut members = Vec::new();
+        let mut seen = BTreeSet::from([self.root.pid]);
+        let mut parents = vec![self.root];
+        while let Some(parent) = parents.pop() {
+            let children = match &scanned {
+                Some(scanned) => scanned.get(&parent.pid).cloned().unwrap_or_default(),
+                None => listed_children(parent.pid),
+            };
+            let children = children.into_iter().filter_map(read_member);
+            let children: Vec<Member> = children
+                .filter(|child| child.parent == parent.pid && seen.insert(child.process.pid))
+                .collect();
+            // Otherwise, another process may have received the parent's pid.
+            if !children.is_empty() && parent.is_alive() {
+                parents.extend(children.iter().map(|child| child.process));
+                members.extend(children);
+            }
+        }
+        Ok(members)
+    }
+
+    /// Reads all processes except known strangers, and returns the children of each pid.
+    fn scan(&mut self) -> io::Result<BTreeMap<u32, Vec<u32>>> {
+        let known = std::mem::take(&mut self.strangers);
+        let mut children: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
+        for entry in fs::read_dir("/proc")? {
+            let entry = entry?;
+            let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else {
+                continue;
+            };
+            if known.get(&pid) == Some(&entry.ino()) {
+                self.strangers.insert(pid, entry.ino());
+            } else if let Ok(stat) = stat(pid) {
+                let parent = stat.ppid.unsigned_abs();
+                let has_foreign_parent = self.strangers.contains_key(&parent);
+                if pid != self.root.pid && (stat.starttime < self.root.start || has_foreign_parent) {
+                    self.strangers.insert(pid, entry.ino());
+                } else {
+                    children.entry(parent).or_default().push(pid);
+                }
+            }
+        }
+        Ok(children)
+    }
+}
+
+fn listed_children(pid: u32) -> Vec<u32> {
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten();
+    let lists = threads.filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("children")).ok());
+    let list: String = lists.collect();
+    list.split_whitespace()
+        .filter_map(|pid| pid.parse().ok())
+        .collect()
+}
+
+fn read_member(pid: u32) -> Option<Member> {
+    let stat = stat(pid).ok().filter(|stat| !is_dead(stat))?;
+    Some(Member {
+        process: ProcessId {
+            pid,
+            start: stat.starttime,
+        },
+        parent: stat.ppid.unsigned_abs(),
+        state: stat.state,
+    })
+}

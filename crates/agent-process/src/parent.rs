@@ -1,0 +1,295 @@
+//! Parent of all processes of a session: starts programs for the agent, reports their exits, and reaps orphans.
+//!
+//! In a sandbox, its first process has this role. Otherwise the shim has it. Programs inherit the namespaces, the user and
+//! the limits of their parent. Invariant: no call blocks on a client or a program.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read as _, Write as _};
+use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
+use std::path::PathBuf;
+use std::process::{Command, ExitStatus, Stdio};
+use std::time::{Duration, Instant};
+
+use regent_runtime::exec::{CANNOT_EXECUTE, NOT_FOUND};
+use regent_runtime::lifeline::poll_for;
+use rustix::event::{PollFd, PollFlags};
+use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
+use rustix::net::{AddressFamily, SocketFlags, SocketType};
+use rustix::process::{Pid, Signal, WaitOptions, kill_process, kill_process_group};
+use rustix::pty::OpenptFlags;
+use serde::{Deserialize, Serialize};
+
+use crate::channel::{self, Failure, Reply, Request, failed};
+
+/// Time between SIGHUP and SIGKILL for a program after its agent has ended.
+const HANGUP_GRACE: Duration = Duration::from_secs(2);
+/// Maximum number of characters of a program's name in an error, which must fit into an empty pipe.
+const MAX_NAME_CHARS: usize = 256;
+
+/// Main program of a session, and the environment of all its programs. Paths are those that the session sees.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Program {
+    pub(crate) path: String,
+    pub(crate) args: Vec<String>,
+    pub(crate) env: BTreeMap<String, String>,
+    pub(crate) home: PathBuf,
+    /// Executable of Regent.
+    pub(crate) regent: PathBuf,
+}
+
+/// Children of this process, and the connections of the agent.
+pub(crate) struct Parent<'a> {
+    program: &'a Program,
+    /// Becomes readable after SIGCHLD.
+    exits: UnixStream,
+    listener: Option<OwnedFd>,
+    clients: Vec<Client>,
+    /// Programs without a client, and the times at which they are killed.
+    hung_up: Vec<(Pid, Instant)>,
+    main: Option<Pid>,
+    /// Exit status of the main program, after it has ended.
+    pub(crate) status: Option<ExitStatus>,
+    /// False after all descendants have ended.
+    pub(crate) has_children: bool,
+}
+
+/// Connection of the agent, and the program that it started.
+struct Client {
+    socket: OwnedFd,
+    program: Option<Pid>,
+}
+
+impl<'a> Parent<'a> {
+    /// Creates a parent that serves requests on `listener`.
+    pub(crate) fn new(program: &'a Program, listener: Option<OwnedFd>) -> io::Result<Self> {
+        let (exits, writer) = UnixStream::pair()?;
+        exits.set_nonblocking(true)?;
+        signal_hook::low_level::pipe::register(Signal::CHILD.as_raw(), writer)?;
+        Ok(Self {
+            program,
+            exits,
+            listener,
+            clients: Vec::new(),
+            hung_up: Vec::new(),
+            main: None,
+            status: None,
+            has_children: true,
+        })
+    }
+
+    /// Starts the main program, which writes both outputs to `output`.
+    pub(crate) fn start_main(&mut self, output: BorrowedFd<'_>) -> Result<Pid, Failure> {
+        let started = (|| {
+            let mut command = self.command(self.program.path.as_ref(), &self.program.args);
+            command.stdin(Stdio::null()).process_group(0);
+            command.stdout(output.try_clone_to_owned()?);
+            command.stderr(output.try_clone_to_owned()?).spawn()
+        })();
+        let child = started.map_err(|error| Failure {
+            permanent: !is_shortage(&error),
+            ..failed(&format!("cannot start {:?}", self.program.path))(error)
+        })?;
+        Ok(*self.main.insert(Pid::from_child(&child)))
+    }
+
+    /// Waits for an event or the timeout, and handles requests and exits. Returns which of `others` are readable.
+    pub(crate) fn wait<const N: usize>(
+        &mut self,
+        others: [Option<BorrowedFd<'_>>; N],
+        timeout: Option<Duration>,
+    ) -> io::Result<[bool; N]> {
+        let kills = self
+            .hung_up
+            .iter()
+            .map(|(_, at)| at.saturating_duration_since(Instant::now()));
+        let timeout = kills.chain(timeout).min();
+        let own = [
+            Some(self.exits.as_fd()),
+            self.listener.as_ref().map(OwnedFd::as_fd),
+        ];
+        let clients = self.clients.iter().map(|client| Some(client.socket.as_fd()));
+        let watched: Vec<_> = others.into_iter().chain(own).chain(clients).collect();
+        let present = watched.iter().flatten();
+        let mut fds: Vec<_> = present.map(|fd| PollFd::new(fd, PollFlags::IN)).collect();
+        poll_for(&mut fds, timeout)?;
+        let mut events = fds.iter().map(|fd| !fd.revents().is_empty());
+        let is_ready = |fd: &Option<BorrowedFd<'_>>| fd.is_some() && events.next() == Some(true);
+        let ready: Vec<bool> = watched.iter().map(is_ready).collect();
+
+        for (mut client, is_ready) in std::mem::take(&mut self.clients).into_iter().zip(&ready[N + 2..]) {
+            if !is_ready || self.serve(&mut client).is_ok() {
+                self.clients.push(client);
+            } else if let Some(pid) = client.program {
+                signal(pid, Signal::HUP);
+                signal(pid, Signal::CONT);
+                self.hung_up.push((pid, Instant::now() + HANGUP_GRACE));
+            }
+        }
+        if let Some(listener) = self.listener.as_ref().filter(|_| ready[N + 1])
+            && let Ok(socket) =
+                rustix::net::accept_with(listener, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK)
+        {
+            self.clients.push(Client {
+                socket,
+                program: None,
+            });
+        }
+        for (pid, _) in self.hung_up.extract_if(.., |(_, at)| *at <= Instant::now()) {
+            signal(pid, Signal::KILL);
+        }
+        // Empties the socket first, so that a later exit makes it readable again.
+        while self.exits.read(&mut [0; 64]).is_ok_and(|n| n > 0) {}
+        self.reap();
+        Ok(std::array::from_fn(|n| ready[n]))
+    }
+
+    fn reap(&mut self) {
+        loop {
+            let waited = rustix::process::wait(WaitOptions::NOHANG);
+            self.has_children = !matches!(waited, Err(Errno::CHILD));
+            let Ok(Some((pid, status))) = waited else { return };
+            if self.main.take_if(|main| *main == pid).is_some() {
+                self.status = Some(ExitStatus::from_raw(status.as_raw()));
+                // The session is ending, so it accepts no further requests.
+                self.listener = None;
+                self.clients.retain(|client| client.program.is_some());
+            }
+            self.hung_up.retain(|(other, _)| *other != pid);
+            for client in &mut self.clients {
+                if client.program.take_if(|program| *program == pid).is_some() {
+                    // Fails if the agent has ended.
+                    let _ = channel::send(&client.socket, &Reply::Exited(status.as_raw()), &[]);
+                }
+            }
+        }
+    }
+
+    /// Answers one request. An error ends the connection.
+    fn serve(&self, client: &mut Client) -> io::Result<()> {
+        let mut exit = None;
+        let result = match channel::receive(&client.socket)?.value {
+            Request::Signal(number) => {
+                if let (Some(pid), Some(number)) = (client.program, Signal::from_named_raw(number)) {
+                    signal(pid, number);
+                }
+                return Ok(());
+            }
+            Request::Socket { ipv6 } => {
+                let family = if ipv6 {
+                    AddressFamily::INET6
+                } else {
+                    AddressFamily::INET
+                };
+                let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+                let socket = rustix::net::socket_with(family, SocketType::STREAM, flags, None);
+                socket.map(|socket| vec![socket]).map_err(io::Error::from)
+            }
+            Request::Exec { command, tty, stdin } => {
+                self.exec(&command, tty, stdin).map(|(streams, started)| {
+                    (client.program, exit) = (started.ok(), started.err());
+                    streams
+                })
+            }
+        };
+        match result.map_err(failed("the session cannot serve the request")) {
+            Ok(results) => {
+                let results: Vec<_> = results.iter().map(OwnedFd::as_fd).collect();
+                channel::send(&client.socket, &Reply::Done, &results)?;
+            }
+            Err(failure) => channel::send(&client.socket, &Reply::Failed(failure), &[])?,
+        }
+        exit.map_or(Ok(()), |code| {
+            channel::send(&client.socket, &Reply::Exited(i32::from(code) << 8), &[])
+        })
+    }
+
+    /// Starts a program. Returns the agent's ends of its streams: a terminal, or output, errors and optionally input. Also
+    /// returns its pid, or the exit code if it could not be executed.
+    fn exec(&self, words: &[String], tty: bool, stdin: bool) -> io::Result<(Vec<OwnedFd>, Result<Pid, u8>)> {
+        let (name, arguments) = words.split_first().ok_or(io::ErrorKind::InvalidInput)?;
+        let (mut command, streams, errors);
+        if tty {
+            let controller =
+                rustix::pty::openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?;
+            rustix::pty::unlockpt(&controller)?;
+            let path = rustix::pty::ptsname(&controller, Vec::new())?;
+            errors = rustix::fs::open(
+                path,
+                OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC,
+                Mode::empty(),
+            )?;
+            command = self.command(self.program.regent.as_os_str(), &[]);
+            command
+                .args(["internal", "login"])
+                .args(words)
+                .env("TERM", "xterm-256color");
+            command.stdin(errors.try_clone()?).stdout(errors.try_clone()?);
+            streams = vec![controller];
+        } else {
+            let (output, error) = (io::pipe()?, io::pipe()?);
+            let (reader, writer) = stdin.then(io::pipe).transpose()?.unzip();
+            command = self.command(name.as_ref(), arguments);
+            command.stdin(reader.map_or_else(Stdio::null, Stdio::from));
+            command.stdout(output.1).process_group(0);
+            errors = error.1.into();
+            let outputs = [output.0, error.0].map(OwnedFd::from);
+            streams = outputs.into_iter().chain(writer.map(OwnedFd::from)).collect();
+        }
+        let started = command.stderr(errors.try_clone()?).spawn();
+        let started = started.map(|child| Pid::from_child(&child)).map_err(|error| {
+            let (code, message) = explain(name, &error, self.program.env.get("PATH").map_or("", |path| path));
+            // Only the session can have closed or filled the stream.
+            let _ = rustix::io::ioctl_fionbio(&errors, true);
+            let _ = writeln!(File::from(errors), "{message}");
+            code
+        });
+        Ok((streams, started))
+    }
+
+    fn command(&self, program: &std::ffi::OsStr, arguments: &[String]) -> Command {
+        let mut command = Command::new(program);
+        command.args(arguments).env_clear().envs(&self.program.env);
+        command.current_dir(&self.program.home);
+        command
+    }
+}
+
+/// Sends a signal to a child that has not been reaped, and to its process group.
+fn signal(child: Pid, signal: Signal) {
+    // A program in a terminal has no process group yet if it is just being started.
+    let _ = kill_process_group(child, signal).or_else(|_| kill_process(child, signal));
+}
+
+fn is_shortage(error: &io::Error) -> bool {
+    let shortages = [
+        Errno::AGAIN,
+        Errno::NOMEM,
+        Errno::MFILE,
+        Errno::NFILE,
+        Errno::TXTBSY,
+        Errno::IO,
+    ];
+    Errno::from_io_error(error).is_some_and(|errno| shortages.contains(&errno))
+}
+
+/// Returns the exit code and message of a shell for a program that could not be executed.
+pub(crate) fn explain(program: &str, error: &io::Error, path: &str) -> (u8, String) {
+    // If the user cannot read a folder of `PATH`, the kernel reports a missing permission for a missing program.
+    let is_missing = !program.contains('/')
+        && error.kind() == io::ErrorKind::PermissionDenied
+        && !std::env::split_paths(path).any(|folder| folder.join(program).exists());
+    if error.kind() == io::ErrorKind::NotFound || is_missing {
+        return (
+            NOT_FOUND,
+            format!("regent: {program:.MAX_NAME_CHARS$}: not found"),
+        );
+    }
+    (
+        CANNOT_EXECUTE,
+        format!("regent: cannot execute {program:.MAX_NAME_CHARS$}: {error}"),
+    )
+}

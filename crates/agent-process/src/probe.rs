@@ -1,0 +1,87 @@
+//! Tests the sandbox when the agent starts, with a session that belongs to no user.
+//!
+//! Invariant: an agent that was asked for a sandbox either passes this test or does not start.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::time::Duration;
+
+use regent_runtime::{ContainerSpec, Exit, StartSpec};
+use regent_types::template::Network;
+use regent_types::{Token, UserId};
+
+use crate::engine::Engine;
+use crate::layout::SessionFolder;
+use crate::sandbox::User;
+
+/// Timeout for the test program to exit.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
+
+impl Engine {
+    /// Runs a program in a sandbox. Also fails if sessions of an earlier agent run without one.
+    pub(crate) fn probe(&self, user: User) -> io::Result<()> {
+        for folder in self.layout.session_folders()? {
+            if let Some(launch) = folder
+                .launch()?
+                .filter(|launch| launch.sandbox.is_none() && self.is_alive(launch))
+            {
+                return Err(io::Error::other(format!(
+                    "session {} runs without a sandbox; stop it through an agent with --isolation none first",
+                    launch.spec.session
+                )));
+            }
+        }
+        let spec = spec();
+        let lock = self.layout.lock(&spec.session)?;
+        let folder = SessionFolder {
+            path: self.layout.data().join("probe"),
+        };
+        let run = || {
+            self.remove(&folder, Duration::ZERO)?;
+            let (running, mut shim) = self
+                .start_shim(&spec, &folder, Some(user))
+                .map_err(|failure| io::Error::other(failure.reason))?;
+            if running
+                .launch
+                .shim
+                .open()?
+                .map_or(Ok(true), |shim| shim.wait(Some(PROBE_TIMEOUT)))?
+            {
+                shim.wait()?;
+            }
+            match folder.ended()?.map_or(Exit::Unknown, |ended| ended.exit) {
+                Exit::Code(0) => Ok(()),
+                exit => Err(io::Error::other(format!("the test program {exit}"))),
+            }
+        };
+        let result = run().and(self.remove(&folder, Duration::ZERO));
+        lock.remove();
+        result
+    }
+}
+
+/// Returns the session of the test.
+pub(crate) fn spec() -> StartSpec {
+    const VALID: &str = "`probe` is a valid name";
+    StartSpec {
+        session: "probe".parse().expect(VALID),
+        generation: 1,
+        token: Token(0),
+        agent: "probe".parse().expect(VALID),
+        user: "probe".parse().expect(VALID),
+        user_id: UserId(0),
+        template: "probe".parse().expect(VALID),
+        image: None,
+        command: "regent".to_owned(),
+        args: vec!["internal".to_owned(), "probe".to_owned()],
+        env: BTreeMap::new(),
+        cpu_milli: None,
+        memory_bytes: None,
+        persistent_home: false,
+        port: None,
+        network: Network::Outbound,
+        hibernate: None,
+        container: ContainerSpec::default(),
+        metadata: BTreeMap::new(),
+    }
+}

@@ -1,0 +1,137 @@
+//! Deletes folders whose content a session controls, such as home folders.
+//!
+//! The agent only moves such a folder into a trash folder. A child process with the rights of the folder's owner then
+//! empties it in the background. Invariant: the agent never reads a folder of a session, and deleting follows no link.
+
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode, Stdio};
+use std::sync::mpsc::{self, SyncSender};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use rustix::process::{Gid, Uid};
+
+use crate::layout::private_folder;
+
+/// Folder of things to delete. Must be on their file system.
+#[derive(Debug)]
+pub(crate) struct Trash {
+    path: PathBuf,
+    /// Wakes the thread that empties the trash.
+    filled: SyncSender<()>,
+}
+
+impl Trash {
+    /// Opens a trash folder, and begins to delete what an earlier agent left in it.
+    pub(crate) fn open(path: PathBuf, regent: PathBuf) -> io::Result<Self> {
+        private_folder(&path)?;
+        let (filled, wakeups) = mpsc::sync_channel(1);
+        let folder = path.clone();
+        std::thread::Builder::new().name("trash".to_owned()).spawn(move || {
+            for () in std::iter::once(()).chain(wakeups) {
+                if let Err(error) = delete_all(&folder, &regent) {
+                    tracing::warn!(folder = %folder.display(), %error, "failed to delete files of a session; retrying later");
+                }
+            }
+        })?;
+        Ok(Self { path, filled })
+    }
+
+    /// Removes a file or folder from its place. Succeeds if it does not exist.
+    pub(crate) fn discard(&self, path: &Path) -> io::Result<()> {
+        let metadata = match fs::symlink_metadata(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            metadata => metadata?,
+        };
+        if !metadata.is_dir() {
+            return fs::remove_file(path);
+        }
+        if fs::remove_dir(path).is_ok() {
+            return Ok(());
+        }
+        // Moving a folder changes its entry `..`.
+        open_up(path)?;
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        fs::rename(
+            path,
+            self.path.join(format!("{}-{}", now.as_secs(), metadata.ino())),
+        )?;
+        // If the channel is full, the thread will look again anyway.
+        let _ = self.filled.try_send(());
+        Ok(())
+    }
+}
+
+/// Deletes all folders in the trash. Returns the last error.
+fn delete_all(trash: &Path, regent: &Path) -> io::Result<()> {
+    // Replicas share the trash.
+    let lock = File::open(trash)?;
+    lock.lock()?;
+    let delete = |folder: PathBuf| {
+        let mut command = Command::new(regent);
+        command.args(["internal", "empty"]).arg(&folder).env_clear();
+        let errors = command.stdin(Stdio::null()).output()?.stderr;
+        fs::remove_dir(folder)
+            .map_err(|error| io::Error::other(format!("{error}: {}", errors.escape_ascii())))
+    };
+    let results = fs::read_dir(trash)?.map(|entry| delete(entry?.path()));
+    results.filter(Result::is_err).last().unwrap_or(Ok(()))
+}
+
+/// Main function of `regent internal empty FOLDER`.
+#[expect(clippy::print_stderr, reason = "the agent logs the output of this program")]
+pub(crate) fn main(folder: &Path) -> ExitCode {
+    let emptied = (|| {
+        // The owner may have no access to the folders above.
+        std::env::set_current_dir(folder)?;
+        let owner = fs::metadata(".")?;
+        if rustix::process::geteuid().is_root() && owner.uid() != 0 {
+            crate::users::become_user(Uid::from_raw(owner.uid()), Gid::from_raw(owner.gid()))?;
+        }
+        empty_folder(Path::new("."))
+    })();
+    emptied.map_or_else(
+        |error| {
+            eprint!("{error}");
+            ExitCode::FAILURE
+        },
+        |()| ExitCode::SUCCESS,
+    )
+}
+
+/// Deletes everything in a folder, whatever its depth and permissions. No other process may change the folder meanwhile.
+///
+/// Moves nested folders up instead of descending into them, so paths stay short and memory use is constant.
+pub fn empty_folder(top: &Path) -> io::Result<()> {
+    let mut is_empty = false;
+    while !std::mem::replace(&mut is_empty, true) {
+        for entry in fs::read_dir(top)? {
+            is_empty = false;
+            let entry = entry?;
+            if !entry.file_type()?.is_dir() {
+                fs::remove_file(entry.path())?;
+                continue;
+            }
+            open_up(&entry.path())?;
+            for inner in fs::read_dir(entry.path())? {
+                let inner = inner?;
+                if inner.file_type()?.is_dir() {
+                    open_up(&inner.path())?;
+                    let names = (inner.metadata()?.ino()..).map(|number| top.join(number.to_string()));
+                    let mut free = names.filter(|name| fs::symlink_metadata(name).is_err());
+                    fs::rename(inner.path(), free.next().ok_or(io::ErrorKind::AlreadyExists)?)?;
+                } else {
+                    fs::remove_file(inner.path())?;
+                }
+            }
+            fs::remove_dir(entry.path())?;
+        }
+    }
+    Ok(())
+}
+
+fn open_up(folder: &Path) -> io::Result<()> {
+    fs::set_permissions(folder, Permissions::from_mode(0o700))
+}

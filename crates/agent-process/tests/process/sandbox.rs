@@ -1,0 +1,325 @@
+//! Sandboxes of an agent with root and of one without.
+//!
+//! Each test runs itself again on a machine of its own: network and mount namespaces with a server and a name server.
+
+use std::fs;
+use std::net::{TcpListener, UdpSocket};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::PathBuf;
+use std::process::{Command, Output};
+use std::time::Duration;
+
+use futures::future::{BoxFuture, FutureExt as _, ready};
+use regent_agent_process::{ProcessRuntime, SandboxOptions};
+use regent_harness::{has_sandbox, lacks, on_path};
+use regent_runtime::conformance::{self, Address, Surroundings};
+use regent_runtime::{PortSpec, Runtime as _, RuntimeError, StartSpec, Stop};
+use regent_types::stream::PortTarget;
+
+use crate::programs::{self, run, stop};
+use crate::{Data, SLEEP, TIMEOUT, regent, spec};
+
+/// Address of the test machine. Sandboxes reach it like any other machine.
+const OUTSIDE: [u8; 4] = [198, 51, 100, 1];
+/// Ports of a server on that address, and of one on the loopback address.
+const PUBLIC_PORT: u16 = 7001;
+const PRIVATE_PORT: u16 = 7002;
+/// Limit of processes. Higher than any test needs, except the one that exhausts it.
+const PIDS_LIMIT: u64 = 200;
+
+/// Builds the test machine with the files in `$0`, and runs the remaining arguments there as user `$1`.
+const MACHINE: &str = r#"set -e
+ip link set lo up; ip address add 198.51.100.1/32 dev lo
+mount -t tmpfs -o mode=755 tmpfs /dev/net; mknod -m 666 /dev/net/tun c 10 200
+echo nameserver 127.0.0.53 >"$0/resolv.conf"; mount --bind "$0/resolv.conf" /etc/resolv.conf
+echo 0 >/proc/sys/net/ipv4/ip_unprivileged_port_start
+user=$1; shift; cd "$0"; exec setpriv --reuid "$user" --regid "$user" --clear-groups "$@""#;
+
+#[test]
+fn sandbox_of_an_agent_with_root_isolates() {
+    on_test_machine(0, async || {
+        check_all().await;
+        users_differ_across_agents().await;
+    });
+}
+
+#[test]
+fn sandbox_of_an_agent_without_root_isolates() {
+    on_test_machine(4242, check_all);
+}
+
+async fn check_all() {
+    conformance::check(&data()).await.unwrap();
+    let data = data();
+    conformance::check_isolation(&data).await.unwrap();
+    data.wait_for_empty_trash().await;
+    programs::check(&data).await;
+    escapes_fail(&data).await;
+    usual_tools_work(&data).await;
+    exhausted_process_limit_harms_no_other_user(&data).await;
+    sessions_without_a_sandbox_prevent_the_start().await;
+}
+
+/// Runs a test on the test machine, as a Unix user.
+fn on_test_machine(user: u32, test: impl AsyncFnOnce()) {
+    if std::env::var_os("REGENT_TEST_MACHINE").is_some() {
+        let _servers = [(OUTSIDE, PUBLIC_PORT), ([127, 0, 0, 1], PRIVATE_PORT)]
+            .map(|address| TcpListener::bind(std::net::SocketAddr::from(address)).unwrap());
+        let names = UdpSocket::bind("127.0.0.53:53").unwrap();
+        std::thread::spawn(move || serve_names(&names));
+        tokio::runtime::Runtime::new().unwrap().block_on(test());
+        return;
+    }
+    // The user may have no access to the build folder.
+    let folder = tempfile::tempdir().unwrap();
+    fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o1777)).unwrap();
+    let machine = |words: &[&str]| {
+        let mut command = Command::new("unshare");
+        command
+            .args(["--mount", "--net", "sh", "-c", MACHINE])
+            .arg(folder.path());
+        command
+            .arg(user.to_string())
+            .args(words)
+            .env("TMPDIR", folder.path());
+        command.env("PATH", "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin");
+        command.env("REGENT_TEST_MACHINE", "1").output()
+    };
+    let works = |words| machine(words).is_ok_and(|output: Output| output.status.success());
+    if lacks(
+        "sandbox",
+        has_sandbox() && works(&["unshare", "--user", "--map-root-user", "--net", "bash", "-c", ""]),
+    ) {
+        return;
+    }
+    for (program, copy) in [
+        (std::env::current_exe().unwrap(), "deps/test"),
+        (regent(), "examples/shim"),
+    ] {
+        let copy = folder.path().join(copy);
+        // Not `fs::copy`: a process that another thread forks meanwhile would keep the copy open for writing.
+        assert!(
+            Command::new("install")
+                .arg("-D")
+                .args([program, copy])
+                .status()
+                .unwrap()
+                .success()
+        );
+    }
+    let name = std::thread::current().name().unwrap().to_owned();
+    let output = machine(&["deps/test", "--exact", &name, "--nocapture"]).unwrap();
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(output.status.success() && text.contains("1 passed"), "{text}");
+}
+
+/// Answers every query for an IPv4 address with [`OUTSIDE`].
+fn serve_names(socket: &UdpSocket) {
+    let mut query = [0; 512];
+    while let Ok((size, client)) = socket.recv_from(&mut query) {
+        let mut answer = query[..size].to_vec();
+        answer[2..4].copy_from_slice(&[0x81, 0x80]);
+        if answer.ends_with(&[0, 1, 0, 1]) {
+            answer[7] = 1;
+            answer.extend(
+                [0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4]
+                    .into_iter()
+                    .chain(OUTSIDE),
+            );
+        }
+        socket.send_to(&answer, client).unwrap();
+    }
+}
+
+/// Returns a data folder whose sandboxes see the folder around it, in which the agent's token is, too.
+fn data() -> Data {
+    let mut data = Data::new();
+    let token = data.top().join("settings/token");
+    fs::create_dir(data.top().join("settings")).unwrap();
+    fs::create_dir(data.path()).unwrap();
+    for file in [&token, &data.path().join("secret"), &data.top().join("shared")] {
+        fs::write(file, "content\n").unwrap();
+    }
+    fs::set_permissions(data.top(), fs::Permissions::from_mode(0o755)).unwrap();
+    data.sandbox = Some(SandboxOptions {
+        shared: vec![data.top().to_owned()],
+        secrets: vec![token],
+        pids_limit: PIDS_LIMIT,
+        ..SandboxOptions::default()
+    });
+    data
+}
+
+impl Surroundings for Data {
+    fn connect_script(&self) -> &'static str {
+        r#"timeout 20 bash -c 'exec 3<>"/dev/tcp/$0/$1"' "$1" "$2""#
+    }
+
+    fn routes_to<'a>(&'a self, server: &'a StartSpec) -> BoxFuture<'a, Vec<Address>> {
+        let hosts = [server.session.as_str(), "10.0.2.100", "10.0.2.2", "198.51.100.1"];
+        ready(hosts.map(|host| (host.to_owned(), 8080)).to_vec()).boxed()
+    }
+
+    fn routes_to_loopback(&self) -> BoxFuture<'_, Vec<Address>> {
+        let hosts = [
+            "localhost",
+            "0.0.0.0",
+            "10.0.2.2",
+            "10.0.2.3",
+            "10.0.2.255",
+            "198.51.100.1",
+        ];
+        ready(hosts.map(|host| (host.to_owned(), PRIVATE_PORT)).to_vec()).boxed()
+    }
+
+    fn outside(&self) -> BoxFuture<'_, Vec<Address>> {
+        ready(
+            ["198.51.100.1", "server.example"]
+                .map(|host| (host.to_owned(), PUBLIC_PORT))
+                .to_vec(),
+        )
+        .boxed()
+    }
+
+    fn secrets(&self) -> Vec<PathBuf> {
+        vec![self.top().join("settings/token"), self.path().join("secret")]
+    }
+
+    fn provides_user(&self) -> bool {
+        true
+    }
+}
+
+async fn escapes_fail(data: &Data) {
+    let (runtime, spec) = (data.open(), spec("escape", SLEEP));
+    runtime.start(&spec).await.unwrap();
+    let shared = data.top().join("shared").display().to_string();
+    assert_eq!(run(&runtime, &spec, &format!("cat {shared}")).await, "content\n");
+    for script in [
+        "unshare --user true",
+        "mount -t tmpfs tmpfs /tmp",
+        "ip link set tap0 down",
+        "echo 1 >/proc/sys/net/ipv4/ip_forward",
+        "ls /proc/1/fd/ /proc/1/root/",
+        "cat /proc/1/environ",
+        "touch /file",
+        "touch /etc/file",
+        "touch /dev/file",
+        "cat /etc/shadow",
+        "ls /root",
+        "ls /sys/fs/cgroup",
+        "grep 'Cap[IPEA].*[1-9a-f]$' /proc/1/status /proc/self/status",
+        "[ $(id -u) = 0 ]",
+        &format!("echo >{shared}"),
+    ] {
+        let output = run(&runtime, &spec, &format!("({script}) >/dev/null 2>&1; echo $?")).await;
+        assert!(!["0\n", "127\n"].contains(&output.as_str()), "{script}: {output}");
+    }
+    let script = "for signal in KILL STOP TERM; do kill -$signal 1; done; ls /proc/self/fd";
+    assert_eq!(run(&runtime, &spec, script).await, "0\n1\n2\n3\n");
+    assert_eq!(run(&runtime, &spec, "echo alive").await, "alive\n");
+    stop(&runtime, &spec).await;
+}
+
+async fn usual_tools_work(data: &Data) {
+    let runtime = data.open();
+    let spec = StartSpec {
+        command: "regent".to_owned(),
+        args: vec!["ports".to_owned()],
+        port: Some(PortSpec {
+            container_port: Some(80),
+            ready_within: TIMEOUT,
+        }),
+        ..spec("tools", "")
+    };
+    assert_eq!(runtime.start(&spec).await.unwrap().port, Some(80));
+    assert!(runtime.open(&spec.session, 1, PortTarget(Some(80))).await.is_ok());
+    for (tool, script, expected) in [
+        ("ssh", "ssh -G host 2>&1 | grep '^user '", "user alice\n"),
+        (
+            "python3",
+            "env -u USER -u LOGNAME python3 -c 'import getpass; print(getpass.getuser())'",
+            "alice\n",
+        ),
+        (
+            "getent",
+            "getent ahostsv4 $(hostname) | grep -c '127.0.0.1.*STREAM'",
+            "1\n",
+        ),
+        ("awk", "awk 'BEGIN { print 1 }'", "1\n"),
+    ] {
+        if !lacks(tool, on_path(tool)) {
+            assert_eq!(run(&runtime, &spec, script).await, expected);
+        }
+    }
+    stop(&runtime, &spec).await;
+    let hidden = StartSpec {
+        command: regent().display().to_string(),
+        ..spec
+    };
+    let error = runtime.start(&hidden).await.unwrap_err();
+    assert!(
+        matches!(error, RuntimeError::InvalidSpec { .. }) && error.to_string().contains("--process-share"),
+        "{error}"
+    );
+}
+
+/// Regression: the agent's test failed because of such a user, and the agent then ran all sessions as root.
+async fn exhausted_process_limit_harms_no_other_user(data: &Data) {
+    let runtime = data.open();
+    let greedy = StartSpec {
+        user: "mallory".parse().unwrap(),
+        ..spec("greedy", SLEEP)
+    };
+    runtime.start(&greedy).await.unwrap();
+    let script =
+        "trap '' TERM; exec 2>&1; for i in $(seq 1000); do sleep 1000 >/dev/null 2>&1 & done; echo unlimited";
+    let output = run(&runtime, &greedy, script).await;
+    assert!(
+        output.contains("fork") && !output.contains("unlimited"),
+        "{output}"
+    );
+    let (runtime, other) = (data.open(), spec("other", SLEEP));
+    runtime.start(&other).await.unwrap();
+    assert_eq!(run(&runtime, &other, "whoami | cat").await, "alice\n");
+    stop(&runtime, &other).await;
+    runtime
+        .stop(&greedy.session_ref(), Stop::with_grace(Duration::ZERO))
+        .await
+        .unwrap();
+    assert_eq!(data.processes(), Vec::<u32>::new());
+}
+
+async fn sessions_without_a_sandbox_prevent_the_start() {
+    let mut data = data();
+    let sandbox = data.sandbox.take();
+    let (runtime, spec) = (data.open(), spec("open", SLEEP));
+    runtime.start(&spec).await.unwrap();
+    data.sandbox = sandbox;
+    let error = ProcessRuntime::open(data.options()).unwrap_err();
+    assert!(
+        format!("{error:?}").contains("session open runs without a sandbox"),
+        "{error:?}"
+    );
+    stop(&runtime, &spec).await;
+    data.open();
+}
+
+/// Regression: two agents of one machine gave two users the same Unix user.
+async fn users_differ_across_agents() {
+    let agents = [data(), data()];
+    let mut ids = std::collections::BTreeSet::new();
+    for data in &agents {
+        let runtime = data.open();
+        for user in ["alice", "bob", "alice"] {
+            let spec = StartSpec {
+                user: user.parse().unwrap(),
+                ..spec("ids", SLEEP)
+            };
+            runtime.start(&spec).await.unwrap();
+            ids.insert(run(&runtime, &spec, "id -u; id -G").await);
+            stop(&runtime, &spec).await;
+        }
+    }
+    assert_eq!(ids.len(), 4, "{ids:?}");
+}

@@ -1,0 +1,108 @@
+//! `--isolation` of the process runtime, through the command line. The rules themselves are tested in `agent-process`.
+
+use std::process::Command;
+
+use regent_harness::sessions::Scenarios;
+use regent_harness::{Dev, eventually, has_sandbox, lacks};
+use regent_types::AgentId;
+use regent_types::session::SessionState;
+use serde_json::json;
+
+/// Regression: an agent whose test of the isolation failed ran all sessions as root.
+#[tokio::test]
+async fn agent_without_a_working_sandbox_does_not_start() {
+    let folder = tempfile::tempdir().unwrap();
+    let start = || {
+        let mut agent = Command::new(regent_harness::regent());
+        agent.args([
+            "agent",
+            "run",
+            "--agent-id",
+            "a",
+            "--servers",
+            "http://127.0.0.1:1",
+            "--token",
+            "secret",
+            "--data",
+        ]);
+        let output = agent
+            .arg(folder.path().join("data"))
+            .env_clear()
+            .env("PATH", folder.path())
+            .output()
+            .unwrap();
+        let errors = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert!(
+            output.status.code() == Some(1) && errors.contains("--isolation none"),
+            "{errors}"
+        );
+        errors
+    };
+    assert!(start().contains("install the package bubblewrap"));
+    for tool in ["bwrap", "slirp4netns"] {
+        std::os::unix::fs::symlink("/bin/false", folder.path().join(tool)).unwrap();
+    }
+    assert!(start().contains("cannot run sessions in a sandbox"));
+}
+
+#[tokio::test]
+async fn agent_without_isolation_is_shown_and_avoided() {
+    let dev = Dev::start();
+    dev.assert_table(&["agent", "list"], &["ISOLATION"], &["none"]);
+    let api = dev.api(0);
+    let template =
+        json!({ "metadata": { "name": "offline" }, "spec": { "command": ["true"], "network": "none" } });
+    api.post("templates", template).await.ok(201);
+    let error = dev.cli_error(&["session", "create", "offline"]);
+    assert!(error.contains("cannot enforce `network: none`"), "{error}");
+
+    api.post(
+        "users",
+        json!({ "name": "bob", "password": "a long password", "role": "user" }),
+    )
+    .await
+    .ok(201);
+    for name in ["first", "second"] {
+        dev.cli_output(&["session", "create", "sleep", "--name", name, "--wait"]);
+    }
+    let cluster = dev.client_of(0).cluster().await.unwrap();
+    assert!(
+        cluster
+            .findings
+            .iter()
+            .all(|finding| !finding.contains("isolation")),
+        "{:?}",
+        cluster.findings
+    );
+    dev.cli_output(&["session", "create", "sleep", "--user", "bob", "--wait"]);
+    let is_warned = || {
+        dev.cli(&["cluster", "status"])
+            .1
+            .contains("without isolation on agent dev")
+    };
+    eventually("a warning", async || is_warned().then_some(())).await;
+}
+
+#[tokio::test]
+async fn sandboxed_sessions_have_programs_files_and_terminals() {
+    if lacks("sandbox", has_sandbox()) {
+        return;
+    }
+    let mut scenarios = Scenarios::with_processes();
+    let dev = &mut scenarios.dev;
+    dev.cli_output(&["agent", "cordon", "dev"]);
+    scenarios.process = dev.add_agent("sandbox", &["--isolation", "sandbox"]).await;
+    scenarios.agent = AgentId::new("sandbox").unwrap();
+    dev.agent_online(&scenarios.agent).await;
+    assert_eq!(dev.json(&["agent", "get", "sandbox"])["isolation"], "sandbox");
+    scenarios
+        .start("who", "exec sleep 1000", SessionState::Running)
+        .await;
+    let script = "echo $(whoami) $(hostname) $HOME";
+    let who = scenarios
+        .dev
+        .cli_output(&["session", "exec", "who", "--", "sh", "-c", script]);
+    assert_eq!(who, "admin who /home/admin\n");
+    scenarios.files_are_copied().await;
+    scenarios.shell_works_in_a_terminal().await;
+}
