@@ -6,8 +6,8 @@ use std::process::{Command, Stdio};
 use regent_harness::lacks;
 
 /// Units with their maximum exposure level in `systemd-analyze security`, from 0 to 100. The agent needs more access, since
-/// its sessions can run any program.
-const UNITS: [(&str, u32); 2] = [("regent.service", 15), ("regent-agent@.service", 30)];
+/// it builds sandboxes and its sessions can run any program.
+const UNITS: [(&str, u32); 2] = [("regent.service", 15), ("regent-agent@.service", 36)];
 
 fn regent(args: &[&str]) -> (Option<i32>, String, String) {
     let output = Command::new(regent_harness::regent())

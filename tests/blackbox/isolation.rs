@@ -58,7 +58,7 @@ async fn agent_without_isolation_is_shown_and_avoided() {
 
     api.post(
         "users",
-        json!({ "name": "bob", "password": "a long password", "role": "user" }),
+        json!({ "username": "bob", "password": "a long password", "role": "user" }),
     )
     .await
     .ok(201);

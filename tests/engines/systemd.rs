@@ -204,6 +204,11 @@ async fn systemd_runs_a_node_and_an_agent() {
     let url = format!("https://{name}.apps.example.org:8000/");
     assert_eq!(created["status"]["url"], url);
     assert!(read_page(&machine, &created).contains(name));
+    assert_eq!(machine.json("agent get one")["isolation"], "sandbox");
+    let secrets =
+        "/etc/regent-agent/agent.token /.etc/regent-agent/agent.token /var/lib/regent-agent/fence.json";
+    let inside = format!("regent session exec {name} -- sh -c 'whoami; cat {secrets} 2> /dev/null | wc -c'");
+    assert_eq!(machine.sh(&inside), "admin\n0");
     let program = format!("cut -d ' ' -f 22 /proc/{}/stat", created["metadata"]["pid"]);
     let started = machine.sh(&program);
     machine.sh("systemctl restart regent-agent@one");
@@ -231,8 +236,7 @@ async fn systemd_runs_a_node_and_an_agent() {
 
 /// Returns the page of a session, requested through the node.
 fn read_page(machine: &Machine, session: &Value) -> String {
-    let address = session["metadata"]["address"].as_str().unwrap();
-    let (_, port) = address.trim_end_matches('/').rsplit_once(':').unwrap();
+    let port = &session["metadata"]["port"];
     machine.sh(&format!(
         "regent session port-forward {} 18080:{port} > forwarded &
 trap 'kill $!' EXIT

@@ -33,7 +33,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "ARG", allow_hyphen_values = true)]
     pub(crate) regent_arg: Vec<String>,
     /// Run only these workloads, separated by commas: write, read, local-read, lease, watch, keepalive, stalls,
-    /// transfer, memory, restart, growth, sessions, burst, streams, agents, disk, folder
+    /// transfer, memory, restart, growth, sessions, burst, starts, streams, agents, disk, folder
     #[arg(long, value_delimiter = ',', value_name = "WORK")]
     pub(crate) only: Vec<String>,
     /// Measure only this system
@@ -132,6 +132,7 @@ impl Args {
             disk_writes: if self.smoke { 2_000 } else { 100_000 },
             folder_writes: self.writes,
             real_sessions: if self.smoke { 2 } else { 30 },
+            starts: if self.smoke { 3 } else { 100 },
             idle_streams: if self.smoke { 20 } else { IDLE_STREAMS },
             quiet: if self.smoke { second / 2 } else { IDLE_TIME },
             agents_for: if self.smoke { 2 * second } else { AGENTS_TIME },

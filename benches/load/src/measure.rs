@@ -62,6 +62,8 @@ pub(crate) enum Metric {
     ListMs,
     /// Memory of the agent process, in MB (10^6 bytes).
     AgentMb,
+    /// Proportional memory (PSS) of the processes that Regent adds to each session, in MB (10^6 bytes).
+    SessionMb,
     /// CPU usage of the agent process, in cores.
     AgentCores,
     /// Memory of all members per connected agent, in KB (10^3 bytes).
@@ -120,6 +122,7 @@ impl Metric {
             Self::SnapshotMs => "snapshot ms",
             Self::ListMs => "full list ms",
             Self::AgentMb => "agent MB",
+            Self::SessionMb => "MB a session",
             Self::AgentCores => "agent cores",
             Self::AgentKb => "KB a connection",
             Self::AgentKbAll => "KB an agent",

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use regent_runtime::StartSpec;
+use regent_runtime::lifeline::ProcessId;
 use serde::{Deserialize, Serialize};
 
 use crate::signals::FREEZE_INTERVAL;
@@ -55,8 +56,8 @@ pub(crate) struct Cgroup {
 }
 
 impl Cgroup {
-    /// Creates a group with the limits that its controllers offer, and moves a process into it.
-    pub(crate) fn create(path: &Path, spec: &StartSpec, pid: u32) -> io::Result<Self> {
+    /// Creates a group with the limits that its controllers offer, and moves processes into it.
+    pub(crate) fn create(path: &Path, spec: &StartSpec, processes: &[ProcessId]) -> io::Result<Self> {
         for controller in ["+cpu", "+memory"] {
             // Fails if the controller is not available. The writes below then fail, too.
             let _ = fs::write(path.with_file_name("cgroup.subtree_control"), controller);
@@ -72,12 +73,15 @@ impl Cgroup {
             let quota = (milli.saturating_mul(CPU_PERIOD_US) / 1000).max(CPU_QUOTA_MIN_US);
             set("cpu.max", format!("{quota} {CPU_PERIOD_US}"))
         });
-        fs::write(path.join("cgroup.procs"), pid.to_string())?;
+        for process in processes {
+            fs::write(path.join("cgroup.procs"), process.pid.to_string())?;
+        }
+        let has_shim = processes.iter().any(|process| process.pid == std::process::id());
         Ok(Self {
             path: path.to_owned(),
             limits_cpu,
             limits_memory,
-            freezes: pid != std::process::id() && path.join("cgroup.freeze").exists(),
+            freezes: !has_shim && path.join("cgroup.freeze").exists(),
         })
     }
 
@@ -159,7 +163,12 @@ mod tests {
         };
         // A normal folder is enough here. In a control group, the kernel provides the files.
         let parent = tempfile::tempdir().unwrap();
-        let cgroup = Cgroup::create(&parent.path().join("regent-a-1"), &spec, 7).unwrap();
+        let cgroup = Cgroup::create(
+            &parent.path().join("regent-a-1"),
+            &spec,
+            &[ProcessId { pid: 7, start: 1 }],
+        )
+        .unwrap();
         let read = |file: &str| fs::read_to_string(cgroup.path.join(file)).unwrap();
         assert_eq!(
             ["cpu.max", "memory.max", "cgroup.procs"].map(read),

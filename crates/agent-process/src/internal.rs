@@ -8,7 +8,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, ExitCode};
 
-use crate::{demo, parent, sandbox, shim, trash};
+use crate::{demo, parent, probe, sandbox, shim, trash};
 
 /// Runs the program that the arguments of this process name. Returns `None` if they name none of this crate.
 ///
@@ -24,7 +24,7 @@ pub fn run_internal() -> Option<ExitCode> {
         ("internal", "login", [program, arguments @ ..]) => login(program, arguments),
         ("internal", "empty", [folder]) => trash::main(Path::new(folder)),
         ("internal", "demo", []) => demo::demo_main(),
-        ("internal", "probe", []) => ExitCode::SUCCESS,
+        ("internal", "probe", []) => probe::main(),
         _ => return None,
     })
 }

@@ -4,6 +4,8 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::net::TcpStream;
+use std::process::ExitCode;
 use std::time::Duration;
 
 use regent_runtime::{ContainerSpec, Exit, StartSpec};
@@ -12,10 +14,12 @@ use regent_types::{Token, UserId};
 
 use crate::engine::Engine;
 use crate::layout::SessionFolder;
-use crate::sandbox::User;
+use crate::sandbox::{GATEWAY, INTERFACE, User};
 
 /// Timeout for the test program to exit.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for slirp4netns to answer the test program.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Engine {
     /// Runs a program in a sandbox. Also fails if sessions of an earlier agent run without one.
@@ -51,13 +55,23 @@ impl Engine {
             }
             match folder.ended()?.map_or(Exit::Unknown, |ended| ended.exit) {
                 Exit::Code(0) => Ok(()),
-                exit => Err(io::Error::other(format!("the test program {exit}"))),
+                exit => Err(io::Error::other(format!(
+                    "the test program {exit}; check that slirp4netns works"
+                ))),
             }
         };
         let result = run().and(self.remove(&folder, Duration::ZERO));
         lock.remove();
         result
     }
+}
+
+/// Main function of `regent internal probe`, the program of the test. Fails if it is root, or if its network does not work.
+pub(crate) fn main() -> ExitCode {
+    // slirp4netns rejects this connection, unless it has failed after its start. Its interface is gone then.
+    let _ = TcpStream::connect_timeout(&(GATEWAY, 9).into(), ANSWER_TIMEOUT);
+    let has_network = std::fs::read_to_string("/proc/net/dev").is_ok_and(|list| list.contains(INTERFACE));
+    ExitCode::from(u8::from(!has_network || rustix::process::geteuid().is_root()))
 }
 
 /// Returns the session of the test.

@@ -143,11 +143,11 @@ impl<'a> Supervisor<'a> {
         let (mut output, writer) = io::pipe().map_err(failed("cannot create a pipe"))?;
         // The session can open the pipe through `/proc` and take bytes that the shim is about to read.
         rustix::io::ioctl_fionbio(&output, true).map_err(failed("cannot configure a pipe"))?;
-        let enter_cgroup = |pid| {
+        let enter_cgroup = |processes: &[ProcessId]| {
             let cgroup = launch
                 .cgroup
                 .as_ref()
-                .map(|path| Cgroup::create(path, &launch.spec, pid));
+                .map(|path| Cgroup::create(path, &launch.spec, processes));
             cgroup
                 .transpose()
                 .map_err(failed("cannot create the session's control group"))
@@ -158,12 +158,12 @@ impl<'a> Supervisor<'a> {
         if let Some(plan) = &launch.sandbox {
             parent = new_parent(None)?;
             let mut created = Sandbox::create(launch, plan, folder, listener, writer, &mut output)?;
-            cgroup = enter_cgroup(created.init.pid)?;
+            cgroup = enter_cgroup(&created.processes())?;
             program = created.start()?;
             sandbox = Some(created);
         } else {
             parent = new_parent(Some(listener))?;
-            cgroup = enter_cgroup(launch.shim.pid)?;
+            cgroup = enter_cgroup(&[launch.shim])?;
             let pid = parent.start_main(writer.as_fd())?.as_raw_pid().unsigned_abs();
             let start = stat(pid).map_err(failed("cannot read /proc"))?.starttime;
             (program, sandbox) = (ProcessId { pid, start }, None);

@@ -110,26 +110,31 @@ pub fn empty_folder(top: &Path) -> io::Result<()> {
         for entry in fs::read_dir(top)? {
             is_empty = false;
             let entry = entry?;
-            if !entry.file_type()?.is_dir() {
-                fs::remove_file(entry.path())?;
+            if delete_leaf(&entry)? {
                 continue;
             }
             open_up(&entry.path())?;
             for inner in fs::read_dir(entry.path())? {
                 let inner = inner?;
-                if inner.file_type()?.is_dir() {
+                if !delete_leaf(&inner)? {
                     open_up(&inner.path())?;
                     let names = (inner.metadata()?.ino()..).map(|number| top.join(number.to_string()));
                     let mut free = names.filter(|name| fs::symlink_metadata(name).is_err());
                     fs::rename(inner.path(), free.next().ok_or(io::ErrorKind::AlreadyExists)?)?;
-                } else {
-                    fs::remove_file(inner.path())?;
                 }
             }
             fs::remove_dir(entry.path())?;
         }
     }
     Ok(())
+}
+
+/// Deletes a file or an empty folder. Returns false for any other folder.
+fn delete_leaf(entry: &fs::DirEntry) -> io::Result<bool> {
+    if entry.file_type()?.is_dir() {
+        return Ok(fs::remove_dir(entry.path()).is_ok());
+    }
+    fs::remove_file(entry.path()).map(|()| true)
 }
 
 fn open_up(folder: &Path) -> io::Result<()> {

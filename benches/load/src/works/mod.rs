@@ -16,6 +16,7 @@ mod result;
 mod sessions;
 mod settings;
 mod stalls;
+mod starts;
 pub(crate) mod streams;
 mod transfer;
 mod watch;
@@ -57,6 +58,8 @@ pub(crate) enum Work {
     Burst,
     /// Time until the process of a session runs, and the resource usage of ten such sessions.
     ProcessSessions,
+    /// Time until the program of a session answers, and the memory that each session costs.
+    Starts { isolation: &'static str },
     /// Speed and memory of streams to a program in a session, and of other paths to it.
     Streams,
     /// Many idle agents.
@@ -113,6 +116,8 @@ impl Work {
             Self::Sessions { clients: 64 },
             Self::Burst,
             Self::ProcessSessions,
+            Self::Starts { isolation: "none" },
+            Self::Starts { isolation: "sandbox" },
             Self::Streams,
             Self::Agents,
             Self::Disk,
@@ -136,6 +141,7 @@ impl Work {
             Self::Restart => "restart",
             Self::Sessions { .. } | Self::ProcessSessions => "sessions",
             Self::Burst => "burst",
+            Self::Starts { .. } => "starts",
             Self::Streams => "streams",
             Self::Agents => "agents",
             Self::Disk => "disk",
@@ -157,6 +163,7 @@ impl Work {
             Self::Sessions { .. } => Place::Own("sessions"),
             Self::Burst => Place::Own("burst"),
             Self::ProcessSessions => Place::Own("process sessions"),
+            Self::Starts { isolation } => Place::Own(isolation),
             Self::Streams => Place::Own("streams"),
             Self::Agents => Place::Own("agents"),
             Self::Disk | Self::Folder => Place::Own("disk"),
@@ -180,6 +187,7 @@ impl Work {
             | Self::Sessions { .. }
             | Self::Burst
             | Self::ProcessSessions
+            | Self::Starts { .. }
             | Self::Streams
             | Self::Agents
             | Self::Folder => true,
@@ -320,6 +328,31 @@ impl Work {
                     row("10 sessions that run: a node, an agent".to_owned(), &goals),
                 ]
             }
+            Self::Starts { isolation } => {
+                let [one, all, memory] = if isolation == "none" {
+                    [15.0, 1000.0, 1.0]
+                } else {
+                    [80.0, 4000.0, 5.0]
+                };
+                let goals = [
+                    (Metric::Ready, Bound::AtMost(all)),
+                    (Metric::SessionMb, Bound::AtMost(memory)),
+                ];
+                vec![
+                    row(
+                        format!("one start, isolation {isolation}"),
+                        &[(Metric::P50, Bound::AtMost(one))],
+                    ),
+                    row(
+                        format!(
+                            "{} starts, {}, isolation {isolation}",
+                            settings.starts,
+                            many(starts::CLIENTS)
+                        ),
+                        &goals,
+                    ),
+                ]
+            }
             Self::Streams => {
                 let goals = [
                     (Metric::HopP50, Bound::AtMost(1.5)),
@@ -381,6 +414,7 @@ impl Work {
             Self::Sessions { clients } => sessions::run(cluster, clients, settings).await,
             Self::Burst => burst::run(cluster).await,
             Self::ProcessSessions => process_sessions::run(cluster, settings).await,
+            Self::Starts { isolation } => starts::run(cluster, isolation, settings).await,
             Self::Streams => streams::run(cluster, settings).await,
             Self::Agents => agents::run(cluster, settings).await,
             Self::Disk => disk::run(cluster, settings).await,

@@ -32,7 +32,7 @@ pub(super) async fn run(cluster: &Cluster, settings: &Settings) -> anyhow::Resul
     let Cluster::Regent(regent) = cluster else {
         bail!("etcd has no sessions");
     };
-    let agent = start_agent(regent).await?;
+    let agent = start_agent(regent, "none").await?;
     let mut connection = regent.connect(0).await?;
     let mut names = Vec::new();
     let measured = measure(cluster, &agent, &mut connection, &mut names, settings).await;
@@ -55,7 +55,7 @@ async fn measure(
     let started = Instant::now();
     for _ in 0..settings.real_sessions {
         let since = Instant::now();
-        names.push(make(connection).await?);
+        names.push(make(connection, "sleep").await?);
         runs(connection, &names[names.len() - 1]).await?;
         latencies.record(since.elapsed());
     }
@@ -71,7 +71,7 @@ async fn measure(
         stop(connection, &last).await?;
     }
     while names.len() < RUNNING {
-        names.push(make(connection).await?);
+        names.push(make(connection, "sleep").await?);
         runs(connection, &names[names.len() - 1]).await?;
     }
     cluster.settle(settings.settle).await;
@@ -108,7 +108,7 @@ async fn measure(
 }
 
 /// Starts `regent agent run` with the command that an operator would use. Its sessions end with the benchmark.
-pub(super) async fn start_agent(regent: &Regent) -> anyhow::Result<Process> {
+pub(super) async fn start_agent(regent: &Regent, isolation: &str) -> anyhow::Result<Process> {
     let key = regent.register_agent(ID, REGION).await?;
     let (program, folder) = regent.program()?;
     let token = folder.join("agent.token");
@@ -131,6 +131,7 @@ pub(super) async fn start_agent(regent: &Regent) -> anyhow::Result<Process> {
         ("--servers", servers.join(",")),
         ("--token-file", token.display().to_string()),
         ("--runtime", "process".to_owned()),
+        ("--isolation", isolation.to_owned()),
         ("--data", folder.join("agent").display().to_string()),
         ("--region", REGION.to_owned()),
         ("--cpu", "64".to_owned()),
@@ -166,8 +167,9 @@ fn lifeline() -> anyhow::Result<String> {
     Ok(format!("{pid}:{start}"))
 }
 
-async fn make(connection: &mut Connection) -> anyhow::Result<String> {
-    let body = json!({ "template": "sleep", "placement": { "region": REGION } });
+/// Creates a session on the agent, and returns its name.
+pub(super) async fn make(connection: &mut Connection, template: &str) -> anyhow::Result<String> {
+    let body = json!({ "template": template, "placement": { "region": REGION } });
     let session = call(connection, "POST", "/api/v1/sessions", Some(body)).await?;
     Ok(session["name"]
         .as_str()
@@ -191,7 +193,7 @@ pub(super) async fn runs(connection: &mut Connection, name: &str) -> anyhow::Res
 }
 
 /// Stops sessions and waits until they have ended.
-async fn stop(connection: &mut Connection, names: &[String]) -> anyhow::Result<()> {
+pub(super) async fn stop(connection: &mut Connection, names: &[String]) -> anyhow::Result<()> {
     for name in names {
         call(connection, "DELETE", &format!("/api/v1/sessions/{name}"), None).await?;
     }

@@ -28,6 +28,8 @@ pub(crate) struct Settings {
     pub(crate) agents_for: Duration,
     /// Number of sessions that run as processes.
     pub(crate) real_sessions: usize,
+    /// Number of sessions that several clients start together.
+    pub(crate) starts: usize,
     /// Number of idle streams per node.
     pub(crate) idle_streams: usize,
     /// Number of writes in the workloads `disk` and `folder`.

@@ -107,6 +107,13 @@ fn complete(launch: &LaunchRecord, plan: &Plan) -> io::Result<()> {
             _ => {}
         }
     }
+    if let User::Assigned(id) = plan.user {
+        // The user must be able to delete the folders that bwrap has created for mounts below `/tmp`.
+        for folder in plan.view.parents().filter(|folder| folder.starts_with("/tmp")) {
+            // Fails for a folder inside of another mount, which is read-only.
+            let _ = std::os::unix::fs::lchown(folder, Some(id), Some(id));
+        }
+    }
     let flags = MountFlags::BIND | MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV;
     rustix::mount::mount_remount("/", flags, "")?;
     fs::write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0")?;

@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use regent_runtime::lifeline::ProcessId;
 use regent_types::template::Network;
-use rustix::process::Signal;
+use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, prlimit};
 use serde::{Deserialize, Serialize};
 
 use crate::channel::{self, Failure, Message, Reply, failed};
@@ -38,8 +38,14 @@ use view::View;
 pub(crate) const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 100);
 /// Address at which slirp4netns forwards DNS queries to the name server of the machine.
 const NAME_SERVER: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 3);
+/// Network interface of every sandbox.
+pub(crate) const INTERFACE: &str = "tap0";
+/// Address that slirp4netns would forward to the loopback address of the machine.
+pub(crate) const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 2);
 /// Timeout of each step of the start.
 const STEP_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum number of outgoing connections of a sandbox. Each has buffers in slirp4netns.
+const MAX_CONNECTIONS: u64 = 4096;
 /// Maximum size of the messages of a tool that an error quotes.
 const MAX_MESSAGE_BYTES: u64 = 4096;
 
@@ -140,6 +146,12 @@ impl Sandbox {
         })
     }
 
+    /// Returns the processes that work for the session before its program starts.
+    pub(crate) fn processes(&self) -> Vec<ProcessId> {
+        let slirp = self.slirp.iter().map(|slirp| slirp.process);
+        slirp.chain([self.init]).collect()
+    }
+
     /// Waits for the network and starts the program. Returns its process, or the first process if it has already ended.
     pub(crate) fn start(&mut self) -> Result<ProcessId, Failure> {
         if let Some(slirp) = &mut self.slirp {
@@ -211,15 +223,27 @@ impl Slirp {
             "--enable-sandbox",
             "--enable-seccomp",
         ]);
-        slirp.args(["--ready-fd=0", "--exit-fd=1", "--netns-type=path"]);
-        if let User::Mapped(_) = plan.user {
-            slirp.arg(format!("--userns-path=/proc/{}/ns/user", init.pid));
-        }
-        slirp.arg(format!("/proc/{}/ns/net", init.pid)).arg("tap0");
+        slirp.args(["--ready-fd=0", "--exit-fd=1"]);
+        match plan.user {
+            // A pid makes slirp4netns enter the user namespace, too.
+            User::Mapped(_) => slirp.arg(init.pid.to_string()),
+            User::Assigned(_) => slirp
+                .arg("--netns-type=path")
+                .arg(format!("/proc/{}/ns/net", init.pid)),
+        };
+        slirp.arg(INTERFACE);
         slirp
             .stdin(OwnedFd::from(stdin))
             .stdout(OwnedFd::from(output.try_clone()?));
         let pid = slirp.stderr(OwnedFd::from(output)).spawn()?.id();
+        let limit = getrlimit(Resource::Nofile)
+            .maximum
+            .map(|limit| limit.min(MAX_CONNECTIONS));
+        let limit = Rlimit {
+            current: limit,
+            maximum: limit,
+        };
+        prlimit(Pid::from_raw(pid.cast_signed()), Resource::Nofile, limit)?;
         let start = regent_runtime::lifeline::stat(pid)?.starttime;
         Ok(Self {
             process: ProcessId { pid, start },

@@ -4,6 +4,7 @@
 //! where sockets and private files are. Invariant: no secret of the agent is visible, although sessions of an agent without
 //! root have that agent's user id.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -88,6 +89,18 @@ impl View {
         view.covered.dedup_by(|inner, outer| inner.starts_with(outer));
         Ok(view)
     }
+
+    /// Returns the folders above the mounts, outer ones first.
+    pub(super) fn parents(&self) -> impl Iterator<Item = &Path> {
+        let parents = self
+            .mounts
+            .iter()
+            .flat_map(|(_, destination)| destination.ancestors().skip(1));
+        parents
+            .filter(|folder| folder.parent().is_some())
+            .collect::<BTreeSet<_>>()
+            .into_iter()
+    }
 }
 
 fn resolve(path: &Path) -> io::Result<PathBuf> {
@@ -115,13 +128,11 @@ pub(super) fn mount(bwrap: &mut Command, launch: &LaunchRecord, plan: &Plan, fol
     }
     bwrap.args(["--symlink", "/tmp", "/var/tmp", "--symlink", "/run", "/var/run"]);
     bwrap.arg("--bind").arg(folder.tmp()).arg("/tmp");
+    // Otherwise, bwrap creates folders that only root can enter.
+    for folder in plan.view.parents() {
+        bwrap.arg("--dir").arg(folder);
+    }
     for (source, destination) in &plan.view.mounts {
-        // Without this, bwrap creates missing parents that only root can enter.
-        let mut parents: Vec<&Path> = destination.ancestors().skip(1).collect();
-        parents.pop();
-        for parent in parents.into_iter().rev() {
-            bwrap.arg("--dir").arg(parent);
-        }
         bwrap.arg("--ro-bind").args([source, destination]);
     }
     for (target, path) in &plan.view.links {

@@ -43,7 +43,7 @@ pub(super) async fn run(cluster: &Cluster, settings: &Settings) -> anyhow::Resul
     let Cluster::Regent(regent) = cluster else {
         bail!("etcd has no sessions");
     };
-    let agent = start_agent(regent).await?;
+    let agent = start_agent(regent, "none").await?;
     let (session, program) = start_program(regent).await?;
     let mut paths = Vec::new();
     for path in Path::available() {
