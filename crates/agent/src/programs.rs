@@ -1,6 +1,6 @@
 //! Connects programs that users start in sessions to their streams.
 //!
-//! Invariant: a program ends if its stream breaks, unless the user detached it.
+//! Invariant: a program ends if its stream breaks, unless the user detached it. The exit code follows the complete output.
 
 use std::io;
 use std::pin::pin;
@@ -89,6 +89,9 @@ async fn send_output(
     while is_open || code.is_none() {
         let is_silent = tokio::time::sleep(OUTPUT_TIMEOUT);
         tokio::select! {
+            // Output comes before the timeout, because both are ready after a pause of the agent.
+            biased;
+            ended = &mut exit, if code.is_none() => code = Some(ended),
             piece = output.next(), if is_open => match piece {
                 Some(piece) => {
                     let (channel, bytes) = piece?;
@@ -96,7 +99,6 @@ async fn send_output(
                 }
                 None => is_open = false,
             },
-            ended = &mut exit, if code.is_none() => code = Some(ended),
             () = is_silent, if code.is_some() => break,
             () = heartbeat.notified() => writer.send(Channel::Stderr.number(), &[]).await?,
         }
@@ -171,6 +173,35 @@ async fn with_heartbeats<T>(write: impl Future<Output = T>, heartbeat: &Notify) 
         match timeout(HEARTBEAT_INTERVAL, &mut write).await {
             Ok(written) => return written,
             Err(_) => heartbeat.notify_one(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use futures::FutureExt as _;
+    use futures::channel::mpsc;
+
+    use super::*;
+
+    /// Regression: the timeout could win against output that was ready at the same time.
+    #[tokio::test(start_paused = true)]
+    async fn pause_after_the_exit_does_not_cut_the_output() {
+        // `select!` chooses at random unless it is biased.
+        for _ in 0..64 {
+            // Stays open, like a pipe that a child of the program holds.
+            let (pipe, output) = mpsc::unbounded();
+            let exit = std::future::ready(Ok(0)).boxed().shared();
+            let (mut sent, heartbeat) = (Vec::new(), Notify::new());
+            let mut send = send_output(FrameWriter::new(&mut sent), output.boxed(), exit, &heartbeat).boxed();
+            assert!((&mut send).now_or_never().is_none());
+            pipe.unbounded_send(Ok((Channel::Stdout, Bytes::from("last"))))
+                .unwrap();
+            tokio::time::advance(OUTPUT_TIMEOUT * 2).await;
+            send.await.unwrap();
+            let first = FrameReader::new(&*sent).next().await.unwrap();
+            assert_eq!(first, Some((Channel::Stdout.number(), Bytes::from("last"))));
         }
     }
 }

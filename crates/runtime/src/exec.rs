@@ -51,7 +51,8 @@ pub struct StartedProgram {
     pub stdin: Option<Box<dyn AsyncWrite + Send + Unpin>>,
     /// Output. Ends when all processes have closed it.
     pub output: ProgramOutput,
-    /// Exit code.
+    /// Exit code. Completes only when all that the program itself wrote can be read from `output` without waiting. Is an
+    /// error if output may have been lost.
     pub exit: ProgramExit,
     /// Controls the running program.
     pub control: Box<dyn ProgramControl>,
