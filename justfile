@@ -60,7 +60,7 @@ bench-micro *ARGS:
 dev *ARGS:
     cargo run -- dev {{ARGS}}
 
-# Test the Kubernetes runtime and manifests on a real cluster, and record the result for CI (tests/suite); 10 minutes.
+# Test the Kubernetes runtime and manifests on a real cluster, and record the result for CI (tests/suite); 8 minutes.
 test-kubernetes:
     tests/suite kubernetes
 

@@ -1,5 +1,4 @@
-# Three nodes and an agent with three replicas in the namespace `regent`. Requires Kubernetes 1.21; use
-# ../kubernetes-before-1.21 for 1.20.
+# Three nodes and an agent with three replicas in the namespace `regent`. Requires Kubernetes 1.34.
 #
 #   kubectl create namespace regent
 #   kubectl -n regent create secret generic regent-cluster --from-file=cluster.secret --from-file=admin.token --from-file=ca/ca.pem

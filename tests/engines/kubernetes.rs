@@ -139,7 +139,7 @@ impl Target for Namespace {
 
     fn leftovers(&self, session: &SessionName) -> Vec<String> {
         let all = self.objects_of(
-            "deployments,replicasets,pods,services,persistentvolumeclaims",
+            "deployments,replicasets,pods,services,persistentvolumeclaims,networkpolicies",
             session,
         );
         let name = |object: &Value| format!("{} {}", object["kind"], object["metadata"]["name"]);

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use regent_client::{Client, Trust};
+use regent_harness::docker::Engine;
 use regent_harness::{eventually, lacks, session_state};
 use regent_types::session::SessionState;
 use regent_types::{AgentId, NodeId};
@@ -154,7 +155,7 @@ impl Drop for Installation {
     }
 }
 
-/// Writes an overlay of `deploy/kubernetes-before-1.21` for the test cluster.
+/// Writes an overlay of `deploy/kubernetes` for the test cluster.
 fn write_cluster_overlay(folder: &Path, aliases: &Value) {
     let argument =
         |text: &str| json!({ "op": "add", "path": "/spec/template/spec/containers/0/args/-", "value": text });
@@ -164,10 +165,9 @@ fn write_cluster_overlay(folder: &Path, aliases: &Value) {
         // The test image sets no user.
         argument("--kubernetes-run-as-user=1000")
     ]);
-    copy(folder, "kubernetes");
     write_overlay(
         folder,
-        "kubernetes-before-1.21",
+        "kubernetes",
         &[
             ("StatefulSet", "regent", node_patches(aliases)),
             ("Deployment", "regent-agent", agent),
@@ -216,19 +216,39 @@ fn write_overlay(folder: &Path, part: &str, patches: &[(&str, &str, Value)]) {
         .collect();
     let kustomization = json!({
         "apiVersion": "kustomize.config.k8s.io/v1beta1", "kind": "Kustomization",
-        "bases": [format!("../{part}")], "patchesJson6902": patches
+        "resources": [format!("../{part}")], "patches": patches
     });
     std::fs::write(overlay.join("kustomization.yaml"), kustomization.to_string()).unwrap();
+}
+
+/// Builds the image with Docker and imports it into the node's containerd. Returns false if Docker is missing.
+fn import_image() -> bool {
+    // In a thread of its own, because the caller of an engine moves into its network namespace.
+    let import = std::thread::spawn(|| {
+        let engine = Engine::own("kubernetes_manifests")?;
+        image::build(&engine.host);
+        let folder = tempfile::tempdir().unwrap();
+        let archive = folder.path().join("image.tar");
+        engine.docker(&["save", "--output", archive.to_str().unwrap(), image::TAG]);
+        let imported = Command::new("ctr")
+            .arg("--address")
+            .arg(std::env::var_os("REGENT_TEST_CONTAINERD").unwrap())
+            .args(["--namespace", "k8s.io", "images", "import"])
+            .arg(archive)
+            .output()
+            .unwrap();
+        assert!(imported.status.success(), "{imported:?}");
+        Some(())
+    });
+    import.join().unwrap().is_some()
 }
 
 #[tokio::test]
 async fn kubernetes_manifests_run_a_cluster_and_replace_lost_nodes() {
     let kubeconfig = std::env::var("REGENT_TEST_KUBECONFIG").ok();
-    let host = std::env::var("REGENT_TEST_KUBERNETES_DOCKER").ok();
-    if lacks("kubernetes", kubeconfig.is_some() && host.is_some()) {
+    if lacks("kubernetes", kubeconfig.is_some()) || !import_image() {
         return;
     }
-    image::build(&host.expect("`lacks` checked it"));
     let installation = Installation {
         kubeconfig: kubeconfig.expect("`lacks` checked it"),
     };
@@ -236,7 +256,7 @@ async fn kubernetes_manifests_run_a_cluster_and_replace_lost_nodes() {
     installation.kubectl(&["create", "namespace", "regent"]);
     let mut aliases = installation.create_host_aliases();
     write_cluster_overlay(folder.path(), &aliases);
-    installation.apply(folder.path(), "kubernetes-before-1.21");
+    installation.apply(folder.path(), "kubernetes");
     // The pods wait for their secrets. The test connects to the Service's address, because the host cannot resolve its
     // name.
     let hosts = format!("regent-api,regent-api.regent,{}", installation.api_address());

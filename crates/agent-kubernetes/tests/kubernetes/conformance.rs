@@ -36,8 +36,7 @@ impl Target for Conformance<'_> {
         with_port(shell(session, SERVE_PORTS), 8080, EVENT_TIMEOUT)
     }
 
-    /// Uses a missing program and not a missing image: a kubelet 1.20 needs a minute to delete a pod after a failed
-    /// pull, and the suite waits for that twice. `failed_pull_names_the_image` covers images.
+    /// Uses a missing program, because a failed pull is retried for a while. `failed_pull_names_the_image` covers images.
     fn broken(&self, session: SessionName) -> StartSpec {
         StartSpec {
             command: "no-such-program".to_owned(),

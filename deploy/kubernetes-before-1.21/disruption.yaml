@@ -1,3 +1,0 @@
-- op: replace
-  path: /apiVersion
-  value: policy/v1beta1
