@@ -38,11 +38,15 @@ rules:
   - apiGroups: [""]
     resources: [services, persistentvolumeclaims]
     verbs: [get, list, create, patch, delete]
+  # Network policies keep the sessions of different users apart. The agent starts no session without them.
+  - apiGroups: [networking.k8s.io]
+    resources: [networkpolicies]
+    verbs: [get, list, create, patch, delete]
   # Status of the sessions' pods. `delete` shortens the grace period of a pod that is being deleted.
   - apiGroups: [""]
     resources: [pods]
     verbs: [list, watch, delete]
-  # Forwards ports of sessions that the agent cannot reach directly. Kubernetes 1.35 and later also require `create`.
+  # Connections to ports of sessions. Kubernetes 1.35 and later also require `create`.
   - apiGroups: [""]
     resources: [pods/portforward]
     verbs: [get, create]
@@ -72,6 +76,38 @@ subjects:
   - kind: ServiceAccount
     name: regent-agent
     namespace: regent
+---
+# Denies all connections to the agent's pods, also those from sessions.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: regent-agent
+  namespace: regent
+spec:
+  podSelector:
+    matchLabels:
+      app.kubernetes.io/name: regent-agent
+  policyTypes: [Ingress]
+---
+# Allows the agent to connect to sessions with a runtime class. Kubernetes cannot forward ports into gVisor or Kata.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: allow-agent
+  namespace: regent-sessions
+spec:
+  podSelector:
+    matchLabels:
+      regent.dev/direct: "true"
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - namespaceSelector:
+            matchLabels:
+              kubernetes.io/metadata.name: regent
+          podSelector:
+            matchLabels:
+              app.kubernetes.io/name: regent-agent
 ---
 apiVersion: apps/v1
 kind: Deployment

@@ -7,20 +7,23 @@ use futures::io::AsyncBufRead;
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolumeClaim, Pod, Service};
+use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::api::{
-    Api, ApiResource, AttachParams, AttachedProcess, DeleteParams, DynamicObject, ListParams, LogParams,
-    Patch, PatchParams, PostParams,
+    Api, ApiResource, AttachParams, DeleteParams, DynamicObject, ListParams, LogParams, Patch, PatchParams,
+    PostParams,
 };
+use kube::client::{ClientBuilder, Connection};
 use kube::config::{Config, KubeConfigOptions, Kubeconfig};
-use kube::core::Status;
+use kube::core::{Request, Status};
 use kube::{Client, Resource};
 use regent_runtime::RuntimeError;
 use serde::Deserialize as _;
 use serde_json::Value;
-use tokio::io::DuplexStream;
+use tower::util::MapRequestLayer;
 
 use crate::names::MANAGER;
 use crate::options::KubernetesOptions;
+use crate::websocket;
 
 /// Timeout of a request. A healthy server responds within a second.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
@@ -140,9 +143,11 @@ impl NamespaceClient {
             .clone()
             .unwrap_or_else(|| config.default_namespace.clone());
         let client = |config| {
-            Client::try_from(config).map_err(|error| {
+            let builder = ClientBuilder::try_from(config).map_err(|error| {
                 config_error("cannot create a client from the Kubernetes configuration", error)
-            })
+            })?;
+            let layer = MapRequestLayer::new(websocket::offer_version_4);
+            Ok::<_, RuntimeError>(builder.with_layer(&layer).build())
         };
         Ok(Self {
             client: client(config)?,
@@ -151,17 +156,9 @@ impl NamespaceClient {
         })
     }
 
-    /// Connects to a port of a pod through the API server. The second value completes when the connection is closed, with
-    /// the server's error if there was one.
-    pub(crate) async fn forward_port(
-        &self,
-        pod: &str,
-        port: u16,
-    ) -> Result<(DuplexStream, impl Future<Output = Option<String>> + use<>), ApiError> {
-        let pods = self.pod_streams();
-        let mut forwarder = send(pods.portforward(pod, &[port])).await?;
-        let forwarded = forwarder.take_stream(port).zip(forwarder.take_error(port));
-        Ok(forwarded.expect("the forwarder was created for this port"))
+    /// Connects to a port of a pod through the API server.
+    pub(crate) async fn forward_port(&self, pod: &str, port: u16) -> Result<Connection, ApiError> {
+        self.upgrade(self.pod_request().portforward(pod, &[port])).await
     }
 
     /// Opens the log of a pod.
@@ -180,8 +177,20 @@ impl NamespaceClient {
         pod: &str,
         command: Vec<String>,
         params: &AttachParams,
-    ) -> Result<AttachedProcess, ApiError> {
-        send(async { self.pod_streams().exec(pod, command, params).await }).await
+    ) -> Result<Connection, ApiError> {
+        self.upgrade(self.pod_request().exec(pod, command, params)).await
+    }
+
+    async fn upgrade(
+        &self,
+        request: Result<http::Request<Vec<u8>>, kube::core::request::Error>,
+    ) -> Result<Connection, ApiError> {
+        let request = request.map_err(|error| ApiError::Failed(kube::Error::BuildRequest(error)))?;
+        send(self.streams.connect(request)).await
+    }
+
+    fn pod_request(&self) -> Request {
+        Request::new(self.pod_streams().resource_url())
     }
 
     fn pod_streams(&self) -> Api<Pod> {
@@ -218,6 +227,10 @@ impl NamespaceClient {
 
     pub(crate) fn claims(&self) -> ResourceClient {
         self.resource::<PersistentVolumeClaim>()
+    }
+
+    pub(crate) fn policies(&self) -> ResourceClient {
+        self.resource::<NetworkPolicy>()
     }
 
     pub(crate) fn pods(&self) -> ResourceClient {

@@ -9,7 +9,6 @@ use futures::stream::{self, StreamExt, TryStreamExt};
 use kube::ResourceExt;
 use kube::api::DynamicObject;
 use parking_lot::Mutex;
-use regent_runtime::direct::DirectConnector;
 use regent_runtime::{Generation, Observed, RuntimeError, RuntimeEvent, SessionRef};
 use regent_types::{SessionName, Token};
 use serde_json::json;
@@ -39,8 +38,6 @@ const PARALLEL_ADOPTIONS: usize = 8;
 pub(crate) struct Backend {
     pub(crate) options: KubernetesOptions,
     pub(crate) client: NamespaceClient,
-    /// Opens connections to the addresses of pods.
-    pub(crate) direct: DirectConnector,
     pub(crate) port_forwarder: PortForwarder,
     fence: ConfigMapFence,
     /// Selects the objects of this agent and cluster. Set when the agent joins a cluster.
@@ -59,7 +56,6 @@ impl Backend {
         Self {
             options,
             client,
-            direct: DirectConnector::default(),
             port_forwarder: PortForwarder::default(),
             fence,
             scope: OnceLock::new(),
@@ -150,7 +146,7 @@ impl Backend {
         let workload = workload.ok_or_else(|| RuntimeError::NotFound {
             session: session.session.clone(),
         })?;
-        workload.check_generation(&session.session, session.generation)?;
+        RuntimeError::check_generation(&session.session, workload.record.generation, session.generation)?;
         Ok(workload.to_observed(&self.client.namespace))
     }
 
@@ -186,6 +182,7 @@ impl Backend {
             adopt(self.client.deployments(), &selector, token),
             adopt(self.client.services(), &selector, token),
             adopt(self.client.claims(), &selector, token),
+            adopt(self.client.policies(), &selector, token),
         )?;
         Ok(())
     }

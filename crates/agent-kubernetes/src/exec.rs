@@ -1,28 +1,41 @@
 //! Starts programs in sessions for users.
+//!
+//! Invariant: a program has an exit code only after all of its output was received. The engine sends the status last, so a
+//! connection that ends without one is an error.
 
+use bytes::Bytes;
 use futures::SinkExt as _;
-use futures::future::{BoxFuture, FutureExt as _, Shared};
+use futures::channel::{mpsc, oneshot};
+use futures::future::{self, BoxFuture, FutureExt as _, Shared};
 use futures::stream::{self, StreamExt as _};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Status;
-use kube::api::{AttachParams, AttachedProcess, TerminalSize as KubernetesSize};
+use kube::api::AttachParams;
 use regent_runtime::exec::{
     CANNOT_EXECUTE, NOT_FOUND, ProgramControl, ProgramExit, ProgramOutput, StartedProgram, in_shell, kill,
-    output_of, take_pid,
+    take_pid,
 };
 use regent_runtime::{Generation, RuntimeError};
 use regent_types::SessionName;
 use regent_types::exec::{Channel, TerminalSize};
 use regent_types::stream::ExecRequest;
+use serde_json::json;
 use tokio::io::DuplexStream;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::api::NamespaceClient;
 use crate::backend::Backend;
 use crate::input;
 use crate::names::CONTAINER;
 use crate::ports::running_pod;
+use crate::websocket::{self, Incoming};
 
-/// Size of the buffers between the API server and the stream.
-const BUFFER_BYTES: usize = 64 << 10;
+// Channels of the protocol.
+const STDOUT: u8 = 1;
+const STDERR: u8 = 2;
+const STATUS: u8 = 3;
+const RESIZE: u8 = 4;
+/// Messages of output or terminal sizes that wait for their receiver.
+const QUEUED_MESSAGES: usize = 2;
 /// Reason in the status of a program that exited with an error.
 const NON_ZERO_EXIT: &str = "NonZeroExitCode";
 
@@ -60,44 +73,39 @@ impl Backend {
         if shell.is_none() {
             shell = start_shell(client, pod, request, in_shell(&request.command)).await?;
         }
-        let (
-            pid,
-            Connection {
-                mut process,
-                output,
-                status,
-            },
-        ) = match shell {
+        let (pid, connection) = match shell {
             Some((pid, connection)) => (Some(pid), connection),
             // Without a shell, the program runs, but it receives no signals.
             None => (None, start(client, pod, request, request.command.clone()).await?),
         };
-        let exit = status.map(exit_code).boxed().shared();
+        let exit = connection.status.map(exit_code).boxed().shared();
         let (stdin, exit) = match writer.zip(pid) {
             Some(((_, writer), pid)) => {
                 let (stdin, exit) = input_through(writer, pid, exit);
                 (Some(Box::new(stdin) as _), exit)
             }
-            None => (process.stdin().map(|stdin| Box::new(stdin) as _), exit),
+            None => (request.stdin.then(|| Box::new(connection.stdin) as _), exit),
         };
         Ok(StartedProgram {
             stdin,
-            output,
+            output: connection.output,
             exit,
             control: Box::new(Control {
                 client: client.clone(),
                 pod: pod.clone(),
                 pid,
-                size: process.terminal_size().map(tokio::sync::Mutex::new),
-                _process: process,
+                sizes: request.tty.then_some(connection.sizes),
+                _task: connection.task,
             }),
         })
     }
 }
 
-/// Connection to a process in a pod. Dropping `process` closes it.
+/// Connection to a process in a pod. Dropping `task` closes it.
 struct Connection {
-    process: AttachedProcess,
+    task: AbortOnDropHandle<()>,
+    stdin: DuplexStream,
+    sizes: mpsc::Sender<TerminalSize>,
     output: ProgramOutput,
     /// Status at the end of the process, or `None` if the connection is lost.
     status: Shared<BoxFuture<'static, Option<Status>>>,
@@ -106,11 +114,10 @@ struct Connection {
 /// Returns the input of a program that reads from a writer, and its exit. The exit is an error if the writer fails first.
 fn input_through(writer: Connection, program: u32, exit: ProgramExit) -> (DuplexStream, ProgramExit) {
     let Connection {
-        mut process, status, ..
+        task, stdin, status, ..
     } = writer;
-    let stdin = process.stdin().expect("the writer has an input");
     let exit = async move {
-        let _open = process;
+        let _open = task;
         tokio::select! {
             biased;
             Ok(1..) | Err(_) = status.map(exit_code) => Err("the input of the program was lost".to_owned()),
@@ -129,12 +136,7 @@ async fn start_shell(
     command: Vec<String>,
 ) -> Result<Option<(u32, Connection)>, RuntimeError> {
     let connection = start(client, pod, request, command).await?;
-    // kube does not end the output after a reset.
-    let taken = tokio::select! {
-        taken = take_pid(connection.output) => taken?,
-        None = connection.status.clone() => None,
-    };
-    if let Some((pid, output)) = taken {
+    if let Some((pid, output)) = take_pid(connection.output).await? {
         return Ok(Some((pid, Connection { output, ..connection })));
     }
     // Only a status proves that the program is not running.
@@ -159,24 +161,56 @@ async fn start(
         // A terminal has one output.
         stderr: !request.tty,
         tty: request.tty,
-        max_stdin_buf_size: Some(BUFFER_BYTES),
-        max_stdout_buf_size: Some(BUFFER_BYTES),
-        max_stderr_buf_size: Some(BUFFER_BYTES),
+        ..AttachParams::default()
     };
-    let mut process = client
+    let connection = client
         .exec(pod, command, &params)
         .await
         .map_err(|error| error.with_context(format!("cannot start a program in pod {pod}")))?;
-    let output = stream::select(
-        output_of(process.stdout(), Channel::Stdout),
-        output_of(process.stderr(), Channel::Stderr),
-    );
-    let status = process.take_status().expect("taken only here");
+    let (stdin, input) = websocket::input();
+    let (sizes, resizes) = mpsc::channel(QUEUED_MESSAGES);
+    // Only closing the connection ends the input. A terminal stays open.
+    let outgoing = if request.stdin && !request.tty {
+        input
+    } else {
+        let messages = stream::select(input, resizes.map(resize_message));
+        messages.chain(stream::pending()).boxed()
+    };
+    let (send, incoming) = websocket::split(connection, outgoing);
+    let (pieces, output) = mpsc::channel(QUEUED_MESSAGES);
+    let (report, status) = oneshot::channel();
+    let task = tokio::spawn(async move {
+        tokio::select! {
+            () = send.then(|()| future::pending()) => {}
+            status = receive(incoming, pieces) => drop(report.send(status)),
+        }
+    });
     Ok(Connection {
-        process,
-        output: output.boxed(),
-        status: status.boxed().shared(),
+        task: AbortOnDropHandle::new(task),
+        stdin,
+        sizes,
+        output: output.map(Ok).boxed(),
+        status: status.map(Result::unwrap_or_default).boxed().shared(),
     })
+}
+
+fn resize_message(size: TerminalSize) -> Vec<u8> {
+    let size = json!({ "Width": size.width, "Height": size.height });
+    [&[RESIZE], size.to_string().as_bytes()].concat()
+}
+
+/// Passes the output of a process on. Returns its status, or `None` if the connection ends before it.
+async fn receive(mut incoming: Incoming, mut output: mpsc::Sender<(Channel, Bytes)>) -> Option<Status> {
+    loop {
+        let (channel, content) = match incoming.next().await?.ok()? {
+            (STDOUT, content) => (Channel::Stdout, content),
+            (STDERR, content) => (Channel::Stderr, content),
+            (STATUS, content) => return serde_json::from_slice(&content).ok(),
+            _ => continue,
+        };
+        // Fails if the caller wants only the status.
+        let _ = output.send((channel, content)).await;
+    }
 }
 
 /// Returns the exit code in the status that the API server sends at the end of a program.
@@ -209,21 +243,17 @@ struct Control {
     pod: String,
     /// Process id inside the container.
     pid: Option<u32>,
-    size: Option<tokio::sync::Mutex<futures::channel::mpsc::Sender<KubernetesSize>>>,
+    sizes: Option<mpsc::Sender<TerminalSize>>,
     /// Keeps the connection open.
-    _process: AttachedProcess,
+    _task: AbortOnDropHandle<()>,
 }
 
 impl ProgramControl for Control {
     fn resize(&self, size: TerminalSize) -> BoxFuture<'_, ()> {
         async move {
-            if let Some(sizes) = &self.size {
-                let size = KubernetesSize {
-                    width: size.width,
-                    height: size.height,
-                };
+            if let Some(mut sizes) = self.sizes.clone() {
                 // Fails only after the end of the program.
-                let _ = sizes.lock().await.send(size).await;
+                let _ = sizes.send(size).await;
             }
         }
         .boxed()
@@ -232,15 +262,16 @@ impl ProgramControl for Control {
     fn signal(&self, signal: &'static str) -> BoxFuture<'_, ()> {
         async move {
             let Some(pid) = self.pid else { return };
-            let params = AttachParams {
-                container: Some(CONTAINER.to_owned()),
-                ..AttachParams::default()
+            let request = ExecRequest {
+                command: Vec::new(),
+                tty: false,
+                stdin: false,
+                detach: false,
             };
-            match self.client.exec(&self.pod, kill(pid, signal), &params).await {
-                Ok(mut process) => {
-                    if let Some(status) = process.take_status() {
-                        status.await;
-                    }
+            match start(&self.client, &self.pod, &request, kill(pid, signal)).await {
+                Ok(connection) => {
+                    drop(connection.output);
+                    connection.status.await;
                 }
                 Err(error) => tracing::debug!(%error, "failed to send a signal to a program"),
             }
@@ -251,9 +282,23 @@ impl ProgramControl for Control {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
+
+    #[tokio::test]
+    async fn connection_that_ends_without_a_status_is_an_error() {
+        let message = |channel, text: &'static str| Ok((channel, Bytes::from(text)));
+        let success = || message(STATUS, r#"{ "status": "Success" }"#);
+        let reset = Err(std::io::ErrorKind::ConnectionReset.into());
+        for (messages, expected) in [
+            (vec![message(STDOUT, "all"), success()], Some(0)),
+            (vec![message(STDOUT, "part")], None),
+            (vec![message(STDOUT, "part"), reset, success()], None),
+        ] {
+            let (pieces, _output) = mpsc::channel(QUEUED_MESSAGES);
+            let status = receive(stream::iter(messages).boxed(), pieces).await;
+            assert_eq!(exit_code(status).ok(), expected);
+        }
+    }
 
     #[test]
     fn exit_code_is_read_from_the_status() {

@@ -3,7 +3,7 @@
 //! They differ from TCP in two ways:
 //!
 //! - The server reports a closed port some time after it has accepted the connection, and never reports an open one.
-//!   [`PortForwarder`] therefore waits for an error, but only until the program has answered once.
+//!   [`PortForwarder`] therefore waits for an error, unless the port is known to be open.
 //! - One direction cannot end before the other. [`ForwardedStream`] gives the program some time to answer before it closes
 //!   the connection.
 
@@ -14,12 +14,19 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
-use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
+use regent_stream::BoxedDuplex;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep_until};
+use tokio_util::io::StreamReader;
 
 use crate::api::{ApiError, NamespaceClient};
+use crate::websocket::{self, Incoming};
 
+/// Channel of the data from the port. The only other channel carries errors.
+const DATA: u8 = 0;
 /// Time within which the server reports a closed port, also on a busy node.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time without data after which a connection is closed once the client has sent everything.
@@ -38,23 +45,42 @@ pub(crate) struct PortForwarder {
 struct KnownPorts(Mutex<BTreeSet<(String, u16)>>);
 
 impl PortForwarder {
-    /// Connects to a port of a pod.
+    /// Connects to a port of a pod. With `is_open`, does not wait for a refusal.
     pub(crate) async fn connect(
         &self,
         client: &NamespaceClient,
         pod: &str,
         port: u16,
+        is_open: bool,
     ) -> Result<ForwardedStream, ApiError> {
-        let (stream, error) = client.forward_port(pod, port).await?;
+        let (input, outgoing) = websocket::input();
+        let (send, incoming) = websocket::split(client.forward_port(pod, port).await?, outgoing);
+        // Ends when `input` is dropped.
+        tokio::spawn(send);
+        let mut output = data(incoming).peekable();
         let port = (pod.to_owned(), port);
-        if !self.known.0.lock().contains(&port)
-            && let Ok(error) = tokio::time::timeout(REFUSAL_TIMEOUT, error).await
+        if !is_open
+            && !self.known.0.lock().contains(&port)
+            && let Ok(Some(Err(error))) =
+                tokio::time::timeout(REFUSAL_TIMEOUT, Pin::new(&mut output).peek()).await
         {
-            let error = error.unwrap_or_else(|| "the API server closed the connection".to_owned());
-            return Err(ApiError::PortClosed(error));
+            return Err(ApiError::PortClosed(error.to_string()));
         }
-        Ok(ForwardedStream::new(stream, port, self.known.clone()))
+        let stream = tokio::io::join(StreamReader::new(output), input);
+        Ok(ForwardedStream::new(Box::new(stream), port, self.known.clone()))
     }
+}
+
+/// Returns the data from a port, and the server's error.
+fn data(incoming: Incoming) -> BoxStream<'static, io::Result<Bytes>> {
+    // The server first sends the number of the port on both channels.
+    let data = incoming.skip(2).and_then(|(channel, content)| {
+        std::future::ready(match channel {
+            DATA => Ok(content),
+            _ => Err(io::Error::other(String::from_utf8_lossy(&content))),
+        })
+    });
+    data.boxed()
 }
 
 impl KnownPorts {
@@ -73,7 +99,7 @@ impl KnownPorts {
 
 /// Connection to a program in a pod.
 pub(crate) struct ForwardedStream {
-    stream: DuplexStream,
+    stream: BoxedDuplex,
     /// The port, until the first data or the end of the connection shows whether it is open.
     port: Option<(String, u16)>,
     known: Arc<KnownPorts>,
@@ -84,7 +110,7 @@ pub(crate) struct ForwardedStream {
 }
 
 impl ForwardedStream {
-    fn new(stream: DuplexStream, port: (String, u16), known: Arc<KnownPorts>) -> Self {
+    fn new(stream: BoxedDuplex, port: (String, u16), known: Arc<KnownPorts>) -> Self {
         Self {
             stream,
             port: Some(port),
@@ -154,7 +180,7 @@ mod tests {
         let (stream, mut program) = duplex(100);
         let known = Arc::new(KnownPorts::default());
         let port = ("pod".to_owned(), 80);
-        let stream = ForwardedStream::new(stream, port.clone(), known.clone());
+        let stream = ForwardedStream::new(Box::new(stream), port.clone(), known.clone());
         let (mut reader, mut writer) = tokio::io::split(stream);
         let mut answer = String::new();
         let client = async {
@@ -182,7 +208,7 @@ mod tests {
         let known = Arc::new(KnownPorts::default());
         let port = ("pod".to_owned(), 80);
         known.update(port.clone(), true);
-        let mut stream = ForwardedStream::new(stream, port, known.clone());
+        let mut stream = ForwardedStream::new(Box::new(stream), port, known.clone());
         drop(program);
         assert_eq!(stream.read(&mut [0]).await.unwrap(), 0);
         assert!(known.0.lock().is_empty());

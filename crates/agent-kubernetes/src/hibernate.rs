@@ -38,6 +38,7 @@ impl Backend {
             // After an interrupted hibernation, the old pod may still be running and using the home.
             self.wait_until_pods_finished(session, HIBERNATE_GRACE_PERIOD)
                 .await?;
+            self.ensure_shared_policies().await?;
             self.enter_phase(session, &workload.record, &SessionPhase::Waking)
                 .await?;
         }
@@ -78,7 +79,7 @@ impl Backend {
         let workload = workload.ok_or_else(|| RuntimeError::NotFound {
             session: session.session.clone(),
         })?;
-        workload.check_generation(&session.session, session.generation)?;
+        RuntimeError::check_generation(&session.session, workload.record.generation, session.generation)?;
         let state = match (&workload.record.phase, workload.state()) {
             (SessionPhase::Stopping, _) => "is being stopped".to_owned(),
             (_, ObservedState::Exited(exit)) => exit.to_string(),

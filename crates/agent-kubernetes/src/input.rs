@@ -1,9 +1,9 @@
 //! Sends the input of a program over a second connection, to a shell in the pod that writes it into a pipe.
 //!
 //! The connection of the program itself is not suitable:
-//! - Before Kubernetes 1.30, the end of the input closes it, and the exit code is lost.
+//! - The end of the input closes it, and the exit code is lost. Only version 5 of the protocol can end the input alone, and
+//!   that version loses output (`websocket`).
 //! - If the program exits with unread input, the connection is reset, and the last output is lost.
-//! - kube reads no output while it waits to send input, which deadlocks programs such as `gunzip`.
 //!
 //! The shell receives a line with the process id of the program. Parts of the input follow, each after a line with its size.
 //! A part of size 0 ends the input.

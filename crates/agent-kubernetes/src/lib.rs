@@ -1,4 +1,4 @@
-//! Kubernetes runtime: runs each session as a Deployment with one pod, a Service for its ports and a
+//! Kubernetes runtime: runs each session as a Deployment with one pod, a Service for its ports, a network policy and a
 //! `PersistentVolumeClaim` for its home.
 //!
 //! | modules | job |
@@ -6,11 +6,13 @@
 //! | `runtime`, `options` | public API: [`KubernetesRuntime`] and its [`KubernetesOptions`] |
 //! | `start`, `stop`, `hibernate` | actions on sessions |
 //! | `manifests`, `pod_template`, `security` | translate a start request into Kubernetes objects; pure |
+//! | `policies` | network policies that keep users apart |
 //! | `names` | names, labels and annotations |
 //! | `record`, `pods`, `workload`, `problem` | read the state of a session from its Deployment and pods; pure |
 //! | `startup`, `transitions` | wait until a pod runs; change the phase of a session |
-//! | `ports`, `forward` | connect to ports of pods, directly or through the API server |
-//! | `logs`, `exec` | read the logs of pods; start programs in them |
+//! | `ports`, `forward` | connect to ports of pods |
+//! | `logs`, `exec`, `input` | read the logs of pods; start programs in them |
+//! | `websocket` | connections to programs and ports through the API server |
 //! | `watch`, `monitor`, `object_cache` | follow changes and report exits and problems |
 //! | `fence`, `fenced_write` | reject writes of former leaders |
 //! | `api`, `backend` | requests to the API server; state that all of these share |
@@ -29,7 +31,7 @@
 //!
 //! Such a delayed call can still do the following between reading the `ConfigMap` and its next request:
 //!
-//! - It can create one Deployment under an unused name, with its Service and claim. The new leader finds them by label
+//! - It can create one Deployment under an unused name, with its other objects. The new leader finds them by label
 //!   in its next `list`, and adopts or removes them.
 //! - It can delete a pod that has lost its Deployment, or shorten the grace period of a pod that is being deleted.
 //!
@@ -61,6 +63,7 @@ mod object_cache;
 mod options;
 mod pod_template;
 mod pods;
+mod policies;
 mod ports;
 mod problem;
 mod record;
@@ -73,6 +76,7 @@ mod stop;
 mod test_spec;
 mod transitions;
 mod watch;
+mod websocket;
 mod workload;
 
 pub use options::KubernetesOptions;

@@ -1,14 +1,16 @@
-//! Builds the Kubernetes objects of a session: Deployment, Service and `PersistentVolumeClaim` ("claim"). Pure.
-//! `pod_template` builds the pod template of the Deployment.
+//! Builds the Kubernetes objects of a session: Deployment, Service, network policy and `PersistentVolumeClaim`
+//! ("claim"). Pure. `pod_template` builds the pod template of the Deployment.
 
 use std::collections::BTreeMap;
 
 use regent_runtime::StartSpec;
+use regent_types::template::Network;
 use serde_json::{Value, json};
 
-use crate::names::{Scope, annotation, label};
+use crate::names::{Labels, Scope, annotation, label};
 use crate::options::KubernetesOptions;
 use crate::pod_template::{self, Port};
+use crate::policies;
 use crate::record::{SessionPhase, SessionRecord};
 
 #[derive(Debug)]
@@ -18,6 +20,8 @@ pub(crate) struct SessionManifests {
     pub(crate) deployment: Value,
     /// `None` if the session has no port, because a Service needs at least one.
     service: Option<Value>,
+    /// `None` if the session has no network.
+    policy: Option<Value>,
     claim: Value,
     has_persistent_home: bool,
 }
@@ -29,17 +33,24 @@ impl SessionManifests {
         let home = scope.home(&spec.home_owner(), &spec.template);
         let claim_name = if spec.persistent_home { &home } else { &name };
         let ports = pod_template::ports(spec)?;
-        let agent_labels = labels(scope);
+        let agent_labels = scope.labels();
         let mut session_labels = agent_labels.clone();
         session_labels.insert(label::SESSION, spec.session.to_string());
         session_labels.insert(label::GENERATION, spec.generation.to_string());
         let annotations = annotations(scope, spec);
 
+        let metadata = json!({ "name": name, "labels": session_labels, "annotations": annotations });
+        let policy = match spec.network {
+            Network::Outbound => {
+                let user = scope.user_labels(&spec.user, spec.user_id);
+                Some(policies::allow(&metadata, &session_labels, &user))
+            }
+            Network::None => None,
+        };
         let service = (!ports.is_empty()).then(|| {
             let ports: Vec<Value> = ports.iter().map(Port::to_service_port).collect();
             json!({
-                "apiVersion": "v1", "kind": "Service",
-                "metadata": { "name": name, "labels": session_labels, "annotations": annotations },
+                "apiVersion": "v1", "kind": "Service", "metadata": metadata,
                 "spec": { "type": "ClusterIP", "selector": session_labels, "ports": ports },
             })
         });
@@ -89,7 +100,8 @@ impl SessionManifests {
                 // pod after each change of it.
                 "template": {
                     "metadata": {
-                        "labels": session_labels, "annotations": without(annotation::TOKEN, &annotations),
+                        "labels": pod_labels(scope, spec, &session_labels),
+                        "annotations": without(annotation::TOKEN, &annotations),
                     },
                     "spec": pod,
                 },
@@ -99,6 +111,7 @@ impl SessionManifests {
             name,
             deployment,
             service,
+            policy,
             claim,
             has_persistent_home: spec.persistent_home,
         })
@@ -112,6 +125,11 @@ impl SessionManifests {
             with_owner(&self.claim, owner)
         };
         (self.claim["metadata"]["name"].as_str().unwrap_or_default(), claim)
+    }
+
+    /// Returns the manifest of the network policy, or `None` if the session accepts no connections.
+    pub(crate) fn policy(&self, owner: &SessionRecord) -> Option<Value> {
+        self.policy.as_ref().map(|policy| with_owner(policy, owner))
     }
 
     /// Returns the manifest of the Service, or `None` if the session has no port.
@@ -131,12 +149,17 @@ fn with_owner(object: &Value, owner: &SessionRecord) -> Value {
     object
 }
 
-fn labels(scope: &Scope) -> BTreeMap<&'static str, String> {
-    BTreeMap::from([
-        (label::MANAGED_BY, "regent".to_owned()),
-        (label::AGENT, scope.agent_label()),
-        (label::CLUSTER, scope.cluster_label()),
-    ])
+/// Adds the labels by which network policies select a pod.
+fn pod_labels(scope: &Scope, spec: &StartSpec, session_labels: &Labels) -> Labels {
+    let mut labels = session_labels.clone();
+    labels.extend(scope.user_labels(&spec.user, spec.user_id));
+    if spec.network == Network::None {
+        labels.insert(label::NETWORK, label::NO_NETWORK.to_owned());
+    }
+    if spec.container.security.runtime.is_some() {
+        labels.insert(label::DIRECT, "true".to_owned());
+    }
+    labels
 }
 
 /// Returns annotations with the fencing token and the original names. Labels hold only a converted form of some names.
@@ -163,6 +186,7 @@ mod tests {
 
     use k8s_openapi::api::apps::v1::Deployment;
     use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Service};
+    use k8s_openapi::api::networking::v1::NetworkPolicy;
     use regent_runtime::PortSpec;
     use regent_types::template::{ManifestPort, ManifestToleration};
     use regent_types::{AgentId, ClusterId, Token};
@@ -242,6 +266,7 @@ mod tests {
         let owner = record(&spec);
         check::<Deployment>(&manifests.deployment);
         check::<Service>(&manifests.service(&owner).unwrap());
+        check::<NetworkPolicy>(&manifests.policy(&owner).unwrap());
         check::<PersistentVolumeClaim>(&manifests.claim(&owner).1);
     }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use regent_runtime::names::{MAX_LABEL, dns_label};
-use regent_types::{AgentId, ClusterId, SessionName, TemplateName, Token};
+use regent_types::{AgentId, ClusterId, SessionName, TemplateName, Token, UserId, UserName};
 use sha2::{Digest, Sha256};
 
 /// Field manager of all writes.
@@ -17,6 +17,9 @@ pub(crate) const MANAGER: &str = "regent-agent";
 pub(crate) const CONTAINER: &str = "session";
 /// Name of the home volume in a session's pod.
 pub(crate) const HOME_VOLUME: &str = "home";
+
+/// Labels of an object, or those that a selector matches.
+pub(crate) type Labels = BTreeMap<&'static str, String>;
 
 /// Labels, used to select objects.
 pub(crate) mod label {
@@ -27,6 +30,13 @@ pub(crate) mod label {
     pub(crate) const GENERATION: &str = "regent.dev/generation";
     /// Name of the persistent home's claim, on the Deployments that use it.
     pub(crate) const HOME: &str = "regent.dev/home";
+    /// Hash of the owner of a session, on its pods.
+    pub(crate) const USER: &str = "regent.dev/user";
+    /// [`NO_NETWORK`] on the pods of sessions that must not open connections.
+    pub(crate) const NETWORK: &str = "regent.dev/network";
+    pub(crate) const NO_NETWORK: &str = "none";
+    /// Marks pods with a runtime class, to which the agent connects directly.
+    pub(crate) const DIRECT: &str = "regent.dev/direct";
 }
 
 /// Annotations, which hold original names and the state of a session.
@@ -58,6 +68,8 @@ const OWNER_HASH_LENGTH: usize = 8;
 /// Length of the hash in names of persistent homes, in hexadecimal digits. Longer, because a collision would give one
 /// user the home of another.
 const HOME_HASH_LENGTH: usize = 16;
+/// Length of the hash in the label of a user, in hexadecimal digits. A collision would connect the sessions of two users.
+const USER_HASH_LENGTH: usize = 32;
 
 /// Names and selects the objects of one agent in one cluster.
 #[derive(Debug, Clone)]
@@ -73,6 +85,25 @@ impl Scope {
 
     pub(crate) fn cluster_label(&self) -> String {
         dns_label(self.cluster.as_str(), MAX_LABEL)
+    }
+
+    /// Returns the labels of all objects of the agent.
+    pub(crate) fn labels(&self) -> Labels {
+        Labels::from([
+            (label::MANAGED_BY, "regent".to_owned()),
+            (label::AGENT, self.agent_label()),
+            (label::CLUSTER, self.cluster_label()),
+        ])
+    }
+
+    /// Returns the labels of all pods of a user.
+    pub(crate) fn user_labels(&self, user: &UserName, id: UserId) -> Labels {
+        let mut labels = self.labels();
+        labels.insert(
+            label::USER,
+            hash(&[user.as_str(), &id.to_string()], USER_HASH_LENGTH),
+        );
+        labels
     }
 
     /// Returns a label selector for all objects of the agent.
@@ -91,12 +122,17 @@ impl Scope {
         format!("{},{}={session}", self.selector(), label::SESSION)
     }
 
-    /// Returns the name of a session's Deployment, Service and claim.
+    /// Returns the name of a session's Deployment, Service, network policy and claim.
     pub(crate) fn object(&self, session: &SessionName) -> String {
-        let owner = hash(&[self.cluster.as_str(), self.agent.as_str()], OWNER_HASH_LENGTH);
         // The prefix is required: the name of a Service must start with a letter, but that of a session can start with
         // a digit.
-        dns_label(&format!("regent-{session}-{owner}"), MAX_LABEL)
+        dns_label(&self.shared_object(&format!("regent-{session}")), MAX_LABEL)
+    }
+
+    /// Returns the name of an object that all sessions share. Only names of sessions start with `regent-`.
+    pub(crate) fn shared_object(&self, purpose: &str) -> String {
+        let owner = hash(&[self.cluster.as_str(), self.agent.as_str()], OWNER_HASH_LENGTH);
+        format!("{purpose}-{owner}")
     }
 
     /// Returns the name of a persistent home's claim. The hash distinguishes names that are equal after joining, such

@@ -31,6 +31,8 @@ pub struct KubernetesOptions {
     pub run_as_user: Option<u32>,
     /// Capabilities that templates may request, such as `NET_BIND_SERVICE`.
     pub allowed_capabilities: Vec<String>,
+    /// Runtime classes that templates may request, such as `gvisor`.
+    pub allowed_runtimes: Vec<String>,
     /// Timeout for a container to run after a start or wake.
     pub start_timeout: Duration,
     /// `Always`, `IfNotPresent` or `Never` [default: Kubernetes decides by the tag of the image].
@@ -52,6 +54,7 @@ impl KubernetesOptions {
             restricted: true,
             run_as_user: None,
             allowed_capabilities: Vec::new(),
+            allowed_runtimes: Vec::new(),
             // Shorter than the control plane's start timeout of three minutes, so that the user sees the reason that
             // Kubernetes reports and not a timeout.
             start_timeout: Duration::from_secs(150),

@@ -118,7 +118,7 @@ pub(crate) fn pod(
         .iter()
         .map(|name| json!({ "name": name }))
         .collect();
-    Ok(json!({
+    let mut pod = json!({
         "containers": [container],
         "volumes": volumes,
         "securityContext": contexts.pod,
@@ -129,7 +129,11 @@ pub(crate) fn pod(
         "nodeSelector": spec.container.node_selector,
         "tolerations": tolerations(spec),
         "imagePullSecrets": secrets,
-    }))
+    });
+    if let Some(class) = security::runtime_class(options, &spec.container.security)? {
+        pod["runtimeClassName"] = class.into();
+    }
+    Ok(pod)
 }
 
 /// Returns equal requests and limits, so that a session's resources do not depend on the load of its node.
@@ -306,6 +310,23 @@ mod tests {
         pod_of(&spec).unwrap_err();
         spec.container.mounts[1] = mount("relative", "cache");
         pod_of(&spec).unwrap_err();
+    }
+
+    #[test]
+    fn runtime_class_needs_permission_of_the_agent() {
+        let mut spec = spec();
+        let allowing = KubernetesOptions {
+            allowed_runtimes: vec!["gvisor".to_owned()],
+            ..options()
+        };
+        let class =
+            |spec: &StartSpec| pod(&allowing, spec, &[], "claim").map(|pod| pod["runtimeClassName"].clone());
+        assert_eq!(class(&spec), Ok(Value::Null));
+        spec.container.security.runtime = Some("gvisor".to_owned());
+        assert_eq!(class(&spec), Ok(json!("gvisor")));
+        assert!(pod_of(&spec).unwrap_err().contains("kubernetes-allow-runtime"));
+        spec.container.security.runtime = Some("kata".to_owned());
+        class(&spec).unwrap_err();
     }
 
     #[test]

@@ -86,6 +86,8 @@ pub(crate) struct PodStatus {
     /// or the pod has failed. Kubernetes does not delete evicted pods.
     pub(crate) is_finished: bool,
     pub(crate) container: ContainerStatus,
+    /// Whether the agent connects to the address of the pod, and not through the API server.
+    pub(crate) is_direct: bool,
     pub(crate) ip: Option<String>,
     pub(crate) node: Option<String>,
 }
@@ -114,6 +116,7 @@ impl PodStatus {
             is_finished: is_terminated && !containers.iter().any(in_state("running"))
                 || is_being_deleted && has_exited,
             container: container_status(status, containers),
+            is_direct: pod.labels().contains_key(label::DIRECT),
             ip: text(&status["podIP"]),
             node: text(&pod.data["spec"]["nodeName"]),
         }

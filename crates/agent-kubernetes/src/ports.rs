@@ -1,18 +1,22 @@
 //! Connects to ports of sessions.
 //!
-//! An agent in the cluster connects to the pod's address. Where that fails, because the agent is outside, a network policy
-//! forbids it or the program listens on the loopback address of its pod, the API server forwards the port (`forward`).
+//! The API server forwards the port (`forward`), so network policies need no exception for the agent. Forwarding cannot
+//! enter the network stack of gVisor or Kata, so the agent connects to the address of a pod that has a runtime class.
 
-use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
-use regent_runtime::{Generation, ObservedState, RuntimeError};
+use regent_runtime::{Generation, RuntimeError};
 use regent_stream::BoxedDuplex;
 use regent_types::SessionName;
 use regent_types::stream::PortTarget;
+use tokio::net::TcpStream;
 
 use crate::backend::Backend;
-use crate::pods::PodStatus;
+use crate::pods::{ContainerStatus, PodStatus};
 use crate::workload::Workload;
+
+/// Timeout of a connection to the address of a pod. Allows for two lost packets.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Backend {
     /// Connects to a port of a running session.
@@ -33,13 +37,15 @@ impl Backend {
         let port = port
             .or(workload.record.port)
             .ok_or_else(|| unreachable("its template names no port".to_owned()))?;
-        let ip = pod.ip.as_deref().and_then(|ip| ip.parse::<IpAddr>().ok());
-        if let Some(ip) = ip
-            && let Ok(stream) = self.direct.connect(SocketAddr::new(ip, port)).await
-        {
-            return Ok(Box::new(stream));
+        if pod.is_direct {
+            return connect_directly(pod, port).await.map_err(unreachable);
         }
-        let forwarded = self.port_forwarder.connect(&self.client, &pod.name, port).await;
+        // The readiness probe connects to the session's port.
+        let is_open = Some(port) == workload.record.port && pod.container == ContainerStatus::Ready;
+        let forwarded = self
+            .port_forwarder
+            .connect(&self.client, &pod.name, port, is_open)
+            .await;
         match forwarded {
             Ok(stream) => Ok(Box::new(stream)),
             Err(error) => Err(unreachable(error.to_string())),
@@ -56,9 +62,20 @@ impl Backend {
         let workload = workload.ok_or_else(|| RuntimeError::NotFound {
             session: session.clone(),
         })?;
-        workload.check_generation(session, generation)?;
+        RuntimeError::check_generation(session, workload.record.generation, generation)?;
         Ok(workload)
     }
+}
+
+async fn connect_directly(pod: &PodStatus, port: u16) -> Result<BoxedDuplex, String> {
+    let ip = pod.ip.as_deref().ok_or("its pod has no address yet")?;
+    let connected = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect((ip, port))).await;
+    let connected = connected.map_err(|_| {
+        "its pod does not respond; run the agent in the cluster, with the policies of deploy/kubernetes/agent.yaml"
+    })?;
+    let stream = connected.map_err(|error| error.to_string())?;
+    let _ = stream.set_nodelay(true);
+    Ok(Box::new(stream))
 }
 
 /// Returns the pod of a running session. `action` completes the error for other states.
@@ -67,17 +84,10 @@ pub(crate) fn running_pod<'a>(
     session: &SessionName,
     action: &'static str,
 ) -> Result<&'a PodStatus, RuntimeError> {
-    let state = match workload.state() {
-        ObservedState::Running => "does not run yet",
-        ObservedState::Hibernated => "is hibernated",
-        ObservedState::Exited(_) => "has exited",
-    };
-    workload
-        .current_pod()
-        .filter(|_| workload.state() == ObservedState::Running)
-        .ok_or_else(|| RuntimeError::WrongState {
-            session: session.clone(),
-            action,
-            state: state.to_owned(),
-        })
+    workload.state().require_running(session, action)?;
+    workload.current_pod().ok_or_else(|| RuntimeError::WrongState {
+        session: session.clone(),
+        action,
+        state: "does not run yet".to_owned(),
+    })
 }

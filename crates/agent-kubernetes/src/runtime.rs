@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use futures::stream::{self, BoxStream, StreamExt};
+use futures::stream::BoxStream;
 use regent_runtime::exec::{LogStream, StartedProgram};
 use regent_runtime::{
     Generation, Observed, Runtime, RuntimeError, RuntimeEvent, RuntimeKind, SessionRef, StartSpec, Stop,
@@ -13,7 +13,6 @@ use regent_stream::BoxedDuplex;
 use regent_types::agent::Isolation;
 use regent_types::stream::{ExecRequest, LogRequest, PortTarget};
 use regent_types::{ClusterId, SessionName, Token};
-use tokio::sync::broadcast;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::api::NamespaceClient;
@@ -142,13 +141,6 @@ impl Runtime for KubernetesRuntime {
     }
 
     fn watch(&self) -> BoxStream<'static, RuntimeEvent> {
-        stream::unfold(self.backend.events.subscribe(), |mut events| async move {
-            match events.recv().await {
-                Ok(event) => Some((event, events)),
-                Err(broadcast::error::RecvError::Lagged(_)) => Some((RuntimeEvent::Lagged, events)),
-                Err(broadcast::error::RecvError::Closed) => None,
-            }
-        })
-        .boxed()
+        regent_runtime::subscribe(&self.backend.events)
     }
 }

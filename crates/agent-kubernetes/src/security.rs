@@ -52,6 +52,19 @@ pub(crate) fn contexts(
     Ok(Contexts { pod, container })
 }
 
+/// Returns the runtime class that the template requests, or an error if it is not allowed.
+pub(crate) fn runtime_class<'a>(
+    options: &KubernetesOptions,
+    requested: &'a ManifestSecurity,
+) -> Result<Option<&'a str>, String> {
+    match &requested.runtime {
+        Some(name) if !options.allowed_runtimes.contains(name) => Err(format!(
+            "the template requests runtime {name:?}, which this agent does not allow (kubernetes-allow-runtime)"
+        )),
+        allowed => Ok(allowed.as_deref()),
+    }
+}
+
 /// Returns the normalized name of a capability if it is allowed.
 fn capability(options: &KubernetesOptions, requested: &str) -> Result<String, String> {
     let normalize = |name: &str| {

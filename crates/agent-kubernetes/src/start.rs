@@ -60,7 +60,7 @@ impl Backend {
             SessionPhase::Starting => {}
             SessionPhase::Waking => return self.finish_wake(session, record, deadline).await,
             SessionPhase::Started => {
-                // Another client may have deleted the Service or claim.
+                // Another client may have deleted objects of the session.
                 self.ensure_other_objects(manifests, record, session).await?;
                 return Ok(workload.to_observed(&self.client.namespace));
             }
@@ -95,8 +95,8 @@ impl Backend {
         for _ in 0..MAX_ATTEMPTS {
             match self.workload(&session.session).await? {
                 Some(workload) if workload.record.generation > session.generation => {
-                    return workload
-                        .check_generation(&session.session, session.generation)
+                    let have = workload.record.generation;
+                    return RuntimeError::check_generation(&session.session, have, session.generation)
                         .map(|()| workload);
                 }
                 Some(workload)
@@ -135,6 +135,7 @@ impl Backend {
         manifests: &SessionManifests,
         session: &SessionRef,
     ) -> Result<Option<SessionRecord>, RuntimeError> {
+        self.ensure_shared_policies().await?;
         let deployments = self.client.deployments();
         match deployments.create(&manifests.deployment).await {
             Ok(created) => {
@@ -159,7 +160,7 @@ impl Backend {
         }
     }
 
-    /// Creates the claim and the Service if they are missing, and writes the caller's token to all objects.
+    /// Creates the network policy, the claim and the Service if they are missing, and writes the caller's token to all objects.
     async fn ensure_other_objects(
         &self,
         manifests: &SessionManifests,
@@ -171,6 +172,10 @@ impl Backend {
         deployments
             .change(&record.name, session.token, &mut decide)
             .await?;
+        if let Some(policy) = manifests.policy(record) {
+            self.ensure_object(&self.client.policies(), &record.name, &policy, session)
+                .await?;
+        }
         let (name, claim) = manifests.claim(record);
         self.ensure_object(&self.client.claims(), name, &claim, session)
             .await?;

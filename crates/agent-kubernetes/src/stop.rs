@@ -141,11 +141,12 @@ impl Backend {
         let selector = scope.session_selector(&session.session);
         let deadline = deletion_deadline(grace);
         let mut changes = self.change_waiter(&session.session);
-        let (deployments, services, claims) = (
-            self.client.deployments(),
+        let deployments = self.client.deployments();
+        let owned = [
             self.client.services(),
             self.client.claims(),
-        );
+            self.client.policies(),
+        ];
         loop {
             // Read the owner first. If it does not exist, the objects read afterwards have no owner.
             let owner = deployments.get(&scope.object(&session.session)).await?;
@@ -165,7 +166,7 @@ impl Backend {
                     .iter()
                     .map(|owner| deployments.display_name(&owner.name_any())),
             );
-            for resource in [&services, &claims] {
+            for resource in &owned {
                 for object in resource.list(&selector).await? {
                     let name = object.name_any();
                     left.push(resource.display_name(&name));
@@ -275,8 +276,8 @@ impl Backend {
     }
 }
 
-/// Returns the deadline of a deletion. It allows for the full termination grace period, because a kubelet before
-/// version 1.22 ignores a shortened one.
+/// Returns the deadline of a deletion. It allows for the full termination grace period, because a kubelet that is
+/// already stopping a container ignores a shortened one.
 fn deletion_deadline(grace: Duration) -> Instant {
     let termination = Duration::from_secs(TERMINATION_GRACE_SECONDS.into());
     Instant::now() + grace.max(termination) + DELETION_TIMEOUT

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use kube::ResourceExt;
 use kube::api::DynamicObject;
-use regent_runtime::{Exit, Generation, Observed, ObservedState, RuntimeError};
+use regent_runtime::{Exit, Observed, ObservedState};
 use regent_types::SessionName;
 
 use crate::names::label;
@@ -121,20 +121,6 @@ impl Workload {
                 .map(|port| format!("http://{}.{namespace}.svc:{port}/", record.name)),
             started_at_ms: record.created_at_ms,
             metadata,
-        }
-    }
-
-    /// Returns an error unless the session is at exactly the requested generation.
-    pub(crate) fn check_generation(
-        &self,
-        session: &SessionName,
-        asked: Generation,
-    ) -> Result<(), RuntimeError> {
-        let (have, session) = (self.record.generation, session.clone());
-        match have.cmp(&asked) {
-            std::cmp::Ordering::Equal => Ok(()),
-            std::cmp::Ordering::Greater => Err(RuntimeError::StaleGeneration { session, have, asked }),
-            std::cmp::Ordering::Less => Err(RuntimeError::GenerationNotFound { session, have, asked }),
         }
     }
 }

@@ -11,7 +11,9 @@
 
 mod conformance;
 mod exits_only;
+mod isolation;
 mod namespace;
 mod permissions;
+mod programs;
 mod sessions;
 mod shared_namespace;

@@ -12,13 +12,16 @@ use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::authentication::v1::{TokenRequest, TokenRequestSpec};
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolumeClaim, Pod, Service, ServiceAccount};
+use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::api::rbac::v1::{Role, RoleBinding};
 use kube::api::{Api, DeleteParams, ListParams, PostParams};
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Client, Config, Resource, ResourceExt};
 use regent_agent_kubernetes::{KubernetesOptions, KubernetesRuntime};
 use regent_harness::{eventually, lacks};
+use regent_runtime::exec::StartedProgram;
 use regent_runtime::{ContainerSpec, PortSpec, Runtime as _, RuntimeEvent, StartSpec, Stop};
+use regent_types::stream::ExecRequest;
 use regent_types::template::ManifestPort;
 use regent_types::{AgentId, ClusterId, SessionName, TemplateName, Token, UserName};
 use serde::de::DeserializeOwned;
@@ -34,7 +37,7 @@ pub(crate) const SLEEP: &str = r#"trap "exit 0" TERM; while :; do sleep 1 & wait
 pub(crate) const SERVE_PORTS: &str = "trap 'exit 0' TERM; nc -ll -p 8080 -e sh -c 'echo 8081; exec cat' & \
      nc -ll -p 8081 -e sh -c 'echo 8080; exec cat' & wait";
 
-const AGENT: &str = include_str!("../../../../deploy/kubernetes/agent.yaml");
+pub(crate) const AGENT: &str = include_str!("../../../../deploy/kubernetes/agent.yaml");
 const ACCOUNT: &str = "regent-agent";
 
 /// Grace period of a stop that keeps the home.
@@ -66,6 +69,11 @@ impl TestNamespace {
         let name = format!("regent-test-{purpose}-{}-{number}", std::process::id());
         let mut namespace = Namespace::default();
         namespace.metadata.name = Some(name.clone());
+        let standard = (
+            "pod-security.kubernetes.io/enforce".to_owned(),
+            "restricted".to_owned(),
+        );
+        namespace.labels_mut().extend([standard]);
         Api::all(admin.clone())
             .create(&PostParams::default(), &namespace)
             .await
@@ -122,6 +130,7 @@ impl TestNamespace {
         left.extend(labelled::<Pod>(self, session).await);
         left.extend(labelled::<Service>(self, session).await);
         left.extend(labelled::<PersistentVolumeClaim>(self, session).await);
+        left.extend(labelled::<NetworkPolicy>(self, session).await);
         left
     }
 
@@ -162,8 +171,8 @@ impl TestNamespace {
                 "ServiceAccount" => self.create::<ServiceAccount>(object).await,
                 "Role" => self.create::<Role>(object).await,
                 "RoleBinding" => self.create::<RoleBinding>(object).await,
-                // The test already has a namespace.
-                "Namespace" => {}
+                // The test already has a namespace. `isolation` checks the policies.
+                "Namespace" | "NetworkPolicy" => {}
                 "Deployment" => drop(serde_json::from_value::<Deployment>(object).unwrap()),
                 other => panic!("add the kind {other} from the manifest to this test"),
             }
@@ -293,6 +302,20 @@ pub(crate) fn with_port(mut spec: StartSpec, port: u16, ready_within: Duration) 
         protocol: "TCP".to_owned(),
     }];
     spec
+}
+
+/// Starts a shell script in a session, without input.
+pub(crate) async fn exec(runtime: &KubernetesRuntime, spec: &StartSpec, script: &str) -> StartedProgram {
+    let request = ExecRequest {
+        command: ["sh", "-c", script].map(str::to_owned).to_vec(),
+        tty: false,
+        stdin: false,
+        detach: false,
+    };
+    runtime
+        .exec(&spec.session, spec.generation, &request)
+        .await
+        .unwrap()
 }
 
 /// Waits for an event that `select` accepts, and ignores others.

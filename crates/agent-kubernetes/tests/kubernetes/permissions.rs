@@ -22,6 +22,7 @@ async fn role_grants_only_what_the_agent_needs() {
         ("create", "apps", "deployments"),
         ("patch", "apps", "deployments"),
         ("delete", "", "persistentvolumeclaims"),
+        ("create", "networking.k8s.io", "networkpolicies"),
         ("watch", "", "pods"),
         ("patch", "", "configmaps"),
         ("get", "", "pods/portforward"),
@@ -74,7 +75,7 @@ async fn role_grants_only_what_the_agent_needs() {
 }
 
 /// Asks the API server whether the agent has a permission.
-async fn may(agent: &Client, namespace: &str, verb: &str, group: &str, resource: &str) -> bool {
+pub(crate) async fn may(agent: &Client, namespace: &str, verb: &str, group: &str, resource: &str) -> bool {
     let (resource, subresource) = match resource.split_once('/') {
         Some((resource, subresource)) => (resource, Some(subresource.to_owned())),
         None => (resource, None),

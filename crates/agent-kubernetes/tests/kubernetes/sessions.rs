@@ -14,7 +14,9 @@ use regent_types::stream::PortTarget;
 use regent_types::{SessionName, UserName};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use crate::namespace::{GRACE, SLEEP, TestNamespace, event, is_cluster_missing, session, shell, with_port};
+use crate::namespace::{
+    EVENT_TIMEOUT, GRACE, SLEEP, TestNamespace, event, is_cluster_missing, session, shell, with_port,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn exit_cause_is_reported_and_stored() {
@@ -41,9 +43,8 @@ async fn exit_cause_is_reported_and_stored() {
 
     let killed = shell(session("killed"), SLEEP);
     runtime.start(&killed).await.unwrap();
-    if kill_container(&namespace, &killed.session).await {
-        assert_eq!(exit_of(&mut events, &killed.session).await, Exit::Signal(9));
-    }
+    kill_container(&namespace, &killed.session).await;
+    assert_eq!(exit_of(&mut events, &killed.session).await, Exit::Signal(9));
 
     // The exits are stored in the Deployments, so they are still known after the pods are deleted. `list` sorts by name.
     eventually("the pod to be deleted", async || {
@@ -63,12 +64,9 @@ async fn exit_cause_is_reported_and_stored() {
     );
 }
 
-/// Kills a session's container directly at the node's Docker engine. Returns false if the engine is not known.
-async fn kill_container(namespace: &TestNamespace, session: &SessionName) -> bool {
-    let Some(engine) = std::env::var_os("REGENT_TEST_KUBERNETES_DOCKER") else {
-        eprintln!("skipping the kill: REGENT_TEST_KUBERNETES_DOCKER is not set");
-        return false;
-    };
+/// Kills a session's container directly at the node's containerd.
+async fn kill_container(namespace: &TestNamespace, session: &SessionName) {
+    let engine = std::env::var_os("REGENT_TEST_CONTAINERD").unwrap();
     let of_session = ListParams::default().labels(&format!("regent.dev/session={session}"));
     let pods = namespace.api::<Pod>().list(&of_session).await.unwrap();
     let containers = pods.items[0]
@@ -79,15 +77,22 @@ async fn kill_container(namespace: &TestNamespace, session: &SessionName) -> boo
         .as_ref()
         .unwrap();
     let id = containers[0].container_id.as_ref().unwrap();
-    let id = id.strip_prefix("docker://").unwrap();
-    let kill = tokio::process::Command::new("docker")
-        .arg("--host")
+    let id = id.strip_prefix("containerd://").unwrap();
+    let kill = tokio::process::Command::new("ctr")
+        .arg("--address")
         .arg(engine)
-        .args(["kill", id])
+        .args([
+            "--namespace",
+            "k8s.io",
+            "tasks",
+            "kill",
+            "--signal",
+            "SIGKILL",
+            id,
+        ])
         .output();
     let kill = kill.await.unwrap();
     assert!(kill.status.success(), "{kill:?}");
-    true
 }
 
 /// Waits for the exit event of a session.
@@ -324,7 +329,6 @@ async fn service_exposes_the_port_and_a_closed_port_is_reported() {
     assert!(reason.contains("not accepting connections"), "{reason}");
 }
 
-/// The agent cannot connect to such a program directly, and neither can an agent outside of the cluster to any program.
 #[tokio::test]
 async fn program_on_loopback_is_reached_through_the_api_server() {
     if is_cluster_missing() {
@@ -349,4 +353,27 @@ async fn program_on_loopback_is_reached_through_the_api_server() {
     let mut response = String::new();
     stream.read_to_string(&mut response).await.unwrap();
     assert!(response.ends_with("hello\n"), "{response}");
+}
+
+/// Regression: the agent read nothing while it waited to send, and a program that did the same blocked both.
+#[tokio::test(flavor = "multi_thread")]
+async fn forwarded_port_carries_both_directions_at_once() {
+    /// More than all buffers on the way.
+    const SIZE: u64 = 64 << 20;
+    if is_cluster_missing() {
+        return;
+    }
+    let namespace = TestNamespace::new("echo").await;
+    let runtime = namespace.open().await;
+    let echo = shell(session("echo"), "exec nc -ll -p 8080 -e cat");
+    let spec = with_port(echo, 8080, EVENT_TIMEOUT);
+    runtime.start(&spec).await.unwrap();
+    let stream = runtime
+        .open(&spec.session, spec.generation, PortTarget(None))
+        .await;
+    let (reader, mut writer) = tokio::io::split(stream.unwrap());
+    let send = async { tokio::io::copy(&mut tokio::io::repeat(7).take(SIZE), &mut writer).await };
+    let receive = async { tokio::io::copy(&mut reader.take(SIZE), &mut tokio::io::sink()).await };
+    let copied = tokio::time::timeout(EVENT_TIMEOUT, async { tokio::try_join!(send, receive) });
+    assert_eq!(copied.await.unwrap().unwrap(), (SIZE, SIZE));
 }

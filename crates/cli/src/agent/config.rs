@@ -296,6 +296,10 @@ pub(crate) struct AgentConfig {
     )]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) kubernetes_allow_capability: Vec<String>,
+    /// Runtime class that templates may request, such as `gvisor`; repeatable [default: none].
+    #[arg(long, value_name = "NAME", help_heading = "Kubernetes runtime")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) kubernetes_allow_runtime: Vec<String>,
     /// Timeout for a container to start [default: 150s].
     #[arg(long, value_name = "DURATION", help_heading = "Kubernetes runtime")]
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -364,6 +368,7 @@ impl Settings for AgentConfig {
         "kubernetes-pod-security",
         "kubernetes-run-as-user",
         "kubernetes-allow-capability",
+        "kubernetes-allow-runtime",
         "kubernetes-start-timeout",
         "kubernetes-image-pull-policy",
         "otlp-endpoint",
@@ -373,6 +378,7 @@ impl Settings for AgentConfig {
         "docker-allow-bind",
         "docker-allow-capability",
         "kubernetes-allow-capability",
+        "kubernetes-allow-runtime",
     ];
 }
 

@@ -237,6 +237,7 @@ mod kubernetes {
             restricted: config.kubernetes_pod_security != Some(PodSecurity::Baseline),
             run_as_user: config.kubernetes_run_as_user,
             allowed_capabilities: config.kubernetes_allow_capability.clone(),
+            allowed_runtimes: config.kubernetes_allow_runtime.clone(),
             start_timeout: config
                 .kubernetes_start_timeout
                 .map_or(defaults.start_timeout, HumanDuration::duration),
