@@ -340,7 +340,7 @@ impl Runtime for FakeRuntime {
         Isolation::None
     }
 
-    fn runtime_id(&self) -> &str {
+    fn runtime_id(&self) -> &'static str {
         "fake:1"
     }
 
