@@ -67,7 +67,8 @@ fn documented_script_starts_a_session_over_tls() {
     // The agent must store its own API token, not the administrator's token that it joined with.
     let admin_token = std::fs::read_to_string(folder.path().join("cluster/admin.token")).unwrap();
     let admin_token = admin_token.trim();
-    for file in files(&folder.path().join("data/agent")) {
+    let files = files(&folder.path().join("data/agent"));
+    for file in files.into_iter().filter(|file| file.is_file()) {
         let content = String::from_utf8_lossy(&std::fs::read(&file).unwrap()).into_owned();
         assert!(
             !content.contains(admin_token),

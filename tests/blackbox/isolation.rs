@@ -8,6 +8,8 @@ use regent_types::AgentId;
 use regent_types::session::SessionState;
 use serde_json::json;
 
+use crate::session_programs::create;
+
 /// Regression: an agent whose test of the isolation failed ran all sessions as root.
 #[tokio::test]
 async fn agent_without_a_working_sandbox_does_not_start() {
@@ -63,7 +65,7 @@ async fn agent_without_isolation_is_shown_and_avoided() {
     .await
     .ok(201);
     for name in ["first", "second"] {
-        dev.cli_output(&["session", "create", "sleep", "--name", name, "--wait"]);
+        create(&dev, &["sleep", "--name", name]);
     }
     let cluster = dev.client_of(0).cluster().await.unwrap();
     assert!(
@@ -74,7 +76,7 @@ async fn agent_without_isolation_is_shown_and_avoided() {
         "{:?}",
         cluster.findings
     );
-    dev.cli_output(&["session", "create", "sleep", "--user", "bob", "--wait"]);
+    create(&dev, &["sleep", "--user", "bob"]);
     let is_warned = || {
         dev.cli(&["cluster", "status"])
             .1

@@ -1,4 +1,4 @@
-//! Control groups (v2) of sessions: limits of CPU and memory, and the freezer.
+//! Control groups of sessions: limits of CPU and memory, and the freezer.
 //!
 //! Sessions get one only if the agent may create groups. Without the memory controller, the shim enforces that limit
 //! (`memory`). Without the CPU controller, the CPU is not limited. Invariant: sessions report the limits that were applied,
@@ -19,13 +19,28 @@ use crate::signals::FREEZE_INTERVAL;
 const CPU_PERIOD_US: u64 = 100_000;
 /// Minimum CPU quota in microseconds that the kernel accepts.
 const CPU_QUOTA_MIN_US: u64 = 1_000;
+/// Timeout for killed processes to leave a group.
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Mount points of cgroup v2: alone, or beside v1.
 const MOUNTS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
 
-/// Returns the group in which sessions can have their own groups. That is the parent of this process's group if the service
+/// Returns the groups in which sessions can have their own groups, one per hierarchy.
+pub(crate) fn delegated() -> Vec<PathBuf> {
+    let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let v1 = own.lines().filter_map(|line| {
+        let (controllers, path) = line.split_once(':')?.1.split_once(":/")?;
+        let is_needed = controllers
+            .split(',')
+            .any(|name| name == "cpu" || name == "memory");
+        is_needed.then(|| Path::new(MOUNTS[0]).join(controllers).join(path))
+    });
+    let is_writable = |parent: &PathBuf| rustix::fs::access(parent, rustix::fs::Access::WRITE_OK).is_ok();
+    v1.chain(delegated_v2(&own)).filter(is_writable).collect()
+}
+
+/// Returns the group of cgroup v2 for sessions. That is the parent of this process's group if the service
 /// manager delegated it (`Delegate=yes` and `DelegateSubgroup=` in systemd), or the root group if this process is in it.
-pub(crate) fn delegated() -> Option<PathBuf> {
-    let own = fs::read_to_string("/proc/self/cgroup").ok()?;
+fn delegated_v2(own: &str) -> Option<PathBuf> {
     let own = own.lines().find_map(|line| line.strip_prefix("0::/"))?;
     let mut mounts = MOUNTS.into_iter().map(Path::new);
     let mount = mounts.find(|mount| mount.join("cgroup.controllers").exists())?;
@@ -34,11 +49,10 @@ pub(crate) fn delegated() -> Option<PathBuf> {
         let mut value = [0; 8];
         rustix::fs::getxattr(&parent, name, &mut value).is_ok_and(|n| value.get(..n) == Some(b"1".as_slice()))
     });
-    let is_writable = rustix::fs::access(&parent, rustix::fs::Access::WRITE_OK).is_ok();
-    (is_writable && (is_delegated || own.is_empty())).then_some(parent)
+    (is_delegated || own.is_empty()).then_some(parent)
 }
 
-/// Returns whether groups in `parent` can limit CPU or memory.
+/// Returns whether groups of cgroup v2 in `parent` can limit CPU or memory.
 pub(crate) fn has_controllers(parent: &Path) -> bool {
     let controllers = fs::read_to_string(parent.join("cgroup.controllers")).unwrap_or_default();
     let mut controllers = controllers.split_ascii_whitespace();
@@ -65,13 +79,16 @@ impl Cgroup {
         fs::create_dir(path)?;
         let set = |file: &str, value: String| fs::write(path.join(file), value).is_ok();
         let limits_memory = spec.memory_bytes.is_some_and(|bytes| {
-            // The file is missing if the kernel has no swap accounting.
-            set("memory.swap.max", "0".to_owned());
-            set("memory.max", bytes.to_string())
+            let is_set =
+                set("memory.max", bytes.to_string()) || set("memory.limit_in_bytes", bytes.to_string());
+            // Both files are missing if the kernel has no swap accounting.
+            let _ = set("memory.swap.max", "0".to_owned())
+                || set("memory.memsw.limit_in_bytes", bytes.to_string());
+            is_set
         });
         let limits_cpu = spec.cpu_milli.is_some_and(|milli| {
             let quota = (milli.saturating_mul(CPU_PERIOD_US) / 1000).max(CPU_QUOTA_MIN_US);
-            set("cpu.max", format!("{quota} {CPU_PERIOD_US}"))
+            set("cpu.max", format!("{quota} {CPU_PERIOD_US}")) || set("cpu.cfs_quota_us", quota.to_string())
         });
         for process in processes {
             fs::write(path.join("cgroup.procs"), process.pid.to_string())?;
@@ -87,7 +104,10 @@ impl Cgroup {
 
     /// Returns whether the kernel killed a process of the group because of its memory limit.
     pub(crate) fn ran_out_of_memory(&self) -> bool {
-        let events = fs::read_to_string(self.path.join("memory.events")).unwrap_or_default();
+        let read = |file: &str| fs::read_to_string(self.path.join(file));
+        let events = read("memory.events")
+            .or_else(|_| read("memory.oom_control"))
+            .unwrap_or_default();
         let killed = events.lines().find_map(|line| line.strip_prefix("oom_kill "));
         killed.is_some_and(|count| count != "0")
     }
@@ -110,8 +130,8 @@ impl Cgroup {
     /// Resumes the processes of the group. Succeeds if the group no longer exists.
     pub(crate) fn thaw(&self) -> io::Result<()> {
         let file = self.path.join("cgroup.freeze");
-        match self.freezes.then(|| fs::write(&file, "0")) {
-            Some(Err(error)) if file.exists() => Err(error),
+        match fs::write(&file, "0") {
+            Err(error) if file.exists() => Err(error),
             _ => Ok(()),
         }
     }
@@ -123,26 +143,32 @@ impl Cgroup {
     }
 }
 
-/// Removes a group. Fails if it still contains processes.
+/// Removes a group. Waits briefly for processes that were just killed, and fails if any are left.
 pub(crate) fn remove(path: &Path) -> io::Result<()> {
-    match fs::remove_dir(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
+    let deadline = Instant::now() + REMOVE_TIMEOUT;
+    loop {
+        match fs::remove_dir(path) {
+            Err(error) if error.kind() == io::ErrorKind::ResourceBusy && Instant::now() < deadline => {
+                std::thread::sleep(FREEZE_INTERVAL);
+            }
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => return Ok(()),
+        }
     }
 }
 
 /// Describes the applied limits, as entries of the session's metadata.
-pub(crate) fn describe_limits(spec: &StartSpec, cgroup: Option<&Cgroup>) -> [(String, String); 2] {
+pub(crate) fn describe_limits(spec: &StartSpec, cgroups: &[Cgroup]) -> [(String, String); 2] {
     let cpu = match spec.cpu_milli {
         None => "none requested".to_owned(),
-        Some(milli) if cgroup.is_some_and(|cgroup| cgroup.limits_cpu) => {
+        Some(milli) if cgroups.iter().any(|cgroup| cgroup.limits_cpu) => {
             format!("{milli}m for the session (cgroup)")
         }
-        Some(_) => "not applied: the agent has no delegated control group (v2)".to_owned(),
+        Some(_) => "not applied: the agent has no delegated control group".to_owned(),
     };
     let memory = match spec.memory_bytes {
         None => "none requested".to_owned(),
-        Some(bytes) if cgroup.is_some_and(|cgroup| cgroup.limits_memory) => {
+        Some(bytes) if cgroups.iter().any(|cgroup| cgroup.limits_memory) => {
             format!("{bytes} bytes for the session (cgroup)")
         }
         Some(bytes) => format!("{bytes} bytes for the session (checked every second)"),
@@ -174,12 +200,12 @@ mod tests {
             ["cpu.max", "memory.max", "cgroup.procs"].map(read),
             ["25000 100000", "67108864", "7"]
         );
-        let [(_, cpu), (_, memory)] = describe_limits(&spec, Some(&cgroup));
+        let [(_, cpu), (_, memory)] = describe_limits(&spec, &[cgroup]);
         assert!(
             cpu.starts_with("250m") && memory.contains("cgroup"),
             "{cpu}, {memory}"
         );
-        let [(_, cpu), (_, memory)] = describe_limits(&spec, None);
+        let [(_, cpu), (_, memory)] = describe_limits(&spec, &[]);
         assert!(
             cpu.starts_with("not applied") && memory.contains("every second"),
             "{cpu}, {memory}"

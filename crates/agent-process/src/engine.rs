@@ -311,14 +311,19 @@ impl Engine {
         if !folder.path.exists() {
             lock.remove();
         }
-        let inspection = self
-            .inspect(&folder)?
-            .filter(|inspection| inspection.launch.shim == shim);
+        let launch = folder
+            .launch()
+            .map_err(io_error("cannot read the launch record"))?;
+        let Some(launch) = launch.filter(|launch| launch.shim == shim) else {
+            return Ok(None);
+        };
         Ok(
-            inspection.and_then(|Inspection { observed, .. }| match observed.state {
-                ObservedState::Exited(exit) => Some((observed.token, exit)),
-                ObservedState::Running | ObservedState::Hibernated => None,
-            }),
+            match self.inspect(&folder)?.map(|inspection| inspection.observed.state) {
+                Some(ObservedState::Exited(exit)) => Some((launch.spec.token, exit)),
+                Some(ObservedState::Running | ObservedState::Hibernated) => None,
+                // A start of an earlier agent was listed as running, and then failed.
+                None => Some((launch.spec.token, Exit::Unknown)),
+            },
         )
     }
 
@@ -365,7 +370,7 @@ impl Engine {
             return Ok(());
         }
         signals::terminate(launch.shim, self.process_record(folder, launch)?.as_ref(), grace)?;
-        launch.cgroup.as_deref().map_or(Ok(()), cgroup::remove)
+        launch.cgroups.iter().try_for_each(|path| cgroup::remove(path))
     }
 }
 

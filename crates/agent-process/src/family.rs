@@ -10,6 +10,7 @@ use std::os::unix::fs::DirEntryExt as _;
 use std::path::Path;
 
 use regent_runtime::lifeline::{ProcessId, is_dead, stat};
+use rustix::io::Errno;
 use rustix::process::Signal;
 
 /// Running process of a session.
@@ -61,12 +62,13 @@ impl Family {
         while let Some(parent) = parents.pop() {
             let children = match &scanned {
                 Some(scanned) => scanned.get(&parent.pid).cloned().unwrap_or_default(),
-                None => listed_children(parent.pid),
+                None => listed_children(parent.pid)?,
             };
-            let children = children.into_iter().filter_map(read_member);
-            let children: Vec<Member> = children
-                .filter(|child| child.parent == parent.pid && seen.insert(child.process.pid))
-                .collect();
+            let children = children
+                .into_iter()
+                .filter_map(|pid| read_member(pid).transpose());
+            let mut children = children.collect::<io::Result<Vec<Member>>>()?;
+            children.retain(|child| child.parent == parent.pid && seen.insert(child.process.pid));
             // Otherwise, another process may have received the parent's pid.
             if !children.is_empty() && parent.is_alive() {
                 parents.extend(children.iter().map(|child| child.process));
@@ -87,7 +89,7 @@ impl Family {
             };
             if known.get(&pid) == Some(&entry.ino()) {
                 self.strangers.insert(pid, entry.ino());
-            } else if let Ok(stat) = stat(pid) {
+            } else if let Some(stat) = unless_ended(stat(pid))? {
                 let parent = stat.ppid.unsigned_abs();
                 let has_foreign_parent = self.strangers.contains_key(&parent);
                 if pid != self.root.pid && (stat.starttime < self.root.start || has_foreign_parent) {
@@ -101,23 +103,43 @@ impl Family {
     }
 }
 
-fn listed_children(pid: u32) -> Vec<u32> {
-    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten();
-    let lists = threads.filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("children")).ok());
-    let list: String = lists.collect();
-    list.split_whitespace()
-        .filter_map(|pid| pid.parse().ok())
-        .collect()
+fn listed_children(pid: u32) -> io::Result<Vec<u32>> {
+    let mut children = Vec::new();
+    // A failed entry is a thread that has ended.
+    for thread in unless_ended(fs::read_dir(format!("/proc/{pid}/task")))?
+        .into_iter()
+        .flatten()
+        .flatten()
+    {
+        let list = unless_ended(fs::read_to_string(thread.path().join("children")))?.unwrap_or_default();
+        children.extend(list.split_whitespace().filter_map(|pid| pid.parse::<u32>().ok()));
+    }
+    Ok(children)
 }
 
-fn read_member(pid: u32) -> Option<Member> {
-    let stat = stat(pid).ok().filter(|stat| !is_dead(stat))?;
-    Some(Member {
+fn read_member(pid: u32) -> io::Result<Option<Member>> {
+    let stat = unless_ended(stat(pid))?.filter(|stat| !is_dead(stat));
+    Ok(stat.map(|stat| Member {
         process: ProcessId {
             pid,
             start: stat.starttime,
         },
         parent: stat.ppid.unsigned_abs(),
         state: stat.state,
-    })
+    }))
+}
+
+/// Returns `None` if a file in `/proc` is unreadable because its process has ended or is hidden.
+fn unless_ended<T>(read: io::Result<T>) -> io::Result<Option<T>> {
+    match read {
+        Err(error)
+            if matches!(
+                error.kind(),
+                io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied
+            ) || Errno::from_io_error(&error) == Some(Errno::SRCH) =>
+        {
+            Ok(None)
+        }
+        read => read.map(Some),
+    }
 }

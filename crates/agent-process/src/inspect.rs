@@ -104,7 +104,7 @@ pub(crate) fn describe(
     let mut metadata = spec.metadata.clone();
     metadata.insert("log".to_owned(), folder.log_file().to_string_lossy().into_owned());
     if let Some(running) = running {
-        metadata.extend(cgroup::describe_limits(spec, running.cgroup.as_ref()));
+        metadata.extend(cgroup::describe_limits(spec, &running.cgroups));
     }
     // The port of a sandbox has no address on the machine.
     let port_of_machine = launch.port.filter(|_| launch.sandbox.is_none());

@@ -4,10 +4,11 @@
 //! be found. After an error, the caller must remove what was created.
 
 use std::collections::BTreeMap;
-use std::fs;
+use std::fs::{self, Permissions};
 use std::io;
 use std::net::{Ipv4Addr, TcpListener};
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -146,6 +147,8 @@ impl Engine {
         };
         private_folder(&folder.path)?;
         private_folder(&home)?;
+        // An earlier session may have closed the folder.
+        fs::set_permissions(&home, Permissions::from_mode(0o700))?;
         // A process record tells that this start is complete.
         self.trash.discard(&folder.process_file())?;
         let sandbox = self.sandboxes.as_ref().zip(user);
@@ -166,9 +169,11 @@ impl Engine {
         });
         let port = port.transpose()?;
         let has_limits = spec.cpu_milli.is_some() || spec.memory_bytes.is_some();
-        let parent = self.options.cgroup.as_ref();
-        let parent =
-            parent.filter(|parent| sandbox.is_some() || (has_limits && cgroup::has_controllers(parent)));
+        let parents = self.options.cgroups.iter();
+        let parents =
+            parents.filter(|parent| sandbox.is_some() || (has_limits && cgroup::has_controllers(parent)));
+        let name = format!("regent-{}-{}-{}", spec.session, shim.pid, shim.start);
+        let cgroups = parents.map(|parent| parent.join(&name)).collect();
         let launch = LaunchRecord {
             spec: spec.clone(),
             shim,
@@ -178,8 +183,7 @@ impl Engine {
             port,
             log_bytes: self.options.log_bytes,
             lifeline: self.options.lifeline,
-            cgroup: parent
-                .map(|parent| parent.join(format!("regent-{}-{}-{}", spec.session, shim.pid, shim.start))),
+            cgroups,
         };
         files::write_json(&folder.launch_file(), &launch)?;
         files::sync_folder(&self.layout.sessions())
@@ -215,16 +219,16 @@ impl Engine {
         env.extend(spec.env.clone());
         env.extend(fixed.map(|(name, value)| (name.to_owned(), value)));
         let resolve = |text: &str| text.replace("{regent}", &regent.to_string_lossy());
+        let path = if spec.command == "regent" {
+            "{regent}"
+        } else {
+            &spec.command
+        };
+        let words = std::iter::once(path).chain(spec.args.iter().map(String::as_str));
         Program {
-            path: resolve(if spec.command == "regent" {
-                "{regent}"
-            } else {
-                &spec.command
-            }),
-            args: spec.args.iter().map(|arg| resolve(arg)).collect(),
+            command: words.map(resolve).collect(),
             env,
             home,
-            regent,
         }
     }
 

@@ -46,8 +46,8 @@ pub(crate) struct LaunchRecord {
     pub(crate) port: Option<u16>,
     pub(crate) log_bytes: u64,
     pub(crate) lifeline: Option<ProcessId>,
-    /// Control group to create for the session, if the agent may create one.
-    pub(crate) cgroup: Option<PathBuf>,
+    /// Control groups to create for the session.
+    pub(crate) cgroups: Vec<PathBuf>,
 }
 
 impl LaunchRecord {
@@ -64,8 +64,15 @@ pub(crate) struct ProcessRecord {
     /// Parent of the session's programs: the first process of the sandbox, or else the shim.
     pub(crate) parent: ProcessId,
     pub(crate) program: ProcessId,
-    pub(crate) cgroup: Option<Cgroup>,
+    pub(crate) cgroups: Vec<Cgroup>,
     pub(crate) started_at_ms: u64,
+}
+
+impl ProcessRecord {
+    /// Returns the control group that hibernation freezes.
+    pub(crate) fn freezer(&self) -> Option<&Cgroup> {
+        self.cgroups.iter().find(|cgroup| cgroup.freezes)
+    }
 }
 
 /// Content of `exit.json`: exit status of the program.

@@ -8,7 +8,7 @@
 //! | --- | --- |
 //! | the agent | `engine` (the actions, on blocking threads), `inspect`, `launch`, `exec`, `probe`, `users`, `trash` |
 //! | the shim | `shim`, `sandbox`, `log`, `memory` |
-//! | the parent of a session's programs | `parent`, and `sandbox::init` in a sandbox |
+//! | the parent of a session's programs | `parent`, `enter`, and `sandbox::init` in a sandbox |
 //!
 //! This module implements the [`Runtime`] trait, waits for ports and watches for exits.
 
@@ -42,6 +42,7 @@ mod cgroup;
 mod channel;
 mod demo;
 mod engine;
+mod enter;
 mod exec;
 mod family;
 mod inspect;

@@ -12,6 +12,8 @@ use crate::family::Member;
 
 /// Interval between memory checks. Shorter peaks are not noticed.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Consecutive checks above the limit after which the whole session is killed. A process can evade its kill by changing its pid.
+pub(crate) const MAX_EXCESSES: u32 = 10;
 
 /// Returns the processes to kill so that the others use at most `limit` bytes, each with its size. Chooses the largest ones,
 /// as the kernel would.

@@ -25,9 +25,8 @@ pub struct ProcessOptions {
     pub lifeline: Option<ProcessId>,
     /// Limit of a session's log in bytes, for both files together.
     pub log_bytes: u64,
-    /// Control group (v2) in which sessions get their own groups. By default, the group that is delegated to
-    /// this process, if any.
-    pub cgroup: Option<PathBuf>,
+    /// Control groups in which sessions get their own groups. By default, those that are delegated to this process.
+    pub cgroups: Vec<PathBuf>,
     /// Settings of the sandbox. `None` runs all sessions as the agent's user, without isolation.
     pub sandbox: Option<SandboxOptions>,
 }
@@ -64,7 +63,7 @@ impl ProcessOptions {
             regent: own_executable()?,
             lifeline: None,
             log_bytes: DEFAULT_LOG_BYTES,
-            cgroup: cgroup::delegated(),
+            cgroups: cgroup::delegated(),
             sandbox,
         })
     }

@@ -4,19 +4,17 @@
 //! the limits of their parent. Invariant: no call blocks on a client or a program.
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Read as _};
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
-use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::PathBuf;
-use std::process::{Command, ExitStatus, Stdio};
+use std::process::{ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-use regent_runtime::exec::{CANNOT_EXECUTE, NOT_FOUND};
 use regent_runtime::lifeline::poll_for;
 use rustix::event::{PollFd, PollFlags};
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::OFlags;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, kill_process_group};
@@ -24,21 +22,20 @@ use rustix::pty::OpenptFlags;
 use serde::{Deserialize, Serialize};
 
 use crate::channel::{self, Failure, Reply, Request, failed};
+use crate::enter::{self, Mode};
 
 /// Time between SIGHUP and SIGKILL for a program after its agent has ended.
 const HANGUP_GRACE: Duration = Duration::from_secs(2);
-/// Maximum number of characters of a program's name in an error, which must fit into an empty pipe.
-const MAX_NAME_CHARS: usize = 256;
+/// Timeout for the main program to be executed.
+const START_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Main program of a session, and the environment of all its programs. Paths are those that the session sees.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Program {
-    pub(crate) path: String,
-    pub(crate) args: Vec<String>,
+    /// Program and its arguments.
+    pub(crate) command: Vec<String>,
     pub(crate) env: BTreeMap<String, String>,
     pub(crate) home: PathBuf,
-    /// Executable of Regent.
-    pub(crate) regent: PathBuf,
 }
 
 /// Children of this process, and the connections of the agent.
@@ -83,16 +80,23 @@ impl<'a> Parent<'a> {
 
     /// Starts the main program, which writes both outputs to `output`.
     pub(crate) fn start_main(&mut self, output: BorrowedFd<'_>) -> Result<Pid, Failure> {
-        let started = (|| {
-            let mut command = self.command(self.program.path.as_ref(), &self.program.args);
-            command.stdin(Stdio::null()).process_group(0);
-            command.stdout(output.try_clone_to_owned()?);
-            command.stderr(output.try_clone_to_owned()?).spawn()
+        let spawned = (|| -> io::Result<_> {
+            let (result, other) = channel::pair(START_TIMEOUT)?;
+            let mut command = enter::command(self.program, Mode::Main, &self.program.command);
+            command.stdin(other).stdout(output.try_clone_to_owned()?);
+            Ok((result, command.stderr(output.try_clone_to_owned()?).spawn()?))
         })();
-        let child = started.map_err(|error| Failure {
-            permanent: !is_shortage(&error),
-            ..failed(&format!("cannot start {:?}", self.program.path))(error)
+        let (result, child) = spawned.map_err(|error| Failure {
+            permanent: matches!(
+                error.kind(),
+                io::ErrorKind::InvalidInput | io::ErrorKind::ArgumentListTooLong
+            ),
+            ..failed("cannot start the program")(error)
         })?;
+        match channel::receive::<Reply>(result) {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
+            reply => drop(reply.map_err(failed("cannot start the program"))?.done()?),
+        }
         Ok(*self.main.insert(Pid::from_child(&child)))
     }
 
@@ -170,7 +174,6 @@ impl<'a> Parent<'a> {
 
     /// Answers one request. An error ends the connection.
     fn serve(&self, client: &mut Client) -> io::Result<()> {
-        let mut exit = None;
         let result = match channel::receive(&client.socket)?.value {
             Request::Signal(number) => {
                 if let (Some(pid), Some(number)) = (client.program, Signal::from_named_raw(number)) {
@@ -188,108 +191,53 @@ impl<'a> Parent<'a> {
                 let socket = rustix::net::socket_with(family, SocketType::STREAM, flags, None);
                 socket.map(|socket| vec![socket]).map_err(io::Error::from)
             }
-            Request::Exec { command, tty, stdin } => {
-                self.exec(&command, tty, stdin).map(|(streams, started)| {
-                    (client.program, exit) = (started.ok(), started.err());
-                    streams
-                })
-            }
+            Request::Exec { command, tty, stdin } => self.exec(&command, tty, stdin).map(|(pid, streams)| {
+                client.program = Some(pid);
+                streams
+            }),
         };
         match result.map_err(failed("the session cannot serve the request")) {
             Ok(results) => {
                 let results: Vec<_> = results.iter().map(OwnedFd::as_fd).collect();
-                channel::send(&client.socket, &Reply::Done, &results)?;
+                channel::send(&client.socket, &Reply::Done, &results)
             }
-            Err(failure) => channel::send(&client.socket, &Reply::Failed(failure), &[])?,
+            Err(failure) => channel::send(&client.socket, &Reply::Failed(failure), &[]),
         }
-        exit.map_or(Ok(()), |code| {
-            channel::send(&client.socket, &Reply::Exited(i32::from(code) << 8), &[])
-        })
     }
 
-    /// Starts a program. Returns the agent's ends of its streams: a terminal, or output, errors and optionally input. Also
-    /// returns its pid, or the exit code if it could not be executed.
-    fn exec(&self, words: &[String], tty: bool, stdin: bool) -> io::Result<(Vec<OwnedFd>, Result<Pid, u8>)> {
-        let (name, arguments) = words.split_first().ok_or(io::ErrorKind::InvalidInput)?;
-        let (mut command, streams, errors);
-        if tty {
+    /// Starts a program. Also returns the agent's ends of its streams: a terminal, or output, errors and optionally input.
+    fn exec(&self, words: &[String], tty: bool, stdin: bool) -> io::Result<(Pid, Vec<OwnedFd>)> {
+        let mut command = enter::command(
+            self.program,
+            if tty { Mode::Terminal } else { Mode::Pipes },
+            words,
+        );
+        let streams = if tty {
             let controller =
                 rustix::pty::openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?;
             rustix::pty::unlockpt(&controller)?;
             let path = rustix::pty::ptsname(&controller, Vec::new())?;
-            errors = rustix::fs::open(
-                path,
-                OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC,
-                Mode::empty(),
-            )?;
-            command = self.command(self.program.regent.as_os_str(), &[]);
+            let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
+            let terminal = rustix::fs::open(path, flags, rustix::fs::Mode::empty())?;
             command
-                .args(["internal", "login"])
-                .args(words)
-                .env("TERM", "xterm-256color");
-            command.stdin(errors.try_clone()?).stdout(errors.try_clone()?);
-            streams = vec![controller];
+                .stdin(terminal.try_clone()?)
+                .stdout(terminal.try_clone()?)
+                .stderr(terminal);
+            vec![controller]
         } else {
-            let (output, error) = (io::pipe()?, io::pipe()?);
+            let (output, errors) = (io::pipe()?, io::pipe()?);
             let (reader, writer) = stdin.then(io::pipe).transpose()?.unzip();
-            command = self.command(name.as_ref(), arguments);
             command.stdin(reader.map_or_else(Stdio::null, Stdio::from));
-            command.stdout(output.1).process_group(0);
-            errors = error.1.into();
-            let outputs = [output.0, error.0].map(OwnedFd::from);
-            streams = outputs.into_iter().chain(writer.map(OwnedFd::from)).collect();
-        }
-        let started = command.stderr(errors.try_clone()?).spawn();
-        let started = started.map(|child| Pid::from_child(&child)).map_err(|error| {
-            let (code, message) = explain(name, &error, self.program.env.get("PATH").map_or("", |path| path));
-            // Only the session can have closed or filled the stream.
-            let _ = rustix::io::ioctl_fionbio(&errors, true);
-            let _ = writeln!(File::from(errors), "{message}");
-            code
-        });
-        Ok((streams, started))
-    }
-
-    fn command(&self, program: &std::ffi::OsStr, arguments: &[String]) -> Command {
-        let mut command = Command::new(program);
-        command.args(arguments).env_clear().envs(&self.program.env);
-        command.current_dir(&self.program.home);
-        command
+            command.stdout(output.1).stderr(errors.1);
+            let outputs = [output.0, errors.0].map(OwnedFd::from);
+            outputs.into_iter().chain(writer.map(OwnedFd::from)).collect()
+        };
+        Ok((Pid::from_child(&command.spawn()?), streams))
     }
 }
 
 /// Sends a signal to a child that has not been reaped, and to its process group.
 fn signal(child: Pid, signal: Signal) {
-    // A program in a terminal has no process group yet if it is just being started.
+    // A program has no process group yet if it is just being started.
     let _ = kill_process_group(child, signal).or_else(|_| kill_process(child, signal));
-}
-
-fn is_shortage(error: &io::Error) -> bool {
-    let shortages = [
-        Errno::AGAIN,
-        Errno::NOMEM,
-        Errno::MFILE,
-        Errno::NFILE,
-        Errno::TXTBSY,
-        Errno::IO,
-    ];
-    Errno::from_io_error(error).is_some_and(|errno| shortages.contains(&errno))
-}
-
-/// Returns the exit code and message of a shell for a program that could not be executed.
-pub(crate) fn explain(program: &str, error: &io::Error, path: &str) -> (u8, String) {
-    // If the user cannot read a folder of `PATH`, the kernel reports a missing permission for a missing program.
-    let is_missing = !program.contains('/')
-        && error.kind() == io::ErrorKind::PermissionDenied
-        && !std::env::split_paths(path).any(|folder| folder.join(program).exists());
-    if error.kind() == io::ErrorKind::NotFound || is_missing {
-        return (
-            NOT_FOUND,
-            format!("regent: {program:.MAX_NAME_CHARS$}: not found"),
-        );
-    }
-    (
-        CANNOT_EXECUTE,
-        format!("regent: cannot execute {program:.MAX_NAME_CHARS$}: {error}"),
-    )
 }

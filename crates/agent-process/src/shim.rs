@@ -20,7 +20,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use nix::sys::signal::SigSet;
 use regent_runtime::lifeline::{Lifeline, ProcessHandle, ProcessId, stat};
 use regent_runtime::{Exit, files};
-use rustix::process::Signal;
+use rustix::process::{Resource, Rlimit, Signal};
 
 use crate::cgroup::{self, Cgroup};
 use crate::channel::{self, Failure, Reply, failed};
@@ -81,8 +81,8 @@ fn run(folder: &SessionFolder) -> Result<(), Failure> {
         let _ = signals::kill_family(launch.shim);
         Exit::Unknown
     });
-    if let Some(path) = &launch.cgroup {
-        // Fails if the shim itself is in the group. The agent then removes it.
+    // Without a sandbox, the shim itself is in the groups. The agent removes what is left.
+    for path in launch.cgroups.iter().filter(|_| launch.sandbox.is_some()) {
         let _ = cgroup::remove(path);
     }
     // Without an exit record the session counts as missing, as after a power failure, and the next start restarts it.
@@ -110,6 +110,14 @@ fn detach() -> io::Result<()> {
         // Fails for the descriptor that listed this folder, which is already closed.
         let _ = nix::unistd::close(number);
     }
+    let files = rustix::process::getrlimit(Resource::Nofile).maximum;
+    rustix::process::setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: files,
+            maximum: files,
+        },
+    )?;
     SigSet::empty().thread_set_mask()?;
     // Programs inherit ignored signals, but not handlers.
     let ignored = stat(std::process::id())?.sigignore;
@@ -134,6 +142,8 @@ struct Supervisor<'a> {
     /// Output of the program. `None` after all processes have closed it.
     output: Option<PipeReader>,
     log: BoundedLog,
+    /// Consecutive checks at which the session exceeded its memory limit.
+    excesses: u32,
 }
 
 impl<'a> Supervisor<'a> {
@@ -143,27 +153,27 @@ impl<'a> Supervisor<'a> {
         let (mut output, writer) = io::pipe().map_err(failed("cannot create a pipe"))?;
         // The session can open the pipe through `/proc` and take bytes that the shim is about to read.
         rustix::io::ioctl_fionbio(&output, true).map_err(failed("cannot configure a pipe"))?;
-        let enter_cgroup = |processes: &[ProcessId]| {
-            let cgroup = launch
-                .cgroup
-                .as_ref()
+        let enter_cgroups = |processes: &[ProcessId]| {
+            let cgroups = launch
+                .cgroups
+                .iter()
                 .map(|path| Cgroup::create(path, &launch.spec, processes));
-            cgroup
-                .transpose()
+            cgroups
+                .collect::<io::Result<Vec<_>>>()
                 .map_err(failed("cannot create the session's control group"))
         };
         let new_parent =
             |listener| Parent::new(&launch.program, listener).map_err(failed("cannot handle signals"));
-        let (mut parent, sandbox, cgroup, program);
+        let (mut parent, sandbox, cgroups, program);
         if let Some(plan) = &launch.sandbox {
             parent = new_parent(None)?;
             let mut created = Sandbox::create(launch, plan, folder, listener, writer, &mut output)?;
-            cgroup = enter_cgroup(&created.processes())?;
+            cgroups = enter_cgroups(&created.processes())?;
             program = created.start()?;
             sandbox = Some(created);
         } else {
             parent = new_parent(Some(listener))?;
-            cgroup = enter_cgroup(&[launch.shim])?;
+            cgroups = enter_cgroups(&[launch.shim])?;
             let pid = parent.start_main(writer.as_fd())?.as_raw_pid().unsigned_abs();
             let start = stat(pid).map_err(failed("cannot read /proc"))?.starttime;
             (program, sandbox) = (ProcessId { pid, start }, None);
@@ -173,7 +183,7 @@ impl<'a> Supervisor<'a> {
             launch: launch.clone(),
             parent: sandbox.as_ref().map_or(launch.shim, |sandbox| sandbox.init),
             program,
-            cgroup,
+            cgroups,
             started_at_ms: u64::try_from(now.as_millis()).unwrap_or_default(),
         };
         Ok(Self {
@@ -182,13 +192,13 @@ impl<'a> Supervisor<'a> {
             sandbox,
             output: Some(output),
             log,
+            excesses: 0,
         })
     }
 
     /// Serves the session until all its processes have ended. Returns the exit status of the program.
     fn supervise(&mut self, lifeline: Option<&Lifeline>) -> io::Result<Exit> {
-        let cgroup = self.running.cgroup.clone();
-        let has_memory_controller = cgroup.as_ref().is_some_and(|cgroup| cgroup.limits_memory);
+        let has_memory_controller = self.running.cgroups.iter().any(|cgroup| cgroup.limits_memory);
         let memory_limit = self
             .running
             .launch
@@ -241,7 +251,7 @@ impl<'a> Supervisor<'a> {
         if let Some(sandbox) = &mut self.sandbox {
             sandbox.receive();
         }
-        is_out_of_memory |= cgroup.is_some_and(|cgroup| cgroup.ran_out_of_memory());
+        is_out_of_memory |= self.running.cgroups.iter().any(Cgroup::ran_out_of_memory);
         Ok(
             match self.status().map(|status| (status.code(), status.signal())) {
                 Some((Some(code), _)) => Exit::Code(code),
@@ -264,6 +274,14 @@ impl<'a> Supervisor<'a> {
     /// Kills the largest processes until the others fit into the limit. Returns whether the program was among them.
     fn limit_memory(&mut self, family: &mut Family, limit: u64) -> io::Result<bool> {
         let victims = memory::victims(&family.members()?, limit);
+        self.excesses = if victims.is_empty() { 0 } else { self.excesses + 1 };
+        if self.excesses > memory::MAX_EXCESSES {
+            self.note(&format!(
+                "terminated, because it kept exceeding its memory limit of {limit} bytes"
+            ));
+            signals::kill_session(&self.running, family)?;
+            return Ok(true);
+        }
         for (victim, size) in &victims {
             victim.signal(Signal::KILL);
             self.note(&format!(

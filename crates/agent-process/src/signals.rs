@@ -43,7 +43,7 @@ pub(crate) fn terminate(shim: ProcessId, running: Option<&ProcessRecord>, grace:
     let deadline = Instant::now() + grace;
     while Instant::now() < deadline {
         send_term(&family.members()?, &mut signalled);
-        running.cgroup.as_ref().map_or(Ok(()), Cgroup::thaw)?;
+        running.freezer().map_or(Ok(()), Cgroup::thaw)?;
         if shim.wait(Some(RESCAN_INTERVAL))? {
             return kill_without_shim(running);
         }
@@ -51,6 +51,10 @@ pub(crate) fn terminate(shim: ProcessId, running: Option<&ProcessRecord>, grace:
     let deadline = Instant::now() + KILL_TIMEOUT;
     while Instant::now() < deadline {
         kill_session(running, &mut family)?;
+        // The shim also waits for the tools around a sandbox.
+        for member in Family::of(shim.process()).members()? {
+            member.signal(Signal::KILL);
+        }
         if shim.wait(Some(RESCAN_INTERVAL))? {
             return kill_without_shim(running);
         }
@@ -90,7 +94,7 @@ pub(crate) fn kill_session(running: &ProcessRecord, family: &mut Family) -> io::
 
 /// Kills what is left of a session after its shim has ended. Processes are left only if the shim was killed.
 pub(crate) fn kill_without_shim(running: &ProcessRecord) -> io::Result<()> {
-    if let Some(cgroup) = &running.cgroup {
+    for cgroup in &running.cgroups {
         cgroup.kill();
     }
     for process in [running.parent, running.program] {
@@ -127,7 +131,7 @@ pub(crate) fn kill_family(root: ProcessId) -> io::Result<()> {
 ///
 /// With signals, parents stop before their children. Otherwise a shell would see that its job has stopped.
 pub(crate) fn freeze(running: &ProcessRecord) -> io::Result<()> {
-    if let Some(cgroup) = running.cgroup.as_ref().filter(|cgroup| cgroup.freezes) {
+    if let Some(cgroup) = running.freezer() {
         return cgroup.freeze(FREEZE_TIMEOUT);
     }
     let began = Instant::now();
@@ -161,7 +165,7 @@ pub(crate) fn freeze(running: &ProcessRecord) -> io::Result<()> {
 
 /// Resumes all processes of a session. With signals, children continue before their parents.
 pub(crate) fn thaw(running: &ProcessRecord) -> io::Result<()> {
-    if let Some(cgroup) = running.cgroup.as_ref().filter(|cgroup| cgroup.freezes) {
+    if let Some(cgroup) = running.freezer() {
         return cgroup.thaw();
     }
     // Stopped processes start no children, so one search finds all of them.

@@ -29,6 +29,14 @@ pub fn key_of(command: &CommandFrame) -> RunKey {
     }
 }
 
+/// Action of a command, and its user if the payload names one.
+type Lane = (String, Option<String>);
+
+fn lane_of(command: &CommandFrame) -> Lane {
+    let user = command.payload.get("user").and_then(|user| user.as_str());
+    (command.action.clone(), user.map(str::to_owned))
+}
+
 #[derive(Debug)]
 enum RunState {
     Queued,
@@ -60,8 +68,8 @@ pub(crate) struct RunTable {
     /// Finished runs, in the order in which they are forgotten.
     finished: VecDeque<RunKey>,
     queue: VecDeque<CommandFrame>,
-    /// Scopes of running commands.
-    running: BTreeMap<RunKey, CommandScope>,
+    /// Scopes and lanes of running commands.
+    running: BTreeMap<RunKey, (CommandScope, Lane)>,
     /// Finished runs with a deferred report. Bounded by the number of running commands, because no command
     /// starts while reports are deferred.
     unreported: BTreeSet<RunKey>,
@@ -83,7 +91,7 @@ impl RunTable {
     /// Returns the run that is executing for a session.
     pub(crate) fn running_for(&self, session: &SessionName) -> Option<RunKey> {
         let about = |scope: &CommandScope| matches!(scope, CommandScope::Session(name) if name == session);
-        let found = self.running.iter().find(|(_, scope)| about(scope));
+        let found = self.running.iter().find(|(_, (scope, _))| about(scope));
         found.map(|(key, _)| key.clone())
     }
 
@@ -120,15 +128,21 @@ impl RunTable {
     }
 
     /// Returns the oldest command with a free scope, and marks it as running.
+    ///
+    /// Commands wait for sessions, so one user could occupy all slots. If they are taken, a command still starts if no other
+    /// of its lane is running.
     pub(crate) fn start_next(&mut self) -> Option<CommandFrame> {
-        if self.running.len() >= self.parallel {
+        if self.running.len() >= self.parallel.saturating_mul(2) {
             return None;
         }
-        let busy: BTreeSet<&CommandScope> = self.running.values().collect();
-        let at = self
-            .queue
-            .iter()
-            .position(|command| !busy.contains(&CommandScope::of(command)))?;
+        let has_slot = self.running.len() < self.parallel;
+        let mut busy: BTreeSet<CommandScope> =
+            self.running.values().map(|(scope, _)| scope.clone()).collect();
+        let at = self.queue.iter().position(|command| {
+            let is_alone = || self.running.values().all(|(_, lane)| *lane != lane_of(command));
+            // Also keeps later commands of this scope waiting.
+            busy.insert(CommandScope::of(command)) && (has_slot || is_alone())
+        })?;
         let command = self.queue.remove(at).expect("the position is within the queue");
         let key = key_of(&command);
         let state = RunState::Running {
@@ -136,7 +150,8 @@ impl RunTable {
             redelivered: None,
         };
         self.states.insert(key.clone(), state);
-        self.running.insert(key, CommandScope::of(&command));
+        self.running
+            .insert(key, (CommandScope::of(&command), lane_of(&command)));
         Some(command)
     }
 
@@ -210,5 +225,39 @@ impl RunTable {
     /// Returns whether no command is running.
     pub(crate) fn is_idle(&self) -> bool {
         self.running.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// Regression: sessions that ignored SIGTERM delayed the starts of all users.
+    #[test]
+    fn slow_commands_of_one_lane_do_not_block_another() {
+        let mut runs = RunTable::new(2);
+        let commands = [
+            ("stop_session", "a"),
+            ("stop_session", "b"),
+            ("stop_session", "c"),
+            ("start_session", "c"),
+            ("start_session", "d"),
+            ("start_session", "e"),
+        ];
+        for (id, (action, session)) in commands.into_iter().enumerate() {
+            let command = json!({
+                "commandId": format!("c{id}"), "run": 1, "action": action, "payload": { "sessionId": session },
+                "token": 1, "attempt": 1,
+            });
+            assert!(runs.enqueue(serde_json::from_value(command).unwrap()));
+        }
+        let started: Vec<_> = std::iter::from_fn(|| runs.start_next()).collect();
+        let started: Vec<_> = started
+            .iter()
+            .map(|command| command.command_id.as_str())
+            .collect();
+        assert_eq!(started, ["c0", "c1", "c4"]);
     }
 }

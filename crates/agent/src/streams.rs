@@ -13,10 +13,11 @@ use parking_lot::Mutex;
 use regent_client::{NodeStream, WebSocketError};
 use regent_stream::BoxedDuplex;
 use regent_types::Code;
+use regent_types::SessionName;
 use regent_types::frame::StreamOpenFrame;
 use regent_types::stream::{StreamReply, StreamTarget};
+use rustix::process::{Resource, getrlimit};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tracing::Instrument as _;
 
@@ -27,8 +28,10 @@ use crate::programs;
 use regent_runtime::exec::{self, LogStream, StartedProgram};
 use regent_runtime::{Runtime, RuntimeError};
 
-/// Concurrent streams of an agent. Each takes two file descriptors.
+/// Concurrent streams of an agent.
 const MAX_STREAMS: usize = 8_192;
+/// Descriptors that are set aside for each stream. A program takes five, and the rest is left for commands.
+const DESCRIPTORS_PER_STREAM: u64 = 6;
 /// Timeout for connecting directly to the node that requests a stream. Another node then relays it.
 const DIRECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for which an unreachable node is not tried directly again.
@@ -40,7 +43,7 @@ const MAX_UNREACHABLE: usize = 64;
 pub(crate) struct SessionStreams {
     runtime: Arc<dyn Runtime>,
     logs: SessionLogs,
-    slots: Arc<Semaphore>,
+    slots: Arc<Mutex<Slots>>,
     /// URLs of nodes that could not be reached, with the time until which others relay for them.
     unreachable: Arc<Mutex<BTreeMap<String, Instant>>>,
 }
@@ -50,7 +53,7 @@ impl SessionStreams {
         Self {
             runtime,
             logs,
-            slots: Arc::new(Semaphore::new(MAX_STREAMS)),
+            slots: Arc::new(Mutex::new(Slots::within_descriptor_limit())),
             unreachable: Arc::default(),
         }
     }
@@ -58,15 +61,18 @@ impl SessionStreams {
     /// Opens the target and connects it to the requesting node, in the background. `connected` is the node that the agent
     /// is connected to.
     pub(crate) fn open(&self, request: StreamOpenFrame, connected: NodeAddress) {
-        let slot = self.slots.clone().try_acquire_owned();
+        let slot = Slot::take(&self.slots, &request.session_id);
         let (runtime, logs, unreachable) =
             (self.runtime.clone(), self.logs.clone(), self.unreachable.clone());
         let span = tracing::debug_span!("stream", session = %request.session_id, target = %request.target);
         let serve = async move {
             let timeout = Duration::from_millis(request.timeout_ms);
             let opened = async {
-                if slot.is_err() {
-                    return Err((Code::Busy, "the agent has too many streams".to_owned()));
+                if slot.is_none() {
+                    return Err((
+                        Code::Busy,
+                        "the session or its agent has too many streams".to_owned(),
+                    ));
                 }
                 let opened = open_target(&*runtime, &logs, &request);
                 match tokio::time::timeout(timeout, opened).await {
@@ -91,6 +97,48 @@ impl SessionStreams {
             }
         };
         tokio::spawn(serve.instrument(span));
+    }
+}
+
+/// Open streams of each session. One session cannot take all slots.
+struct Slots {
+    free: usize,
+    taken: BTreeMap<SessionName, usize>,
+}
+
+impl Slots {
+    fn within_descriptor_limit() -> Self {
+        let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        let streams = usize::try_from(descriptors / DESCRIPTORS_PER_STREAM);
+        Self {
+            free: streams.unwrap_or(MAX_STREAMS).min(MAX_STREAMS),
+            taken: BTreeMap::new(),
+        }
+    }
+}
+
+/// Counts one stream until it is dropped.
+struct Slot(Arc<Mutex<Slots>>, SessionName);
+
+impl Slot {
+    fn take(slots: &Arc<Mutex<Slots>>, session: &SessionName) -> Option<Self> {
+        let Slots { free, taken } = &mut *slots.lock();
+        // Leaves an eighth of what the session has taken.
+        (taken.get(session).copied().unwrap_or(0) / 8 < *free).then(|| {
+            *free -= 1;
+            *taken.entry(session.clone()).or_default() += 1;
+            Self(Arc::clone(slots), session.clone())
+        })
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        let Slots { free, taken } = &mut *self.0.lock();
+        *free += 1;
+        if let Some(count) = taken.remove(&self.1).filter(|count| *count > 1) {
+            taken.insert(self.1.clone(), count - 1);
+        }
     }
 }
 
@@ -225,5 +273,25 @@ fn code_of(error: &RuntimeError, target: &StreamTarget) -> Code {
         | RuntimeError::StopIncomplete { .. }
         | RuntimeError::Io { .. }
         | RuntimeError::Engine { .. } => Code::AgentUnreachable,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_session_leaves_streams_for_others() {
+        let slots = Arc::new(Mutex::new(Slots {
+            free: 90,
+            taken: BTreeMap::new(),
+        }));
+        let take = |name: &str| Slot::take(&slots, &name.parse().unwrap());
+        let greedy: Vec<Slot> = std::iter::from_fn(|| take("greedy")).collect();
+        assert_eq!(greedy.len(), 80);
+        assert!(take("other").is_some());
+        drop(greedy);
+        let slots = slots.lock();
+        assert_eq!((slots.free, slots.taken.len()), (90, 0));
     }
 }

@@ -50,9 +50,17 @@ impl ProcessId {
         })
     }
 
-    /// Returns whether the process is running. A zombie is not.
+    /// Returns whether the process is running. A zombie is not. Returns true if `/proc` cannot be read, for example for lack
+    /// of descriptors, because callers clean up after a process that has ended.
     pub fn is_alive(self) -> bool {
-        Self::of(self.pid).is_ok_and(|now| now == self)
+        self.check().unwrap_or(true)
+    }
+
+    fn check(self) -> io::Result<bool> {
+        match Self::of(self.pid) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+            now => Ok(now? == self),
+        }
     }
 
     /// Opens the process for watching and signalling. Returns `None` if it has ended.
@@ -67,7 +75,7 @@ impl ProcessId {
             Err(errno) => return Err(errno.into()),
         };
         // Comparing the start time now proves that the pidfd refers to the right process.
-        Ok(self.is_alive().then_some(ProcessHandle { process: self, pidfd }))
+        Ok(self.check()?.then_some(ProcessHandle { process: self, pidfd }))
     }
 }
 
@@ -125,7 +133,11 @@ impl ProcessHandle {
 
     /// Returns whether the process has ended.
     pub fn has_ended(&self) -> bool {
-        !self.process.is_alive()
+        let Some(pidfd) = &self.pidfd else {
+            return !self.process.is_alive();
+        };
+        let mut fds = [PollFd::new(pidfd, PollFlags::IN)];
+        poll_for(&mut fds, Some(Duration::ZERO)).is_ok() && !fds[0].revents().is_empty()
     }
 
     /// Sends a signal. Succeeds if the process has ended.
@@ -239,9 +251,7 @@ pub async fn ended(held: ProcessHandle) -> io::Result<()> {
                 reason = "the replacement is unsafe; an OwnedFd meets its requirement"
             )]
             let pidfd = AsyncFd::with_interest(pidfd, tokio::io::Interest::READABLE)?;
-            while process.is_alive() {
-                pidfd.readable().await?.clear_ready();
-            }
+            drop(pidfd.readable().await?);
         }
         None => {
             while process.is_alive() {
@@ -256,7 +266,13 @@ pub async fn ended(held: ProcessHandle) -> io::Result<()> {
 pub fn stat(pid: u32) -> io::Result<Stat> {
     let stat = Process::new(pid.cast_signed()).and_then(|process| process.stat());
     stat.map_err(|error| match error {
-        ProcError::NotFound(_) => io::ErrorKind::NotFound.into(),
+        // With `hidepid`, only processes of other users are unreadable.
+        ProcError::NotFound(_) | ProcError::Incomplete(_) | ProcError::PermissionDenied(_) => {
+            io::ErrorKind::NotFound.into()
+        }
+        ProcError::Io(error, _) if error.raw_os_error() == Some(rustix::io::Errno::SRCH.raw_os_error()) => {
+            io::ErrorKind::NotFound.into()
+        }
         other => io::Error::other(other),
     })
 }

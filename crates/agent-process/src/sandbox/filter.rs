@@ -45,6 +45,9 @@ fn try_install() -> Result<(), seccompiler::Error> {
     let mut forbidden = always(&FORBIDDEN);
     forbidden.extend([libc::SYS_clone, libc::SYS_unshare].map(|call| (call, vec![new_user.clone()])));
     forbidden.extend([libc::SYS_socket, libc::SYS_socketpair].map(|call| (call, vec![other_family.clone()])));
+    // Process 1 has the same user id, and needs its limits to serve the agent.
+    let first_process = SeccompRule::new(vec![first_argument(SeccompCmpOp::Eq, 1)?])?;
+    forbidden.push((libc::SYS_prlimit64, vec![first_process]));
     for (calls, errno) in [(forbidden, libc::EPERM), (always(&MISSING), libc::ENOSYS)] {
         let mut rules = BTreeMap::new();
         for (call, conditions) in calls {

@@ -11,19 +11,21 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use nix::sched::CloneFlags;
-use rustix::fs::Mode;
+use rustix::fs::{Mode, OFlags};
 use rustix::mount::MountFlags;
 use rustix::process::{DumpableBehavior, Gid, PidfdFlags, Resource, Rlimit, Signal, Uid};
 use rustix::thread::{CapabilitySet, CapabilitySets};
 
 use super::view::MACHINE_ETC;
-use super::{NAME_SERVER, Plan, User, filter};
+use super::{NAME_SERVER, Plan, User, filter, routes};
 use crate::channel::{self, Failure, Reply, failed};
 use crate::layout::LaunchRecord;
 use crate::parent::Parent;
 
-/// Makes the kernel kill sessions before the agent if the whole machine runs out of memory.
-const OOM_SCORE: &str = "500";
+/// Options of the sandbox's terminals. The machine has a few thousand for all sandboxes.
+const TERMINALS: &std::ffi::CStr = c"ptmxmode=0666,mode=620,max=128";
+/// A sandbox of an agent without root gets this fraction of each quota that the kernel keeps per Unix user.
+const QUOTA_DIVISOR: u64 = 8;
 
 /// Main function of `regent internal init`.
 pub(crate) fn main() -> ExitCode {
@@ -41,8 +43,9 @@ fn run() -> Result<(), Failure> {
     // The shim now connects the network. That needs the namespaces that this process is in at the moment.
     channel::send(&shim, &Reply::Done, &[]).map_err(failed("cannot reach the shim"))?;
     complete(&launch, &plan).map_err(failed("cannot complete the sandbox"))?;
+    let settings = protect_settings().map_err(failed("cannot protect the kernel's settings"))?;
     channel::receive::<Reply>(&shim).map_err(failed("cannot reach the shim"))?;
-    drop_privileges(&plan).map_err(failed("cannot drop the privileges of the sandbox"))?;
+    drop_privileges(&plan, settings).map_err(failed("cannot drop the privileges of the sandbox"))?;
 
     let mut parent = Parent::new(&launch.program, Some(listener)).map_err(failed("cannot handle signals"))?;
     let program = parent.start_main(io::stdout().as_fd()).map_err(|mut failure| {
@@ -82,7 +85,7 @@ fn complete(launch: &LaunchRecord, plan: &Plan) -> io::Result<()> {
         (
             "passwd",
             format!(
-                "{name}:x:{id}:{id}::{home}:{shell}\nroot:x:0:0::/root:/bin/false\nnobody:x:65534:65534::/:/bin/false\n"
+                "{name}:x:{id}:{id}:{name}:{home}:{shell}\nroot:x:0:0::/root:/bin/false\nnobody:x:65534:65534::/:/bin/false\n"
             ),
         ),
         ("group", format!("{name}:x:{id}:\nroot:x:0:\nnogroup:x:65534:\n")),
@@ -109,20 +112,33 @@ fn complete(launch: &LaunchRecord, plan: &Plan) -> io::Result<()> {
     }
     if let User::Assigned(id) = plan.user {
         // The user must be able to delete the folders that bwrap has created for mounts below `/tmp`.
-        for folder in plan.view.parents().filter(|folder| folder.starts_with("/tmp")) {
+        for folder in plan
+            .view
+            .parents()
+            .filter(|folder| folder.starts_with("/tmp") || folder.starts_with("/var/tmp"))
+        {
             // Fails for a folder inside of another mount, which is read-only.
             let _ = std::os::unix::fs::lchown(folder, Some(id), Some(id));
         }
     }
     let flags = MountFlags::BIND | MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV;
     rustix::mount::mount_remount("/", flags, "")?;
-    fs::write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0")?;
-    // Fails if the agent has a higher score and may not lower it.
-    let _ = fs::write("/proc/self/oom_score_adj", OOM_SCORE);
-    Ok(())
+    rustix::mount::mount_remount("/dev/pts", MountFlags::NOSUID | MountFlags::NOEXEC, TERMINALS)?;
+    routes::confine_loopback()?;
+    fs::write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0")
 }
 
-fn drop_privileges(plan: &Plan) -> io::Result<()> {
+/// Makes `/proc/sys` read-only. Returns the writable folder below it.
+fn protect_settings() -> io::Result<File> {
+    let writable = File::open("/proc/sys")?;
+    rustix::mount::mount_bind("/proc/sys", "/proc/sys")?;
+    let flags =
+        MountFlags::BIND | MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
+    rustix::mount::mount_remount("/proc/sys", flags, "")?;
+    Ok(writable)
+}
+
+fn drop_privileges(plan: &Plan, settings: File) -> io::Result<()> {
     match plan.user {
         User::Assigned(id) => crate::users::become_user(Uid::from_raw(id), Gid::from_raw(id))?,
         User::Mapped(id) => {
@@ -130,28 +146,48 @@ fn drop_privileges(plan: &Plan) -> io::Result<()> {
             nix::sched::unshare(CloneFlags::CLONE_NEWUSER)?;
             fs::write("/proc/self/uid_map", format!("{id} 0 1"))?;
             fs::write("/proc/self/gid_map", format!("{id} 0 1"))?;
+            share_quotas(&settings)?;
         }
     }
+    drop(settings);
     let none = CapabilitySets {
         effective: CapabilitySet::empty(),
         permitted: CapabilitySet::empty(),
         inheritable: CapabilitySet::empty(),
     };
     rustix::thread::set_capabilities(None, none)?;
-    let inherited = rustix::process::getrlimit(Resource::Nproc).maximum;
-    let limit = Some(plan.pids_limit.min(inherited.unwrap_or(u64::MAX)));
-    rustix::process::setrlimit(
-        Resource::Nproc,
-        Rlimit {
-            current: limit,
-            maximum: limit,
-        },
-    )?;
+    lower_limit(Resource::Nproc, |inherited| inherited.min(plan.pids_limit))?;
     // Programs have the same user id, and could otherwise trace this process or take its descriptors.
     rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
     // A change of the user clears the signal that bwrap has set.
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
     filter::install()
+}
+
+/// Keeps one sandbox from using up the quotas of the Unix user that all sandboxes share.
+fn share_quotas(settings: &File) -> io::Result<()> {
+    for name in ["instances", "watches"] {
+        let all = fs::read_to_string(format!("/proc/sys/fs/inotify/max_user_{name}"))?;
+        let all: u64 = all.trim().parse().map_err(io::Error::other)?;
+        let path = format!("user/max_inotify_{name}");
+        let own = rustix::fs::openat(settings, path, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())?;
+        rustix::io::write(own, all.div_ceil(QUOTA_DIVISOR).to_string().as_bytes())?;
+    }
+    lower_limit(Resource::Sigpending, |all| all / QUOTA_DIVISOR)?;
+    lower_limit(Resource::Msgqueue, |all| all / QUOTA_DIVISOR)
+}
+
+fn lower_limit(resource: Resource, lower: impl FnOnce(u64) -> u64) -> io::Result<()> {
+    let limit = Some(lower(
+        rustix::process::getrlimit(resource).maximum.unwrap_or(u64::MAX),
+    ));
+    Ok(rustix::process::setrlimit(
+        resource,
+        Rlimit {
+            current: limit,
+            maximum: limit,
+        },
+    )?)
 }
 
 /// Serves requests until all processes have ended, or the shim has. Reports the exit of the program to the shim.

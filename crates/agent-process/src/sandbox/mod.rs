@@ -13,6 +13,7 @@
 pub(crate) mod factory;
 mod filter;
 pub(crate) mod init;
+mod routes;
 pub(crate) mod view;
 
 use std::fs::{self, File};
@@ -111,6 +112,7 @@ impl Sandbox {
             bwrap.args([
                 "--as-pid-1",
                 "--die-with-parent",
+                "--new-session",
                 "--hostname",
                 launch.spec.session.as_str(),
             ]);
@@ -236,14 +238,6 @@ impl Slirp {
             .stdin(OwnedFd::from(stdin))
             .stdout(OwnedFd::from(output.try_clone()?));
         let pid = slirp.stderr(OwnedFd::from(output)).spawn()?.id();
-        let limit = getrlimit(Resource::Nofile)
-            .maximum
-            .map(|limit| limit.min(MAX_CONNECTIONS));
-        let limit = Rlimit {
-            current: limit,
-            maximum: limit,
-        };
-        prlimit(Pid::from_raw(pid.cast_signed()), Resource::Nofile, limit)?;
         let start = regent_runtime::lifeline::stat(pid)?.starttime;
         Ok(Self {
             process: ProcessId { pid, start },
@@ -254,7 +248,20 @@ impl Slirp {
 
     fn wait_until_ready(&mut self) -> io::Result<()> {
         let ready = self.ready.read_exact(&mut [0]);
-        ready.map_err(|error| with_messages(&error, &mut self.messages))
+        ready.map_err(|error| with_messages(&error, &mut self.messages))?;
+        let limit = getrlimit(Resource::Nofile)
+            .maximum
+            .map(|limit| limit.min(MAX_CONNECTIONS));
+        let limit = Rlimit {
+            current: limit,
+            maximum: limit,
+        };
+        prlimit(
+            Pid::from_raw(self.process.pid.cast_signed()),
+            Resource::Nofile,
+            limit,
+        )?;
+        Ok(())
     }
 }
 

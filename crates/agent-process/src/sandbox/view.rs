@@ -33,6 +33,8 @@ const SYSTEM: [&str; 10] = [
     "/nix/store",
     "/sys/devices/system/cpu",
 ];
+/// Folders that a sandbox builds itself.
+const OWN: [&str; 8] = ["/", "/dev", "/home", "/proc", "/run", "/tmp", "/var", "/var/tmp"];
 /// Size of `/dev/shm` for sessions without a memory limit.
 const DEFAULT_SHM_BYTES: u64 = 512 << 20;
 
@@ -54,6 +56,12 @@ impl View {
         let system = SYSTEM.into_iter().map(Path::new).filter(|path| path.exists());
         for path in system.chain(shared.iter().map(PathBuf::as_path)) {
             let source = resolve(path)?;
+            if OWN.iter().any(|own| source == Path::new(own)) {
+                return Err(io::Error::other(format!(
+                    "cannot share {}, because each sandbox has its own; share a folder below it",
+                    source.display()
+                )));
+            }
             if source != path && source.starts_with("/usr") && path.parent() == Some(Path::new("/")) {
                 view.links.push((source, path.to_owned()));
             } else {
@@ -126,8 +134,10 @@ pub(super) fn mount(bwrap: &mut Command, launch: &LaunchRecord, plan: &Plan, fol
     for name in ["/etc", "/home", "/run", "/run/regent", "/var"] {
         bwrap.args(["--dir", name]);
     }
-    bwrap.args(["--symlink", "/tmp", "/var/tmp", "--symlink", "/run", "/var/run"]);
-    bwrap.arg("--bind").arg(folder.tmp()).arg("/tmp");
+    bwrap.args(["--symlink", "/run", "/var/run"]);
+    for path in ["/tmp", "/var/tmp"] {
+        bwrap.arg("--bind").arg(folder.tmp()).arg(path);
+    }
     // Otherwise, bwrap creates folders that only root can enter.
     for folder in plan.view.parents() {
         bwrap.arg("--dir").arg(folder);

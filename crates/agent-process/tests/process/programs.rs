@@ -18,6 +18,7 @@ pub(crate) async fn check(data: &Data) {
     shell_keeps_its_job_over_a_hibernation(data).await;
     session_ends_with_its_shim(data).await;
     deep_and_closed_folders_are_deleted(data).await;
+    environment_applies_only_to_the_program(data).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -53,7 +54,7 @@ pub(crate) async fn run(runtime: &dyn Runtime, spec: &StartSpec, script: &str) -
 }
 
 /// Reads output until it contains a text, and returns it.
-async fn read_until(program: &mut StartedProgram, text: &str) -> String {
+pub(crate) async fn read_until(program: &mut StartedProgram, text: &str) -> String {
     let mut output = String::new();
     while !output.contains(text) {
         let piece = tokio::time::timeout(TIMEOUT, program.output.next()).await;
@@ -171,4 +172,20 @@ async fn deep_and_closed_folders_are_deleted(data: &Data) {
     }
     data.wait_for_empty_trash().await;
     assert!(!data.path().join("homes/alice.1/script").exists());
+}
+
+/// Regression: a library in `LD_PRELOAD` ran before the program had left the process group of the shim, and stopped it.
+async fn environment_applies_only_to_the_program(data: &Data) {
+    let (runtime, mut spec) = (data.open(), spec("preload", SLEEP));
+    spec.env.insert("LD_PRELOAD".to_owned(), "/missing.so".to_owned());
+    runtime.start(&spec).await.unwrap();
+    // The loader warns once for each dynamically linked program.
+    let output = run(&runtime, &spec, "chmod 0 .").await;
+    assert!(output.matches("/missing.so").count() <= 2, "{output}");
+    assert!(
+        run(&runtime, &spec, "echo $LD_PRELOAD.")
+            .await
+            .contains("/missing.so.\n")
+    );
+    stop(&runtime, &spec).await;
 }

@@ -57,6 +57,10 @@ async fn check_all() {
     escapes_fail(&data).await;
     usual_tools_work(&data).await;
     exhausted_process_limit_harms_no_other_user(&data).await;
+    if !lacks("python3", on_path("python3")) {
+        packets_for_loopback_stay_inside(&data).await;
+        exhausted_quotas_harm_no_other_user(&data).await;
+    }
     sessions_without_a_sandbox_prevent_the_start().await;
 }
 
@@ -200,7 +204,10 @@ async fn escapes_fail(data: &Data) {
         "mount -t tmpfs tmpfs /tmp",
         "ip link set tap0 down",
         "echo 1 >/proc/sys/net/ipv4/ip_forward",
-        "ls /proc/1/fd/ /proc/1/root/",
+        "ls /proc/1/root/",
+        "readlink /proc/1/fd/0",
+        "prlimit --pid 1 --nofile=7",
+        "echo 1 >/proc/sys/kernel/shmall",
         "cat /proc/1/environ",
         "touch /file",
         "touch /etc/file",
@@ -288,6 +295,58 @@ async fn exhausted_process_limit_harms_no_other_user(data: &Data) {
         .await
         .unwrap();
     assert_eq!(data.processes(), Vec::<u32>::new());
+}
+
+/// Regression: a socket that was bound to the outer interface reached the loopback address of the machine.
+async fn packets_for_loopback_stay_inside(data: &Data) {
+    let server = UdpSocket::bind("0.0.0.0:7003").unwrap();
+    server.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let (runtime, spec) = (data.open(), spec("bound", SLEEP));
+    runtime.start(&spec).await.unwrap();
+    let script = "python3 -c 'from socket import *
+s = socket(AF_INET, SOCK_DGRAM); s.setsockopt(SOL_SOCKET, SO_BINDTODEVICE, b\"tap0\"); s.bind((\"10.0.2.100\", 0))
+for host in [\"198.51.100.1\", \"127.0.0.1\", \"127.0.0.53\", \"198.51.100.1\"]:
+    try: s.sendto(host.encode(), (host, 7003))
+    except OSError: pass
+    __import__(\"time\").sleep(0.1)'";
+    assert_eq!(run(&runtime, &spec, script).await, "");
+    for _ in 0..2 {
+        let mut packet = [0; 64];
+        let size = server.recv(&mut packet).unwrap();
+        assert_eq!(String::from_utf8_lossy(&packet[..size]), "198.51.100.1");
+    }
+    stop(&runtime, &spec).await;
+}
+
+/// Regression: descriptors in transit kept an agent without root from starting anything.
+async fn exhausted_quotas_harm_no_other_user(data: &Data) {
+    const EXHAUST: &str = "exec python3 -c 'import ctypes, os, socket, time
+def repeat(step):
+    try:
+        for _ in range(5000): kept.append(step())
+    except OSError: pass
+def send():
+    a, b = socket.socketpair(); socket.send_fds(a, [b\"x\"], [0] * 250); return a, b
+kept = []
+repeat(os.openpty); repeat(ctypes.CDLL(None).inotify_init); repeat(send); print(\"ready\", flush=True); time.sleep(1000)'";
+    let runtime = data.open();
+    let greedy = StartSpec {
+        user: "mallory".parse().unwrap(),
+        ..spec("greedy", SLEEP)
+    };
+    runtime.start(&greedy).await.unwrap();
+    let mut program = programs::start(&runtime, &greedy, EXHAUST, false).await;
+    programs::read_until(&mut program, "ready").await;
+    let (runtime, other) = (data.open(), spec("other", SLEEP));
+    runtime.start(&other).await.unwrap();
+    let script = "python3 -c 'import ctypes; print(\"inotify\", ctypes.CDLL(None).inotify_init() > 0)'";
+    programs::read_until(
+        &mut programs::start(&runtime, &other, script, true).await,
+        "inotify True",
+    )
+    .await;
+    stop(&runtime, &other).await;
+    stop(&runtime, &greedy).await;
 }
 
 async fn sessions_without_a_sandbox_prevent_the_start() {

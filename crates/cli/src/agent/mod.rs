@@ -25,6 +25,7 @@ use config::{AgentConfig, RuntimeKind};
 
 /// Runs the agent.
 pub(crate) async fn run(config: AgentConfig) -> anyhow::Result<ExitCode> {
+    crate::server::raise_open_file_limit();
     let mut shutdown = ShutdownSignals::new()?;
     let lifeline = Lifeline::parse(config.lifeline.as_deref())?;
     // Exchanging a join token waits until the cluster can be reached.

@@ -65,12 +65,8 @@ fn sandbox_options(config: &AgentConfig) -> Result<Option<SandboxOptions>, Usage
             "process-users requires an agent that runs as root: run it as root, or remove process-users",
         );
     }
-    if config
-        .process_share
-        .iter()
-        .any(|path| !path.is_absolute() || path.parent().is_none())
-    {
-        return reject("process-share must be an absolute path other than /");
+    if config.process_share.iter().any(|path| !path.is_absolute()) {
+        return reject("process-share must be an absolute path");
     }
     let secrets = [
         &config.token_file,

@@ -129,7 +129,7 @@ fn seed_fault() -> anyhow::Result<()> {
 
 /// Raises the soft limit on open files to the hard limit. A node opens a file for each connection, up to 50,000, and the
 /// usual soft limit is 1,024. The node accepts fewer connections if the hard limit is low.
-fn raise_open_file_limit() {
+pub(crate) fn raise_open_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {
         current: limit.maximum,

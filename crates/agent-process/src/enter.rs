@@ -1,0 +1,135 @@
+//! Last step between the parent of a session and one of its programs: `regent internal enter MODE PROGRAM ARGUMENTS`.
+//!
+//! Some settings can only be made in the new process. Invariant: the user's environment takes effect only afterwards.
+//! Variables such as `LD_PRELOAD` would run the user's code too early, so the parent passes all of them with a prefix.
+
+use std::ffi::{OsStr, OsString};
+use std::io::{self, Write as _};
+use std::os::fd::AsFd as _;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::process::CommandExt as _;
+use std::process::{Command, ExitCode, Stdio};
+
+use regent_runtime::exec::{CANNOT_EXECUTE, NOT_FOUND};
+use rustix::io::Errno;
+use rustix::process::{Resource, Rlimit};
+
+use crate::channel::{self, Failure, Reply};
+use crate::parent::Program;
+
+/// Prefix of the variables that are meant for the program.
+const PREFIX: &str = "_";
+/// Maximum number of open files of a program.
+const MAX_OPEN_FILES: u64 = 65_536;
+/// Makes the kernel kill programs before their parent and the agent if memory runs out.
+const OOM_SCORE: &str = "500";
+
+/// Meaning of a program's standard input.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Mode {
+    /// Channel that receives the failure of the start. The main program then reads from `/dev/null`.
+    Main,
+    /// Terminal that becomes the controlling one.
+    Terminal,
+    /// Plain input.
+    Pipes,
+}
+
+impl Mode {
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Main => "main",
+            Self::Terminal => "terminal",
+            Self::Pipes => "pipes",
+        }
+    }
+}
+
+/// Returns the command that starts a program in the environment of a session.
+pub(crate) fn command(session: &Program, mode: Mode, words: &[String]) -> Command {
+    let mut command = Command::new("/proc/self/exe");
+    command
+        .arg0("regent")
+        .args(["internal", "enter", mode.as_str()])
+        .args(words)
+        .env_clear();
+    command.envs(
+        session
+            .env
+            .iter()
+            .map(|(name, value)| (format!("{PREFIX}{name}"), value)),
+    );
+    if mode == Mode::Terminal {
+        command.env(format!("{PREFIX}TERM"), "xterm-256color");
+    }
+    command
+}
+
+/// Main function of `regent internal enter`. Returns only if the program cannot be executed.
+pub(crate) fn main(mode: &OsStr, program: &OsStr, arguments: &[OsString]) -> ExitCode {
+    let is_main = mode == Mode::Main.as_str();
+    // The copy is closed when the program starts.
+    let parent = is_main.then(|| io::stdin().as_fd().try_clone_to_owned());
+    let variable = |name: &str| std::env::var_os(format!("{PREFIX}{name}")).unwrap_or_default();
+    let mut command = Command::new(program);
+    command.args(arguments).env_clear();
+    for (name, value) in std::env::vars_os() {
+        command.env(OsStr::from_bytes(&name.as_bytes()[PREFIX.len()..]), value);
+    }
+    if is_main {
+        command.stdin(Stdio::null());
+    }
+    // As after a login, the user can still repair a home folder that is closed or missing.
+    let _ = std::env::set_current_dir(variable("HOME"));
+    let error = match prepare(mode == Mode::Terminal.as_str()) {
+        Ok(()) => command.exec(),
+        Err(error) => error,
+    };
+    // If the user cannot read a folder of `PATH`, the kernel reports a missing permission for a missing program.
+    let is_missing = error.kind() == io::ErrorKind::NotFound
+        || (!program.as_bytes().contains(&b'/')
+            && !std::env::split_paths(&variable("PATH")).any(|folder| folder.join(program).exists()));
+    let (code, reason) = if is_missing {
+        (NOT_FOUND, format!("{}: not found", program.display()))
+    } else {
+        (
+            CANNOT_EXECUTE,
+            format!("cannot execute {}: {error}", program.display()),
+        )
+    };
+    let shortages = [
+        Errno::AGAIN,
+        Errno::NOMEM,
+        Errno::MFILE,
+        Errno::NFILE,
+        Errno::TXTBSY,
+        Errno::IO,
+    ];
+    let permanent = !Errno::from_io_error(&error).is_some_and(|errno| shortages.contains(&errno));
+    // Both fail only if the reader has ended.
+    let _ = match parent {
+        Some(Ok(parent)) => channel::send(parent, &Reply::Failed(Failure { reason, permanent }), &[]),
+        _ => writeln!(io::stderr(), "regent: {reason}"),
+    };
+    ExitCode::from(code)
+}
+
+fn prepare(has_terminal: bool) -> io::Result<()> {
+    rustix::process::setsid()?;
+    if has_terminal {
+        rustix::process::ioctl_tiocsctty(io::stdin())?;
+    }
+    // Fails if the agent has a higher score and may not lower it.
+    let _ = std::fs::write("/proc/self/oom_score_adj", OOM_SCORE);
+    // The kernel counts descriptors in transit per Unix user, and compares them with the sender's limit. With half of the
+    // agent's limit, programs cannot keep the agent, a shim or a parent from passing descriptors.
+    let inherited = rustix::process::getrlimit(Resource::Nofile).maximum;
+    let limit = Some(MAX_OPEN_FILES.min(inherited.unwrap_or(u64::MAX) / 2));
+    Ok(rustix::process::setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: limit,
+            maximum: limit,
+        },
+    )?)
+}
