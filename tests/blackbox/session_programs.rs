@@ -70,6 +70,16 @@ async fn sessions_have_names_and_parameters() {
             .unwrap()
             .contains("allowImage")
     );
+    let path = api
+        .post("sessions", request(json!({ "image": "../info#" })))
+        .await;
+    let problem = path.problem(400, "invalid_request");
+    assert!(
+        problem["detail"]
+            .as_str()
+            .unwrap()
+            .contains("must be an image reference")
+    );
     for name in ["a--80", "A", &"a".repeat(57)] {
         api.post("sessions", request(json!({ "name": name })))
             .await

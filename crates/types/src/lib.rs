@@ -13,6 +13,7 @@ pub mod event;
 pub mod exec;
 pub mod frame;
 pub mod id;
+pub mod image;
 pub mod lease;
 mod log_time;
 pub mod problem;

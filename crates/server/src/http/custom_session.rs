@@ -9,7 +9,7 @@ use regent_types::session as api;
 use regent_types::template::{Manifest, ManifestEnv};
 use regent_types::{SessionName, TemplateName};
 
-use super::templates::{check_count, check_text, text_of};
+use super::templates::{check_count, check_image, check_text, text_of};
 use crate::api_error::{ApiError, Result};
 use crate::app::AppState;
 
@@ -36,6 +36,9 @@ impl Customization {
         };
         if let Some(name) = &customization.name {
             check_name(name)?;
+        }
+        if let Some(image) = &customization.image {
+            check_image("image", image)?;
         }
         check_count("args", customization.args.as_ref().map_or(0, Vec::len))?;
         for (n, word) in customization.args.iter().flatten().enumerate() {

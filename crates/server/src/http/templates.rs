@@ -9,6 +9,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use regent_state::record::Role;
 use regent_state::{Operation, Outcome, RecordKind};
+use regent_types::image::ImageReference;
 use regent_types::template::{self as api, Manifest};
 use regent_types::{Revision, TemplateName};
 
@@ -24,10 +25,12 @@ const API_VERSION: &str = "stream.space/v1alpha1";
 const KIND: &str = "Template";
 /// Entries in each list of a manifest: command, arguments, variables, ports and volume mounts.
 const MAX_ITEMS: usize = 128;
-/// Length of one entry in bytes: an argument, a variable's value, an image name.
+/// Length of one entry in bytes: an argument, a variable's value, a mount path.
 const MAX_ITEM_BYTES: usize = 8 << 10;
 /// Length of a manifest in bytes. Every session stores a copy.
 const MAX_MANIFEST_BYTES: usize = 64 << 10;
+/// Length of the name of a container runtime, as for names of Kubernetes objects.
+const MAX_RUNTIME_BYTES: usize = 253;
 /// Default CPU of a session in thousandths of a core.
 const DEFAULT_CPU: u64 = 500;
 /// Default memory of a session in bytes.
@@ -200,17 +203,20 @@ fn check(manifest: &Manifest) -> Result<()> {
             "requires `baseImage`, or `command` to run a process without an image",
         ));
     }
-    if spec
-        .base_image
-        .chars()
-        .any(|c| c.is_control() || c.is_whitespace())
-    {
-        return Err(ApiError::field(
-            "spec.baseImage",
-            "must not contain spaces or control characters",
-        ));
+    if !spec.base_image.is_empty() {
+        check_image("spec.baseImage", &spec.base_image)?;
     }
-    check_text("spec.baseImage", &spec.base_image)?;
+    if spec
+        .security
+        .runtime
+        .as_deref()
+        .is_some_and(|name| !is_runtime_name(name))
+    {
+        let message = format!(
+            "must be a name such as runsc: up to {MAX_RUNTIME_BYTES} letters, digits, `.`, `_` or `-`"
+        );
+        return Err(ApiError::field("spec.security.runtime", message));
+    }
     check_count("spec.command", spec.command.len())?;
     check_count("spec.args", spec.args.len())?;
     check_count("spec.env", spec.env.len())?;
@@ -256,6 +262,21 @@ fn check(manifest: &Manifest) -> Result<()> {
         check_text(&format!("spec.volumeMounts[{n}].mountPath"), &mount.mount_path)?;
     }
     Ok(())
+}
+
+pub(super) fn check_image(field: &str, image: &str) -> Result<()> {
+    let parsed = image.parse::<ImageReference>();
+    parsed
+        .map(drop)
+        .map_err(|error| ApiError::field(field, error.to_string()))
+}
+
+fn is_runtime_name(name: &str) -> bool {
+    name.len() <= MAX_RUNTIME_BYTES
+        && name.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && name
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
 }
 
 pub(super) fn check_count(field: &str, count: usize) -> Result<()> {
@@ -308,6 +329,9 @@ mod tests {
             rejection_of(&spec(r#"{"command":["a"],"env":[{"name":"A=B","value":""}]}"#))
                 .contains("spec.env[0].name")
         );
+        assert!(rejection_of(&spec(r#"{"baseImage":"../info?"}"#)).contains("spec.baseImage"));
+        let path = r#"{"baseImage":"a","security":{"runtime":"/bin/sh"}}"#;
+        assert!(rejection_of(&spec(path)).contains("spec.security.runtime"));
         let twice = r#"{"command":["a"],"ports":[{"containerPort":1},{"containerPort":1}]}"#;
         assert!(rejection_of(&spec(twice)).contains("spec.ports[1]"));
         assert!(
