@@ -31,10 +31,10 @@ i=0; for file; do ln -s "$file" file$i; ln -s "${file%/*}" folder$i; i=$((i + 1)
 chmod 500 ."#;
 
 /// Starts daemons that pretend to be the session in the first argument.
-const HOSTILE_PROCESSES: &str = r#"i=0; while [ $i -lt 50 ]; do
+const HOSTILE_PROCESSES: &str = r"i=0; while [ $i -lt 50 ]; do
 REGENT_SESSION=$1 REGENT_GENERATION=99 REGENT_SESSION_DIR=${HOME%/*/*}/$1 REGENT_SHIM_DIR=${HOME%/*/*}/$1 PORT=1 \
   setsid sleep 1000 </dev/null >/dev/null 2>&1 &
-i=$((i + 1)); done"#;
+i=$((i + 1)); done";
 
 /// Machine and network around a runtime under test.
 pub trait Surroundings: Target {
