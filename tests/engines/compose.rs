@@ -143,8 +143,7 @@ async fn compose_runs_a_cluster_and_removes_it() {
         "a running node was replaced"
     );
     let session = create_running_session(engine, &containers[1]).await;
-    let agent = project.container("agent");
-    assert_session_opens(engine, &containers[2], &agent, &project.cluster, &session).await;
+    assert_session_opens(engine, &containers[2], &project.cluster, &session).await;
     // After the loss of a node the others serve, and the session keeps running.
     engine.docker(&["kill", &containers[0]]);
     wait_until_serving(engine, &containers[1], 2).await;

@@ -219,14 +219,8 @@ pub(crate) async fn create_running_session(engine: &Engine, node: &str) -> Strin
     name
 }
 
-/// Asserts that a node serves the page of a session, and that the agent's container joined the network of the sessions.
-pub(crate) async fn assert_session_opens(
-    engine: &Engine,
-    node: &str,
-    agent: &str,
-    cluster: &Path,
-    session: &str,
-) {
+/// Asserts that a node serves the page of a session.
+pub(crate) async fn assert_session_opens(engine: &Engine, node: &str, cluster: &Path, session: &str) {
     // In the network of the node's container, because not every deployment publishes a port.
     let pid = engine.docker(&["inspect", "--format", "{{.State.Pid}}", node]);
     let in_network = |program: &str| {
@@ -250,9 +244,6 @@ pub(crate) async fn assert_session_opens(
     })
     .await;
     assert_eq!(String::from_utf8(page).unwrap().trim(), session);
-    // The test engine does not separate networks from each other, other engines do.
-    let networks = engine.docker(&["inspect", "--format", "{{json .NetworkSettings.Networks}}", agent]);
-    assert!(networks.contains("\"regent-"), "{networks}");
 }
 
 /// Stops a session and waits until its container is removed.

@@ -135,8 +135,8 @@ async fn docker_slow_start_does_not_delay_others() {
     scenarios::slow_start_does_not_delay_others(&engine).await;
 }
 
-/// `regent dev --runtime docker` runs, hibernates and wakes the demo. `dev` removes all containers when it ends, even
-/// if the agent was killed before.
+/// `regent dev --runtime docker` runs, hibernates and wakes the demo. `dev` removes all containers, volumes and networks
+/// when it ends, even if the agent was killed before.
 #[tokio::test]
 async fn dev_runs_the_demo_in_docker_and_removes_it() {
     let Some(engine) = Engine::own("dev_runs_the_demo_in_docker_and_removes_it") else {
@@ -170,7 +170,13 @@ async fn dev_runs_the_demo_in_docker_and_removes_it() {
             dev.kill_agent(0);
         }
         drop(dev.end(Signal::TERM));
-        assert_eq!(engine.leftovers(&session.name), Vec::<String>::new());
+        for list in [
+            &["ps", "--all"][..],
+            &["volume", "ls"],
+            &["network", "ls", "--filter", "type=custom"],
+        ] {
+            assert_eq!(engine.docker(&[list, &["--quiet"]].concat()), "", "{list:?}");
+        }
     }
 }
 

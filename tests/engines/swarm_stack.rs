@@ -111,7 +111,7 @@ async fn fault_4_swarm_stack_elects_one_leader_after_each_failure() {
     let leader = leaders(&before).remove(0);
     let slot = leader.trim_start_matches("slot-").to_owned();
     let task = container(&engine, &format!("agent.{slot}")).await;
-    assert_session_opens(&engine, &node, &task, &cluster, &session).await;
+    assert_session_opens(&engine, &node, &cluster, &session).await;
     engine.docker(&["kill", &task]);
     leader_elected(&engine, &node, before["token"].as_u64().unwrap()).await;
     let now: Value = regent_json(&engine, &node, &["session", "get", &session]).unwrap();

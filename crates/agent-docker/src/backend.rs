@@ -1,19 +1,21 @@
 //! State that all actions on one Docker engine share: connection, options, fence and the cluster that the agent joined.
 
-use std::sync::OnceLock;
+use std::collections::HashMap;
+use std::sync::{OnceLock, Weak};
 use std::time::Duration;
 
 use bollard::Docker;
 use parking_lot::Mutex;
-use regent_runtime::direct::DirectConnector;
 use regent_runtime::fence::{Fence, FenceError};
 use regent_runtime::{RuntimeError, RuntimeEvent};
 use regent_types::{ClusterId, Token};
-use tokio::sync::{OnceCell, broadcast};
+use tokio::sync::broadcast;
 
 use crate::exit_tracker::ExitTracker;
 use crate::names::Scope;
 use crate::options::DockerOptions;
+use crate::ports::RelaySlot;
+use crate::regent_image::RegentImage;
 use crate::spec::EngineInfo;
 
 /// Timeout of one call to the engine. Calls that stop a container add its grace period.
@@ -32,14 +34,12 @@ pub(crate) struct Backend {
     cluster: OnceLock<ClusterId>,
     pub(crate) events: broadcast::Sender<RuntimeEvent>,
     pub(crate) exits: Mutex<ExitTracker>,
-    /// Name of the image that contains the agent's own executable, once it is known.
-    pub(crate) regent_image: tokio::sync::Mutex<Option<String>>,
-    /// Opens connections to the addresses of containers.
-    pub(crate) direct: DirectConnector,
-    /// Set once the agent is known to be in the network of the sessions, or to need no membership.
-    pub(crate) joined_network: OnceCell<()>,
-    /// Held while the network is created, because the engine accepts duplicate network names.
-    pub(crate) network_lock: tokio::sync::Mutex<()>,
+    /// Image that contains the agent's own executable, once it is known. Locked while it is built.
+    pub(crate) regent_image: tokio::sync::Mutex<Option<RegentImage>>,
+    /// Relays by container id.
+    pub(crate) relays: Mutex<HashMap<String, RelaySlot>>,
+    /// Networks of starts in progress. Locked while networks are created or removed.
+    pub(crate) network_reservations: tokio::sync::Mutex<Vec<Weak<str>>>,
 }
 
 impl Backend {
@@ -53,9 +53,8 @@ impl Backend {
             events: broadcast::channel(EVENT_BUFFER).0,
             exits: Mutex::default(),
             regent_image: tokio::sync::Mutex::default(),
-            direct: DirectConnector::default(),
-            joined_network: OnceCell::new(),
-            network_lock: tokio::sync::Mutex::default(),
+            relays: Mutex::default(),
+            network_reservations: tokio::sync::Mutex::default(),
         }
     }
 

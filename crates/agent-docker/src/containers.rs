@@ -1,7 +1,7 @@
 //! Containers of sessions: reading them from the engine, starting, stopping and removing them.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use bollard::models::{
@@ -12,7 +12,7 @@ use bollard::query_parameters::{
     ListContainersOptionsBuilder, RemoveContainerOptionsBuilder, StopContainerOptionsBuilder,
 };
 use futures::{StreamExt as _, TryStreamExt as _};
-use regent_runtime::{Exit, Observed, ObservedState, RuntimeError, SessionRef};
+use regent_runtime::{Exit, Generation, Observed, ObservedState, RuntimeError, SessionRef};
 use regent_types::{SessionName, Time, Token};
 use tokio::time::Instant;
 
@@ -20,7 +20,6 @@ use crate::backend::{Backend, CALL_TIMEOUT, POLL_INTERVAL};
 use crate::error::{engine_error, is_conflict, is_missing, is_unchanged, message};
 use crate::exit_tracker::RunId;
 use crate::names::{self, ContainerIdentity, Scope, VolumePurpose};
-use crate::options::DockerOptions;
 
 /// Timeout for the removal of a container by another client.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -28,8 +27,6 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Containers inspected in parallel while all are listed.
 const PARALLEL_INSPECTIONS: usize = 16;
-/// Timeout for resolving duplicate networks, during which no container starts.
-const DUPLICATE_NETWORK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A container of this agent, as read from the engine.
 #[derive(Debug, Clone)]
@@ -71,6 +68,15 @@ impl SessionContainer {
         }
     }
 
+    pub(crate) fn state(&self) -> ObservedState {
+        match self.phase() {
+            ContainerPhase::Running => ObservedState::Running,
+            ContainerPhase::Paused | ContainerPhase::Hibernated => ObservedState::Hibernated,
+            ContainerPhase::Exited(exit) => ObservedState::Exited(exit),
+            ContainerPhase::Created | ContainerPhase::Removing => ObservedState::Exited(Exit::Removed),
+        }
+    }
+
     /// Returns the start time of the current run as the engine formats it, or "" if there is none.
     fn started_at(&self) -> &str {
         let state = self.inspected.state.as_ref();
@@ -100,7 +106,7 @@ impl SessionContainer {
     }
 
     /// Describes the session to the agent.
-    pub(crate) fn to_observed(&self, state: ObservedState, options: &DockerOptions) -> Observed {
+    pub(crate) fn to_observed(&self, state: ObservedState) -> Observed {
         let inspected = &self.inspected;
         let record = names::record(inspected);
         let mut metadata = record.map(|record| record.metadata).unwrap_or_default();
@@ -127,20 +133,14 @@ impl SessionContainer {
                 .trim_start_matches('/')
                 .to_owned(),
         );
-        let port = published_main_port(inspected).map(|published| published.port);
-        let running = state == ObservedState::Running;
+        let port = main_port(inspected);
+        // The summary of a container has no address.
+        let has_url = state == ObservedState::Running && inspected.network_settings.is_some();
         let pid = inspected
             .state
             .as_ref()
             .and_then(|state| state.pid)
             .and_then(|pid| u32::try_from(pid).ok());
-        let host = options.url_host.clone().unwrap_or_else(|| match options.publish {
-            // The port is published on every address, including the loopback address.
-            IpAddr::V4(address) if address.is_unspecified() => "127.0.0.1".to_owned(),
-            IpAddr::V6(address) if address.is_unspecified() => "[::1]".to_owned(),
-            IpAddr::V6(address) => format!("[{address}]"),
-            IpAddr::V4(address) => address.to_string(),
-        });
         Observed {
             session: self.identity.session.clone(),
             generation: self.identity.generation,
@@ -149,8 +149,8 @@ impl SessionContainer {
             pid: pid.filter(|pid| *pid > 0),
             port,
             url: port
-                .filter(|_| running)
-                .map(|port| format!("http://{host}:{port}/")),
+                .filter(|_| has_url)
+                .map(|port| format!("http://{}/", SocketAddr::new(address(inspected), port))),
             started_at_ms: self.started_at().parse::<Time>().ok().map(|time| time.0),
             metadata,
         }
@@ -171,43 +171,56 @@ fn exit_of(state: &ContainerState) -> Exit {
     }
 }
 
-/// Address of the engine's machine at which a port of a container is published.
-pub(crate) struct PublishedPort {
-    /// Unspecified if the port is published on all addresses.
-    pub(crate) address: IpAddr,
-    pub(crate) port: u16,
-    pub(crate) is_tcp: bool,
+/// Returns the address of a container in its network, or the loopback address if it has no network.
+pub(crate) fn address(inspected: &ContainerInspectResponse) -> IpAddr {
+    let settings = inspected.network_settings.as_ref();
+    let networks = settings.and_then(|settings| settings.networks.as_ref());
+    let address = networks.and_then(|networks| {
+        networks
+            .values()
+            .find_map(|network| network.ip_address.as_ref()?.parse().ok())
+    });
+    address.unwrap_or(Ipv4Addr::LOCALHOST.into())
 }
 
-impl PublishedPort {
-    /// Returns the address for connections from the engine's machine.
-    pub(crate) fn local_address(&self) -> SocketAddr {
-        let address = match self.address {
-            IpAddr::V4(address) if address.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
-            IpAddr::V6(address) if address.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
-            address => address,
-        };
-        SocketAddr::new(address, self.port)
-    }
-}
-
-/// Returns where the session's main port is published, or `None` if the session has no port.
-pub(crate) fn published_main_port(inspected: &ContainerInspectResponse) -> Option<PublishedPort> {
-    published_port(inspected, &names::record(inspected)?.port?)
-}
-
-/// Returns where a container port such as `3000/tcp` is published.
-pub(crate) fn published_port(inspected: &ContainerInspectResponse, name: &str) -> Option<PublishedPort> {
-    let ports = inspected.network_settings.as_ref()?.ports.as_ref()?;
-    let binding = ports.get(name)?.as_ref()?.first()?;
-    Some(PublishedPort {
-        address: binding.host_ip.as_deref()?.parse().ok()?,
-        port: binding.host_port.as_deref()?.parse().ok()?,
-        is_tcp: name.ends_with("/tcp"),
-    })
+/// Returns the first port of the template if it is a TCP port.
+pub(crate) fn main_port(inspected: &ContainerInspectResponse) -> Option<u16> {
+    let name = names::record(inspected)?.port?;
+    name.strip_suffix("/tcp")?.parse().ok()
 }
 
 impl Backend {
+    /// Returns the container of a running session. `action` completes the error for other states.
+    pub(crate) async fn running_container(
+        &self,
+        session: &SessionName,
+        asked: Generation,
+        action: &'static str,
+    ) -> Result<SessionContainer, RuntimeError> {
+        let container = self.container(session, asked).await?;
+        container.state().require_running(session, action)?;
+        Ok(container)
+    }
+
+    /// Returns the container of exactly this generation, in any state.
+    pub(crate) async fn container(
+        &self,
+        session: &SessionName,
+        asked: Generation,
+    ) -> Result<SessionContainer, RuntimeError> {
+        let containers = self
+            .list_containers(&self.require_scope()?, Some(session))
+            .await?;
+        let newest = containers
+            .into_iter()
+            .max_by_key(|container| container.identity.generation);
+        let container = newest.ok_or_else(|| RuntimeError::NotFound {
+            session: session.clone(),
+        })?;
+        RuntimeError::check_generation(session, container.identity.generation, asked)?;
+        Ok(container)
+    }
+
     /// Lists the agent's containers in any state, of one session or of all.
     pub(crate) async fn list_containers(
         &self,
@@ -350,21 +363,9 @@ impl Backend {
 
     /// Starts a container that was created or has exited. Succeeds if it already runs.
     pub(crate) async fn start_container(&self, id: &str) -> Result<(), bollard::errors::Error> {
-        let deadline = Instant::now() + DUPLICATE_NETWORK_TIMEOUT;
-        loop {
-            match self.docker.start_container(id, None).await {
-                Err(error) if is_unchanged(&error) => return Ok(()),
-                // Another agent created a network of the same name at the same time.
-                Err(error) if message(&error).contains("ambiguous") && Instant::now() < deadline => {
-                    if let Some(scope) = self.scope()
-                        && let Err(error) = self.ensure_network(&scope).await
-                    {
-                        tracing::debug!(%error, "failed to remove duplicate network; retrying");
-                    }
-                    tokio::time::sleep(POLL_INTERVAL).await;
-                }
-                other => return other,
-            }
+        match self.docker.start_container(id, None).await {
+            Err(error) if !is_unchanged(&error) => Err(error),
+            _ => Ok(()),
         }
     }
 
@@ -407,6 +408,7 @@ impl Backend {
             _ => {}
         }
         self.exits.lock().forget_container(&container.id);
+        self.relays.lock().remove(&container.id);
         let options = RemoveContainerOptionsBuilder::new().force(true).v(true).build();
         match self.docker.remove_container(&container.id, Some(options)).await {
             Ok(()) => Ok(()),

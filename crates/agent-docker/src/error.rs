@@ -3,6 +3,9 @@
 use bollard::errors::Error;
 use regent_runtime::RuntimeError;
 
+/// Maximum length of the engine's message. It can contain a path of any length that a session has created.
+const MAX_MESSAGE_CHARS: usize = 2000;
+
 /// Returns the HTTP status code if the engine sent a response.
 pub(crate) fn status(error: &Error) -> Option<u16> {
     match error {
@@ -29,7 +32,9 @@ pub(crate) fn is_unchanged(error: &Error) -> bool {
 /// Returns the engine's message without the text that the client library adds.
 pub(crate) fn message(error: &Error) -> String {
     match error {
-        Error::DockerResponseServerError { message, .. } => message.trim().to_owned(),
+        Error::DockerResponseServerError { message, .. } => {
+            message.trim().chars().take(MAX_MESSAGE_CHARS).collect()
+        }
         Error::DockerStreamError { error } => error.trim().to_owned(),
         // The library's text names its internals and repeats the cause.
         other => match other.to_string() {

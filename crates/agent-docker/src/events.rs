@@ -136,6 +136,9 @@ async fn handle_event(backend: &Backend, event: EventMessage) -> Result<(), Runt
         tracing::warn!(session = %identity.session, "session ran out of memory");
         Ok(())
     } else {
+        if action == "destroy" {
+            backend.relays.lock().remove(&id);
+        }
         backend.report_exit_of(&id, &identity).await
     }
 }

@@ -11,7 +11,7 @@ use crate::backend::Backend;
 use crate::containers::{ContainerPhase, SessionContainer};
 use crate::error::{engine_error, is_conflict};
 use crate::names::{self, Scope, VolumePurpose};
-use crate::stop::{REPLACE_GRACE_PERIOD, reject_stale_generation};
+use crate::stop::REPLACE_GRACE_PERIOD;
 
 /// Timeout for the session's port after a wake. The template's own timeout is known only during the start.
 const WAKE_READY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -30,7 +30,7 @@ impl Backend {
         self.wait_for_engine().await?;
         self.check_fence(session.token).await?;
         let _expected_exit = self.expect_exit(&session.session);
-        let container = self.container_of(&scope, session).await?;
+        let container = self.container(&session.session, session.generation).await?;
         let failed = || engine_error(format!("cannot hibernate session {}", session.session));
         match container.phase() {
             ContainerPhase::Exited(exit) => return Err(wrong_state(session, "hibernate", exit.to_string())),
@@ -67,7 +67,7 @@ impl Backend {
                 }
             }
         }
-        let container = self.container_of(&scope, session).await?;
+        let container = self.container(&session.session, session.generation).await?;
         match container.phase() {
             ContainerPhase::Hibernated | ContainerPhase::Paused => Ok(self.observe(&container)),
             other => Err(wrong_state(
@@ -82,7 +82,7 @@ impl Backend {
         let scope = self.require_scope()?;
         self.wait_for_engine().await?;
         self.check_fence(session.token).await?;
-        let container = self.container_of(&scope, session).await?;
+        let container = self.container(&session.session, session.generation).await?;
         let failed = || engine_error(format!("cannot wake session {}", session.session));
         match container.phase() {
             ContainerPhase::Exited(exit) => return Err(wrong_state(session, "wake", exit.to_string())),
@@ -105,7 +105,7 @@ impl Backend {
                 }
             }
         }
-        let container = self.container_of(&scope, session).await?;
+        let container = self.container(&session.session, session.generation).await?;
         self.remove_old_markers(&scope, session, &container).await?;
         Ok(self.observe(&container))
     }
@@ -125,31 +125,6 @@ impl Backend {
             }
         }
         Ok(())
-    }
-
-    /// Returns the container of exactly this generation.
-    async fn container_of(
-        &self,
-        scope: &Scope,
-        session: &SessionRef,
-    ) -> Result<SessionContainer, RuntimeError> {
-        let containers = self.list_containers(scope, Some(&session.session)).await?;
-        reject_stale_generation(&containers, &session.session, session.generation)?;
-        let newest = containers
-            .into_iter()
-            .max_by_key(|container| container.identity.generation);
-        let session_name = session.session.clone();
-        match newest {
-            None => Err(RuntimeError::NotFound {
-                session: session_name,
-            }),
-            Some(container) if container.identity.generation == session.generation => Ok(container),
-            Some(container) => Err(RuntimeError::GenerationNotFound {
-                session: session_name,
-                have: container.identity.generation,
-                asked: session.generation,
-            }),
-        }
     }
 }
 

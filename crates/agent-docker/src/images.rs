@@ -12,6 +12,7 @@ use bollard::errors::Error;
 use bollard::query_parameters::CreateImageOptionsBuilder;
 use futures::StreamExt as _;
 use regent_client::backoff::FullJitter;
+use regent_types::image::ImageReference;
 use serde::Deserialize;
 use tokio::time::Instant;
 
@@ -40,7 +41,7 @@ pub(crate) enum ImageError {
 pub(crate) async fn ensure(
     docker: &Docker,
     options: &DockerOptions,
-    image: &str,
+    image: &ImageReference,
     progress: impl Fn(String, Option<u32>),
 ) -> Result<(), ImageError> {
     let exists = exists(docker, image).await.map_err(|error| {
@@ -81,7 +82,7 @@ pub(crate) async fn ensure(
             }
         };
         let reason = message(&error);
-        tracing::warn!(image, error = reason, "failed to pull image");
+        tracing::warn!(%image, error = reason, "failed to pull image");
         let failure = format!("cannot pull image {image}: {reason}");
         if is_permanent(&error) {
             return use_existing_or(exists, image, ImageError::Permanent(failure));
@@ -96,9 +97,9 @@ pub(crate) async fn ensure(
 }
 
 /// Returns the error unless the engine already has an older version of the image.
-fn use_existing_or(exists: bool, image: &str, error: ImageError) -> Result<(), ImageError> {
+fn use_existing_or(exists: bool, image: &ImageReference, error: ImageError) -> Result<(), ImageError> {
     if exists {
-        tracing::warn!(image, "failed to update image; using the existing version");
+        tracing::warn!(%image, "failed to update image; using the existing version");
         Ok(())
     } else {
         Err(error)
@@ -106,8 +107,8 @@ fn use_existing_or(exists: bool, image: &str, error: ImageError) -> Result<(), I
 }
 
 /// Returns whether the engine has the image.
-pub(crate) async fn exists(docker: &Docker, image: &str) -> Result<bool, Error> {
-    match docker.inspect_image(image).await {
+pub(crate) async fn exists(docker: &Docker, image: &ImageReference) -> Result<bool, Error> {
+    match docker.inspect_image(image.as_str()).await {
         Ok(_) => Ok(true),
         Err(error) if is_missing(&error) => Ok(false),
         Err(error) => Err(error),
@@ -116,12 +117,12 @@ pub(crate) async fn exists(docker: &Docker, image: &str) -> Result<bool, Error> 
 
 async fn pull(
     docker: &Docker,
-    image: &str,
+    image: &ImageReference,
     credentials: Option<DockerCredentials>,
     progress: &impl Fn(String, Option<u32>),
 ) -> Result<(), Error> {
-    let mut options = CreateImageOptionsBuilder::new().from_image(image);
-    if !has_tag(image) {
+    let mut options = CreateImageOptionsBuilder::new().from_image(image.as_str());
+    if !image.has_version() {
         // Without a tag the engine pulls all tags of the repository.
         options = options.tag("latest");
     }
@@ -173,19 +174,10 @@ fn is_permanent(error: &Error) -> bool {
     matches!(status(error), Some(400 | 401 | 403 | 404)) || permanent.iter().any(|part| text.contains(part))
 }
 
-fn has_tag(image: &str) -> bool {
-    image
-        .rsplit('/')
-        .next()
-        .is_some_and(|last| last.contains([':', '@']))
-}
-
 /// Returns the registry of an image in the form that `docker login` uses as a key.
-fn registry(image: &str) -> &str {
-    match image.split_once('/') {
-        Some((host, _)) if host != "docker.io" && (host.contains(['.', ':']) || host == "localhost") => host,
-        _ => "https://index.docker.io/v1/",
-    }
+fn registry(image: &ImageReference) -> &str {
+    let registry = image.registry().filter(|host| *host != "docker.io");
+    registry.unwrap_or("https://index.docker.io/v1/")
 }
 
 /// Credentials file of `docker login`.
@@ -247,13 +239,11 @@ mod tests {
 
     #[test]
     fn registry_is_the_host_of_the_image_or_docker_hub() {
+        let registry = |image: &str| registry(&image.parse().unwrap()).to_owned();
         assert_eq!(registry("nginx"), "https://index.docker.io/v1/");
         assert_eq!(registry("library/nginx:1"), "https://index.docker.io/v1/");
         assert_eq!(registry("registry.example.org/a/b:1"), "registry.example.org");
         assert_eq!(registry("docker.io/library/nginx"), "https://index.docker.io/v1/");
-        assert_eq!(registry("localhost/a"), "localhost");
-        assert_eq!(registry("127.0.0.1:5000/a"), "127.0.0.1:5000");
-        assert!(has_tag("a/b:1") && has_tag("a@sha256:00") && !has_tag("host:5000/a"));
     }
 
     #[test]

@@ -7,7 +7,9 @@
 //! | `spec`, `mounts` | translate a start request into a container configuration; pure, including all security checks |
 //! | `names` | names and labels of containers, volumes and networks |
 //! | `containers`, `volumes`, `network`, `readiness`, `init` | calls to the engine |
-//! | `images`, `regent_image` | pull images; build an image from the agent's own executable |
+//! | `images`, `regent_image` | pull images; build an image and a volume from the agent's own executable |
+//! | `relay` | program inside each container that connects the agent to its ports |
+//! | `cleaner` | program that empties a volume which the engine cannot remove |
 //! | `events`, `exits`, `exit_tracker` | follow engine events and report the exit of each session once |
 //! | `backend` | state that all of these share |
 //!
@@ -22,6 +24,7 @@
 //!
 //! - It can create a container for a generation that the control plane does not know. The next `list` returns that
 //!   container, and the reconciler adopts or removes it.
+//! - It can remove a network that was unused. A start that needs it fails and is retried.
 //! - It can stop, remove, pause or resume the container of its command.
 //!
 //! It cannot affect a newer generation: containers are addressed by id, volumes of a session contain the generation in
@@ -33,6 +36,7 @@
 //! labelled volume that names the stopped run. All replicas therefore see the same state, even without the data folder.
 
 mod backend;
+pub mod cleaner;
 mod containers;
 mod error;
 mod events;
@@ -51,6 +55,7 @@ mod options;
 mod ports;
 mod readiness;
 mod regent_image;
+pub mod relay;
 mod runtime;
 mod spec;
 mod start;

@@ -36,21 +36,18 @@ impl Backend {
     /// reported.
     pub(crate) fn observe(&self, container: &SessionContainer) -> Observed {
         let mut exits = self.exits.lock();
-        let state = match container.phase() {
-            ContainerPhase::Running => ObservedState::Running,
-            ContainerPhase::Paused | ContainerPhase::Hibernated => ObservedState::Hibernated,
-            ContainerPhase::Exited(_) if exits.was_lost_with_engine(&container.run_id()) => {
-                ObservedState::Exited(Exit::Unknown)
-            }
-            ContainerPhase::Exited(exit) => ObservedState::Exited(exit),
-            ContainerPhase::Created | ContainerPhase::Removing => ObservedState::Exited(Exit::Removed),
-        };
+        let mut state = container.state();
+        if matches!(container.phase(), ContainerPhase::Exited(_))
+            && exits.was_lost_with_engine(&container.run_id())
+        {
+            state = ObservedState::Exited(Exit::Unknown);
+        }
         // A container that an action is about to end must not be tracked again.
         let is_exit_expected = exits.is_exit_expected(&container.identity.session);
         if !is_exit_expected && !matches!(state, ObservedState::Exited(_)) {
             exits.track(&container.id, &container.identity);
         }
         drop(exits);
-        container.to_observed(state, &self.options)
+        container.to_observed(state)
     }
 }

@@ -13,9 +13,10 @@ use regent_types::template::ManifestMount;
 
 use crate::names::{Scope, VolumePurpose};
 use crate::options::DockerOptions;
+use crate::regent_image::RELAY_FOLDER;
 
-/// Paths in the container at which nothing can be mounted, because they enforce its isolation.
-const PROTECTED_PATHS: [&str; 3] = ["/proc", "/sys", "/dev"];
+/// Paths in the container at which nothing can be mounted, because they enforce its isolation or hold the relay.
+const PROTECTED_PATHS: [&str; 4] = ["/proc", "/sys", "/dev", RELAY_FOLDER];
 
 /// Sockets of container engines. No session can bind them, whichever engine the agent uses.
 const ENGINE_SOCKETS: [&str; 4] = [
@@ -94,7 +95,7 @@ fn mount(
     }
     if PROTECTED_PATHS.iter().any(|folder| path.starts_with(folder)) {
         return Err(format!(
-            "mount path {target:?} is not allowed: /proc, /sys and /dev are protected"
+            "mount path {target:?} is not allowed: /proc, /sys, /dev and {RELAY_FOLDER} are protected"
         ));
     }
     Ok(Mount {

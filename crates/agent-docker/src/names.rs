@@ -11,6 +11,7 @@ use regent_runtime::names::{MAX_LABEL, dns_label};
 use regent_runtime::{Generation, HibernateMode, SessionRef, StartSpec};
 use regent_types::{AgentId, ClusterId, SessionName, Token, UserName};
 use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
 
 const SESSION: &str = "regent.session";
 const GENERATION: &str = "regent.generation";
@@ -23,6 +24,8 @@ const RECORD: &str = "regent.record";
 const VOLUME: &str = "regent.volume";
 /// Label of a deletion marker with the name of the home volume to delete.
 const HOME: &str = "regent.home";
+/// Label of the container that holds the files of the relay, with cluster and agent.
+const RELAY: &str = "regent.relay";
 
 /// Start parameters of a session that later actions need, stored as JSON in a container label.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -30,6 +33,8 @@ pub(crate) struct ContainerRecord {
     pub(crate) hibernate: HibernateMode,
     /// Container port of the session's URL, such as `3000/tcp`.
     pub(crate) port: Option<String>,
+    /// Command that starts the relay. It depends on the executable that the agent had at the start.
+    pub(crate) relay: Option<Vec<String>>,
     /// Volume of the persistent home.
     pub(crate) home: Option<String>,
     pub(crate) metadata: std::collections::BTreeMap<String, String>,
@@ -98,9 +103,32 @@ impl Scope {
         format!("regent-home-{owner}-{}", self.tag())
     }
 
-    /// Returns the name of the network that the cluster's sessions share.
-    pub(crate) fn network(&self) -> String {
-        format!("regent-{}", dns_label(self.cluster.as_str(), MAX_LABEL))
+    /// Returns the name of the network that a user's sessions share.
+    pub(crate) fn network(&self, spec: &StartSpec) -> String {
+        format!(
+            "regent-{}-{}",
+            dns_label(&spec.home_owner(), MAX_LABEL),
+            self.tag()
+        )
+    }
+
+    /// Returns the name of the network's interface on the engine's machine, in the form that the engine itself uses.
+    pub(crate) fn bridge(&self, spec: &StartSpec) -> String {
+        let hash = Sha256::digest(self.network(spec));
+        let number = hash[..6]
+            .iter()
+            .fold(0, |number, byte| number << 8 | u64::from(*byte));
+        format!("br-{number:012x}")
+    }
+
+    /// Returns the name of the container that holds the files of the relay, for one version of the executable.
+    pub(crate) fn relay_holder(&self, version: &str) -> String {
+        format!("regent-relay.{version}-{}", self.tag())
+    }
+
+    /// Returns the only label of such containers. Without the labels of sessions, listings do not inspect them.
+    pub(crate) fn relay_label(&self) -> (String, String) {
+        (RELAY.to_owned(), format!("{}/{}", self.cluster, self.agent))
     }
 
     /// Returns a label filter for the agent's objects, of one session or of all.
@@ -182,8 +210,10 @@ impl Scope {
         labels
     }
 
-    pub(crate) fn network_labels(&self) -> HashMap<String, String> {
-        HashMap::from([(CLUSTER.to_owned(), self.cluster.to_string())])
+    pub(crate) fn network_labels(&self, user: &UserName) -> HashMap<String, String> {
+        let mut labels = self.labels();
+        labels.insert("regent.user".to_owned(), user.to_string());
+        labels
     }
 }
 

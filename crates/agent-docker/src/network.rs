@@ -1,145 +1,174 @@
-//! The bridge network of a cluster's sessions. Sessions reach each other under their names.
+//! One bridge network per user. The engine's firewall separates networks, and its name server answers only with names of
+//! the same network. So only sessions of one user reach each other.
 //!
-//! The engine accepts several networks of one name, but starts no container while a name is ambiguous. Agents can
-//! create the network at the same time, so the oldest one is kept and the others are removed.
-//!
-//! An engine separates its networks, so an agent that runs in a container joins this one to reach the sessions.
+//! The engine's default address pools hold about 30 networks, so the agent chooses the subnets. A network exists as long
+//! as a container refers to it, also a stopped one: that container could not start again without it.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+use std::sync::{Arc, Weak};
 
-use bollard::models::{EndpointSettings, NetworkConnectRequest, NetworkCreateRequest};
-use bollard::query_parameters::ListNetworksOptionsBuilder;
-use regent_runtime::RuntimeError;
+use bollard::models::{Ipam, IpamConfig, NetworkCreateRequest};
+use bollard::query_parameters::{ListContainersOptionsBuilder, ListNetworksOptionsBuilder};
+use ipnet::Ipv4Net;
+use regent_runtime::{RuntimeError, StartSpec};
+use regent_types::Token;
 
-use crate::backend::Backend;
-use crate::error::{engine_error, is_conflict, is_missing, message, status};
+use crate::backend::{Backend, POLL_INTERVAL};
+use crate::error::{engine_error, is_missing, message};
 use crate::names::Scope;
+use crate::options::DockerOptions;
+
+/// Attempts to create a network. Other clients of the engine can take the chosen subnet first.
+const CREATE_ATTEMPTS: usize = 16;
+/// Routes with a shorter prefix are default routes, such as `0.0.0.0/1` of a VPN, and reserve no addresses.
+const MIN_ROUTE_PREFIX: u8 = 8;
+
+/// Name of a network that this agent does not remove while the value exists.
+pub(crate) type Reservation = Arc<str>;
 
 impl Backend {
-    /// Creates the network if it does not exist, removes duplicates and returns the name.
-    ///
-    /// Containers must use the name and not the id: the id may belong to a duplicate that another agent removes.
-    pub(crate) async fn ensure_network(&self, scope: &Scope) -> Result<String, RuntimeError> {
-        let _guard = self.network_lock.lock().await;
-        let name = scope.network();
-        let by_age = || async {
-            let filters = HashMap::from([("name".to_owned(), vec![format!("^{name}$")])]);
-            let options = ListNetworksOptionsBuilder::new().filters(&filters).build();
-            let listed = self.docker.list_networks(Some(options)).await?;
-            let found = listed
-                .into_iter()
-                .filter(|network| network.name.as_deref() == Some(&name));
-            let ages = found.filter_map(|network| Some((sortable_time(&network.created?), network.id?)));
-            Ok::<BTreeSet<_>, bollard::errors::Error>(ages.collect())
+    /// Creates the network of a session's owner if it does not exist. Keep the result until the container exists.
+    pub(crate) async fn reserve_network(
+        &self,
+        scope: &Scope,
+        spec: &StartSpec,
+    ) -> Result<Reservation, RuntimeError> {
+        let name: Reservation = scope.network(spec).into();
+        let mut reservations = self.network_reservations.lock().await;
+        reservations.retain(|reservation| reservation.strong_count() > 0);
+        reservations.push(Arc::downgrade(&name));
+        let failed = |reason: String| RuntimeError::StartFailed {
+            session: spec.session.clone(),
+            reason: format!("cannot create network {name}: {reason}"),
         };
-        let failed = || engine_error(format!("cannot create network {name}"));
-        let mut found = by_age().await.map_err(failed())?;
-        if found.is_empty() {
-            let request = NetworkCreateRequest {
-                name: name.clone(),
-                driver: Some("bridge".to_owned()),
-                labels: Some(scope.network_labels()),
-                ..NetworkCreateRequest::default()
-            };
-            match self.docker.create_network(request).await {
-                Err(error) if !is_conflict(&error) => return Err(failed()(error)),
-                _ => found = by_age().await.map_err(failed())?,
+        let mut taken = self.routes().await;
+        let mut last_error = String::new();
+        for _ in 0..CREATE_ATTEMPTS {
+            let networks = self.docker.list_networks(None).await;
+            for network in networks.map_err(|error| failed(message(&error)))? {
+                if network.name.as_deref() == Some(&name) {
+                    return Ok(name);
+                }
+                let ranges = network.ipam.and_then(|ipam| ipam.config).into_iter().flatten();
+                taken.extend(ranges.filter_map(|range| range.subnet?.parse::<Ipv4Net>().ok()));
             }
-        }
-        found.pop_first().ok_or_else(|| RuntimeError::Engine {
-            what: format!("cannot create network {name}"),
-            retryable: true,
-            source: "it was removed right after its creation".into(),
-        })?;
-        for (_, duplicate) in found {
-            tracing::info!(network = %name, id = %duplicate, "removing duplicate network");
-            match self.docker.remove_network(&duplicate).await {
-                // It does not exist any longer, or sessions use it. In the latter case it stays until they end.
-                Err(error) if is_missing(&error) || is_conflict(&error) || status(&error) == Some(403) => {}
-                removed => removed.map_err(failed())?,
+            let subnet = free_subnet(&self.options.subnet_pools, &taken).ok_or_else(|| {
+                failed("all subnets are in use or routed; extend docker-subnet-pool".to_owned())
+            })?;
+            taken.push(subnet);
+            match self.docker.create_network(request(scope, spec, subnet)).await {
+                Ok(_) => return Ok(name),
+                Err(error) => last_error = message(&error),
             }
+            // Another replica may be creating the same network, which the engine does not list yet.
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
-        Ok(name)
+        Err(failed(last_error))
     }
 
-    /// Connects the agent's own container to the network. Does nothing if the agent runs outside of a container, uses the
-    /// host's network, or has already joined. Returns false after an error.
-    pub(crate) async fn join_session_network(&self) -> bool {
-        let joined = self.joined_network.get_or_try_init(|| async {
-            let Some(scope) = self.scope() else { return Ok(()) };
-            let mounts = tokio::fs::read_to_string("/proc/self/mountinfo").await;
-            let mounts = mounts.unwrap_or_default();
-            let Some(own) = own_container(&mounts) else {
-                return Ok(());
-            };
-            let network = scope.network();
-            let inspected = match self.docker.inspect_container(own, None).await {
-                Ok(inspected) => inspected,
-                // The container belongs to another engine.
-                Err(error) if is_missing(&error) => return Ok(()),
-                Err(error) => return Err(error),
-            };
-            let networks = inspected.network_settings.and_then(|settings| settings.networks);
-            let networks = networks.unwrap_or_default();
-            if networks.contains_key("host") || networks.contains_key(&network) {
-                return Ok(());
-            }
-            let request = NetworkConnectRequest {
-                container: own.to_owned(),
-                endpoint_config: Some(EndpointSettings {
-                    // Keeps the default route of the agent. Engines before version 28 choose it by the networks' names.
-                    gw_priority: Some(-1),
-                    ..EndpointSettings::default()
-                }),
-            };
-            self.docker.connect_network(&network, request).await?;
-            tracing::info!(network, "joined the network of the sessions");
-            Ok(())
-        });
-        match joined.await {
-            Ok(()) => true,
-            Err(error) => {
-                let error = message(&error);
-                tracing::warn!(
-                    error,
-                    "failed to join the network of the sessions; using published ports"
-                );
-                false
-            }
+    /// Removes the networks that no container refers to. After a failure, the next call removes them.
+    pub(crate) async fn remove_unused_networks(&self, token: Token) {
+        if let Err(error) = self.try_remove_unused_networks(token).await {
+            tracing::warn!(%error, "failed to remove unused networks; retrying after the next stop");
         }
     }
 
-    /// Removes the network unless a session uses it.
-    pub(crate) async fn remove_network(&self) -> Result<(), RuntimeError> {
+    pub(crate) async fn try_remove_unused_networks(&self, token: Token) -> Result<(), RuntimeError> {
         let Some(scope) = self.scope() else { return Ok(()) };
-        match self.docker.remove_network(&scope.network()).await {
-            Err(error) if !is_missing(&error) && status(&error) != Some(403) && !is_conflict(&error) => {
-                Err(engine_error(format!("cannot remove network {}", scope.network()))(error))
+        let reservations = self.network_reservations.lock().await;
+        // Reservations are read before containers, because a start creates its container before it ends its reservation.
+        let reserved = reservations.iter().filter_map(Weak::upgrade);
+        let mut used: BTreeSet<String> = reserved.map(|name| name.to_string()).collect();
+        let filter = scope.filter(None);
+        let options = ListNetworksOptionsBuilder::new().filters(&filter).build();
+        let networks = self.docker.list_networks(Some(options)).await;
+        let networks = networks.map_err(engine_error("cannot list networks"))?;
+        let options = ListContainersOptionsBuilder::new().all(true).filters(&filter);
+        let containers = self.docker.list_containers(Some(options.build())).await;
+        let containers = containers.map_err(engine_error("cannot list containers"))?;
+        used.extend(
+            containers
+                .into_iter()
+                .filter_map(|container| container.host_config?.network_mode),
+        );
+        for (name, id) in networks
+            .into_iter()
+            .filter_map(|network| network.name.zip(network.id))
+        {
+            if used.contains(&name) {
+                continue;
             }
-            _ => Ok(()),
+            // The reservations of a newer leader are unknown here.
+            self.check_fence(token).await?;
+            match self.docker.remove_network(&id).await {
+                Err(error) if !is_missing(&error) => {
+                    // For example, an operator has attached a container of their own.
+                    tracing::warn!(
+                        name,
+                        error = message(&error),
+                        "failed to remove a network; keeping it"
+                    );
+                }
+                _ => {}
+            }
         }
+        Ok(())
+    }
+
+    /// Returns the destinations of this machine's routes, or nothing if the engine is on another machine.
+    async fn routes(&self) -> Vec<Ipv4Net> {
+        if self.engine_info.socket.is_none() {
+            return Vec::new();
+        }
+        let table = tokio::fs::read_to_string("/proc/thread-self/net/route").await;
+        table
+            .unwrap_or_default()
+            .lines()
+            .filter_map(destination)
+            .collect()
     }
 }
 
-/// Returns the id of the container in which this process runs, or `None` outside of a container.
-///
-/// Containers have files such as `/etc/hostname` that the engine mounts from its folder `containers/ID`. This also works if
-/// the container has another host name than its id.
-fn own_container(mounts: &str) -> Option<&str> {
-    mounts.lines().find_map(|mount| {
-        let mut fields = mount.split(' ').skip(3);
-        let (source, mounted_at) = (fields.next()?, fields.next()?);
-        let is_engine_file = matches!(mounted_at, "/etc/hostname" | "/etc/hosts" | "/etc/resolv.conf");
-        let (_, path) = source.split_once("/containers/").filter(|_| is_engine_file)?;
-        let id = path.split('/').next()?;
-        (id.len() == 64 && id.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(id)
-    })
+fn request(scope: &Scope, spec: &StartSpec, subnet: Ipv4Net) -> NetworkCreateRequest {
+    // Engines before version 25 accept two networks of one name, but never two bridges of one name.
+    let bridge = ("com.docker.network.bridge.name".to_owned(), scope.bridge(spec));
+    NetworkCreateRequest {
+        name: scope.network(spec),
+        driver: Some("bridge".to_owned()),
+        options: Some([bridge].into()),
+        // The engine may have IPv6 as its default, but no firewall for it.
+        enable_ipv6: Some(false),
+        ipam: Some(Ipam {
+            config: Some(vec![IpamConfig {
+                subnet: Some(subnet.to_string()),
+                ..IpamConfig::default()
+            }]),
+            ..Ipam::default()
+        }),
+        labels: Some(scope.network_labels(&spec.user)),
+        ..NetworkCreateRequest::default()
+    }
 }
 
-/// Pads the fraction of a timestamp so that timestamps sort as text. The engine omits trailing zeros.
-fn sortable_time(time: &str) -> String {
-    let (seconds, fraction) = time.trim_end_matches('Z').split_once('.').unwrap_or((time, ""));
-    format!("{seconds}.{fraction:0<9}")
+/// Returns the first subnet of the pools that overlaps none of `taken`.
+fn free_subnet(pools: &[Ipv4Net], taken: &[Ipv4Net]) -> Option<Ipv4Net> {
+    let overlap = |a: &Ipv4Net, b: &Ipv4Net| a.contains(b) || b.contains(a);
+    pools
+        .iter()
+        .filter_map(|pool| pool.subnets(DockerOptions::SUBNET_PREFIX).ok())
+        .flatten()
+        .find(|subnet| !taken.iter().any(|other| overlap(subnet, other)))
+}
+
+/// Parses a line of `/proc/net/route`. Returns `None` for the heading and for default routes.
+fn destination(route: &str) -> Option<Ipv4Net> {
+    let address = |column| {
+        let number = u32::from_str_radix(route.split_whitespace().nth(column)?, 16).ok()?;
+        Some(Ipv4Addr::from(number.to_ne_bytes()))
+    };
+    let destination = Ipv4Net::with_netmask(address(1)?, address(7)?).ok()?;
+    (destination.prefix_len() >= MIN_ROUTE_PREFIX).then_some(destination)
 }
 
 #[cfg(test)]
@@ -147,15 +176,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn own_container_is_found_by_the_files_that_the_engine_mounts() {
-        let id = "0123456789abcdef".repeat(4);
-        let mounts = format!(
-            "610 502 0:51 / / ro,relatime - overlay overlay rw\n\
-             611 610 254:1 /docker/volumes/1/_data /data rw - ext4 /dev/vda rw\n\
-             612 610 254:1 /docker/containers/{id}/hostname /etc/hostname ro - ext4 /dev/vda rw\n"
-        );
-        assert_eq!(own_container(&mounts), Some(id.as_str()));
-        // A machine whose administrator mounts the folder of an engine runs in no container.
-        assert_eq!(own_container(&mounts.replace("/etc/hostname", "/backup")), None);
+    fn subnet_overlaps_neither_larger_nor_smaller_networks() {
+        let parse = |text: &str| {
+            text.split(' ')
+                .map(|net| net.parse().unwrap())
+                .collect::<Vec<_>>()
+        };
+        let free = |taken| free_subnet(&parse("10.1.0.0/22 172.30.0.0/24"), &parse(taken));
+        assert_eq!(free("10.1.0.0/23 10.1.2.7/32"), "10.1.3.0/24".parse().ok());
+        assert_eq!(free("10.0.0.0/8"), "172.30.0.0/24".parse().ok());
+        assert_eq!(free("10.0.0.0/8 172.16.0.0/12"), None);
     }
 }

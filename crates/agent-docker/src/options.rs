@@ -1,9 +1,10 @@
 //! Configuration of the Docker runtime, including what templates may request.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use ipnet::Ipv4Net;
 use regent_types::AgentId;
 
 /// When images are pulled before a start.
@@ -27,10 +28,8 @@ pub struct DockerOptions {
     pub data: PathBuf,
     /// Address of the engine: `unix:///path` or `tcp://host:port`.
     pub host: String,
-    /// Host address on which session ports are published.
-    pub publish: IpAddr,
-    /// Host name in session URLs [default: the address in `publish`].
-    pub url_host: Option<String>,
+    /// Address ranges from which the networks of users get their subnets, in this order.
+    pub subnet_pools: Vec<Ipv4Net>,
     /// Maximum number of processes per session.
     pub pids_limit: u32,
     /// Mount path of the home folder if the template sets none.
@@ -39,38 +38,47 @@ pub struct DockerOptions {
     pub allowed_binds: Vec<PathBuf>,
     /// Capabilities that templates may request.
     pub allowed_capabilities: Vec<String>,
+    /// Container runtimes that templates may request.
+    pub allowed_runtimes: Vec<String>,
     /// When images are pulled.
     pub pull: PullPolicy,
     /// Timeout of an image pull, including retries.
     pub pull_timeout: Duration,
     /// Registry credentials in the format of `docker login`.
     pub registry_config: Option<PathBuf>,
-    /// Executable from which an image is built for templates with the command `regent`. `None` rejects such templates.
-    pub regent_executable: Option<PathBuf>,
+    /// The `regent` executable. It is the relay in every container, and the program of templates with the command `regent`.
+    pub regent_executable: PathBuf,
 }
 
 impl DockerOptions {
     /// Default socket of a Docker engine.
     pub const DEFAULT_HOST: &str = "unix:///var/run/docker.sock";
 
-    /// Returns the defaults: ports on the loopback address, no bind mounts and no added capabilities.
-    pub fn new(agent: AgentId, data: impl Into<PathBuf>) -> Self {
+    /// Prefix length of the subnet of one user, which has addresses for 253 running sessions.
+    pub const SUBNET_PREFIX: u8 = 24;
+
+    /// Returns the defaults: no bind mounts, no added capabilities and only the engine's default runtime.
+    pub fn new(agent: AgentId, data: impl Into<PathBuf>, regent_executable: impl Into<PathBuf>) -> Self {
         Self {
             agent,
             data: data.into(),
             host: Self::DEFAULT_HOST.to_owned(),
-            publish: IpAddr::V4(Ipv4Addr::LOCALHOST),
-            url_host: None,
+            // 1,024 subnets each. The second pool serves machines with a route to all of 10.0.0.0/8.
+            subnet_pools: vec![
+                Ipv4Net::new_assert(Ipv4Addr::new(10, 212, 0, 0), 14),
+                Ipv4Net::new_assert(Ipv4Addr::new(172, 28, 0, 0), 14),
+            ],
             pids_limit: 512,
             home_path: "/config".to_owned(),
             allowed_binds: Vec::new(),
             allowed_capabilities: Vec::new(),
+            allowed_runtimes: Vec::new(),
             pull: PullPolicy::Missing,
             // Shorter than the control plane's start timeout of three minutes, so that the user sees the registry's
             // error and not a timeout.
             pull_timeout: Duration::from_secs(150),
             registry_config: None,
-            regent_executable: None,
+            regent_executable: regent_executable.into(),
         }
     }
 }

@@ -1,25 +1,42 @@
-//! Connects to ports of sessions.
+//! Connects to ports of sessions, through the [`relay`](crate::relay) in each container.
 //!
-//! The agent uses the container's address on the network of the sessions, because every port is reachable there, not only
-//! published ones. An agent that runs in a container itself joins that network first. Where these addresses cannot be
-//! reached, for example with a rootless engine or an engine on another machine, the published ports are used.
+//! No port is published on the engine's machine. A relay starts with the first connection and serves all later ones, because
+//! an `exec` takes far longer than a connection.
 
-use std::net::{IpAddr, SocketAddr};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
+use bollard::container::LogOutput;
+use bollard::exec::{CreateExecOptions, StartExecResults};
 use bollard::models::ContainerInspectResponse;
-use regent_runtime::direct::DirectError;
+use bytes::Bytes;
+use futures::StreamExt as _;
+use http::Request;
+use http_body_util::Empty;
+use hyper::client::conn::http2;
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use regent_runtime::{Generation, RuntimeError};
+use regent_stream::BoxedDuplex;
 use regent_types::SessionName;
 use regent_types::stream::PortTarget;
-use tokio::net::TcpStream;
+use tokio_util::io::StreamReader;
 
 use crate::backend::Backend;
-use crate::containers::{ContainerPhase, PublishedPort, SessionContainer, published_port};
+use crate::containers::{address, main_port};
+use crate::error::message;
 use crate::names;
+use crate::relay::{FRAME_BYTES, STREAM_WINDOW, TOTAL_WINDOW};
 
-/// Timeout for connecting to a published port.
-const PUBLISHED_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout of a connection, including the start of the relay within the session's CPU limit.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
+/// User and group of the relay. They differ from those of most sessions, whose programs then cannot signal it.
+const RELAY_USER: &str = "65534:65534";
+
+/// Connection to the relay of one container, once it was started.
+pub(crate) type RelaySlot = Arc<tokio::sync::Mutex<Option<Relay>>>;
+type Relay = http2::SendRequest<Empty<Bytes>>;
 
 impl Backend {
     /// Connects to a port of a running session.
@@ -28,116 +45,106 @@ impl Backend {
         session: &SessionName,
         generation: Generation,
         target: PortTarget,
-    ) -> Result<TcpStream, RuntimeError> {
+    ) -> Result<BoxedDuplex, RuntimeError> {
         let container = self.running_container(session, generation, "connect to").await?;
-        let unreachable = |reason: String| RuntimeError::PortUnreachable {
+        let connected = match target.0.or_else(|| main_port(&container.inspected)) {
+            Some(port) => self.connect(&container.id, &container.inspected, port).await,
+            None => Err("its template names no TCP port".to_owned()),
+        };
+        connected.map_err(|reason| RuntimeError::PortUnreachable {
             session: session.clone(),
             target,
             reason,
-        };
-        let PortTarget(port) = target;
-        let port = port
-            .or_else(|| main_port(&container.inspected))
-            .ok_or_else(|| unreachable("its template names no TCP port".to_owned()))?;
-        if let Some(address) = self.container_address(&container.inspected)
-            && self.join_session_network().await
-        {
-            match self.direct.connect(SocketAddr::new(address, port)).await {
-                Ok(stream) => return Ok(stream),
-                Err(error @ DirectError::Refused) => return Err(unreachable(error.to_string())),
-                Err(DirectError::Unreachable) => {}
-            }
-        }
-        let published = published_port(&container.inspected, &format!("{port}/tcp"))
-            .ok_or_else(|| unreachable("this agent only reaches ports that the template names".to_owned()))?;
-        let address = self.published_address(&published).ok_or_else(|| {
-            unreachable(
-                "the engine is on another machine and publishes ports there only; set --docker-publish"
-                    .to_owned(),
-            )
-        })?;
-        match tokio::time::timeout(PUBLISHED_TIMEOUT, TcpStream::connect(address)).await {
-            Ok(Ok(stream)) => {
-                let _ = stream.set_nodelay(true);
-                Ok(stream)
-            }
-            Ok(Err(error)) => Err(unreachable(error.to_string())),
-            Err(_) => Err(unreachable("it does not answer".to_owned())),
-        }
-    }
-
-    /// Returns the container of a running session. `action` completes the error for other states.
-    pub(crate) async fn running_container(
-        &self,
-        session: &SessionName,
-        asked: Generation,
-        action: &'static str,
-    ) -> Result<SessionContainer, RuntimeError> {
-        let container = self.container(session, asked).await?;
-        let state = match container.phase() {
-            ContainerPhase::Running => return Ok(container),
-            ContainerPhase::Paused | ContainerPhase::Hibernated => "is hibernated",
-            ContainerPhase::Created | ContainerPhase::Exited(_) | ContainerPhase::Removing => "does not run",
-        };
-        Err(RuntimeError::WrongState {
-            session: session.clone(),
-            action,
-            state: state.to_owned(),
         })
     }
 
-    /// Returns the container of a session in any state.
-    pub(crate) async fn container(
+    /// Connects to a port of a running container. The error text is for users.
+    pub(crate) async fn connect(
         &self,
-        session: &SessionName,
-        asked: Generation,
-    ) -> Result<SessionContainer, RuntimeError> {
-        let scope = self.require_scope()?;
-        let containers = self.list_containers(&scope, Some(session)).await?;
-        let newest = containers
-            .into_iter()
-            .max_by_key(|container| container.identity.generation);
-        let container = newest.ok_or_else(|| RuntimeError::NotFound {
-            session: session.clone(),
-        })?;
-        let (session, have) = (session.clone(), container.identity.generation);
-        match have.cmp(&asked) {
-            std::cmp::Ordering::Greater => Err(RuntimeError::StaleGeneration { session, have, asked }),
-            std::cmp::Ordering::Less => Err(RuntimeError::GenerationNotFound { session, have, asked }),
-            std::cmp::Ordering::Equal => Ok(container),
-        }
-    }
-
-    /// Returns the address of a container, or `None` if the engine is on another machine. There, the same address could
-    /// belong to a different container of this machine.
-    fn container_address(&self, inspected: &ContainerInspectResponse) -> Option<IpAddr> {
-        self.engine_info.socket.as_ref()?;
-        let networks = inspected.network_settings.as_ref()?.networks.as_ref()?;
-        let mut addresses = networks
-            .values()
-            .filter_map(|network| network.ip_address.as_deref());
-        addresses.find_map(|address| address.parse().ok())
-    }
-
-    /// Returns host and port at which this agent reaches a published port, or `None` if only the engine's machine does.
-    fn published_address(&self, published: &PublishedPort) -> Option<(String, u16)> {
-        let host = match published.address {
-            _ if self.engine_info.socket.is_some() => published.local_address().ip().to_string(),
-            address if address.is_loopback() => return None,
-            // Published on all addresses, also on the one at which the agent reaches the engine.
-            address if address.is_unspecified() => {
-                let (_, engine) = self.options.host.split_once("://")?;
-                let (host, _) = engine.rsplit_once(':')?;
-                host.trim_matches(['[', ']']).to_owned()
-            }
-            address => address.to_string(),
+        id: &str,
+        inspected: &ContainerInspectResponse,
+        port: u16,
+    ) -> Result<BoxedDuplex, String> {
+        let failed = |error: hyper::Error| {
+            format!("the relay in its container ended ({error}); check the session's limits")
         };
-        Some((host, published.port))
+        let request = Request::connect(SocketAddr::new(address(inspected), port).to_string());
+        let request = request
+            .body(Empty::new())
+            .expect("an address is a valid authority");
+        let connected = async {
+            let mut relay = self.relay(id, inspected).await?;
+            let response = relay.send_request(request).await.map_err(failed)?;
+            if !response.status().is_success() {
+                return Err("no program listens on it".to_owned());
+            }
+            let stream = hyper::upgrade::on(response).await.map_err(failed)?;
+            Ok(Box::new(TokioIo::new(stream)) as BoxedDuplex)
+        };
+        let connected = tokio::time::timeout(CONNECT_TIMEOUT, connected).await;
+        connected.unwrap_or_else(|_| {
+            // The relay may hang, so the next connection starts another. This one ends with its last connection.
+            self.relays.lock().remove(id);
+            Err("it does not answer".to_owned())
+        })
     }
-}
 
-/// Returns the first TCP port of the template.
-fn main_port(inspected: &ContainerInspectResponse) -> Option<u16> {
-    let name = names::record(inspected)?.port?;
-    name.strip_suffix("/tcp")?.parse().ok()
+    /// Returns the relay of a container. Starts one if none runs.
+    async fn relay(&self, id: &str, inspected: &ContainerInspectResponse) -> Result<Relay, String> {
+        let slot = Arc::clone(self.relays.lock().entry(id.to_owned()).or_default());
+        let mut slot = slot.lock().await;
+        if let Some(relay) = slot.as_ref().filter(|relay| !relay.is_closed()) {
+            return Ok(relay.clone());
+        }
+        let command = names::record(inspected).and_then(|record| record.relay);
+        let command = command.ok_or("an older agent started it; start the session again")?;
+        let relay = self.start_relay(id, command).await;
+        let relay = relay.map_err(|error| format!("cannot start the relay in its container: {error}"))?;
+        Ok(slot.insert(relay).clone())
+    }
+
+    async fn start_relay(&self, id: &str, command: Vec<String>) -> Result<Relay, String> {
+        let options = CreateExecOptions {
+            attach_stdin: Some(true),
+            attach_stdout: Some(true),
+            attach_stderr: Some(true),
+            user: Some(RELAY_USER.to_owned()),
+            working_dir: Some("/".to_owned()),
+            // The libraries of the image do not match those of the relay.
+            env: Some(vec!["LD_PRELOAD=".to_owned()]),
+            cmd: Some(command),
+            ..CreateExecOptions::default()
+        };
+        let started = async {
+            let exec = self.docker.create_exec(id, options).await?;
+            self.docker.start_exec(&exec.id, None).await
+        };
+        let StartExecResults::Attached { output, input } = started.await.map_err(|error| message(&error))?
+        else {
+            unreachable!("only detached programs have no output");
+        };
+        let container = id.to_owned();
+        let output = output.map(move |output| match output {
+            Ok(LogOutput::StdErr { message }) => {
+                let error = String::from_utf8_lossy(&message);
+                tracing::warn!(
+                    container,
+                    ?error,
+                    "relay failed; the next connection starts another"
+                );
+                Err(io::Error::other("the relay failed"))
+            }
+            Ok(output) => Ok(output.into_bytes()),
+            Err(error) => Err(io::Error::other(message(&error))),
+        });
+        let (relay, connection) = http2::Builder::new(TokioExecutor::new())
+            .initial_stream_window_size(STREAM_WINDOW)
+            .initial_connection_window_size(TOTAL_WINDOW)
+            .max_frame_size(FRAME_BYTES)
+            .handshake(TokioIo::new(tokio::io::join(StreamReader::new(output), input)))
+            .await
+            .map_err(|error| error.to_string())?;
+        tokio::spawn(connection);
+        Ok(relay)
+    }
 }

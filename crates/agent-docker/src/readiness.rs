@@ -1,15 +1,13 @@
 //! Waits until the engine responds, and until a started session passes its health check or accepts connections.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use bollard::models::{ContainerStateStatusEnum, HealthStatusEnum};
 use regent_runtime::RuntimeError;
-use tokio::io::AsyncReadExt as _;
 use tokio::time::Instant;
 
 use crate::backend::{Backend, POLL_INTERVAL};
-use crate::containers::published_main_port;
+use crate::containers::main_port;
 use crate::error::{engine_error, is_missing};
 
 /// Timeout for an engine that does not respond, long enough for a restart of the engine.
@@ -18,8 +16,6 @@ const ENGINE_TIMEOUT: Duration = Duration::from_secs(45);
 const ENGINE_PING_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for the image's health check if the template has no port.
 pub(crate) const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for connecting to a session's port, and time for which the connection must then stay open.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 
 impl Backend {
     /// Waits until the engine responds. Returns the last error after `ENGINE_TIMEOUT`.
@@ -55,11 +51,13 @@ impl Backend {
                 Some(HealthStatusEnum::HEALTHY) => true,
                 Some(HealthStatusEnum::STARTING | HealthStatusEnum::UNHEALTHY) => false,
                 Some(HealthStatusEnum::NONE | HealthStatusEnum::EMPTY) | None => {
-                    match published_main_port(&inspected) {
-                        Some(published) if published.is_tcp => {
-                            accepts_connections(published.local_address()).await
+                    match main_port(&inspected) {
+                        Some(port) => {
+                            let connected =
+                                tokio::time::timeout_at(deadline, self.connect(id, &inspected, port));
+                            matches!(connected.await, Ok(Ok(_)))
                         }
-                        Some(_) | None => true,
+                        None => true,
                     }
                 }
             };
@@ -72,21 +70,5 @@ impl Backend {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-    }
-}
-
-/// Returns whether the session accepts connections. The engine's port proxy accepts every connection and closes it
-/// immediately if no program listens in the container, so the connection must stay open or receive data.
-async fn accepts_connections(address: SocketAddr) -> bool {
-    let connect = tokio::net::TcpStream::connect(address);
-    let Ok(Ok(mut socket)) = tokio::time::timeout(PROBE_TIMEOUT, connect).await else {
-        return false;
-    };
-    let mut byte = [0; 1];
-    match tokio::time::timeout(PROBE_TIMEOUT, socket.read(&mut byte)).await {
-        Ok(Ok(read)) => read > 0,
-        Ok(Err(_)) => false,
-        // Most protocols wait for the client's first message.
-        Err(_) => true,
     }
 }

@@ -1,89 +1,174 @@
-//! Builds an image from the agent's own executable and its shared libraries.
+//! Brings the agent's own executable and its shared libraries to the engine, without a registry.
 //!
-//! Templates that have the command `regent` and no image, such as the demo, use this image. They need no registry.
+//! - Templates that have the command `regent` and no image, such as the demo, use an image of these files.
+//! - Every container mounts a volume with these files read-only, to run the [`relay`](crate::relay). The volume belongs to a
+//!   container that never runs, the holder. The engine fills the volume before it lists the holder, so no replica can use a
+//!   partial volume. It removes the volume together with the last container that mounts it.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
 use std::io::{Read as _, Seek as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use bollard::Docker;
 use bollard::errors::Error;
+use bollard::models::ContainerCreateBody;
 use bollard::query_parameters::{
-    CreateImageOptionsBuilder, ListImagesOptionsBuilder, RemoveImageOptionsBuilder,
+    CreateContainerOptionsBuilder, CreateImageOptionsBuilder, ListContainersOptionsBuilder,
+    ListImagesOptionsBuilder, RemoveContainerOptionsBuilder, RemoveImageOptionsBuilder,
 };
 use futures::StreamExt as _;
+use regent_runtime::run_blocking;
+use regent_types::image::ImageReference;
 use sha2::{Digest as _, Sha256};
-use tokio::sync::Mutex;
+use tokio::time::Instant;
 use tokio_util::io::ReaderStream;
 
-use crate::error::message;
+use crate::backend::{Backend, CALL_TIMEOUT, POLL_INTERVAL};
+use crate::error::{is_conflict, is_missing, message};
 use crate::images::exists;
+use crate::names::Scope;
 
 /// Path of the executable in the image.
 pub(crate) const REGENT_PATH: &str = "/usr/local/bin/regent";
+/// Folder with the executable and its libraries in every container.
+pub(crate) const RELAY_FOLDER: &str = "/.regent";
+const REPOSITORY: &str = "regent-own";
+/// Start of an ELF file that contains its build id, which is a hash of the whole file.
+const HEADER_BYTES: u64 = 4096;
 
-/// Builds the image if the engine does not have it, and returns its name. The name contains a hash of its files;
-/// `cached_name` keeps it, so that only the first call computes the hash.
-pub(crate) async fn ensure(
-    docker: &Docker,
-    program: &Path,
-    cached_name: &Mutex<Option<String>>,
-) -> Result<String, String> {
-    let failed = |error: &dyn std::fmt::Display| {
-        format!("cannot build an image from the agent's own executable: {error}")
-    };
-    let engine_failed = |error: Error| failed(&message(&error));
-    let files = {
-        let program = program.to_owned();
-        move || files_of(&program)
-    };
-    let name = || async {
-        let files = files.clone();
-        let tag = tokio::task::spawn_blocking(move || tag_of(&files()?)).await;
-        let tag = tag
-            .map_err(|error| failed(&error))?
-            .map_err(|error| failed(&error))?;
-        Ok::<_, String>(format!("regent-own:{tag}"))
-    };
-    // Held until the image exists, so that concurrent starts build it once.
-    let mut cached_name = cached_name.lock().await;
-    let image = match &*cached_name {
-        Some(image) => image.clone(),
-        None => cached_name.insert(name().await?).clone(),
-    };
-    if exists(docker, &image).await.map_err(engine_failed)? {
-        return Ok(image);
+/// Objects of the engine that contain the agent's executable.
+#[derive(Debug, Clone)]
+pub(crate) struct RegentImage {
+    /// Its tag identifies the version of the files.
+    pub(crate) name: ImageReference,
+    /// Name of the container whose volume is [`RELAY_FOLDER`].
+    pub(crate) holder: String,
+    pub(crate) relay_command: Vec<String>,
+}
+
+impl Backend {
+    /// Creates image and holder unless the engine has them.
+    pub(crate) async fn ensure_regent_image(&self, scope: &Scope) -> Result<RegentImage, Error> {
+        // Held until both exist, so that concurrent starts create them once.
+        let mut cached = self.regent_image.lock().await;
+        let program = self.options.regent_executable.clone();
+        let image = if let Some(image) = &*cached {
+            image
+        } else {
+            let (program, scope) = (program.clone(), scope.clone());
+            cached.insert(run_blocking(move || describe(&scope, &files_of(&program)?)).await?)
+        };
+        let deadline = Instant::now() + CALL_TIMEOUT;
+        loop {
+            match self.docker.inspect_container(&image.holder, None).await {
+                Err(error) if is_missing(&error) => {}
+                inspected => return inspected.map(|_| image.clone()),
+            }
+            if !exists(&self.docker, &image.name).await? {
+                import(&self.docker, &image.name, program.clone()).await?;
+            }
+            let holder = ContainerCreateBody {
+                image: Some(image.name.to_string()),
+                cmd: Some(vec![REGENT_PATH.to_owned()]),
+                volumes: Some(vec![RELAY_FOLDER.to_owned()]),
+                network_disabled: Some(true),
+                labels: Some([scope.relay_label()].into()),
+                ..ContainerCreateBody::default()
+            };
+            let options = CreateContainerOptionsBuilder::new().name(&image.holder).build();
+            match self.docker.create_container(Some(options), holder).await {
+                Ok(created) => {
+                    if let Err(error) = self.remove_holders(scope, Some(&created.id)).await {
+                        tracing::warn!(
+                            error = message(&error),
+                            "failed to remove an older relay; keeping it"
+                        );
+                    }
+                    remove_older(&self.docker, image.name.as_str()).await;
+                    return Ok(image.clone());
+                }
+                // Another replica is creating the holder.
+                Err(error) if is_conflict(&error) && Instant::now() < deadline => {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                }
+                Err(error) => return Err(error),
+            }
+        }
     }
-    let archive = tokio::task::spawn_blocking(move || archive(&files()?)).await;
-    let archive = archive
-        .map_err(|error| failed(&error))?
-        .map_err(|error| failed(&error))?;
-    let (repository, tag) = image
-        .split_once(':')
-        .expect("the name was formatted as repository:tag");
+
+    /// Removes the agent's holders, except the one with the id `keep`. Sessions keep the volume that they have mounted.
+    pub(crate) async fn remove_holders(&self, scope: &Scope, keep: Option<&str>) -> Result<(), Error> {
+        let (label, value) = scope.relay_label();
+        let filters = HashMap::from([
+            ("label", vec![format!("{label}={value}")]),
+            // The image of a session can have any label, but the name of a session has no dot.
+            ("name", vec![r"regent-relay\.".to_owned()]),
+        ]);
+        let options = ListContainersOptionsBuilder::new().all(true).filters(&filters);
+        let holders = self.docker.list_containers(Some(options.build())).await?;
+        let ids = holders.into_iter().filter_map(|holder| holder.id);
+        for id in ids.filter(|id| Some(id.as_str()) != keep) {
+            let options = RemoveContainerOptionsBuilder::new().v(true).build();
+            self.docker.remove_container(&id, Some(options)).await?;
+        }
+        Ok(())
+    }
+}
+
+fn describe(scope: &Scope, files: &Files) -> std::io::Result<RegentImage> {
+    let tag = tag_of(files)?;
+    let mut paths = files.iter().map(|(_, path)| in_relay_folder(path));
+    let linker = paths.find(|path| path.starts_with(&format!("{RELAY_FOLDER}/ld-")));
+    // The image of a session may have another dynamic linker, or none. A static executable needs none.
+    let linker = linker.map(|linker| [linker, "--library-path".to_owned(), RELAY_FOLDER.to_owned()]);
+    let relay = [
+        in_relay_folder(Path::new(REGENT_PATH)),
+        "internal".to_owned(),
+        "relay".to_owned(),
+    ];
+    Ok(RegentImage {
+        name: format!("{REPOSITORY}:{tag}")
+            .parse()
+            .expect("a hash is a valid tag"),
+        holder: scope.relay_holder(&tag),
+        relay_command: linker.into_iter().flatten().chain(relay).collect(),
+    })
+}
+
+fn in_relay_folder(file: &Path) -> String {
+    format!(
+        "{RELAY_FOLDER}/{}",
+        file.file_name().unwrap_or_default().display()
+    )
+}
+
+async fn import(docker: &Docker, image: &ImageReference, program: PathBuf) -> Result<(), Error> {
+    let archive = run_blocking(move || archive(&files_of(&program)?)).await?;
     let options = CreateImageOptionsBuilder::new()
         .from_src("-")
-        .repo(repository)
-        .tag(tag)
+        .repo(image.as_str())
         .changes(vec![
             "ENV PATH=/usr/local/bin".to_owned(),
             "ENV HOST=0.0.0.0".to_owned(),
             "USER 65534:65534".to_owned(),
         ])
         .build();
-    let body = bollard::body_try_stream(ReaderStream::new(tokio::fs::File::from_std(archive)));
+    let body = bollard::body_try_stream(ReaderStream::with_capacity(
+        tokio::fs::File::from_std(archive),
+        1 << 20,
+    ));
     let mut lines = docker.create_image(Some(options), Some(body), None);
     while let Some(line) = lines.next().await {
-        line.map_err(engine_failed)?;
+        line?;
     }
-    remove_older(docker, repository, &image).await;
-    Ok(image)
+    Ok(())
 }
 
 /// Removes images of earlier executables unless a container uses them.
-async fn remove_older(docker: &Docker, repository: &str, image: &str) {
-    let filters = HashMap::from([("reference".to_owned(), vec![repository.to_owned()])]);
+async fn remove_older(docker: &Docker, image: &str) {
+    let filters = HashMap::from([("reference".to_owned(), vec![REPOSITORY.to_owned()])]);
     let options = ListImagesOptionsBuilder::new().filters(&filters).build();
     let listed = docker.list_images(Some(options)).await.unwrap_or_default();
     let older = listed
@@ -113,19 +198,21 @@ fn files_of(program: &Path) -> std::io::Result<Files> {
     Ok(files)
 }
 
-/// Returns a hash of the files as the image tag.
+/// Returns a hash of the files' versions as the image tag. Reads only their start, because the first session waits for it.
 fn tag_of(files: &Files) -> std::io::Result<String> {
     let mut hash = Sha256::new();
     for (from, to) in files {
-        hash.update(to.as_os_str().as_encoded_bytes());
-        let mut file = std::fs::File::open(from)?;
-        let mut chunk = vec![0; 1 << 20];
-        loop {
-            match file.read(&mut chunk)? {
-                0 => break,
-                read => hash.update(&chunk[..read]),
-            }
-        }
+        let file = std::fs::File::open(from)?;
+        let metadata = file.metadata()?;
+        let mut start = Vec::new();
+        file.take(HEADER_BYTES).read_to_end(&mut start)?;
+        hash.update(format!(
+            "{} {} {}",
+            to.display(),
+            metadata.len(),
+            metadata.mtime()
+        ));
+        hash.update(start);
     }
     Ok(hash.finalize()[..8].iter().fold(String::new(), |mut tag, byte| {
         write!(tag, "{byte:02x}").expect("writing to a string never fails");
@@ -136,17 +223,22 @@ fn tag_of(files: &Files) -> std::io::Result<String> {
 /// Writes the root file system of the image to a temporary tar file, which is deleted when its handle is closed.
 fn archive(files: &Files) -> std::io::Result<std::fs::File> {
     let mut tar = tar::Builder::new(tempfile::tempfile()?);
+    let relative = |path: &Path| path.strip_prefix("/").unwrap_or(path).to_owned();
+    let mut folder = header(tar::EntryType::Directory, 0o755);
+    tar.append_data(&mut folder, relative(Path::new(RELAY_FOLDER)), std::io::empty())?;
     for (from, to) in files {
         let mut file = std::fs::File::open(from)?;
+        let mut link = header(tar::EntryType::Link, 0o755);
         let mut header = header(tar::EntryType::Regular, 0o755);
         header.set_size(file.metadata()?.len());
-        tar.append_data(&mut header, to.strip_prefix("/").unwrap_or(to), &mut file)?;
+        tar.append_data(&mut header, relative(to), &mut file)?;
+        tar.append_link(&mut link, relative(Path::new(&in_relay_folder(to))), relative(to))?;
     }
     // The executable refers to its dynamic linker by a fixed path, usually below /lib64. On the host, that path can be
     // a link to the copied file.
     for (link, target) in linker_links(files) {
         let mut header = header(tar::EntryType::Symlink, 0o777);
-        tar.append_link(&mut header, link.strip_prefix("/").unwrap_or(&link), &target)?;
+        tar.append_link(&mut header, relative(&link), &target)?;
     }
     for folder in ["tmp", "config"] {
         tar.append_data(

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bollard::{API_DEFAULT_VERSION, Docker};
 use futures::future::BoxFuture;
-use futures::stream::{self, BoxStream, StreamExt as _};
+use futures::stream::BoxStream;
 use regent_runtime::exec::{LogStream, StartedProgram};
 use regent_runtime::fence::Fence;
 use regent_runtime::{
@@ -16,10 +16,10 @@ use regent_stream::BoxedDuplex;
 use regent_types::agent::Isolation;
 use regent_types::stream::{ExecRequest, LogRequest, PortTarget};
 use regent_types::{ClusterId, SessionName, Token};
-use tokio::sync::broadcast;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::backend::{Backend, CALL_TIMEOUT};
+use crate::error::engine_error;
 use crate::events;
 use crate::options::DockerOptions;
 use crate::spec::EngineInfo;
@@ -101,10 +101,15 @@ impl DockerRuntime {
         })
     }
 
-    /// Removes the network of the cluster's sessions unless a session still uses it. Call this when the cluster is
-    /// deleted.
-    pub async fn remove_network(&self) -> Result<(), RuntimeError> {
-        self.backend.remove_network().await
+    /// Removes the agent's unused networks and the files of its relay. Call this after the last stop of an agent that does not
+    /// return.
+    pub async fn clean_up(&self, token: Token) -> Result<(), RuntimeError> {
+        self.backend.try_remove_unused_networks(token).await?;
+        let removed = self
+            .backend
+            .remove_holders(&self.backend.require_scope()?, None)
+            .await;
+        removed.map_err(engine_error("cannot remove the files of the relay"))
     }
 }
 
@@ -149,10 +154,7 @@ impl Runtime for DockerRuntime {
     }
 
     fn template_kinds(&self) -> &'static [TemplateKind] {
-        match self.backend.options.regent_executable {
-            Some(_) => &[TemplateKind::Image, TemplateKind::Regent],
-            None => &[TemplateKind::Image],
-        }
+        &[TemplateKind::Image, TemplateKind::Regent]
     }
 
     fn is_shared(&self) -> bool {
@@ -164,7 +166,13 @@ impl Runtime for DockerRuntime {
     }
 
     fn take_over(&self, token: Token) -> BoxFuture<'_, Result<(), RuntimeError>> {
-        Box::pin(self.backend.check_fence(token))
+        Box::pin(async move {
+            self.backend.check_fence(token).await?;
+            // The previous leader may have crashed during a start or stop. A slow engine must not delay the takeover.
+            let backend = Arc::clone(&self.backend);
+            tokio::spawn(async move { backend.remove_unused_networks(token).await });
+            Ok(())
+        })
     }
 
     fn start<'a>(&'a self, spec: &'a StartSpec) -> BoxFuture<'a, Result<Observed, RuntimeError>> {
@@ -193,10 +201,7 @@ impl Runtime for DockerRuntime {
         generation: Generation,
         target: PortTarget,
     ) -> BoxFuture<'a, Result<BoxedDuplex, RuntimeError>> {
-        Box::pin(async move {
-            let stream: BoxedDuplex = Box::new(self.backend.open(session, generation, target).await?);
-            Ok(stream)
-        })
+        Box::pin(self.backend.open(session, generation, target))
     }
 
     fn logs<'a>(
@@ -218,13 +223,6 @@ impl Runtime for DockerRuntime {
     }
 
     fn watch(&self) -> BoxStream<'static, RuntimeEvent> {
-        stream::unfold(self.backend.events.subscribe(), |mut events| async move {
-            match events.recv().await {
-                Ok(event) => Some((event, events)),
-                Err(broadcast::error::RecvError::Lagged(_)) => Some((RuntimeEvent::Lagged, events)),
-                Err(broadcast::error::RecvError::Closed) => None,
-            }
-        })
-        .boxed()
+        regent_runtime::subscribe(&self.backend.events)
     }
 }

@@ -1,8 +1,8 @@
 //! Translates a start request into the configuration of a Docker container. Pure, so that the security settings are
 //! easy to review and test.
 //!
-//! Defaults are the most restrictive: no capabilities, no new privileges, no host namespaces, ports on one configured
-//! address, and limits for memory, processors and processes. Anything beyond that must be allowed by the agent's
+//! Defaults are the most restrictive: no capabilities, no new privileges, no host namespaces, no published ports,
+//! and limits for memory, processors and processes. Anything beyond that must be allowed by the agent's
 //! configuration; otherwise the start fails with an error that names the setting.
 
 use std::collections::HashMap;
@@ -10,17 +10,16 @@ use std::path::PathBuf;
 
 use bollard::models::{
     ContainerCreateBody, EndpointSettings, HostConfig, HostConfigLogConfig, Mount, NetworkingConfig,
-    PortBinding, RestartPolicy, RestartPolicyNameEnum,
+    RestartPolicy, RestartPolicyNameEnum,
 };
 use regent_runtime::{HibernateMode, StartSpec};
-use regent_types::template::ManifestPort;
+use regent_types::image::ImageReference;
+use regent_types::template::{ManifestPort, Network};
 
 use crate::mounts::{Volumes, mounts};
 use crate::names::{ContainerRecord, Scope};
 use crate::options::DockerOptions;
-
-/// Maximum number of published ports per session. The engine runs one proxy process on the host for each.
-const MAX_PORTS: usize = 32;
+use crate::regent_image::RegentImage;
 
 /// Maximum size of a container's log file. Two files are kept.
 const LOG_FILE_SIZE: &str = "8m";
@@ -50,8 +49,8 @@ pub(crate) fn plan(
     engine_info: &EngineInfo,
     scope: &Scope,
     spec: &StartSpec,
-    image: &str,
-    network: &str,
+    image: &ImageReference,
+    regent: &RegentImage,
 ) -> Result<ContainerPlan, String> {
     spec.check_env()?;
     let mut env: Vec<String> = Vec::new();
@@ -66,28 +65,25 @@ pub(crate) fn plan(
         env.push(format!("PORT={port}"));
     }
     let (volumes, mounts) = mounts(options, engine_info.socket.as_deref(), scope, spec)?;
-    let ports = &spec.container.ports;
-    if ports.len() > MAX_PORTS {
-        return Err(format!(
-            "the template has {} ports; at most {MAX_PORTS} can be published",
-            ports.len()
-        ));
-    }
     let record = ContainerRecord {
         hibernate: spec.hibernate.unwrap_or(HibernateMode::Restart),
-        port: ports.first().map(port_name).transpose()?,
+        port: spec.container.ports.first().map(port_name).transpose()?,
+        relay: Some(regent.relay_command.clone()),
         home: spec.persistent_home.then(|| scope.home(spec)),
         metadata: spec.metadata.clone(),
     };
     let command = command(spec);
-    let aliases = Some(vec![spec.session.to_string()]);
+    let (network, aliases) = match spec.network {
+        Network::Outbound => (scope.network(spec), Some(vec![spec.session.to_string()])),
+        Network::None => ("none".to_owned(), None),
+    };
     let endpoint = EndpointSettings {
         aliases,
         ..EndpointSettings::default()
     };
     let container = ContainerCreateBody {
         hostname: Some(spec.session.to_string()),
-        image: Some(image.to_owned()),
+        image: Some(image.to_string()),
         user: spec.container.security.run_as_user.map(|user| user.to_string()),
         env: Some(env),
         // Without a command, the image's entry point runs with the template's arguments.
@@ -99,10 +95,9 @@ pub(crate) fn plan(
         })
         .filter(|cmd| !cmd.is_empty()),
         labels: Some(scope.container_labels(spec, &record)),
-        exposed_ports: Some(ports.iter().map(port_name).collect::<Result<_, _>>()?),
-        host_config: Some(host_config(options, engine_info, spec, network, mounts)?),
+        host_config: Some(host_config(options, engine_info, spec, &network, mounts, regent)?),
         networking_config: Some(NetworkingConfig {
-            endpoints_config: Some(HashMap::from([(network.to_owned(), endpoint)])),
+            endpoints_config: Some(HashMap::from([(network, endpoint)])),
         }),
         ..ContainerCreateBody::default()
     };
@@ -125,17 +120,12 @@ fn host_config(
     spec: &StartSpec,
     network: &str,
     mounts: Vec<Mount>,
+    regent: &RegentImage,
 ) -> Result<HostConfig, String> {
     let security = &spec.container.security;
     let memory = spec
         .memory_bytes
         .map(|bytes| i64::try_from(bytes).unwrap_or(i64::MAX));
-    let binding = || {
-        Some(vec![PortBinding {
-            host_ip: Some(options.publish.to_string()),
-            host_port: None,
-        }])
-    };
     let tmpfs = HashMap::from(["/tmp", "/run"].map(|at| (at.to_owned(), "rw,nosuid,nodev".to_owned())));
     let log = HostConfigLogConfig {
         typ: Some("json-file".to_owned()),
@@ -146,7 +136,9 @@ fn host_config(
     };
     Ok(HostConfig {
         network_mode: Some(network.to_owned()),
+        runtime: runtime(options, security.runtime.as_ref())?,
         mounts: Some(mounts),
+        volumes_from: Some(vec![format!("{}:ro", regent.holder)]),
         // The engine rejects less than a hundredth of a processor.
         nano_cpus: spec
             .cpu_milli
@@ -155,13 +147,6 @@ fn host_config(
         // The same value as `memory` disables swap. Otherwise the session could use more than its limit.
         memory_swap: memory,
         pids_limit: Some(i64::from(options.pids_limit)),
-        port_bindings: Some(
-            spec.container
-                .ports
-                .iter()
-                .map(|port| Ok((port_name(port)?, binding())))
-                .collect::<Result<_, String>>()?,
-        ),
         // The control plane decides whether to start another generation after an exit. A restart by the engine would
         // hide the exit, and the container could then run beside the next generation.
         restart_policy: Some(RestartPolicy {
@@ -179,6 +164,16 @@ fn host_config(
         log_config: engine_info.logs_to_json_files.then_some(log),
         ..HostConfig::default()
     })
+}
+
+/// Returns the container runtime, or an error for one that the agent does not allow.
+fn runtime(options: &DockerOptions, requested: Option<&String>) -> Result<Option<String>, String> {
+    match requested {
+        Some(name) if !options.allowed_runtimes.contains(name) => Err(format!(
+            "the template requests runtime {name}, which this agent does not allow (docker-allow-runtime)"
+        )),
+        _ => Ok(requested.cloned()),
+    }
 }
 
 /// Returns the capabilities to add, or an error for one that the agent does not allow.
@@ -207,7 +202,7 @@ fn capabilities(options: &DockerOptions, requested: &[String]) -> Result<Vec<Str
 fn port_name(port: &ManifestPort) -> Result<String, String> {
     let protocol = port.protocol.to_ascii_lowercase();
     match protocol.as_str() {
-        _ if port.container_port == 0 => Err("port 0 cannot be published".to_owned()),
+        _ if port.container_port == 0 => Err("port 0 is not valid".to_owned()),
         "tcp" | "udp" | "sctp" => Ok(format!("{}/{protocol}", port.container_port)),
         "" => Ok(format!("{}/tcp", port.container_port)),
         _ => Err(format!(
@@ -220,7 +215,6 @@ fn port_name(port: &ManifestPort) -> Result<String, String> {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
-    use std::net::{IpAddr, Ipv4Addr};
     use std::time::Duration;
 
     use bollard::models::MountType;
@@ -268,7 +262,7 @@ mod tests {
     }
 
     fn options() -> DockerOptions {
-        DockerOptions::new(AgentId::new("a").unwrap(), "/nowhere")
+        DockerOptions::new(AgentId::new("a").unwrap(), "/nowhere", "regent")
     }
 
     fn planned(options: &DockerOptions, spec: &StartSpec) -> Result<ContainerPlan, String> {
@@ -281,7 +275,19 @@ mod tests {
             agent: options.agent.clone(),
             cluster: ClusterId::new("c").unwrap(),
         };
-        plan(options, &engine_info, &scope, spec, "web:1", "net")
+        let regent = RegentImage {
+            name: "regent-own:1".parse().unwrap(),
+            holder: "holder".to_owned(),
+            relay_command: Vec::new(),
+        };
+        plan(
+            options,
+            &engine_info,
+            &scope,
+            spec,
+            &"web:1".parse().unwrap(),
+            &regent,
+        )
     }
 
     #[test]
@@ -292,7 +298,12 @@ mod tests {
         assert_eq!(host.cap_drop.unwrap(), ["ALL"]);
         assert_eq!(host.cap_add.unwrap(), [""; 0]);
         assert_eq!(host.security_opt.unwrap(), ["no-new-privileges:true"]);
-        assert_eq!(host.network_mode.as_deref(), Some("net"));
+        assert!(
+            host.network_mode
+                .unwrap()
+                .starts_with("regent-alice-example-org-1-")
+        );
+        assert_eq!(host.volumes_from.unwrap(), ["holder:ro"]);
         assert_eq!(host.ipc_mode.as_deref(), Some("private"));
         assert!(host.pid_mode.is_none() && host.uts_mode.is_none() && host.userns_mode.is_none());
         assert!(host.binds.is_none() && host.devices.is_none());
@@ -301,8 +312,7 @@ mod tests {
             (Some(250_000_000), Some(64 << 20), Some(64 << 20))
         );
         assert_eq!(host.pids_limit, Some(512));
-        let published = host.port_bindings.unwrap()["3000/tcp"].clone().unwrap();
-        assert_eq!(published[0].host_ip.as_deref(), Some("127.0.0.1"));
+        assert_eq!((host.port_bindings, host.publish_all_ports), (None, Some(false)));
         assert_eq!(host.restart_policy.unwrap().name, Some(RestartPolicyNameEnum::NO));
         assert!(host.log_config.is_some());
         let env = plan.container.env.unwrap();
@@ -411,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn protected_paths_second_homes_and_many_ports_are_rejected() {
+    fn protected_paths_and_second_homes_are_rejected() {
         let asking = |places: &[(&str, &str)]| {
             let mount = |(name, at): &(&str, &str)| ManifestMount {
                 name: (*name).to_owned(),
@@ -433,6 +443,7 @@ mod tests {
             "/proc/sys",
             "/sys/fs/cgroup",
             "/dev/shm",
+            "/.regent",
             "/x/../proc",
         ] {
             asking(&[("data", bad)]).unwrap_err();
@@ -441,16 +452,6 @@ mod tests {
             asking(&[("home", "/a"), ("user-home", "/b")])
                 .unwrap_err()
                 .contains("more than once")
-        );
-        let ports = vec![spec().container.ports[0].clone(); MAX_PORTS + 1];
-        let container = ContainerSpec {
-            ports,
-            ..ContainerSpec::default()
-        };
-        assert!(
-            planned(&options(), &StartSpec { container, ..spec() })
-                .unwrap_err()
-                .contains("ports")
         );
     }
 
@@ -481,17 +482,6 @@ mod tests {
             names(false)[0].starts_with("regent-alice-web-1-g3-"),
             "{:?}",
             names(false)
-        );
-        let on_all = DockerOptions {
-            publish: IpAddr::V4(Ipv4Addr::UNSPECIFIED),
-            ..options()
-        };
-        let host = planned(&on_all, &spec()).unwrap().container.host_config.unwrap();
-        let published = host.port_bindings.unwrap()["3000/tcp"].clone().unwrap();
-        assert_eq!(
-            published[0].host_ip.as_deref(),
-            Some("0.0.0.0"),
-            "published on all addresses only if configured"
         );
     }
 }

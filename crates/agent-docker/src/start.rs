@@ -1,4 +1,4 @@
-//! Starts a session: creates its volumes and container, runs it, and removes everything if that fails.
+//! Starts a session: creates its volumes, network and container, runs it, and removes everything if that fails.
 //!
 //! Every decision is based on the engine's current state, so another replica decides the same. No lock is held across
 //! calls, because a replica that hangs must not block the next leader. Instead the fence is checked before the first
@@ -8,6 +8,9 @@ use std::time::Duration;
 
 use bollard::query_parameters::CreateContainerOptionsBuilder;
 use regent_runtime::{Observed, RuntimeError, RuntimeEvent, SessionRef, StartSpec};
+use regent_types::image::ImageReference;
+use regent_types::problem::quoted;
+use regent_types::template::Network;
 use tokio::time::Instant;
 
 use crate::backend::{Backend, POLL_INTERVAL};
@@ -16,8 +19,8 @@ use crate::error::{engine_error, is_conflict, is_missing, message, status};
 use crate::images::{self, ImageError};
 use crate::names::{self, ContainerIdentity, Scope};
 use crate::readiness::HEALTH_CHECK_TIMEOUT;
-use crate::regent_image::{self, REGENT_PATH};
-use crate::spec;
+use crate::regent_image::REGENT_PATH;
+use crate::spec::{self, ContainerPlan};
 use crate::stop::{REPLACE_GRACE_PERIOD, reject_stale_generation};
 use crate::volumes::NO_FORCE;
 
@@ -30,7 +33,7 @@ impl Backend {
         let scope = self.require_scope()?;
         self.wait_for_engine().await?;
         self.check_fence(spec.token).await?;
-        let deadline = Instant::now() + CONCURRENT_START_TIMEOUT;
+        let mut deadline = None;
         loop {
             let mut containers = self.list_containers(&scope, Some(&spec.session)).await?;
             reject_stale_generation(&containers, &spec.session, spec.generation)?;
@@ -62,7 +65,8 @@ impl Backend {
             if let Some(id) = Box::pin(self.create_container(&scope, spec)).await? {
                 return self.run_container(&scope, spec, &id).await;
             }
-            if Instant::now() >= deadline {
+            // Counts from the first conflict, because the pull before it can take longer.
+            if Instant::now() >= *deadline.get_or_insert(Instant::now() + CONCURRENT_START_TIMEOUT) {
                 return Err(start_failed(
                     spec,
                     "another container uses its container name".to_owned(),
@@ -84,26 +88,35 @@ impl Backend {
         };
         let runs_regent = spec.image.is_none() && spec.command == "regent";
         let image = match &spec.image {
-            Some(image) => image.clone(),
-            None => match self.options.regent_executable.as_ref().filter(|_| runs_regent) {
-                Some(program) => {
-                    let built = regent_image::ensure(&self.docker, program, &self.regent_image).await;
-                    built.map_err(|reason| start_failed(spec, reason))?
-                }
-                None => {
-                    return Err(bad_spec(
-                        "the template has no image, and this agent runs containers only".to_owned(),
-                    ));
-                }
-            },
+            // The node checks this too, but not in templates that an older version has stored.
+            Some(image) => Some(
+                image
+                    .parse()
+                    .map_err(|error| bad_spec(format!("image {} {error}", quoted(image))))?,
+            ),
+            None if runs_regent => None,
+            None => {
+                return Err(bad_spec(
+                    "the template has no image, and this agent runs containers only".to_owned(),
+                ));
+            }
         };
-        let network = self.ensure_network(scope).await?;
+        let regent = self.ensure_regent_image(scope).await.map_err(|error| {
+            start_failed(
+                spec,
+                format!(
+                    "cannot copy the agent's executable to the engine: {}",
+                    message(&error)
+                ),
+            )
+        })?;
+        let image = image.as_ref().unwrap_or(&regent.name);
         let mut plan =
-            spec::plan(&self.options, &self.engine_info, scope, spec, &image, &network).map_err(bad_spec)?;
+            spec::plan(&self.options, &self.engine_info, scope, spec, image, &regent).map_err(bad_spec)?;
         if runs_regent {
             plan.container.entrypoint = Some(vec![REGENT_PATH.to_owned()]);
         } else {
-            self.pull_image(spec, &image).await?;
+            self.pull_image(spec, image).await?;
         }
         let init = self.needs_init(&plan.container).await;
         if runs_regent && !init {
@@ -116,8 +129,25 @@ impl Backend {
         // Another leader may have taken over during the pull. It uses the same volume names, so `roll_back` also checks
         // the fence before it removes anything.
         self.check_fence(spec.token).await?;
-        for (name, labels) in &plan.volumes {
-            self.create_volume(name, labels.clone()).await?;
+        let created = self.create_planned(scope, spec, plan).await;
+        if created.is_err() {
+            self.roll_back(scope, &spec.session_ref(), None).await;
+        }
+        created
+    }
+
+    async fn create_planned(
+        &self,
+        scope: &Scope,
+        spec: &StartSpec,
+        plan: ContainerPlan,
+    ) -> Result<Option<String>, RuntimeError> {
+        let _reservation = match spec.network {
+            Network::Outbound => Some(self.reserve_network(scope, spec).await?),
+            Network::None => None,
+        };
+        for (name, labels) in plan.volumes {
+            self.create_volume(&name, labels).await?;
         }
         let name = scope.container(&spec.session, spec.generation);
         let options = CreateContainerOptionsBuilder::new().name(&name).build();
@@ -127,17 +157,15 @@ impl Backend {
                 tracing::info!(%name, error = message(&error), "another start already created the container");
                 Ok(None)
             }
-            Err(error) => {
-                self.roll_back(scope, &spec.session_ref(), None).await;
-                Err(match status(&error) {
-                    Some(400 | 404) => bad_spec(message(&error)),
-                    _ => start_failed(spec, message(&error)),
-                })
-            }
+            Err(error) if status(&error) == Some(400) => Err(RuntimeError::InvalidSpec {
+                session: spec.session.clone(),
+                reason: message(&error),
+            }),
+            Err(error) => Err(start_failed(spec, message(&error))),
         }
     }
 
-    async fn pull_image(&self, spec: &StartSpec, image: &str) -> Result<(), RuntimeError> {
+    async fn pull_image(&self, spec: &StartSpec, image: &ImageReference) -> Result<(), RuntimeError> {
         let report_progress = |message: String, percent| {
             // An error means that there is no subscriber.
             let _ = self.events.send(RuntimeEvent::Progress {
@@ -206,8 +234,8 @@ impl Backend {
         Ok(self.observe(&container))
     }
 
-    /// Removes the container of a failed start and the volumes of its generation. Keeps volumes in use, because they
-    /// belong to a concurrent start of the same generation.
+    /// Removes the container of a failed start, the volumes of its generation and its network. Keeps those in use, because
+    /// they may belong to a concurrent start of the same generation.
     async fn roll_back(&self, scope: &Scope, session: &SessionRef, container: Option<&str>) {
         let rollback = async {
             // After a takeover the generation belongs to the new leader.
@@ -232,7 +260,7 @@ impl Backend {
                     }
                 }
             }
-            Ok::<_, RuntimeError>(())
+            self.try_remove_unused_networks(session.token).await
         };
         if let Err(error) = rollback.await {
             tracing::error!(%error, "cleanup after a failed start did not complete");

@@ -1,4 +1,4 @@
-//! Stops a session and removes its containers and volumes.
+//! Stops a session and removes its containers and volumes, and its network if no other session uses it.
 //!
 //! Containers are removed by id and volumes by generation, so a delayed call cannot affect the next generation.
 
@@ -12,7 +12,6 @@ use crate::backend::Backend;
 use crate::containers::SessionContainer;
 use crate::error::{is_conflict, is_missing, message};
 use crate::names::{self, Scope, VolumePurpose};
-use crate::volumes::NO_FORCE;
 
 /// Grace period of a generation that a newer one replaces, and of a session that is hibernated by stopping it.
 pub(crate) const REPLACE_GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -51,6 +50,7 @@ impl Backend {
         self.remove_session(&scope, &session.session, session.generation, how.grace, true)
             .await?;
         self.exits.lock().untrack(&session.session, session.generation);
+        self.remove_unused_networks(session.token).await;
         Ok(())
     }
 
@@ -90,7 +90,7 @@ impl Backend {
                 self.remove_volume(session, &marker).await?;
                 continue;
             }
-            match self.docker.remove_volume(&home, NO_FORCE).await {
+            match self.remove_deep_volume(scope, &home).await {
                 Err(error) if is_conflict(&error) => {
                     tracing::info!(%session, home, "keeping home volume; another session uses it");
                 }
@@ -114,16 +114,6 @@ pub(crate) fn reject_stale_generation(
     session: &SessionName,
     asked: Generation,
 ) -> Result<(), RuntimeError> {
-    match containers
-        .iter()
-        .map(|container| container.identity.generation)
-        .max()
-    {
-        Some(have) if have > asked => Err(RuntimeError::StaleGeneration {
-            session: session.clone(),
-            have,
-            asked,
-        }),
-        _ => Ok(()),
-    }
+    let generations = containers.iter().map(|container| container.identity.generation);
+    RuntimeError::check_generation(session, generations.fold(asked, Generation::max), asked)
 }

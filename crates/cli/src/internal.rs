@@ -28,6 +28,12 @@ pub(crate) enum Command {
     },
     /// Run the web server of the built-in template `demo`.
     Demo,
+    /// Connect a Docker agent to the ports of the container in which this runs.
+    #[cfg(feature = "docker")]
+    Relay,
+    /// Delete the files of a Docker volume, in a container that mounts it.
+    #[cfg(feature = "docker")]
+    EmptyVolume,
     /// Print the OpenAPI document, from which the types of the web console are generated.
     Openapi,
     /// Run until `regent dev` ends. All processes of `dev` watch this one.
@@ -54,6 +60,10 @@ pub(crate) fn run(command: Command) -> ExitCode {
         Command::Shim { spec } => shim::shim_main(&spec),
         Command::Exec { folder, command } => exec::exec_main(&folder, &command[0], &command[1..]),
         Command::Demo => demo::demo_main(),
+        #[cfg(feature = "docker")]
+        Command::Relay => exit_code(regent_agent_docker::relay::run()),
+        #[cfg(feature = "docker")]
+        Command::EmptyVolume => exit_code(regent_agent_docker::cleaner::run()),
         Command::Openapi => match output::line(regent_server::openapi_json()) {
             Ok(()) => ExitCode::SUCCESS,
             Err(_) => ExitCode::FAILURE,
@@ -69,5 +79,16 @@ pub(crate) fn run(command: Command) -> ExitCode {
         Command::Watchdog(args) => watchdog::main(&args),
         Command::Launch(args) => launcher::main(&args),
         Command::Terminal { group } => terminal::restore(group),
+    }
+}
+
+#[cfg(feature = "docker")]
+fn exit_code(result: std::io::Result<()>) -> ExitCode {
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            output::error(&error.into());
+            ExitCode::FAILURE
+        }
     }
 }

@@ -8,9 +8,11 @@ use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use regent_agent_docker::{DockerOptions, DockerRuntime};
 use regent_harness::docker::Engine;
-use regent_runtime::{ContainerSpec, Exit, Observed, PortSpec, Runtime, RuntimeEvent, StartSpec, Stop};
+use regent_runtime::{ContainerSpec, Exit, PortSpec, Runtime, RuntimeEvent, StartSpec, Stop};
+use regent_types::stream::PortTarget;
 use regent_types::template::ManifestPort;
 use regent_types::{AgentId, ClusterId, SessionName, TemplateName, Token, UserName};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 pub(crate) const GRACE: Duration = Duration::from_secs(10);
 /// Timeout of events and ports. Only a failing test reaches it.
@@ -20,6 +22,8 @@ pub(crate) const SLEEP: &str = "trap 'exit 0' TERM; sleep 100000 & wait";
 /// Shell script that serves the ports 8080 and 8081 as `conformance::Target::server` describes.
 pub(crate) const SERVE_PORTS: &str = "trap 'exit 0' TERM; nc -ll -p 8080 -e sh -c 'echo 8081; exec cat' & \
      nc -ll -p 8081 -e sh -c 'echo 8080; exec cat' & wait";
+/// Shell script that serves the session's name on port 8080.
+pub(crate) const PAGE: &str = "echo $REGENT_SESSION > /tmp/index.html; exec httpd -f -p 8080 -h /tmp";
 
 /// An agent with its own id and data folder on a shared engine.
 pub(crate) struct TestAgent<'a> {
@@ -42,7 +46,7 @@ impl<'a> TestAgent<'a> {
     pub(crate) fn options(&self) -> DockerOptions {
         DockerOptions {
             host: self.engine.host.clone(),
-            ..DockerOptions::new(self.id.clone(), self.data.path())
+            ..DockerOptions::new(self.id.clone(), self.data.path(), regent_harness::regent())
         }
     }
 
@@ -73,6 +77,15 @@ impl<'a> TestAgent<'a> {
             .chain(volumes.lines())
             .map(str::to_owned)
             .collect()
+    }
+
+    /// Lists the names of the agent's networks.
+    pub(crate) fn networks(&self) -> Vec<String> {
+        let agent = format!("label=regent.agent={}", self.id);
+        let names = self
+            .engine
+            .docker(&["network", "ls", "--format", "{{.Name}}", "--filter", &agent]);
+        names.lines().map(str::to_owned).collect()
     }
 
     /// Returns the id of the session's only container.
@@ -108,7 +121,8 @@ pub(crate) fn spec(agent: &AgentId, session: &str, script: &str) -> StartSpec {
         image: Some("regent-test:1".to_owned()),
         command: "sh".to_owned(),
         args: vec!["-c".to_owned(), script.to_owned()],
-        env: BTreeMap::new(),
+        // The test image has no home of its own.
+        env: BTreeMap::from([("HOME".to_owned(), "/config".to_owned())]),
         cpu_milli: None,
         memory_bytes: None,
         persistent_home: false,
@@ -167,24 +181,14 @@ pub(crate) async fn next_exit(events: &mut BoxStream<'static, RuntimeEvent>) -> 
     }
 }
 
-/// Requests `/` and returns the response body.
-pub(crate) async fn get(address: &str) -> Result<String, String> {
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    let failed = |error: std::io::Error| error.to_string();
-    let mut socket = tokio::net::TcpStream::connect(address).await.map_err(failed)?;
-    let request = format!("GET / HTTP/1.0\r\nHost: {address}\r\n\r\n");
-    socket.write_all(request.as_bytes()).await.map_err(failed)?;
-    let mut text = String::new();
-    socket.read_to_string(&mut text).await.map_err(failed)?;
-    Ok(text
-        .split_once("\r\n\r\n")
-        .map_or(text.clone(), |(_, body)| body.to_owned()))
-}
-
-/// Returns `HOST:PORT` of a session's URL.
-pub(crate) fn address(observed: &Observed) -> String {
-    let url = observed.url.as_deref().unwrap();
-    url.trim_start_matches("http://").trim_end_matches('/').to_owned()
+/// Requests `/` from the main port of a session and returns the response body.
+pub(crate) async fn page(runtime: &DockerRuntime, spec: &StartSpec) -> String {
+    let opened = runtime.open(&spec.session, spec.generation, PortTarget(None));
+    let mut stream = opened.await.unwrap();
+    stream.write_all(b"GET / HTTP/1.0\r\n\r\n").await.unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response.split_once("\r\n\r\n").unwrap().1.trim().to_owned()
 }
 
 /// Writes a file and returns its path.

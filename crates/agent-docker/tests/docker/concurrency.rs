@@ -9,7 +9,7 @@ use regent_types::{ClusterId, Token};
 
 use crate::agent::{SLEEP, TestAgent, next_exit, spec, stop};
 
-/// Several replicas believe that they are the leader. The engine rejects duplicate container names.
+/// Several replicas believe that they are the leader. The engine rejects duplicate names of containers and bridges.
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_starts_create_one_container() {
     let engine = engine!("concurrent_starts_create_one_container");
@@ -22,6 +22,7 @@ async fn concurrent_starts_create_one_container() {
             assert_eq!(answer.unwrap().state, ObservedState::Running);
         }
         agent.container(&format!("races-{round}"));
+        assert_eq!(agent.networks().len(), 1);
         stop(&runtimes[0], &spec).await;
         assert_eq!(agent.leftovers(spec.session.as_str()), Vec::<String>::new());
     }
@@ -53,38 +54,6 @@ async fn agents_and_clusters_sharing_an_engine_are_isolated() {
         assert_eq!(runtime.list().await.unwrap().len(), 1);
         stop(runtime, &spec(&agent.id, "apart-1", SLEEP)).await;
     }
-}
-
-/// The engine accepts two networks of one name, but then starts no container on either. Two agents that create the
-/// network at the same time leave such a duplicate behind if one of them is killed before it can remove it.
-#[tokio::test(flavor = "multi_thread")]
-async fn duplicate_network_does_not_block_starts() {
-    let engine = engine!("duplicate_network_does_not_block_starts");
-    let mut agent = TestAgent::new(engine, "network-twice");
-    agent.cluster = ClusterId::new("network-twice").unwrap();
-    let socket = engine.host.trim_start_matches("unix://");
-    let docker = bollard::Docker::connect_with_unix(socket, 30, bollard::API_DEFAULT_VERSION).unwrap();
-    let docker = docker.negotiate_version().await.unwrap();
-    let networks = || {
-        let filter = "name=^regent-network-twice$";
-        let listed = engine.docker(&["network", "ls", "--quiet", "--filter", filter]);
-        listed.lines().count()
-    };
-    for _ in 0..2 {
-        let request = bollard::models::NetworkCreateRequest {
-            name: "regent-network-twice".to_owned(),
-            ..Default::default()
-        };
-        docker.create_network(request).await.unwrap();
-    }
-    assert_eq!(networks(), 2);
-    let runtime = agent.open().await;
-    let twice = spec(&agent.id, "network-twice-1", SLEEP);
-    let started = runtime.start(&twice).await.unwrap();
-    assert_eq!(started.state, ObservedState::Running);
-    assert_eq!(networks(), 1);
-    stop(&runtime, &twice).await;
-    runtime.remove_network().await.unwrap();
 }
 
 /// A leader is deposed during a start. One container must run in any case, and its stop must leave nothing behind, not

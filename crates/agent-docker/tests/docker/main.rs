@@ -22,6 +22,9 @@ macro_rules! engine {
 mod agent;
 mod concurrency;
 mod engine_faults;
+mod isolation;
+mod networks;
+mod ports;
 mod programs;
 mod pull;
 mod registry;

@@ -13,7 +13,7 @@ use regent_runtime::{
 use regent_types::UserName;
 use regent_types::template::{ManifestMount, ManifestSecurity};
 
-use crate::agent::{SLEEP, TestAgent, address, get, next, next_exit, spec, stop, with_port, write};
+use crate::agent::{SLEEP, TestAgent, next, next_exit, page, spec, stop, with_port, write};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn container_is_isolated_and_limits_apply() {
@@ -77,22 +77,16 @@ async fn container_is_isolated_and_limits_apply() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn port_is_published_on_loopback_and_sessions_reach_each_other() {
-    let engine = engine!("port_is_published_on_loopback_and_sessions_reach_each_other");
+async fn sessions_of_one_user_reach_each_other_by_name() {
+    let engine = engine!("sessions_of_one_user_reach_each_other_by_name");
     let agent = TestAgent::new(engine, "ports");
     let runtime = agent.open().await;
-    let page =
+    let script =
         "echo hello from $REGENT_SESSION of $REGENT_USER > /tmp/index.html; exec httpd -f -p $PORT -h /tmp";
-    let server = with_port(spec(&agent.id, "ports-server", page), 8080);
-    let observed = runtime.start(&server).await.unwrap();
+    let server = with_port(spec(&agent.id, "ports-server", script), 8080);
+    runtime.start(&server).await.unwrap();
     // The start waited for the port, so the first request succeeds.
-    let body = get(&address(&observed)).await.unwrap();
-    assert_eq!(body.trim(), "hello from ports-server of alice");
-    let published = engine.docker(&["port", &agent.container("ports-server")]);
-    assert_eq!(
-        published,
-        format!("8080/tcp -> 127.0.0.1:{}", observed.port.unwrap())
-    );
+    assert_eq!(page(&runtime, &server).await, "hello from ports-server of alice");
     let client = spec(
         &agent.id,
         "ports-client",
@@ -280,12 +274,7 @@ async fn hibernation_keeps_files_and_pause_keeps_memory() {
             "the session got another container"
         );
         assert_eq!(awake.pid == started.pid, mode == Some(HibernateMode::Pause));
-        // The published port may have changed, so use the one in the response.
-        assert_eq!(
-            get(&address(&awake)).await.unwrap().lines().count(),
-            runs,
-            "{mode:?}"
-        );
+        assert_eq!(page(&runtime, &spec).await.lines().count(), runs, "{mode:?}");
         // After a wake, the container's exit counts as an exit and not as a hibernation.
         let mut events = runtime.watch();
         engine.docker(&["kill", &id]);

@@ -1,6 +1,5 @@
 //! Settings of `regent agent run`.
 
-use std::net::IpAddr;
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 
@@ -194,14 +193,10 @@ pub(crate) struct AgentConfig {
     #[arg(long, value_name = "URL", help_heading = "Docker runtime")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) docker_host: Option<String>,
-    /// IP address on which session ports are published [default: 127.0.0.1].
-    #[arg(long, value_name = "IP", help_heading = "Docker runtime")]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) docker_publish: Option<IpAddr>,
-    /// Host name in the URLs of sessions [default: the IP of --docker-publish].
-    #[arg(long, value_name = "HOST", help_heading = "Docker runtime")]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) docker_url_host: Option<String>,
+    /// Address range for the networks of users, each a /24; repeatable [default: 10.212.0.0/14, 172.28.0.0/14].
+    #[arg(long, value_name = "CIDR", help_heading = "Docker runtime")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) docker_subnet_pool: Vec<String>,
     /// Maximum number of processes per session [default: 512].
     #[arg(long, value_name = "N", help_heading = "Docker runtime")]
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -228,6 +223,10 @@ pub(crate) struct AgentConfig {
     )]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) docker_allow_capability: Vec<String>,
+    /// Container runtime that templates may request, such as `runsc`; repeatable [default: none].
+    #[arg(long, value_name = "NAME", help_heading = "Docker runtime")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) docker_allow_runtime: Vec<String>,
     /// When to pull images: `missing`, `always` or `never` [default: missing].
     #[arg(
         long,
@@ -346,12 +345,12 @@ impl Settings for AgentConfig {
         "parallel",
         "process-users",
         "docker-host",
-        "docker-publish",
-        "docker-url-host",
+        "docker-subnet-pool",
         "docker-pids-limit",
         "docker-home-path",
         "docker-allow-bind",
         "docker-allow-capability",
+        "docker-allow-runtime",
         "docker-pull",
         "docker-pull-timeout",
         "docker-registry-config",
@@ -372,6 +371,8 @@ impl Settings for AgentConfig {
         "labels",
         "docker-allow-bind",
         "docker-allow-capability",
+        "docker-allow-runtime",
+        "docker-subnet-pool",
         "kubernetes-allow-capability",
     ];
 }

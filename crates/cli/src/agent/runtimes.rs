@@ -94,6 +94,7 @@ fn reject_settings_of_other_runtimes(config: &AgentConfig, kind: RuntimeKind) ->
 pub(crate) mod docker {
     use std::time::Duration;
 
+    use ipnet::Ipv4Net;
     use regent_agent_docker::{DockerOptions, DockerRuntime};
     use regent_runtime::fence::Fence;
     use regent_types::ClusterId;
@@ -117,7 +118,7 @@ pub(crate) mod docker {
     }
 
     fn options(config: &AgentConfig, agent: &AgentId, data: &Path) -> anyhow::Result<DockerOptions> {
-        let defaults = DockerOptions::new(agent.clone(), data);
+        let defaults = DockerOptions::new(agent.clone(), data, regent_agent_process::own_executable()?);
         // `DOCKER_HOST` is also read by the `docker` command.
         let host = config
             .docker_host
@@ -162,8 +163,13 @@ pub(crate) mod docker {
         }
         Ok(DockerOptions {
             host,
-            publish: config.docker_publish.unwrap_or(defaults.publish),
-            url_host: config.docker_url_host.clone(),
+            subnet_pools: match &config.docker_subnet_pool[..] {
+                [] => defaults.subnet_pools.clone(),
+                pools => pools
+                    .iter()
+                    .map(|pool| subnet_pool(pool))
+                    .collect::<Result<_, _>>()?,
+            },
             pids_limit: config.docker_pids_limit.unwrap_or(defaults.pids_limit),
             home_path: config
                 .docker_home_path
@@ -171,6 +177,7 @@ pub(crate) mod docker {
                 .unwrap_or(defaults.home_path.clone()),
             allowed_binds: config.docker_allow_bind.clone(),
             allowed_capabilities: config.docker_allow_capability.clone(),
+            allowed_runtimes: config.docker_allow_runtime.clone(),
             pull: match config.docker_pull {
                 None | Some(PullPolicy::Missing) => regent_agent_docker::PullPolicy::Missing,
                 Some(PullPolicy::Always) => regent_agent_docker::PullPolicy::Always,
@@ -180,12 +187,24 @@ pub(crate) mod docker {
                 .docker_pull_timeout
                 .map_or(defaults.pull_timeout, HumanDuration::duration),
             registry_config: config.docker_registry_config.clone(),
-            regent_executable: Some(regent_agent_process::own_executable()?),
             ..defaults
         })
     }
 
-    /// Removes the containers and the network of an agent of `regent dev`. Needed if the agent was killed before it could do
+    fn subnet_pool(text: &str) -> Result<Ipv4Net, UsageError> {
+        let prefix = DockerOptions::SUBNET_PREFIX;
+        let pool = text
+            .parse()
+            .ok()
+            .filter(|pool: &Ipv4Net| pool.prefix_len() <= prefix);
+        pool.ok_or_else(|| {
+            UsageError(format!(
+                "docker-subnet-pool {text:?} must be an IPv4 network of size /{prefix} or larger, such as 10.212.0.0/14"
+            ))
+        })
+    }
+
+    /// Removes the containers and the networks of an agent of `regent dev`. Needed if the agent was killed before it could do
     /// that itself.
     pub(crate) async fn end_sessions(agent: &AgentId, data: &Path) -> anyhow::Result<()> {
         let Some(cluster) = regent_agent::cluster_of(data)? else {
@@ -198,7 +217,7 @@ pub(crate) mod docker {
             runtime.set_cluster(&cluster);
             let token = Fence::open(data)?.highest()?;
             regent_agent::stop_sessions(&runtime, token).await;
-            runtime.remove_network().await?;
+            runtime.clean_up(token).await?;
             anyhow::Ok(())
         };
         tokio::time::timeout(END_SESSIONS_TIMEOUT, end(cluster))

@@ -1,0 +1,92 @@
+//! Empties volumes that the engine cannot remove.
+//!
+//! The engine keeps a file open for each level of folders that it deletes. A session can nest more folders than the engine may
+//! open files, and its stop would then fail for ever. The cleaner is a container that deletes them without recursion.
+
+use std::path::Path;
+use std::{fs, io};
+
+use bollard::errors::Error;
+use bollard::models::{ContainerCreateBody, HostConfig};
+use bollard::query_parameters::{CreateContainerOptionsBuilder, RemoveContainerOptionsBuilder};
+use futures::StreamExt as _;
+
+use crate::backend::Backend;
+use crate::error::{is_conflict, status};
+use crate::names::Scope;
+use crate::regent_image::REGENT_PATH;
+use crate::volumes::NO_FORCE;
+
+/// Mount path of the volume in the cleaner.
+const VOLUME_PATH: &str = "/.regent-volume";
+
+impl Backend {
+    /// Removes a volume with files of a session. Returns a conflict if a container uses it.
+    pub(crate) async fn remove_deep_volume(&self, scope: &Scope, volume: &str) -> Result<(), Error> {
+        let name = format!("{volume}.cleaner");
+        let force = || Some(RemoveContainerOptionsBuilder::new().force(true).build());
+        match self.docker.remove_volume(volume, NO_FORCE).await {
+            Err(error) if status(&error) == Some(500) => {}
+            // The cleaner of an interrupted stop may still use the volume.
+            Err(error) if is_conflict(&error) => {
+                self.docker
+                    .remove_container(&name, force())
+                    .await
+                    .or(Err(error))?;
+            }
+            removed => return removed,
+        }
+        tracing::warn!(volume, "failed to remove a volume; emptying it first");
+        let cleaner = ContainerCreateBody {
+            image: Some(self.ensure_regent_image(scope).await?.name.to_string()),
+            cmd: Some(
+                [REGENT_PATH, "internal", "empty-volume"]
+                    .map(str::to_owned)
+                    .into(),
+            ),
+            user: Some("0".to_owned()),
+            network_disabled: Some(true),
+            host_config: Some(HostConfig {
+                binds: Some(vec![format!("{volume}:{VOLUME_PATH}")]),
+                cap_drop: Some(vec!["ALL".to_owned()]),
+                cap_add: Some(vec!["DAC_OVERRIDE".to_owned(), "FOWNER".to_owned()]),
+                readonly_rootfs: Some(true),
+                ..HostConfig::default()
+            }),
+            ..ContainerCreateBody::default()
+        };
+        let options = CreateContainerOptionsBuilder::new().name(&name).build();
+        self.docker.create_container(Some(options), cleaner).await?;
+        self.start_container(&name).await?;
+        // If the cleaner fails, the removal of the volume reports it.
+        self.docker.wait_container(&name, None).next().await;
+        self.docker.remove_container(&name, force()).await?;
+        self.docker.remove_volume(volume, NO_FORCE).await
+    }
+}
+
+/// Deletes everything in the cleaner's volume. Moves inner folders to the top, so that it never descends more than one level.
+pub fn run() -> io::Result<()> {
+    let top = Path::new(VOLUME_PATH);
+    let mut names = (0_u64..).map(|number| top.join(number.to_string()));
+    while top.read_dir()?.next().is_some() {
+        for entry in top.read_dir()? {
+            let entry = entry?;
+            if !entry.file_type()?.is_dir() {
+                fs::remove_file(entry.path())?;
+                continue;
+            }
+            for inner in entry.path().read_dir()? {
+                let inner = inner?;
+                if inner.file_type()?.is_dir() {
+                    let unused = names.find(|name| name.symlink_metadata().is_err());
+                    fs::rename(inner.path(), unused.expect("the numbers do not end"))?;
+                } else {
+                    fs::remove_file(inner.path())?;
+                }
+            }
+            fs::remove_dir(entry.path())?;
+        }
+    }
+    Ok(())
+}

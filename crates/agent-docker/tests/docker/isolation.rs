@@ -1,0 +1,134 @@
+//! Separation of sessions from other users, the agent and its machine; container runtimes; image references.
+
+use std::net::{Ipv4Addr, TcpListener};
+use std::path::{Path, PathBuf};
+
+use futures::future::{BoxFuture, FutureExt as _};
+use regent_agent_docker::DockerOptions;
+use regent_harness::docker::Engine;
+use regent_harness::lacks;
+use regent_runtime::conformance::{self, Address, Surroundings};
+use regent_runtime::{Runtime as _, RuntimeError, StartSpec};
+use regent_types::template::Network;
+
+use crate::Target;
+use crate::agent::{PAGE, SLEEP, TestAgent, page, spec, stop, with_port, write};
+
+impl Surroundings for Target<'_> {
+    fn connect_script(&self) -> &'static str {
+        r#"nc -w 3 "$1" "$2" -e true"#
+    }
+
+    fn routes_to<'a>(&'a self, server: &'a StartSpec) -> BoxFuture<'a, Vec<Address>> {
+        let id = self.0.container(server.session.as_str());
+        // A published port would be another route.
+        assert_eq!(self.0.engine.docker(&["port", &id]), "");
+        let format = "{{.Config.Hostname}} {{slice .Name 1}} {{range .NetworkSettings.Networks}}{{.IPAddress}} {{.Gateway}}{{end}}";
+        let hosts = self.0.engine.docker(&["inspect", "--format", format, &id]);
+        let routes = hosts.split(' ').map(|host| (host.to_owned(), 8080));
+        std::future::ready(routes.collect()).boxed()
+    }
+
+    fn routes_to_loopback(&self) -> BoxFuture<'_, Vec<Address>> {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let port = listener.local_addr().unwrap().port();
+        // Keeps the listener open until the test process ends.
+        std::mem::forget(listener);
+        let format = "{{range .IPAM.Config}}{{.Subnet}}{{end}}";
+        let gateways = self.0.networks().into_iter().map(|network| {
+            let subnet = self
+                .0
+                .engine
+                .docker(&["network", "inspect", "--format", format, &network]);
+            subnet.replace(".0/24", ".1")
+        });
+        let hosts = gateways.chain(["127.0.0.1", "192.0.2.1", "host.docker.internal"].map(str::to_owned));
+        std::future::ready(hosts.map(|host| (host, port)).collect()).boxed()
+    }
+
+    fn outside(&self) -> BoxFuture<'_, Vec<Address>> {
+        let addresses = ["outside.test", "192.0.2.2"].map(|host| (host.to_owned(), 80));
+        std::future::ready(addresses.into()).boxed()
+    }
+
+    fn secrets(&self) -> Vec<PathBuf> {
+        vec![self.0.data.path().join("token")]
+    }
+
+    fn provides_user(&self) -> bool {
+        false
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn docker_runtime_isolates_sessions() {
+    // Deep folders make the engine run out of files for a moment, which would fail other tests.
+    let Some(engine) = Engine::own("docker_runtime_isolates_sessions") else {
+        return;
+    };
+    let agent = TestAgent::new(&engine, "isolates");
+    write(agent.data.path(), "token", "secret");
+    if let Err(violation) = conformance::check_isolation(&Target(&agent)).await {
+        panic!("{violation}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn allowed_runtime_runs_a_session_on_gvisor() {
+    let engine = engine!("allowed_runtime_runs_a_session_on_gvisor");
+    if lacks("runsc", Path::new("/usr/bin/runsc").exists()) {
+        return;
+    }
+    let agent = TestAgent::new(engine, "gvisor");
+    let script = "dmesg > /tmp/index.html; exec httpd -f -p 127.0.0.1:8080 -h /tmp";
+    let mut spec = with_port(spec(&agent.id, "gvisor-1", script), 8080);
+    spec.container.security.runtime = Some("runsc".to_owned());
+    let refused = agent.open().await.start(&spec).await.unwrap_err();
+    assert!(matches!(refused, RuntimeError::InvalidSpec { .. }), "{refused}");
+    assert!(refused.to_string().contains("docker-allow-runtime"), "{refused}");
+
+    let options = DockerOptions {
+        allowed_runtimes: vec!["runsc".to_owned()],
+        ..agent.options()
+    };
+    let runtime = agent.open_with(options).await;
+    for network in [Network::Outbound, Network::None] {
+        spec.network = network;
+        runtime.start(&spec).await.unwrap();
+        let kernel_log = page(&runtime, &spec).await;
+        assert!(kernel_log.contains("gVisor"), "{kernel_log}");
+        stop(&runtime, &spec).await;
+    }
+}
+
+/// All sessions of an agent mount the same files.
+#[tokio::test(flavor = "multi_thread")]
+async fn session_cannot_change_the_files_of_the_relay() {
+    let engine = engine!("session_cannot_change_the_files_of_the_relay");
+    let agent = TestAgent::new(engine, "relay-files");
+    let runtime = agent.open().await;
+    let spec = with_port(spec(&agent.id, "relay-files-1", PAGE), 8080);
+    runtime.start(&spec).await.unwrap();
+    let id = agent.container("relay-files-1");
+    let output = engine.docker_output(&["exec", &id, "rm", "/.regent/regent"]);
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(error.contains("Read-only"), "{error}");
+    stop(&runtime, &spec).await;
+}
+
+/// Regression: the agent sent the text as part of a URL, so a user chose its request to the engine.
+#[tokio::test(flavor = "multi_thread")]
+async fn image_cannot_name_another_resource_of_the_engine() {
+    let engine = engine!("image_cannot_name_another_resource_of_the_engine");
+    let agent = TestAgent::new(engine, "image-url");
+    let spec = StartSpec {
+        image: Some("../info#".to_owned()),
+        ..spec(&agent.id, "image-url-1", SLEEP)
+    };
+    let refused = agent.open().await.start(&spec).await.unwrap_err();
+    assert!(matches!(refused, RuntimeError::InvalidSpec { .. }), "{refused}");
+    assert!(
+        refused.to_string().contains("must be an image reference"),
+        "{refused}"
+    );
+}

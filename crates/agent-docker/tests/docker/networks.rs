@@ -1,0 +1,129 @@
+//! Networks of users: their number, their subnets and their removal.
+
+use std::collections::BTreeSet;
+use std::process::Command;
+
+use futures::{StreamExt as _, stream};
+use regent_agent_docker::DockerOptions;
+use regent_harness::docker::Engine;
+use regent_harness::eventually;
+use regent_runtime::{Runtime as _, StartSpec};
+use regent_types::{Token, UserId};
+
+use crate::agent::{PAGE, SLEEP, TestAgent, page, spec, stop, with_port};
+
+/// Returns a session of the user with this id. All users have the same name, like a deleted user and a later one.
+fn of_user(agent: &TestAgent<'_>, user: u64, script: &str) -> StartSpec {
+    StartSpec {
+        user_id: UserId(user),
+        ..spec(&agent.id, &format!("{}-{user}", agent.id), script)
+    }
+}
+
+/// The engine's default address pools end after about 30 networks.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "minutes: tests/suite engines"]
+async fn hundred_users_get_a_network_each() {
+    // Not the shared engine, whose other tests would wait for these networks.
+    let Some(engine) = Engine::own("hundred_users_get_a_network_each") else {
+        return;
+    };
+    let agent = TestAgent::new(&engine, "crowd");
+    let runtime = agent.open().await;
+    let specs: Vec<_> = (1..=100)
+        .map(|user| with_port(of_user(&agent, user, PAGE), 8080))
+        .collect();
+    let start = async |spec| runtime.start(spec).await.unwrap().url.unwrap();
+    let urls: Vec<_> = stream::iter(&specs).map(start).buffered(4).collect().await;
+    assert_eq!(urls.iter().collect::<BTreeSet<_>>().len(), 100);
+    assert_eq!(agent.networks().len(), 100);
+    for spec in &specs {
+        assert_eq!(page(&runtime, spec).await, spec.session.as_str());
+    }
+    let try_all = "for url; do timeout 10 wget -q -O - $url & done; wait";
+    let first = agent.container("crowd-1");
+    let mut command = vec!["exec", &first, "sh", "-c", try_all, "sh"];
+    command.extend(urls.iter().map(String::as_str));
+    assert_eq!(
+        engine.docker(&command),
+        "crowd-1",
+        "a user reaches only their own session"
+    );
+    let stops = stream::iter(&specs).for_each_concurrent(4, |spec| stop(&runtime, spec));
+    stops.await;
+    assert_eq!(agent.networks(), [""; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn subnets_avoid_networks_and_routes_until_none_is_left() {
+    let engine = engine!("subnets_avoid_networks_and_routes_until_none_is_left");
+    let agent = TestAgent::new(engine, "subnets");
+    engine.docker(&["network", "create", "--subnet", "10.99.0.0/23", "foreign"]);
+    let route = ["route", "add", "10.99.2.128/25", "via", "192.0.2.2"];
+    assert!(Command::new("ip").args(route).status().unwrap().success());
+    let options = DockerOptions {
+        subnet_pools: vec!["10.99.0.0/22".parse().unwrap()],
+        ..agent.options()
+    };
+    let runtime = agent.open_with(options).await;
+    let [first, second] = [1, 2].map(|user| with_port(of_user(&agent, user, PAGE), 8080));
+    let url = runtime.start(&first).await.unwrap().url;
+    assert_eq!(url.as_deref(), Some("http://10.99.3.2:8080/"));
+    let refused = runtime.start(&second).await.unwrap_err();
+    assert!(refused.to_string().contains("docker-subnet-pool"), "{refused}");
+    assert_eq!(agent.leftovers("subnets-2"), [""; 0]);
+    stop(&runtime, &first).await;
+    assert_eq!(runtime.start(&second).await.unwrap().url, url);
+    stop(&runtime, &second).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn network_exists_as_long_as_a_container_needs_it() {
+    let engine = engine!("network_exists_as_long_as_a_container_needs_it");
+    let agent = TestAgent::new(engine, "sweep");
+    let runtime = agent.open().await;
+    let [asleep, crashed] = [1, 2].map(|user| of_user(&agent, user, SLEEP));
+    runtime.start(&asleep).await.unwrap();
+    runtime.hibernate(&asleep.session_ref()).await.unwrap();
+    let needed = agent.networks();
+
+    let broken = StartSpec {
+        command: "/no/such/program".to_owned(),
+        ..of_user(&agent, 3, "")
+    };
+    runtime.start(&broken).await.unwrap_err();
+    assert_eq!(agent.networks(), needed, "after a failed start");
+
+    // The same remains as after a crash during a stop.
+    runtime.start(&crashed).await.unwrap();
+    engine.docker(&["rm", "--force", &agent.container("sweep-2")]);
+    agent.open().await.take_over(Token(1)).await.unwrap();
+    eventually("the removal after a takeover", async || {
+        (agent.networks() == needed).then_some(())
+    })
+    .await;
+
+    runtime.wake(&asleep.session_ref()).await.unwrap();
+    stop(&runtime, &asleep).await;
+    assert_eq!(agent.networks(), [""; 0]);
+}
+
+/// A start has no container between the creation of its network and that of the container.
+#[tokio::test(flavor = "multi_thread")]
+async fn stops_do_not_remove_the_network_of_a_start() {
+    let engine = engine!("stops_do_not_remove_the_network_of_a_start");
+    let agent = TestAgent::new(engine, "overlap");
+    let runtime = agent.open().await;
+    let [started, missing] = [1, 2].map(|user| of_user(&agent, user, SLEEP));
+    let starts = async {
+        for _ in 0..3 {
+            runtime.start(&started).await.unwrap();
+            stop(&runtime, &started).await;
+        }
+    };
+    let stops = stream::repeat(&missing).for_each_concurrent(2, |spec| stop(&runtime, spec));
+    tokio::select! {
+        () = starts => {}
+        () = stops => unreachable!("the stops repeat"),
+    }
+}
