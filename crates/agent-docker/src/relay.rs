@@ -10,6 +10,8 @@ use std::convert::Infallible;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::AsFd as _;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use http::{Request, Response, StatusCode};
@@ -18,7 +20,9 @@ use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use tokio::io::{AsyncRead, ReadBuf};
 use tokio::net::TcpStream;
+use tokio::net::tcp::OwnedReadHalf;
 use tokio::net::unix::pipe;
 
 /// Maximum number of open connections of one relay.
@@ -54,7 +58,9 @@ pub fn run() -> io::Result<()> {
 async fn serve(request: Request<Incoming>) -> Result<Response<Empty<Bytes>>, Infallible> {
     let mut response = Response::default();
     match connect(&request).await {
-        Some(mut program) => {
+        Some(program) => {
+            let (input, output) = program.into_split();
+            let mut program = tokio::io::join(EagerReader(input), output);
             tokio::spawn(async move {
                 let agent = hyper::upgrade::on(request).await.map_err(io::Error::other)?;
                 let (mut agent, size) = (TokioIo::new(agent), FRAME_BYTES as usize);
@@ -75,4 +81,24 @@ async fn connect(request: &Request<Incoming>) -> Option<TcpStream> {
     let stream = TcpStream::connect(&addresses[..]).await.ok()?;
     stream.set_nodelay(true).ok()?;
     Some(stream)
+}
+
+/// Reads a socket until it would block. tokio stops after a short read and relies on `EPOLLRDHUP` for the end of the stream.
+/// Older versions of gVisor do not report that event, so an end that arrives together with data would be missed.
+struct EagerReader(OwnedReadHalf);
+
+impl AsyncRead for EagerReader {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        loop {
+            ready!(self.0.as_ref().poll_read_ready(cx))?;
+            match self.0.try_read(buffer.initialize_unfilled()) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                read => return Poll::Ready(read.map(|bytes| buffer.advance(bytes))),
+            }
+        }
+    }
 }

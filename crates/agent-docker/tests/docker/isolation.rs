@@ -95,8 +95,11 @@ async fn allowed_runtime_runs_a_session_on_gvisor() {
     for network in [Network::Outbound, Network::None] {
         spec.network = network;
         runtime.start(&spec).await.unwrap();
-        let kernel_log = page(&runtime, &spec).await;
-        assert!(kernel_log.contains("gVisor"), "{kernel_log}");
+        // Regression: a response did not end if its last bytes arrived together with the end of the connection.
+        for _ in 0..20 {
+            let kernel_log = page(&runtime, &spec).await;
+            assert!(kernel_log.contains("gVisor"), "{kernel_log}");
+        }
         stop(&runtime, &spec).await;
     }
 }
