@@ -22,7 +22,7 @@ use super::{
     Exit, Generation, HibernateMode, ObservedState, Runtime, RuntimeError, RuntimeEvent, StartSpec, Stop,
 };
 use crate::fence::FenceError;
-pub use isolation::{Address, Surroundings, check_isolation};
+pub use isolation::{Address, Surroundings, check_containment, check_isolation};
 
 /// Timeout for an event. Only a runtime that fails the test waits this long.
 const EVENT_TIMEOUT: Duration = Duration::from_mins(1);

@@ -31,7 +31,6 @@ use crate::exec::{LogStream, StartedProgram};
 use crate::fence::FenceError;
 
 pub mod conformance;
-pub mod direct;
 pub mod exec;
 pub mod fence;
 pub mod files;

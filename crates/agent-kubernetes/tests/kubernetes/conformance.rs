@@ -1,7 +1,7 @@
 //! Runs the conformance suite that every runtime has to pass.
 
 use futures::future::BoxFuture;
-use regent_runtime::conformance::{Target, check};
+use regent_runtime::conformance::{Target, check, check_containment};
 use regent_runtime::{HibernateMode, Runtime, StartSpec};
 use regent_types::SessionName;
 
@@ -21,7 +21,10 @@ impl Target for Conformance<'_> {
     }
 
     fn sleeper(&self, session: SessionName) -> StartSpec {
-        shell(session, SLEEP)
+        let mut spec = shell(session, SLEEP);
+        // Real images name a home folder.
+        spec.env.insert("HOME".to_owned(), "/home/user".to_owned());
+        spec
     }
 
     fn prints_two_lines(&self, session: SessionName) -> StartSpec {
@@ -62,6 +65,18 @@ async fn runtime_passes_the_suite_with_the_deployed_role() {
     }
     let namespace = TestNamespace::new("conformance").await;
     if let Err(violation) = check(&Conformance(&namespace)).await {
+        panic!("{violation}");
+    }
+}
+
+/// The test cluster enforces no network policies, so only the other rules of isolation apply.
+#[tokio::test(flavor = "multi_thread")]
+async fn pods_contain_their_programs() {
+    if is_cluster_missing() {
+        return;
+    }
+    let namespace = TestNamespace::new("containment").await;
+    if let Err(violation) = check_containment(&Conformance(&namespace), &[], false).await {
         panic!("{violation}");
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use regent_harness::eventually;
 use regent_runtime::exec::StartedProgram;
-use regent_runtime::{Exit, ObservedState, Runtime, StartSpec, Stop};
+use regent_runtime::{Exit, ObservedState, Runtime, StartSpec, Stop, conformance};
 use regent_types::stream::ExecRequest;
 use tokio::io::AsyncWriteExt as _;
 
@@ -188,4 +188,30 @@ async fn environment_applies_only_to_the_program(data: &Data) {
             .contains("/missing.so.\n")
     );
     stop(&runtime, &spec).await;
+}
+
+/// Shows what `docs/security.md` warns of.
+#[tokio::test(flavor = "multi_thread")]
+async fn sessions_without_a_sandbox_share_the_machine() {
+    let data = Data::new();
+    let (runtime, victim) = (
+        data.open(),
+        conformance::Target::server(&data, "victim".parse().unwrap()),
+    );
+    let started = runtime.start(&victim).await.unwrap();
+    let other = StartSpec {
+        user: "mallory".parse().unwrap(),
+        ..spec("other", SLEEP)
+    };
+    runtime.start(&other).await.unwrap();
+    let (pid, folder) = (started.pid.unwrap(), data.session("victim"));
+    let script = format!(
+        "kill -0 {pid} && ls '{0}/home' '{0}/launch.json' >/dev/null && readlink /proc/self/ns/net",
+        folder.display()
+    );
+    let network = std::fs::read_link("/proc/self/ns/net").unwrap();
+    assert_eq!(
+        run(&runtime, &other, &script).await.trim(),
+        network.to_str().unwrap()
+    );
 }

@@ -28,7 +28,7 @@ i=0; while [ $i -lt 20 ]; do mkdir -p next/$path; mv deep next/$path/; mv next d
 mkdir -p closed/inner; touch closed/inner/file; chmod 500 closed/inner; chmod 0 closed
 mkfifo fifo
 i=0; for file; do ln -s "$file" file$i; ln -s "${file%/*}" folder$i; i=$((i + 1)); done
-chmod 500 ."#;
+[ ! -O . ] || chmod 500 ."#;
 
 /// Starts daemons that pretend to be the session in the first argument.
 const HOSTILE_PROCESSES: &str = r"i=0; while [ $i -lt 50 ]; do
@@ -64,9 +64,18 @@ pub async fn check_isolation(target: &dyn Surroundings) -> Result<(), Violation>
     neighbours(target).await?;
     agent(target).await?;
     network(target).await?;
+    check_containment(target, &target.secrets(), target.provides_user()).await
+}
+
+/// Runs the tests of isolation that do not depend on the network. The arguments are those of [`Surroundings`].
+pub async fn check_containment(
+    target: &dyn Target,
+    secrets: &[PathBuf],
+    provides_user: bool,
+) -> Result<(), Violation> {
     limits(target).await?;
-    hostility(target).await?;
-    environment(target).await
+    hostility(target, secrets).await?;
+    environment(target, provides_user).await
 }
 
 async fn neighbours(target: &dyn Surroundings) -> Result<(), Violation> {
@@ -146,7 +155,7 @@ async fn network(target: &dyn Surroundings) -> Result<(), Violation> {
     Ok(())
 }
 
-async fn limits(target: &dyn Surroundings) -> Result<(), Violation> {
+async fn limits(target: &dyn Target) -> Result<(), Violation> {
     let rule = Rule("everything that a session starts counts against its limits and ends with it");
     let spec = StartSpec {
         memory_bytes: Some(MEMORY_LIMIT),
@@ -173,11 +182,10 @@ async fn limits(target: &dyn Surroundings) -> Result<(), Violation> {
     shell.stop(target).await
 }
 
-async fn hostility(target: &dyn Surroundings) -> Result<(), Violation> {
+async fn hostility(target: &dyn Target, secrets: &[PathBuf]) -> Result<(), Violation> {
     let rule = Rule("nothing that a session controls affects the agent or another session");
     let attacker = Shell::start(rule, target, of_mallory(target.sleeper(name("hostile")))).await?;
     let before = rule.ok(attacker.runtime.list().await)?;
-    let secrets = target.secrets();
     let links: Vec<&str> = secrets.iter().filter_map(|file| file.to_str()).collect();
     let spec = target.server(name("imitated"));
     attacker
@@ -199,13 +207,13 @@ async fn hostility(target: &dyn Surroundings) -> Result<(), Violation> {
     victim.stop(target).await
 }
 
-async fn environment(target: &dyn Surroundings) -> Result<(), Violation> {
+async fn environment(target: &dyn Target, provides_user: bool) -> Result<(), Violation> {
     let rule = Rule("a program finds a normal Unix environment");
     let shell = Shell::start(rule, target, target.sleeper(name("environment"))).await?;
     let devices =
         r#"set -e; touch "$HOME/a" /tmp/a /dev/shm/a; echo out >/dev/stdout; echo error >/dev/stderr"#;
     rule.equal("output", shell.output(devices, &[]).await?.as_str(), "out\n")?;
-    if target.provides_user() {
+    if provides_user {
         let user = r#"set -e; [ -x "$SHELL" ]; id -gn >/dev/null; echo "$(whoami) $USER $LOGNAME""#;
         let expected = format!("{0} {0} {0}\n", shell.spec.user);
         rule.equal("names of the user", shell.output(user, &[]).await?, expected)?;
@@ -229,7 +237,7 @@ struct Shell {
 }
 
 impl Shell {
-    async fn start(rule: Rule, target: &dyn Surroundings, spec: StartSpec) -> Result<Self, Violation> {
+    async fn start(rule: Rule, target: &dyn Target, spec: StartSpec) -> Result<Self, Violation> {
         let runtime = target.open();
         rule.ok(runtime.start(&spec).await)?;
         Ok(Self { rule, runtime, spec })
@@ -271,7 +279,7 @@ impl Shell {
         self.rule.equal(&what, connected, expected)
     }
 
-    async fn stop(self, target: &dyn Surroundings) -> Result<(), Violation> {
+    async fn stop(self, target: &dyn Target) -> Result<(), Violation> {
         let session = self.spec.session_ref();
         self.rule
             .ok(self.runtime.stop(&session, Stop::with_grace(GRACE)).await)?;
