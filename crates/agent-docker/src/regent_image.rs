@@ -60,14 +60,17 @@ impl Backend {
             let (program, scope) = (program.clone(), scope.clone());
             cached.insert(run_blocking(move || describe(&scope, &files_of(&program)?)).await?)
         };
-        let deadline = Instant::now() + CALL_TIMEOUT;
+        // Copying the files takes as long as a pull on a slow disk.
+        let timeout = self.options.pull_timeout + CALL_TIMEOUT;
+        let docker = self.docker.clone().with_timeout(timeout);
+        let deadline = Instant::now() + timeout;
         loop {
             match self.docker.inspect_container(&image.holder, None).await {
                 Err(error) if is_missing(&error) => {}
                 inspected => return inspected.map(|_| image.clone()),
             }
             if !exists(&self.docker, &image.name).await? {
-                import(&self.docker, &image.name, program.clone()).await?;
+                import(&docker, &image.name, program.clone()).await?;
             }
             let holder = ContainerCreateBody {
                 image: Some(image.name.to_string()),
@@ -78,7 +81,7 @@ impl Backend {
                 ..ContainerCreateBody::default()
             };
             let options = CreateContainerOptionsBuilder::new().name(&image.holder).build();
-            match self.docker.create_container(Some(options), holder).await {
+            match docker.create_container(Some(options), holder).await {
                 Ok(created) => {
                     if let Err(error) = self.remove_holders(scope, Some(&created.id)).await {
                         tracing::warn!(
