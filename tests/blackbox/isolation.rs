@@ -1,5 +1,6 @@
 //! `--isolation` of the process runtime, through the command line. The rules themselves are tested in `agent-process`.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::process::Command;
 
 use regent_harness::sessions::Scenarios;
@@ -87,7 +88,9 @@ async fn agent_without_isolation_is_shown_and_avoided() {
 
 #[tokio::test]
 async fn sandboxed_sessions_have_programs_files_and_terminals() {
-    if lacks("sandbox", has_sandbox()) {
+    // The sessions of an agent with root run as other users.
+    let mode = std::fs::metadata(regent_harness::regent()).unwrap().mode();
+    if lacks("sandbox", has_sandbox() && mode & 0o005 == 0o005) {
         return;
     }
     let mut scenarios = Scenarios::with_processes();

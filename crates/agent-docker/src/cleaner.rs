@@ -3,9 +3,6 @@
 //! The engine keeps a file open for each level of folders that it deletes. A session can nest more folders than the engine may
 //! open files, and its stop would then fail for ever. The cleaner is a container that deletes them without recursion.
 
-use std::path::Path;
-use std::{fs, io};
-
 use bollard::errors::Error;
 use bollard::models::{ContainerCreateBody, HostConfig};
 use bollard::query_parameters::{CreateContainerOptionsBuilder, RemoveContainerOptionsBuilder};
@@ -18,7 +15,7 @@ use crate::regent_image::REGENT_PATH;
 use crate::volumes::NO_FORCE;
 
 /// Mount path of the volume in the cleaner.
-const VOLUME_PATH: &str = "/.regent-volume";
+pub const VOLUME_PATH: &str = "/.regent-volume";
 
 impl Backend {
     /// Removes a volume with files of a session. Returns a conflict if a container uses it.
@@ -63,30 +60,4 @@ impl Backend {
         self.docker.remove_container(&name, force()).await?;
         self.docker.remove_volume(volume, NO_FORCE).await
     }
-}
-
-/// Deletes everything in the cleaner's volume. Moves inner folders to the top, so that it never descends more than one level.
-pub fn run() -> io::Result<()> {
-    let top = Path::new(VOLUME_PATH);
-    let mut names = (0_u64..).map(|number| top.join(number.to_string()));
-    while top.read_dir()?.next().is_some() {
-        for entry in top.read_dir()? {
-            let entry = entry?;
-            if !entry.file_type()?.is_dir() {
-                fs::remove_file(entry.path())?;
-                continue;
-            }
-            for inner in entry.path().read_dir()? {
-                let inner = inner?;
-                if inner.file_type()?.is_dir() {
-                    let unused = names.find(|name| name.symlink_metadata().is_err());
-                    fs::rename(inner.path(), unused.expect("the numbers do not end"))?;
-                } else {
-                    fs::remove_file(inner.path())?;
-                }
-            }
-            fs::remove_dir(entry.path())?;
-        }
-    }
-    Ok(())
 }

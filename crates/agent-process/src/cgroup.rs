@@ -45,18 +45,15 @@ fn delegated_v2(own: &str) -> Option<PathBuf> {
     let mut mounts = MOUNTS.into_iter().map(Path::new);
     let mount = mounts.find(|mount| mount.join("cgroup.controllers").exists())?;
     let parent = mount.join(Path::new(own).parent().unwrap_or(Path::new("")));
-    let is_delegated = ["trusted.delegate", "user.delegate"].into_iter().any(|name| {
-        let mut value = [0; 8];
-        rustix::fs::getxattr(&parent, name, &mut value).is_ok_and(|n| value.get(..n) == Some(b"1".as_slice()))
-    });
-    (is_delegated || own.is_empty()).then_some(parent)
+    (own.is_empty() || is_delegated(&parent)).then_some(parent)
 }
 
-/// Returns whether groups of cgroup v2 in `parent` can limit CPU or memory.
-pub(crate) fn has_controllers(parent: &Path) -> bool {
-    let controllers = fs::read_to_string(parent.join("cgroup.controllers")).unwrap_or_default();
-    let mut controllers = controllers.split_ascii_whitespace();
-    controllers.any(|controller| controller == "memory" || controller == "cpu")
+/// Returns whether the service manager has delegated a group.
+pub(crate) fn is_delegated(group: &Path) -> bool {
+    ["trusted.delegate", "user.delegate"].into_iter().any(|name| {
+        let mut value = [0; 8];
+        rustix::fs::getxattr(group, name, &mut value).is_ok_and(|n| value.get(..n) == Some(b"1".as_slice()))
+    })
 }
 
 /// Control group of a session.
@@ -72,10 +69,10 @@ pub(crate) struct Cgroup {
 impl Cgroup {
     /// Creates a group with the limits that its controllers offer, and moves processes into it.
     pub(crate) fn create(path: &Path, spec: &StartSpec, processes: &[ProcessId]) -> io::Result<Self> {
-        for controller in ["+cpu", "+memory"] {
-            // Fails if the controller is not available. The writes below then fail, too.
-            let _ = fs::write(path.with_file_name("cgroup.subtree_control"), controller);
-        }
+        // Both fail if the controllers are not available, and so do the writes below. `+cpu` alone would make the root group
+        // of a container threaded, and its children unusable.
+        let enable = |controllers| fs::write(path.with_file_name("cgroup.subtree_control"), controllers);
+        let _ = enable("+cpu +memory").or_else(|_| enable("+memory"));
         fs::create_dir(path)?;
         let set = |file: &str, value: String| fs::write(path.join(file), value).is_ok();
         let limits_memory = spec.memory_bytes.is_some_and(|bytes| {

@@ -144,7 +144,7 @@ pub(crate) fn send(
 
 /// Receives a message. Returns `UnexpectedEof` if the other side has closed the connection.
 pub(crate) fn receive<T: DeserializeOwned>(socket: impl AsFd) -> io::Result<Message<T>> {
-    let peek = || net::recv(&socket, &mut [0; 0], RecvFlags::PEEK | RecvFlags::TRUNC);
+    let peek = || net::recv(&socket, &mut [0; 1], RecvFlags::PEEK | RecvFlags::TRUNC);
     let (_, size) = rustix::io::retry_on_intr(peek)?;
     if size == 0 {
         return Err(io::ErrorKind::UnexpectedEof.into());

@@ -169,9 +169,10 @@ impl Engine {
         });
         let port = port.transpose()?;
         let has_limits = spec.cpu_milli.is_some() || spec.memory_bytes.is_some();
+        // Without a sandbox, the shim is in the groups and cannot remove them. A service manager would.
         let parents = self.options.cgroups.iter();
         let parents =
-            parents.filter(|parent| sandbox.is_some() || (has_limits && cgroup::has_controllers(parent)));
+            parents.filter(|parent| sandbox.is_some() || (has_limits && cgroup::is_delegated(parent)));
         let name = format!("regent-{}-{}-{}", spec.session, shim.pid, shim.start);
         let cgroups = parents.map(|parent| parent.join(&name)).collect();
         let launch = LaunchRecord {

@@ -55,8 +55,10 @@ pub(crate) fn main(folder: &Path) -> ExitCode {
 }
 
 fn run(folder: &SessionFolder) -> Result<(), Failure> {
-    detach().map_err(failed("cannot detach from the agent"))?;
+    let detached = detach();
+    // Before any failure is reported: an unread message would reset the channel.
     channel::receive::<Reply>(io::stdin()).map_err(failed("the agent did not confirm the start"))?;
+    detached.map_err(failed("cannot detach from the agent"))?;
     let launch = folder
         .launch()
         .and_then(|launch| Ok(launch.ok_or(io::ErrorKind::NotFound)?));

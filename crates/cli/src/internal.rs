@@ -44,7 +44,9 @@ pub(crate) fn run(command: Command) -> ExitCode {
         #[cfg(feature = "docker")]
         Command::Relay => exit_code(regent_agent_docker::relay::run()),
         #[cfg(feature = "docker")]
-        Command::EmptyVolume => exit_code(regent_agent_docker::cleaner::run()),
+        Command::EmptyVolume => exit_code(regent_agent_process::empty_folder(
+            regent_agent_docker::cleaner::VOLUME_PATH.as_ref(),
+        )),
         Command::Openapi => match output::line(regent_server::openapi_json()) {
             Ok(()) => ExitCode::SUCCESS,
             Err(_) => ExitCode::FAILURE,

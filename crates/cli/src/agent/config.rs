@@ -196,7 +196,7 @@ pub(crate) struct AgentConfig {
     pub(crate) release_on_disconnect: Option<HumanDuration>,
     /// Separation of sessions from each other and from the agent [default: sandbox].
     ///
-    /// The agent tests its sandbox at the start, and exits if the test fails.
+    /// The agent tests its sandbox at the start, and exits if the test fails. Containers and pods are always isolated.
     #[arg(long, value_name = "MODE", value_enum, help_heading = "Process runtime")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) isolation: Option<Isolation>,

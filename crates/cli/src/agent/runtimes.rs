@@ -93,12 +93,9 @@ fn reject_settings_of_other_runtimes(config: &AgentConfig, kind: RuntimeKind) ->
     let settings = serde_json::to_value(config).unwrap_or_default();
     for other in [RuntimeKind::Process, RuntimeKind::Docker, RuntimeKind::Kubernetes] {
         let prefix = format!("{}-", other.as_str());
-        let belongs = |key: &&String| {
-            key.starts_with(&prefix) || (other == RuntimeKind::Process && *key == "isolation")
-        };
         let foreign = settings
             .as_object()
-            .and_then(|settings| settings.keys().find(belongs));
+            .and_then(|settings| settings.keys().find(|key| key.starts_with(&prefix)));
         if let Some(key) = foreign.filter(|_| other != kind) {
             return Err(UsageError(format!(
                 "{key} has no effect on the runtime {}: remove it, or set runtime to {}",

@@ -125,9 +125,12 @@ pub(crate) async fn run(args: DevArgs) -> anyhow::Result<ExitCode> {
                 let agent = AgentId::new(AGENT)?;
                 runtimes::docker::end_sessions(&agent, &folder.agent_data(&agent)).await?;
             }
-            if temporary.is_some() {
-                // Home folders may be too deep or too restricted for the removal of `TempDir`.
-                regent_agent_process::empty_folder(&path).context("cannot delete the temporary directory")?;
+            // Home folders may be too deep or too restricted for the removal of `TempDir`.
+            if let Some(Err(error)) = temporary
+                .as_ref()
+                .map(|_| regent_agent_process::empty_folder(&path))
+            {
+                output::note(&format!("cannot delete {}: {error}", path.display()));
             }
             Ok(ExitCode::SUCCESS)
         }

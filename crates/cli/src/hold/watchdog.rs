@@ -122,6 +122,11 @@ impl Watchdog {
         let mut kill_timer = KillTimer::new()?;
         kill_timer.set(plan.last_resort())?;
         let mut group_killer = GroupKiller::start()?;
+        if group_killer.is_none() && !args.pid_namespace {
+            crate::output::note(
+                "/bin/sh is missing, so children of the program survive a killed watchdog; use --pid-namespace",
+            );
+        }
         let launch = LaunchArgs {
             socket: secrets::random("regent-launch-"),
             stage: if args.pid_namespace {
