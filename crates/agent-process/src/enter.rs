@@ -115,7 +115,7 @@ pub(crate) fn main(mode: &OsStr, program: &OsStr, arguments: &[OsString]) -> Exi
 }
 
 fn prepare(has_terminal: bool) -> io::Result<()> {
-    rustix::process::setsid()?;
+    nix::unistd::setsid()?;
     if has_terminal {
         rustix::process::ioctl_tiocsctty(io::stdin())?;
     }

@@ -3,6 +3,7 @@
 //! Invariant: a session runs exactly as long as its shim. Nothing that the session's own processes control is read.
 
 use std::io;
+use std::net::Ipv4Addr;
 
 use regent_runtime::lifeline::ProcessId;
 use regent_runtime::{Exit, Generation, HibernateMode, Observed, ObservedState, RuntimeError};
@@ -10,7 +11,7 @@ use regent_types::SessionName;
 
 use crate::engine::{Engine, io_error};
 use crate::layout::{LaunchRecord, ProcessRecord, SessionFolder};
-use crate::{cgroup, signals};
+use crate::{cgroup, sandbox, signals};
 
 /// State of a session, with its records.
 pub(crate) struct Inspection {
@@ -106,8 +107,10 @@ pub(crate) fn describe(
     if let Some(running) = running {
         metadata.extend(cgroup::describe_limits(spec, &running.cgroups));
     }
-    // The port of a sandbox has no address on the machine.
-    let port_of_machine = launch.port.filter(|_| launch.sandbox.is_none());
+    let address = launch
+        .sandbox
+        .as_ref()
+        .map_or(Ipv4Addr::LOCALHOST, |_| sandbox::ADDRESS);
     Observed {
         session: spec.session.clone(),
         generation: spec.generation,
@@ -115,7 +118,7 @@ pub(crate) fn describe(
         state,
         pid: running.map(|running| running.program.pid),
         port: launch.port,
-        url: port_of_machine.map(|port| format!("http://127.0.0.1:{port}/")),
+        url: launch.port.map(|port| format!("http://{address}:{port}/")),
         started_at_ms: running.map(|running| running.started_at_ms),
         metadata,
     }

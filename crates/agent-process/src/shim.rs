@@ -130,7 +130,7 @@ fn detach() -> io::Result<()> {
     for number in ignored {
         signal_hook::flag::register(number, Arc::default())?;
     }
-    rustix::process::setsid()?;
+    nix::unistd::setsid()?;
     Ok(rustix::process::set_child_subreaper(Some(
         rustix::process::getpid(),
     ))?)
