@@ -8,7 +8,8 @@ spec:
   args:
     - |
       # Regent has already authenticated the user, so the notebook needs no token of its own.
-      exec jupyter notebook --no-browser --ip 127.0.0.1 --port "$PORT" \
+      # Sessions are root if `regent dev` runs as root.
+      exec jupyter notebook --no-browser --allow-root --ip 127.0.0.1 --port "$PORT" \
         --IdentityProvider.token= --ServerApp.allow_remote_access=True
   ports:
     - {name: http, containerPort: 8888}

@@ -10,7 +10,8 @@ use crate::namespace::{
     EVENT_TIMEOUT, SERVE_PORTS, SLEEP, TestNamespace, is_cluster_missing, shell, with_port,
 };
 
-struct Conformance<'a>(&'a TestNamespace);
+/// Namespace of the test, and whether its sessions have a home folder.
+struct Conformance<'a>(&'a TestNamespace, bool);
 
 impl Target for Conformance<'_> {
     fn open(&self) -> Box<dyn Runtime> {
@@ -22,7 +23,7 @@ impl Target for Conformance<'_> {
 
     fn sleeper(&self, session: SessionName) -> StartSpec {
         let mut spec = shell(session, SLEEP);
-        // Real images name a home folder.
+        spec.persistent_home = self.1;
         spec.env.insert("HOME".to_owned(), "/home/user".to_owned());
         spec
     }
@@ -64,7 +65,7 @@ async fn runtime_passes_the_suite_with_the_deployed_role() {
         return;
     }
     let namespace = TestNamespace::new("conformance").await;
-    if let Err(violation) = check(&Conformance(&namespace)).await {
+    if let Err(violation) = check(&Conformance(&namespace, false)).await {
         panic!("{violation}");
     }
 }
@@ -76,7 +77,7 @@ async fn pods_contain_their_programs() {
         return;
     }
     let namespace = TestNamespace::new("containment").await;
-    if let Err(violation) = check_containment(&Conformance(&namespace), &[], false).await {
+    if let Err(violation) = check_containment(&Conformance(&namespace, true), &[], false).await {
         panic!("{violation}");
     }
 }
