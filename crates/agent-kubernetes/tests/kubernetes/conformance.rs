@@ -10,8 +10,7 @@ use crate::namespace::{
     EVENT_TIMEOUT, SERVE_PORTS, SLEEP, TestNamespace, is_cluster_missing, shell, with_port,
 };
 
-/// Namespace of the test, and whether its sessions have a home folder.
-struct Conformance<'a>(&'a TestNamespace, bool);
+struct Conformance<'a>(&'a TestNamespace);
 
 impl Target for Conformance<'_> {
     fn open(&self) -> Box<dyn Runtime> {
@@ -23,8 +22,8 @@ impl Target for Conformance<'_> {
 
     fn sleeper(&self, session: SessionName) -> StartSpec {
         let mut spec = shell(session, SLEEP);
-        spec.persistent_home = self.1;
-        spec.env.insert("HOME".to_owned(), "/home/user".to_owned());
+        // Real images name a home folder.
+        spec.env.insert("HOME".to_owned(), "/config".to_owned());
         spec
     }
 
@@ -65,7 +64,7 @@ async fn runtime_passes_the_suite_with_the_deployed_role() {
         return;
     }
     let namespace = TestNamespace::new("conformance").await;
-    if let Err(violation) = check(&Conformance(&namespace, false)).await {
+    if let Err(violation) = check(&Conformance(&namespace)).await {
         panic!("{violation}");
     }
 }
@@ -77,7 +76,7 @@ async fn pods_contain_their_programs() {
         return;
     }
     let namespace = TestNamespace::new("containment").await;
-    if let Err(violation) = check_containment(&Conformance(&namespace, true), &[], false).await {
+    if let Err(violation) = check_containment(&Conformance(&namespace), &[], false).await {
         panic!("{violation}");
     }
 }
