@@ -68,7 +68,13 @@ impl SessionLogs {
             (Ok(log), Some(saved)) if request.tail.is_none() => Ok(whole(saved).chain(log).boxed()),
             (Ok(log), _) => Ok(log),
             (Err(_), Some(saved)) => Ok(whole(saved)),
-            (Err(error), None) => Err(error),
+            // The runtime may have saved and removed the log since the first look.
+            (Err(error), None) => self
+                .saved
+                .read(session, generation, request)
+                .await
+                .map(whole)
+                .ok_or(error),
         }
     }
 
