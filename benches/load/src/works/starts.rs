@@ -16,7 +16,6 @@ use crate::cluster::regent::Regent;
 use crate::measure::{Latencies, Metric, Values};
 use crate::process::{Process, find};
 
-const TEMPLATE: &str = "bench-httpd";
 /// Number of clients that start sessions at the same time.
 pub(super) const CLIENTS: usize = 8;
 
@@ -31,7 +30,8 @@ pub(super) async fn run(
     let busybox = find("busybox").context("busybox is not installed")?;
     let command = json!(["sh", "-c", "exec \"$0\" httpd -f -p 127.0.0.1:$PORT", busybox]);
     let spec = json!({ "command": command, "ports": [{ "containerPort": 8080 }] });
-    let template = json!({ "metadata": { "name": TEMPLATE }, "spec": spec });
+    let name = format!("httpd-{isolation}");
+    let template = json!({ "metadata": { "name": name }, "spec": spec });
     regent
         .call(0, "POST", "/api/v1/templates", Some(template))
         .await?;
@@ -39,13 +39,13 @@ pub(super) async fn run(
     let mut connection = regent.connect(0).await?;
 
     let mut single = Values::new();
-    let (names, latencies) = start(regent, settings.real_sessions).await?;
+    let (names, latencies) = start(regent, &name, settings.real_sessions).await?;
     latencies.write(&mut single);
     stop(&mut connection, &names).await?;
 
     let since = Instant::now();
     let shares = (0..CLIENTS).map(|client| (settings.starts + client) / CLIENTS);
-    let started = try_join_all(shares.map(|count| start(regent, count))).await?;
+    let started = try_join_all(shares.map(|count| start(regent, &name, count))).await?;
     let ready = since.elapsed().as_secs_f64() * 1000.0;
     let memory = overhead_mb(&agent)? / settings.starts as f64;
     for (names, _) in started {
@@ -64,12 +64,12 @@ pub(super) async fn run(
 }
 
 /// Starts sessions one after the other. Returns their names.
-async fn start(regent: &Regent, count: usize) -> anyhow::Result<(Vec<String>, Latencies)> {
+async fn start(regent: &Regent, template: &str, count: usize) -> anyhow::Result<(Vec<String>, Latencies)> {
     let mut connection = regent.connect(0).await?;
     let (mut names, mut latencies) = (Vec::new(), Latencies::new());
     for _ in 0..count {
         let since = Instant::now();
-        let name = make(&mut connection, TEMPLATE).await?;
+        let name = make(&mut connection, template).await?;
         runs(&mut connection, &name).await?;
         latencies.record(since.elapsed());
         names.push(name);
