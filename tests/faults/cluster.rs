@@ -341,6 +341,7 @@ impl Cluster {
                 REPLICAS[replica],
             ])
             .args(["--servers", &servers.join(","), "--runtime", "process"])
+            .args(["--isolation", "none"])
             .args(["--max-sessions", "200", "--cpu", "64", "--memory", "64Gi"])
             .args(["--lifeline", &lifeline(), "--data"])
             .arg(self.folder.join("agent"))
