@@ -7,6 +7,7 @@ mod console;
 mod events;
 mod leases;
 mod limits;
+mod roles;
 mod sessions;
 mod support;
 mod surface;

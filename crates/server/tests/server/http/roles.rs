@@ -1,0 +1,319 @@
+//! Sends every request of the API as every kind of caller, and compares the results with the table in `docs/security.md`.
+//!
+//! `REGENT_UPDATE_GOLDEN=1` writes the table. A route without a case fails the test.
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+use std::path::Path;
+
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use super::support::{TestAgent, TestNode};
+
+/// Columns of the table. The records in the requests belong to `owner` and are on `its agent`.
+const CALLERS: [&str; 7] = [
+    "no token",
+    "other agent",
+    "its agent",
+    "other user",
+    "owner",
+    "operator",
+    "admin",
+];
+const TABLE_START: &str = "| request | no token |";
+
+/// One request per line: `METHOD PATH | variant | body | option`. `$name` is a field of [`Records`].
+///
+/// Options: `shows TEXT` permits the request only if the response contains the text. `ends` replaces the records after a
+/// success. A number is a status that follows the check of the permission, besides 2xx and 409.
+const CASES: &str = r#"
+POST /auth/login | | {"username":"$user","password":"a good password"}
+POST /auth/logout | | | ends
+GET /auth/me
+GET /sessions | | | shows $session
+GET /sessions?user=$user | `?user=` | | shows $session
+POST /sessions | | {"template":"sleep","user":"$user","whenFull":"queue"}
+GET /sessions/$session
+PATCH /sessions/$session | | {"tags":["a"]}
+DELETE /sessions/$session
+PUT /sessions/$session/hibernate
+PUT /sessions/$session/wake
+POST /sessions/$session/heartbeat
+POST /sessions/$session/open
+GET /sessions/$ended/ports/80
+GET /sessions/$ended/logs | | | 404
+GET /sessions/$ended/exec?command=true
+GET /sessions/$ended/files?path=a
+PUT /sessions/$ended/files?path=a
+GET /agents | | | shows $agent
+POST /agents/register | | {"agentId":"$agent"}
+GET /agents/connect?agent_id=$agent | | | ends
+GET /agents/streams/1-00000000000000000000000000000000?agent_id=$agent | | | 404
+GET /agents/$agent
+POST /agents/$agent/cordon
+POST /agents/$agent/drain
+POST /agents/$agent/uncordon
+POST /agents/$agent/token
+POST /agents/$agent/commands | | {"action":"ping"}
+DELETE /agents/$agent?force=true | | | ends
+GET /commands?session=$session | | | shows $command
+GET /commands/$command
+POST /commands/$command/cancel
+POST /commands/$command/retry
+GET /leases | | | shows $lease
+GET /leases/$lease
+GET /leases/$lease/watch
+POST /leases/$lease/acquire | | {"holder":"a","ttlMs":60000}
+POST /leases/user%2F$user%2Fa/acquire | `user/OWNER/...` | {"holder":"a","ttlMs":60000}
+POST /leases/$prefix-a/acquire | prefix reserved for the owner | {"holder":"a","ttlMs":60000}
+GET /leases/agent%2F$agent/watch | `agent/ID`
+POST /leases/$lease/renew | | {"token":$fencing}
+POST /leases/$lease/verify | | {"token":$fencing}
+POST /leases/$lease/release | | {"token":$fencing} | ends
+DELETE /leases/$lease
+GET /lease-prefixes
+PUT /lease-prefixes/$prefix | | {"users":["$user"]}
+DELETE /lease-prefixes/$prefix | | | ends
+GET /templates | | | shows $template
+GET /templates/$template
+GET /templates/$template | values of variables | | shows hunter2
+POST /templates | | {"metadata":{"name":"$template"},"spec":{"command":["true"]}}
+PUT /templates/$template | | {"metadata":{"name":"$template"},"spec":{"command":["true"]}}
+DELETE /templates/$template | | | ends
+GET /users | | | shows $user
+POST /users | | {"username":"$user","password":"a good password"}
+PUT /users/$user/quota | | {}
+PUT /users/$user/password | | {"password":"a good password","currentPassword":"a good password"}
+DELETE /users/$user | | | ends
+GET /tokens?limit=1000 | | | shows $token
+POST /tokens | | {"user":"$user"}
+POST /tokens | join token for agents | {"join":"agent:*","expiresIn":"1h"}
+POST /tokens | join token for nodes | {"join":"node","expiresIn":"1h"}
+DELETE /tokens/$token | | | ends
+DELETE /tokens/$key | token of the agent | | ends
+GET /events?after=$start&kinds=template,session | of sessions | | shows $session
+GET /events?after=$start&kinds=template,agent | of agents | | shows $agent
+GET /events?after=$start&kinds=template,command | of commands | | shows $command
+GET /events?after=$start&kinds=template,lease | of leases | | shows $lease
+GET /events?after=$start&kinds=template,lease | of lease prefixes | | shows $prefix
+GET /events?after=$start&kinds=template,user | of users | | shows $user
+GET /events?after=$start&kinds=template,token | of tokens | | shows $token
+GET /events?after=$start&kinds=template | of templates | | shows $template
+GET /cluster
+GET /cluster/history
+GET /cluster/backup
+POST /cluster/transfer | | {"to":1}
+POST /cluster/members | needs a join token | {"nodeId":2,"incarnation":"","peer":"a:1","http":"http://a"}
+DELETE /cluster/members/1
+POST /cluster/members/9/promote | | | 404
+GET //livez
+GET //readyz
+GET //health
+GET //version
+GET //metrics
+GET //openapi.json
+"#;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_role_gets_what_the_documents_say() {
+    let node = TestNode::start().await;
+    node.user("bob", "user").await;
+    node.user("olga", "operator").await;
+    let mut records = Records::create(&node, 0).await;
+    let mut untested = documented_routes();
+    let routes = untested.clone();
+    let mut table = format!("| request | {} |\n", CALLERS.join(" | "));
+    writeln!(table, "| --- |{}", " :-: |".repeat(CALLERS.len())).unwrap();
+    for case in CASES.trim().lines().map(Case::parse) {
+        let route = case.route(&routes);
+        let label = format!("`{}` {}", route.replace("/api/v1", ""), case.variant);
+        write!(table, "| {} |", label.trim()).unwrap();
+        untested.remove(route);
+        for caller in 0..CALLERS.len() {
+            let is_permitted = case.send(&node, &records, caller).await;
+            table.push_str(if is_permitted { " yes |" } else { " |" });
+            if is_permitted && case.option == "ends" {
+                records = Records::create(&node, records.number + 1).await;
+            }
+        }
+        table.push('\n');
+    }
+    assert!(untested.is_empty(), "add a case for {untested:?}");
+
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/security.md");
+    let page = std::fs::read_to_string(&path).unwrap();
+    let start = page.find(TABLE_START).unwrap();
+    let end = start + page[start..].find("\n\n").unwrap() + 1;
+    if std::env::var_os("REGENT_UPDATE_GOLDEN").is_some() {
+        return std::fs::write(path, [&page[..start], &table, &page[end..]].concat()).unwrap();
+    }
+    for (found, documented) in table.lines().zip(page[start..].lines()) {
+        assert_eq!(found, documented, "the API differs from docs/security.md");
+    }
+    assert_eq!(table, page[start..end]);
+}
+
+/// Returns `METHOD PATH` of each operation in the OpenAPI document.
+fn documented_routes() -> BTreeSet<String> {
+    let document: Value = serde_json::from_str(regent_server::openapi_json()).unwrap();
+    let mut routes = BTreeSet::new();
+    for (path, methods) in document["paths"].as_object().unwrap() {
+        let methods = methods.as_object().unwrap().keys();
+        routes.extend(methods.map(|method| format!("{} {path}", method.to_uppercase())));
+    }
+    routes
+}
+
+struct Case {
+    method: &'static str,
+    path: String,
+    variant: &'static str,
+    body: &'static str,
+    option: &'static str,
+}
+
+impl Case {
+    fn parse(line: &'static str) -> Self {
+        let mut columns = line.split('|').map(str::trim);
+        let mut next = || columns.next().unwrap_or_default();
+        let (method, path) = next().split_once(' ').unwrap();
+        Self {
+            method,
+            path: match path.strip_prefix("//") {
+                Some(path) => format!("/{path}"),
+                None => format!("/api/v1{path}"),
+            },
+            variant: next(),
+            body: next(),
+            option: next(),
+        }
+    }
+
+    /// Returns the route that serves the request. Fixed segments sort before parameters.
+    fn route<'a>(&self, routes: &'a BTreeSet<String>) -> &'a String {
+        let request = format!("{} {}", self.method, self.path.split('?').next().unwrap());
+        let serves = |route: &&String| {
+            let mut segments = route.split('/').zip(request.split('/'));
+            route.split('/').count() == request.split('/').count()
+                && segments.all(|(pattern, segment)| pattern == segment || pattern.starts_with('{'))
+        };
+        routes.iter().find(serves).expect(&request)
+    }
+
+    /// Returns whether the caller was permitted.
+    async fn send(&self, node: &TestNode, records: &Records, caller: usize) -> bool {
+        let (method, path) = (Method::from_bytes(self.method.as_bytes()).unwrap(), &self.path);
+        let mut request = node.request(method, &records.fill(path), &records.tokens[caller]);
+        if ["/connect", "/streams/", "/ports/", "/exec"]
+            .iter()
+            .any(|part| path.contains(part))
+        {
+            request = request
+                .header("connection", "upgrade")
+                .header("upgrade", "websocket")
+                .header("sec-websocket-version", "13")
+                .header("sec-websocket-key", "AAAAAAAAAAAAAAAAAAAAAA==");
+        }
+        let mut response = request.body(records.fill(self.body)).send().await.unwrap();
+        let status = response.status().as_u16();
+        if matches!(status, 401 | 403) {
+            return false;
+        }
+        if !(status < 300 || status == 409 || status.to_string() == self.option) {
+            let (caller, body) = (CALLERS[caller], response.text().await);
+            panic!("{} {path} as {caller}: {status} {body:?}", self.method);
+        }
+        let Some(wanted) = self.option.strip_prefix("shows ") else {
+            return true;
+        };
+        // An event stream has no end, so it is read until the last of the records.
+        let (mut body, last) = (String::new(), records.fill(r#""subject":"$template""#));
+        while !body.contains(&last)
+            && let Some(chunk) = response.chunk().await.unwrap()
+        {
+            body.push_str(&String::from_utf8_lossy(&chunk));
+        }
+        body.contains(&format!("{:?}", records.fill(wanted)))
+    }
+}
+
+/// One record of each kind, and an API token of each caller.
+struct Records {
+    number: usize,
+    fields: Vec<(&'static str, String)>,
+    tokens: [String; CALLERS.len()],
+    _connection: TestAgent,
+}
+
+impl Records {
+    async fn create(node: &TestNode, number: usize) -> Self {
+        let post = async |path: &str, body: Value| {
+            let reply = node.post(&format!("/api/v1{path}"), body).await;
+            assert!(reply.status.is_success(), "{reply:?}");
+            reply.body
+        };
+        let text = |value: &Value| value.as_str().unwrap().to_owned();
+        let start = format!("{}.999", node.get("/api/v1/users").await.header("x-regent-index"));
+        let [user, agent, session, ended, lease, prefix, template] =
+            ["user", "agent", "session", "ended", "lease", "prefix", "template"]
+                .map(|noun| format!("{noun}{number}"));
+
+        let owner = node.user(&user, "user").await;
+        let token = post("/tokens", json!({ "user": user })).await;
+        let connection = node.agent(&agent).await;
+        post("/agents/register", json!({ "agentId": agent, "region": agent })).await;
+        let key = post(&format!("/agents/{agent}/token"), Value::Null).await;
+        for (name, region) in [(&session, &*agent), (&ended, "nowhere")] {
+            let body = json!({
+                "name": name, "user": user, "template": "sleep", "placement": { "region": region }, "whenFull": "queue",
+            });
+            post("/sessions", body).await;
+        }
+        node.delete(&format!("/api/v1/sessions/{ended}")).await.is(202);
+        let commands = node.get(&format!("/api/v1/commands?session={session}")).await;
+        let acquire = format!("/api/v1/leases/{lease}/acquire");
+        let request = json!({ "holder": "a", "ttlMs": 3_600_000 });
+        let grant = node.call(Method::POST, &acquire, &owner, request).await.is(200);
+        let reserve = format!("/api/v1/lease-prefixes/{prefix}");
+        node.put(&reserve, json!({ "users": [user] })).await.is(200);
+        let spec = json!({ "command": ["true"], "env": [{ "name": "A", "value": "hunter2" }] });
+        post("/templates", json!({ "metadata": { "name": template }, "spec": spec })).await;
+
+        let token_of = async |user: &str| text(&post("/tokens", json!({ "user": user })).await["token"]);
+        let tokens = [
+            String::new(),
+            text(&post("/agents/other/token", Value::Null).await["token"]),
+            text(&key["token"]),
+            token_of("bob").await,
+            owner,
+            token_of("olga").await,
+            token_of("admin").await,
+        ];
+        let fields = vec![
+            ("$user", user),
+            ("$agent", agent),
+            ("$session", session),
+            ("$ended", ended),
+            ("$lease", lease),
+            ("$prefix", prefix),
+            ("$template", template),
+            ("$token", text(&token["id"])),
+            ("$key", text(&key["id"])),
+            ("$command", text(&commands.body["commands"][0]["commandId"])),
+            ("$fencing", grant.body["token"].to_string()),
+            ("$start", start),
+        ];
+        Self {
+            number,
+            fields,
+            tokens,
+            _connection: connection,
+        }
+    }
+
+    fn fill(&self, text: &str) -> String {
+        let fields = self.fields.iter();
+        fields.fold(text.to_owned(), |text, (name, value)| text.replace(name, value))
+    }
+}
