@@ -4,7 +4,7 @@ use std::process::Command;
 
 use regent_harness::sessions::Scenarios;
 use regent_harness::{Dev, session_state};
-use regent_types::session::SessionState;
+use regent_types::session::{CreateSession, SessionState};
 use serde_json::{Value, json};
 
 /// Creates a session, waits until it runs, and returns it.
@@ -26,6 +26,29 @@ async fn programs_run_in_sessions_with_their_exit_codes() {
 #[tokio::test]
 async fn shell_in_a_session_works_in_a_terminal() {
     Scenarios::with_processes().shell_works_in_a_terminal().await;
+}
+
+/// The example of the client's documentation, and a program that fails.
+#[tokio::test]
+async fn client_starts_a_session_and_runs_programs() {
+    let dev = Dev::start();
+    let client = dev.client();
+    let request = CreateSession::new("sleep".parse().unwrap()).env("GREETING", "hello");
+    let session = client.start_session(&request).await.unwrap();
+    let script = "echo $GREETING; echo no >&2; exit 3";
+    let output = client.run(&session.name, ["sh", "-c", script]).await.unwrap();
+    assert_eq!(
+        (output.exit_code, &*output.stdout, &*output.stderr),
+        (3, &b"hello\n"[..], &b"no\n"[..])
+    );
+
+    let request = CreateSession::new("shell-loop".parse().unwrap()).args(["echo bye; exit 7"]);
+    let name = client.create_session(&request).await.unwrap().name;
+    let failed = session_state(&client, &name, SessionState::Failed).await;
+    assert_eq!(failed.exit.and_then(|exit| exit.code), Some(7));
+    assert_eq!(failed.last_output.as_deref().map(str::trim), Some("bye"));
+    let error = client.wait_until_started(&name).await.unwrap_err();
+    assert!(matches!(error, regent_client::Error::SessionEnded(_)), "{error}");
 }
 
 /// A repeated request finds the session. Secrets in `env` are visible to the owner and to operators only.

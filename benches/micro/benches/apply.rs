@@ -61,7 +61,7 @@ fn apply(c: &mut Criterion) {
     });
     group.bench_function("acquire and release a lease", |b| {
         b.iter(|| {
-            let Outcome::Lease(lease) = state.apply(&acquire) else {
+            let Outcome::Record(regent_state::AnyRecord::Lease(lease)) = state.apply(&acquire) else {
                 unreachable!("the lease is free");
             };
             let (name, token) = (name.clone(), lease.token);

@@ -4,8 +4,8 @@
 
 mod running;
 
-use regent_state::operation::{CreateSession, InitCluster, PatchSession};
-use regent_state::record::{Placement, Tags};
+use regent_state::operation::{CreateSession, InitCluster, PatchFields, PatchSession};
+use regent_state::record::{SessionOptions, Tags};
 use regent_state::{Caller, Leadership, Meta, Operation, Outcome, Request, State};
 use regent_types::{ClusterId, CommandId, NodeId, Revision, SessionName, TemplateName, TokenId, UserName};
 
@@ -93,20 +93,19 @@ pub(crate) fn from_node(operation: Operation) -> Request {
 
 /// Creates a request for a session that no agent has capacity for.
 pub fn create(number: usize) -> Request {
-    request(Operation::CreateSession(CreateSession {
+    request(Operation::CreateSession(Box::new(CreateSession {
         name: session(number),
         command: CommandId::new(format!("command-{number}")).expect("a word is an id"),
         user: admin(),
         template: TemplateName::new("sleep").expect("a word is a name"),
         cpu: None,
         memory: None,
-        persistent_home: false,
-        idle_timeout: None,
-        max_duration: None,
         tags: Tags::default(),
-        placement: Placement::default(),
         queue: true,
-    }))
+        is_named: false,
+        manifest: None,
+        options: SessionOptions::default(),
+    })))
 }
 
 /// Creates a request that writes 256 bytes of tags to a session.
@@ -118,6 +117,7 @@ pub fn patch(number: usize) -> Request {
         tags: Some((0..4).map(tag).collect()),
         idle_timeout: None,
         max_duration: None,
+        optional: PatchFields::default(),
     }))
 }
 

@@ -1,7 +1,7 @@
 //! A state with running sessions, like that of the load generator.
 
-use regent_state::operation::{AgentConnected, CreateSession, CreateToken, RegisterAgent};
-use regent_state::record::{Capacity, Labels, Subject, Tags, WaiterLocation};
+use regent_state::operation::{AgentConnected, CommandReport, CreateSession, CreateToken, RegisterAgent};
+use regent_state::record::{AgentFields, Capacity, Labels, Subject, Tags, TokenFields, WaiterLocation};
 use regent_state::{Operation, Outcome};
 use regent_types::{AgentId, CommandId, Epoch, NodeId, ReplicaName, Revision, TokenId};
 
@@ -35,7 +35,10 @@ pub fn running_sessions(count: usize, labelling: Labelling) -> BenchState {
             unreachable!("`create` returns this operation");
         };
         let id = new.command.clone();
-        world.apply(&request(Operation::CreateSession(CreateSession { tags, ..new })));
+        world.apply(&request(Operation::CreateSession(Box::new(CreateSession {
+            tags,
+            ..*new
+        }))));
         for step in start(&id, &agent, epoch) {
             world.apply(&from_node(step));
         }
@@ -62,17 +65,19 @@ fn start(id: &CommandId, agent: &AgentId, epoch: Epoch) -> [Operation; 3] {
             epoch,
             attempt: 1,
         },
-        Operation::CommandAcked {
+        Operation::CommandAcked(CommandReport {
             id: id.clone(),
             run,
             agent: agent.clone(),
             epoch,
-        },
+        }),
         Operation::CommandCompleted {
-            id,
-            run,
-            agent,
-            epoch,
+            report: CommandReport {
+                id,
+                run,
+                agent,
+                epoch,
+            },
             result: "{}".to_owned(),
             url: None,
             metadata: None,
@@ -92,6 +97,7 @@ fn connect_agent(world: &mut BenchState, number: usize) -> (AgentId, Epoch) {
         capacity: Capacity::default(),
         labels: Labels::new(),
         metadata: String::new(),
+        optional: AgentFields::default(),
     })));
     world.apply(&request(Operation::CreateToken(CreateToken {
         id: token.clone(),
@@ -100,6 +106,7 @@ fn connect_agent(world: &mut BenchState, number: usize) -> (AgentId, Epoch) {
         description: String::new(),
         ttl_ms: None,
         login: None,
+        optional: TokenFields::default(),
     })));
     let connected = world.apply(&from_node(Operation::AgentConnected(AgentConnected {
         agent: agent.clone(),

@@ -2,21 +2,14 @@
 //!
 //! Unknown actions and malformed payloads fail permanently, because a retry would fail again.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use regent_types::frame::CommandFrame;
-use regent_types::template::{self, Manifest};
-use regent_types::{AgentId, Cpu, Memory, SessionName, TemplateName, Token, UserId, UserName};
+use regent_runtime::{Observed, SessionRef, StartSpec, Stop};
+use regent_types::frame::{CommandFrame, SessionTarget, StopSession};
+use regent_types::{AgentId, SessionName};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use regent_runtime::{
-    ContainerSpec, Generation, HibernateMode, Observed, PortSpec, SessionRef, StartSpec, Stop,
-};
-
-/// Maximum time that a start waits for the session's port. The session keeps running after that.
-const READY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Default grace period of a stop.
 const STOP_GRACE: Duration = Duration::from_secs(10);
 /// Maximum grace period that a payload can request.
@@ -85,9 +78,10 @@ pub enum Action {
 impl Action {
     /// Parses a command. The error is a message for users.
     pub fn parse(agent: &AgentId, command: &CommandFrame) -> Result<Self, String> {
-        let target = || {
-            let target: Target = read(command)?;
-            Ok::<_, String>(target.session_ref(command.token))
+        let target = |target: SessionTarget| SessionRef {
+            session: target.session_id,
+            generation: target.generation,
+            token: command.token,
         };
         let kind = ActionKind::from_name(&command.action).ok_or_else(|| {
             format!(
@@ -97,22 +91,19 @@ impl Action {
         })?;
         match kind {
             ActionKind::Start => {
-                start(agent, read(command)?, command.token).map(|spec| Self::Start(Box::new(spec)))
+                StartSpec::of(agent, read(command)?, command.token).map(|spec| Self::Start(Box::new(spec)))
             }
             ActionKind::Stop => {
-                let grace = command.payload.get("graceMs").and_then(Value::as_u64);
-                let grace = grace
-                    .map_or(STOP_GRACE, Duration::from_millis)
-                    .min(MAX_STOP_GRACE);
-                let delete_home = command.payload.get("deletePVC").and_then(Value::as_bool);
+                let stop: StopSession = read(command)?;
+                let grace = stop.grace_ms.map_or(STOP_GRACE, Duration::from_millis);
                 let how = Stop {
-                    grace,
-                    delete_home: delete_home.unwrap_or_default(),
+                    grace: grace.min(MAX_STOP_GRACE),
+                    delete_home: stop.delete_home,
                 };
-                Ok(Self::Stop(target()?, how))
+                Ok(Self::Stop(target(stop.target), how))
             }
-            ActionKind::Hibernate => target().map(Self::Hibernate),
-            ActionKind::Wake => target().map(Self::Wake),
+            ActionKind::Hibernate => Ok(Self::Hibernate(target(read(command)?))),
+            ActionKind::Wake => Ok(Self::Wake(target(read(command)?))),
         }
     }
 
@@ -147,89 +138,11 @@ fn read<'a, T: Deserialize<'a>>(command: &'a CommandFrame) -> Result<T, String> 
         .map_err(|error| format!("invalid payload of {}: {error}", command.action))
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Target {
-    session_id: SessionName,
-    generation: Generation,
-}
-
-impl Target {
-    fn session_ref(self, token: Token) -> SessionRef {
-        SessionRef {
-            session: self.session_id,
-            generation: self.generation,
-            token,
-        }
-    }
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct StartPayload {
-    #[serde(flatten)]
-    target: Target,
-    user: UserName,
-    #[serde(default)]
-    user_id: UserId,
-    template: TemplateName,
-    template_manifest: Manifest,
-    #[serde(default)]
-    memory: Option<Memory>,
-    #[serde(default)]
-    cpu: Option<Cpu>,
-    #[serde(default)]
-    persistent_home: bool,
-}
-
-fn start(agent: &AgentId, payload: StartPayload, token: Token) -> Result<StartSpec, String> {
-    let spec = payload.template_manifest.spec;
-    let mut words = spec.command.into_iter();
-    let command = words.next().unwrap_or_default();
-    if command.is_empty() && spec.base_image.is_empty() {
-        return Err(format!(
-            "template {} has neither a command nor an image; add one",
-            payload.template
-        ));
-    }
-    Ok(StartSpec {
-        session: payload.target.session_id,
-        generation: payload.target.generation,
-        token,
-        agent: agent.clone(),
-        user: payload.user,
-        user_id: payload.user_id,
-        template: payload.template,
-        image: Some(spec.base_image).filter(|image| !image.is_empty()),
-        command,
-        args: words.chain(spec.args).collect(),
-        env: spec.env.into_iter().map(|one| (one.name, one.value)).collect(),
-        cpu_milli: payload.cpu.map(|cpu| cpu.0).filter(|&milli| milli > 0),
-        memory_bytes: payload.memory.map(|memory| memory.0).filter(|&bytes| bytes > 0),
-        persistent_home: payload.persistent_home,
-        port: spec.ports.first().map(|port| PortSpec {
-            container_port: Some(port.container_port).filter(|&port| port > 0),
-            ready_within: READY_TIMEOUT,
-        }),
-        network: spec.network,
-        hibernate: spec.hibernate.map(|mode| match mode {
-            template::HibernateMode::Pause => HibernateMode::Pause,
-            template::HibernateMode::Restart => HibernateMode::Restart,
-        }),
-        container: ContainerSpec {
-            ports: spec.ports,
-            mounts: spec.volume_mounts,
-            security: spec.security,
-            node_selector: spec.node_selector,
-            tolerations: spec.tolerations,
-            image_pull_secrets: spec.image_pull_secrets,
-        },
-        metadata: BTreeMap::new(),
-    })
-}
-
 #[cfg(test)]
 mod tests {
+    use regent_runtime::HibernateMode;
+    use regent_types::Token;
+
     use super::*;
 
     fn command(action: &str, payload: &Value) -> CommandFrame {

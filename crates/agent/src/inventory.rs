@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 
 use regent_types::SessionName;
-use regent_types::frame::{CommandFrame, RunningSession};
+use regent_types::frame::{CommandFrame, SessionReport, SessionTarget};
+use serde::Deserialize as _;
 
-use crate::action::{ActionKind, CommandScope};
+use crate::action::ActionKind;
 use crate::clock::Millis;
 use crate::exited::ExitedSessions;
 use crate::logs::LAST_OUTPUT;
@@ -42,7 +43,7 @@ impl SessionInventory {
         now: Millis,
         found: &[Observed],
         track_exit: bool,
-    ) -> Vec<RunningSession> {
+    ) -> Vec<SessionReport> {
         self.live.clear();
         let mut sessions = Vec::with_capacity(found.len());
         for one in found {
@@ -84,10 +85,13 @@ impl SessionInventory {
 
     /// Records a completed command.
     pub(crate) fn record_completed(&mut self, command: &CommandFrame) {
-        let CommandScope::Session(session) = CommandScope::of(command) else {
+        let Ok(SessionTarget {
+            session_id: session,
+            generation,
+        }) = SessionTarget::deserialize(&command.payload)
+        else {
             return;
         };
-        let generation = command.payload["generation"].as_u64().unwrap_or_default();
         match ActionKind::from_name(&command.action) {
             Some(ActionKind::Stop) => {
                 self.live.remove(&session);

@@ -21,6 +21,7 @@ mod effect;
 mod error;
 pub mod executor;
 mod exited;
+#[cfg(feature = "testing")]
 #[doc(hidden)]
 pub mod fuzzing;
 mod inventory;

@@ -3,13 +3,12 @@
 //! The session decides whether and when to send them.
 
 use regent_types::SessionName;
-use regent_types::frame::{AgentFrame, Complete, FailedFrame, Progress, RunningSession, StatusFrame};
+use regent_types::frame::{AgentFrame, Complete, FailedFrame, Progress, SessionReport};
 use regent_types::session::SessionState;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::action;
 use crate::journal::{Outcome, RunKey};
-use crate::logs::LAST_OUTPUT;
 use regent_runtime::{Exit, Generation, Observed, ObservedState};
 
 /// Returns the frame that reports the outcome of a run.
@@ -36,27 +35,18 @@ pub(crate) fn exit(
     exit: Exit,
     last_output: Option<String>,
 ) -> AgentFrame {
-    AgentFrame::Status(StatusFrame {
-        session_id,
-        state: state_after(exit).as_str().to_owned(),
-        reason: exit.to_string(),
-        generation: Some(generation),
-        url: None,
-        metadata: last_output.map_or(Value::Null, |output| json!({ LAST_OUTPUT: output })),
+    AgentFrame::Status(SessionReport {
+        last_output,
+        ..in_state(session_id, generation, ObservedState::Exited(exit))
     })
 }
 
 /// Returns the frame that reports a change of a running session.
-pub(crate) fn changed(one: Observed, reason: String) -> AgentFrame {
-    let reported = session(&one);
-    let metadata = action::result_of(&one)["metadata"].take();
-    AgentFrame::Status(StatusFrame {
-        session_id: one.session,
-        state: reported.state.as_str().to_owned(),
+pub(crate) fn changed(one: &Observed, reason: String) -> AgentFrame {
+    AgentFrame::Status(SessionReport {
         reason,
-        generation: Some(one.generation),
-        url: one.url,
-        metadata,
+        metadata: action::result_of(one)["metadata"].take(),
+        ..session(one)
     })
 }
 
@@ -70,29 +60,30 @@ pub(crate) fn progress(key: RunKey, message: String, percent: Option<u32>) -> Ag
 }
 
 /// Returns the entry of a session in `hello`.
-pub(crate) fn session(one: &Observed) -> RunningSession {
-    let (state, reason) = match one.state {
-        ObservedState::Running => (SessionState::Running, String::new()),
-        ObservedState::Hibernated => (SessionState::Hibernated, String::new()),
-        ObservedState::Exited(exit) => (state_after(exit), exit.to_string()),
-    };
-    RunningSession {
-        session_id: one.session.clone(),
-        state,
-        generation: one.generation,
-        token: one.token,
-        reason,
+pub(crate) fn session(one: &Observed) -> SessionReport {
+    SessionReport {
+        token: Some(one.token),
         url: one.url.clone(),
-        last_output: None,
+        ..in_state(one.session.clone(), one.generation, one.state)
     }
 }
 
-/// Returns the state of a session after an exit.
-fn state_after(exit: Exit) -> SessionState {
-    match exit {
-        Exit::Code(0) => SessionState::Terminated,
-        Exit::Code(_) | Exit::Signal(_) | Exit::OutOfMemory | Exit::Removed | Exit::Unknown => {
-            SessionState::Failed
-        }
+fn in_state(session_id: SessionName, generation: Generation, state: ObservedState) -> SessionReport {
+    let (state, exit) = match state {
+        ObservedState::Running => (SessionState::Running, None),
+        ObservedState::Hibernated => (SessionState::Hibernated, None),
+        ObservedState::Exited(exit @ Exit::Code(0)) => (SessionState::Terminated, Some(exit)),
+        ObservedState::Exited(exit) => (SessionState::Failed, Some(exit)),
+    };
+    SessionReport {
+        session_id,
+        state,
+        generation: Some(generation),
+        token: None,
+        reason: exit.map(|exit| exit.to_string()).unwrap_or_default(),
+        url: None,
+        metadata: Value::Null,
+        exit,
+        last_output: None,
     }
 }

@@ -15,7 +15,7 @@ use regent_client::Client;
 use regent_client::backoff::FullJitter;
 use regent_client::clock::boot_ms;
 use regent_panics::contain;
-use regent_types::agent::RegisterAgent;
+use regent_types::agent::{Capabilities, RegisterAgent};
 use regent_types::frame::{CommandFrame, Reason, ServerFrame};
 use regent_types::{ClusterId, SessionName, Token};
 use tokio::sync::mpsc;
@@ -333,18 +333,19 @@ impl AgentService {
         } else {
             self.options.platform.clone()
         };
+        let mut metadata = serde_json::json!(Capabilities {
+            isolation: Some(self.runtime.isolation()),
+            runs: Some(self.runtime.template_kinds().to_vec()),
+        });
+        metadata["version"] = env!("CARGO_PKG_VERSION").into();
+        metadata["runtime"] = self.runtime.kind().as_str().into();
         RegisterAgent {
             agent_id: self.options.agent_id.clone(),
             platform,
             region: self.options.region.clone(),
             capacity: self.options.capacity,
             labels: self.options.labels.clone(),
-            metadata: serde_json::json!({
-                "version": env!("CARGO_PKG_VERSION"),
-                "runtime": self.runtime.kind(),
-                "isolation": self.runtime.isolation(),
-                "runs": self.runtime.template_kinds(),
-            }),
+            metadata,
         }
     }
 

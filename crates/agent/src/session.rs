@@ -238,7 +238,7 @@ impl ControlSession {
     /// Reports a change of a running session, such as a new URL.
     pub fn changed(&mut self, now: Millis, observed: Observed, reason: String) {
         if self.may_act(now) && self.inventory.is_live(&observed.session, observed.generation) {
-            self.send(report::changed(observed, reason));
+            self.send(report::changed(&observed, reason));
         }
     }
 

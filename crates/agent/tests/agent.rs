@@ -70,7 +70,7 @@ fn describe(frame: &AgentFrame) -> String {
         AgentFrame::Complete(complete) => format!("complete {}", complete.command_id),
         AgentFrame::Failed(failed) => format!("failed {} {}", failed.command_id, failed.retryable),
         AgentFrame::LeaseRelease(lease) => format!("release {} {}", lease.name, lease.token),
-        AgentFrame::Status(status) => format!("status {} {}", status.session_id, status.state),
+        AgentFrame::Status(status) => format!("status {} {}", status.session_id, status.state.as_str()),
         other => format!("{other:?}"),
     }
 }

@@ -103,7 +103,7 @@ fn effects(session: &mut ControlSession) -> Vec<String> {
                     f.retryable,
                     f.error
                 ),
-                AgentFrame::Status(s) => format!("status {} {} {}", s.session_id, s.state, s.reason),
+                AgentFrame::Status(s) => format!("status {} {} {}", s.session_id, s.state.as_str(), s.reason),
                 other => format!("{other:?}"),
             },
             Effect::Ping => continue,

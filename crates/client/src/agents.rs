@@ -1,6 +1,8 @@
 //! Calls for agents: registration, scheduling and commands.
 
 use regent_types::AgentId;
+#[cfg(doc)]
+use regent_types::Code;
 use regent_types::agent::{Agent, AgentList, DrainAgent, RegisterAgent};
 use regent_types::auth::ApiToken;
 use regent_types::command::{Command, CreateCommand};
@@ -12,6 +14,9 @@ use crate::{Client, Error};
 impl Client {
     /// Exchanges a join token for an API token of an agent. This client must authenticate with the join token, which
     /// can be used once.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] if the join token is for other agents.
     pub async fn enroll_agent(&self, id: &AgentId) -> Result<ApiToken, Error> {
         self.fetch(
             ApiRequest::post(["agents", id.as_str(), "token"]).retry_policy(RetryPolicy::OnlyIfNotApplied),
@@ -20,6 +25,9 @@ impl Client {
     }
 
     /// Registers an agent, or updates its registration.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] unless the caller is this agent or an operator; [`Code::InvalidRequest`].
     pub async fn register_agent(&self, agent: &RegisterAgent) -> Result<Agent, Error> {
         // Agents register at each reconnect. Registration is idempotent, so it needs no idempotency key.
         self.fetch(
@@ -31,11 +39,26 @@ impl Client {
     }
 
     /// Returns one page of the agents, sorted by id.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for the role `user`.
     pub async fn agents(&self, page: &Page) -> Result<AgentList, Error> {
         self.fetch(ApiRequest::get(["agents"]).query(page.query())).await
     }
 
     /// Returns all agents.
+    ///
+    /// ```no_run
+    /// # async fn example(client: regent_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// for agent in client.all_agents().await? {
+    ///     println!("{}: {} sessions", agent.agent_id, agent.active_sessions);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for the role `user`.
     pub async fn all_agents(&self) -> Result<Vec<Agent>, Error> {
         fetch_all(|page| async move {
             let list = self.agents(&page).await?;
@@ -45,12 +68,19 @@ impl Client {
     }
 
     /// Returns an agent.
+    ///
+    /// # Errors
+    /// [`Code::AgentNotFound`]; [`Code::Forbidden`] unless the caller is this agent or an operator.
     pub async fn agent(&self, id: &AgentId) -> Result<Agent, Error> {
         self.fetch(ApiRequest::get(["agents", id.as_str()])).await
     }
 
     /// Deletes an agent and its tokens. Fails if the agent has sessions, unless `force` is set; then they become
     /// `lost`.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for callers other than operators; [`Code::AgentNotFound`]; [`Code::WrongState`] if it has
+    /// sessions.
     pub async fn delete_agent(&self, id: &AgentId, force: bool) -> Result<(), Error> {
         let force = force.then(|| ("force", "true".to_owned()));
         self.send(ApiRequest::delete(["agents", id.as_str()]).query(force))
@@ -59,6 +89,9 @@ impl Client {
     }
 
     /// Stops placing new sessions on an agent. Running sessions continue.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for callers other than operators; [`Code::AgentNotFound`].
     pub async fn cordon_agent(&self, id: &AgentId) -> Result<Agent, Error> {
         self.fetch(ApiRequest::post(["agents", id.as_str(), "cordon"]))
             .await
@@ -66,6 +99,9 @@ impl Client {
 
     /// Allows new sessions on an agent again, after [`cordon_agent`](Self::cordon_agent) or
     /// [`drain_agent`](Self::drain_agent).
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for callers other than operators; [`Code::AgentNotFound`].
     pub async fn uncordon_agent(&self, id: &AgentId) -> Result<Agent, Error> {
         self.fetch(ApiRequest::post(["agents", id.as_str(), "uncordon"]))
             .await
@@ -73,12 +109,19 @@ impl Client {
 
     /// Stops placing new sessions on an agent, and stops its sessions at the deadline, if there is one. Returns
     /// immediately.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for callers other than operators; [`Code::AgentNotFound`].
     pub async fn drain_agent(&self, id: &AgentId, drain: &DrainAgent) -> Result<Agent, Error> {
         self.fetch(ApiRequest::post(["agents", id.as_str(), "drain"]).body(drain))
             .await
     }
 
     /// Sends a command to an agent. Returns before the agent executes it.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for callers other than operators; [`Code::AgentNotFound`]; [`Code::WrongState`] if the session
+    /// is on another agent; [`Code::Busy`] if the queue is full.
     pub async fn create_command(&self, id: &AgentId, command: &CreateCommand) -> Result<Command, Error> {
         self.fetch(ApiRequest::post(["agents", id.as_str(), "commands"]).body(command))
             .await

@@ -1,5 +1,7 @@
 //! Calls for login and logout.
 
+#[cfg(doc)]
+use regent_types::Code;
 use regent_types::auth::{Login, LoginResponse};
 
 use crate::request::{ApiRequest, RetryPolicy};
@@ -7,6 +9,17 @@ use crate::{Client, Error};
 
 impl Client {
     /// Returns an API token for a user name and password. Pass it to [`Client::with_token`].
+    ///
+    /// ```no_run
+    /// # async fn example(client: regent_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// let login = client.login("alice", "her password").await?;
+    /// let client = client.with_token(&login.token)?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`Code::Unauthenticated`] if the name or the password is wrong; [`Code::Busy`] after too many failures.
     pub async fn login(&self, username: &str, password: &str) -> Result<LoginResponse, Error> {
         let body = Login {
             username: username.to_owned(),
@@ -22,6 +35,9 @@ impl Client {
     }
 
     /// Revokes the token of this client.
+    ///
+    /// # Errors
+    /// Only those of every call; see [`Error`].
     pub async fn logout(&self) -> Result<(), Error> {
         self.send(ApiRequest::post(["auth", "logout"])).await.map(drop)
     }

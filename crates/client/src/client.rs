@@ -2,6 +2,7 @@
 //!
 //! Clones share one connection pool. The methods for each resource are in the file of that resource.
 
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -11,9 +12,10 @@ use regent_tls::{ClientConfig, Trust};
 use regent_types::Revision;
 use reqwest::Url;
 use reqwest::header::HeaderValue;
+use tokio::net::TcpStream;
 
 use crate::Error;
-use crate::connect::{proxy_of, proxy_settings};
+use crate::connect::{parse_server, proxy_of, proxy_settings};
 
 /// Default timeout of one call, including all retries. Longer than a failover of the cluster and than the deadline of a
 /// node for one write (10 s).
@@ -77,6 +79,9 @@ impl Client {
     /// Creates a client that uses a custom certificate authority or a client certificate.
     ///
     /// Reads the certificate files immediately, but only if a URL begins with `https`.
+    ///
+    /// # Errors
+    /// [`Error::Configuration`] as for [`Client::new`], and if a certificate file cannot be read.
     pub fn with_trust<S: AsRef<str>>(
         servers: impl IntoIterator<Item = S>,
         token: Option<String>,
@@ -134,6 +139,9 @@ impl Client {
     }
 
     /// Returns a client that authenticates with another token.
+    ///
+    /// # Errors
+    /// [`Error::Configuration`] if the token contains invalid characters.
     pub fn with_token(&self, token: &str) -> Result<Self, Error> {
         Ok(Self {
             token: Some(bearer(token)?),
@@ -184,6 +192,22 @@ impl Client {
         self.pool.tls.clone()
     }
 
+    /// Opens a TCP connection to a node, for protocols other than the REST API.
+    ///
+    /// # Errors
+    /// The error of the connection or of the proxy.
+    pub async fn connect(&self, server: &str, timeout: Duration) -> io::Result<TcpStream> {
+        let invalid = |error: Error| io::Error::new(io::ErrorKind::InvalidInput, error.to_string());
+        let server = parse_server(server).map_err(invalid)?;
+        let host = server.host_str().unwrap_or_default();
+        let port = server.port_or_known_default().unwrap_or_default();
+        let address = format!("{host}:{port}");
+        match proxy_of(self.proxies(), &server).map_err(invalid)? {
+            Some(proxy) => proxy.connect(&address, timeout).await,
+            None => regent_dial::connect(&address, timeout).await,
+        }
+    }
+
     /// Returns the URLs of all servers in the order in which they were given.
     pub fn servers(&self) -> Vec<String> {
         self.pool.servers.iter().map(display_name).collect()
@@ -222,24 +246,6 @@ impl Client {
     /// Returns the timeout of one call, including all retries.
     pub(crate) fn timeout(&self) -> Duration {
         self.timeout
-    }
-}
-
-/// Parses the URL of a server. The default scheme is `http`.
-pub(crate) fn parse_server(text: &str) -> Result<Url, Error> {
-    let with_scheme = if text.contains("://") {
-        text.to_owned()
-    } else {
-        format!("http://{text}")
-    };
-    let url: Url = with_scheme
-        .parse()
-        .map_err(|error| Error::Configuration(format!("{text:?} is not a valid server URL: {error}")))?;
-    match url.scheme() {
-        "http" | "https" if url.has_host() => Ok(url),
-        other => Err(Error::Configuration(format!(
-            "{text:?} is not a valid server URL: the scheme is {other}, not http or https"
-        ))),
     }
 }
 

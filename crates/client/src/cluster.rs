@@ -2,6 +2,8 @@
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
+#[cfg(doc)]
+use regent_types::Code;
 use regent_types::cluster::{Cluster, Join, JoinResponse, Transfer, Version};
 use regent_types::{NodeId, Revision};
 
@@ -10,12 +12,27 @@ use crate::{Client, Error};
 
 impl Client {
     /// Returns the members and the leader as seen by the node that answers.
+    ///
+    /// ```no_run
+    /// # async fn example(client: regent_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// for finding in client.cluster().await?.findings {
+    ///     eprintln!("{finding}");
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// Only those of every call; see [`Error`].
     pub async fn cluster(&self) -> Result<Cluster, Error> {
         self.fetch(ApiRequest::get(["cluster"])).await
     }
 
     /// Transfers the Raft leadership to a node, or to any voter that is up to date. Returns the cluster after the
     /// transfer.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for callers other than operators; [`Code::WrongState`] if the node cannot lead.
     pub async fn transfer_leadership(&self, to: Option<NodeId>) -> Result<Cluster, Error> {
         self.fetch(ApiRequest::post(["cluster", "transfer"]).body(&Transfer { to }))
             .await
@@ -23,11 +40,17 @@ impl Client {
 
     /// Downloads a backup of the cluster. Verify the complete file with `regent cluster restore --dry-run`, because
     /// the stream can end early.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for callers other than admins; [`Code::Busy`] if too many backups are in progress.
     pub async fn backup(&self) -> Result<BoxStream<'static, Result<Bytes, Error>>, Error> {
         self.download(&ApiRequest::get(["cluster", "backup"])).await
     }
 
     /// Adds a new node to the cluster. This client must authenticate with a join token.
+    ///
+    /// # Errors
+    /// [`Code::WrongState`] if the id was used before, or the cluster is full.
     pub async fn join(&self, node: &Join) -> Result<JoinResponse, Error> {
         self.fetch(
             ApiRequest::post(["cluster", "members"])
@@ -39,6 +62,10 @@ impl Client {
 
     /// Removes a member permanently. Its id cannot be used again. The member leaves the Raft group shortly after the
     /// response.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for callers other than admins; [`Code::MemberNotFound`]; [`Code::WrongState`] if the others
+    /// would have no quorum.
     pub async fn remove_member(&self, id: NodeId) -> Result<Cluster, Error> {
         self.fetch(
             ApiRequest::delete(["cluster", "members", &id.to_string()])
@@ -48,6 +75,10 @@ impl Client {
     }
 
     /// Makes a member a voter immediately. Fails if the member is not up to date.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for callers other than admins; [`Code::MemberNotFound`]; [`Code::WrongState`] if it is not up to
+    /// date.
     pub async fn promote_member(&self, id: NodeId) -> Result<Cluster, Error> {
         self.fetch(
             ApiRequest::post(["cluster", "members", &id.to_string(), "promote"])
@@ -57,17 +88,26 @@ impl Client {
     }
 
     /// Returns the last revision that the node that answers has applied.
+    ///
+    /// # Errors
+    /// Only those of every call; see [`Error`].
     pub async fn index(&self) -> Result<Option<Revision>, Error> {
         Ok(self.send(ApiRequest::get(["cluster"])).await?.index())
     }
 
     /// Returns the software version of the node that answers.
+    ///
+    /// # Errors
+    /// Only those of every call; see [`Error`].
     pub async fn version(&self) -> Result<Version, Error> {
         self.fetch(ApiRequest::get(["version"]).outside_api()).await
     }
 
     /// Succeeds if the node that answers is ready to serve requests. Use [`Client::with_single_server`] to check a
     /// specific node.
+    ///
+    /// # Errors
+    /// Any error means that the node is not ready.
     pub async fn readyz(&self) -> Result<(), Error> {
         self.send(ApiRequest::get(["readyz"]).outside_api())
             .await

@@ -1,5 +1,7 @@
 //! Calls for commands, which are instructions to agents.
 
+#[cfg(doc)]
+use regent_types::Code;
 use regent_types::command::{Command, CommandList, CommandStatus};
 use regent_types::{AgentId, CommandId, SessionName};
 
@@ -33,6 +35,9 @@ impl CommandFilter {
 
 impl Client {
     /// Returns one page of the matching commands, oldest first.
+    ///
+    /// # Errors
+    /// Only those of every call; see [`Error`].
     pub async fn commands(&self, filter: &CommandFilter, page: &Page) -> Result<CommandList, Error> {
         self.fetch(
             ApiRequest::get(["commands"])
@@ -43,6 +48,22 @@ impl Client {
     }
 
     /// Returns all matching commands, oldest first.
+    ///
+    /// ```no_run
+    /// # async fn example(client: regent_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// use regent_client::CommandFilter;
+    /// use regent_client::types::command::CommandStatus;
+    ///
+    /// let status = Some(CommandStatus::Failed);
+    /// for command in client.all_commands(&CommandFilter { status, ..Default::default() }).await? {
+    ///     client.retry_command(&command.command_id).await?;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// Only those of every call; see [`Error`].
     pub async fn all_commands(&self, filter: &CommandFilter) -> Result<Vec<Command>, Error> {
         fetch_all(|page| async move {
             let list = self.commands(filter, &page).await?;
@@ -52,17 +73,28 @@ impl Client {
     }
 
     /// Returns a command.
+    ///
+    /// # Errors
+    /// [`Code::CommandNotFound`]; [`Code::Forbidden`] for a command of another user's session.
     pub async fn command(&self, id: &CommandId) -> Result<Command, Error> {
         self.fetch(ApiRequest::get(["commands", id.as_str()])).await
     }
 
     /// Cancels a command. Fails if the agent has acknowledged it.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for callers other than operators; [`Code::CommandNotFound`]; [`Code::WrongState`] if its status
+    /// does not allow it.
     pub async fn cancel_command(&self, id: &CommandId) -> Result<Command, Error> {
         self.fetch(ApiRequest::post(["commands", id.as_str(), "cancel"]))
             .await
     }
 
     /// Retries a command that failed, was cancelled or expired.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for callers other than operators; [`Code::CommandNotFound`]; [`Code::WrongState`] if its status
+    /// does not allow it.
     pub async fn retry_command(&self, id: &CommandId) -> Result<Command, Error> {
         self.fetch(ApiRequest::post(["commands", id.as_str(), "retry"]))
             .await

@@ -1,9 +1,14 @@
 //! Errors of API calls.
 
+use regent_types::session::Session;
 use regent_types::{Code, Problem};
 
 /// Error of an API call, after all retries.
+///
+/// Every call can fail because no node answers, because the token is invalid ([`Code::Unauthenticated`]), or because the
+/// cluster is unavailable ([`Error::is_retryable`]). Each method lists its other errors.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum Error {
     /// The cluster rejected the request. [`Error::code`] returns the reason.
     #[error("{0}")]
@@ -42,6 +47,12 @@ pub enum Error {
         #[source]
         source: serde_json::Error,
     },
+    /// A session ended or is being stopped, so it will not run. Contains its latest record.
+    #[error("session {} is {}: {}", .0.name, .0.state.as_str(), .0.reason)]
+    SessionEnded(Box<Session>),
+    /// The connection to a program in a session broke, or its agent failed. The program may have run.
+    #[error("{0}")]
+    Program(String),
     /// An argument is invalid, such as a server URL, the API token or a certificate file. Nothing was sent.
     #[error("{0}")]
     Configuration(String),
@@ -74,6 +85,7 @@ impl Error {
                 | Code::NotServing
                 | Code::LeasesFrozen
                 | Code::OutcomeUnknown => true,
+                Code::Unknown => matches!(problem.status, 429 | 503 | 504),
                 Code::InvalidRequest
                 | Code::Unauthenticated
                 | Code::Forbidden
@@ -107,18 +119,21 @@ impl Error {
             },
             Self::Unreachable { .. } => true,
             Self::UnexpectedResponse { status, .. } => *status >= 500,
-            Self::InvalidResponse { .. } | Self::Configuration(_) => false,
+            Self::InvalidResponse { .. }
+            | Self::SessionEnded(_)
+            | Self::Program(_)
+            | Self::Configuration(_) => false,
         }
     }
 
     /// Returns whether the cluster may have applied the request although the call failed.
     pub fn is_outcome_unknown(&self) -> bool {
         match self {
-            Self::Problem(problem) => problem.code == Code::OutcomeUnknown,
+            Self::Problem(problem) => problem.status == 504,
             Self::Unreachable { maybe_applied, .. } => *maybe_applied,
             // A proxy may have forwarded the request, and an invalid response may follow a successful write.
-            Self::UnexpectedResponse { .. } | Self::InvalidResponse { .. } => true,
-            Self::Configuration(_) => false,
+            Self::UnexpectedResponse { .. } | Self::InvalidResponse { .. } | Self::Program(_) => true,
+            Self::SessionEnded(_) | Self::Configuration(_) => false,
         }
     }
 
@@ -134,6 +149,8 @@ impl Error {
             Self::Unreachable { .. }
             | Self::UnexpectedResponse { .. }
             | Self::InvalidResponse { .. }
+            | Self::SessionEnded(_)
+            | Self::Program(_)
             | Self::Configuration(_) => None,
         }
     }

@@ -1,6 +1,8 @@
 //! Stream of cluster events.
 
 use futures::stream::BoxStream;
+#[cfg(doc)]
+use regent_types::Code;
 use regent_types::event::Event;
 
 use crate::event_stream::{self, StartAt};
@@ -21,7 +23,22 @@ impl Client {
     /// Streams events as they occur.
     ///
     /// The stream reconnects automatically without missing or repeating an event. It ends after a permanent error:
-    /// [`Code::Gone`](regent_types::Code::Gone) if the next events are no longer available, or a missing permission.
+    /// [`Code::Gone`] if the next events are no longer available, or a missing permission.
+    ///
+    /// ```no_run
+    /// # async fn example(client: regent_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// use futures::TryStreamExt as _;
+    /// use regent_client::types::event::Change;
+    ///
+    /// let mut events = client.events(Default::default());
+    /// while let Some(event) = events.try_next().await? {
+    ///     if let Change::Session(session) = event.change() {
+    ///         println!("{} is {}", session.name, session.state.as_str());
+    ///     }
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn events(&self, filter: EventFilter) -> BoxStream<'static, Result<Event, Error>> {
         let kinds = (!filter.kinds.is_empty()).then(|| ("kinds", filter.kinds.join(",")));
         let request = ApiRequest::get(["events"]).query(kinds);

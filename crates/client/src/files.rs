@@ -2,6 +2,8 @@
 
 use bytes::Bytes;
 use futures::stream::{BoxStream, Stream};
+#[cfg(doc)]
+use regent_types::Code;
 use regent_types::SessionName;
 use reqwest::header::AUTHORIZATION;
 use reqwest::{Body, Method};
@@ -11,6 +13,10 @@ use crate::{Client, Error};
 
 impl Client {
     /// Downloads a file or folder of a session as a tar archive.
+    ///
+    /// # Errors
+    /// [`Code::SessionNotFound`]; [`Code::Forbidden`] for another user's session; [`Code::WrongState`] unless it runs;
+    /// [`Code::FileNotFound`].
     pub async fn download_files(
         &self,
         session: &SessionName,
@@ -21,6 +27,9 @@ impl Client {
 
     /// Extracts a tar archive into a folder of a session, which is created if it is missing. Does not retry, because the
     /// archive is read only once.
+    ///
+    /// # Errors
+    /// [`Code::SessionNotFound`]; [`Code::Forbidden`] for another user's session; [`Code::WrongState`] unless it runs.
     pub async fn upload_files(
         &self,
         session: &SessionName,

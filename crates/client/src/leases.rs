@@ -60,6 +60,9 @@ impl Client {
     }
 
     /// Releases a lease. The next candidate receives it immediately.
+    ///
+    /// # Errors
+    /// [`Code::LeaseLost`] if the token is no longer valid; [`Code::Forbidden`] for a lease of another owner.
     pub async fn release_lease(&self, name: &LeaseName, token: Token) -> Result<(), Error> {
         self.send(ApiRequest::post(["leases", name.as_str(), "release"]).body(&LeaseTokenBody { token }))
             .await
@@ -81,11 +84,17 @@ impl Client {
     }
 
     /// Returns one page of the leases, in alphabetical order.
+    ///
+    /// # Errors
+    /// Only those of every call; see [`Error`].
     pub async fn leases(&self, page: &Page) -> Result<LeaseList, Error> {
         self.fetch(ApiRequest::get(["leases"]).query(page.query())).await
     }
 
     /// Returns all leases.
+    ///
+    /// # Errors
+    /// Only those of every call; see [`Error`].
     pub async fn all_leases(&self) -> Result<Vec<Lease>, Error> {
         fetch_all(|page| async move {
             let list = self.leases(&page).await?;
@@ -96,6 +105,14 @@ impl Client {
 
     /// Returns a lease.
     ///
+    /// ```no_run
+    /// # async fn example(client: regent_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// let lease = client.lease(&"jobs/nightly".parse()?).await?;
+    /// println!("{} holds it under token {}", lease.holder, lease.token);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
     /// # Errors
     /// [`Code::LeaseNotFound`] if the lease is free.
     pub async fn lease(&self, name: &LeaseName) -> Result<Lease, Error> {
@@ -103,12 +120,18 @@ impl Client {
     }
 
     /// Takes a lease from its holder. The next candidate gets it once its TTL is over. The reason appears in the event.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for callers other than operators; [`Code::LeaseNotFound`] if the lease is free.
     pub async fn force_release_lease(&self, name: &LeaseName, reason: Option<&str>) -> Result<Lease, Error> {
         self.fetch(force_release(name, reason)).await
     }
 
     /// Like [`Client::force_release_lease`], but promotes the next candidate immediately. Both may then act until the TTL
     /// is over.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for callers other than operators; [`Code::LeaseNotFound`] if the lease is free.
     pub async fn force_release_lease_now(
         &self,
         name: &LeaseName,
@@ -119,6 +142,9 @@ impl Client {
     }
 
     /// Returns all reserved lease prefixes.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for callers other than operators.
     pub async fn all_lease_prefixes(&self) -> Result<Vec<LeasePrefix>, Error> {
         fetch_all(|page| async move {
             let request = ApiRequest::get(["lease-prefixes"]).query(page.query());
@@ -130,6 +156,10 @@ impl Client {
 
     /// Reserves all lease names with a prefix for users and agents. Replaces an existing reservation of the
     /// prefix.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for callers other than operators; [`Code::UserNotFound`] or [`Code::AgentNotFound`] for an
+    /// unknown holder.
     pub async fn set_lease_prefix(
         &self,
         prefix: &LeaseName,
@@ -140,6 +170,9 @@ impl Client {
     }
 
     /// Removes the reservation of a lease prefix.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for callers other than operators; [`Code::LeasePrefixNotFound`].
     pub async fn delete_lease_prefix(&self, prefix: &LeaseName) -> Result<(), Error> {
         self.send(ApiRequest::delete(["lease-prefixes", prefix.as_str()]))
             .await

@@ -8,22 +8,20 @@
 //!
 //! # Examples
 //!
-//! List the running sessions:
+//! Start a session and run a program in it. [`types`] has the types of all requests and responses.
 //!
 //! ```no_run
-//! use regent_client::{Client, SessionFilter};
-//! use regent_types::session::SessionState;
+//! use regent_client::Client;
+//! use regent_client::types::session::CreateSession;
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! let nodes = ["http://10.0.0.1:8000", "http://10.0.0.2:8000", "http://10.0.0.3:8000"];
 //! let client = Client::new(nodes, std::env::var("REGENT_TOKEN").ok())?;
-//! let running = SessionFilter {
-//!     state: Some(SessionState::Running),
-//!     ..SessionFilter::default()
-//! };
-//! for session in client.all_sessions(&running).await? {
-//!     println!("{} of {}", session.name, session.user);
-//! }
+//! let request = CreateSession::new("sleep".parse()?).env("GREETING", "hello");
+//! let session = client.start_session(&request).await?;
+//! let output = client.run(&session.name, ["printenv", "GREETING"]).await?;
+//! assert_eq!(output.stdout, b"hello\n");
+//! client.stop_session(&session.name).await?;
 //! # Ok(())
 //! # }
 //! ```
@@ -32,7 +30,7 @@
 //!
 //! ```no_run
 //! use regent_client::{Client, LeaderElector};
-//! use regent_types::LeaseName;
+//! use regent_client::types::LeaseName;
 //!
 //! # async fn run_job() {}
 //! # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -53,9 +51,16 @@
 //! idempotent carry an idempotency key, with which the cluster applies them once. If a call fails,
 //! [`Error::is_outcome_unknown`] tells whether the cluster may have applied it nevertheless.
 //!
+//! # Newer servers
+//!
+//! The client ignores unknown fields. Unknown states and error codes become the variant `Unknown` of their enum, and such
+//! an error is retried according to its HTTP status. Unknown kinds of events are passed on.
+//!
 //! # Runtime
 //!
 //! All calls need a Tokio runtime with timers and I/O. `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY` are respected.
+
+#![warn(clippy::missing_errors_doc)]
 
 mod acquire;
 mod agents;
@@ -77,6 +82,7 @@ mod leases;
 mod logs;
 pub mod page;
 mod ports;
+mod program;
 mod raw;
 mod request;
 mod send;
@@ -96,7 +102,9 @@ pub use events::EventFilter;
 pub use leases::{Leader, LeaseState};
 pub use logs::LogOptions;
 pub use page::Page;
+pub use program::{Output, ProgramEvent, ProgramInput, ProgramOutput};
 pub use regent_dial::Proxies;
 pub use regent_tls::{ClientCertificate, ClientConfig, Trust};
+pub use regent_types as types;
 pub use sessions::{SessionFilter, WithEtag};
 pub use websocket::{NodeStream, WebSocket, WebSocketError};

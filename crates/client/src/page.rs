@@ -35,6 +35,9 @@ impl Page {
 /// Returns the records of all pages. `get` returns the records of one page and the cursor of the next page.
 ///
 /// The pages are read one after the other, so the result may miss records that are created or deleted at the same time.
+///
+/// # Errors
+/// The first error of `get`.
 pub async fn fetch_all<T, F, A>(mut get: F) -> Result<Vec<T>, Error>
 where
     F: FnMut(Page) -> A,

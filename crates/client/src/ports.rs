@@ -7,8 +7,9 @@ use regent_types::{Code, Problem, SessionName};
 use tokio_tungstenite::tungstenite::protocol::WebSocketConfig;
 
 use crate::backoff::FullJitter;
+use crate::program::{self, Output, ProgramInput, ProgramOutput};
 use crate::send::{INITIAL_BACKOFF, MAX_BACKOFF};
-use crate::websocket::{NodeStream, WebSocket, WebSocketError};
+use crate::websocket::{NodeStream, WebSocketError};
 use crate::{Client, Error};
 
 /// Timeout of one attempt. A node waits up to 30 s for a session that it wakes.
@@ -17,6 +18,10 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(45);
 impl Client {
     /// Connects to a TCP port of a session, through any node. Port 0 is the main port of the session's template. Wakes a
     /// hibernated session first.
+    ///
+    /// # Errors
+    /// [`Code::SessionNotFound`]; [`Code::Forbidden`] for another user's session; [`Code::WrongState`] if it has ended;
+    /// [`Code::PortUnreachable`] if nothing listens.
     pub async fn connect_port(&self, session: &SessionName, port: u16) -> Result<NodeStream, Error> {
         let path = format!("/api/v1/sessions/{session}/ports/{port}");
         let mut attempts = Attempts::new(self);
@@ -28,17 +33,25 @@ impl Client {
         }
     }
 
-    /// Starts a program in a running session, through any node. [`Channel`](regent_types::exec::Channel) describes the
-    /// messages. The program ends when the connection is closed, unless it is detached.
-    pub async fn exec(&self, session: &SessionName, program: &ExecRequest) -> Result<WebSocket, Error> {
+    /// Starts a program in a running session, through any node. The program ends when both halves are dropped, unless it is
+    /// detached. [`Client::run`] is simpler if the program needs no input.
+    ///
+    /// # Errors
+    /// [`Code::SessionNotFound`]; [`Code::Forbidden`] for another user's session; [`Code::WrongState`] unless it runs;
+    /// [`Code::OutcomeUnknown`] if the program may have been started.
+    pub async fn exec(
+        &self,
+        session: &SessionName,
+        request: &ExecRequest,
+    ) -> Result<(ProgramInput, ProgramOutput), Error> {
         let mut query = form_urlencoded::Serializer::new(String::new());
-        for word in &program.command {
+        for word in &request.command {
             query.append_pair("command", word);
         }
         for (name, value) in [
-            ("tty", program.tty),
-            ("stdin", program.stdin),
-            ("detach", program.detach),
+            ("tty", request.tty),
+            ("stdin", request.stdin),
+            ("detach", request.detach),
         ] {
             if value {
                 query.append_pair(name, "true");
@@ -51,9 +64,37 @@ impl Client {
         loop {
             let opened = self.open_websocket_within(attempts.server(), &path, config, OPEN_TIMEOUT);
             if let Some(socket) = attempts.finish(opened.await).await? {
-                return Ok(socket);
+                return Ok(program::split(socket));
             }
         }
+    }
+
+    /// Runs a program without input in a running session, and returns its exit code and output.
+    ///
+    /// ```no_run
+    /// # async fn example(client: regent_client::Client, name: regent_client::types::SessionName) -> Result<(), regent_client::Error> {
+    /// let output = client.run(&name, ["uname", "-r"]).await?;
+    /// println!("{}: {}", output.exit_code, String::from_utf8_lossy(&output.stdout));
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// Those of [`Client::exec`], and [`Error::Program`] if the connection breaks or the output exceeds 64 MiB. An exit code
+    /// other than 0 is not an error.
+    pub async fn run(
+        &self,
+        session: &SessionName,
+        command: impl IntoIterator<Item: Into<String>>,
+    ) -> Result<Output, Error> {
+        let request = ExecRequest {
+            command: command.into_iter().map(Into::into).collect(),
+            tty: false,
+            stdin: false,
+            detach: false,
+        };
+        let (_input, output) = self.exec(session, &request).await?;
+        output.collect().await
     }
 }
 
@@ -124,8 +165,8 @@ impl<'a> Attempts<'a> {
             ))),
         };
         self.finished += 1;
-        let may_have_started = self.starts_program
-            && matches!(&error, Error::Problem(problem) if problem.code == Code::OutcomeUnknown);
+        let may_have_started =
+            self.starts_program && matches!(&error, Error::Problem(problem) if problem.status == 504);
         if !error.is_retryable() || may_have_started {
             return Err(error);
         }

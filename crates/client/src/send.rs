@@ -321,10 +321,10 @@ fn classify_error_response(server: &str, status: StatusCode, body: &[u8]) -> Att
     match serde_json::from_slice::<Problem>(body) {
         Ok(problem) => AttemptError {
             is_retryable: matches!(
-                problem.code,
-                Code::NoLeader | Code::NoQuorum | Code::NotServing | Code::OutcomeUnknown
+                (problem.code, problem.status),
+                (Code::NoLeader | Code::NoQuorum | Code::NotServing, _) | (Code::Unknown, 503) | (_, 504)
             ),
-            maybe_applied: matches!(problem.code, Code::OutcomeUnknown | Code::Internal),
+            maybe_applied: matches!(problem.status, 500 | 504),
             connected: true,
             error: Error::Problem(Box::new(problem)),
         },

@@ -1,5 +1,9 @@
 //! Calls for sessions.
 
+use std::time::Duration;
+
+#[cfg(doc)]
+use regent_types::Code;
 use regent_types::session::{
     CreateSession, OpenSession, PatchSession, Session, SessionAction, SessionLink, SessionList, SessionState,
 };
@@ -9,6 +13,10 @@ use reqwest::Method;
 use crate::page::{Page, fetch_all};
 use crate::request::{ApiRequest, RetryPolicy};
 use crate::{Client, Error};
+
+/// Delay before a starting session is read again. Doubles each time. A process starts in about this time.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(15);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Filter for lists of sessions. The default matches all sessions.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -48,11 +56,47 @@ pub struct WithEtag<T> {
 
 impl Client {
     /// Creates a session. Returns when an agent is selected, before the session runs.
+    ///
+    /// # Errors
+    /// [`Code::TemplateNotFound`], [`Code::SessionExists`], [`Code::QuotaExceeded`], [`Code::NoAgentsAvailable`] unless the
+    /// session may queue, and [`Code::InvalidRequest`] with the invalid fields.
     pub async fn create_session(&self, session: &CreateSession) -> Result<Session, Error> {
         self.fetch(ApiRequest::post(["sessions"]).body(session)).await
     }
 
+    /// Creates a session and waits until it has started.
+    ///
+    /// # Errors
+    /// Those of [`Client::create_session`] and [`Client::wait_until_started`].
+    pub async fn start_session(&self, session: &CreateSession) -> Result<Session, Error> {
+        let created = self.create_session(session).await?;
+        self.wait_until_started(&created.name).await
+    }
+
+    /// Waits until a session runs, or its program has completed without an error. Returns its latest record.
+    ///
+    /// The cluster limits the time of a start, but not the wait for capacity, for an offline agent, or for a user to wake the
+    /// session. Use `tokio::time::timeout` to limit those.
+    ///
+    /// # Errors
+    /// [`Error::SessionEnded`] if the session failed or was stopped, and those of [`Client::session`].
+    pub async fn wait_until_started(&self, name: &SessionName) -> Result<Session, Error> {
+        let mut interval = MIN_POLL_INTERVAL;
+        loop {
+            let session = self.session(name).await?;
+            match has_started(session.state, session.generation) {
+                Some(true) => return Ok(session),
+                Some(false) => return Err(Error::SessionEnded(Box::new(session))),
+                None => tokio::time::sleep(interval).await,
+            }
+            interval = (interval * 2).min(MAX_POLL_INTERVAL);
+        }
+    }
+
     /// Returns one page of the matching sessions, in alphabetical order.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] if a user asks for another user's sessions.
     pub async fn sessions(&self, filter: &SessionFilter, page: &Page) -> Result<SessionList, Error> {
         self.fetch(
             ApiRequest::get(["sessions"])
@@ -63,6 +107,9 @@ impl Client {
     }
 
     /// Returns all matching sessions.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] if a user asks for another user's sessions.
     pub async fn all_sessions(&self, filter: &SessionFilter) -> Result<Vec<Session>, Error> {
         fetch_all(|page| async move {
             let list = self.sessions(filter, &page).await?;
@@ -72,11 +119,17 @@ impl Client {
     }
 
     /// Returns a session.
+    ///
+    /// # Errors
+    /// [`Code::SessionNotFound`]; [`Code::Forbidden`] for another user's session.
     pub async fn session(&self, name: &SessionName) -> Result<Session, Error> {
         self.fetch(ApiRequest::get(["sessions", name.as_str()])).await
     }
 
     /// Returns a session with its version.
+    ///
+    /// # Errors
+    /// [`Code::SessionNotFound`]; [`Code::Forbidden`] for another user's session.
     pub async fn session_with_etag(&self, name: &SessionName) -> Result<WithEtag<Session>, Error> {
         let response = self.send(ApiRequest::get(["sessions", name.as_str()])).await?;
         Ok(WithEtag {
@@ -85,8 +138,11 @@ impl Client {
         })
     }
 
-    /// Changes a session. With `if_match`, the call fails with [`Code::Changed`](regent_types::Code::Changed) if the
+    /// Changes a session. With `if_match`, the call fails with [`Code::Changed`] if the
     /// session no longer has this version.
+    ///
+    /// # Errors
+    /// [`Code::SessionNotFound`]; [`Code::Forbidden`] for another user's session; [`Code::WrongState`] if it has ended.
     pub async fn patch_session(
         &self,
         name: &SessionName,
@@ -102,23 +158,37 @@ impl Client {
     }
 
     /// Stops a session. Returns before it has ended. Further calls return the same command.
+    ///
+    /// # Errors
+    /// [`Code::SessionNotFound`]; [`Code::Forbidden`] for another user's session.
     pub async fn stop_session(&self, name: &SessionName) -> Result<SessionAction, Error> {
         self.fetch(ApiRequest::delete(["sessions", name.as_str()])).await
     }
 
     /// Hibernates a running session. Returns before it is hibernated.
+    ///
+    /// # Errors
+    /// [`Code::SessionNotFound`]; [`Code::Forbidden`] for another user's session; [`Code::WrongState`] unless it runs.
     pub async fn hibernate_session(&self, name: &SessionName) -> Result<SessionAction, Error> {
         self.fetch(ApiRequest::put(["sessions", name.as_str(), "hibernate"]))
             .await
     }
 
     /// Wakes a hibernated session. Returns before it runs.
+    ///
+    /// # Errors
+    /// [`Code::SessionNotFound`]; [`Code::Forbidden`] for another user's session; [`Code::WrongState`] unless it is
+    /// hibernated.
     pub async fn wake_session(&self, name: &SessionName) -> Result<SessionAction, Error> {
         self.fetch(ApiRequest::put(["sessions", name.as_str(), "wake"]))
             .await
     }
 
     /// Returns a link that opens a session in a browser.
+    ///
+    /// # Errors
+    /// [`Code::SessionNotFound`]; [`Code::Forbidden`] for another user's session; [`Code::WrongState`] if it has ended, or
+    /// the node has no session domain.
     pub async fn open_session(&self, name: &SessionName, open: &OpenSession) -> Result<SessionLink, Error> {
         self.fetch(
             ApiRequest::post(["sessions", name.as_str(), "open"])
@@ -129,11 +199,44 @@ impl Client {
     }
 
     /// Reports activity of the user, which restarts the idle timeout of the session.
+    ///
+    /// # Errors
+    /// [`Code::SessionNotFound`]; [`Code::Forbidden`] for another user's session; [`Code::WrongState`] if it has ended.
     pub async fn touch_session(&self, name: &SessionName) -> Result<(), Error> {
         self.send(
             ApiRequest::post(["sessions", name.as_str(), "heartbeat"]).retry_policy(RetryPolicy::Idempotent),
         )
         .await
         .map(drop)
+    }
+}
+
+/// Returns whether a session runs or has completed without an error, or `None` while that is undecided.
+fn has_started(state: SessionState, generation: u64) -> Option<bool> {
+    match state {
+        SessionState::Running => Some(true),
+        // Each start increments the generation, so 0 means that the session never ran.
+        SessionState::Terminated => Some(generation > 0),
+        SessionState::Terminating | SessionState::Failed | SessionState::Lost => Some(false),
+        SessionState::Pending
+        | SessionState::Starting
+        | SessionState::Hibernating
+        | SessionState::Hibernated
+        | SessionState::Waking
+        | SessionState::Unknown => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn session_that_completed_has_started() {
+        assert_eq!(has_started(SessionState::Running, 1), Some(true));
+        assert_eq!(has_started(SessionState::Terminated, 1), Some(true));
+        assert_eq!(has_started(SessionState::Terminated, 0), Some(false));
+        assert_eq!(has_started(SessionState::Failed, 1), Some(false));
+        assert_eq!(has_started(SessionState::Starting, 1), None);
     }
 }

@@ -1,5 +1,7 @@
 //! Calls for templates.
 
+#[cfg(doc)]
+use regent_types::Code;
 use regent_types::TemplateName;
 use regent_types::template::{Manifest, Template, TemplateList};
 
@@ -9,11 +11,26 @@ use crate::{Client, Error};
 
 impl Client {
     /// Creates a template. Fails if the name is in use.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for callers other than operators; [`Code::AlreadyExists`]; [`Code::InvalidRequest`] with the
+    /// invalid field.
     pub async fn create_template(&self, manifest: &Manifest) -> Result<Template, Error> {
         self.fetch(ApiRequest::post(["templates"]).body(manifest)).await
     }
 
     /// Creates or replaces a template.
+    ///
+    /// ```no_run
+    /// # async fn example(client: regent_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// let manifest = r#"{"metadata": {"name": "web"}, "spec": {"baseImage": "nginx:1.27"}}"#;
+    /// client.apply_template(&serde_json::from_str(manifest)?).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for callers other than operators; [`Code::InvalidRequest`] with the invalid field.
     pub async fn apply_template(&self, manifest: &Manifest) -> Result<Template, Error> {
         let name = manifest.metadata.name.as_str();
         self.fetch(ApiRequest::put(["templates", name]).body(manifest))
@@ -21,12 +38,18 @@ impl Client {
     }
 
     /// Returns one page of the templates, in alphabetical order.
+    ///
+    /// # Errors
+    /// Only those of every call; see [`Error`].
     pub async fn templates(&self, page: &Page) -> Result<TemplateList, Error> {
         self.fetch(ApiRequest::get(["templates"]).query(page.query()))
             .await
     }
 
     /// Returns all templates.
+    ///
+    /// # Errors
+    /// Only those of every call; see [`Error`].
     pub async fn all_templates(&self) -> Result<Vec<Template>, Error> {
         fetch_all(|page| async move {
             let list = self.templates(&page).await?;
@@ -36,11 +59,17 @@ impl Client {
     }
 
     /// Returns a template.
+    ///
+    /// # Errors
+    /// [`Code::TemplateNotFound`].
     pub async fn template(&self, name: &TemplateName) -> Result<Template, Error> {
         self.fetch(ApiRequest::get(["templates", name.as_str()])).await
     }
 
     /// Deletes a template. Existing sessions continue.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for callers other than operators; [`Code::TemplateNotFound`].
     pub async fn delete_template(&self, name: &TemplateName) -> Result<(), Error> {
         self.send(ApiRequest::delete(["templates", name.as_str()]))
             .await

@@ -22,7 +22,7 @@ use tokio_tungstenite::tungstenite::{self};
 use tokio_tungstenite::{MaybeTlsStream, WebSocketStream};
 
 use crate::Client;
-use crate::client::parse_server;
+use crate::connect::parse_server;
 
 /// Timeout for opening a WebSocket to one node.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(3);

@@ -21,6 +21,9 @@ pub(crate) enum CodecError {
         /// Version that this build supports.
         expected: u8,
     },
+    /// The record was written before the formats were reset.
+    #[error("a build before release 0.1 wrote it in an older format; start with an empty data folder")]
+    Unreleased,
     /// The bytes do not match the format.
     #[error("malformed record")]
     Malformed(#[source] bincode::Error),

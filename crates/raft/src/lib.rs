@@ -35,6 +35,7 @@ mod elections;
 mod error;
 mod failure_detector;
 mod folder;
+#[cfg(feature = "testing")]
 #[doc(hidden)]
 pub mod fuzzing;
 mod gather;
@@ -64,6 +65,7 @@ mod status;
 mod timing;
 mod transport;
 mod watch;
+#[cfg(feature = "testing")]
 #[doc(hidden)]
 pub mod workbench;
 

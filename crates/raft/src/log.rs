@@ -15,6 +15,7 @@
 
 mod engine;
 mod error;
+#[cfg(feature = "testing")]
 pub(crate) mod fuzzing;
 mod memory;
 mod progress;

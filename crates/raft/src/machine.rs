@@ -233,7 +233,7 @@ impl StateMachine {
     }
 
     /// Makes this node's results differ from the other nodes' from now on.
-    #[cfg(feature = "faults")]
+    #[cfg(feature = "testing")]
     pub(crate) fn skew(&mut self, by: u64) {
         self.state.skew(by);
     }

@@ -15,6 +15,8 @@ use crate::config::Member;
 
 /// Version of the stored [`IdentityRecord`].
 const RECORD_VERSION: u8 = 1;
+/// Start of the identity record. Builds before the first release lack it; their other records had the version 1, too.
+const MAGIC: &[u8] = b"RGNT";
 
 /// Random id of a data folder, created when the folder is first used.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -87,10 +89,11 @@ impl IdentityRecord {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        codec::encode(RECORD_VERSION, self)
+        [MAGIC, &codec::encode(RECORD_VERSION, self)].concat()
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, codec::CodecError> {
+        let bytes = bytes.strip_prefix(MAGIC).ok_or(codec::CodecError::Unreleased)?;
         codec::decode(RECORD_VERSION, bytes)
     }
 }

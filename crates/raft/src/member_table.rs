@@ -84,7 +84,7 @@ impl MemberTable {
     /// Returns the status of a node, and the revision of the state that it is based on.
     pub(crate) fn status(&self, node: NodeId) -> (MembershipStatus, Revision) {
         let view = self.published.load();
-        let status = match view.state.member(node) {
+        let status = match view.state.member(&node) {
             None => MembershipStatus::Unknown,
             Some(member) if member.is_live() || self.may_be_raft_member(node) => {
                 MembershipStatus::Member(Incarnation(member.incarnation))
@@ -104,7 +104,7 @@ impl MemberTable {
     /// Returns the peer address of a node in the replicated member table.
     pub(crate) fn address(&self, node: NodeId) -> Option<String> {
         let view = self.published.load();
-        view.state.member(node).map(|member| member.peer.clone())
+        view.state.member(&node).map(|member| member.peer.clone())
     }
 
     /// Returns the members in the replicated member table, without removed ones.

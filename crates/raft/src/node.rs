@@ -224,7 +224,7 @@ impl Node {
     }
 
     /// Makes this node's state diverge from the other nodes' from now on, to test that this is detected.
-    #[cfg(feature = "faults")]
+    #[cfg(feature = "testing")]
     pub async fn skew(&self, by: u64) {
         if let Some(raft) = self.parts.context.raft.get() {
             let skewed = raft.with_state_machine(move |machine| {
@@ -237,7 +237,7 @@ impl Node {
 
     /// Makes this node act as if the process of the leader had ended, to test that this does not disturb a healthy
     /// leader.
-    #[cfg(feature = "faults")]
+    #[cfg(feature = "testing")]
     pub async fn suspect_leader(&self) {
         if let Some(raft) = self.parts.context.raft.get() {
             crate::elections::request_pre_votes(&self.parts.context, raft).await;

@@ -11,6 +11,7 @@
 mod error;
 mod file;
 pub(crate) mod format;
+#[cfg(feature = "testing")]
 pub(crate) mod fuzzing;
 pub(crate) mod schedule;
 mod store;

@@ -5,10 +5,13 @@
 //!
 //! Invariant: 503 means that the operation was certainly not executed; 504 means that it may have been.
 
+use std::fmt::Display;
+use std::sync::Arc;
+
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use regent_raft::{ProposeError, ReadError};
-use regent_state::{RecordKind, Rejection};
+use regent_state::{RecordKind, Rejection, State, Stored};
 use regent_types::cluster::INDEX_HEADER;
 use regent_types::problem::cut;
 use regent_types::{AgentId, Code, NodeId, Problem, Revision, Time};
@@ -67,11 +70,8 @@ impl ApiError {
     }
 
     /// Creates a 404 error for a missing record.
-    pub(crate) fn not_found(noun: RecordKind, name: impl std::fmt::Display) -> Self {
-        Self::new(
-            not_found_code(noun),
-            format!("{} {name} does not exist", noun_word(noun)),
-        )
+    pub(crate) fn not_found(noun: RecordKind, name: impl Display) -> Self {
+        Self::new(noun.not_found(), format!("{} {name} does not exist", noun.noun()))
     }
 
     /// Creates a 500 error for a bug or an unexpected failure. The caller logs the cause.
@@ -154,7 +154,7 @@ impl From<Rejection> for ApiError {
             Rejection::NotFound { noun, name } => return Self::not_found(noun, name),
             Rejection::AlreadyExists { noun, name } => Problem::new(
                 Code::AlreadyExists,
-                format!("{} {name} exists already", noun_word(noun)),
+                format!("{} {name} exists already", noun.noun()),
             ),
             Rejection::WrongState(why) => Problem::new(Code::WrongState, why),
             Rejection::Changed { expected, current } => Problem::new(Code::Changed, text)
@@ -265,6 +265,12 @@ impl From<LeaderChangeError> for ApiError {
     }
 }
 
+/// Returns a record, or 404.
+pub(crate) fn find<'a, R: Stored<Key: Display>>(state: &'a State, key: &R::Key) -> Result<&'a Arc<R>> {
+    let found = state.require(key);
+    found.map_err(|rejection| ApiError::from(rejection).at(state.revision()))
+}
+
 /// Creates a 503 error for a node that does not serve requests, or not yet.
 pub(crate) fn not_serving(detail: impl Into<String>) -> ApiError {
     let mut failure = ApiError::new(Code::NotServing, detail);
@@ -298,34 +304,6 @@ fn no_quorum(detail: String, reachable: &[NodeId]) -> ApiError {
 
 fn ids(nodes: &[NodeId]) -> Vec<u64> {
     nodes.iter().map(|node| node.0).collect()
-}
-
-fn not_found_code(noun: RecordKind) -> Code {
-    match noun {
-        RecordKind::Session => Code::SessionNotFound,
-        RecordKind::Agent => Code::AgentNotFound,
-        RecordKind::Command => Code::CommandNotFound,
-        RecordKind::Lease => Code::LeaseNotFound,
-        RecordKind::Template => Code::TemplateNotFound,
-        RecordKind::User => Code::UserNotFound,
-        RecordKind::Token => Code::TokenNotFound,
-        RecordKind::Member => Code::MemberNotFound,
-        RecordKind::LeasePrefix => Code::LeasePrefixNotFound,
-    }
-}
-
-fn noun_word(noun: RecordKind) -> &'static str {
-    match noun {
-        RecordKind::Session => "session",
-        RecordKind::Agent => "agent",
-        RecordKind::Command => "command",
-        RecordKind::Lease => "lease",
-        RecordKind::Template => "template",
-        RecordKind::User => "user",
-        RecordKind::Token => "token",
-        RecordKind::Member => "member",
-        RecordKind::LeasePrefix => "lease prefix",
-    }
 }
 
 #[cfg(test)]

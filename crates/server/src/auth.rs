@@ -1,13 +1,14 @@
 //! An authenticated caller and its permissions. `authentication` creates it from a request.
 
+use std::ops::Deref;
 use std::sync::Arc;
 
 use axum::http::{HeaderMap, header};
-use regent_state::record::{Role, Session};
-use regent_state::{RecordKind, State};
-use regent_types::{AgentId, Code, Principal, SessionName, TokenId, UserName};
+use regent_state::record::Session;
+use regent_state::{Identity, Permission, State, policy};
+use regent_types::{Code, Principal, SessionName, UserName};
 
-use crate::api_error::{ApiError, Result, not_serving};
+use crate::api_error::{ApiError, Result, find, not_serving};
 
 /// Header in which StreamSpace agents send their token.
 const AGENT_KEY_HEADER: &str = "x-agent-api-key";
@@ -16,28 +17,28 @@ const TOKEN_PROTOCOL: &str = "regent.token.";
 /// Maximum length of a token, in bytes.
 const MAX_TOKEN_BYTES: usize = 512;
 
-/// A caller with a valid token.
+/// A caller with a valid token. `regent_state::policy` decides what it may do.
 #[derive(Debug, Clone)]
-pub(crate) struct AuthenticatedCaller {
-    /// Id of the token.
-    pub(crate) token: TokenId,
-    /// User or agent to which the token belongs.
-    pub(crate) principal: Principal,
-    /// Role of the user or agent.
-    pub(crate) role: Role,
+pub(crate) struct AuthenticatedCaller(pub(crate) Identity);
+
+impl Deref for AuthenticatedCaller {
+    type Target = Identity;
+
+    fn deref(&self) -> &Identity {
+        &self.0
+    }
 }
 
 impl AuthenticatedCaller {
-    /// Answers 403 if the caller has a lower role. Agents have the lowest.
-    pub(crate) fn require(&self, role: Role, what: &str) -> Result<()> {
-        if self.role >= role {
-            Ok(())
-        } else {
-            Err(ApiError::forbidden(format!(
-                "{what} requires the role {}",
-                role.as_str()
-            )))
-        }
+    /// Returns true if the caller has the permission.
+    pub(crate) fn may(&self, state: &State, permission: Permission<'_>) -> bool {
+        policy::may(state, self, permission)
+    }
+
+    /// Answers 403 unless the caller has the permission.
+    pub(crate) fn authorize(&self, state: &State, permission: Permission<'_>) -> Result<()> {
+        policy::authorize(state, self, permission)
+            .map_err(|rejection| ApiError::from(rejection).at(state.revision()))
     }
 
     /// Returns the user, or 403 for an agent.
@@ -48,46 +49,18 @@ impl AuthenticatedCaller {
         }
     }
 
-    /// Returns whether the caller is this user.
-    pub(crate) fn is_user(&self, name: &UserName) -> bool {
-        matches!(&self.principal, Principal::User(user) if user == name)
-    }
-
-    /// Returns whether the session belongs to the caller.
-    pub(crate) fn owns(&self, state: &State, session: &Session) -> bool {
-        state
-            .owner_of(session)
-            .is_some_and(|user| self.is_user(&user.name))
-    }
-
-    /// Returns a session, or an error if it does not exist or belongs to another user.
+    /// Returns a session that the caller may use.
     pub(crate) fn session<'a>(&self, state: &'a State, name: &SessionName) -> Result<&'a Arc<Session>> {
-        let session = state
-            .session(name)
-            .ok_or_else(|| ApiError::not_found(RecordKind::Session, name));
-        let session = session.map_err(|failure| failure.at(state.revision()))?;
-        if self.role >= Role::Operator || self.owns(state, session) {
-            Ok(session)
-        } else {
-            Err(ApiError::forbidden(format!("session {name} belongs to another user")).at(state.revision()))
-        }
-    }
-
-    /// Returns whether the caller is this agent.
-    pub(crate) fn is_agent(&self, id: &AgentId) -> bool {
-        matches!(&self.principal, Principal::Agent(agent) if agent == id)
+        let session = find::<Session>(state, name)?;
+        self.authorize(state, Permission::UseSession(session))?;
+        Ok(session)
     }
 
     /// Validates the token against a newer state. Returns the caller with its current role, or 401 if the token
     /// was revoked or has expired.
     pub(crate) fn revalidate(&self, state: &State, now: u64) -> Result<Self> {
-        let (principal, role) = state.principal_of(&self.token, now).ok_or_else(|| {
+        state.identity(&self.token, now).map(Self).ok_or_else(|| {
             ApiError::new(Code::Unauthenticated, "the token has expired or was revoked").at(state.revision())
-        })?;
-        Ok(Self {
-            token: self.token.clone(),
-            principal,
-            role,
         })
     }
 }

@@ -41,33 +41,26 @@ impl AuthenticatedCaller {
     /// Returns the caller behind the id of a token, which a signed cookie contains. Applies the rate limit.
     pub(crate) async fn of_token(service: &AppState, token: &TokenId) -> Result<Self> {
         let now = service.node().cluster_now();
-        let mut found = service.node().view().state.principal_of(token, now);
+        let mut found = service.node().view().state.identity(token, now);
         if found.is_none() {
-            found = service.read().await?.state.principal_of(token, now);
+            found = service.read().await?.state.identity(token, now);
         }
-        let (principal, role) = found.ok_or_else(|| {
+        let identity = found.ok_or_else(|| {
             ApiError::new(
                 Code::Unauthenticated,
                 "the access has expired or was revoked; open the session again",
             )
         })?;
-        service.request_limiter().admit(&principal, role)?;
-        Ok(Self {
-            token: token.clone(),
-            principal,
-            role,
-        })
+        service
+            .request_limiter()
+            .admit(&identity.principal, identity.role)?;
+        Ok(Self(identity))
     }
 }
 
 fn find(state: &State, hash: &[u8; 32], now: u64) -> Option<AuthenticatedCaller> {
-    let token = state.token_by_hash(hash)?.id.clone();
-    let (principal, role) = state.principal_of(&token, now)?;
-    Some(AuthenticatedCaller {
-        token,
-        principal,
-        role,
-    })
+    let token = state.token_by_hash(hash)?;
+    state.identity(&token.id, now).map(AuthenticatedCaller)
 }
 
 impl FromRequestParts<AppState> for AuthenticatedCaller {

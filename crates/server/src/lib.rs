@@ -22,6 +22,7 @@ mod authentication;
 mod backups;
 mod cluster;
 mod events;
+#[cfg(feature = "testing")]
 #[doc(hidden)]
 pub mod fuzzing;
 mod gateway;
@@ -56,7 +57,7 @@ pub use streams::browser::domain::SessionDomain;
 pub use trusted_proxies::TrustedProxies;
 
 /// Injects a fault into this process; see `regent_state::faults`.
-#[cfg(feature = "faults")]
+#[cfg(feature = "testing")]
 #[doc(hidden)]
 pub fn seed_fault(name: &str) -> Result<(), String> {
     regent_state::faults::seed(Some(name.parse()?));
@@ -64,7 +65,7 @@ pub fn seed_fault(name: &str) -> Result<(), String> {
 }
 
 /// Makes this process behave like the next version of the program; see `regent_state::faults`.
-#[cfg(feature = "faults")]
+#[cfg(feature = "testing")]
 #[doc(hidden)]
 pub fn be_next_version() {
     regent_state::faults::be_next_version();

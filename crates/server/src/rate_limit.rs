@@ -48,7 +48,7 @@ impl<C: Clock + Clone> RequestLimiter<C> {
 
     /// Counts a request, or answers 429 if the caller exceeds its rate.
     pub(crate) fn admit(&self, caller: &Principal, role: Role) -> Result<()> {
-        if role == Role::Admin {
+        if !regent_state::policy::has_rate_limit(role) {
             return Ok(());
         }
         if self.request_count.fetch_add(1, Ordering::Relaxed) % CLEANUP_INTERVAL == CLEANUP_INTERVAL - 1 {

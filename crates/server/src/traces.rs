@@ -3,6 +3,7 @@
 //! The exporter derives the trace id of a command from the fields `cluster` and `command`, so that all nodes that process a
 //! command contribute to one trace. Spans exist only while traces are exported or debug logging is enabled.
 
+use regent_state::operation::CommandReport;
 use regent_state::{Operation, State};
 use regent_types::{ClusterId, CommandId};
 use tracing::field::{Empty, display};
@@ -39,9 +40,15 @@ pub(crate) fn dispatch(state: &State, id: &CommandId, run: u32, attempt: u32) ->
 /// Returns a span for the write of an agent's report about a command.
 pub(crate) fn report(state: &State, operation: &Operation) -> Span {
     let (id, report) = match operation {
-        Operation::CommandAcked { id, .. } => (id, "ack"),
-        Operation::CommandCompleted { id, .. } => (id, "complete"),
-        Operation::CommandFailed { id, .. } => (id, "failed"),
+        Operation::CommandAcked(CommandReport { id, .. }) => (id, "ack"),
+        Operation::CommandCompleted {
+            report: CommandReport { id, .. },
+            ..
+        } => (id, "complete"),
+        Operation::CommandFailed {
+            report: CommandReport { id, .. },
+            ..
+        } => (id, "failed"),
         _ => return Span::none(),
     };
     debug_span!("report", cluster = origin(state), command = %id, report, otel.status_description = Empty)

@@ -4,50 +4,92 @@
 //! connection supersedes the older one, whose reports are then ignored. The holder of the lease `agent/{id}` leads:
 //! only the leading connection receives commands, and only its reports count.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use std::collections::BTreeMap;
-
-use regent_types::{AgentId, Epoch, LeaseName, Principal, ReplicaName, Token};
-
-use crate::event::EventKind;
-use crate::leases::queue;
-use crate::limits::{MAX_AGENTS, check_limit};
-use crate::operation::{AgentConnected, RegisterAgent};
-use crate::outcome::{Applied, Outcome, RecordKind, Rejection};
-use crate::record::{
-    Agent, Capacity, Connection, Labels, RenewedBy, Role, Scheduling, SessionState, SetByOperator, Subject,
-    Usage,
+use regent_types::{
+    AgentId, CommandId, Epoch, LeaseName, NodeId, Principal, ReplicaName, Revision, Token, TokenId,
 };
-use crate::txn::Txn;
-use crate::{leases, reconcile, tokens};
+use serde::{Deserialize, Serialize};
+
+use crate::leases::queue;
+use crate::limits::MAX_AGENTS;
+use crate::outcome::{Applied, Outcome, Rejection, check_limit};
+use crate::policy::{self, Permission};
+use crate::record::{
+    Agent, AgentFields, Capacity, Connection, Labels, Lease, RenewedBy, Scheduling, SessionState,
+    SetByOperator, Subject, Usage, WaiterLocation,
+};
+use crate::sessions::reported::ReportedSession;
+use crate::sessions::sync;
+use crate::store::tables::EventKind;
+use crate::store::txn::Txn;
+use crate::{leases, tokens};
+
+pub(crate) mod load;
+pub(crate) mod record;
 
 /// Maximum number of replicas of one agent. Each event of the agent lists them all.
 const MAX_REPLICAS: usize = 64;
 
+/// Arguments of [`Operation::RegisterAgent`](crate::Operation::RegisterAgent).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the names and types of most fields say everything")]
+pub struct RegisterAgent {
+    pub id: AgentId,
+    pub platform: String,
+    pub region: String,
+    pub capacity: Capacity,
+    pub labels: Labels,
+    /// JSON text.
+    pub metadata: String,
+    pub optional: AgentFields,
+}
+
+/// Arguments of [`Operation::AgentConnected`](crate::Operation::AgentConnected).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the names and types of most fields say everything")]
+pub struct AgentConnected {
+    pub agent: AgentId,
+    pub replica: ReplicaName,
+    /// Revision that the node had applied when the connection was opened. Rejected if a newer connection of the replica
+    /// was accepted since: a proposal can be delayed while the agent connects to another node.
+    pub since: Revision,
+    /// Node that serves the connection.
+    pub node: NodeId,
+    /// API token with which the agent authenticated. Rejected if it was revoked since.
+    pub token: TokenId,
+    /// Version of the agent protocol; 2 for agents of `StreamSpace`.
+    pub protocol: u32,
+    /// Heartbeat timeout in milliseconds; also the TTL of the lease `agent/{id}` that a gateway holds.
+    pub stale_ms: u64,
+    /// Identifies the engine that runs the agent's sessions. Empty if unknown.
+    pub runtime_id: String,
+    /// Token of the lease `agent/{id}` that the replica believes to hold.
+    pub holds: Option<Token>,
+    /// Process through which the replica waits for the lease from now on.
+    pub at: WaiterLocation,
+    /// All sessions that the agent has. `None` if it does not report them.
+    pub sessions: Option<Vec<ReportedSession>>,
+    /// Prefix for the ids of the commands that reconciliation creates: `{seed}-{n}`.
+    pub command_seed: CommandId,
+}
+
 /// Registers an agent or updates its properties. The agent cannot change what an operator has set, because it could
 /// attract sessions that are meant for other agents.
 pub(crate) fn register(txn: &mut Txn<'_>, op: &RegisterAgent) -> Applied {
-    txn.actor.require_agent(&op.id, "register other agents")?;
-    let known = txn.state().agent(&op.id).cloned();
-    let Some(old) = known else {
+    txn.authorize(Permission::RegisterAgent(&op.id))?;
+    let by_operator = txn.may(Permission::PinAgentProperties);
+    let Some(old) = txn.state().agent(&op.id).cloned() else {
         check_limit(txn.state().agents().len(), MAX_AGENTS, "agents")?;
-        let new = describe(new_agent(txn, op), op, txn.actor.is_at_least(Role::Operator));
-        return Ok(Outcome::Agent {
-            agent: txn.put_agent(EventKind::AgentRegistered, new),
-            created: true,
-        });
+        let new = describe(new_agent(txn, op), op, by_operator);
+        return Ok(Outcome::upserted(txn.put(EventKind::AgentRegistered, new), true));
     };
-    let agent = describe(Agent::clone(&old), op, txn.actor.is_at_least(Role::Operator));
-    let agent = if agent == *old {
-        old
-    } else {
-        txn.put_agent(EventKind::AgentUpdated, agent)
-    };
-    Ok(Outcome::Agent {
-        agent,
-        created: false,
-    })
+    let agent = describe(Agent::clone(&old), op, by_operator);
+    if agent == *old {
+        return Ok(old.into());
+    }
+    Ok(txn.put(EventKind::AgentUpdated, agent).into())
 }
 
 fn new_agent(txn: &Txn<'_>, op: &RegisterAgent) -> Agent {
@@ -71,6 +113,7 @@ fn new_agent(txn: &Txn<'_>, op: &RegisterAgent) -> Agent {
         created_at: txn.now(),
         updated_at: txn.now(),
         changed: txn.revision(),
+        optional: AgentFields::default(),
     }
 }
 
@@ -99,13 +142,14 @@ fn describe(mut agent: Agent, op: &RegisterAgent, by_operator: bool) -> Agent {
     }
     if takes(false, op.metadata.is_empty()) {
         agent.metadata.clone_from(&op.metadata);
+        agent.optional.clone_from(&op.optional);
     }
     agent
 }
 
 /// Deletes an agent with its connections and tokens. With `force`, its live sessions become lost.
 pub(crate) fn delete(txn: &mut Txn<'_>, id: &AgentId, force: bool) -> Applied {
-    txn.actor.require(Role::Operator, "delete agents")?;
+    txn.authorize(Permission::DeleteAgent)?;
     let agent = find(txn, id)?;
     let live = agent.allocated.sessions;
     if live > 0 && !force {
@@ -113,16 +157,13 @@ pub(crate) fn delete(txn: &mut Txn<'_>, id: &AgentId, force: bool) -> Applied {
             "agent {id} has {live} live sessions; drain it first, or use force to lose them"
         )));
     }
-    reconcile::agent_removed(txn, id);
+    sync::agent_removed(txn, id);
     leases::end_with_agent(txn, id);
     leases::remove_owner(txn, &Principal::Agent(id.clone()), "its agent was deleted");
     let agent = find(txn, id)?;
-    txn.remove_agent(id);
+    txn.remove::<Agent>(EventKind::AgentDeleted, id, "");
     tokens::revoke_all(txn, &Subject::Agent(id.clone()), |_| true);
-    Ok(Outcome::Agent {
-        agent: Arc::new(agent),
-        created: false,
-    })
+    Ok(Arc::new(agent).into())
 }
 
 /// Cordons, uncordons or drains an agent. Only this operation changes the scheduling of an agent.
@@ -132,24 +173,21 @@ pub(crate) fn set_scheduling(
     scheduling: Scheduling,
     deadline_ms: Option<u64>,
 ) -> Applied {
-    txn.actor.require(Role::Operator, "cordon or drain agents")?;
+    txn.authorize(Permission::ScheduleAgent)?;
     let mut agent = find(txn, id)?;
     agent.scheduling = match scheduling {
         Scheduling::Draining { .. } => Scheduling::Draining {
-            deadline: deadline_ms.map(|ms| txn.now().saturating_add(ms)),
+            deadline: deadline_ms.map(|ms| txn.now().after(ms)),
         },
         Scheduling::Eligible | Scheduling::Cordoned => scheduling,
     };
-    Ok(Outcome::Agent {
-        agent: txn.put_agent(EventKind::AgentScheduling, agent),
-        created: false,
-    })
+    Ok(txn.put(EventKind::AgentScheduling, agent).into())
 }
 
 /// Accepts a connection. One without a replica name leads immediately. A replica leads if it holds the lease
 /// `agent/{id}`. Sessions of a leading connection are reconciled.
 pub(crate) fn connected(txn: &mut Txn<'_>, op: &AgentConnected) -> Applied {
-    txn.actor.require_node()?;
+    txn.authorize(Permission::ActAsCluster)?;
     let mut agent = find(txn, &op.agent)?;
     check_newest(&agent, op)?;
     check_token(txn, op)?;
@@ -211,10 +249,10 @@ pub(crate) fn connected(txn: &mut Txn<'_>, op: &AgentConnected) -> Applied {
     } else {
         EventKind::AgentOnline
     };
-    let agent = txn.put_agent(kind, agent);
+    let agent = txn.put(kind, agent);
     if by_gateway {
         if txn.state().lease(&lease_name).is_some() {
-            txn.remove_lease(
+            txn.remove::<Lease>(
                 EventKind::LeaseReleased,
                 &lease_name,
                 "superseded by a newer connection",
@@ -225,9 +263,9 @@ pub(crate) fn connected(txn: &mut Txn<'_>, op: &AgentConnected) -> Applied {
         queue::connection_replaced(txn, &lease_name, &op.replica, epoch, op.at);
     }
     if token.is_some() {
-        reconcile::agent_connected(txn, op);
+        sync::agent_connected(txn, &op.agent, op.sessions.as_deref(), &op.command_seed);
     } else if lost_leadership {
-        reconcile::agent_offline(txn, &op.agent);
+        sync::agent_offline(txn, &op.agent);
     }
     Ok(Outcome::Connected { epoch, token })
 }
@@ -290,15 +328,9 @@ fn token_of_replica(txn: &Txn<'_>, name: &LeaseName, replica: &ReplicaName) -> O
 }
 
 fn check_token(txn: &Txn<'_>, op: &AgentConnected) -> Result<(), Rejection> {
-    match txn.state().principal_of(&op.token, txn.now()) {
-        None => Err(Rejection::Unauthenticated),
-        Some((Principal::Agent(id), _)) if id == op.agent => Ok(()),
-        Some((Principal::User(_), Role::Admin)) => Ok(()),
-        Some((principal, _)) => Err(Rejection::Forbidden(format!(
-            "the token of {principal} cannot be used to connect agent {}",
-            op.agent
-        ))),
-    }
+    let identity = txn.state().identity(&op.token, txn.now().0);
+    let identity = identity.ok_or(Rejection::Unauthenticated)?;
+    policy::authorize(txn.state(), &identity, Permission::ConnectAgent(&op.agent))
 }
 
 /// Returns true if `agent/{id}` is free, or held for an earlier connection of this replica.
@@ -336,7 +368,7 @@ pub(crate) fn disconnected(
     epoch: Epoch,
     reason: &str,
 ) -> Applied {
-    txn.actor.require_node()?;
+    txn.authorize(Permission::ActAsCluster)?;
     if drop_connection(txn, agent, replica, epoch, EventKind::LeaseReleased, reason) {
         Ok(Outcome::Done)
     } else {
@@ -369,7 +401,7 @@ pub(crate) fn drop_connection(
     });
     let Some(mut agent) = current.map(|agent| Agent::clone(agent)) else {
         if holds {
-            txn.remove_lease(lease_ends, &lease_name, reason);
+            txn.remove::<Lease>(lease_ends, &lease_name, reason);
         }
         return false;
     };
@@ -392,12 +424,12 @@ pub(crate) fn drop_connection(
     } else {
         EventKind::AgentDisconnected
     };
-    txn.put_agent(kind, agent);
+    txn.put(kind, agent);
     if holds {
-        txn.remove_lease(lease_ends, &lease_name, reason);
+        txn.remove::<Lease>(lease_ends, &lease_name, reason);
     }
     if led || offline {
-        reconcile::agent_offline(txn, id);
+        sync::agent_offline(txn, id);
     }
     true
 }
@@ -409,14 +441,14 @@ pub(crate) fn leader_released(txn: &mut Txn<'_>, id: &AgentId) {
         return;
     };
     if agent.leader.take().is_some() {
-        txn.put_agent(EventKind::AgentUpdated, agent);
-        reconcile::agent_offline(txn, id);
+        txn.put(EventKind::AgentUpdated, agent);
+        sync::agent_offline(txn, id);
     }
 }
 
 /// Updates the capacity that the leading connection reports. It cannot exceed the operator's limit.
 pub(crate) fn capacity(txn: &mut Txn<'_>, id: &AgentId, epoch: Epoch, capacity: Capacity) -> Applied {
-    txn.actor.require_node()?;
+    txn.authorize(Permission::ActAsCluster)?;
     let mut agent = find(txn, id)?;
     if agent.leading().is_none_or(|connection| connection.epoch != epoch) {
         return Err(Rejection::Superseded);
@@ -424,17 +456,11 @@ pub(crate) fn capacity(txn: &mut Txn<'_>, id: &AgentId, epoch: Epoch, capacity: 
     let capacity = capacity.at_most(agent.set_by_operator.capacity);
     if agent.capacity != capacity {
         agent.capacity = capacity;
-        txn.put_agent(EventKind::AgentUpdated, agent);
+        txn.put(EventKind::AgentUpdated, agent);
     }
     Ok(Outcome::Done)
 }
 
 fn find(txn: &Txn<'_>, id: &AgentId) -> Result<Agent, Rejection> {
-    match txn.state().agent(id) {
-        Some(agent) => Ok(Agent::clone(agent)),
-        None => Err(Rejection::NotFound {
-            noun: RecordKind::Agent,
-            name: id.to_string(),
-        }),
-    }
+    Ok(Agent::clone(txn.state().require(id)?))
 }

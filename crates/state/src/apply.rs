@@ -4,16 +4,17 @@
 //! authenticates the caller, returns the recorded result if the idempotency key was used before, and otherwise calls
 //! the handler of the operation.
 
-use regent_types::LeaseName;
+use regent_types::Principal;
 
 use crate::actor::Actor;
-use crate::commands::CommandReport;
 use crate::faults::{self, Fault};
-use crate::operation::{Idempotency, Meta, Operation, Request};
+use crate::meta::{Caller, Idempotency, Meta};
+use crate::operation::{Operation, Request};
 use crate::outcome::{Applied, Outcome, Rejection};
-use crate::state::{RecordedResult, State};
-use crate::txn::Txn;
-use crate::{agents, cluster, commands, leases, members, prune, sessions, templates, tokens, users};
+use crate::record::Lease;
+use crate::state::State;
+use crate::store::idempotency::RecordedResult;
+use crate::store::txn::Txn;
 
 impl State {
     /// Applies one operation. `meta.revision` must be higher than the last one.
@@ -27,28 +28,34 @@ impl State {
     }
 
     fn handle(&mut self, meta: &Meta, request: &Request) -> Applied {
-        if self.identity.is_none() && !matches!(request.operation, Operation::InitCluster(_)) {
+        if self.cluster().is_none() && !matches!(request.operation, Operation::InitCluster(_)) {
             return Err(Rejection::Identity(
                 "the cluster is not initialized yet".to_owned(),
             ));
         }
-        let actor = Actor::resolve(self, &request.caller)?;
+        let actor = match &request.caller {
+            Caller::Node(id) => Actor::Node(*id),
+            Caller::Token(token) => {
+                Actor::Client(self.identity(token, self.now).ok_or(Rejection::Unauthenticated)?)
+            }
+        };
         if let Some(applied) = self.recorded_result(&actor, request) {
             return applied;
         }
         let mut txn = Txn::new(self, meta, actor);
-        let applied = dispatch(&mut txn, &request.operation);
+        let applied = request.operation.execute(&mut txn);
         if let Some(Idempotency { key, body }) = request.idempotency
             && is_final(&applied)
         {
             let recorded = RecordedResult {
+                key,
                 by: txn.actor.principal(),
                 body,
                 at: txn.now(),
                 revision: txn.revision(),
                 applied: applied.clone(),
             };
-            txn.record(key, recorded);
+            txn.record(recorded);
         }
         applied
     }
@@ -56,13 +63,13 @@ impl State {
     /// Returns the recorded result if the request's idempotency key was used before.
     fn recorded_result(&self, actor: &Actor, request: &Request) -> Option<Applied> {
         let given = request.idempotency.as_ref()?;
-        let recorded = self.recorded.get(&given.key)?;
-        let is_former = match actor {
+        let recorded = self.recorded.by_key.get(&given.key)?;
+        let is_former = match actor.principal() {
             // The key belongs to a deleted user with the same name.
-            Actor::User { name, .. } => self
-                .user(name)
+            Some(Principal::User(name)) => self
+                .user(&name)
                 .is_some_and(|user| recorded.revision.0 < user.id.0),
-            Actor::Agent { .. } | Actor::Node(_) => false,
+            Some(Principal::Agent(_)) | None => false,
         };
         if is_former || faults::seeded(Fault::RetryAppliedTwice) {
             return None;
@@ -72,9 +79,11 @@ impl State {
         }
         Some(match &recorded.applied {
             // A repeated acquire must not return a grant that has ended. A repeated release may.
-            Ok(Outcome::Lease(lease))
+            Ok(outcome)
                 if matches!(request.operation, Operation::AcquireLease { .. })
-                    && !self.holds(&lease.name, lease.token) =>
+                    && outcome
+                        .record::<Lease>()
+                        .is_some_and(|lease| self.has_ended(lease)) =>
             {
                 Err(Rejection::LeaseLost)
             }
@@ -83,8 +92,9 @@ impl State {
         })
     }
 
-    fn holds(&self, name: &LeaseName, token: regent_types::Token) -> bool {
-        self.leases.get(name).is_some_and(|lease| lease.token == token)
+    fn has_ended(&self, grant: &Lease) -> bool {
+        self.lease(&grant.name)
+            .is_none_or(|lease| lease.token != grant.token)
     }
 }
 
@@ -116,172 +126,14 @@ fn is_final(applied: &Applied) -> bool {
     }
 }
 
-fn dispatch(txn: &mut Txn<'_>, operation: &Operation) -> Applied {
-    match operation {
-        Operation::InitCluster(op) => cluster::init(txn, op),
-        Operation::CreateSession(op) => sessions::create(txn, op),
-        Operation::CreateCustomSession(op) => sessions::create_custom(txn, op),
-        Operation::AccessSession { name, purpose } => sessions::access(txn, name, purpose),
-        Operation::PatchSession(op) => sessions::patch(txn, op),
-        Operation::StopSession(op) => sessions::stop(txn, op),
-        Operation::HibernateSession(op) => sessions::hibernate(txn, op),
-        Operation::WakeSession(op) => sessions::wake(txn, op),
-        Operation::PlaceQueued(waiting) => sessions::place_queued(txn, waiting),
-        Operation::SessionOverdue {
-            name,
-            changed,
-            command,
-        } => sessions::overdue(txn, name, *changed, command),
-        Operation::ReportSession(op) => sessions::report(txn, op),
-        Operation::PutTemplate {
-            name,
-            manifest,
-            cpu,
-            memory,
-            create_only,
-            if_match,
-        } => {
-            let op = templates::Put {
-                name: name.clone(),
-                manifest: manifest.clone(),
-                cpu: *cpu,
-                memory: *memory,
-                create_only: *create_only,
-                if_match: *if_match,
-            };
-            templates::put(txn, op)
-        }
-        Operation::DeleteTemplate { name } => templates::delete(txn, name),
-        Operation::CreateUser {
-            name,
-            password_hash,
-            role,
-            quota,
-        } => users::create(txn, name, password_hash, *role, *quota),
-        Operation::DeleteUser { name } => users::delete(txn, name),
-        Operation::SetPassword {
-            name,
-            password_hash,
-            revoke_tokens,
-        } => users::set_password(txn, name, password_hash, *revoke_tokens),
-        Operation::SetQuota { name, quota } => users::set_quota(txn, name, *quota),
-        Operation::CreateToken(op) => tokens::create(txn, op),
-        Operation::DeleteToken { id } => tokens::delete(txn, id),
-        Operation::RegisterAgent(op) => agents::register(txn, op),
-        Operation::DeleteAgent { id, force } => agents::delete(txn, id, *force),
-        Operation::SetScheduling {
-            id,
-            scheduling,
-            deadline_ms,
-        } => agents::set_scheduling(txn, id, *scheduling, *deadline_ms),
-        Operation::AgentConnected(op) => agents::connected(txn, op),
-        Operation::AgentDisconnected {
-            agent,
-            replica,
-            epoch,
-            reason,
-        } => agents::disconnected(txn, agent, replica, *epoch, reason),
-        Operation::AgentCapacity {
-            agent,
-            epoch,
-            capacity,
-        } => agents::capacity(txn, agent, *epoch, *capacity),
-        Operation::CreateCommand(op) => commands::create(txn, op),
-        Operation::CommandSent {
-            id,
-            run,
-            epoch,
-            attempt,
-        } => commands::sent(txn, id, *run, *epoch, *attempt),
-        Operation::CommandAcked {
-            id,
-            run,
-            agent,
-            epoch,
-        } => commands::acked(
-            txn,
-            &CommandReport {
-                id,
-                run: *run,
-                agent,
-                epoch: *epoch,
-            },
-        ),
-        Operation::CommandCompleted {
-            id,
-            run,
-            agent,
-            epoch,
-            result,
-            url,
-            metadata,
-        } => {
-            let report = CommandReport {
-                id,
-                run: *run,
-                agent,
-                epoch: *epoch,
-            };
-            commands::completed(txn, &report, result, url.as_deref(), metadata.as_deref())
-        }
-        Operation::CommandFailed {
-            id,
-            run,
-            agent,
-            epoch,
-            error,
-            retryable,
-        } => commands::failed(
-            txn,
-            &CommandReport {
-                id,
-                run: *run,
-                agent,
-                epoch: *epoch,
-            },
-            error,
-            *retryable,
-        ),
-        Operation::CommandOverdue { id, changed } => commands::overdue(txn, id, *changed),
-        Operation::CancelCommand { id } => commands::cancel(txn, id),
-        Operation::RetryCommand { id } => commands::retry(txn, id),
-        Operation::AcquireLease { name, holder, ttl_ms } => leases::acquire(txn, name, holder, *ttl_ms),
-        Operation::ReleaseLease { name, token } => leases::release(txn, name, *token),
-        Operation::RevokeLease { name, reason } => leases::revoke(txn, name, reason),
-        Operation::ForceReleaseLease { name, reason } => leases::force_release(txn, name, reason),
-        Operation::Prune => prune::prune(txn),
-        Operation::Campaign(op) => leases::queue::campaign(txn, op),
-        Operation::Withdraw { name, candidate, at } => leases::queue::withdraw(txn, name, candidate, *at),
-        Operation::EndLeases {
-            leadership,
-            leases,
-            lapsed,
-        } => leases::expire(txn, *leadership, leases, lapsed),
-        Operation::ReleaseAbandoned {
-            name,
-            token,
-            agent,
-            replica,
-            epoch,
-        } => leases::release_abandoned(txn, name, *token, agent, (replica, *epoch)),
-        Operation::AdmitMember(op) => members::admit(txn, op),
-        Operation::MemberMoved { id, peer, http } => members::moved(txn, *id, peer, http),
-        Operation::RemoveMember { id, reason } => members::remove(txn, *id, reason),
-        Operation::EnrolAgent { join, token } => members::enrol(txn, join, token),
-        Operation::RaiseFeatureLevel { level } => members::raise_level(txn, *level),
-        Operation::AuditedRequest(request) => cluster::audit_request(txn, request),
-        Operation::CorrectTime { offset_ms } => cluster::correct_time(txn, *offset_ms),
-        Operation::SetLeasePrefix { prefix, holders } => leases::prefixes::set(txn, prefix, holders),
-        Operation::DeleteLeasePrefix { prefix } => leases::prefixes::delete(txn, prefix),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use regent_types::{ClusterId, NodeId, Revision, TemplateName, UserName};
 
     use super::*;
-    use crate::operation::{Caller, InitCluster, Leadership};
+    use crate::meta::Leadership;
+    use crate::operation::{InitCluster, PutTemplate};
+    use crate::record::{Manifest, Needs, TemplateFields};
 
     fn init() -> Operation {
         Operation::InitCluster(InitCluster {
@@ -313,14 +165,18 @@ mod tests {
     }
 
     fn put(name: &str) -> Operation {
-        Operation::PutTemplate {
+        Operation::PutTemplate(PutTemplate {
             name: TemplateName::new(name).unwrap(),
-            manifest: "{}".to_owned(),
+            manifest: Manifest {
+                text: "{}".to_owned().into(),
+                needs: Needs::default(),
+            },
             cpu: 1,
             memory: 1,
             create_only: false,
             if_match: None,
-        }
+            optional: TemplateFields::default(),
+        })
     }
 
     /// The digest detects a nondeterministic operation at the revision at which it happens, and keeps the difference.

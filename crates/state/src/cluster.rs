@@ -2,77 +2,102 @@
 
 use std::sync::Arc;
 
-use regent_types::UserId;
+use regent_types::{ClusterId, NodeId, TokenId, UserName};
+use serde::{Deserialize, Serialize};
 
-use crate::event::{EventKind, EventRecord};
 use crate::level::FIRST_LEVEL;
-use crate::members;
-use crate::operation::{AuditedRequest, InitCluster};
 use crate::outcome::{Applied, Outcome, Rejection};
-use crate::record::{ApiToken, Quota, Role, Subject, Usage, User};
-use crate::state::ClusterIdentity;
-use crate::templates;
-use crate::txn::Txn;
+use crate::policy::Permission;
+use crate::record::{Cluster, Quota, Role, UserFields};
+use crate::store::tables::{AnyRecord, EventKind};
+use crate::store::txn::Txn;
+use crate::templates::builtin;
+use crate::users::{self, CreateUser};
+use crate::{members, tokens};
+
+pub(crate) mod record;
+
+/// Arguments of [`Operation::InitCluster`](crate::Operation::InitCluster).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the names and types of most fields say everything")]
+pub struct InitCluster {
+    pub cluster_id: ClusterId,
+    /// Name of the first user, an admin.
+    pub admin: UserName,
+    /// Password hash in PHC format. `None` if the admin can only authenticate with tokens.
+    pub password_hash: Option<String>,
+    /// Id and SHA-256 of the first admin token.
+    pub token: Option<(TokenId, [u8; 32])>,
+}
+
+/// A request that the log records but does not execute.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum AuditedRequest {
+    /// Transfer of the leadership, to this node if given.
+    Transfer(Option<NodeId>),
+    /// Immediate promotion of a member to a voter.
+    Promote(NodeId),
+    /// A backup.
+    Backup,
+}
 
 /// Initializes the cluster: its id, first admin and built-in templates.
 pub(crate) fn init(txn: &mut Txn<'_>, op: &InitCluster) -> Applied {
-    txn.actor.require_node()?;
+    txn.authorize(Permission::ActAsCluster)?;
     if let Some(id) = txn.state().cluster_id() {
         return Err(Rejection::Identity(format!(
             "the cluster is already initialized: its id is {id}"
         )));
     }
-    txn.set_identity(ClusterIdentity {
-        cluster: op.cluster_id.clone(),
-        feature_level: FIRST_LEVEL,
-    });
-    let now = txn.now();
-    let admin = User {
+    let admin = CreateUser {
         name: op.admin.clone(),
-        id: UserId(txn.revision().0),
         password_hash: op.password_hash.clone(),
         role: Role::Admin,
         quota: Quota::default(),
-        used: Usage::default(),
-        created_at: now,
-        changed: txn.revision(),
+        optional: UserFields::default(),
     };
-    txn.put_user(EventKind::UserCreated, admin);
-    if let Some((id, hash)) = &op.token {
-        txn.put_token(ApiToken {
-            id: id.clone(),
-            hash: *hash,
-            subject: Subject::User(op.admin.clone()),
-            description: "the first admin token".to_owned(),
-            login: false,
-            made_by: None,
-            created_at: now,
-            expires_at: None,
-        });
+    users::create(txn, &admin)?;
+    txn.put_without_event(Cluster {
+        id: op.cluster_id.clone(),
+        feature_level: FIRST_LEVEL,
+    });
+    if let Some(token) = &op.token {
+        tokens::insert_for_admin(txn, &op.admin, token, "the first admin token");
     }
-    templates::put_built_in(txn);
+    for template in builtin::templates(txn.now()) {
+        txn.put(EventKind::TemplateApplied, template);
+    }
+    Ok(Outcome::Done)
+}
+
+/// Raises the feature level of the cluster.
+pub(crate) fn raise_level(txn: &mut Txn<'_>, feature_level: u32) -> Applied {
+    txn.authorize(Permission::ActAsCluster)?;
+    if feature_level <= txn.state().feature_level() {
+        return Ok(Outcome::Stale);
+    }
+    let id = find(txn).id.clone();
+    txn.put_without_event(Cluster { id, feature_level });
     Ok(Outcome::Done)
 }
 
 /// Records a request in the event log if the caller is authorized. The request itself is executed outside the state.
 pub(crate) fn audit_request(txn: &mut Txn<'_>, request: &AuditedRequest) -> Applied {
-    let cluster = txn.state().cluster_id().cloned().map(EventRecord::Cluster);
-    let cluster =
-        cluster.ok_or_else(|| Rejection::Identity("the cluster is not initialized yet".to_owned()))?;
+    let cluster = AnyRecord::Cluster(find(txn));
     match request {
         AuditedRequest::Transfer(to) => {
-            txn.actor.require(Role::Operator, "transfer the leadership")?;
+            txn.authorize(Permission::TransferLeadership)?;
             let to = to.map(|to| format!("to node {to}")).unwrap_or_default();
-            txn.emit_with_reason(EventKind::ClusterTransferRequested, cluster, &to);
+            txn.emit(EventKind::ClusterTransferRequested, cluster, &to);
         }
         AuditedRequest::Promote(id) => {
-            txn.actor.require(Role::Admin, "promote members")?;
-            let member = EventRecord::Member(Arc::new(members::find(txn, *id)?));
-            txn.emit_with_reason(EventKind::MemberPromotionRequested, member, "");
+            txn.authorize(Permission::PromoteMember)?;
+            let member = AnyRecord::Member(Arc::new(members::find(txn, *id)?));
+            txn.emit(EventKind::MemberPromotionRequested, member, "");
         }
         AuditedRequest::Backup => {
-            txn.actor.require(Role::Admin, "take backups")?;
-            txn.emit_with_reason(EventKind::ClusterBackupRequested, cluster, "");
+            txn.authorize(Permission::TakeBackup)?;
+            txn.emit(EventKind::ClusterBackupRequested, cluster, "");
         }
     }
     Ok(Outcome::Done)
@@ -80,19 +105,22 @@ pub(crate) fn audit_request(txn: &mut Txn<'_>, request: &AuditedRequest) -> Appl
 
 /// Corrects cluster time by setting its offset. Cluster time is log time plus this offset.
 pub(crate) fn correct_time(txn: &mut Txn<'_>, offset_ms: i64) -> Applied {
-    txn.actor.require_node()?;
-    let cluster = txn.state().cluster_id().cloned().map(EventRecord::Cluster);
-    let cluster =
-        cluster.ok_or_else(|| Rejection::Identity("the cluster is not initialized yet".to_owned()))?;
+    txn.authorize(Permission::ActAsCluster)?;
+    let cluster = AnyRecord::Cluster(find(txn));
     let by_ms = offset_ms.saturating_sub(txn.state().time_offset());
     if by_ms == 0 {
         return Ok(Outcome::Stale);
     }
     txn.correct_time(offset_ms);
-    txn.emit_with_reason(
+    txn.emit(
         EventKind::ClusterTimeCorrected,
         cluster,
         &format!("by {by_ms} ms"),
     );
     Ok(Outcome::Done)
+}
+
+fn find(txn: &Txn<'_>) -> Arc<Cluster> {
+    let cluster = txn.state().cluster().cloned();
+    cluster.expect("only `InitCluster` is applied before the cluster exists")
 }

@@ -2,52 +2,66 @@
 //!
 //! Each agent has a queue; commands of one session run strictly one after another. Within a run, the state of a command
 //! only moves forward: pending, sent, acknowledged, ended (`delivery`). A new run starts after a retryable failure, or
-//! when an operator retries the command. `sessions::effects` applies the outcome to the session.
+//! when an operator retries the command. `sessions::commands` applies the outcome to the session.
 
 use std::sync::Arc;
 
 use regent_types::{AgentId, CommandId, Revision, SessionName};
+use serde::{Deserialize, Serialize};
 
-use crate::event::EventKind;
 use crate::limits::{MAX_ACTION, MAX_COMMANDS, MAX_COMMANDS_EACH, MAX_JSON, MAX_QUEUE, MAX_SPAN_MS, cut};
-use crate::operation::{CreateCommand, SessionOperation};
-use crate::outcome::{Applied, Outcome, RecordKind, Rejection};
-use crate::record::{Action, Command, CommandState, Role, Session, SessionState};
-use crate::sessions;
+use crate::outcome::{Applied, Outcome, Rejection};
+use crate::policy::Permission;
+use crate::record::{Action, Agent, Command, CommandState, Deadline, Session, SessionState, Timestamp};
+use crate::sessions::commands as effects;
+use crate::sessions::requests::{self, SessionOperation};
 use crate::state::State;
-use crate::txn::Txn;
+use crate::store::tables::EventKind;
+use crate::store::txn::Txn;
 
-mod delivery;
+pub(crate) mod delivery;
+pub(crate) mod record;
 
-pub(crate) use delivery::{CommandReport, acked, completed, due, failed, overdue, sent};
+/// Arguments of [`Operation::CreateCommand`](crate::Operation::CreateCommand).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the names and types of most fields say everything")]
+pub struct CreateCommand {
+    pub id: CommandId,
+    pub agent: AgentId,
+    pub session: Option<SessionName>,
+    /// Session actions are handled like a request to the session itself; `start_session` is rejected.
+    pub action: Action,
+    /// JSON text.
+    pub payload: String,
+    /// The command expires after this many milliseconds unless it is acknowledged.
+    pub expires_ms: Option<u64>,
+}
 
 /// Queues a command for an operator. Session actions are handled like a request to the session itself.
 pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateCommand) -> Applied {
-    txn.actor.require(Role::Operator, "send commands")?;
-    if txn.state().agent(&op.agent).is_none() {
-        return Err(Rejection::NotFound {
-            noun: RecordKind::Agent,
-            name: op.agent.to_string(),
-        });
-    }
+    txn.authorize(Permission::SendCommand)?;
+    txn.state().require::<Agent>(&op.agent)?;
     if op.payload.len() > MAX_JSON {
-        return Err(invalid("payload", format!("larger than {MAX_JSON} bytes")));
+        return Err(Rejection::invalid(
+            "payload",
+            format!("larger than {MAX_JSON} bytes"),
+        ));
     }
     if op.expires_ms.is_some_and(|ms| ms == 0 || ms > MAX_SPAN_MS) {
-        return Err(invalid(
+        return Err(Rejection::invalid(
             "expiresMs",
             format!("must be between 1 and {MAX_SPAN_MS}"),
         ));
     }
-    require_unused(txn.state(), &op.id)?;
+    txn.state().require_absent::<Command>(&op.id)?;
     match &op.action {
-        Action::StartSession => Err(invalid(
+        Action::StartSession => Err(Rejection::invalid(
             "action",
             "cannot be start_session; create a session instead".to_owned(),
         )),
-        Action::StopSession => session_action(txn, op, sessions::stop),
-        Action::HibernateSession => session_action(txn, op, sessions::hibernate),
-        Action::WakeSession => session_action(txn, op, sessions::wake),
+        Action::StopSession => session_action(txn, op, requests::stop),
+        Action::HibernateSession => session_action(txn, op, requests::hibernate),
+        Action::WakeSession => session_action(txn, op, requests::wake),
         Action::Custom(name) => custom(txn, op, name),
     }
 }
@@ -58,13 +72,16 @@ fn session_action(
     act: fn(&mut Txn<'_>, &SessionOperation) -> Applied,
 ) -> Applied {
     if op.expires_ms.is_some() {
-        return Err(invalid(
+        return Err(Rejection::invalid(
             "expiresMs",
             format!("{} cannot expire; remove the field", op.action),
         ));
     }
     let Some(name) = &op.session else {
-        return Err(invalid("sessionId", format!("is required for {}", op.action)));
+        return Err(Rejection::invalid(
+            "sessionId",
+            format!("is required for {}", op.action),
+        ));
     };
     require_session_on(txn.state(), name, &op.agent)?;
     let operation = SessionOperation {
@@ -76,7 +93,7 @@ fn session_action(
     match act(txn, &operation)? {
         Outcome::SessionAction { session, command } => {
             match command.and_then(|id| txn.state().command(&id).cloned()) {
-                Some(command) => Ok(Outcome::Command(command)),
+                Some(command) => Ok(command.into()),
                 // The session exited without a stop command, or that was pruned.
                 None => Err(Rejection::WrongState(format!(
                     "session {} is {}: no command is needed",
@@ -91,7 +108,10 @@ fn session_action(
 
 fn custom(txn: &mut Txn<'_>, op: &CreateCommand, name: &str) -> Applied {
     if name.is_empty() || name.len() > MAX_ACTION {
-        return Err(invalid("action", format!("must have 1 to {MAX_ACTION} bytes")));
+        return Err(Rejection::invalid(
+            "action",
+            format!("must have 1 to {MAX_ACTION} bytes"),
+        ));
     }
     let mut generation = 0;
     if let Some(name) = &op.session {
@@ -110,7 +130,7 @@ fn custom(txn: &mut Txn<'_>, op: &CreateCommand, name: &str) -> Applied {
             op.agent
         )));
     }
-    let expires_at = op.expires_ms.map(|ms| txn.now().saturating_add(ms));
+    let expires_at = op.expires_ms.map(|ms| txn.now().plus(ms));
     let command = queue(
         txn,
         NewCommand {
@@ -123,14 +143,14 @@ fn custom(txn: &mut Txn<'_>, op: &CreateCommand, name: &str) -> Applied {
             expires_at,
         },
     );
-    Ok(Outcome::Command(command))
+    Ok(command.into())
 }
 
 /// Cancels a command before it is acknowledged. Of the session actions, only a start can be cancelled after it was
 /// sent, and the session is then stopped: the agent may be executing the command already.
 pub(crate) fn cancel(txn: &mut Txn<'_>, id: &CommandId) -> Applied {
-    txn.actor.require(Role::Operator, "cancel commands")?;
-    let command = get(txn.state(), id)?;
+    txn.authorize(Permission::CancelCommand)?;
+    let command = txn.state().require::<Command>(id)?.clone();
     if !matches!(
         command.state,
         CommandState::Pending { .. } | CommandState::Sent { .. }
@@ -140,17 +160,17 @@ pub(crate) fn cancel(txn: &mut Txn<'_>, id: &CommandId) -> Applied {
             command.state.as_str()
         )));
     }
-    sessions::effects::may_cancel(txn.state(), &command)?;
+    effects::may_cancel(txn.state(), &command)?;
     let state = cancelled(txn, "cancelled by an operator");
     let command = finish(txn, &command, state);
-    sessions::effects::cancelled(txn, &command);
-    Ok(Outcome::Command(command))
+    effects::cancelled(txn, &command);
+    Ok(command.into())
 }
 
 /// Retries a command that failed, expired or was cancelled.
 pub(crate) fn retry(txn: &mut Txn<'_>, id: &CommandId) -> Applied {
-    txn.actor.require(Role::Operator, "retry commands")?;
-    let command = get(txn.state(), id)?;
+    txn.authorize(Permission::RetryCommand)?;
+    let command = txn.state().require::<Command>(id)?.clone();
     match command.state {
         CommandState::Failed { .. } | CommandState::Cancelled { .. } | CommandState::Expired { .. } => {}
         CommandState::Pending { .. }
@@ -169,20 +189,20 @@ pub(crate) fn retry(txn: &mut Txn<'_>, id: &CommandId) -> Applied {
             command.agent
         )));
     }
-    sessions::effects::may_retry(txn.state(), &command)?;
+    effects::may_retry(txn.state(), &command)?;
     let now = txn.now();
     let next = Command {
         automatic_runs: 0,
         // The command gets its full time again.
         expires_at: command
             .expires_at
-            .map(|at| now.saturating_add(at.saturating_sub(command.created_at))),
+            .map(|at| now.plus(at.0.saturating_sub(command.created_at.0))),
         last_error: None,
-        ..next_run(&command, now)
+        ..next_run(&command, now.after(0))
     };
-    let command = txn.put_command(EventKind::CommandStatus, next);
-    sessions::effects::rerun(txn, &command);
-    Ok(Outcome::Command(command))
+    let command = txn.put(EventKind::CommandStatus, next);
+    effects::rerun(txn, &command);
+    Ok(command.into())
 }
 
 /// Properties of a new command.
@@ -194,7 +214,7 @@ pub(crate) struct NewCommand {
     pub(crate) generation: u64,
     pub(crate) action: Action,
     pub(crate) payload: String,
-    pub(crate) expires_at: Option<u64>,
+    pub(crate) expires_at: Option<Timestamp>,
 }
 
 impl NewCommand {
@@ -215,7 +235,7 @@ impl NewCommand {
 /// Appends a command to its agent's queue. If too many are stored, the oldest ended command is deleted.
 pub(crate) fn queue(txn: &mut Txn<'_>, new: NewCommand) -> Arc<Command> {
     if let Some(id) = command_to_evict(txn.state(), new.session.as_ref()) {
-        txn.remove_command(&id);
+        txn.remove::<Command>(EventKind::CommandDeleted, &id, "");
     }
     let now = txn.now();
     let seq = txn.next_seq();
@@ -227,7 +247,9 @@ pub(crate) fn queue(txn: &mut Txn<'_>, new: NewCommand) -> Arc<Command> {
         generation: new.generation,
         action: new.action,
         payload: new.payload.into(),
-        state: CommandState::Pending { not_before: now },
+        state: CommandState::Pending {
+            not_before: now.after(0),
+        },
         run: 1,
         attempts: 0,
         unanswered: 0,
@@ -239,7 +261,7 @@ pub(crate) fn queue(txn: &mut Txn<'_>, new: NewCommand) -> Arc<Command> {
         acknowledged_at: None,
         changed: Revision(0),
     };
-    txn.put_command(EventKind::CommandCreated, command)
+    txn.put(EventKind::CommandCreated, command)
 }
 
 fn command_to_evict(state: &State, session: Option<&SessionName>) -> Option<CommandId> {
@@ -260,13 +282,13 @@ fn command_to_evict(state: &State, session: Option<&SessionName>) -> Option<Comm
 pub(crate) fn delete_if_stray(txn: &mut Txn<'_>, command: &Command) {
     let is_stray = |name: &SessionName| txn.state().session(name).is_none();
     if command.state.is_final() && command.session.as_ref().is_some_and(is_stray) {
-        txn.remove_command(&command.id);
+        txn.remove::<Command>(EventKind::CommandDeleted, &command.id, "");
     }
 }
 
 /// Sets the final state of a command.
 pub(crate) fn finish(txn: &mut Txn<'_>, command: &Command, state: CommandState) -> Arc<Command> {
-    txn.put_command(
+    txn.put(
         EventKind::CommandStatus,
         Command {
             state,
@@ -302,17 +324,6 @@ pub(crate) fn derived_id(txn: &mut Txn<'_>) -> CommandId {
     CommandId::new(format!("auto-{revision}-{n}")).expect("digits and dashes make a command id")
 }
 
-/// Rejects an id that is in use.
-pub(crate) fn require_unused(state: &State, id: &CommandId) -> Result<(), Rejection> {
-    match state.command(id) {
-        None => Ok(()),
-        Some(_) => Err(Rejection::AlreadyExists {
-            noun: RecordKind::Command,
-            name: id.to_string(),
-        }),
-    }
-}
-
 /// Returns the session's open command with this action.
 pub(crate) fn open_command(state: &State, session: &SessionName, action: &Action) -> Option<Arc<Command>> {
     state
@@ -322,7 +333,7 @@ pub(crate) fn open_command(state: &State, session: &SessionName, action: &Action
         .cloned()
 }
 
-fn next_run(command: &Command, not_before: u64) -> Command {
+fn next_run(command: &Command, not_before: Deadline) -> Command {
     Command {
         state: CommandState::Pending { not_before },
         run: command.run.saturating_add(1),
@@ -334,18 +345,8 @@ fn next_run(command: &Command, not_before: u64) -> Command {
     }
 }
 
-fn get(state: &State, id: &CommandId) -> Result<Arc<Command>, Rejection> {
-    state.command(id).cloned().ok_or_else(|| Rejection::NotFound {
-        noun: RecordKind::Command,
-        name: id.to_string(),
-    })
-}
-
 fn require_session_on(state: &State, name: &SessionName, agent: &AgentId) -> Result<Arc<Session>, Rejection> {
-    let session = state.session(name).ok_or_else(|| Rejection::NotFound {
-        noun: RecordKind::Session,
-        name: name.to_string(),
-    })?;
+    let session = state.require::<Session>(name)?;
     match &session.agent {
         Some(current) if current == agent => Ok(session.clone()),
         Some(current) => Err(Rejection::WrongState(format!(
@@ -355,12 +356,5 @@ fn require_session_on(state: &State, name: &SessionName, agent: &AgentId) -> Res
             debug_assert!(matches!(session.state, SessionState::Pending { .. }) || session.state.is_final());
             Err(Rejection::WrongState(format!("session {name} has no agent yet")))
         }
-    }
-}
-
-fn invalid(field: &str, message: String) -> Rejection {
-    Rejection::Invalid {
-        field: field.to_owned(),
-        message,
     }
 }

@@ -1,7 +1,7 @@
 //! Faults that tests inject on purpose.
 //!
 //! A test suite proves something only if it fails when an invariant is broken. Each fault here breaks one invariant of
-//! the design. Faults are compiled only with the feature `faults`, which releases never enable. Without it, [`seeded`]
+//! the design. Faults are compiled only with the feature `testing`, which releases never enable. Without it, [`seeded`]
 //! is always false and the compiler removes the faulty branches. A process has at most one fault, set before it starts.
 //!
 //! The same feature lets a process pretend to be the next version of the program, so that upgrade tests need only one
@@ -83,7 +83,7 @@ impl FromStr for Fault {
     }
 }
 
-#[cfg(any(test, feature = "faults"))]
+#[cfg(any(test, feature = "testing"))]
 mod seeding {
     use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
@@ -123,25 +123,25 @@ mod seeding {
     }
 }
 
-#[cfg(any(test, feature = "faults"))]
+#[cfg(any(test, feature = "testing"))]
 pub use seeding::{be_next_version, is_next_version, needs_next_level, seed, seeded};
 
 /// Returns true if this fault is active: never in this build.
-#[cfg(not(any(test, feature = "faults")))]
+#[cfg(not(any(test, feature = "testing")))]
 #[inline]
 pub const fn seeded(_: Fault) -> bool {
     false
 }
 
 /// Returns true if this process pretends to be the next version: never in this build.
-#[cfg(not(any(test, feature = "faults")))]
+#[cfg(not(any(test, feature = "testing")))]
 #[inline]
 pub const fn is_next_version() -> bool {
     false
 }
 
 /// Returns true if creating this template requires the next feature level: never in this build.
-#[cfg(not(any(test, feature = "faults")))]
+#[cfg(not(any(test, feature = "testing")))]
 #[inline]
 pub const fn needs_next_level(_: &regent_types::TemplateName) -> bool {
     false

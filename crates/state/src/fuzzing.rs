@@ -1,9 +1,9 @@
 //! Entry point for fuzz targets and property tests (`tests/decoders`) of the snapshot decoder. Not part of the public
 //! API.
 
-use crate::codec::{self, FORMAT};
-use crate::snapshot::{Item, ItemRef, StateDecoder, frame};
 use crate::state::State;
+use crate::store::codec::{self, FORMAT};
+use crate::store::snapshot::{Item, StateDecoder, frame};
 
 /// Decodes length-prefixed snapshot items. Skips invalid ones and appends a matching trailer, so that the fuzzer gets
 /// past the digest check. Returns the state if the items form one.
@@ -28,9 +28,9 @@ pub fn records(bytes: &[u8]) -> Option<State> {
     }
     let mut decoder = StateDecoder::new();
     decoder.push(&whole).ok()?;
-    let (records, content) = decoder.trailer_that_fits();
+    let (records, content) = decoder.expected_trailer();
     let mut trailer = Vec::new();
-    frame(&mut trailer, &ItemRef::Trailer { records, content });
+    frame(&mut trailer, &Item::Trailer { records, content });
     decoder.push(&trailer).ok()?;
     let state = decoder.finish().ok()?;
 

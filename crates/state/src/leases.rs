@@ -13,17 +13,18 @@ use regent_types::lease::{MAX_TTL_MS, MIN_TTL_DEV_MS};
 use regent_types::{AgentId, Epoch, LeaseName, Principal, ReplicaName, Revision, Token};
 
 use crate::agents;
-use crate::event::EventKind;
 use crate::faults::{self, Fault};
-use crate::level::REVOCATION_LEVEL;
 use crate::limits::{MAX_LEASES, MAX_LEASES_EACH};
-use crate::operation::Leadership;
-use crate::outcome::{Applied, Outcome, RecordKind, Rejection};
-use crate::record::{Agent, Lease, RenewedBy, Role, WaiterLocation};
-use crate::txn::Txn;
+use crate::meta::Leadership;
+use crate::outcome::{Applied, Outcome, Rejection};
+use crate::policy::Permission;
+use crate::record::{Agent, Lease, RenewedBy, WaiterLocation};
+use crate::store::tables::EventKind;
+use crate::store::txn::Txn;
 
 pub(crate) mod prefixes;
 pub(crate) mod queue;
+pub(crate) mod record;
 
 /// Maximum number of characters in the description of a holder.
 const MAX_HOLDER: usize = 200;
@@ -38,7 +39,7 @@ pub(crate) fn acquire(txn: &mut Txn<'_>, name: &LeaseName, holder: &str, ttl_ms:
     check_not_frozen(txn)?;
     check_lease_limits(txn, &owner)?;
     let lease = grant(txn, name, holder, owner, ttl_ms, RenewedBy::Holder);
-    Ok(Outcome::Lease(lease))
+    Ok(lease.into())
 }
 
 /// Returns the principal that asks for a lease. Rejects names that are reserved for others.
@@ -48,26 +49,20 @@ fn owner(txn: &Txn<'_>, name: &LeaseName) -> Result<Principal, Rejection> {
             "the cluster itself cannot hold leases".to_owned(),
         ));
     };
-    if name.as_str().starts_with("agent/") {
-        // Another holder would prevent the agent's own connections from leading.
-        return Err(Rejection::Forbidden(format!(
-            "{name} is reserved for the connections of that agent"
-        )));
-    }
-    prefixes::may_hold(txn.state(), name, &owner)?;
+    txn.authorize(Permission::HoldLease(name))?;
     Ok(owner)
 }
 
 fn check(holder: &str, ttl_ms: u64) -> Result<(), Rejection> {
     if holder.chars().count() > MAX_HOLDER {
-        return Err(invalid(
+        return Err(Rejection::invalid(
             "holder",
             format!("must have at most {MAX_HOLDER} characters"),
         ));
     }
     // Outside of development clusters, the proposing node enforces a higher minimum.
     if !(MIN_TTL_DEV_MS..=MAX_TTL_MS).contains(&ttl_ms) {
-        return Err(invalid(
+        return Err(Rejection::invalid(
             "ttlMs",
             format!("must be between {MIN_TTL_DEV_MS} and {MAX_TTL_MS}"),
         ));
@@ -77,18 +72,18 @@ fn check(holder: &str, ttl_ms: u64) -> Result<(), Rejection> {
 
 /// Rejects the request while holders of an old cluster may still act, after a restore.
 pub(crate) fn check_not_frozen(txn: &Txn<'_>) -> Result<(), Rejection> {
-    match txn.state().leases_frozen(txn.now()) {
+    match txn.state().leases_frozen(txn.now().0) {
         None => Ok(()),
         Some(until) => Err(Rejection::LeasesFrozen {
             until,
-            for_ms: until - txn.now(),
+            for_ms: until - txn.now().0,
         }),
     }
 }
 
 /// Rejects the request if the cluster or the owner has reached the maximum number of leases.
 fn check_lease_limits(txn: &Txn<'_>, owner: &Principal) -> Result<(), Rejection> {
-    if !txn.actor.is_at_least(Role::Operator) && txn.state().leases_held(owner) >= MAX_LEASES_EACH {
+    if txn.has_limits() && txn.state().leases_held(owner) >= MAX_LEASES_EACH {
         return Err(Rejection::QuotaExceeded(format!(
             "{owner} holds {MAX_LEASES_EACH} leases, which is the maximum per user or agent; release some first"
         )));
@@ -126,7 +121,7 @@ fn grant(
         granted_at: txn.now(),
         renewed_by,
     };
-    txn.put_lease(EventKind::LeaseGranted, lease, "")
+    txn.put(EventKind::LeaseGranted, lease)
 }
 
 /// Releases a lease.
@@ -134,43 +129,30 @@ pub(crate) fn release(txn: &mut Txn<'_>, name: &LeaseName, token: Token) -> Appl
     let Some(lease) = txn.state().lease(name).cloned() else {
         return Err(Rejection::LeaseLost);
     };
-    if let Some(principal) = txn.actor.principal()
-        && principal != lease.owner
-    {
-        return Err(Rejection::Forbidden(format!(
-            "the lease belongs to {}",
-            lease.owner
-        )));
-    }
+    txn.authorize(Permission::KeepLease(&lease.owner))?;
     if !lease.is_held_under(token) {
         return Err(Rejection::LeaseLost);
     }
     end(txn, &lease, EventKind::LeaseReleased, "");
-    Ok(Outcome::Lease(lease))
+    Ok(lease.into())
 }
 
 /// Revokes a lease. The next candidate gets it once its TTL is over.
 pub(crate) fn revoke(txn: &mut Txn<'_>, name: &LeaseName, reason: &str) -> Applied {
     let lease = find_as_operator(txn, name)?;
-    Ok(Outcome::Lease(stop_renewals(txn, lease, reason)))
+    Ok(stop_renewals(txn, lease, reason).into())
 }
 
 /// Ends a lease immediately, although its holder may still act.
 pub(crate) fn force_release(txn: &mut Txn<'_>, name: &LeaseName, reason: &str) -> Applied {
     let lease = find_as_operator(txn, name)?;
     end(txn, &lease, EventKind::LeaseForceReleased, reason);
-    Ok(Outcome::Lease(lease))
+    Ok(lease.into())
 }
 
 fn find_as_operator(txn: &Txn<'_>, name: &LeaseName) -> Result<Arc<Lease>, Rejection> {
-    txn.actor.require(Role::Operator, "revoke leases")?;
-    txn.state()
-        .lease(name)
-        .cloned()
-        .ok_or_else(|| Rejection::NotFound {
-            noun: RecordKind::Lease,
-            name: name.to_string(),
-        })
+    txn.authorize(Permission::RevokeLease)?;
+    txn.state().require(name).cloned()
 }
 
 /// Marks a lease as revoked, and closes the connection of a replica that holds it.
@@ -184,7 +166,7 @@ fn stop_renewals(txn: &mut Txn<'_>, lease: Arc<Lease>, why: &str) -> Arc<Lease> 
             lease
         }
         RenewedBy::Holder | RenewedBy::Candidacy(..) | RenewedBy::Replica(_) => {
-            let revoked = txn.put_lease(kind, lease_as_revoked(&lease), why);
+            let revoked = txn.put_with_reason(kind, lease_as_revoked(&lease), why);
             depose_replica(txn, &lease, kind, why);
             revoked
         }
@@ -206,7 +188,7 @@ pub(crate) fn expire(
     leases: &[(LeaseName, Token)],
     lapsed: &[(LeaseName, Revision, WaiterLocation)],
 ) -> Applied {
-    txn.actor.require_node()?;
+    txn.authorize(Permission::ActAsCluster)?;
     if decided != txn.meta.leadership && !faults::seeded(Fault::ForeignExpiry) {
         return Err(Rejection::WrongLeadership);
     }
@@ -245,7 +227,7 @@ pub(crate) fn release_abandoned(
     agent: &AgentId,
     (replica, epoch): (&ReplicaName, Epoch),
 ) -> Applied {
-    txn.actor.require_node()?;
+    txn.authorize(Permission::ActAsCluster)?;
     let is_back = txn
         .state()
         .agent(agent)
@@ -261,7 +243,7 @@ pub(crate) fn release_abandoned(
                 EventKind::LeaseReleased,
                 "its connection was lost and not restored in time",
             );
-            Ok(Outcome::Lease(lease))
+            Ok(lease.into())
         }
         None => Ok(Outcome::Stale),
     }
@@ -288,7 +270,7 @@ fn end(txn: &mut Txn<'_>, lease: &Lease, kind: EventKind, why: &str) {
         agents::drop_connection(txn, &agent, replica, *epoch, kind, &disconnect_reason(kind, why));
         return;
     }
-    txn.remove_lease(kind, &lease.name, why);
+    txn.remove::<Lease>(kind, &lease.name, why);
     depose_replica(txn, lease, kind, why);
     queue::promote(txn, &lease.name);
 }
@@ -339,22 +321,15 @@ pub(crate) fn remove_owner(txn: &mut Txn<'_>, owner: &Principal, why: &str) {
     let places = txn.state().index.candidacies_of.get(owner).cloned();
     for (name, place) in places.unwrap_or_default() {
         if let Some(candidate) = txn.state().candidate_at(&name, place).cloned() {
-            txn.remove_candidate(&candidate, why);
+            queue::remove(txn, &candidate, why);
         }
     }
     let names = txn.state().index.leases_of.get(owner).cloned();
     for name in names.unwrap_or_default() {
-        match txn.state().lease(&name).cloned() {
-            Some(lease) if waits_for_ttl(txn) => drop(stop_renewals(txn, lease, why)),
-            Some(lease) => end(txn, &lease, EventKind::LeaseReleased, why),
-            None => {}
+        if let Some(lease) = txn.state().lease(&name).cloned() {
+            stop_renewals(txn, lease, why);
         }
     }
-}
-
-/// Returns false for log entries of versions that ended the leases of a deleted owner immediately.
-fn waits_for_ttl(txn: &Txn<'_>) -> bool {
-    txn.state().feature_level() >= REVOCATION_LEVEL
 }
 
 /// Ends `agent/{id}` because the agent is being deleted, or revokes it if a replica holds it. Its candidates are removed,
@@ -368,18 +343,11 @@ pub(crate) fn end_with_agent(txn: &mut Txn<'_>, agent: &AgentId) {
     };
     match lease.renewed_by {
         RenewedBy::Revoked => {}
-        RenewedBy::Replica(_) if waits_for_ttl(txn) => {
-            txn.put_lease(EventKind::LeaseForceReleased, lease_as_revoked(&lease), why);
+        RenewedBy::Replica(_) => {
+            txn.put_with_reason(EventKind::LeaseForceReleased, lease_as_revoked(&lease), why);
         }
-        RenewedBy::Holder | RenewedBy::Gateway(..) | RenewedBy::Candidacy(..) | RenewedBy::Replica(_) => {
-            txn.remove_lease(EventKind::LeaseReleased, &name, why);
+        RenewedBy::Holder | RenewedBy::Gateway(..) | RenewedBy::Candidacy(..) => {
+            txn.remove::<Lease>(EventKind::LeaseReleased, &name, why);
         }
-    }
-}
-
-fn invalid(field: &str, message: String) -> Rejection {
-    Rejection::Invalid {
-        field: field.to_owned(),
-        message,
     }
 }

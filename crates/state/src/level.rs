@@ -10,12 +10,8 @@ use crate::faults;
 
 /// Feature level of a new cluster.
 pub const FIRST_LEVEL: u32 = 1;
-/// Sessions with a name and parameters of their own, the last output of failed sessions, and events about their use.
-pub(crate) const SESSION_ACCESS_LEVEL: u32 = 2;
-/// A lease that is taken from its holder goes to the next one only after its TTL.
-pub(crate) const REVOCATION_LEVEL: u32 = 3;
 /// Highest feature level that this version implements.
-pub(crate) const LATEST_LEVEL: u32 = REVOCATION_LEVEL;
+pub(crate) const LATEST_LEVEL: u32 = FIRST_LEVEL;
 
 /// The cluster's feature level is higher than this program supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -5,68 +5,83 @@
 //! hashes) are part of the operation, and the leader provides the time in [`Meta`]. So all nodes that apply the same
 //! log have the same state, which [`State::digest`] verifies.
 //!
-//! Code map:
-//! - [`operation`]: the content of log entries
-//! - [`record`]: the rows of the state's tables
-//! - [`outcome`]: results of operations
-//! - [`event`]: changes, for clients and for the node's own components
+//! From top to bottom:
+//! - `apply` and [`operation`]: the content of log entries, and the handler of each
+//! - `timers`: operations that become due with time
+//! - `sessions`, `agents`, `leases` and the other subjects: each has its record, arguments and handlers
+//! - [`policy`]: all permissions
 //! - [`State`]: all queries
-//! - `apply`: calls the handler of an operation. Handlers are in one module per type of record.
-//! - `txn`: the only module that changes tables
+//! - `store`: tables, indexes and snapshots. Only its `Txn` changes tables.
 
 mod actor;
 mod agents;
 mod apply;
-mod builtin;
-mod check;
 mod cluster;
-mod codec;
 mod commands;
-mod digest;
-mod due;
 pub mod event;
-mod events;
 #[doc(hidden)]
 pub mod faults;
-mod find;
+#[cfg(feature = "testing")]
 #[doc(hidden)]
 pub mod fuzzing;
-mod index;
 mod leases;
 mod level;
 pub mod limits;
 mod members;
+mod meta;
 pub mod operation;
 pub mod outcome;
-mod placement;
+pub mod policy;
 mod prune;
-mod quota;
-mod recent;
-mod reconcile;
-pub mod record;
 mod restore;
 mod sessions;
-mod snapshot;
 mod state;
+mod store;
 mod templates;
+mod time;
+mod timers;
 mod tokens;
-mod txn;
+mod usage;
 mod users;
 
-pub use codec::{CodecError, FORMAT, MAX_ENCODED, decode_applied, encode_applied};
-pub use due::Overdue;
-pub use event::{Event, EventId, EventKind, EventRecord};
-pub use events::Events;
-pub use find::SessionFilter;
+/// Replicated records: the rows of the state's tables.
+///
+/// They are separate from the API types of `regent-types`, so that a change to the API cannot change the encoding of
+/// logs and snapshots; only ids are shared. `changed` is the revision of the last change and serves as the record's `ETag`.
+pub mod record {
+    pub use crate::agents::record::*;
+    pub use crate::cluster::record::*;
+    pub use crate::commands::record::*;
+    pub use crate::leases::record::*;
+    pub use crate::members::record::*;
+    pub use crate::sessions::record::*;
+    pub use crate::sessions::tags::Tags;
+    pub use crate::templates::record::*;
+    pub use crate::time::{Deadline, Timestamp};
+    pub use crate::tokens::record::*;
+    pub use crate::usage::{Charge, Usage};
+    pub use crate::users::record::*;
+}
+
+pub use actor::Identity;
+pub use event::{Event, EventId};
 pub use level::{FIRST_LEVEL, UnsupportedLevel, check_level, supported_level};
-pub use members::{MAX_MEMBERS, check_agent_pattern};
-pub use operation::{Caller, Idempotency, Leadership, Meta, Operation, Request};
-pub use outcome::{Applied, Outcome, RecordKind, Rejection};
+pub use members::MAX_MEMBERS;
+pub use meta::{Caller, Idempotency, Leadership, Meta};
+pub use operation::{Operation, Request};
+pub use outcome::{Applied, Outcome, Rejection, decode_applied, encode_applied};
+pub use policy::Permission;
 pub use prune::{ENDED_RETENTION_MS, EVENT_RETENTION_MS, IDEMPOTENCY_RETENTION_MS, MAX_PRUNED};
 pub use restore::{LEASE_FREEZE_MS, MAX_LINEAGE, RestoreError, RestorePlan, revision_at};
-pub use snapshot::{MAX_CHUNK, RecordReader, Records, StateBuilder, StateDecoder};
+pub use sessions::find::SessionFilter;
 pub use state::{MAX_DELIVERABLE, State};
+pub use store::codec::{CodecError, FORMAT, MAX_ENCODED};
+pub use store::events::Events;
+pub use store::idempotency::{MAX_RECORDED, MAX_RECORDED_BYTES, MAX_RECORDED_BYTES_EACH, MAX_RECORDED_EACH};
+pub use store::record::Record;
+pub use store::snapshot::{MAX_CHUNK, RecordReader, Records, StateBuilder, StateDecoder};
+pub use store::tables::{AnyRecord, EventKind, RecordKind, Stored, Tables};
+pub use store::txn::{MAX_EVENT_BYTES, MAX_EVENTS};
+pub use time::{Correct, Correction};
+pub use timers::{Due, DueOperation};
 pub use tokens::MAX_TOKENS_PER_SUBJECT;
-pub use txn::{
-    MAX_EVENT_BYTES, MAX_EVENTS, MAX_RECORDED, MAX_RECORDED_BYTES, MAX_RECORDED_BYTES_EACH, MAX_RECORDED_EACH,
-};

@@ -6,8 +6,6 @@
 //! Invariant: a command times out before the session that waits for it, because the failure of the command explains
 //! more. The session's own deadline covers only cases in which no command fails.
 
-use crate::outcome::Rejection;
-
 /// Time until a start command must have been sent to an agent that is online. Gateways send immediately, so this only
 /// catches lost ones.
 pub const SEND_TIMEOUT_MS: u64 = 60_000;
@@ -106,16 +104,6 @@ pub const MAX_USERS: usize = 100_000;
 pub const MAX_AGENTS: usize = 200_000;
 /// Maximum number of API tokens.
 pub const MAX_TOKENS: usize = 500_000;
-
-/// Rejects a new record if its table is full. For tables in which only deleting records helps.
-pub(crate) fn check_limit(count: usize, max: usize, what: &str) -> Result<(), Rejection> {
-    if count < max {
-        return Ok(());
-    }
-    Err(Rejection::QuotaExceeded(format!(
-        "the cluster has {count} {what}, which is the maximum; delete some first"
-    )))
-}
 
 /// Returns the delay before retry `n`, from 1.
 pub(crate) fn backoff(n: u32) -> u64 {

@@ -4,29 +4,47 @@
 //! member with a join token, which can be used once. Nodes also check here which data directory belongs to a node id: a
 //! directory that was replaced has lost its votes and must not vote under the old id.
 
-use regent_types::{AgentId, NodeId};
+use regent_types::NodeId;
+use serde::{Deserialize, Serialize};
 
-use crate::event::EventKind;
-use crate::operation::{AdmitMember, CreateToken};
-use crate::outcome::{Applied, Outcome, RecordKind, Rejection};
-use crate::record::{ApiToken, JoinScope, Member, Role, Subject};
-use crate::tokens;
-use crate::txn::Txn;
+use crate::outcome::{Applied, Outcome, Rejection};
+use crate::policy::Permission;
+use crate::record::{ApiToken, JoinScope, Member, Subject};
+use crate::store::tables::{EventKind, RecordKind};
+use crate::store::txn::Txn;
+use crate::tokens::{self, CreateToken};
+
+pub(crate) mod record;
 
 /// Time after its admission in which a node may repeat the request, in case the response was lost.
 const ADMIT_RETRY_TIMEOUT_MS: u64 = 600_000;
 /// Maximum number of members. More members do not make the cluster more reliable, but each one costs connections.
 pub const MAX_MEMBERS: usize = 9;
 
+/// Arguments of [`Operation::AdmitMember`](crate::Operation::AdmitMember).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AdmitMember {
+    /// Id that no member has ever had.
+    pub id: NodeId,
+    /// Random name of its data directory.
+    pub incarnation: [u8; 16],
+    /// `host:port` of its peer transport.
+    pub peer: String,
+    /// Base URL of its REST API.
+    pub http: String,
+    /// SHA-256 of its join token; `None` for the founding members.
+    pub token: Option<[u8; 32]>,
+}
+
 /// Adds a member: a founding member, or a node with a join token.
 pub(crate) fn admit(txn: &mut Txn<'_>, op: &AdmitMember) -> Applied {
-    txn.actor.require_node()?;
-    if let Some(known) = txn.state().member(op.id) {
+    txn.authorize(Permission::ActAsCluster)?;
+    if let Some(known) = txn.state().member(&op.id) {
         // A repeated request: the response was lost, and the token is already used.
         if known.is_live() && known.incarnation == op.incarnation && known.admitted_by == op.token {
             // Founding members have no token, so repeating their request reveals nothing.
-            if op.token.is_none() || txn.now() < known.since.saturating_add(ADMIT_RETRY_TIMEOUT_MS) {
-                return Ok(Outcome::Member(known.clone()));
+            if op.token.is_none() || txn.now() < known.since.plus(ADMIT_RETRY_TIMEOUT_MS) {
+                return Ok(known.clone().into());
             }
             return Err(Rejection::WrongState(format!(
                 "node {0} joined more than ten minutes ago and its join token is already used; remove it \
@@ -66,16 +84,12 @@ pub(crate) fn admit(txn: &mut Txn<'_>, op: &AdmitMember) -> Applied {
         removed_at: None,
         changed: txn.revision(),
     };
-    Ok(Outcome::Member(txn.put_member(
-        EventKind::MemberAdded,
-        member,
-        "",
-    )))
+    Ok(txn.put(EventKind::MemberAdded, member).into())
 }
 
 /// Updates the addresses of a member.
 pub(crate) fn moved(txn: &mut Txn<'_>, id: NodeId, peer: &str, http: &str) -> Applied {
-    txn.actor.require_node()?;
+    txn.authorize(Permission::ActAsCluster)?;
     let member = find(txn, id)?;
     if member.peer == peer && member.http == http {
         return Ok(Outcome::Stale);
@@ -85,16 +99,12 @@ pub(crate) fn moved(txn: &mut Txn<'_>, id: NodeId, peer: &str, http: &str) -> Ap
         http: http.to_owned(),
         ..member
     };
-    Ok(Outcome::Member(txn.put_member(
-        EventKind::MemberUpdated,
-        member,
-        "",
-    )))
+    Ok(txn.put(EventKind::MemberUpdated, member).into())
 }
 
 /// Removes a member permanently.
 pub(crate) fn remove(txn: &mut Txn<'_>, id: NodeId, reason: &str) -> Applied {
-    txn.actor.require(Role::Admin, "remove members")?;
+    txn.authorize(Permission::RemoveMember)?;
     let member = find(txn, id)?;
     if txn
         .state()
@@ -112,16 +122,14 @@ pub(crate) fn remove(txn: &mut Txn<'_>, id: NodeId, reason: &str) -> Applied {
         removed_at: Some(txn.now()),
         ..member
     };
-    Ok(Outcome::Member(txn.put_member(
-        EventKind::MemberRemoved,
-        member,
-        reason,
-    )))
+    Ok(txn
+        .put_with_reason(EventKind::MemberRemoved, member, reason)
+        .into())
 }
 
 /// Exchanges a join token for an agent's API token.
 pub(crate) fn enrol(txn: &mut Txn<'_>, hash: &[u8; 32], op: &CreateToken) -> Applied {
-    txn.actor.require_node()?;
+    txn.authorize(Permission::ActAsCluster)?;
     let Subject::Agent(agent) = &op.subject else {
         return Err(Rejection::Forbidden(
             "join tokens can only be exchanged for tokens of agents".to_owned(),
@@ -141,27 +149,6 @@ pub(crate) fn enrol(txn: &mut Txn<'_>, hash: &[u8; 32], op: &CreateToken) -> App
     let made = tokens::insert(txn, op)?;
     tokens::revoke(txn, &join.id, &format!("used by agent {agent}"));
     Ok(made)
-}
-
-/// Raises the feature level of the cluster.
-pub(crate) fn raise_level(txn: &mut Txn<'_>, level: u32) -> Applied {
-    txn.actor.require_node()?;
-    if level <= txn.state().feature_level() {
-        return Ok(Outcome::Stale);
-    }
-    txn.raise_level(level);
-    Ok(Outcome::Done)
-}
-
-/// Checks the agent pattern of a join token: an agent id, or a prefix followed by `*`.
-pub fn check_agent_pattern(pattern: &str) -> Result<(), String> {
-    let prefix = pattern.strip_suffix('*').unwrap_or(pattern);
-    if pattern == "*" || AgentId::new(prefix).is_ok() {
-        return Ok(());
-    }
-    Err(format!(
-        "{pattern:?} must be an agent id or a prefix followed by *, such as docker-*"
-    ))
 }
 
 fn find_join_token(
@@ -188,7 +175,7 @@ fn find_join_token(
 }
 
 pub(crate) fn find(txn: &Txn<'_>, id: NodeId) -> Result<Member, Rejection> {
-    let found = txn.state().member(id).filter(|member| member.is_live());
+    let found = txn.state().member(&id).filter(|member| member.is_live());
     found
         .map(|member| Member::clone(member))
         .ok_or_else(|| Rejection::NotFound {

@@ -1,11 +1,9 @@
-//! Operations: the content of log entries.
+//! Operations: the content of log entries, with the feature level and the handler of each.
 //!
-//! The encoding is positional (`codec`), so variants are only appended, and a changed operation is a new variant. A
-//! golden file in the tests holds one encoded example of each.
+//! The encoding is positional, so variants are only appended. Arguments grow by optional fields; any other change is a new
+//! variant. A golden file in the tests holds one encoded example of each.
 
 #![allow(missing_docs, reason = "the names and types of most fields say everything")]
-
-mod arguments;
 
 use std::collections::BTreeSet;
 
@@ -16,17 +14,27 @@ use regent_types::{
     TemplateName, Token, TokenId, UserName,
 };
 
-use crate::faults;
-use crate::level::{
-    FIRST_LEVEL, LATEST_LEVEL, REVOCATION_LEVEL, SESSION_ACCESS_LEVEL, UnsupportedLevel, check_level,
-};
-use crate::record::{Capacity, Quota, Role, Scheduling, WaiterLocation};
+use crate::level::{FIRST_LEVEL, LATEST_LEVEL, UnsupportedLevel, check_level};
+use crate::meta::{Caller, Idempotency, Leadership};
+use crate::outcome::Applied;
+use crate::record::{Capacity, Quota, Scheduling, WaiterLocation};
+use crate::store::codec::{self, CodecError};
+use crate::store::txn::Txn;
+use crate::{agents, cluster, commands, faults, leases, members, prune, sessions, templates, tokens, users};
 
-pub use arguments::{
-    AdmitMember, AgentConnected, AuditedRequest, Campaign, CreateCommand, CreateSession, CreateToken,
-    CustomSession, InitCluster, PatchSession, RegisterAgent, ReportSession, ReportedSession, ReportedState,
-    SessionOperation,
-};
+pub use crate::agents::{AgentConnected, RegisterAgent};
+pub use crate::cluster::{AuditedRequest, InitCluster};
+pub use crate::commands::CreateCommand;
+pub use crate::commands::delivery::CommandReport;
+pub use crate::leases::queue::Campaign;
+pub use crate::members::AdmitMember;
+pub use crate::sessions::create::CreateSession;
+pub use crate::sessions::reported::{ReportFields, ReportedSession, ReportedState};
+pub use crate::sessions::reports::ReportSession;
+pub use crate::sessions::requests::{PatchFields, PatchSession, SessionOperation};
+pub use crate::templates::PutTemplate;
+pub use crate::tokens::CreateToken;
+pub use crate::users::CreateUser;
 
 /// The content of a log entry: an operation and its caller.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,42 +46,16 @@ pub struct Request {
     pub operation: Operation,
 }
 
-/// Caller of an operation.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Caller {
-    /// A user or agent, authenticated by an API token.
-    Token(TokenId),
-    /// A node of the cluster: a gateway, a reconciler, or the bootstrap. Never set from external input.
-    Node(NodeId),
-}
+impl Request {
+    /// Encodes the content of a log entry.
+    pub fn encode(&self) -> Vec<u8> {
+        codec::encode(self)
+    }
 
-/// Idempotency key of a request.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Idempotency {
-    /// Hash of principal, route and the caller's key.
-    pub key: [u8; 16],
-    /// Hash of the body. The same key with another body is rejected.
-    pub body: [u8; 16],
-}
-
-/// Identifies one leadership of the cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
-pub struct Leadership {
-    /// Raft term.
-    pub term: u64,
-    /// Leader of that term.
-    pub node: NodeId,
-}
-
-/// Metadata of a log entry. Equal on every node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Meta {
-    /// Revision base plus log index.
-    pub revision: Revision,
-    /// Leadership that appended the entry.
-    pub leadership: Leadership,
-    /// Log time in milliseconds, set by the leader; see [`crate::State::log_time`].
-    pub at: u64,
+    /// Decodes the content of a log entry.
+    pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
+        codec::decode(bytes)
+    }
 }
 
 /// An operation on the replicated state.
@@ -82,7 +64,7 @@ pub enum Operation {
     /// Initializes the cluster: its id, first user and built-in templates. Always the first operation.
     InitCluster(InitCluster),
     /// Creates a session, places it on an agent and queues its start command.
-    CreateSession(CreateSession),
+    CreateSession(Box<CreateSession>),
     /// Changes the tags and time limits of a session.
     PatchSession(PatchSession),
     /// Stops a session. Idempotent: later calls return the stop command of the first one.
@@ -104,29 +86,11 @@ pub enum Operation {
     /// Updates a session from a report of its agent.
     ReportSession(ReportSession),
     /// Creates or updates a template.
-    PutTemplate {
-        name: TemplateName,
-        /// JSON text, validated and normalized by the proposing node.
-        manifest: String,
-        /// Default CPU from the manifest, in thousandths of a core.
-        cpu: u64,
-        /// Default memory from the manifest, in bytes.
-        memory: u64,
-        /// Reject if the template exists.
-        create_only: bool,
-        /// Reject if the template has changed since this revision.
-        if_match: Option<Revision>,
-    },
+    PutTemplate(PutTemplate),
     /// Deletes a template. Its sessions keep their copy of the manifest.
     DeleteTemplate { name: TemplateName },
     /// Creates a user.
-    CreateUser {
-        name: UserName,
-        /// Password hash in PHC format.
-        password_hash: String,
-        role: Role,
-        quota: Quota,
-    },
+    CreateUser(CreateUser),
     /// Deletes a user with its tokens and leases, and stops its sessions.
     DeleteUser { name: UserName },
     /// Changes a password and revokes the tokens of earlier logins.
@@ -188,22 +152,10 @@ pub enum Operation {
         attempt: u32,
     },
     /// Marks a command as acknowledged by its agent.
-    CommandAcked {
-        id: CommandId,
-        /// `None` means the current run.
-        run: Option<u32>,
-        agent: AgentId,
-        /// Epoch of the reporting connection.
-        epoch: Epoch,
-    },
+    CommandAcked(CommandReport),
     /// Marks a command as completed by its agent.
     CommandCompleted {
-        id: CommandId,
-        /// `None` means the current run.
-        run: Option<u32>,
-        agent: AgentId,
-        /// Epoch of the reporting connection.
-        epoch: Epoch,
+        report: CommandReport,
         /// JSON text.
         result: String,
         /// New address of the session.
@@ -213,12 +165,7 @@ pub enum Operation {
     },
     /// Marks a run of a command as failed by its agent.
     CommandFailed {
-        id: CommandId,
-        /// `None` means the current run.
-        run: Option<u32>,
-        agent: AgentId,
-        /// Epoch of the reporting connection.
-        epoch: Epoch,
+        report: CommandReport,
         error: String,
         /// The agent considers a retry useful.
         retryable: bool,
@@ -319,8 +266,6 @@ pub enum Operation {
     },
     /// Removes the reservation of a prefix.
     DeleteLeasePrefix { prefix: LeaseName },
-    /// Creates a session with a name that the caller chose, or with other settings than its template.
-    CreateCustomSession(Box<CustomSession>),
     /// Records that the caller uses a session, as an event. Appended before the access is granted.
     AccessSession {
         name: SessionName,
@@ -332,6 +277,107 @@ pub enum Operation {
 }
 
 impl Operation {
+    /// Calls the handler of the operation.
+    pub(crate) fn execute(&self, txn: &mut Txn<'_>) -> Applied {
+        match self {
+            Self::InitCluster(op) => cluster::init(txn, op),
+            Self::CreateSession(op) => sessions::create::create(txn, op),
+            Self::AccessSession { name, purpose } => sessions::requests::access(txn, name, purpose),
+            Self::PatchSession(op) => sessions::requests::patch(txn, op),
+            Self::StopSession(op) => sessions::requests::stop(txn, op),
+            Self::HibernateSession(op) => sessions::requests::hibernate(txn, op),
+            Self::WakeSession(op) => sessions::requests::wake(txn, op),
+            Self::PlaceQueued(waiting) => sessions::create::place_queued(txn, waiting),
+            Self::SessionOverdue {
+                name,
+                changed,
+                command,
+            } => sessions::overdue::overdue(txn, name, *changed, command),
+            Self::ReportSession(op) => sessions::reports::report(txn, op),
+            Self::PutTemplate(op) => templates::put(txn, op),
+            Self::DeleteTemplate { name } => templates::delete(txn, name),
+            Self::CreateUser(op) => users::create(txn, op),
+            Self::DeleteUser { name } => users::delete(txn, name),
+            Self::SetPassword {
+                name,
+                password_hash,
+                revoke_tokens,
+            } => users::set_password(txn, name, password_hash, *revoke_tokens),
+            Self::SetQuota { name, quota } => users::set_quota(txn, name, *quota),
+            Self::CreateToken(op) => tokens::create(txn, op),
+            Self::DeleteToken { id } => tokens::delete(txn, id),
+            Self::RegisterAgent(op) => agents::register(txn, op),
+            Self::DeleteAgent { id, force } => agents::delete(txn, id, *force),
+            Self::SetScheduling {
+                id,
+                scheduling,
+                deadline_ms,
+            } => agents::set_scheduling(txn, id, *scheduling, *deadline_ms),
+            Self::AgentConnected(op) => agents::connected(txn, op),
+            Self::AgentDisconnected {
+                agent,
+                replica,
+                epoch,
+                reason,
+            } => agents::disconnected(txn, agent, replica, *epoch, reason),
+            Self::AgentCapacity {
+                agent,
+                epoch,
+                capacity,
+            } => agents::capacity(txn, agent, *epoch, *capacity),
+            Self::CreateCommand(op) => commands::create(txn, op),
+            Self::CommandSent {
+                id,
+                run,
+                epoch,
+                attempt,
+            } => commands::delivery::sent(txn, id, *run, *epoch, *attempt),
+            Self::CommandAcked(report) => commands::delivery::acked(txn, report),
+            Self::CommandCompleted {
+                report,
+                result,
+                url,
+                metadata,
+            } => commands::delivery::completed(txn, report, result, url.as_deref(), metadata.as_deref()),
+            Self::CommandFailed {
+                report,
+                error,
+                retryable,
+            } => commands::delivery::failed(txn, report, error, *retryable),
+            Self::CommandOverdue { id, changed } => commands::delivery::overdue(txn, id, *changed),
+            Self::CancelCommand { id } => commands::cancel(txn, id),
+            Self::RetryCommand { id } => commands::retry(txn, id),
+            Self::AcquireLease { name, holder, ttl_ms } => leases::acquire(txn, name, holder, *ttl_ms),
+            Self::ReleaseLease { name, token } => leases::release(txn, name, *token),
+            Self::RevokeLease { name, reason } => leases::revoke(txn, name, reason),
+            Self::ForceReleaseLease { name, reason } => leases::force_release(txn, name, reason),
+            Self::Prune => prune::prune(txn),
+            Self::Campaign(op) => leases::queue::campaign(txn, op),
+            Self::Withdraw { name, candidate, at } => leases::queue::withdraw(txn, name, candidate, *at),
+            Self::EndLeases {
+                leadership,
+                leases,
+                lapsed,
+            } => leases::expire(txn, *leadership, leases, lapsed),
+            Self::ReleaseAbandoned {
+                name,
+                token,
+                agent,
+                replica,
+                epoch,
+            } => leases::release_abandoned(txn, name, *token, agent, (replica, *epoch)),
+            Self::AdmitMember(op) => members::admit(txn, op),
+            Self::MemberMoved { id, peer, http } => members::moved(txn, *id, peer, http),
+            Self::RemoveMember { id, reason } => members::remove(txn, *id, reason),
+            Self::EnrolAgent { join, token } => members::enrol(txn, join, token),
+            Self::RaiseFeatureLevel { level } => cluster::raise_level(txn, *level),
+            Self::AuditedRequest(request) => cluster::audit_request(txn, request),
+            Self::CorrectTime { offset_ms } => cluster::correct_time(txn, *offset_ms),
+            Self::SetLeasePrefix { prefix, holders } => leases::prefixes::set(txn, prefix, holders),
+            Self::DeleteLeasePrefix { prefix } => leases::prefixes::delete(txn, prefix),
+        }
+    }
+
     /// Returns an error if it raises the cluster to a feature level that this program does not support. The program
     /// must stop then, because it could not apply the operations that follow.
     pub fn check_supported(&self) -> Result<(), UnsupportedLevel> {
@@ -345,36 +391,42 @@ impl Operation {
     /// node that cannot decode a log entry stops.
     pub fn level(&self) -> u32 {
         match self {
-            Self::PutTemplate { name, .. } if faults::needs_next_level(name) => LATEST_LEVEL + 1,
-            Self::CreateCustomSession(_) | Self::AccessSession { .. } => SESSION_ACCESS_LEVEL,
-            // Below this level, a deletion would hand the leases of the owner over while their holders still act.
-            Self::RevokeLease { .. } | Self::DeleteUser { .. } | Self::DeleteAgent { .. } => REVOCATION_LEVEL,
+            Self::PutTemplate(op) if faults::needs_next_level(&op.name) => LATEST_LEVEL + 1,
+            Self::PutTemplate(op) => op.optional.level(),
+            Self::CreateSession(op) => op.options.optional.level(),
+            Self::PatchSession(op) => op.optional.level(),
+            Self::ReportSession(op) => op.session.optional.level(),
+            Self::AgentConnected(op) => {
+                let reports = op.sessions.iter().flatten();
+                reports
+                    .map(|report| report.optional.level())
+                    .fold(FIRST_LEVEL, u32::max)
+            }
+            Self::RegisterAgent(op) => op.optional.level(),
+            Self::CreateUser(op) => op.optional.level(),
+            Self::CreateToken(token) | Self::EnrolAgent { token, .. } => token.optional.level(),
             // Proposed only after all members have confirmed that they support the new level.
             Self::RaiseFeatureLevel { .. }
-            | Self::CreateToken(_)
             | Self::InitCluster(_)
-            | Self::CreateSession(_)
-            | Self::PatchSession(_)
+            | Self::AccessSession { .. }
+            | Self::RevokeLease { .. }
+            | Self::DeleteUser { .. }
+            | Self::DeleteAgent { .. }
             | Self::StopSession(_)
             | Self::HibernateSession(_)
             | Self::WakeSession(_)
             | Self::PlaceQueued(_)
             | Self::SessionOverdue { .. }
-            | Self::ReportSession(_)
-            | Self::PutTemplate { .. }
             | Self::DeleteTemplate { .. }
-            | Self::CreateUser { .. }
             | Self::SetPassword { .. }
             | Self::SetQuota { .. }
             | Self::DeleteToken { .. }
-            | Self::RegisterAgent(_)
             | Self::SetScheduling { .. }
-            | Self::AgentConnected(_)
             | Self::AgentDisconnected { .. }
             | Self::AgentCapacity { .. }
             | Self::CreateCommand(_)
             | Self::CommandSent { .. }
-            | Self::CommandAcked { .. }
+            | Self::CommandAcked(_)
             | Self::CommandCompleted { .. }
             | Self::CommandFailed { .. }
             | Self::CommandOverdue { .. }
@@ -391,7 +443,6 @@ impl Operation {
             | Self::AdmitMember(_)
             | Self::MemberMoved { .. }
             | Self::RemoveMember { .. }
-            | Self::EnrolAgent { .. }
             | Self::AuditedRequest(_)
             | Self::CorrectTime { .. }
             | Self::SetLeasePrefix { .. }

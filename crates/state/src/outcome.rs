@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use regent_types::{AgentId, CommandId, Epoch, SessionName, Token};
+use regent_types::{AgentId, CommandId, Epoch, Revision, SessionName, Token};
 
-use crate::record::{
-    Agent, ApiToken, Candidate, Command, Lease, LeasePrefix, Member, Session, Template, User,
-};
+use crate::record::{Candidate, Session};
+use crate::store::codec::{self, CodecError};
+use crate::store::tables::{AnyRecord, RecordKind, Stored};
 
 /// Result of an operation.
 pub type Applied = Result<Outcome, Rejection>;
@@ -19,15 +19,13 @@ pub type Applied = Result<Outcome, Rejection>;
 pub enum Outcome {
     /// Succeeded; there is no record to return.
     Done,
-    Session(Arc<Session>),
+    Record(AnyRecord),
+    /// The record did not exist before. Only for operations that create or update.
+    Created(AnyRecord),
     SessionAction {
         session: Arc<Session>,
         /// The command that executes the action. `None` if the agent has nothing to do.
         command: Option<CommandId>,
-    },
-    Agent {
-        agent: Arc<Agent>,
-        created: bool,
     },
     /// A connection of an agent was accepted.
     Connected {
@@ -35,15 +33,6 @@ pub enum Outcome {
         /// Token of the lease `agent/{id}` if the connection leads.
         token: Option<Token>,
     },
-    Command(Arc<Command>),
-    /// The lease that was acquired or released.
-    Lease(Arc<Lease>),
-    Template {
-        template: Arc<Template>,
-        created: bool,
-    },
-    User(Arc<User>),
-    ApiToken(Arc<ApiToken>),
     /// Number of sessions placed, leases ended or records deleted.
     Count(u64),
     /// Nothing changed, because the operation was based on an outdated record.
@@ -52,23 +41,31 @@ pub enum Outcome {
     Replayed(Box<Outcome>),
     /// The lease is held. The candidate waits in its queue.
     Queued(Arc<Candidate>),
-    Member(Arc<Member>),
-    LeasePrefix(Arc<LeasePrefix>),
 }
 
-/// Type of a record, for [`Rejection::NotFound`] and [`Rejection::AlreadyExists`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "the names say everything")]
-pub enum RecordKind {
-    Session,
-    Agent,
-    Command,
-    Lease,
-    Template,
-    User,
-    Token,
-    Member,
-    LeasePrefix,
+impl Outcome {
+    /// Returns the outcome of an operation that creates or updates a record.
+    pub(crate) fn upserted<R: Stored>(record: Arc<R>, is_new: bool) -> Self {
+        if is_new {
+            Self::Created(record.into_any())
+        } else {
+            record.into()
+        }
+    }
+
+    /// Returns the record, if the outcome is one of this type.
+    pub fn record<R: Stored>(&self) -> Option<&Arc<R>> {
+        let (Self::Record(record) | Self::Created(record)) = self else {
+            return None;
+        };
+        R::from_any(record)
+    }
+}
+
+impl<R: Stored> From<Arc<R>> for Outcome {
+    fn from(record: Arc<R>) -> Self {
+        Self::Record(record.into_any())
+    }
 }
 
 /// Reason why an operation was rejected. A rejected operation changes nothing.
@@ -133,4 +130,44 @@ pub enum Rejection {
         /// Remaining time in milliseconds.
         for_ms: u64,
     },
+}
+
+impl Rejection {
+    pub(crate) fn invalid(field: &str, message: impl Into<String>) -> Self {
+        Self::Invalid {
+            field: field.to_owned(),
+            message: message.into(),
+        }
+    }
+}
+
+/// Rejects a request if the record has changed since the revision that the caller saw.
+pub(crate) fn check_revision(current: Revision, expected: Option<Revision>) -> Result<(), Rejection> {
+    match expected.filter(|expected| *expected != current) {
+        Some(expected) => Err(Rejection::Changed {
+            expected: expected.0,
+            current: current.0,
+        }),
+        None => Ok(()),
+    }
+}
+
+/// Rejects a new record if its table is full. For tables in which only deleting records helps.
+pub(crate) fn check_limit(count: usize, max: usize, what: &str) -> Result<(), Rejection> {
+    if count < max {
+        return Ok(());
+    }
+    Err(Rejection::QuotaExceeded(format!(
+        "the cluster has {count} {what}, which is the maximum; delete some first"
+    )))
+}
+
+/// Encodes a result, so that the leader can return it to the node that proposed the operation.
+pub fn encode_applied(applied: &Applied) -> Vec<u8> {
+    codec::encode(applied)
+}
+
+/// Decodes a result.
+pub fn decode_applied(bytes: &[u8]) -> Result<Applied, CodecError> {
+    codec::decode(bytes)
 }

@@ -21,12 +21,13 @@ use regent_types::lease::MAX_TTL_MS;
 use regent_types::{ClusterId, LeaseName, NodeId, Revision, TokenId, UserName};
 
 use crate::actor::Actor;
-use crate::event::EventKind;
 use crate::leases::queue;
-use crate::operation::{Leadership, Meta};
-use crate::record::{ApiToken, Member, Restored, Role, Subject, User};
-use crate::state::{ClusterIdentity, State};
-use crate::txn::Txn;
+use crate::meta::{Leadership, Meta};
+use crate::outcome::Outcome;
+use crate::record::{Cluster, Lease, Member, Restored, Role, Subject, User};
+use crate::state::State;
+use crate::store::tables::EventKind;
+use crate::store::txn::Txn;
 use crate::{agents, commands, sessions, tokens};
 
 /// Start of [`revision_at`]: 2025-01-01 in milliseconds since the Unix epoch.
@@ -102,7 +103,7 @@ pub enum RestoreError {
 impl State {
     /// Returns the initial state of a new cluster.
     pub fn restored_as(&self, plan: &RestorePlan) -> Result<Self, RestoreError> {
-        let Some(identity) = self.identity.clone() else {
+        let Some(identity) = self.cluster() else {
             return Err(RestoreError::Empty);
         };
         let revision = first_revision(self.revision.max(plan.above), plan.at)?;
@@ -129,12 +130,12 @@ impl State {
         };
         state.contribution.begin(state.digest, meta.revision);
         let mut txn = Txn::new(&mut state, &meta, Actor::Node(plan.node));
-        set_identity(&mut txn, &identity, plan, self.revision);
+        set_identity(&mut txn, identity, plan, self.revision);
         end_leases(&mut txn);
         end_connections(&mut txn);
         fail_commands(&mut txn);
         replace_tokens(&mut txn, plan, admin);
-        state.digest = state.contribution.finish(&Ok(crate::Outcome::Done));
+        state.digest = state.contribution.finish(&Ok(Outcome::Done));
         Ok(state)
     }
 }
@@ -166,32 +167,30 @@ fn first_revision(above: Revision, wall_ms: u64) -> Result<Revision, RestoreErro
 }
 
 /// Sets the new cluster id and records the former ones.
-fn set_identity(txn: &mut Txn<'_>, old: &ClusterIdentity, plan: &RestorePlan, state_revision: Revision) {
-    let mut from = vec![old.cluster.clone()];
+fn set_identity(txn: &mut Txn<'_>, old: &Cluster, plan: &RestorePlan, state_revision: Revision) {
+    let mut from = vec![old.id.clone()];
     from.extend_from_slice(txn.state().former_clusters());
     if from.len() > MAX_LINEAGE {
         // Keep the very first one: sessions on the agents are named after it.
         from.remove(MAX_LINEAGE - 1);
     }
     let now = txn.now();
-    let no_lease_before = if plan.old_cluster_is_dead {
-        0
-    } else {
-        now.saturating_add(LEASE_FREEZE_MS)
-    };
-    txn.set_identity(ClusterIdentity {
-        cluster: plan.cluster.clone(),
+    txn.put_without_event(Cluster {
+        id: plan.cluster.clone(),
         feature_level: old.feature_level,
     });
-    txn.put_restored(Restored {
+    let restored = Restored {
         cluster: plan.cluster.clone(),
         from,
         at: now,
         revision: txn.revision(),
         state_revision,
-        no_lease_before,
-    });
-    txn.clear_members();
+        no_lease_before: (!plan.old_cluster_is_dead).then(|| now.after(LEASE_FREEZE_MS)),
+    };
+    txn.put(EventKind::ClusterRestored, restored);
+    for id in txn.state().members().clone().keys() {
+        txn.remove_without_event::<Member>(id);
+    }
     let member = Member {
         id: plan.node,
         incarnation: plan.incarnation,
@@ -202,18 +201,18 @@ fn set_identity(txn: &mut Txn<'_>, old: &ClusterIdentity, plan: &RestorePlan, st
         removed_at: None,
         changed: txn.revision(),
     };
-    txn.put_member(EventKind::MemberAdded, member, REASON);
+    txn.put_with_reason(EventKind::MemberAdded, member, REASON);
 }
 
 /// Ends all leases. Candidates first, so that they are not promoted.
 fn end_leases(txn: &mut Txn<'_>) {
-    let queues: Vec<LeaseName> = txn.state().candidates.keys().cloned().collect();
+    let queues: Vec<LeaseName> = txn.state().index.queue_lengths.keys().cloned().collect();
     for name in queues {
         queue::remove_all(txn, &name, REASON);
     }
     let names: Vec<LeaseName> = txn.state().leases().keys().cloned().collect();
     for name in names {
-        txn.remove_lease(EventKind::LeaseForceReleased, &name, REASON);
+        txn.remove::<Lease>(EventKind::LeaseForceReleased, &name, REASON);
     }
 }
 
@@ -249,7 +248,7 @@ fn fail_commands(txn: &mut Txn<'_>) {
     for command in open {
         let failure = commands::failure(txn, REASON);
         let command = commands::finish(txn, &command, failure);
-        sessions::effects::failed(txn, &command, REASON);
+        sessions::commands::failed(txn, &command, REASON);
     }
 }
 
@@ -266,18 +265,8 @@ fn replace_tokens(txn: &mut Txn<'_>, plan: &RestorePlan, admin: Option<UserName>
     for id in revoked {
         tokens::revoke(txn, &id, REASON);
     }
-    if let (Some((id, hash)), Some(admin)) = (&plan.admin_token, admin) {
-        let created_at = txn.now();
-        txn.put_token(ApiToken {
-            id: id.clone(),
-            hash: *hash,
-            subject: Subject::User(admin),
-            description: "the first admin token after the restore".to_owned(),
-            login: false,
-            made_by: None,
-            created_at,
-            expires_at: None,
-        });
+    if let (Some(token), Some(admin)) = (&plan.admin_token, admin) {
+        tokens::insert_for_admin(txn, &admin, token, "the first admin token after the restore");
     }
 }
 

@@ -6,18 +6,18 @@
 
 use std::sync::Arc;
 
-use regent_types::TokenId;
+use regent_types::{AgentId, TokenId, UserName};
+use serde::{Deserialize, Serialize};
 
-use crate::actor::Actor;
 use crate::agents;
-use crate::event::EventKind;
-use crate::limits::{MAX_TOKENS, check_limit};
-use crate::members::check_agent_pattern;
-use crate::operation::CreateToken;
-use crate::outcome::{Applied, Outcome, RecordKind, Rejection};
-use crate::record::{ApiToken, JoinScope, Role, Subject};
-use crate::txn::Txn;
-use crate::users::require_self_or_admin;
+use crate::limits::MAX_TOKENS;
+use crate::outcome::{Applied, Outcome, Rejection, check_limit};
+use crate::policy::Permission;
+use crate::record::{ApiToken, JoinScope, Subject, TokenFields, User};
+use crate::store::tables::{EventKind, RecordKind};
+use crate::store::txn::Txn;
+
+pub(crate) mod record;
 
 /// Maximum number of tokens per user or agent. Protects against programs that log in for every request.
 pub const MAX_TOKENS_PER_SUBJECT: usize = 1_000;
@@ -26,11 +26,51 @@ const MAX_JOIN_MS: u64 = 24 * 60 * 60 * 1_000;
 /// Maximum size of a description in bytes.
 const MAX_DESCRIPTION: usize = 1_000;
 
+/// Arguments of [`Operation::CreateToken`](crate::Operation::CreateToken).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the names and types of most fields say everything")]
+pub struct CreateToken {
+    pub id: TokenId,
+    /// SHA-256 of the secret.
+    pub hash: [u8; 32],
+    /// User or agent that the token authenticates.
+    pub subject: Subject,
+    /// Description for users.
+    pub description: String,
+    /// Time to live in milliseconds. `None` means forever.
+    pub ttl_ms: Option<u64>,
+    /// For a login: the password hash against which the node has checked the password. Rejected if the user's hash has
+    /// changed since.
+    pub login: Option<String>,
+    pub optional: TokenFields,
+}
+
 /// Creates a token. Beyond [`MAX_TOKENS_PER_SUBJECT`], a login replaces the oldest login, and other requests are
 /// rejected.
 pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateToken) -> Applied {
     may_create(txn, op)?;
     insert(txn, op)
+}
+
+/// Creates a permanent token for the admin of a new or restored cluster.
+pub(crate) fn insert_for_admin(
+    txn: &mut Txn<'_>,
+    admin: &UserName,
+    (id, hash): &(TokenId, [u8; 32]),
+    description: &str,
+) {
+    let token = ApiToken {
+        id: id.clone(),
+        hash: *hash,
+        subject: Subject::User(admin.clone()),
+        description: description.to_owned(),
+        login: false,
+        made_by: None,
+        created_at: txn.now(),
+        expires_at: None,
+        optional: TokenFields::default(),
+    };
+    txn.put(EventKind::TokenCreated, token);
 }
 
 /// Creates a token without checking permissions.
@@ -70,9 +110,9 @@ pub(crate) fn insert(txn: &mut Txn<'_>, op: &CreateToken) -> Applied {
     }
     let now = txn.now();
     let login = login_of(txn, op);
-    let own_end = op.ttl_ms.map(|ttl| now.saturating_add(ttl));
+    let own_end = op.ttl_ms.map(|ttl| now.plus(ttl));
     let login_end = login.as_ref().and_then(|login| login.expires_at);
-    Ok(Outcome::ApiToken(txn.put_token(ApiToken {
+    let token = ApiToken {
         id: op.id.clone(),
         hash: op.hash,
         subject: op.subject.clone(),
@@ -81,19 +121,18 @@ pub(crate) fn insert(txn: &mut Txn<'_>, op: &CreateToken) -> Applied {
         made_by: login.map(|login| login.id.clone()),
         created_at: now,
         expires_at: own_end.into_iter().chain(login_end).min(),
-    })))
+        optional: op.optional.clone(),
+    };
+    Ok(txn.put(EventKind::TokenCreated, token).into())
 }
 
 /// Returns the login token that limits the lifetime of a new token: the caller's token, or the one with which that was
 /// created. Tokens of agents are exempt, because agents outlive the login of the operator who sets them up.
 fn login_of(txn: &Txn<'_>, op: &CreateToken) -> Option<Arc<ApiToken>> {
-    let Actor::User { token, .. } = &txn.actor else {
-        return None;
-    };
     if matches!(op.subject, Subject::Agent(_)) {
         return None;
     }
-    let maker = txn.state().token(token)?;
+    let maker = txn.state().token(&txn.actor.client()?.token)?;
     let login = match &maker.made_by {
         Some(login) => txn.state().token(login)?,
         None => maker,
@@ -103,7 +142,7 @@ fn login_of(txn: &Txn<'_>, op: &CreateToken) -> Option<Arc<ApiToken>> {
 
 fn may_create(txn: &Txn<'_>, op: &CreateToken) -> Result<(), Rejection> {
     if let Some(checked) = &op.login {
-        txn.actor.require_node()?;
+        txn.authorize(Permission::ActAsCluster)?;
         let Subject::User(name) = &op.subject else {
             return Err(Rejection::Forbidden("only users can log in".to_owned()));
         };
@@ -113,39 +152,27 @@ fn may_create(txn: &Txn<'_>, op: &CreateToken) -> Result<(), Rejection> {
             _ => Err(Rejection::Unauthenticated),
         };
     }
-    if let Actor::Node(_) = txn.actor {
+    if txn.actor.client().is_none() {
         return Err(Rejection::Forbidden(
             "the cluster itself may create tokens only for logins".to_owned(),
         ));
     }
+    txn.authorize(Permission::CreateToken(&op.subject))?;
     match &op.subject {
-        Subject::User(name) => {
-            require_self_or_admin(&txn.actor, name, "create tokens for other users")?;
-            if txn.state().user(name).is_none() {
-                return Err(Rejection::NotFound {
-                    noun: RecordKind::User,
-                    name: name.to_string(),
-                });
-            }
-        }
-        Subject::Agent(_) => txn.actor.require(Role::Operator, "create tokens for agents")?,
-        Subject::Join(scope) => check_join_token(txn, scope, op.ttl_ms)?,
+        Subject::User(name) => txn.state().require::<User>(name).map(drop),
+        Subject::Agent(_) => Ok(()),
+        Subject::Join(scope) => check_join_token(scope, op.ttl_ms),
     }
-    Ok(())
 }
 
-/// Checks who may create a join token. It requires the same role as what it admits, and must expire.
-fn check_join_token(txn: &Txn<'_>, scope: &JoinScope, ttl_ms: Option<u64>) -> Result<(), Rejection> {
-    match scope {
-        JoinScope::Node => txn.actor.require(Role::Admin, "create join tokens for nodes")?,
-        JoinScope::Agent(pattern) => {
-            txn.actor
-                .require(Role::Operator, "create join tokens for agents")?;
-            check_agent_pattern(pattern).map_err(|message| Rejection::Invalid {
-                field: "join".to_owned(),
-                message,
-            })?;
-        }
+/// Checks that a join token admits a node, an agent id or a prefix of ids, and that it expires.
+fn check_join_token(scope: &JoinScope, ttl_ms: Option<u64>) -> Result<(), Rejection> {
+    if let JoinScope::Agent(pattern) = scope
+        && pattern != "*"
+        && AgentId::new(pattern.strip_suffix('*').unwrap_or(pattern)).is_err()
+    {
+        let message = format!("{pattern:?} must be an agent id or a prefix followed by *, such as docker-*");
+        return Err(Rejection::invalid("join", message));
     }
     if ttl_ms.is_some_and(|ttl| ttl <= MAX_JOIN_MS) {
         return Ok(());
@@ -156,25 +183,11 @@ fn check_join_token(txn: &Txn<'_>, scope: &JoinScope, ttl_ms: Option<u64>) -> Re
     })
 }
 
-/// Revokes a token. Users may revoke their own tokens, operators those of agents, and admins all tokens.
+/// Revokes a token.
 pub(crate) fn delete(txn: &mut Txn<'_>, id: &TokenId) -> Applied {
-    let found = txn.state().token(id).map(|token| token.subject.clone());
-    let own = match (&txn.actor, &found) {
-        (Actor::User { name, .. }, Some(Subject::User(owner))) => name == owner,
-        (Actor::Agent { id, .. }, Some(Subject::Agent(owner))) => id == owner,
-        (actor, Some(Subject::Agent(_))) => actor.is_at_least(Role::Operator),
-        _ => false,
-    };
-    if !own {
-        // Checked first, so that callers cannot find out which ids exist.
-        txn.actor.require(Role::Admin, "revoke tokens of other users")?;
-    }
-    if found.is_none() {
-        return Err(Rejection::NotFound {
-            noun: RecordKind::Token,
-            name: id.to_string(),
-        });
-    }
+    let subject = txn.state().token(id).map(|token| &token.subject);
+    txn.authorize(Permission::RevokeToken(subject))?;
+    txn.state().require::<ApiToken>(id)?;
     revoke(txn, id, "its token was revoked");
     Ok(Outcome::Done)
 }
@@ -199,7 +212,7 @@ pub(crate) fn revoke(txn: &mut Txn<'_>, id: &TokenId, reason: &str) {
         .filter(|(_, _, connection)| connection.token == *id)
         .map(|(agent, replica, connection)| (agent.id.clone(), replica.clone(), connection.epoch))
         .collect();
-    txn.remove_token(id);
+    txn.remove::<ApiToken>(EventKind::TokenDeleted, id, "");
     for (agent, replica, epoch) in connections {
         agents::drop_connection(txn, &agent, &replica, epoch, EventKind::LeaseReleased, reason);
     }

@@ -1,48 +1,57 @@
 //! Users, their passwords and quotas.
 
 use regent_types::{Principal, UserId, UserName};
+use serde::{Deserialize, Serialize};
 
-use crate::actor::Actor;
-use crate::event::EventKind;
-use crate::limits::{MAX_LIVE_EACH, MAX_USERS, check_limit};
-use crate::operation::SessionOperation;
-use crate::outcome::{Applied, Outcome, RecordKind, Rejection};
-use crate::record::{Quota, Role, Subject, Usage, User};
-use crate::txn::Txn;
-use crate::{commands, leases, sessions, tokens};
+use crate::limits::{MAX_LIVE_EACH, MAX_USERS};
+use crate::outcome::{Applied, Outcome, Rejection, check_limit};
+use crate::policy::Permission;
+use crate::record::{Quota, Role, Subject, Usage, User, UserFields};
+use crate::sessions::requests::stop_live;
+use crate::store::tables::EventKind;
+use crate::store::txn::Txn;
+use crate::{commands, leases, tokens};
+
+pub(crate) mod record;
+
+/// Arguments of [`Operation::CreateUser`](crate::Operation::CreateUser).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the names and types of most fields say everything")]
+pub struct CreateUser {
+    pub name: UserName,
+    /// Password hash in PHC format. `None` if the user can only authenticate with tokens.
+    pub password_hash: Option<String>,
+    pub role: Role,
+    pub quota: Quota,
+    pub optional: UserFields,
+}
 
 /// Creates a user.
-pub(crate) fn create(txn: &mut Txn<'_>, name: &UserName, hash: &str, role: Role, quota: Quota) -> Applied {
-    txn.actor.require(Role::Admin, "create users")?;
-    if role == Role::Agent {
-        return Err(Rejection::Invalid {
-            field: "role".to_owned(),
-            message: "must be user, operator or admin; create tokens for agents instead".to_owned(),
-        });
+pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateUser) -> Applied {
+    txn.authorize(Permission::CreateUser)?;
+    if op.role == Role::Agent {
+        let message = "must be user, operator or admin; create tokens for agents instead";
+        return Err(Rejection::invalid("role", message));
     }
-    if txn.state().user(name).is_some() {
-        return Err(Rejection::AlreadyExists {
-            noun: RecordKind::User,
-            name: name.to_string(),
-        });
-    }
+    txn.state().require_absent::<User>(&op.name)?;
     check_limit(txn.state().users().len(), MAX_USERS, "users")?;
     let user = User {
-        name: name.clone(),
+        name: op.name.clone(),
         id: UserId(txn.revision().0),
-        password_hash: Some(hash.to_owned()),
-        role,
-        quota,
+        password_hash: op.password_hash.clone(),
+        role: op.role,
+        quota: op.quota,
         used: Usage::default(),
         created_at: txn.now(),
         changed: txn.revision(),
+        optional: op.optional.clone(),
     };
-    Ok(Outcome::User(txn.put_user(EventKind::UserCreated, user)))
+    Ok(txn.put(EventKind::UserCreated, user).into())
 }
 
 /// Deletes a user with its leases and tokens, and stops its sessions.
 pub(crate) fn delete(txn: &mut Txn<'_>, name: &UserName) -> Applied {
-    txn.actor.require(Role::Admin, "delete users")?;
+    txn.authorize(Permission::DeleteUser)?;
     let user = find(txn, name)?;
     let live = user.used.sessions;
     if live > MAX_LIVE_EACH {
@@ -67,53 +76,34 @@ pub(crate) fn delete(txn: &mut Txn<'_>, name: &UserName) -> Applied {
         .sessions_of_user(name)
         .filter(|session| !session.state.is_ending());
     for session in live.cloned().collect::<Vec<_>>() {
-        let stop = SessionOperation {
-            name: session.name.clone(),
-            command: commands::derived_id(txn),
-            reason: why.to_owned(),
-            if_match: None,
-        };
-        sessions::end(txn, &session, &stop);
+        let command = commands::derived_id(txn);
+        stop_live(txn, &session, &command, why);
     }
     leases::remove_owner(txn, &Principal::User(name.clone()), why);
     tokens::revoke_all(txn, &Subject::User(name.clone()), |_| true);
-    txn.remove_user(name);
+    txn.remove::<User>(EventKind::UserDeleted, name, "");
     Ok(Outcome::Done)
 }
 
 /// Changes a password. Users may change their own, admins all. Revokes the tokens of earlier logins, or all tokens.
 pub(crate) fn set_password(txn: &mut Txn<'_>, name: &UserName, hash: &str, revoke_tokens: bool) -> Applied {
-    require_self_or_admin(&txn.actor, name, "change another user's password")?;
+    txn.authorize(Permission::SetPassword(name))?;
     let mut user = find(txn, name)?;
     user.password_hash = Some(hash.to_owned());
     tokens::revoke_all(txn, &Subject::User(name.clone()), |token| {
         revoke_tokens || token.login
     });
-    Ok(Outcome::User(txn.put_user(EventKind::UserUpdated, user)))
+    Ok(txn.put(EventKind::UserUpdated, user).into())
 }
 
 /// Changes a quota. Existing sessions continue even if they exceed it.
 pub(crate) fn set_quota(txn: &mut Txn<'_>, name: &UserName, quota: Quota) -> Applied {
-    txn.actor.require(Role::Admin, "change quotas")?;
+    txn.authorize(Permission::SetQuota)?;
     let mut user = find(txn, name)?;
     user.quota = quota;
-    Ok(Outcome::User(txn.put_user(EventKind::UserUpdated, user)))
-}
-
-/// Rejects callers that are neither this user nor admins.
-pub(crate) fn require_self_or_admin(actor: &Actor, owner: &UserName, what: &str) -> Result<(), Rejection> {
-    match actor {
-        Actor::User { name, .. } if name == owner => Ok(()),
-        _ => actor.require(Role::Admin, what),
-    }
+    Ok(txn.put(EventKind::UserUpdated, user).into())
 }
 
 fn find(txn: &Txn<'_>, name: &UserName) -> Result<User, Rejection> {
-    match txn.state().user(name) {
-        Some(user) => Ok(User::clone(user)),
-        None => Err(Rejection::NotFound {
-            noun: RecordKind::User,
-            name: name.to_string(),
-        }),
-    }
+    Ok(User::clone(txn.state().require(name)?))
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::lenient::{self, Fallback};
 use crate::{AgentId, Cpu, Epoch, Memory, NodeId, ReplicaName, Time, Token};
 
 /// Connection status of an agent. `online` if at least one of its replicas is connected.
@@ -15,6 +16,13 @@ pub enum AgentStatus {
     Online,
     /// No replica is connected.
     Offline,
+    /// A status of a newer version. Servers never send this value.
+    #[serde(skip_deserializing)]
+    Unknown,
+}
+
+impl Fallback for AgentStatus {
+    const UNKNOWN: Self = Self::Unknown;
 }
 
 /// Scheduling state of an agent. Only an `eligible` agent receives new sessions. Operators change this state; it
@@ -30,6 +38,13 @@ pub enum SchedulingState {
     /// Accepts no new sessions. Running sessions continue until they end or until the drain deadline, when they are
     /// stopped.
     Draining,
+    /// A state of a newer version. Servers never send this value.
+    #[serde(skip_deserializing)]
+    Unknown,
+}
+
+impl Fallback for SchedulingState {
+    const UNKNOWN: Self = Self::Unknown;
 }
 
 /// Separation of an agent's sessions from each other and from the agent.
@@ -43,6 +58,13 @@ pub enum Isolation {
     Sandbox,
     /// Each session is a container or a pod.
     Container,
+    /// A method of a newer version. Servers never send this value.
+    #[serde(skip_deserializing)]
+    Unknown,
+}
+
+impl Fallback for Isolation {
+    const UNKNOWN: Self = Self::Unknown;
 }
 
 impl Isolation {
@@ -52,6 +74,39 @@ impl Isolation {
             Self::None => "none",
             Self::Sandbox => "sandbox",
             Self::Container => "container",
+            Self::Unknown => "unknown",
+        }
+    }
+}
+
+/// Kind of template that a runtime can start, for placement.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum TemplateKind {
+    /// Templates with a command, which runs a program of the machine.
+    Command,
+    /// Templates with an image.
+    Image,
+    /// Templates with `regent` as their command. Requires an image that contains it.
+    Regent,
+}
+
+/// Fields in the `metadata` of a registration on which placement depends.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
+pub struct Capabilities {
+    /// Separation of the agent's sessions.
+    pub isolation: Option<Isolation>,
+    /// Kinds of templates that the agent can start.
+    pub runs: Option<Vec<TemplateKind>>,
+}
+
+impl Capabilities {
+    /// Reads the fields from metadata. Ignores invalid values, because metadata is free-form.
+    pub fn of(metadata: &serde_json::Value) -> Self {
+        let known = |kinds: &Vec<_>| kinds.iter().flat_map(TemplateKind::deserialize).collect();
+        Self {
+            isolation: Isolation::deserialize(&metadata["isolation"]).ok(),
+            runs: metadata["runs"].as_array().map(known),
         }
     }
 }
@@ -132,13 +187,15 @@ pub struct Agent {
     /// Runtime of the agent: `process`, `docker`, `kubernetes` or a custom value.
     pub platform: String,
     /// Separation of the agent's sessions; `null` if the agent does not report it.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "lenient::or_unknown")]
     pub isolation: Option<Isolation>,
     /// Region of the agent; may be empty.
     pub region: String,
     /// Connection status.
+    #[serde(deserialize_with = "lenient::or_unknown")]
     pub status: AgentStatus,
     /// Scheduling state.
+    #[serde(deserialize_with = "lenient::or_unknown")]
     pub scheduling: SchedulingState,
     /// Resources available to sessions.
     pub capacity: Capacity,

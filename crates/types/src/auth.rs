@@ -3,6 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::lenient::{self, Fallback};
 use crate::{AgentId, Cpu, Memory, Time, TokenId, UserId, UserName};
 
 /// Role of a caller. `operator` includes the permissions of `user`; `admin` includes all permissions. `agent` is the
@@ -11,6 +12,9 @@ use crate::{AgentId, Cpu, Memory, Time, TokenId, UserId, UserName};
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
+    /// A role of a newer version, which counts as the lowest. Servers never send this value.
+    #[serde(skip_deserializing)]
+    Unknown,
     /// Registers and connects one agent, reports its sessions and holds leases.
     Agent,
     /// Manages the user's own sessions and leases; reads templates.
@@ -21,10 +25,15 @@ pub enum Role {
     Admin,
 }
 
+impl Fallback for Role {
+    const UNKNOWN: Self = Self::Unknown;
+}
+
 impl Role {
     /// Returns the JSON value of the role.
     pub fn as_str(self) -> &'static str {
         match self {
+            Self::Unknown => "unknown",
             Self::Agent => "agent",
             Self::User => "user",
             Self::Operator => "operator",
@@ -62,8 +71,10 @@ pub struct User {
     #[serde(default)]
     pub id: UserId,
     /// Role of the user.
+    #[serde(deserialize_with = "lenient::or_unknown")]
     pub role: Role,
     /// Limits for the sessions of the user.
+    #[serde(deserialize_with = "lenient::quota")]
     pub quota: Quota,
     /// Resources reserved by the sessions of the user.
     pub used: crate::agent::AllocatedResources,
@@ -186,6 +197,7 @@ pub struct ApiToken {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub join: Option<String>,
     /// Role that the token grants.
+    #[serde(deserialize_with = "lenient::or_unknown")]
     pub role: Role,
     /// Description given at creation.
     pub description: String,

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::lenient::{self, Fallback};
 use crate::{AgentId, CommandId, SessionName, Time};
 
 /// Status of a command: `pending`, `sent`, `acknowledged`, and finally `completed`, `failed`, `cancelled` or `expired`.
@@ -24,9 +25,27 @@ pub enum CommandStatus {
     Cancelled,
     /// Not acknowledged before its expiry. Final unless the command is retried.
     Expired,
+    /// A status of a newer version. Servers never send this value.
+    #[serde(skip_deserializing)]
+    Unknown,
+}
+
+impl Fallback for CommandStatus {
+    const UNKNOWN: Self = Self::Unknown;
 }
 
 impl CommandStatus {
+    /// All statuses, in the order of the life cycle.
+    pub const ALL: [Self; 7] = [
+        Self::Pending,
+        Self::Sent,
+        Self::Acknowledged,
+        Self::Completed,
+        Self::Failed,
+        Self::Cancelled,
+        Self::Expired,
+    ];
+
     /// Returns whether the status is final. A final status changes only if the command is retried.
     pub fn is_final(self) -> bool {
         matches!(
@@ -45,6 +64,7 @@ impl CommandStatus {
             Self::Failed => "failed",
             Self::Cancelled => "cancelled",
             Self::Expired => "expired",
+            Self::Unknown => "unknown",
         }
     }
 }
@@ -85,6 +105,7 @@ pub struct Command {
     /// Parameters of the action.
     pub payload: serde_json::Value,
     /// Status of the current run.
+    #[serde(deserialize_with = "lenient::or_unknown")]
     pub status: CommandStatus,
     /// Number of the current run, starting at 1. Each retry starts a new run.
     pub run: u32,

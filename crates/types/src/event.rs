@@ -2,6 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::agent::Agent;
+use crate::auth::User;
+use crate::command::Command;
+use crate::lease::Lease;
+use crate::session::Session;
+use crate::template::Template;
 use crate::{Revision, Time};
 
 /// A change of a record. All nodes produce the same events with the same ids.
@@ -30,4 +36,49 @@ pub struct Event {
     /// replicated are `null`, and fields that depend on other records are missing (`activeSessions` of agents, `role`
     /// of tokens).
     pub record: serde_json::Value,
+}
+
+/// Typed content of an [`Event`]: the record after the change.
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+#[allow(missing_docs, reason = "the names say everything")]
+pub enum Change {
+    Session(Box<Session>),
+    /// `active_sessions` is always 0, because events do not contain it.
+    Agent(Box<Agent>),
+    Command(Box<Command>),
+    /// A lease was granted, or is held at the start of a watch.
+    Lease(Box<Lease>),
+    Template(Box<Template>),
+    User(Box<User>),
+    /// The record [`Event::subject`] was deleted, or the lease has ended.
+    Removed,
+    /// Any other event, also of a kind that this version does not know. Read [`Event::record`].
+    Other,
+}
+
+impl Event {
+    /// Returns the record as the type that belongs to the kind of the event.
+    pub fn change(&self) -> Change {
+        let mut record = self.record.clone();
+        let typed = match (
+            self.kind.split_once('.').unwrap_or_default(),
+            record.as_object_mut(),
+        ) {
+            ((_, "deleted" | "prefix_deleted" | "released" | "expired" | "force_released"), None) => {
+                Ok(Change::Removed)
+            }
+            (("session", _), _) => serde_json::from_value(record).map(Change::Session),
+            (("agent", _), Some(fields)) => {
+                fields.insert("activeSessions".to_owned(), 0.into());
+                serde_json::from_value(record).map(Change::Agent)
+            }
+            (("command", _), _) => serde_json::from_value(record).map(Change::Command),
+            (("lease", _), _) => serde_json::from_value(record).map(Change::Lease),
+            (("template", _), _) => serde_json::from_value(record).map(Change::Template),
+            (("user", _), _) => serde_json::from_value(record).map(Change::User),
+            _ => Ok(Change::Other),
+        };
+        typed.unwrap_or(Change::Other)
+    }
 }

@@ -1,19 +1,22 @@
 //! Frames of the agent WebSocket: one JSON object `{type, timestamp, payload}` per text message.
 //!
-//! Both sides ignore unknown types and fields, so that two versions can work together. For StreamSpace agents, the
-//! payload fields may also be at the top level. `docs/agent-protocol.md` describes the protocol.
+//! Both sides ignore unknown types and fields, so that two versions can work together.
+//! `docs/agent-protocol.md` describes the protocol.
 
+mod command;
 mod parse;
+mod report;
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 use crate::agent::Capacity;
-use crate::session::SessionState;
+use crate::lenient;
 use crate::stream::{StreamId, StreamTarget};
-use crate::{ClusterId, CommandId, Epoch, LeaseName, NodeId, ReplicaName, SessionName, Token};
+use crate::{ClusterId, Epoch, LeaseName, NodeId, ReplicaName, SessionName, Token};
 
-pub use parse::{FrameError, ParsedFrame};
+pub use command::{CommandFrame, SessionTarget, StartSession, StopSession};
+pub use parse::{Envelope, FrameError};
+pub use report::{Ack, Complete, Exit, FailedFrame, Progress, SessionReport};
 
 /// Version of the protocol that this crate implements.
 pub const PROTOCOL: u32 = 3;
@@ -69,7 +72,7 @@ pub enum AgentFrame {
     /// A command failed.
     Failed(FailedFrame),
     /// The state of a session changed without a command, for example because its program exited.
-    Status(StatusFrame),
+    Status(SessionReport),
     /// Requests a lease and waits for it in the queue.
     LeaseCampaign(LeaseCampaignFrame),
     /// Renews a lease.
@@ -139,35 +142,10 @@ pub struct Hello {
     pub runtime_id: String,
     /// All sessions of the agent. The control plane starts missing sessions again and stops unknown ones.
     #[serde(default)]
-    pub sessions: Vec<RunningSession>,
+    pub sessions: Vec<SessionReport>,
     /// All leases of the agent.
     #[serde(default)]
     pub leases: Vec<HeldLease>,
-}
-
-/// A session of an agent in `hello`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct RunningSession {
-    /// Name of the session.
-    pub session_id: SessionName,
-    /// State: `running`, `hibernated`, `terminated` (exited with code 0) or `failed`.
-    pub state: SessionState,
-    /// Generation of the session, which grows with each start.
-    #[serde(default)]
-    pub generation: u64,
-    /// Fencing token under which the session was started.
-    #[serde(default)]
-    pub token: Token,
-    /// Human-readable reason of the state, such as the exit code.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub reason: String,
-    /// URL at which the session can be opened; absent if it has none.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub url: Option<String>,
-    /// Last lines of the output of a failed session.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub last_output: Option<String>,
 }
 
 /// Payload of `heartbeat`.
@@ -183,27 +161,6 @@ pub struct Heartbeat {
     /// New capacity of the agent; absent if it did not change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub capacity: Option<Capacity>,
-}
-
-/// Payload of `command`.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct CommandFrame {
-    /// Id of the command. Agents execute each pair of command id and run once.
-    pub command_id: CommandId,
-    /// Number of the run; a retry has a greater number.
-    pub run: u32,
-    /// Action, such as `start_session`.
-    pub action: String,
-    /// Parameters of the action, with `sessionId` and `generation` if it applies to a session.
-    pub payload: Value,
-    /// Fencing token. The agent rejects the command if it has seen a greater token.
-    pub token: Token,
-    /// Number of this delivery attempt, starting at 1.
-    pub attempt: u32,
-    /// Timeout of the execution in milliseconds, starting at the acknowledgement.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub deadline: Option<u64>,
 }
 
 /// Payload of `stream_open`. `stream` describes how the agent answers.
@@ -222,84 +179,6 @@ pub struct StreamOpenFrame {
     pub url: String,
     /// Time for which the node waits, in milliseconds.
     pub timeout_ms: u64,
-}
-
-/// Payload of `ack`. A missing run means the current one, because StreamSpace agents do not know runs.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Ack {
-    /// Id of the command.
-    pub command_id: CommandId,
-    /// Number of the run [default: the current one].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub run: Option<u32>,
-}
-
-/// Payload of `progress`.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Progress {
-    /// Id of the command.
-    pub command_id: CommandId,
-    /// Human-readable description of the progress.
-    #[serde(default)]
-    pub message: String,
-    /// Progress in percent: 0 to 100.
-    #[serde(default)]
-    pub percent: Option<f64>,
-}
-
-/// Payload of `complete`.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Complete {
-    /// Id of the command.
-    pub command_id: CommandId,
-    /// Number of the run [default: the current one].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub run: Option<u32>,
-    /// Result of the action as custom JSON. For started sessions it contains `url` and `metadata`.
-    #[serde(default)]
-    pub result: Value,
-}
-
-/// Payload of `failed`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct FailedFrame {
-    /// Id of the command.
-    pub command_id: CommandId,
-    /// Number of the run [default: the current one].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub run: Option<u32>,
-    /// Human-readable error.
-    #[serde(default)]
-    pub error: String,
-    /// `true` if a retry may succeed.
-    #[serde(default)]
-    pub retryable: bool,
-}
-
-/// Payload of `status`.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct StatusFrame {
-    /// Name of the session.
-    pub session_id: SessionName,
-    /// State of the session. A string, because StreamSpace agents use their own names of states.
-    pub state: String,
-    /// Human-readable reason of the state.
-    #[serde(default)]
-    pub reason: String,
-    /// Generation of the session [default: the current one].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub generation: Option<u64>,
-    /// URL at which the session can be opened; absent if it has none.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub url: Option<String>,
-    /// Custom JSON about the session.
-    #[serde(default, alias = "platformMetadata")]
-    pub metadata: Value,
 }
 
 /// Payload of `lease_campaign`.
@@ -404,6 +283,7 @@ pub struct LeaseRefusedFrame {
     /// Name of the lease.
     pub name: LeaseName,
     /// Error code, as in error responses of the REST API.
+    #[serde(deserialize_with = "lenient::or_unknown")]
     pub code: crate::Code,
     /// Human-readable description of the error.
     pub detail: String,
@@ -418,21 +298,4 @@ pub struct LeaseObservedFrame {
     pub holder: String,
     /// Fencing token of the holder.
     pub token: Token,
-}
-
-/// Payload of `command_response`, the only response of StreamSpace's Docker agent. It does not contain the command id.
-#[derive(Debug, Clone, PartialEq, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct CommandResponse {
-    /// `true` if the command succeeded.
-    pub success: bool,
-    /// Session that the command applied to.
-    #[serde(default)]
-    pub session_id: Option<String>,
-    /// Human-readable error.
-    #[serde(default)]
-    pub error: String,
-    /// The complete payload.
-    #[serde(skip)]
-    pub result: Value,
 }

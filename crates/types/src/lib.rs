@@ -15,6 +15,7 @@ pub mod frame;
 pub mod id;
 pub mod image;
 pub mod lease;
+mod lenient;
 mod log_time;
 pub mod problem;
 pub mod quantity;

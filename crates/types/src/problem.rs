@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::lenient::{self, Fallback};
+
 /// Stable error code. Programs should decide by this code; `title` and `detail` are for people and may change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -84,6 +86,13 @@ pub enum Code {
     LeasesFrozen,
     /// 504: the outcome is unknown: the request may have been applied. Retry with the same `Idempotency-Key`.
     OutcomeUnknown,
+    /// A code of a newer version: decide by [`Problem::status`]. Servers never send this value.
+    #[serde(skip_deserializing)]
+    Unknown,
+}
+
+impl Fallback for Code {
+    const UNKNOWN: Self = Self::Unknown;
 }
 
 impl Code {
@@ -118,7 +127,7 @@ impl Code {
             Self::UnsupportedMediaType => 415,
             Self::IdempotencyKeyReused => 422,
             Self::Busy => 429,
-            Self::Internal => 500,
+            Self::Internal | Self::Unknown => 500,
             Self::PortUnreachable => 502,
             Self::NoLeader
             | Self::NoQuorum
@@ -171,6 +180,7 @@ impl Code {
             Self::NotServing => "Not serving",
             Self::LeasesFrozen => "Leases frozen",
             Self::OutcomeUnknown => "Outcome unknown",
+            Self::Unknown => "Unknown error",
         }
     }
 
@@ -208,6 +218,7 @@ pub struct Problem {
     /// Description of the error and how to resolve it.
     pub detail: String,
     /// Stable error code.
+    #[serde(deserialize_with = "lenient::or_unknown")]
     pub code: Code,
     /// Id of the request, as in `X-Request-Id`. It also appears in the logs of the node.
     #[serde(default)]
@@ -273,7 +284,9 @@ pub fn quoted(text: &str) -> String {
 
 impl std::fmt::Display for Problem {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} ({}): {}", self.title, self.code.as_str(), self.detail)?;
+        // The URN also contains codes that this version does not know.
+        let code = self.kind.rsplit(':').next().unwrap_or_default();
+        write!(f, "{} ({code}): {}", self.title, self.detail)?;
         // The detail of a single invalid field already contains its message.
         for field in self.fields.iter().filter(|_| self.fields.len() > 1) {
             write!(f, "\n  {}: {}", field.field, field.message)?;

@@ -6,6 +6,7 @@ use std::num::NonZeroU16;
 use serde::{Deserialize, Serialize};
 
 use crate::duration::HumanDuration;
+use crate::lenient::{self, Fallback};
 use crate::{AgentId, Cpu, Memory, SessionName, TemplateName, Time, UserName};
 
 /// State of a session. `running` and `hibernated` are stable, `terminated`, `failed` and `lost` are final, and all
@@ -34,6 +35,13 @@ pub enum SessionState {
     Failed,
     /// Its agent was removed before the session ended. Final.
     Lost,
+    /// A state of a newer version. Servers never send this value.
+    #[serde(skip_deserializing)]
+    Unknown,
+}
+
+impl Fallback for SessionState {
+    const UNKNOWN: Self = Self::Unknown;
 }
 
 impl SessionState {
@@ -77,6 +85,7 @@ impl SessionState {
             Self::Terminated => "terminated",
             Self::Failed => "failed",
             Self::Lost => "lost",
+            Self::Unknown => "unknown",
         }
     }
 
@@ -93,6 +102,7 @@ impl SessionState {
             Self::Terminated => "Terminated",
             Self::Failed => "Failed",
             Self::Lost => "Lost",
+            Self::Unknown => "Unknown",
         }
     }
 }
@@ -142,6 +152,7 @@ pub enum WhenFull {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[non_exhaustive]
 pub struct CreateSession {
     /// Name of the session [default: generated], up to 56 characters. It replaces an ended session of the same owner and
     /// name. Answers 409 `session_exists` if another session has the name.
@@ -183,6 +194,83 @@ pub struct CreateSession {
     /// Behavior if no agent has enough free capacity [default: `reject`].
     #[serde(default)]
     pub when_full: WhenFull,
+}
+
+impl CreateSession {
+    /// Returns a request with the defaults of a template. Change it with the methods below, or through its fields.
+    pub fn new(template: TemplateName) -> Self {
+        Self {
+            name: None,
+            user: None,
+            template,
+            image: None,
+            args: None,
+            env: BTreeMap::new(),
+            resources: Resources::default(),
+            persistent_home: false,
+            idle_timeout: None,
+            max_session_duration: None,
+            tags: Vec::new(),
+            placement: Placement::default(),
+            when_full: WhenFull::default(),
+        }
+    }
+
+    /// Sets the name.
+    #[must_use]
+    pub fn name(mut self, name: SessionName) -> Self {
+        self.name = Some(name);
+        self
+    }
+
+    /// Replaces the arguments of the template.
+    #[must_use]
+    pub fn args(mut self, args: impl IntoIterator<Item: Into<String>>) -> Self {
+        self.args = Some(args.into_iter().map(Into::into).collect());
+        self
+    }
+
+    /// Adds an environment variable.
+    #[must_use]
+    pub fn env(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
+        self.env.insert(name.into(), value.into());
+        self
+    }
+
+    /// Sets the CPU.
+    #[must_use]
+    pub fn cpu(mut self, cpu: Cpu) -> Self {
+        self.resources.cpu = Some(cpu);
+        self
+    }
+
+    /// Sets the memory.
+    #[must_use]
+    pub fn memory(mut self, memory: Memory) -> Self {
+        self.resources.memory = Some(memory);
+        self
+    }
+
+    /// Adds a tag.
+    #[must_use]
+    pub fn tag(mut self, tag: impl Into<String>) -> Self {
+        self.tags.push(tag.into());
+        self
+    }
+
+    /// Keeps the home directory when the session ends.
+    #[must_use]
+    pub fn persistent_home(mut self) -> Self {
+        self.persistent_home = true;
+        self
+    }
+
+    /// Waits for capacity instead of failing.
+    #[must_use]
+    pub fn queue(mut self) -> Self {
+        self.when_full = WhenFull::Queue;
+        self
+    }
 }
 
 /// Body of `PATCH /sessions/{name}`. Absent fields do not change; `null` removes a time limit.
@@ -232,12 +320,14 @@ pub struct Session {
     /// Template that the session was created from.
     pub template: TemplateName,
     /// State of the session.
+    #[serde(deserialize_with = "lenient::or_unknown")]
     pub state: SessionState,
     /// Human-readable reason of the state; may be empty.
     pub reason: String,
     /// Agent that runs the session; `null` while the session waits for an agent.
     pub agent_id: Option<AgentId>,
     /// Reserved CPU and memory.
+    #[serde(deserialize_with = "lenient::resources")]
     pub resources: Resources,
     /// `true` if the home directory is kept when the session ends.
     pub persistent_home: bool,
@@ -257,12 +347,28 @@ pub struct Session {
     pub metadata: serde_json::Value,
     /// Number of times that the session was started. Agents use it to ignore commands for earlier starts.
     pub generation: u64,
+    /// End of its program; `null` unless the program exited by itself and its agent reported how.
+    #[serde(default)]
+    pub exit: Option<SessionExit>,
     /// Last lines of the output of a failed session, up to 4 KiB; `null` for others and in events.
     #[serde(default)]
     pub last_output: Option<String>,
     /// Program of the session. Only in the response to `GET /sessions/{name}`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub program: Option<SessionProgram>,
+}
+
+/// End of the program of a session. Both numbers are `null` if the agent does not know them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "camelCase")]
+pub struct SessionExit {
+    /// Exit code.
+    pub code: Option<i32>,
+    /// Number of the signal that killed it.
+    pub signal: Option<i32>,
+    /// `true` if it was killed because it exceeded its memory limit.
+    pub out_of_memory: bool,
 }
 
 /// Program of a session: the settings of its template with the changes of the request that created the session.

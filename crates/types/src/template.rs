@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::lenient;
 use crate::session::Resources;
 use crate::{TemplateName, Time};
 
@@ -257,6 +258,7 @@ pub struct Template {
     /// `true` if Regent created the template.
     pub built_in: bool,
     /// Manifest of the template.
+    #[serde(deserialize_with = "lenient::manifest")]
     pub manifest: Manifest,
     /// Time of creation.
     pub created_at: Time,

@@ -10,6 +10,8 @@
 //! The caller measures time and allocations. Crates with private decoders provide a `fuzzing` module, which documents
 //! the details.
 
+#![cfg(feature = "testing")]
+
 mod operations;
 mod seeds;
 

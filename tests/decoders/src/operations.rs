@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use regent_state::operation::{AgentConnected, CreateCommand, CreateSession, InitCluster, RegisterAgent};
-use regent_state::record::{Action, Capacity, Placement, WaiterLocation};
+use regent_state::record::{Action, AgentFields, Capacity, SessionOptions, WaiterLocation};
 use regent_state::{
     Caller, Leadership, Meta, Operation, Request, State, StateDecoder, decode_applied, encode_applied,
 };
@@ -135,6 +135,7 @@ fn requests() -> Vec<Request> {
         },
         labels: BTreeMap::new(),
         metadata: String::new(),
+        optional: AgentFields::default(),
     };
     let connected = AgentConnected {
         agent: agent(),
@@ -157,12 +158,15 @@ fn requests() -> Vec<Request> {
         template: "demo".parse().expect("it is one"),
         cpu: Some(500),
         memory: Some(1 << 30),
-        persistent_home: false,
-        idle_timeout: Some(60_000),
-        max_duration: Some(600_000),
         tags: vec!["a".to_owned()].into(),
-        placement: Placement::default(),
         queue: true,
+        is_named: false,
+        manifest: None,
+        options: SessionOptions {
+            idle_timeout: Some(60_000),
+            max_duration: Some(600_000),
+            ..SessionOptions::default()
+        },
     };
     let command = CreateCommand {
         id: CommandId::new("note-1").expect("it is one"),
@@ -176,7 +180,7 @@ fn requests() -> Vec<Request> {
         own(Operation::InitCluster(init)),
         admin(Operation::RegisterAgent(register)),
         own(Operation::AgentConnected(connected)),
-        admin(Operation::CreateSession(session)),
+        admin(Operation::CreateSession(Box::new(session))),
         admin(Operation::CreateCommand(command)),
         admin(Operation::AcquireLease {
             name: "jobs".parse().expect("it is one"),

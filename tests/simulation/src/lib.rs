@@ -34,11 +34,11 @@ pub mod verdict;
 /// Fails if the rule does not exist, or if this build does not have the feature `faults`.
 pub fn seed_fault(name: &str) -> Result<(), String> {
     let fault: regent_state::faults::Fault = name.parse()?;
-    #[cfg(feature = "faults")]
+    #[cfg(feature = "testing")]
     {
         regent_state::faults::seed(Some(fault));
         Ok(())
     }
-    #[cfg(not(feature = "faults"))]
+    #[cfg(not(feature = "testing"))]
     Err(format!("cannot break {fault}; build with the feature `faults`"))
 }

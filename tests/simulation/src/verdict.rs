@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use regent_history::quota::Change;
 use regent_history::{Violation, effects, fencing, lease, quota, register, watch};
 use regent_raft::{Node, View};
-use regent_state::event::EventRecord;
+use regent_state::AnyRecord;
 
 use crate::clients::agents::{AgentConfig, Target};
 use crate::clients::history::History;
@@ -85,7 +85,7 @@ fn check_sessions(history: &History, view: &View) -> Result<(), Violation> {
 fn check_quotas(view: &View) -> Result<(), Violation> {
     let mut changes: BTreeMap<String, Vec<Change>> = BTreeMap::new();
     for (id, event) in view.state.events().iter() {
-        if let EventRecord::Session(session) = &event.record {
+        if let AnyRecord::Session(session) = &event.record {
             let change = Change {
                 revision: id.0.0,
                 name: session.name.to_string(),

@@ -20,7 +20,7 @@ use regent_runtime::{
 };
 use regent_stream::BoxedDuplex;
 use regent_types::agent::Isolation;
-use regent_types::frame::{AgentFrame, CommandFrame, Hello, ParsedFrame, ServerFrame};
+use regent_types::frame::{AgentFrame, CommandFrame, Hello, ServerFrame};
 use regent_types::stream::{ExecRequest, LogRequest, PortTarget};
 use regent_types::{CommandId, SessionName, Token};
 use serde_json::{Value, json};
@@ -242,7 +242,7 @@ impl Link {
     pub(crate) async fn next(&mut self) -> AgentFrame {
         match self.message().await {
             Some(Message::Text(text)) => match AgentFrame::parse(&text) {
-                Ok(ParsedFrame::Frame(frame)) => frame,
+                Ok(Some(frame)) => frame,
                 other => panic!("{text:?} is not one frame: {other:?}"),
             },
             other => panic!("expected a frame, got {other:?}"),

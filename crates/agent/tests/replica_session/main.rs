@@ -154,7 +154,7 @@ fn describe(effect: Effect) -> Option<String> {
             AgentFrame::Ack(ack) => format!("ack {}", ack.command_id),
             AgentFrame::Complete(c) => format!("complete {}", c.command_id),
             AgentFrame::Failed(f) => format!("failed {} {} {}", f.command_id, f.retryable, f.error),
-            AgentFrame::Status(s) => format!("status {} {}", s.session_id, s.state),
+            AgentFrame::Status(s) => format!("status {} {}", s.session_id, s.state.as_str()),
             other => format!("{other:?}"),
         },
         Effect::Ping | Effect::SaveCluster(_) => return None,

@@ -102,11 +102,13 @@ fn row(a: &Agent) -> Vec<String> {
     let status = match a.status {
         AgentStatus::Online => "online",
         AgentStatus::Offline => "offline",
+        AgentStatus::Unknown => "unknown",
     };
     let scheduling = match a.scheduling {
         SchedulingState::Eligible => "eligible",
         SchedulingState::Cordoned => "cordoned",
         SchedulingState::Draining => "draining",
+        SchedulingState::Unknown => "unknown",
     };
     vec![
         a.agent_id.to_string(),

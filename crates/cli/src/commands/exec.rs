@@ -7,18 +7,15 @@ use std::convert::Infallible;
 use std::io::{IsTerminal as _, Read as _, stdin};
 use std::process::ExitCode;
 
-use anyhow::{Context as _, ensure};
-use futures::stream::{SplitSink, SplitStream};
-use futures::{SinkExt as _, StreamExt as _};
-use regent_client::WebSocket;
+use anyhow::ensure;
+use regent_client::{ProgramEvent, ProgramInput, ProgramOutput};
 use regent_types::SessionName;
-use regent_types::exec::{Channel, ExecStatus, TerminalSize};
+use regent_types::exec::TerminalSize;
 use regent_types::stream::ExecRequest;
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
-use tokio_tungstenite::tungstenite::Message;
 
 use crate::global_options::GlobalOptions;
 use crate::{cluster_client, output, tokio_runtime};
@@ -94,11 +91,10 @@ async fn execute(args: ExecArgs, global: &GlobalOptions) -> anyhow::Result<u8> {
     };
     let (signals, repeated) = (Signals::new()?, Signals::new()?.repeated());
     let resized = signal(SignalKind::window_change())?;
-    let socket = client.exec(&args.name, &program).await?;
+    let (sink, events) = client.exec(&args.name, &program).await?;
     let _raw = if args.tty { RawTerminal::enter()? } else { None };
-    let (sink, messages) = socket.split();
     tokio::select! {
-        received = receive(messages) => received,
+        received = receive(events) => received,
         // If sending fails, output and exit code may still arrive. Otherwise `receive` reports the broken connection.
         Ok(never) = send(sink, signals, args.interactive, args.tty.then_some(resized)) => match never {},
         number = repeated => Ok(128 + number),
@@ -106,29 +102,15 @@ async fn execute(args: ExecArgs, global: &GlobalOptions) -> anyhow::Result<u8> {
 }
 
 /// Prints the output of the program and returns its exit code.
-async fn receive(mut messages: SplitStream<WebSocket>) -> anyhow::Result<u8> {
+async fn receive(mut events: ProgramOutput) -> anyhow::Result<u8> {
     let (mut stdout, mut stderr) = (output::async_stdout(), tokio::io::stderr());
-    while let Some(message) = messages.next().await {
-        let Message::Binary(message) = message.context("the connection to the program broke")? else {
-            continue;
-        };
-        let Some((channel, content)) = message.split_first() else {
-            continue;
-        };
-        match Channel::from_number(*channel) {
-            Some(Channel::Stdout) => print(&mut stdout, content).await?,
-            Some(Channel::Stderr) => print(&mut stderr, content).await?,
-            Some(Channel::Status) => {
-                let status: ExecStatus = serde_json::from_slice(content)?;
-                if let Some(error) = status.error {
-                    anyhow::bail!(error);
-                }
-                return Ok(u8::try_from(status.exit_code).unwrap_or(u8::MAX));
-            }
-            Some(Channel::Stdin | Channel::Resize | Channel::Signal | Channel::Close) | None => {}
+    loop {
+        match events.next().await? {
+            ProgramEvent::Stdout(bytes) => print(&mut stdout, &bytes).await?,
+            ProgramEvent::Stderr(bytes) => print(&mut stderr, &bytes).await?,
+            ProgramEvent::Exited(code) => return Ok(u8::try_from(code).unwrap_or(u8::MAX)),
         }
     }
-    anyhow::bail!("the connection to the program was closed")
 }
 
 async fn print(to: &mut (impl AsyncWrite + Unpin), content: &[u8]) -> Result<(), output::WriteError> {
@@ -138,7 +120,7 @@ async fn print(to: &mut (impl AsyncWrite + Unpin), content: &[u8]) -> Result<(),
 
 /// Sends input, signals and the size of the terminal. Returns only after an error.
 async fn send(
-    mut sink: SplitSink<WebSocket, Message>,
+    mut sink: ProgramInput,
     mut signals: Signals,
     is_interactive: bool,
     mut resized: Option<Signal>,
@@ -150,31 +132,18 @@ async fn send(
     loop {
         tokio::select! {
             piece = next_piece(&mut input) => if let Some(piece) = piece {
-                send_message(&mut sink, Channel::Stdin, &piece).await?;
+                sink.write(&piece).await?;
             } else {
                 input = None;
-                send_message(&mut sink, Channel::Close, &[Channel::Stdin.number()]).await?;
+                sink.close().await?;
             },
-            (name, _) = signals.next() => send_message(&mut sink, Channel::Signal, name.as_bytes()).await?,
+            (name, _) = signals.next() => sink.signal(name).await?,
             () = next_size(&mut resized) => send_size(&mut sink).await?,
         }
     }
 }
 
-async fn send_message(
-    sink: &mut SplitSink<WebSocket, Message>,
-    channel: Channel,
-    content: &[u8],
-) -> anyhow::Result<()> {
-    let mut message = Vec::with_capacity(content.len() + 1);
-    message.push(channel.number());
-    message.extend_from_slice(content);
-    sink.send(Message::binary(message))
-        .await
-        .context("the connection to the program broke")
-}
-
-async fn send_size(sink: &mut SplitSink<WebSocket, Message>) -> anyhow::Result<()> {
+async fn send_size(sink: &mut ProgramInput) -> anyhow::Result<()> {
     // Standard output may be a file.
     let Ok(size) = tcgetwinsize(stdin()) else {
         return Ok(());
@@ -183,7 +152,7 @@ async fn send_size(sink: &mut SplitSink<WebSocket, Message>) -> anyhow::Result<(
         width: size.ws_col,
         height: size.ws_row,
     };
-    send_message(sink, Channel::Resize, &serde_json::to_vec(&size)?).await
+    Ok(sink.resize(size).await?)
 }
 
 /// Reads standard input in a thread, because a read of a terminal cannot be cancelled.

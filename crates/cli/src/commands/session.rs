@@ -1,16 +1,15 @@
 //! `regent session`: creates, lists, changes and watches sessions.
 
 use std::num::NonZeroU16;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::Context as _;
 use clap::Subcommand;
 use futures::{StreamExt as _, future};
-use regent_client::{Client, EventFilter, SessionFilter};
+use regent_client::{Client, Error, EventFilter, SessionFilter};
 use regent_types::duration::HumanDuration;
 use regent_types::session::{
     CreateSession, OpenSession, PatchSession, Placement, Resources, Session, SessionAction, SessionState,
-    WhenFull,
 };
 use regent_types::{AgentId, Code, Cpu, Memory, SessionName, TemplateName, UserName};
 
@@ -21,9 +20,6 @@ use super::port_forward::{self, PORT_FORWARD_HELP, PortForwardArgs};
 use crate::memory_size;
 use crate::output::{self, Format, or_dash};
 use crate::shutdown_signals::ShutdownSignals;
-
-/// Interval at which `--wait` polls the session.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 const CREATE_HELP: &str = "\
 Examples:
@@ -316,65 +312,40 @@ async fn create_or_find(client: &Client, request: &CreateSession) -> anyhow::Res
 }
 
 fn body(create: CreateArgs) -> CreateSession {
-    CreateSession {
-        name: create.name,
-        image: create.image,
-        args: (!create.args.is_empty()).then_some(create.args),
-        env: create.env.into_iter().collect(),
-        user: create.user,
-        template: create.template,
-        resources: Resources {
-            memory: create.memory,
-            cpu: create.cpu,
-        },
-        persistent_home: create.persistent_home,
-        idle_timeout: create.idle_timeout,
-        max_session_duration: create.max_duration,
-        tags: create.tags,
-        placement: Placement {
-            platform: create.platform,
-            region: create.region,
-            labels: create.labels.into_iter().collect(),
-        },
-        when_full: if create.queue {
-            WhenFull::Queue
-        } else {
-            WhenFull::Reject
-        },
-    }
+    let mut body = CreateSession::new(create.template);
+    body.name = create.name;
+    body.image = create.image;
+    body.args = (!create.args.is_empty()).then_some(create.args);
+    body.env = create.env.into_iter().collect();
+    body.user = create.user;
+    body.resources = Resources {
+        memory: create.memory,
+        cpu: create.cpu,
+    };
+    body.persistent_home = create.persistent_home;
+    body.idle_timeout = create.idle_timeout;
+    body.max_session_duration = create.max_duration;
+    body.tags = create.tags;
+    body.placement = Placement {
+        platform: create.platform,
+        region: create.region,
+        labels: create.labels.into_iter().collect(),
+    };
+    if create.queue { body.queue() } else { body }
 }
 
-/// Waits until a session has started, and stores its latest record in `session`. Needs no timeout: the server limits the
-/// time in each transitional state.
+/// Waits until a session has started, and stores its latest record in `session`.
 async fn wait_until_started(client: &Client, session: &mut Session) -> anyhow::Result<()> {
     let mut shutdown = ShutdownSignals::new()?;
-    while !has_started(session)? {
-        let poll = async {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            client.session(&session.name).await
-        };
-        *session = tokio::select! {
-            latest = poll => latest?,
-            () = shutdown.received() => {
-                anyhow::bail!("interrupted; session {} is still starting", session.name)
-            }
-        };
+    let started = tokio::select! {
+        started = client.wait_until_started(&session.name) => started,
+        () = shutdown.received() => anyhow::bail!("interrupted; session {} is still starting", session.name),
+    };
+    if let Err(Error::SessionEnded(ended)) = &started {
+        session.clone_from(ended);
     }
+    *session = started?;
     Ok(())
-}
-
-/// Returns whether a session runs or has completed without an error. Fails if it will never run.
-fn has_started(session: &Session) -> anyhow::Result<bool> {
-    // Each start increments the generation, so 0 means that the session never ran.
-    let has_completed = session.state == SessionState::Terminated && session.generation > 0;
-    anyhow::ensure!(
-        has_completed || !session.state.is_final() && session.state != SessionState::Terminating,
-        "session {} is {}: {}",
-        session.name,
-        session.state.as_str(),
-        session.reason
-    );
-    Ok(has_completed || session.state == SessionState::Running)
 }
 
 fn action(format: Format, action: &SessionAction) -> anyhow::Result<()> {
@@ -399,37 +370,4 @@ async fn watch(client: &Client, name: Option<SessionName>, format: Format) -> an
         }))
     });
     output::follow(events, |event| super::events::print(format, &event)).await
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn session(state: SessionState, generation: u64) -> Session {
-        let mut record = serde_json::json!({
-            "name": "s", "user": "u", "template": "t", "reason": "r", "resources": {}, "persistentHome": false,
-            "tags": [], "createdAt": "2026-01-01T00:00:00Z", "updatedAt": "2026-01-01T00:00:00Z",
-            "status": { "phase": "", "message": "" }, "metadata": null,
-        });
-        record["state"] = state.as_str().into();
-        record["generation"] = generation.into();
-        serde_json::from_value(record).unwrap()
-    }
-
-    /// `--wait` failed for programs that completed between two polls.
-    #[test]
-    fn completed_program_counts_as_started() {
-        for (state, generation, started) in [
-            (SessionState::Pending, 0, Some(false)),
-            (SessionState::Starting, 1, Some(false)),
-            (SessionState::Running, 1, Some(true)),
-            (SessionState::Terminated, 1, Some(true)),
-            (SessionState::Terminated, 0, None),
-            (SessionState::Terminating, 1, None),
-            (SessionState::Failed, 1, None),
-        ] {
-            let found = has_started(&session(state, generation)).ok();
-            assert_eq!(found, started, "{state:?} {generation}");
-        }
-    }
 }

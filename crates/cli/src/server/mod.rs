@@ -46,7 +46,7 @@ pub(crate) async fn run(config: ServerConfig) -> anyhow::Result<ExitCode> {
     let mut shutdown = ShutdownSignals::new()?;
     // Install this handler early: without it, SIGHUP would kill the process.
     let hangup = signal(SignalKind::hangup())?;
-    #[cfg(feature = "faults")]
+    #[cfg(feature = "testing")]
     seed_fault()?;
     let lifeline = Lifeline::parse(config.lifeline.as_deref())?;
     let joined = tokio::select! {
@@ -115,7 +115,7 @@ async fn reload_certificates_on_hangup(mut hangup: Signal, tls: Option<Arc<Crede
 
 /// Enables the fault that `REGENT_TEST_FAULT` names, to prove that a test detects it. `REGENT_TEST_NEXT_VERSION` makes
 /// this process behave like the next version of Regent, for upgrade tests.
-#[cfg(feature = "faults")]
+#[cfg(feature = "testing")]
 fn seed_fault() -> anyhow::Result<()> {
     if let Ok(name) = std::env::var("REGENT_TEST_FAULT") {
         regent_server::seed_fault(&name).map_err(UsageError)?;

@@ -14,7 +14,8 @@ use openraft::raft::{
 };
 use openraft::storage::RaftLogStorage;
 use openraft::testing::log::{StoreBuilder, Suite};
-use regent_state::operation::InitCluster;
+use regent_state::operation::{InitCluster, PutTemplate};
+use regent_state::record::{Manifest, Needs, TemplateFields};
 use regent_state::{Caller, Operation, decode_applied};
 use regent_types::{ClusterId, TemplateName, UserName};
 use tempfile::TempDir;
@@ -91,14 +92,18 @@ pub(crate) fn request(number: u64, len: usize) -> Request {
     Request {
         caller: Caller::Node(NodeId(1)),
         idempotency: None,
-        operation: Operation::PutTemplate {
+        operation: Operation::PutTemplate(PutTemplate {
             name: TemplateName::new(format!("t{number}")).unwrap(),
-            manifest: text,
+            manifest: Manifest {
+                text: text.into(),
+                needs: Needs::default(),
+            },
             cpu: 100,
             memory: 1 << 20,
             create_only: false,
             if_match: None,
-        },
+            optional: TemplateFields::default(),
+        }),
     }
 }
 

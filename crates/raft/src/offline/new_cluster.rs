@@ -149,7 +149,7 @@ pub(super) async fn create(
         cluster,
         former: restored.from[0].clone(),
         revision: restored.revision,
-        no_lease_before: Some(restored.no_lease_before).filter(|at| *at > 0),
+        no_lease_before: restored.no_lease_before.map(|at| at.0),
         content: BackupInfo::of(&state),
     })
 }

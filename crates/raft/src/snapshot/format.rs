@@ -1,7 +1,7 @@
 //! File format of snapshots and backups.
 //!
 //! ```text
-//! magic      8 bytes   "RGNTSNAP"
+//! magic      8 bytes   "RGNTSTAT"
 //! version    u16
 //! length     u32       length of the header's body
 //! checksum   u32       crc32 of version, length and body
@@ -35,7 +35,7 @@ use crate::config::{LogId, SnapshotMeta, StoredMembership};
 /// Version of this format. A new format gets the next number, and old versions stay readable.
 const VERSION: u16 = 1;
 
-pub(super) const MAGIC: &[u8; 8] = b"RGNTSNAP";
+pub(super) const MAGIC: &[u8; 8] = b"RGNTSTAT";
 /// Maximum size of the header's body in bytes: enough for a membership of thousands of nodes. Limits memory
 /// use when reading a damaged file.
 const MAX_HEADER_BYTES: u32 = 1024 * 1024;

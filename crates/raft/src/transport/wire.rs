@@ -16,7 +16,7 @@ use crate::manifest::{ClusterManifest, IdentityReply, Incarnation};
 use crate::status::Report;
 
 /// Version of the peer protocol; the first byte of every frame.
-pub(crate) const PROTOCOL: u8 = 2;
+pub(crate) const PROTOCOL: u8 = 3;
 
 /// Purpose of a connection. Each purpose has its own connection, so that a snapshot never delays a heartbeat
 /// and a burst of proposals never delays replication.

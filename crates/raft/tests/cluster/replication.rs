@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use regent_harness::until;
 use regent_raft::{Alarm, CallError, Health, ProposeError, ReadError, Role, SnapshotPolicy};
+use regent_state::operation::PutTemplate;
+use regent_state::record::{Manifest, Needs, TemplateFields};
 use regent_state::{Operation, Request};
 use regent_types::{NodeId, TemplateName};
 use tokio::time::{Instant, sleep};
@@ -333,14 +335,18 @@ async fn diverged_node_stops_serving() -> Test {
     cluster.nodes[&odd].skew(1).await;
     let other = cluster.follower().await;
     // The injected fault changes the timestamp of a template. Then write past two checkpoints.
-    let put = Operation::PutTemplate {
+    let put = Operation::PutTemplate(PutTemplate {
         name: TemplateName::new("odd")?,
-        manifest: "{}".to_owned(),
+        manifest: Manifest {
+            text: "{}".to_owned().into(),
+            needs: Needs::default(),
+        },
         cpu: 1,
         memory: 1,
         create_only: false,
         if_match: None,
-    };
+        optional: TemplateFields::default(),
+    });
     let request = Request {
         operation: put,
         ..make_user("nobody")

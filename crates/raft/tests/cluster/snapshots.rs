@@ -33,8 +33,8 @@ async fn few_large_entries_cause_a_snapshot() {
     let cluster = Cluster::start().await;
     let leader = cluster.leader().await;
     let mut request = make_user("large");
-    if let Operation::CreateUser { password_hash, .. } = &mut request.operation {
-        *password_hash = "x".repeat(600_000);
+    if let Operation::CreateUser(user) = &mut request.operation {
+        user.password_hash = Some("x".repeat(600_000));
     }
     let deadline = soon();
     while let Err(error) = cluster.nodes[&leader].propose(&request, deadline).await {

@@ -13,7 +13,9 @@ use regent_raft::{
     ClusterSecret, MemoryDisk, Node, Options, PeerService, ProposeError, Proposed, SnapshotPolicy,
     StartError, Storage, Tcp, Timing,
 };
-use regent_state::operation::{Idempotency, InitCluster};
+use regent_state::Idempotency;
+use regent_state::operation::{CreateUser, InitCluster};
+use regent_state::record::UserFields;
 use regent_state::{Caller, Operation, Request};
 use regent_types::{NodeId, TokenId, UserName};
 use tempfile::TempDir;
@@ -271,12 +273,13 @@ pub(crate) fn make_user(name: &str) -> Request {
     Request {
         caller: Caller::Token(TokenId::new("root").unwrap()),
         idempotency: None,
-        operation: Operation::CreateUser {
+        operation: Operation::CreateUser(CreateUser {
             name: UserName::new(name).unwrap(),
-            password_hash: "$test$".to_owned(),
+            password_hash: Some("$test$".to_owned()),
             role: regent_state::record::Role::User,
             quota: regent_state::record::Quota::default(),
-        },
+            optional: UserFields::default(),
+        }),
     }
 }
 

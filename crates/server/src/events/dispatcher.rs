@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use regent_raft::Node;
 use regent_state::record::{CommandState, RenewedBy, Subject};
-use regent_state::{Event, EventKind, EventRecord, State};
+use regent_state::{AnyRecord, Event, EventKind, State};
 use regent_types::{AgentId, CandidateId, LeaseName, Principal};
 use tokio_util::sync::CancellationToken;
 
@@ -63,37 +63,37 @@ fn wake_targets(cursor: &mut EventCursor, state: &State) -> Option<WakeTargets> 
     for (_, event) in events {
         record_metrics(&event);
         match &event.record {
-            EventRecord::Agent(agent) => {
+            AnyRecord::Agent(agent) => {
                 agents.insert(agent.id.clone());
             }
-            EventRecord::Command(command) => {
+            AnyRecord::Command(command) => {
                 agents.insert(command.agent.clone());
             }
-            EventRecord::Lease(lease) => {
+            AnyRecord::Lease(lease) => {
                 if let RenewedBy::Candidacy(id, _) = &lease.renewed_by {
                     targets.candidates.insert((lease.name.clone(), id.clone()));
                 }
                 agents.extend(agents_of_lease(state, &lease.name, &lease.owner));
             }
-            EventRecord::Candidate(candidate) => {
+            AnyRecord::Candidate(candidate) => {
                 let key = (candidate.lease.clone(), candidate.id.clone());
                 targets.candidates.insert(key);
                 agents.extend(agents_of_lease(state, &candidate.lease, &candidate.owner));
             }
-            EventRecord::ApiToken(token) => match &token.subject {
+            AnyRecord::Token(token) => match &token.subject {
                 Subject::Agent(agent) => {
                     agents.insert(agent.clone());
                 }
                 // Any agent may have connected with an admin's token.
                 Subject::User(_) | Subject::Join(_) => return None,
             },
-            EventRecord::User(_) => return None,
-            EventRecord::Session(_)
-            | EventRecord::Template(_)
-            | EventRecord::LeasePrefix(_)
-            | EventRecord::Member(_)
-            | EventRecord::Restored(_)
-            | EventRecord::Cluster(_) => {}
+            AnyRecord::User(_) => return None,
+            AnyRecord::Session(_)
+            | AnyRecord::Template(_)
+            | AnyRecord::LeasePrefix(_)
+            | AnyRecord::Member(_)
+            | AnyRecord::Restored(_)
+            | AnyRecord::Cluster(_) => {}
         }
     }
     Some(targets)
@@ -116,12 +116,12 @@ fn agents_of_lease(state: &State, name: &LeaseName, owner: &Principal) -> impl I
 /// Counts events and measures command durations. Every node counts everything that it applies.
 fn record_metrics(event: &Event) {
     let to = match &event.record {
-        EventRecord::Session(session) if event.kind == EventKind::SessionState => session.state.as_str(),
-        EventRecord::Command(command) if event.kind == EventKind::CommandStatus => command.state.as_str(),
+        AnyRecord::Session(session) if event.kind == EventKind::SessionState => session.state.as_str(),
+        AnyRecord::Command(command) if event.kind == EventKind::CommandStatus => command.state.as_str(),
         _ => "",
     };
     metrics::counter!("regent_events_applied_total", "kind" => event.kind.as_str(), "to" => to).increment(1);
-    let EventRecord::Command(command) = &event.record else {
+    let AnyRecord::Command(command) = &event.record else {
         return;
     };
     let (stage, started_at, ended_at) = match &command.state {
@@ -134,7 +134,7 @@ fn record_metrics(event: &Event) {
         _ => return,
     };
     if let (Some(started_at), Some(ended_at)) = (started_at, ended_at) {
-        let duration = Duration::from_millis(ended_at.saturating_sub(started_at));
+        let duration = Duration::from_millis(ended_at.0.saturating_sub(started_at.0));
         metrics::histogram!("regent_command_seconds", "stage" => stage).record(duration);
     }
 }

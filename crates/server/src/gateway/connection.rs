@@ -22,8 +22,7 @@ use std::collections::BTreeMap;
 
 use regent_state::{Rejection, State};
 use regent_types::frame::{
-    AgentFrame, CLOSE_SUPERSEDED, Empty, FrameError, Hello, PROTOCOL, ParsedFrame, Reason, ServerFrame,
-    Welcome,
+    AgentFrame, CLOSE_SUPERSEDED, Empty, Envelope, FrameError, Hello, PROTOCOL, Reason, ServerFrame, Welcome,
 };
 use regent_types::{CommandId, Epoch, LeaseName, ReplicaName, Revision, Time, Token, stream};
 
@@ -205,19 +204,8 @@ impl Connection {
     /// Handles a text frame.
     pub(super) fn on_text(&mut self, text: &str, now: u64, wall: Time, state: &State) {
         self.received_at = now;
-        let frame = match AgentFrame::parse(text) {
-            Ok(ParsedFrame::Frame(frame)) => Some(frame),
-            Ok(ParsedFrame::Response(response)) => self.streamspace.identify(response),
-            Ok(ParsedFrame::Unknown(kind)) => {
-                let reason = if kind.starts_with("vnc_") {
-                    "vnc"
-                } else {
-                    "unknown"
-                };
-                metrics::counter!("regent_agent_frames_ignored_total", "reason" => reason).increment(1);
-                tracing::debug!(kind, "ignored a frame of unknown type");
-                None
-            }
+        let frame = match self.parse(text) {
+            Ok(frame) => frame,
             Err(error) => return self.on_malformed(&error),
         };
         self.malformed = 0;
@@ -247,13 +235,43 @@ impl Connection {
             ) => {
                 // Any frame renews the lease, because the heartbeats of a busy agent wait behind its reports.
                 self.renew_own(token, now);
+                let frame = match frame {
+                    Some(frame) if protocol == V2 => self.on_streamspace_frame(frame, epoch, state),
+                    frame => frame,
+                };
                 if let Some(frame) = frame {
-                    self.on_frame(frame, protocol, epoch, token, (now, wall), state);
+                    self.on_frame(frame, epoch, token, (now, wall), state);
                 }
             }
             // `wants_frames` prevents reading in these phases.
             (ConnectionPhase::Joining { .. } | ConnectionPhase::Closed, _) => {}
         }
+    }
+
+    /// Parses a frame. Translates it first, unless the agent is known to speak Regent's protocol.
+    fn parse(&mut self, text: &str) -> Result<Option<AgentFrame>, FrameError> {
+        let mut envelope = Envelope::parse(text)?;
+        if !matches!(
+            self.phase,
+            ConnectionPhase::Joined {
+                protocol: PROTOCOL,
+                ..
+            }
+        ) {
+            super::streamspace::translate(&mut envelope, |session| self.streamspace.identify(session))?;
+        }
+        let kind = envelope.kind.clone();
+        let frame = envelope.into_frame()?;
+        if frame.is_none() {
+            let reason = if kind.starts_with("vnc_") {
+                "vnc"
+            } else {
+                "unknown"
+            };
+            metrics::counter!("regent_agent_frames_ignored_total", "reason" => reason).increment(1);
+            tracing::debug!(kind, "ignored a frame of unknown type");
+        }
+        Ok(frame)
     }
 
     /// Ignores a binary frame. The protocol has none.
@@ -306,7 +324,7 @@ impl Connection {
             stale_ms: self.params.stale_ms,
             runtime_id: hello.runtime_id,
             holds: holds.map(|lease| lease.token),
-            sessions: Some(hello.sessions.into_iter().map(reports::running_session).collect()),
+            sessions: Some(hello.sessions.into_iter().map(reports::in_hello).collect()),
             since: self.since(),
         }));
     }
@@ -418,7 +436,7 @@ impl Connection {
         if state.revision().0 < epoch.0 {
             return; // the node has not applied this connection's join yet
         }
-        if state.principal_of(&self.params.token, cluster_now).is_none() {
+        if state.identity(&self.params.token, cluster_now).is_none() {
             return self.close(CLOSE_POLICY, "the token was revoked or has expired".to_owned());
         }
         let Some(agent) = state.agent(&self.params.agent) else {

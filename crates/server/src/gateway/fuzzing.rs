@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use regent_state::operation::{Campaign, CreateCommand, InitCluster, RegisterAgent};
-use regent_state::record::{Action, Capacity, CommandState, WaiterLocation};
+use regent_state::record::{Action, AgentFields, Capacity, CommandState, WaiterLocation};
 use regent_state::{Caller, Leadership, Meta, Operation, Outcome, Rejection, Request, State};
 use regent_types::frame::{MAX_FRAME, ServerFrame};
 use regent_types::{AgentId, ClusterId, CommandId, NodeId, ReplicaName, Revision, Time, TokenId, UserName};
@@ -106,6 +106,7 @@ impl FuzzCluster {
             },
             labels: BTreeMap::new(),
             metadata: "{}".to_owned(),
+            optional: AgentFields::default(),
         };
         cluster
             .propose_as_admin(Operation::RegisterAgent(register))

@@ -5,17 +5,18 @@
 //! - `quorum_watch` disconnects agents when this node loses its quorum.
 //! - `orphaned_connections` ends connections that are in the state but have no socket.
 //! - `duplicate_agents` rejects a second process with the same agent id.
-//! - `v2` speaks the protocol of StreamSpace v2 agents.
+//! - `streamspace` translates the protocol of StreamSpace v2 agents.
 
 mod connection;
 pub(crate) mod duplicate_agents;
+#[cfg(feature = "testing")]
 pub(crate) mod fuzzing;
 pub(crate) mod orphaned_connections;
 mod payload;
 pub(crate) mod quorum_watch;
 mod report_queues;
 mod socket;
-mod v2;
+mod streamspace;
 
 use axum::extract::rejection::QueryRejection;
 use axum::extract::ws::rejection::WebSocketUpgradeRejection;
@@ -23,9 +24,9 @@ use axum::extract::{Query, State, WebSocketUpgrade};
 use axum::http::HeaderMap;
 use axum::response::{IntoResponse, Response};
 use regent_panics::contain;
-use regent_state::record::Role;
+use regent_state::Permission;
 use regent_types::frame::{MAX_FRAME, PROTOCOL};
-use regent_types::{AgentId, Code, Principal, ReplicaName, Revision, TokenId};
+use regent_types::{AgentId, Code, ReplicaName, Revision, TokenId};
 use serde::Deserialize;
 use tracing::Instrument as _;
 use tracing::field::Empty;
@@ -129,12 +130,7 @@ async fn authenticate(
     headers: &HeaderMap,
 ) -> Result<(TokenId, Revision), ApiError> {
     let caller = Caller::authenticate(service, headers).await?;
-    if caller.role != Role::Admin && caller.principal != Principal::Agent(agent.clone()) {
-        return Err(ApiError::forbidden(format!(
-            "{} may not connect as agent {agent}",
-            caller.principal
-        )));
-    }
+    caller.authorize(&service.node().view().state, Permission::ConnectAgent(agent))?;
     let view = service.read().await?;
     if view.state.agent(agent).is_none() {
         return Err(ApiError::new(
@@ -142,5 +138,5 @@ async fn authenticate(
             format!("agent {agent} is not registered; register it first (POST /api/v1/agents/register)"),
         ));
     }
-    Ok((caller.token, view.state.revision()))
+    Ok((caller.0.token, view.state.revision()))
 }

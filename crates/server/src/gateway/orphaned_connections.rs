@@ -71,7 +71,7 @@ fn without_socket(
 mod tests {
     use super::*;
     use regent_state::operation::{AgentConnected, InitCluster, RegisterAgent};
-    use regent_state::record::{Capacity, WaiterLocation};
+    use regent_state::record::{AgentFields, Capacity, WaiterLocation};
     use regent_state::{Caller, Leadership, Meta, Request};
     use regent_types::{ClusterId, CommandId, Revision, TokenId, UserName};
 
@@ -112,6 +112,7 @@ mod tests {
                 capacity: Capacity::default(),
                 labels: std::collections::BTreeMap::new(),
                 metadata: "{}".to_owned(),
+                optional: AgentFields::default(),
             }),
         );
         for (replica, node) in [("here", 1), ("gone", 1), ("elsewhere", 2)] {

@@ -11,12 +11,12 @@ use axum::extract::{FromRequest as _, State};
 use axum::http::{Request, StatusCode};
 use axum::response::Response;
 use regent_state::operation::{CreateCommand, CreateToken, RegisterAgent};
-use regent_state::record::{self, Role, Scheduling, Subject};
-use regent_state::{Caller, Operation, Outcome, RecordKind, Request as Proposal};
-use regent_types::AgentId;
+use regent_state::record::{self, Scheduling, Subject, TokenFields};
+use regent_state::{Caller, Operation, Permission, Request as Proposal};
 use regent_types::agent as api;
 use regent_types::auth::ApiToken;
 use regent_types::command::{Command, CreateCommand as CreateCommandBody};
+use regent_types::{AgentId, Cpu, Memory, Time};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -24,10 +24,9 @@ use super::caller::{Committed, ReadRequest, Snapshot, WriteRequest};
 use super::openapi::{ReadProblems, WriteProblems};
 use super::paging::{Keys, PageQuery};
 use super::query::{Name, NoQuery, Query, Read};
-use super::view;
-use crate::api_error::{ApiError, Result};
+use super::stored_json;
+use crate::api_error::{ApiError, Result, find};
 use crate::app::AppState;
-use crate::auth::AuthenticatedCaller;
 use crate::ids;
 use crate::{api_response, validate};
 
@@ -39,11 +38,8 @@ use crate::{api_response, validate};
 pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -> Result<Response> {
     let page = query.page("agents")?;
     let snapshot = request.view(query.read()).await?;
-    let caller = &snapshot.caller;
-    if caller.role != Role::Agent {
-        caller.require(Role::Operator, "listing agents")?;
-    }
-    let own = |agent: &&Arc<record::Agent>| caller.role != Role::Agent || caller.is_agent(&agent.id);
+    snapshot.authorize(Permission::ListAgents)?;
+    let own = |agent: &&Arc<record::Agent>| snapshot.may(Permission::ReadAgent(&agent.id));
     let agents = snapshot.state().agents();
     let records = |keys: Keys<'_>| agents.range::<_, str>(keys).map(|(_, agent)| agent).filter(own);
     let (records, total, next_cursor) = page.take(records, |agent| agent.id.to_string());
@@ -51,7 +47,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
     let last_heartbeats = last_heard(&request, &snapshot, &ids).await;
     let agents = records
         .into_iter()
-        .map(|agent| view::agent(agent, snapshot.state(), last_heartbeats.get(&agent.id).copied()))
+        .map(|agent| view(agent, snapshot.state(), last_heartbeats.get(&agent.id).copied()))
         .collect();
     let body = api::AgentList {
         agents,
@@ -73,13 +69,10 @@ pub(super) async fn get(
     Query(read): Query<Read>,
 ) -> Result<Response> {
     let snapshot = request.view(read).await?;
-    own_or_operator(&snapshot.caller, &id)?;
-    let record = snapshot
-        .state()
-        .agent(&id)
-        .ok_or_else(|| ApiError::not_found(RecordKind::Agent, &id))?;
+    snapshot.authorize(Permission::ReadAgent(&id))?;
+    let record = find::<record::Agent>(snapshot.state(), &id)?;
     let last_heartbeats = last_heard(&request, &snapshot, std::slice::from_ref(&id)).await;
-    let body = view::agent(record, snapshot.state(), last_heartbeats.get(&id).copied());
+    let body = view(record, snapshot.state(), last_heartbeats.get(&id).copied());
     Ok(api_response::record(
         StatusCode::OK,
         snapshot.revision(),
@@ -99,29 +92,21 @@ pub(super) async fn get(
         (status = 200, description = "The agent was updated", body = api::Agent), WriteProblems))]
 pub(super) async fn register(Query(NoQuery {}): Query<NoQuery>, request: WriteRequest) -> Result<Response> {
     let body: api::RegisterAgent = request.json()?;
-    own_or_operator(&request.caller, &body.agent_id)?;
+    request.authorize(Permission::RegisterAgent(&body.agent_id))?;
     validate::word("platform", &body.platform)?;
     validate::word("region", &body.region)?;
     validate::labels("labels", &body.labels)?;
     let operation = RegisterAgent {
         capacity: validate::capacity(&body.capacity)?,
         metadata: validate::json("metadata", &body.metadata)?,
+        optional: capabilities(api::Capabilities::of(&body.metadata)),
         id: body.agent_id,
         platform: body.platform,
         region: body.region,
         labels: body.labels,
     };
     let done = request.propose(Operation::RegisterAgent(operation)).await?;
-    let created = matches!(done.outcome, Outcome::Agent { created: true, .. });
-    agent_reply(
-        if created {
-            StatusCode::CREATED
-        } else {
-            StatusCode::OK
-        },
-        &request,
-        &done,
-    )
+    agent_reply(&request, &done)
 }
 
 /// Query of `DELETE /agents/{id}`.
@@ -152,7 +137,7 @@ pub(super) async fn delete(
             force: query.force,
         })
         .await?;
-    agent_reply(StatusCode::OK, &request, &done)
+    agent_reply(&request, &done)
 }
 
 /// Cordon an agent
@@ -221,7 +206,7 @@ async fn schedule(
             deadline_ms,
         })
         .await?;
-    agent_reply(StatusCode::OK, request, &done)
+    agent_reply(request, &done)
 }
 
 /// Create a token for an agent
@@ -246,6 +231,7 @@ pub(super) async fn token(
         subject: Subject::Agent(id),
         ttl_ms: None,
         login: None,
+        optional: TokenFields {},
     };
     let token_hash = ids::secret_hash(&crate::auth::bearer_token(request.headers())?);
     let is_join_token = |state: &regent_state::State| {
@@ -315,16 +301,6 @@ fn is_action(text: &str) -> bool {
             .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-'))
 }
 
-fn own_or_operator(caller: &AuthenticatedCaller, id: &AgentId) -> Result<()> {
-    match caller.role {
-        Role::Agent if caller.is_agent(id) => Ok(()),
-        Role::Agent => Err(ApiError::forbidden(format!(
-            "the token does not belong to agent {id}"
-        ))),
-        _ => caller.require(Role::Operator, "managing agents"),
-    }
-}
-
 /// Returns the last heartbeat of each agent in Unix milliseconds, as known to the leader. The result is empty
 /// if the leader cannot be reached, so that the rest of the response is still served.
 async fn last_heard(request: &ReadRequest, snapshot: &Snapshot, agents: &[AgentId]) -> HashMap<AgentId, u64> {
@@ -345,15 +321,91 @@ async fn last_heard(request: &ReadRequest, snapshot: &Snapshot, agents: &[AgentI
     }
 }
 
-fn agent_reply(status: StatusCode, request: &WriteRequest, done: &Committed) -> Result<Response> {
-    let Outcome::Agent { agent, .. } = &done.outcome else {
-        return Err(done.unexpected());
-    };
+fn agent_reply(request: &WriteRequest, done: &Committed) -> Result<Response> {
+    let agent = done.record::<record::Agent>()?;
     let latest = request.service.node().view();
     Ok(api_response::record(
-        status,
+        done.status(),
         done.revision,
         agent.changed,
-        &view::agent(agent, &latest.state, None),
+        &view(agent, &latest.state, None),
     ))
+}
+
+/// Converts an agent. `last_heartbeat` is in Unix milliseconds. `state` provides the agent's sessions.
+pub(super) fn view(
+    record: &record::Agent,
+    state: &regent_state::State,
+    last_heartbeat: Option<u64>,
+) -> api::Agent {
+    let active = state.active_sessions(&record.id);
+    let leading = record.leading();
+    api::Agent {
+        agent_id: record.id.clone(),
+        platform: record.platform.clone(),
+        isolation: record.optional.isolation.map(|isolation| match isolation {
+            record::Isolation::None => api::Isolation::None,
+            record::Isolation::Sandbox => api::Isolation::Sandbox,
+            record::Isolation::Container => api::Isolation::Container,
+        }),
+        region: record.region.clone(),
+        status: if record.is_online() {
+            api::AgentStatus::Online
+        } else {
+            api::AgentStatus::Offline
+        },
+        scheduling: match record.scheduling {
+            Scheduling::Eligible => api::SchedulingState::Eligible,
+            Scheduling::Cordoned => api::SchedulingState::Cordoned,
+            Scheduling::Draining { .. } => api::SchedulingState::Draining,
+        },
+        capacity: api::Capacity {
+            max_sessions: record.capacity.max_sessions,
+            cpu: record.capacity.cpu.map(Cpu),
+            memory: record.capacity.memory.map(Memory),
+        },
+        allocated: allocated(record.allocated),
+        active_sessions: u32::try_from(active).unwrap_or(u32::MAX),
+        labels: record.labels.clone(),
+        metadata: stored_json::object(&record.metadata),
+        node: leading.map(|connection| connection.node),
+        epoch: leading.map(|connection| connection.epoch),
+        token: record.leader.as_ref().map(|(_, token)| *token),
+        last_heartbeat: last_heartbeat.map(Time),
+        connected_at: leading.map(|connection| connection.connected_at.into()),
+        replicas: record
+            .connections
+            .iter()
+            .map(|(name, connection)| api::AgentReplica {
+                name: name.clone(),
+                node: connection.node,
+                leader: record.leader.as_ref().is_some_and(|(leader, _)| leader == name),
+            })
+            .collect(),
+    }
+}
+
+pub(super) fn allocated(usage: record::Usage) -> api::AllocatedResources {
+    api::AllocatedResources {
+        sessions: usage.sessions,
+        cpu: Cpu(usage.cpu),
+        memory: Memory(usage.memory),
+    }
+}
+
+fn capabilities(reported: api::Capabilities) -> record::AgentFields {
+    let kind = |kind| match kind {
+        api::TemplateKind::Command => record::TemplateKind::Command,
+        api::TemplateKind::Image => record::TemplateKind::Image,
+        api::TemplateKind::Regent => record::TemplateKind::Regent,
+    };
+    record::AgentFields {
+        isolation: reported.isolation.and_then(|isolation| match isolation {
+            api::Isolation::None => Some(record::Isolation::None),
+            api::Isolation::Sandbox => Some(record::Isolation::Sandbox),
+            api::Isolation::Container => Some(record::Isolation::Container),
+            api::Isolation::Unknown => None,
+        }),
+        runs: reported.runs.map(|kinds| kinds.into_iter().map(kind).collect()),
+    }
 }

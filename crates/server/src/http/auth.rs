@@ -8,17 +8,17 @@ use axum::extract::{ConnectInfo, State};
 use axum::http::{Request, StatusCode};
 use axum::response::Response;
 use regent_state::operation::CreateToken;
-use regent_state::record::Subject;
-use regent_state::{Operation, Outcome, RecordKind, Rejection};
+use regent_state::record::{self, Subject, TokenFields};
+use regent_state::{Operation, Rejection};
 use regent_types::auth as api;
-use regent_types::{Code, Time, UserName};
+use regent_types::{Code, UserName};
 
 use super::caller::{Committed, ReadRequest, WriteRequest};
 use super::login_limiter::LoginLimiter;
 use super::openapi::{LoginProblems, ReadProblems, WriteProblems};
 use super::query::{NoQuery, Query, Read};
-use super::{body, view};
-use crate::api_error::{ApiError, Result};
+use super::{body, users};
+use crate::api_error::{ApiError, Result, find};
 use crate::app::AppState;
 use crate::auth::require_initialised;
 use crate::ids;
@@ -83,6 +83,7 @@ pub(super) async fn login(
         ttl_ms: Some(LOGIN_TTL_MS),
         // Applying the operation fails if the password was changed since it was verified.
         login: Some(hash),
+        optional: TokenFields {},
     };
     let done = match Committed::from_proposal(service.propose_own(Operation::CreateToken(operation)).await?) {
         Ok(done) => done,
@@ -91,15 +92,16 @@ pub(super) async fn login(
         }
         Err((rejection, revision)) => return Err(ApiError::from(rejection).at(revision)),
     };
-    let Outcome::ApiToken(token) = &done.outcome else {
-        return Err(done.unexpected());
-    };
+    let token = done.record::<record::ApiToken>()?;
     let seen = service.node().view();
     let user = seen.state.user(&name).ok_or_else(wrong_credentials)?;
     let body = api::LoginResponse {
         token: secret,
-        expires_at: Time(token.expires_at.unwrap_or(token.created_at + LOGIN_TTL_MS)),
-        user: view::user(user),
+        expires_at: token
+            .expires_at
+            .unwrap_or(token.created_at.plus(LOGIN_TTL_MS))
+            .into(),
+        user: users::view(user),
     };
     Ok(api_response::json(StatusCode::OK, done.revision, &body))
 }
@@ -128,14 +130,11 @@ pub(super) async fn logout(Query(NoQuery {}): Query<NoQuery>, request: WriteRequ
 pub(super) async fn me(request: ReadRequest, Query(read): Query<Read>) -> Result<Response> {
     let snapshot = request.view(read).await?;
     let name = snapshot.caller.user()?;
-    let user = snapshot
-        .state()
-        .user(name)
-        .ok_or_else(|| ApiError::not_found(RecordKind::User, name))?;
+    let user = find::<record::User>(snapshot.state(), name)?;
     Ok(api_response::record(
         StatusCode::OK,
         snapshot.revision(),
         user.changed,
-        &view::user(user),
+        &users::view(user),
     ))
 }

@@ -11,8 +11,8 @@ use axum::http::{HeaderValue, header};
 use axum::response::Response;
 use bytes::Bytes;
 use regent_raft::Backup;
+use regent_state::Permission;
 use regent_state::operation::AuditedRequest;
-use regent_state::record::Role;
 use regent_types::Code;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc};
@@ -46,7 +46,7 @@ const RETRY_AFTER: u64 = 10;
 pub(super) async fn get(request: ReadRequest, Query(read): Query<Read>) -> Result<Response> {
     let is_stale = read.consistency == Consistency::Stale;
     let snapshot = request.view(read).await?;
-    snapshot.caller.require(Role::Admin, "taking a backup")?;
+    snapshot.authorize(Permission::TakeBackup)?;
     let Some(cluster) = snapshot.view.state.cluster_id() else {
         return Err(crate::api_error::not_serving(
             "the cluster is not initialised yet",

@@ -10,11 +10,13 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::{FromRequest, FromRequestParts};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, Method, Request, header};
+use axum::http::{HeaderMap, Method, Request, StatusCode, header};
 use bytes::Bytes;
 use regent_raft::{Proposed, ReadError, View};
 use regent_state::operation::AuditedRequest;
-use regent_state::{Caller, Idempotency, Operation, Outcome, Rejection, Request as Proposal, State};
+use regent_state::{
+    Caller, Idempotency, Operation, Outcome, Permission, Rejection, Request as Proposal, State, Stored,
+};
 use regent_types::Revision;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -124,6 +126,16 @@ impl Snapshot {
         &self.view.state
     }
 
+    /// Returns true if the caller has the permission in this state.
+    pub(super) fn may(&self, permission: Permission<'_>) -> bool {
+        self.caller.may(self.state(), permission)
+    }
+
+    /// Answers 403 unless the caller has the permission in this state.
+    pub(super) fn authorize(&self, permission: Permission<'_>) -> Result<()> {
+        self.caller.authorize(self.state(), permission)
+    }
+
     /// Returns the revision of the state.
     pub(super) fn revision(&self) -> Revision {
         self.view.revision
@@ -169,6 +181,13 @@ impl FromRequest<AppState> for WriteRequest {
 }
 
 impl WriteRequest {
+    /// Answers 403 unless the caller has the permission in the state of this node. For requests that do expensive work before
+    /// they propose their operation, or have none.
+    pub(super) fn authorize(&self, permission: Permission<'_>) -> Result<()> {
+        self.caller
+            .authorize(&self.service.node().view().state, permission)
+    }
+
     /// Parses the required body.
     pub(super) fn json<T: Serialize + DeserializeOwned>(&self) -> Result<T> {
         body::parse(&self.headers, &self.body)
@@ -259,6 +278,20 @@ impl Committed {
                 replayed: false,
             }),
             Err(rejection) => Err((rejection, revision)),
+        }
+    }
+
+    /// Returns the record in the outcome.
+    pub(super) fn record<R: Stored>(&self) -> Result<&Arc<R>> {
+        self.outcome.record().ok_or_else(|| self.unexpected())
+    }
+
+    /// Returns 201 if the operation created its record, and 200 if it updated it.
+    pub(super) fn status(&self) -> StatusCode {
+        if matches!(self.outcome, Outcome::Created(_)) {
+            StatusCode::CREATED
+        } else {
+            StatusCode::OK
         }
     }
 

@@ -8,10 +8,9 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use axum::response::Response;
 use regent_raft::View;
-use regent_state::State;
 use regent_state::operation::AuditedRequest;
-use regent_state::record::Role;
-use regent_types::agent::Isolation;
+use regent_state::record::Isolation;
+use regent_state::{Permission, State};
 use regent_types::cluster::{Cluster, Member, Transfer};
 use regent_types::{Revision, Time};
 use tokio::time::{Instant, timeout};
@@ -64,7 +63,7 @@ pub(super) async fn transfer(Query(NoQuery {}): Query<NoQuery>, request: WriteRe
     // No log entry decides this operation, so the permission is checked against a linearizable state.
     let view = service.read().await?;
     let caller = request.caller.revalidate(&view.state, node.cluster_now())?;
-    caller.require(Role::Operator, "transferring the leadership")?;
+    caller.authorize(&view.state, Permission::TransferLeadership)?;
     let status = node.status();
     if let Some(to) = to
         && !status.members.iter().any(|member| member.id == to)
@@ -122,7 +121,7 @@ pub(super) fn cluster_status(service: &AppState, view: &View) -> Cluster {
                 id: member.id,
                 role: member.role.as_str().to_owned(),
                 voter: member.voter,
-                since: view.state.member(member.id).map(|known| Time(known.since)),
+                since: view.state.member(&member.id).map(|known| known.since.into()),
                 disk_free: info.as_ref().and_then(|info| info.disk_free),
                 disk_total: info.as_ref().and_then(|info| info.disk_total),
                 version: info.map(|info| info.version),
@@ -145,7 +144,7 @@ fn shared_without_isolation(state: &State) -> Option<String> {
             .filter(|session| !session.state.kind().is_final());
         let mut users = live.map(|session| &session.user);
         agent.allocated.sessions > 1
-            && agent.isolation() == Some(Isolation::None)
+            && agent.optional.isolation == Some(Isolation::None)
             && users.next().is_some_and(|first| users.any(|user| user != first))
     });
     let names: Vec<&str> = shared

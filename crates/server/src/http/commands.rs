@@ -6,21 +6,21 @@ use std::sync::Arc;
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use regent_state::record::{self, Role};
-use regent_state::{Operation, Outcome, RecordKind, State};
+use regent_state::record::{self, CommandState};
+use regent_state::{Operation, Permission};
 use regent_types::command::{self as api, CommandStatus};
-use regent_types::{AgentId, CommandId, Revision, SessionName};
+use regent_types::{AgentId, CommandId, Revision, SessionName, Time};
 use serde::Deserialize;
+use serde_json::Value;
 use utoipa::IntoParams;
 
 use super::caller::{Committed, ReadRequest, WriteRequest};
 use super::openapi::{ReadProblems, WriteProblems};
 use super::paging::{Keys, Page, contains};
 use super::query::{Consistency, Name, NoQuery, Query, Read};
-use super::view;
-use crate::api_error::{ApiError, Result};
+use super::stored_json;
+use crate::api_error::{Result, find};
 use crate::api_response;
-use crate::auth::AuthenticatedCaller;
 
 /// Query of `GET /commands`.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -67,11 +67,9 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListCommands>
         .await?;
     let state = snapshot.state();
     let matches_query = |command: &&Arc<record::Command>| {
-        may_see(&snapshot.caller, state, command)
+        snapshot.may(Permission::ReadCommand(command))
             && query.agent.as_ref().is_none_or(|agent| command.agent == *agent)
-            && query
-                .status
-                .is_none_or(|status| view::command_status(&command.state) == status)
+            && query.status.is_none_or(|status| command.state.status() == status)
     };
     // The table is sorted by random ids; `seq` is the order of creation.
     let mut records: Vec<&Arc<record::Command>> = match &query.session {
@@ -85,10 +83,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListCommands>
         records.into_iter().skip(before)
     };
     let (records, total, next_cursor) = page.take(records, key);
-    let commands = records
-        .into_iter()
-        .map(|command| view::command(command))
-        .collect();
+    let commands = records.into_iter().map(|command| view(command)).collect();
     Ok(api_response::json(
         StatusCode::OK,
         snapshot.revision(),
@@ -112,20 +107,13 @@ pub(super) async fn get(
     Query(read): Query<Read>,
 ) -> Result<Response> {
     let snapshot = request.view(read).await?;
-    let record = snapshot
-        .state()
-        .command(&id)
-        .ok_or_else(|| ApiError::not_found(RecordKind::Command, &id))?;
-    if !may_see(&snapshot.caller, snapshot.state(), record) {
-        return Err(ApiError::forbidden(format!(
-            "command {id} does not belong to a session of the caller"
-        )));
-    }
+    let record = find::<record::Command>(snapshot.state(), &id)?;
+    snapshot.authorize(Permission::ReadCommand(record))?;
     Ok(api_response::record(
         StatusCode::OK,
         snapshot.revision(),
         record.changed,
-        &view::command(record),
+        &view(record),
     ))
 }
 
@@ -162,24 +150,114 @@ pub(super) async fn retry(
 }
 
 pub(super) fn command_reply(status: StatusCode, done: &Committed) -> Result<Response> {
-    let Outcome::Command(record) = &done.outcome else {
-        return Err(done.unexpected());
-    };
+    let record = done.record::<record::Command>()?;
     Ok(api_response::record(
         status,
         done.revision,
         record.changed,
-        &view::command(record),
+        &view(record),
     ))
 }
 
-pub(super) fn may_see(caller: &AuthenticatedCaller, state: &State, command: &record::Command) -> bool {
-    match caller.role {
-        Role::Operator | Role::Admin => true,
-        Role::Agent => caller.is_agent(&command.agent),
-        Role::User => {
-            let session = command.session.as_ref().and_then(|name| state.session(name));
-            session.is_some_and(|session| caller.owns(state, session))
+pub(super) fn view(record: &record::Command) -> api::Command {
+    let status = record.state.status();
+    // A pending retry shows why the last attempt failed. A completed command shows no error.
+    let last_error = || record.last_error.as_deref().map(str::to_owned);
+    let (error, result) = match &record.state {
+        CommandState::Completed { result, .. } => (None, stored_json::parse(result)),
+        CommandState::Failed { error, .. } => (Some(error.clone()), Value::Null),
+        CommandState::Cancelled { reason, .. } if !reason.is_empty() => (Some(reason.clone()), Value::Null),
+        CommandState::Pending { .. }
+        | CommandState::Sent { .. }
+        | CommandState::Acknowledged { .. }
+        | CommandState::Cancelled { .. }
+        | CommandState::Expired { .. } => (last_error(), Value::Null),
+    };
+    api::Command {
+        command_id: record.id.clone(),
+        agent_id: record.agent.clone(),
+        session_id: record.session.clone(),
+        action: record.action.as_str().to_owned(),
+        payload: stored_json::parse(&record.payload),
+        status,
+        run: record.run,
+        attempts: record.attempts,
+        error,
+        created_at: record.created_at.into(),
+        sent_at: record.sent_at.map(Time::from),
+        acknowledged_at: record.acknowledged_at.map(Time::from),
+        completed_at: record.state.ended_at().map(Time::from),
+        result,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use regent_state::record::{Deadline, Timestamp};
+
+    fn command_record(state: CommandState, last_error: Option<&str>) -> record::Command {
+        record::Command {
+            id: CommandId::new("cmd-1").unwrap(),
+            seq: (Revision(1), 0),
+            agent: AgentId::new("dev").unwrap(),
+            session: None,
+            generation: 0,
+            action: record::Action::Custom("ping".to_owned()),
+            payload: "".into(),
+            state,
+            run: 1,
+            attempts: 0,
+            unanswered: 0,
+            automatic_runs: 0,
+            last_error: last_error.map(Into::into),
+            expires_at: None,
+            created_at: Timestamp(0),
+            sent_at: None,
+            acknowledged_at: None,
+            changed: Revision(1),
         }
+    }
+
+    /// StreamSpace fault 2: a missing error message made all pending commands unreadable.
+    #[test]
+    fn pending_command_has_a_null_error() {
+        let shown = view(&command_record(
+            CommandState::Pending {
+                not_before: Deadline(0),
+            },
+            None,
+        ));
+        let shown = serde_json::to_value(&shown).unwrap();
+        assert!(shown["error"].is_null() && shown.as_object().unwrap().contains_key("error"));
+        assert_eq!(shown["status"], "pending");
+    }
+
+    #[test]
+    fn completed_command_shows_no_earlier_error() {
+        let done = CommandState::Completed {
+            result: "{\"a\":1}".to_owned(),
+            at: Timestamp(5),
+        };
+        let shown = view(&command_record(done, Some("first run failed")));
+        assert_eq!((shown.error, shown.completed_at), (None, Some(Time(5))));
+        assert_eq!(shown.result["a"], 1);
+        let again = view(&command_record(
+            CommandState::Pending {
+                not_before: Deadline(0),
+            },
+            Some("first run failed"),
+        ));
+        assert_eq!(again.error.as_deref(), Some("first run failed"));
+    }
+
+    #[test]
+    fn invalid_json_from_an_agent_becomes_null() {
+        let done = CommandState::Completed {
+            result: "{broken".to_owned(),
+            at: Timestamp(5),
+        };
+        assert_eq!(view(&command_record(done, None)).result, Value::Null);
+        assert_eq!(stored_json::object(""), serde_json::json!({}));
     }
 }

@@ -2,15 +2,13 @@
 
 use std::sync::Arc;
 
-use regent_state::operation::{CreateSession, CustomSession};
-use regent_state::record::Template;
-use regent_state::{Operation, RecordKind};
+use regent_state::record::{self, Template};
 use regent_types::session as api;
 use regent_types::template::{Manifest, ManifestEnv};
-use regent_types::{SessionName, TemplateName};
+use regent_types::{Revision, SessionName, TemplateName};
 
-use super::templates::{check_count, check_image, check_text, text_of};
-use crate::api_error::{ApiError, Result};
+use super::templates::{check_count, check_image, check_text, stored};
+use crate::api_error::{ApiError, Result, find};
 use crate::app::AppState;
 
 /// Maximum length of a chosen name. Host names append `--65535` to it.
@@ -61,33 +59,23 @@ impl Customization {
         self.name.as_ref()
     }
 
-    /// Returns the operation that creates the session. Reads the template if its settings are changed.
-    pub(super) async fn operation(
+    /// Returns the changed manifest with the revision of its template, or `None` if the program is not changed.
+    pub(super) async fn manifest(
         &self,
         app: &AppState,
-        session: CreateSession,
+        name: &TemplateName,
         is_retry: bool,
-    ) -> Result<Operation> {
-        let changes_program = self.image.is_some() || self.args.is_some() || !self.env.is_empty();
-        if self.name.is_none() && !changes_program {
-            return Ok(Operation::CreateSession(session));
+    ) -> Result<Option<(record::Manifest, Revision)>> {
+        if self.image.is_none() && self.args.is_none() && self.env.is_empty() {
+            return Ok(None);
         }
-        let manifest = if changes_program {
-            let template = template(app, &session.template, is_retry).await?;
-            Some((self.change(&template)?, template.changed))
-        } else {
-            None
-        };
-        Ok(Operation::CreateCustomSession(Box::new(CustomSession {
-            session,
-            is_named: self.name.is_some(),
-            manifest,
-        })))
+        let template = template(app, name, is_retry).await?;
+        Ok(Some((self.change(&template)?, template.changed)))
     }
 
     /// Returns the manifest of the template with the changes.
-    fn change(&self, template: &Template) -> Result<Arc<str>> {
-        let manifest = serde_json::from_str::<Manifest>(&template.manifest);
+    fn change(&self, template: &Template) -> Result<record::Manifest> {
+        let manifest = serde_json::from_str::<Manifest>(&template.manifest.text);
         let mut manifest = manifest.map_err(|error| ApiError::internal(error.to_string()))?;
         let spec = &mut manifest.spec;
         if let Some(image) = &self.image {
@@ -106,7 +94,7 @@ impl Customization {
         spec.env
             .retain(|variable| !self.env.iter().any(|own| own.name == variable.name));
         spec.env.extend(self.env.iter().cloned());
-        Ok(text_of(&manifest)?.into())
+        stored(&manifest)
     }
 }
 
@@ -125,6 +113,5 @@ async fn template(app: &AppState, name: &TemplateName, latest: bool) -> Result<A
     if latest || view.state.template(name).is_none() {
         view = app.read().await?;
     }
-    let template = view.state.template(name).cloned();
-    template.ok_or_else(|| ApiError::not_found(RecordKind::Template, name).at(view.revision))
+    find(&view.state, name).cloned()
 }

@@ -13,20 +13,17 @@ use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use futures::stream;
 use regent_panics::contain;
-use regent_state::event::EventRecord;
-use regent_state::record::{Role, Subject};
-use regent_state::{EventId, State};
-use regent_types::{Code, LeaseName, Principal, Revision};
+use regent_state::{AnyRecord, EventId, Permission, State};
+use regent_types::{Code, LeaseName, Revision};
 use serde::Deserialize;
 use tokio::sync::mpsc;
 use utoipa::IntoParams;
 
 use super::caller::ReadRequest;
+use super::event_view as view;
 use super::openapi::EventProblems;
-use super::query::{Consistency, Query, Read};
+use super::query::{Consistency, Name, Query, Read};
 use super::streams::{Permit, Streams};
-use super::view;
-use super::{commands, leases};
 use crate::api_error::{ApiError, Result};
 use crate::api_response;
 use crate::app::AppState;
@@ -41,10 +38,6 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// Interval at which the caller's token is validated on an idle stream.
 const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-
-const NOUNS: [&str; 8] = [
-    "session", "agent", "command", "lease", "template", "user", "token", "member",
-];
 
 /// Value of `after` that starts with the oldest stored event.
 const OLDEST: &str = "oldest";
@@ -94,22 +87,23 @@ pub(super) async fn watch(
     stream_after(request, after, read, Selection::Kinds(kinds)).await
 }
 
-/// Streams the events of one lease, starting with its current state.
-pub(super) async fn of_lease(
+/// Watch a lease
+///
+/// Streams the events of one lease. The first event, `lease.state`, contains the current lease, or null if it
+/// is not held. Further events follow for each grant, end and candidate. Requires the same permissions as
+/// reading the lease. The stream ends when another user or agent acquires the lease.
+#[utoipa::path(get, path = "/api/v1/leases/{name}/watch", tag = "leases",
+    params(("name" = String, Path, description = "Lease name, with `/` encoded as `%2F`"), Read,
+        ("Last-Event-ID" = Option<String>, Header, description = "Resume after this event, without `lease.state`")),
+    responses((status = 200, description = "Server-sent events; each `data` field is an Event",
+        body = regent_types::event::Event, content_type = "text/event-stream"), EventProblems))]
+pub(super) async fn watch_lease(
     request: ReadRequest,
-    name: LeaseName,
-    headers: &HeaderMap,
-    read: Read,
+    Name(name): Name<LeaseName>,
+    headers: HeaderMap,
+    Query(read): Query<Read>,
 ) -> Result<Response> {
-    if let Some(agent) = name.agent() {
-        let caller = request.caller();
-        if caller.role < Role::Operator && !caller.is_agent(&agent) {
-            return Err(ApiError::forbidden(format!(
-                "lease {name} can be watched only by this agent and by operators"
-            )));
-        }
-    }
-    let after = last_event_id(headers).map(|id| ("Last-Event-ID", id));
+    let after = last_event_id(&headers).map(|id| ("Last-Event-ID", id));
     stream_after(request, after, read, Selection::Lease(name)).await
 }
 
@@ -206,15 +200,12 @@ fn is_pruned(floor: EventId, seen: EventId) -> bool {
 }
 
 pub(super) fn parse_kinds(text: &str) -> Result<BTreeSet<String>> {
-    let known = view::all_kinds();
+    let with_noun = |name: String| [name.split('.').next().unwrap_or_default().to_owned(), name];
+    let known: BTreeSet<String> = regent_state::Event::names().flat_map(with_noun).collect();
     let kinds: BTreeSet<String> = text.split(',').map(|kind| kind.trim().to_owned()).collect();
     for kind in &kinds {
-        if !NOUNS.contains(&kind.as_str()) && !known.contains(kind) {
-            let known: Vec<_> = NOUNS
-                .iter()
-                .copied()
-                .chain(known.iter().map(String::as_str))
-                .collect();
+        if !known.contains(kind) {
+            let known = Vec::from_iter(known);
             return Err(ApiError::field(
                 "kinds",
                 format!("unknown kind {kind:?}; known kinds are {}", known.join(", ")),
@@ -238,12 +229,11 @@ impl Selection {
         let Self::Lease(name) = self else {
             return Ok(());
         };
-        match state.lease(name) {
-            Some(lease) if !leases::may_see(caller, state, lease) => Err(ApiError::forbidden(format!(
-                "lease {name} is held by another principal"
-            ))),
-            Some(_) | None => Ok(()),
-        }
+        caller.authorize(state, Permission::WatchLease(name))?;
+        let lease = state.lease(name);
+        lease.map_or(Ok(()), |lease| {
+            caller.authorize(state, Permission::ReadLease(lease))
+        })
     }
 }
 
@@ -354,54 +344,16 @@ impl Watcher {
                 kinds
                     .as_ref()
                     .is_none_or(|kinds| kinds.contains(&kind) || kinds.contains(noun))
-                    && may_see(&self.caller, state, at, &event.record)
+                    && self.caller.may(state, Permission::WatchEvent(at, &event.record))
             }
             Selection::Lease(name) => match &event.record {
                 // The lease may have been held by another user or agent since the last batch.
-                EventRecord::Lease(lease) => {
-                    lease.name == *name && leases::may_see(&self.caller, state, lease)
+                AnyRecord::Lease(lease) => {
+                    lease.name == *name && self.caller.may(state, Permission::ReadLease(lease))
                 }
-                EventRecord::Candidate(candidate) => candidate.lease == *name,
+                AnyRecord::Candidate(candidate) => candidate.lease == *name,
                 _ => false,
             },
-        }
-    }
-}
-
-/// Returns whether the caller may see an event from this revision.
-fn may_see(caller: &AuthenticatedCaller, state: &State, at: Revision, record: &EventRecord) -> bool {
-    let operator = caller.role >= Role::Operator;
-    let is_earlier_user = match &caller.principal {
-        // The event concerns an earlier user with the same name.
-        Principal::User(name) => state.user(name).is_some_and(|user| at.0 < user.id.0),
-        Principal::Agent(_) => false,
-    };
-    if is_earlier_user && !operator {
-        return matches!(record, EventRecord::Template(_));
-    }
-    match record {
-        EventRecord::Session(session) => {
-            operator
-                || caller.owns(state, session)
-                || session.agent.as_ref().is_some_and(|agent| caller.is_agent(agent))
-        }
-        EventRecord::Agent(agent) => operator || caller.is_agent(&agent.id),
-        EventRecord::Command(command) => commands::may_see(caller, state, command),
-        EventRecord::Lease(lease) => operator || lease.owner == caller.principal,
-        EventRecord::Candidate(candidate) => operator || candidate.owner == caller.principal,
-        EventRecord::Template(_) => true,
-        EventRecord::User(user) => caller.role == Role::Admin || caller.is_user(&user.name),
-        EventRecord::LeasePrefix(_)
-        | EventRecord::Member(_)
-        | EventRecord::Restored(_)
-        | EventRecord::Cluster(_) => operator,
-        EventRecord::ApiToken(token) => {
-            caller.role == Role::Admin
-                || match &token.subject {
-                    Subject::User(name) => caller.is_user(name),
-                    Subject::Agent(id) => caller.is_agent(id),
-                    Subject::Join(_) => operator,
-                }
         }
     }
 }

@@ -62,7 +62,7 @@ pub(super) fn find(
         found.push(format!("{alarm}; {}", alarm.remedy()));
     }
     for member in &status.members {
-        if let Some(removed) = state.member(member.id).filter(|known| !known.is_live()) {
+        if let Some(removed) = state.member(&member.id).filter(|known| !known.is_live()) {
             found.push(format!("node {} is being removed", removed.id));
         } else if !member.voter && member.reachable && reachable >= quorum {
             found.push(format!(

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use super::caller::revision_of;
 use super::paging::{Page, PageQuery, contains};
 use super::{agents, body as bodies_of, commands, events, idempotency, query};
-use super::{sessions, templates, tokens, view};
+use super::{event_view as view, sessions, templates, tokens};
 use crate::api_error::{ApiError, Result};
 use crate::validate;
 
@@ -63,7 +63,7 @@ pub fn body(bytes: &[u8]) {
             validate::span("expiresIn", body.expires_in).map(drop)
         }),
         12 => check_body(body, |manifest: &Manifest| {
-            check_stored_json(&templates::text_of(manifest)?);
+            check_stored_json(&templates::stored(manifest)?.text);
             Ok(())
         }),
         _ => {

@@ -2,7 +2,7 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use regent_state::record::Role;
+use regent_state::Permission;
 use regent_types::cluster::MetricHistory;
 
 use super::caller::ReadRequest;
@@ -23,9 +23,7 @@ pub(super) async fn get(request: ReadRequest, Query(NoQuery {}): Query<NoQuery>)
         min_index: None,
     };
     let snapshot = request.view(read).await?;
-    snapshot
-        .caller
-        .require(Role::Operator, "reading the metrics of the cluster")?;
+    snapshot.authorize(Permission::ReadMetricHistory)?;
     let samples = request.service().history().samples();
     Ok(api_response::json(
         StatusCode::OK,

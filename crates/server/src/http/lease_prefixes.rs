@@ -2,8 +2,8 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use regent_state::record::Role;
-use regent_state::{Operation, Outcome};
+use regent_state::record;
+use regent_state::{Operation, Permission};
 use regent_types::lease as api;
 use regent_types::{LeaseName, Principal};
 
@@ -11,7 +11,6 @@ use super::caller::{ReadRequest, WriteRequest};
 use super::openapi::{ReadProblems, WriteProblems};
 use super::paging::{Keys, PageQuery};
 use super::query::{Name, NoQuery, Query};
-use super::view;
 use crate::api_error::Result;
 use crate::api_response;
 
@@ -23,17 +22,12 @@ use crate::api_response;
 pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -> Result<Response> {
     let page = query.page("lease-prefixes")?;
     let snapshot = request.view(query.read()).await?;
-    snapshot
-        .caller
-        .require(Role::Operator, "listing lease prefixes")?;
+    snapshot.authorize(Permission::ListLeasePrefixes)?;
     let prefixes = snapshot.state().lease_prefixes();
     let records = |keys: Keys<'_>| prefixes.range::<_, str>(keys).map(|(_, prefix)| prefix);
     let (records, total, next_cursor) = page.take(records, |prefix| prefix.name.to_string());
     let body = api::LeasePrefixList {
-        prefixes: records
-            .into_iter()
-            .map(|prefix| view::lease_prefix(prefix))
-            .collect(),
+        prefixes: records.into_iter().map(|prefix| view(prefix)).collect(),
         total,
         next_cursor,
     };
@@ -61,10 +55,8 @@ pub(super) async fn set(
         holders: users.chain(agents).collect(),
     };
     let done = request.propose(operation).await?;
-    let Outcome::LeasePrefix(record) = &done.outcome else {
-        return Err(done.unexpected());
-    };
-    let body = view::lease_prefix(record);
+    let record = done.record::<record::LeasePrefix>()?;
+    let body = view(record);
     Ok(api_response::record(
         StatusCode::OK,
         done.revision,
@@ -86,4 +78,19 @@ pub(super) async fn delete(
 ) -> Result<Response> {
     let done = request.propose(Operation::DeleteLeasePrefix { prefix }).await?;
     Ok(api_response::no_content(done.revision))
+}
+
+pub(super) fn view(record: &record::LeasePrefix) -> api::LeasePrefix {
+    let (mut users, mut agents) = (Vec::new(), Vec::new());
+    for holder in &record.holders {
+        match holder {
+            Principal::User(name) => users.push(name.clone()),
+            Principal::Agent(id) => agents.push(id.clone()),
+        }
+    }
+    api::LeasePrefix {
+        prefix: record.name.clone(),
+        users,
+        agents,
+    }
 }

@@ -7,24 +7,22 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::StatusCode;
 use axum::response::Response;
 use regent_raft::ReadError;
-use regent_state::record::{self, Role};
-use regent_state::{Operation, Outcome, Rejection, State};
+use regent_state::record;
+use regent_state::{Operation, Permission, Rejection, State};
 use regent_types::lease as api;
 use regent_types::{Code, LeaseName, Principal, Revision, Token};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::caller::{ReadRequest, Snapshot, WriteRequest};
-use super::openapi::{EventProblems, ReadProblems, WriteProblems};
+use super::openapi::{ReadProblems, WriteProblems};
 use super::paging::{Keys, PageQuery};
 use super::query::{Name, NoQuery, Query, Read};
-use super::{events, view};
 use crate::api_error::{ApiError, Result};
 use crate::api_response;
-use crate::auth::AuthenticatedCaller;
 use crate::ids;
 use crate::leases::keepalive::KeepaliveError;
 use crate::leases::waiters::{AcquireOutcome, AcquireRequest};
@@ -45,8 +43,7 @@ const LISTED_CANDIDATES: usize = 10;
 pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -> Result<Response> {
     let page = query.page("leases")?;
     let snapshot = request.view(query.read()).await?;
-    let caller = &snapshot.caller;
-    let own = |lease: &&Arc<record::Lease>| caller.role >= Role::Operator || lease.owner == caller.principal;
+    let own = |lease: &&Arc<record::Lease>| snapshot.may(Permission::ListLeases(&lease.owner));
     let leases = snapshot.state().leases();
     let records = |keys: Keys<'_>| leases.range::<_, str>(keys).map(|(_, lease)| lease).filter(own);
     let (records, total, next_cursor) = page.take(records, |lease| lease.name.to_string());
@@ -57,7 +54,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
         .into_iter()
         .map(|lease| {
             let queue = state.queue_of(&lease.name).take(LISTED_CANDIDATES);
-            view::lease(lease, remaining.get(&lease.name).copied(), queue)
+            view(lease, remaining.get(&lease.name).copied(), queue)
         })
         .collect();
     Ok(api_response::json(
@@ -69,14 +66,6 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
             next_cursor,
         },
     ))
-}
-
-/// Returns whether the caller may see the holder and the candidates of a lease: its owner, operators, and users
-/// and agents with a reservation for the name.
-pub(super) fn may_see(caller: &AuthenticatedCaller, state: &State, lease: &record::Lease) -> bool {
-    caller.role >= Role::Operator
-        || lease.owner == caller.principal
-        || state.is_reserved_for(&lease.name, &caller.principal)
 }
 
 /// Get a lease
@@ -95,14 +84,10 @@ pub(super) async fn get(
     let record = snapshot.state().lease(&name).ok_or_else(|| {
         ApiError::new(Code::LeaseNotFound, format!("lease {name} is not held")).at(snapshot.revision())
     })?;
-    if !may_see(&snapshot.caller, snapshot.state(), record) {
-        return Err(ApiError::forbidden(format!(
-            "lease {name} is held by another user or agent"
-        )));
-    }
+    snapshot.authorize(Permission::ReadLease(record))?;
     let remaining = remaining(&request, &snapshot, std::slice::from_ref(&name)).await;
     let queue = snapshot.state().queue_of(&name);
-    let body = view::lease(record, remaining.get(&name).copied(), queue);
+    let body = view(record, remaining.get(&name).copied(), queue);
     Ok(api_response::record(
         StatusCode::OK,
         snapshot.revision(),
@@ -161,9 +146,7 @@ pub(super) async fn acquire(
         ttl_ms: body.ttl_ms,
     };
     let done = request.propose(operation).await?;
-    let Outcome::Lease(lease) = &done.outcome else {
-        return Err(done.unexpected());
-    };
+    let lease = done.record::<record::Lease>()?;
     if done.replayed {
         // The recorded grant may have expired. It is returned only if the lease is still held, and this request
         // renews it.
@@ -241,25 +224,6 @@ fn grant_reply(lease: &record::Lease, revision: Revision, waited: bool) -> Respo
     api_response::record(StatusCode::OK, revision, Revision(lease.token.0), &grant)
 }
 
-/// Watch a lease
-///
-/// Streams the events of one lease. The first event, `lease.state`, contains the current lease, or null if it
-/// is not held. Further events follow for each grant, end and candidate. Requires the same permissions as
-/// reading the lease. The stream ends when another user or agent acquires the lease.
-#[utoipa::path(get, path = "/api/v1/leases/{name}/watch", tag = "leases",
-    params(("name" = String, Path, description = "Lease name, with `/` encoded as `%2F`"), Read,
-        ("Last-Event-ID" = Option<String>, Header, description = "Resume after this event, without `lease.state`")),
-    responses((status = 200, description = "Server-sent events; each `data` field is an Event",
-        body = regent_types::event::Event, content_type = "text/event-stream"), EventProblems))]
-pub(super) async fn watch(
-    request: ReadRequest,
-    Name(name): Name<LeaseName>,
-    headers: HeaderMap,
-    Query(read): Query<Read>,
-) -> Result<Response> {
-    events::of_lease(request, name, &headers, read).await
-}
-
 /// Renew a lease
 ///
 /// Restarts the TTL, which counts from when the request was sent. Requires the lease's owner. Answers 409 if
@@ -274,11 +238,7 @@ pub(super) async fn renew(
 ) -> Result<Response> {
     let body: api::LeaseTokenBody = request.json()?;
     let owner = owner_of(&request, &name, body.token).await?;
-    if owner != request.caller.principal {
-        return Err(ApiError::forbidden(format!(
-            "lease {name} is held by another user or agent"
-        )));
-    }
+    request.authorize(Permission::KeepLease(&owner))?;
     let ttl_ms = renew_lease(&request, name, body.token).await?;
     let revision = request.service.node().view().revision;
     Ok(api_response::json(
@@ -310,9 +270,7 @@ pub(super) async fn release(
             token: body.token,
         })
         .await?;
-    let Outcome::Lease(lease) = &done.outcome else {
-        return Err(done.unexpected());
-    };
+    let lease = done.record::<record::Lease>()?;
     Ok(api_response::json(
         StatusCode::OK,
         done.revision,
@@ -395,13 +353,11 @@ pub(super) async fn force_release(
         Operation::RevokeLease { name, reason }
     };
     let done = request.propose(operation).await?;
-    let Outcome::Lease(lease) = &done.outcome else {
-        return Err(done.unexpected());
-    };
+    let lease = done.record::<record::Lease>()?;
     Ok(api_response::json(
         StatusCode::OK,
         done.revision,
-        &view::lease(lease, None, []),
+        &view(lease, None, []),
     ))
 }
 
@@ -463,5 +419,35 @@ async fn remaining(
             tracing::debug!(%error, "failed to read remaining lease times from the leader; omitting them");
             HashMap::new()
         }
+    }
+}
+
+/// Converts a lease. `remaining_ms` is measured by the leader's clock.
+pub(super) fn view<'a>(
+    record: &record::Lease,
+    remaining_ms: Option<u64>,
+    queue: impl IntoIterator<Item = &'a Arc<record::Candidate>>,
+) -> api::Lease {
+    api::Lease {
+        name: record.name.clone(),
+        holder: record.holder.clone(),
+        owner: record.owner.to_string(),
+        token: record.token,
+        ttl_ms: record.ttl_ms,
+        remaining_ms,
+        revoked: record.renewed_by == record::RenewedBy::Revoked,
+        granted_at: record.granted_at.into(),
+        candidates: queue
+            .into_iter()
+            .map(|candidate| view_candidate(candidate))
+            .collect(),
+    }
+}
+
+pub(super) fn view_candidate(record: &record::Candidate) -> api::LeaseCandidate {
+    api::LeaseCandidate {
+        holder: record.holder.clone(),
+        owner: record.owner.to_string(),
+        since: record.since.into(),
     }
 }

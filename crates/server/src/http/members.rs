@@ -8,8 +8,8 @@ use axum::extract::State;
 use axum::http::{Request, StatusCode};
 use axum::response::Response;
 use regent_state::operation::{AdmitMember, AuditedRequest};
-use regent_state::record::{Role, Subject};
-use regent_state::{Caller, Operation, Outcome, Request as Proposal};
+use regent_state::record::{self, Subject};
+use regent_state::{Caller, Operation, Permission, Request as Proposal};
 use regent_types::cluster::{Cluster, Join, JoinResponse, JoinedMember};
 use regent_types::{Code, NodeId};
 use tokio::time::Instant;
@@ -66,7 +66,7 @@ pub(super) async fn join(
     if let Some(unknown) = status
         .members
         .iter()
-        .find(|member| view.state.member(member.id).is_none())
+        .find(|member| view.state.member(&member.id).is_none())
     {
         let detail = format!("node {} is not in the member table yet; try again", unknown.id);
         return Err(ApiError::new(Code::NoLeader, detail));
@@ -92,9 +92,7 @@ pub(super) async fn join(
     };
     let done = Committed::from_proposal(service.propose(proposal).await?);
     let done = done.map_err(|(rejection, revision)| ApiError::from(rejection).at(revision))?;
-    let Outcome::Member(member) = &done.outcome else {
-        return Err(done.unexpected());
-    };
+    let member = done.record::<record::Member>()?;
     tracing::info!(member = %member.id, peer = member.peer, "node joined the cluster");
     let view = service
         .node()
@@ -130,12 +128,12 @@ pub(super) async fn remove(
     Query(NoQuery {}): Query<NoQuery>,
     request: WriteRequest,
 ) -> Result<Response> {
-    request.caller.require(Role::Admin, "removing members")?;
+    request.authorize(Permission::RemoveMember)?;
     let service = &request.service;
     let table = service.read().await?;
     let status = service.node().status();
     // A member that is being removed does not count, although it still votes.
-    let is_live = |id| table.state.member(id).is_none_or(|member| member.is_live());
+    let is_live = |id| table.state.member(&id).is_none_or(|member| member.is_live());
     let remaining: Vec<_> = status
         .members
         .iter()
@@ -180,8 +178,8 @@ pub(super) async fn promote(
     let caller = request
         .caller
         .revalidate(&view.state, service.node().cluster_now())?;
-    caller.require(Role::Admin, "promoting members")?;
-    if !view.state.member(id).is_some_and(|member| member.is_live()) {
+    caller.authorize(&view.state, Permission::PromoteMember)?;
+    if !view.state.member(&id).is_some_and(|member| member.is_live()) {
         return Err(ApiError::not_found(regent_state::RecordKind::Member, id));
     }
     let leader = service.node().status().leader;

@@ -4,7 +4,7 @@
 //! - `caller`, `query` and `body` authenticate and parse it; `crate::validate` checks the fields.
 //! - The handler then proposes one operation, or reads the state at one revision. Handlers never change records
 //!   themselves.
-//! - `view` converts records into API types.
+//! - `view` in the file of each resource converts its record into the API type.
 
 mod agents;
 mod auth;
@@ -15,8 +15,10 @@ mod cluster;
 mod commands;
 mod console;
 mod custom_session;
+mod event_view;
 mod events;
 mod findings;
+#[cfg(feature = "testing")]
 pub(crate) mod fuzzing;
 mod health;
 mod history;
@@ -33,11 +35,11 @@ mod paging;
 pub(crate) mod query;
 mod router;
 mod sessions;
+mod stored_json;
 mod streams;
 mod templates;
 mod tokens;
 mod users;
-mod view;
 
 pub(crate) use router::HttpService;
 pub use router::openapi_json;

@@ -95,7 +95,7 @@ pub(super) fn routes() -> OpenApiRouter<AppState> {
         .routes(routes!(commands::retry))
         .routes(routes!(leases::list))
         .routes(routes!(leases::get, leases::force_release))
-        .routes(routes!(leases::watch))
+        .routes(routes!(events::watch_lease))
         .routes(routes!(leases::acquire))
         .routes(routes!(leases::renew))
         .routes(routes!(leases::release))

@@ -7,12 +7,15 @@ use std::collections::HashMap;
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use regent_state::operation::{CreateSession, PatchSession, SessionOperation};
-use regent_state::record::{self, Placement, Role};
-use regent_state::{Operation, Outcome, RecordKind, Rejection, SessionFilter};
+use regent_state::operation::{CreateSession, PatchFields, PatchSession, SessionOperation};
+use regent_state::record::{self, OptionFields, Placement, SessionOptions};
+use regent_state::{Operation, Outcome, Permission, RecordKind, Rejection, SessionFilter, State};
+use regent_types::duration::HumanDuration;
 use regent_types::session::{self as api, SessionState, WhenFull};
-use regent_types::{AgentId, Code, Revision, SessionName, Time, UserName};
+use regent_types::template::Manifest;
+use regent_types::{AgentId, Code, Cpu, Memory, Revision, SessionName, Time, UserName};
 use serde::Deserialize;
+use serde_json::Value;
 use utoipa::IntoParams;
 
 use super::caller::{Committed, ReadRequest, Snapshot, WriteRequest};
@@ -20,8 +23,8 @@ use super::custom_session::Customization;
 use super::openapi::{ReadProblems, WriteProblems};
 use super::paging::Page;
 use super::query::{Consistency, Name, NoQuery, Query, Read};
-use super::view;
-use crate::api_error::{ApiError, Result};
+use super::stored_json;
+use crate::api_error::{ApiError, Result, find};
 use crate::app::AppState;
 use crate::ids;
 use crate::streams::browser::entry_link;
@@ -76,17 +79,11 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListSessions>
             min_index: query.min_index,
         })
         .await?;
-    let caller = &snapshot.caller;
-    let owner = if caller.role >= Role::Operator {
-        query.user.as_ref()
-    } else {
-        Some(caller.user()?)
+    let owner = match &query.user {
+        None if !snapshot.may(Permission::ListSessions(None)) => Some(snapshot.caller.user()?),
+        user => user.as_ref(),
     };
-    if query.user.as_ref().is_some_and(|user| Some(user) != owner) {
-        return Err(ApiError::forbidden(
-            "listing another user's sessions requires the role operator",
-        ));
-    }
+    snapshot.authorize(Permission::ListSessions(owner))?;
     let filter = SessionFilter {
         user: owner,
         agent: query.agent.as_ref(),
@@ -104,7 +101,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListSessions>
     let sessions = records
         .into_iter()
         .map(|record| {
-            let shown = view::session_in(state, record, active.get(&record.name).copied());
+            let shown = view_in(state, record, active.get(&record.name).copied());
             with_url(request.service(), record, shown)
         })
         .collect();
@@ -128,11 +125,12 @@ pub(super) async fn get(
     Query(read): Query<Read>,
 ) -> Result<Response> {
     let snapshot = request.view(read).await?;
-    let record = snapshot.caller.session(snapshot.state(), &name)?;
+    let record = find::<record::Session>(snapshot.state(), &name)?;
+    snapshot.authorize(Permission::ReadSession(record))?;
     let active = last_activity(&request, &snapshot, std::slice::from_ref(&name)).await;
-    let shown = view::session_in(snapshot.state(), record, active.get(&name).copied());
+    let shown = view_in(snapshot.state(), record, active.get(&name).copied());
     let mut body = with_url(request.service(), record, shown);
-    body.program = Some(view::program(record));
+    body.program = Some(program(record));
     Ok(api_response::record(
         StatusCode::OK,
         snapshot.revision(),
@@ -176,20 +174,28 @@ pub(super) async fn create(Query(NoQuery {}): Query<NoQuery>, request: WriteRequ
         template: body.template,
         cpu,
         memory,
-        persistent_home: body.persistent_home,
-        idle_timeout: validate::span("idleTimeout", body.idle_timeout)?,
-        max_duration: validate::span("maxSessionDuration", body.max_session_duration)?,
+        is_named: custom.name().is_some(),
+        manifest: None,
         tags: body.tags.into(),
-        placement: Placement {
-            platform: body.placement.platform,
-            region: body.placement.region,
-            labels: body.placement.labels,
+        options: SessionOptions {
+            persistent_home: body.persistent_home,
+            idle_timeout: validate::span("idleTimeout", body.idle_timeout)?,
+            max_duration: validate::span("maxSessionDuration", body.max_session_duration)?,
+            placement: Placement {
+                platform: body.placement.platform,
+                region: body.placement.region,
+                labels: body.placement.labels,
+            },
+            optional: OptionFields {},
         },
         queue: body.when_full == WhenFull::Queue,
     };
     for attempt in 0..ATTEMPTS {
-        let create = custom.operation(&request.service, operation.clone(), attempt > 0);
-        match request.try_propose(create.await?).await? {
+        operation.manifest = custom
+            .manifest(&request.service, &operation.template, attempt > 0)
+            .await?;
+        let create = Operation::CreateSession(Box::new(operation.clone()));
+        match request.try_propose(create).await? {
             Err((Rejection::NameTaken(_), _)) => {
                 operation.name = ids::session_name(&operation.user, &operation.template);
             }
@@ -246,6 +252,7 @@ pub(super) async fn patch(
         tags: body.tags.map(Into::into),
         idle_timeout,
         max_duration,
+        optional: PatchFields {},
     };
     let done = request.propose(Operation::PatchSession(operation)).await?;
     session_reply(&request.service, StatusCode::OK, &done)
@@ -436,13 +443,107 @@ async fn last_activity(
 }
 
 fn session_reply(app: &AppState, status: StatusCode, done: &Committed) -> Result<Response> {
-    let Outcome::Session(record) = &done.outcome else {
-        return Err(done.unexpected());
-    };
+    let record = done.record::<record::Session>()?;
     Ok(api_response::record(
         status,
         done.revision,
         record.changed,
-        &with_url(app, record, view::session(record, None)),
+        &with_url(app, record, view(record, None)),
     ))
+}
+
+/// Converts a session, without its address for browsers. `last_activity` is in Unix milliseconds.
+pub(super) fn view(record: &record::Session, last_activity: Option<u64>) -> api::Session {
+    let state = record.state.kind();
+    api::Session {
+        name: record.name.clone(),
+        user: record.user.clone(),
+        template: record.template.clone(),
+        state,
+        reason: record.message().into_owned(),
+        agent_id: record.agent.clone(),
+        resources: api::Resources {
+            memory: Some(Memory(record.memory)),
+            cpu: Some(Cpu(record.cpu)),
+        },
+        persistent_home: record.options.persistent_home,
+        idle_timeout: record.options.idle_timeout.map(HumanDuration),
+        max_session_duration: record.options.max_duration.map(HumanDuration),
+        tags: record.tags.to_vec(),
+        created_at: record.created_at.into(),
+        updated_at: record.updated_at.into(),
+        status: api::SessionStatus {
+            phase: state.phase().to_owned(),
+            url: None,
+            message: record.message().into_owned(),
+            last_activity: last_activity.map(Time),
+        },
+        metadata: session_metadata(record),
+        generation: record.generation,
+        exit: record.optional.exit.map(exit),
+        last_output: None,
+        program: None,
+    }
+}
+
+/// Converts a session and notes in its reason if the agent is offline, because the state may then be outdated.
+fn view_in(state: &State, record: &record::Session, last_activity: Option<u64>) -> api::Session {
+    let mut shown = view(record, last_activity);
+    shown.last_output = record.optional.last_output.as_ref().map(ToString::to_string);
+    let agent = record.agent.as_ref().and_then(|id| state.agent(id));
+    // The reason of a session in another state already mentions the agent.
+    let is_settled = matches!(
+        record.state,
+        record::SessionState::Running { .. } | record::SessionState::Hibernated { .. }
+    );
+    if let Some(agent) = agent.filter(|agent| is_settled && !agent.is_online()) {
+        let note = format!(
+            "agent {} has been offline since {}; this is the last known state",
+            agent.id,
+            Time::from(agent.offline_since)
+        );
+        shown.reason = match &*shown.reason {
+            "" => note,
+            reason => format!("{reason}; {note}"),
+        };
+        shown.status.message.clone_from(&shown.reason);
+    }
+    shown
+}
+
+fn exit(exit: record::Exit) -> api::SessionExit {
+    let mut shown = api::SessionExit::default();
+    match exit {
+        record::Exit::Code(code) => shown.code = Some(code),
+        record::Exit::Signal(signal) => shown.signal = Some(signal),
+        record::Exit::OutOfMemory => shown.out_of_memory = true,
+        record::Exit::Removed | record::Exit::Unknown => {}
+    }
+    shown
+}
+
+/// Returns the metadata from the agent, with the address of the session inside its runtime.
+fn session_metadata(record: &record::Session) -> Value {
+    let mut metadata = stored_json::object(&record.metadata);
+    if let (Some(metadata), Some(address)) = (metadata.as_object_mut(), &record.url) {
+        metadata.insert("address".to_owned(), address.as_str().into());
+    }
+    metadata
+}
+
+/// Returns the program of a session, with the changes of its creator.
+fn program(record: &record::Session) -> api::SessionProgram {
+    // Validated when the template was created.
+    let manifest = serde_json::from_str::<Manifest>(&record.manifest.text);
+    let spec = manifest.map(|manifest| manifest.spec).unwrap_or_default();
+    api::SessionProgram {
+        image: spec.base_image,
+        command: spec.command,
+        args: spec.args,
+        env: spec
+            .env
+            .into_iter()
+            .map(|variable| (variable.name, variable.value))
+            .collect(),
+    }
 }

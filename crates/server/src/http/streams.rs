@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
-use regent_state::record::Role;
+use regent_state::policy;
 use regent_types::Principal;
 
 use crate::api_error::{ApiError, Result};
@@ -41,19 +41,19 @@ impl Streams {
     /// Reserves a stream for the caller, or answers 429.
     pub(super) fn open(&self, caller: &AuthenticatedCaller) -> Result<Permit<'_>> {
         let mut open = self.open.lock();
-        let is_operator = caller.role >= Role::Operator;
+        let has_limits = policy::has_limits(caller.role);
         let own = open.get(&caller.principal).copied().unwrap_or_default();
-        if !is_operator && own >= MAX_STREAMS_PER_PRINCIPAL {
+        if has_limits && own >= MAX_STREAMS_PER_PRINCIPAL {
             let detail = format!(
                 "{} has {own} event streams on this node, the limit for one user or agent; close some first",
                 caller.principal
             );
             return Err(ApiError::busy(detail, RETRY_AFTER));
         }
-        let max = if is_operator {
-            MAX_STREAMS
-        } else {
+        let max = if has_limits {
             MAX_STREAMS - RESERVED
+        } else {
+            MAX_STREAMS
         };
         if open.values().sum::<usize>() >= max {
             let detail = format!("this node has reached its limit of {max} event streams; use another node");
@@ -83,14 +83,17 @@ impl Drop for Permit<'_> {
 mod tests {
     use regent_types::{TokenId, UserName};
 
+    use regent_state::Identity;
+    use regent_state::record::Role;
+
     use super::*;
 
     fn caller(name: &str, role: Role) -> AuthenticatedCaller {
-        AuthenticatedCaller {
+        AuthenticatedCaller(Identity {
             token: TokenId::new(name).unwrap(),
             principal: Principal::User(UserName::new(name).unwrap()),
             role,
-        }
+        })
     }
 
     /// One user could open all streams of a node and lock out administrators.

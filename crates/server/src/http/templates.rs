@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use regent_state::record::Role;
-use regent_state::{Operation, Outcome, RecordKind};
+use regent_state::operation::PutTemplate;
+use regent_state::{Operation, Permission, record};
 use regent_types::image::ImageReference;
 use regent_types::template::{self as api, Manifest};
 use regent_types::{Revision, TemplateName};
@@ -17,8 +17,7 @@ use super::caller::{ReadRequest, WriteRequest};
 use super::openapi::{ReadProblems, WriteProblems};
 use super::paging::{Keys, PageQuery};
 use super::query::{Name, NoQuery, Query, Read};
-use super::view;
-use crate::api_error::{ApiError, Result};
+use crate::api_error::{ApiError, Result, find};
 use crate::{api_response, validate};
 
 const API_VERSION: &str = "stream.space/v1alpha1";
@@ -49,7 +48,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
     let (records, total, next_cursor) = page.take(records, |template| template.name.to_string());
     let templates = records
         .into_iter()
-        .filter_map(|template| view::template(template, &snapshot.caller))
+        .filter_map(|template| view(template, snapshot.may(Permission::ReadTemplateSecrets)))
         .collect();
     Ok(api_response::json(
         StatusCode::OK,
@@ -74,11 +73,8 @@ pub(super) async fn get(
     Query(read): Query<Read>,
 ) -> Result<Response> {
     let snapshot = request.view(read).await?;
-    let record = snapshot
-        .state()
-        .template(&name)
-        .ok_or_else(|| ApiError::not_found(RecordKind::Template, &name))?;
-    let body = view::template(record, &snapshot.caller)
+    let record = find::<record::Template>(snapshot.state(), &name)?;
+    let body = view(record, snapshot.may(Permission::ReadTemplateSecrets))
         .ok_or_else(|| ApiError::internal("the stored manifest cannot be parsed"))?;
     Ok(api_response::record(
         StatusCode::OK,
@@ -129,29 +125,23 @@ async fn put_manifest(
     create_only: bool,
     if_match: Option<Revision>,
 ) -> Result<Response> {
-    request.caller.require(Role::Operator, "changing templates")?;
-    let text = text_of(manifest)?;
+    request.authorize(Permission::ChangeTemplate)?;
+    let stored = stored(manifest)?;
     let (cpu, memory) = validate::resources("spec.defaultResources", &manifest.spec.default_resources)?;
-    let operation = Operation::PutTemplate {
+    let operation = PutTemplate {
         name: manifest.metadata.name.clone(),
-        manifest: text,
+        manifest: stored,
         cpu: cpu.unwrap_or(DEFAULT_CPU),
         memory: memory.unwrap_or(DEFAULT_MEMORY),
         create_only,
         if_match,
+        optional: record::TemplateFields {},
     };
-    let done = request.propose(operation).await?;
-    let Outcome::Template { template, created } = &done.outcome else {
-        return Err(done.unexpected());
-    };
-    let status = if *created {
-        StatusCode::CREATED
-    } else {
-        StatusCode::OK
-    };
-    let body = view::template(template, &request.caller).ok_or_else(|| done.unexpected())?;
+    let done = request.propose(Operation::PutTemplate(operation)).await?;
+    let template = done.record::<record::Template>()?;
+    let body = view(template, true).ok_or_else(|| done.unexpected())?;
     Ok(api_response::record(
-        status,
+        done.status(),
         done.revision,
         template.changed,
         &body,
@@ -173,8 +163,8 @@ pub(super) async fn delete(
     Ok(api_response::no_content(done.revision))
 }
 
-/// Validates a manifest and returns the JSON text to store.
-pub(super) fn text_of(manifest: &Manifest) -> Result<String> {
+/// Validates a manifest and converts it for the state.
+pub(super) fn stored(manifest: &Manifest) -> Result<record::Manifest> {
     check(manifest)?;
     let text = serde_json::to_string(manifest)
         .map_err(|error| ApiError::internal(format!("failed to serialize the manifest: {error}")))?;
@@ -184,7 +174,10 @@ pub(super) fn text_of(manifest: &Manifest) -> Result<String> {
             format!("a manifest may have at most {MAX_MANIFEST_BYTES} bytes"),
         ));
     }
-    Ok(text)
+    Ok(record::Manifest {
+        text: text.into(),
+        needs: (&manifest.spec).into(),
+    })
 }
 
 /// Rejects a manifest that no runtime could start or that is ambiguous. The error names the field.
@@ -298,6 +291,23 @@ pub(super) fn check_text(field: &str, text: &str) -> Result<()> {
         ));
     }
     Ok(())
+}
+
+/// Converts a template. Returns `None` if the stored manifest cannot be parsed, which validation prevents.
+pub(super) fn view(record: &record::Template, shows_secrets: bool) -> Option<api::Template> {
+    let mut manifest: Manifest = serde_json::from_str(&record.manifest.text).ok()?;
+    if !shows_secrets {
+        for variable in &mut manifest.spec.env {
+            variable.value.clear();
+        }
+    }
+    Some(api::Template {
+        name: record.name.clone(),
+        built_in: record.built_in,
+        manifest,
+        created_at: record.created_at.into(),
+        updated_at: record.updated_at.into(),
+    })
 }
 
 #[cfg(test)]

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use axum::http::StatusCode;
 use axum::response::Response;
 use regent_state::operation::CreateToken;
-use regent_state::record::{self, JoinScope, Role, Subject};
-use regent_state::{Operation, Outcome};
+use regent_state::record::{self, JoinScope, Subject, TokenFields};
+use regent_state::{Operation, Permission, State};
 use regent_types::auth as api;
-use regent_types::{Revision, TokenId, UserName};
+use regent_types::{Revision, Time, TokenId, UserName};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -18,7 +18,7 @@ use super::caller::{Committed, ReadRequest, WriteRequest};
 use super::openapi::{ReadProblems, WriteProblems};
 use super::paging::{Page, contains};
 use super::query::{Consistency, Name, NoQuery, Query, Read};
-use super::view;
+use super::users;
 use crate::api_error::{ApiError, Result};
 use crate::app::AppState;
 use crate::ids;
@@ -60,18 +60,11 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListTokens>) 
             min_index: query.min_index,
         })
         .await?;
-    let caller = &snapshot.caller;
-    let user = caller.user()?;
-    let owner = if caller.role == Role::Admin {
-        query.user.as_ref()
-    } else {
-        Some(user)
+    let owner = match &query.user {
+        None if !snapshot.may(Permission::ListTokens(None)) => Some(snapshot.caller.user()?),
+        user => user.as_ref(),
     };
-    if query.user.as_ref().is_some_and(|user| Some(user) != owner) {
-        return Err(ApiError::forbidden(
-            "listing another user's tokens requires the role admin",
-        ));
-    }
+    snapshot.authorize(Permission::ListTokens(owner))?;
     let state = snapshot.state();
     let key = |token: &&Arc<record::ApiToken>| token.id.to_string();
     let (records, total, next_cursor) = match owner {
@@ -88,10 +81,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListTokens>) 
             key,
         ),
     };
-    let tokens = records
-        .into_iter()
-        .map(|token| view::token(token, state))
-        .collect();
+    let tokens = records.into_iter().map(|token| view(token, state)).collect();
     Ok(api_response::json(
         StatusCode::OK,
         snapshot.revision(),
@@ -132,6 +122,7 @@ pub(super) async fn create(Query(NoQuery {}): Query<NoQuery>, request: WriteRequ
         description: body.description,
         ttl_ms,
         login: None,
+        optional: TokenFields {},
     };
     let done = request.propose(Operation::CreateToken(operation)).await?;
     created_reply(&request.service, &done, secret)
@@ -166,11 +157,39 @@ pub(super) async fn delete(
 /// Returns the response with a new token and its secret. A retry with the same idempotency key omits the
 /// secret: the cluster stores the hash of the first one, and this one was generated for the retry.
 pub(super) fn created_reply(service: &AppState, done: &Committed, secret: String) -> Result<Response> {
-    let Outcome::ApiToken(record) = &done.outcome else {
-        return Err(done.unexpected());
-    };
+    let record = done.record::<record::ApiToken>()?;
     let latest = service.node().view();
-    let mut body = view::token(record, &latest.state);
+    let mut body = view(record, &latest.state);
     body.token = (!done.replayed).then_some(secret);
     Ok(api_response::json(StatusCode::CREATED, done.revision, &body))
+}
+
+/// Converts an API token, without its secret. `state` provides the role of its user.
+pub(super) fn view(record: &record::ApiToken, state: &State) -> api::ApiToken {
+    let (user, agent_id, role) = match &record.subject {
+        Subject::User(name) => (
+            Some(name.clone()),
+            None,
+            state
+                .user(name)
+                .map_or(api::Role::User, |user| users::role(user.role)),
+        ),
+        Subject::Agent(id) => (None, Some(id.clone()), api::Role::Agent),
+        // A join token permits less than any role.
+        Subject::Join(_) => (None, None, api::Role::Agent),
+    };
+    api::ApiToken {
+        id: record.id.clone(),
+        token: None,
+        user,
+        agent_id,
+        join: match &record.subject {
+            Subject::Join(scope) => Some(scope.to_string()),
+            Subject::User(_) | Subject::Agent(_) => None,
+        },
+        role,
+        description: record.description.clone(),
+        created_at: record.created_at.into(),
+        expires_at: record.expires_at.map(Time::from),
+    }
 }

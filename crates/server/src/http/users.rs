@@ -4,17 +4,18 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use regent_state::record::Role;
-use regent_state::{Operation, Outcome, RecordKind};
-use regent_types::UserName;
+use regent_state::operation::CreateUser;
+use regent_state::record::{self, Role, UserFields};
+use regent_state::{Operation, Permission};
 use regent_types::auth as api;
+use regent_types::{Cpu, Memory, Principal, UserName};
 
+use super::agents::allocated;
 use super::caller::{ReadRequest, WriteRequest};
 use super::openapi::{ReadProblems, WriteProblems};
 use super::paging::{Keys, PageQuery};
 use super::query::{Name, NoQuery, Query};
-use super::view;
-use crate::api_error::{ApiError, Result};
+use crate::api_error::{ApiError, Result, find};
 use crate::passwords;
 use crate::{api_response, validate};
 
@@ -29,15 +30,14 @@ const PASSWORD_CHARS: std::ops::RangeInclusive<usize> = 8..=256;
 pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -> Result<Response> {
     let page = query.page("users")?;
     let snapshot = request.view(query.read()).await?;
-    let caller = &snapshot.caller;
-    caller.user()?;
+    snapshot.caller.user()?;
     let users = snapshot.state().users();
     let records = |keys: Keys<'_>| {
         let found = users.range::<_, str>(keys).map(|(_, user)| user);
-        found.filter(|user| caller.role == Role::Admin || caller.is_user(&user.name))
+        found.filter(|user| snapshot.may(Permission::ReadUser(&user.name)))
     };
     let (records, total, next_cursor) = page.take(records, |user| user.name.to_string());
-    let users = records.into_iter().map(|user| view::user(user)).collect();
+    let users = records.into_iter().map(|user| view(user)).collect();
     Ok(api_response::json(
         StatusCode::OK,
         snapshot.revision(),
@@ -56,10 +56,12 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
     params(("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 201, description = "The user", body = api::User), WriteProblems))]
 pub(super) async fn create(Query(NoQuery {}): Query<NoQuery>, request: WriteRequest) -> Result<Response> {
-    request.caller.require(Role::Admin, "creating users")?;
+    request.authorize(Permission::CreateUser)?;
     let body: api::CreateUser = request.json()?;
     let role = match body.role {
-        api::Role::Agent => return Err(ApiError::field("role", "must be user, operator or admin")),
+        api::Role::Agent | api::Role::Unknown => {
+            return Err(ApiError::field("role", "must be user, operator or admin"));
+        }
         api::Role::User => Role::User,
         api::Role::Operator => Role::Operator,
         api::Role::Admin => Role::Admin,
@@ -67,21 +69,20 @@ pub(super) async fn create(Query(NoQuery {}): Query<NoQuery>, request: WriteRequ
     let quota = validate::quota("quota.", &body.quota)?;
     check_password(&body.password)?;
     let password_hash = passwords::hash(body.password).await?;
-    let operation = Operation::CreateUser {
+    let operation = CreateUser {
         name: body.username,
-        password_hash,
+        password_hash: Some(password_hash),
         role,
         quota,
+        optional: UserFields {},
     };
-    let done = request.propose(operation).await?;
-    let Outcome::User(record) = &done.outcome else {
-        return Err(done.unexpected());
-    };
+    let done = request.propose(Operation::CreateUser(operation)).await?;
+    let record = done.record::<record::User>()?;
     Ok(api_response::record(
         StatusCode::CREATED,
         done.revision,
         record.changed,
-        &view::user(record),
+        &view(record),
     ))
 }
 
@@ -117,9 +118,11 @@ pub(super) async fn set_password(
     check_password(&body.password)?;
     let caller = &request.caller;
     let view = request.service.read().await?;
-    if caller.is_user(&name) {
+    caller.authorize(&view.state, Permission::SetPassword(&name))?;
+    let user = find::<record::User>(&view.state, &name)?;
+    if caller.principal == Principal::User(name.clone()) {
         // A stolen token must not suffice to lock the user out.
-        let current = view.state.user(&name).and_then(|user| user.password_hash.clone());
+        let current = user.password_hash.clone();
         if current.is_some() {
             let given = body.current_password.ok_or_else(|| {
                 ApiError::field("currentPassword", "is required to change your own password")
@@ -130,11 +133,6 @@ pub(super) async fn set_password(
             }
             attempt.discard();
         }
-    } else {
-        caller.require(Role::Admin, "changing another user's password")?;
-    }
-    if view.state.user(&name).is_none() {
-        return Err(ApiError::not_found(RecordKind::User, &name).at(view.revision));
     }
     let password_hash = passwords::hash(body.password).await?;
     let done = request
@@ -162,15 +160,13 @@ pub(super) async fn set_quota(
     let body: api::Quota = request.json()?;
     let quota = validate::quota("", &body)?;
     let done = request.propose(Operation::SetQuota { name, quota }).await?;
-    match &done.outcome {
-        Outcome::User(record) => Ok(api_response::record(
-            StatusCode::OK,
-            done.revision,
-            record.changed,
-            &view::user(record),
-        )),
-        _ => Err(done.unexpected()),
-    }
+    let record = done.record::<record::User>()?;
+    Ok(api_response::record(
+        StatusCode::OK,
+        done.revision,
+        record.changed,
+        &view(record),
+    ))
 }
 
 fn check_password(password: &str) -> Result<()> {
@@ -178,5 +174,30 @@ fn check_password(password: &str) -> Result<()> {
         Ok(())
     } else {
         Err(ApiError::field("password", "must have 8 to 256 characters"))
+    }
+}
+
+/// Converts a user, without the password hash.
+pub(super) fn view(record: &record::User) -> api::User {
+    api::User {
+        username: record.name.clone(),
+        id: record.id,
+        role: role(record.role),
+        quota: api::Quota {
+            sessions: record.quota.sessions,
+            cpu: record.quota.cpu.map(Cpu),
+            memory: record.quota.memory.map(Memory),
+        },
+        used: allocated(record.used),
+        created_at: record.created_at.into(),
+    }
+}
+
+pub(super) fn role(role: Role) -> api::Role {
+    match role {
+        Role::Agent => api::Role::Agent,
+        Role::User => api::Role::User,
+        Role::Operator => api::Role::Operator,
+        Role::Admin => api::Role::Admin,
     }
 }

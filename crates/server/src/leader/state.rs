@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use regent_state::record::{Lease, RenewedBy, WaiterLocation};
-use regent_state::{EventKind, EventRecord, Leadership, State};
+use regent_state::{AnyRecord, EventKind, Leadership, State};
 use regent_types::{AgentId, LeaseName, Revision, Token};
 
 use super::activity::{CLEANUP_THRESHOLD, SessionActivity};
@@ -89,20 +89,20 @@ impl LeaderState {
         let mut ended = BTreeSet::new();
         for (id, event) in events {
             match &event.record {
-                EventRecord::Lease(lease) if event.kind == EventKind::LeaseGranted => {
+                AnyRecord::Lease(lease) if event.kind == EventKind::LeaseGranted => {
                     let is_promotion = ended.contains(&(id.0, lease.name.clone()));
                     self.record_grant(lease, is_promotion, now);
                 }
                 // A revoked lease keeps its deadline.
-                EventRecord::Lease(lease)
+                AnyRecord::Lease(lease)
                     if state
                         .lease(&lease.name)
                         .is_some_and(|now| now.token == lease.token) => {}
-                EventRecord::Lease(lease) => {
+                AnyRecord::Lease(lease) => {
                     self.clock.remove(&lease.name, lease.token);
                     ended.insert((id.0, lease.name.clone()));
                 }
-                EventRecord::Candidate(candidate) if event.kind == EventKind::LeaseQueued => {
+                AnyRecord::Candidate(candidate) if event.kind == EventKind::LeaseQueued => {
                     self.waiters.expect(candidate.at, now);
                 }
                 _ => {}
@@ -142,7 +142,7 @@ impl LeaderState {
     }
 
     fn expect_waiters(&mut self, state: &State, now: u64) {
-        for candidate in state.candidates() {
+        for candidate in state.candidates().values() {
             self.waiters.expect(candidate.at, now);
         }
     }
@@ -192,7 +192,10 @@ impl LeaderState {
         for process in self.waiters.take_expired(now) {
             let before = expired.candidates.len();
             // Scans all candidates, which is acceptable because server processes rarely fail.
-            let candidates = state.candidates().filter(|candidate| candidate.at == process);
+            let candidates = state
+                .candidates()
+                .values()
+                .filter(|candidate| candidate.at == process);
             expired.candidates.extend(
                 candidates
                     .take(MAX_EXPIRED_CANDIDATES)

@@ -15,7 +15,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use regent_state::operation::Campaign;
 use regent_state::record::{Lease, RenewedBy, WaiterLocation};
-use regent_state::{Caller, Operation, Outcome, Rejection, Request, State};
+use regent_state::{AnyRecord, Caller, Operation, Outcome, Rejection, Request, State};
 use regent_types::{CandidateId, LeaseName, Revision, Token, TokenId};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -211,7 +211,7 @@ impl LeaseWaiters {
                 let proposed = cluster.propose_until(&campaign, REQUEST_DEADLINE).await?;
                 let revision = proposed.revision;
                 match proposed.applied {
-                    Ok(Outcome::Lease(lease)) => {
+                    Ok(Outcome::Record(AnyRecord::Lease(lease))) => {
                         guard.accept_grant();
                         // The token is the revision of the grant. If it is older, the candidate had to wait.
                         let waited = lease.token.0 != revision.0;
@@ -272,9 +272,9 @@ impl LeaseWaiters {
         };
         let node = cluster.node();
         let current = node.view();
-        let caller = current.state.principal_of(&request.token, node.cluster_now());
+        let caller = current.state.identity(&request.token, node.cluster_now());
         let granted = granted_to(&view.state, name, candidate)
-            .filter(|lease| caller.is_some_and(|(principal, _)| principal == lease.owner));
+            .filter(|lease| caller.is_some_and(|caller| caller.principal == lease.owner));
         Ok(Some(match granted {
             Some(lease) => AcquireOutcome::Granted {
                 lease: lease.clone(),
@@ -293,12 +293,12 @@ impl LeaseWaiters {
     fn is_queued_here(&self, request: &AcquireRequest) -> bool {
         let node = self.inner.cluster.node();
         let view = node.view();
-        let caller = view.state.principal_of(&request.token, node.cluster_now());
+        let caller = view.state.identity(&request.token, node.cluster_now());
         let queued = view.state.candidate(&request.name, &request.candidate);
         queued.is_some_and(|queued| {
             queued.at == self.location()
                 && (&queued.holder, queued.ttl_ms) == (&request.holder, request.ttl_ms)
-                && caller.is_some_and(|(principal, _)| principal == queued.owner)
+                && caller.is_some_and(|caller| caller.principal == queued.owner)
         })
     }
 
@@ -414,6 +414,7 @@ impl LeaseWaiters {
         let abandoned: BTreeSet<Key> = view
             .state
             .candidates()
+            .values()
             .filter(|candidate| candidate.at == self.location())
             .map(|candidate| (candidate.lease.clone(), candidate.id.clone()))
             .filter(|key| !self.has_waiter(key))

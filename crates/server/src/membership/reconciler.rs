@@ -205,7 +205,7 @@ impl MembershipReconciler {
                 };
                 self.write(Operation::AdmitMember(admitted)).await
             }
-            Step::AddLearner(id) => match state.member(id) {
+            Step::AddLearner(id) => match state.member(&id) {
                 Some(member) => {
                     let Member { peer, http, .. } = &**member;
                     changed(node.add_learner(id, peer, http, deadline).await)
@@ -237,7 +237,7 @@ impl MembershipReconciler {
     async fn update_own_address(&self) {
         let view = self.cluster.node().view();
         let (peer, http) = (&self.options.advertise_peer, &self.options.advertise_http);
-        let Some(member) = view.state.member(self.cluster.id()) else {
+        let Some(member) = view.state.member(&self.cluster.id()) else {
             return;
         };
         if !member.is_live() || (&member.peer, &member.http) == (peer, http) {
@@ -280,10 +280,10 @@ fn next_step(
     if let Some(level) = common_level.filter(|level| *level > state.feature_level()) {
         return Some(Step::RaiseFeatureLevel(level));
     }
-    if let Some(id) = nodes.iter().find(|id| state.member(**id).is_none()) {
+    if let Some(id) = nodes.iter().find(|id| state.member(&**id).is_none()) {
         return Some(Step::RecordMember(*id));
     }
-    let is_live = |id: &NodeId| state.member(*id).is_some_and(|member| member.is_live());
+    let is_live = |id: &NodeId| state.member(&*id).is_some_and(|member| member.is_live());
     if let Some(removed) = nodes.iter().find(|id| !is_live(id)) {
         // Without a majority of the remaining voters, the change would start but never finish.
         let remaining: Vec<&NodeId> = consensus.voters.iter().filter(|id| *id != removed).collect();

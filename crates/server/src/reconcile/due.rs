@@ -1,117 +1,10 @@
-//! Finds the operations that have become due. Pure: the time is a parameter.
-//!
-//! Each pass examines the whole state and remembers nothing, so an operation that was missed, for example during a leader
-//! change, is found by the next pass. Operations that would change nothing are not returned.
+//! Finds out whether queued sessions can be placed. Pure: the time is a parameter.
 
-use regent_state::operation::SessionOperation;
-use regent_state::record::{Session, SessionState};
-use regent_state::{Caller, Leadership, Meta, Operation, Outcome, Overdue, Request, State};
-use regent_types::duration::HumanDuration;
-use regent_types::{CommandId, Revision, SessionName};
+use regent_state::{Caller, DueOperation, Leadership, Meta, Operation, Outcome, Request, State};
+use regent_types::{CommandId, Revision};
 
-/// Operations per pass. The next pass finds the remaining ones.
-pub(super) const MAX_DUE: usize = 256;
 /// Queued sessions placed by one operation.
 const MAX_PLACED: usize = 64;
-
-/// Result of [`find`].
-#[derive(Debug, Default)]
-pub(super) struct Due {
-    pub(super) operations: Vec<DueOperation>,
-    /// Cluster time at which the next operation becomes due.
-    pub(super) next_at: Option<u64>,
-}
-
-/// An operation that is due.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct DueOperation {
-    /// Rule and record that the operation results from.
-    pub(super) subject: String,
-    /// Revision of the record. Proposing the operation twice for the same revision would have the same result.
-    pub(super) changed: Revision,
-    pub(super) operation: Operation,
-}
-
-impl Due {
-    fn push(&mut self, subject: String, changed: Revision, operation: Operation) {
-        if self.operations.len() < MAX_DUE {
-            self.operations.push(DueOperation {
-                subject,
-                changed,
-                operation,
-            });
-        }
-    }
-}
-
-/// Returns the operations that are due at `now`. `idle_since` returns the time since which a session may be idle, and
-/// `new_command` creates a command id.
-pub(super) fn find(
-    state: &State,
-    now: u64,
-    idle_since: impl Fn(&SessionName) -> u64,
-    mut new_command: impl FnMut() -> CommandId,
-) -> Due {
-    // Operations that are already due are found again by the next pass, so only later deadlines matter.
-    let mut due = Due {
-        operations: Vec::new(),
-        next_at: state.next_deadline().filter(|at| *at > now),
-    };
-    for overdue in state.overdue(now, MAX_DUE) {
-        match overdue {
-            Overdue::Command { id, changed } => {
-                let subject = format!("command {id}");
-                due.push(subject, changed, Operation::CommandOverdue { id, changed });
-            }
-            Overdue::Session { name, changed } => {
-                let subject = format!("session {name}");
-                let operation = Operation::SessionOverdue {
-                    name,
-                    changed,
-                    command: new_command(),
-                };
-                due.push(subject, changed, operation);
-            }
-        }
-    }
-    for session in state.drain_due(now, MAX_DUE) {
-        let agent = session
-            .agent
-            .as_ref()
-            .map(ToString::to_string)
-            .unwrap_or_default();
-        let reason = format!("agent {agent} is being drained");
-        let operation = Operation::StopSession(session_operation(&session, new_command(), reason));
-        due.push(format!("drain {}", session.name), session.changed, operation);
-    }
-    for session in state.max_duration_due(now, MAX_DUE) {
-        let limit = HumanDuration(session.max_duration.unwrap_or_default());
-        let reason = format!("reached its maximum duration of {limit}");
-        let operation = Operation::StopSession(session_operation(&session, new_command(), reason));
-        due.push(format!("duration {}", session.name), session.changed, operation);
-    }
-    for session in state.idle_candidates() {
-        let Some(limit) = session.idle_timeout else {
-            continue;
-        };
-        let started_at = match session.state {
-            SessionState::Running { since } => since,
-            _ => session.created_at,
-        };
-        let idle_at = idle_since(&session.name).max(started_at).saturating_add(limit);
-        if idle_at > now {
-            due.next_at = Some(due.next_at.map_or(idle_at, |next| next.min(idle_at)));
-            continue;
-        }
-        let reason = format!("idle for {}", HumanDuration(limit));
-        let operation = Operation::HibernateSession(session_operation(session, new_command(), reason));
-        due.push(format!("idle {}", session.name), session.changed, operation);
-    }
-    if state.needs_prune(now) {
-        due.push("prune".to_owned(), state.revision(), Operation::Prune);
-    }
-    due
-}
 
 /// Returns the operation that places queued sessions, or `None` if there is no room for any. Tries it on a copy of the
 /// state, so that nothing is written without need.
@@ -139,6 +32,7 @@ pub(super) fn place_queued(
     match state.clone().apply(&meta, &request) {
         Ok(Outcome::Count(placed)) if placed > 0 => Some(DueOperation {
             subject: format!("place {first}"),
+            at: state.cluster_time(log_now),
             changed: state.revision(),
             operation: request.operation,
         }),
@@ -146,20 +40,14 @@ pub(super) fn place_queued(
     }
 }
 
-fn session_operation(session: &Session, command: CommandId, reason: String) -> SessionOperation {
-    SessionOperation {
-        name: session.name.clone(),
-        command,
-        reason,
-        if_match: Some(session.changed),
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use regent_state::operation::{AgentConnected, CreateSession, InitCluster, RegisterAgent};
-    use regent_state::record::{Capacity, Placement, WaiterLocation};
+    use regent_state::operation::{AgentConnected, CommandReport, CreateSession, InitCluster, RegisterAgent};
+    use regent_state::record::{AgentFields, Capacity, SessionOptions, WaiterLocation};
     use regent_types::{AgentId, ClusterId, NodeId, ReplicaName, TemplateName, TokenId, UserName};
+
+    use regent_state::Due;
+    use regent_types::SessionName;
 
     use super::*;
 
@@ -208,14 +96,17 @@ mod tests {
             template: TemplateName::new("demo").unwrap(),
             cpu: None,
             memory: None,
-            persistent_home: false,
-            idle_timeout: Some(60_000),
-            max_duration: Some(3_600_000),
             tags: [].into(),
-            placement: Placement::default(),
             queue: true,
+            is_named: false,
+            manifest: None,
+            options: SessionOptions {
+                idle_timeout: Some(60_000),
+                max_duration: Some(3_600_000),
+                ..SessionOptions::default()
+            },
         };
-        apply_as_admin(&mut state, START, Operation::CreateSession(create));
+        apply_as_admin(&mut state, START, Operation::CreateSession(Box::new(create)));
         state
     }
 
@@ -228,6 +119,7 @@ mod tests {
             capacity: Capacity::default(),
             labels: std::collections::BTreeMap::new(),
             metadata: "{}".to_owned(),
+            optional: AgentFields::default(),
         };
         apply_as_admin(state, START, Operation::RegisterAgent(register));
         let connected = AgentConnected {
@@ -256,6 +148,15 @@ mod tests {
             n += 1;
             CommandId::new(format!("made-{n}")).unwrap()
         }
+    }
+
+    fn find(
+        state: &State,
+        now: u64,
+        idle_since: impl Fn(&SessionName) -> u64,
+        mut ids: impl FnMut() -> CommandId,
+    ) -> Due {
+        state.due(now, usize::MAX, &idle_since, &mut ids)
     }
 
     fn subjects(due: &Due) -> Vec<&str> {
@@ -306,10 +207,12 @@ mod tests {
             },
         );
         let done = Operation::CommandCompleted {
-            id: command.id.clone(),
-            run: Some(1),
-            agent: AgentId::new("a").unwrap(),
-            epoch,
+            report: CommandReport {
+                id: command.id.clone(),
+                run: Some(1),
+                agent: AgentId::new("a").unwrap(),
+                epoch,
+            },
             result: "null".to_owned(),
             url: None,
             metadata: None,
@@ -321,7 +224,7 @@ mod tests {
         assert_eq!((subjects(&due), due.next_at), (vec![], Some(START + 60_000)));
         assert_eq!(
             subjects(&find(&state, START + 60_000, never, command_ids())),
-            ["idle s"]
+            ["Idle s"]
         );
         // The session was used, or the leadership started, half a minute later.
         let later = |_: &SessionName| START + 30_000;
@@ -331,7 +234,7 @@ mod tests {
         let busy = |_: &SessionName| START + 3_600_000;
         assert_eq!(
             subjects(&find(&state, START + 3_600_000, busy, command_ids())),
-            ["duration s"]
+            ["MaxDuration s"]
         );
     }
 

@@ -13,16 +13,17 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use regent_raft::View;
-use regent_state::{Leadership, Outcome};
+use regent_state::{DueOperation, Leadership, Outcome};
 use regent_types::Revision;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use self::due::DueOperation;
 use crate::cluster::ClusterHandle;
 use crate::ids;
 use crate::leader::service::LeaderService;
 
+/// Operations per pass. The next pass finds the remaining ones.
+const MAX_DUE: usize = 256;
 /// Minimum interval between passes. Under load, one pass then covers many applied operations.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval after a search without result, as a multiple of its duration. With a million sessions, a search takes a large
@@ -85,12 +86,8 @@ async fn reconcile(
             next_in: MAX_INTERVAL,
         };
     };
-    let due = due::find(
-        &view.state,
-        now,
-        |session| view.state.cluster_time(activity.idle_since(session)),
-        ids::command_id,
-    );
+    let idle_since = |session: &_| view.state.cluster_time(activity.idle_since(session));
+    let due = view.state.due(now, MAX_DUE, &idle_since, &mut ids::command_id);
     let next = due.next_at.map_or(MAX_INTERVAL, |at| {
         Duration::from_millis(at.saturating_sub(now) + 1)
     });
@@ -149,7 +146,7 @@ impl RecentAttempts {
     fn record(&mut self, due: &DueOperation) -> bool {
         let now = Instant::now();
         let is_recent = |at: Instant| now.duration_since(at) < RETRY_DELAY;
-        if self.by_subject.len() >= 4 * due::MAX_DUE {
+        if self.by_subject.len() >= 4 * MAX_DUE {
             self.by_subject.retain(|_, (_, at)| is_recent(*at));
         }
         match self.by_subject.get(&due.subject) {

@@ -7,9 +7,9 @@ use axum::extract::{Request, State};
 use axum::response::Response;
 use hyper_util::rt::TokioIo;
 use regent_raft::CallError;
-use regent_state::record::Role;
+use regent_state::Permission;
 use regent_types::stream::StreamId;
-use regent_types::{AgentId, Code, Principal, Problem};
+use regent_types::{AgentId, Code, Problem};
 use serde::Deserialize;
 use tracing::Instrument as _;
 use utoipa::IntoParams;
@@ -46,12 +46,7 @@ pub(crate) async fn connect(
     Query(ConnectStream { agent_id: agent }): Query<ConnectStream>,
     request: Request,
 ) -> Result<Response> {
-    if caller.role != Role::Admin && caller.principal != Principal::Agent(agent.clone()) {
-        return Err(ApiError::forbidden(format!(
-            "{} may not connect as agent {agent}",
-            caller.principal
-        )));
-    }
+    caller.authorize(&app.node().view().state, Permission::ConnectAgent(&agent))?;
     if id.node == app.id() {
         let (response, upgraded) = upgrade(request)?;
         let claimed = app.streams().waiting().claim(id.secret, &agent);

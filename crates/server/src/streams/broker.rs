@@ -118,7 +118,7 @@ impl StreamBroker {
         let view = self.leader.node().view();
         let needs_program = !matches!(target.target, StreamTarget::Log(_));
         let session = view.state.session(&target.session).filter(|session| {
-            session.created_at == target.created_at
+            session.created_at.0 == target.created_at
                 && session.generation == target.generation
                 && (session.state.kind() == SessionState::Running || !needs_program)
         });

@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use metrics::{Counter, Gauge};
 use parking_lot::Mutex;
 use regent_raft::ConnectionLimits;
-use regent_state::State;
-use regent_state::record::{Role, Session};
+use regent_state::record::Session;
+use regent_state::{Permission, State};
 use regent_stream::Sender;
 use regent_types::session::SessionState;
 use regent_types::{Code, Principal, SessionName};
@@ -143,7 +143,7 @@ impl StreamClients {
             Client {
                 caller: caller.clone(),
                 session: session.name.clone(),
-                created_at: session.created_at,
+                created_at: session.created_at.0,
                 input_before_hibernation_ms: 0,
                 usage: usage.clone(),
             },
@@ -163,11 +163,11 @@ impl StreamClients {
         checked.active.extend(std::mem::take(&mut clients.used));
         for client in clients.by_id.values_mut() {
             let session = state.session(&client.session);
-            let session = session.filter(|session| session.created_at == client.created_at);
+            let session = session.filter(|session| session.created_at.0 == client.created_at);
             let caller = client.caller.revalidate(state, now);
             let allowed = session
                 .zip(caller.ok())
-                .filter(|(session, caller)| caller.role >= Role::Operator || caller.owns(state, session));
+                .filter(|(session, caller)| caller.may(state, Permission::UseSession(session)));
             let is_active = client.usage.is_active.swap(false, Ordering::Relaxed);
             let Some((session, caller)) = allowed else {
                 client.usage.revoked.cancel();
@@ -182,10 +182,15 @@ impl StreamClients {
                 client.input_before_hibernation_ms = input_ms;
                 continue;
             }
-            let hibernated_for_ms = now.saturating_sub(session.updated_at);
+            let hibernated_for_ms = now.saturating_sub(session.updated_at.0);
             let hibernated_at_ms = client.usage.age_ms().saturating_sub(hibernated_for_ms);
             let before_ms = client.input_before_hibernation_ms;
-            if is_visit(before_ms, hibernated_at_ms, input_ms, session.idle_timeout) {
+            if is_visit(
+                before_ms,
+                hibernated_at_ms,
+                input_ms,
+                session.options.idle_timeout,
+            ) {
                 checked.visited.push((caller, session.clone()));
             }
         }

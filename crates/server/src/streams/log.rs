@@ -69,7 +69,7 @@ pub(crate) async fn read(
         tail: query.tail,
         since,
         previous: query.previous,
-        age_ms: Some(app.node().cluster_now().saturating_sub(session.created_at)),
+        age_ms: Some(app.node().cluster_now().saturating_sub(session.created_at.0)),
     };
     if session.agent.is_none() {
         return Err(ApiError::new(
@@ -80,7 +80,7 @@ pub(crate) async fn read(
     let client = app.stream_clients().register(&caller, &session)?;
     let target = SessionTarget {
         session: name,
-        created_at: session.created_at,
+        created_at: session.created_at.0,
         generation: session.generation,
         target: StreamTarget::Log(log),
     };

@@ -45,7 +45,7 @@ pub(crate) async fn connect(
     let client = app.stream_clients().register(&caller, &session)?;
     let target = SessionTarget {
         session: name.clone(),
-        created_at: session.created_at,
+        created_at: session.created_at.0,
         generation: session.generation,
         target: StreamTarget::Port(PortTarget((port != 0).then_some(port))),
     };

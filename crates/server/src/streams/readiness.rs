@@ -74,7 +74,7 @@ fn failed_wake(state: &State, session: &SessionName) -> Option<u64> {
         )
     });
     match changes.last()?.state {
-        CommandState::Failed { at, .. } | CommandState::Expired { at } => Some(at),
+        CommandState::Failed { at, .. } | CommandState::Expired { at } => Some(at.0),
         _ => None,
     }
 }

@@ -8,20 +8,21 @@
 use std::sync::Arc;
 
 use regent_types::{AgentId, CommandId, Epoch, Revision};
+use serde::{Deserialize, Serialize};
 
 use super::{delete_if_stray, failure, finish, next_run};
-use crate::event::EventKind;
 use crate::faults::{self, Fault};
 use crate::limits::{
-    ACK_TIMEOUT_MS, ACK_TIMEOUT_V2_MS, CUSTOM_ACTION_TIMEOUT_MS, HIBERNATE_TIMEOUT_MS, MAX_AUTOMATIC_RUNS,
-    MAX_STOP_RUNS, MAX_UNANSWERED, START_TIMEOUT_MS, STOP_TIMEOUT_MS, WAKE_TIMEOUT_MS, backoff, bounded_json,
-    cut, stop_backoff,
+    ACK_TIMEOUT_MS, ACK_TIMEOUT_V2_MS, MAX_AUTOMATIC_RUNS, MAX_STOP_RUNS, MAX_UNANSWERED, backoff,
+    bounded_json, cut, stop_backoff,
 };
 use crate::outcome::{Applied, Outcome, Rejection};
-use crate::record::{Action, Command, CommandState, Connection};
-use crate::sessions::effects;
+use crate::policy::Permission;
+use crate::record::{Action, Command, CommandState, Connection, Timestamp};
+use crate::sessions::commands as effects;
 use crate::state::State;
-use crate::txn::Txn;
+use crate::store::tables::EventKind;
+use crate::store::txn::Txn;
 
 /// Protocol version of agents of `StreamSpace`.
 const STREAMSPACE: u32 = 2;
@@ -30,18 +31,21 @@ const STREAMSPACE: u32 = 2;
 const NO_CONNECTION: Epoch = Epoch(0);
 
 /// Fields that all reports about a command have.
-#[derive(Debug)]
-pub(crate) struct CommandReport<'a> {
-    pub(crate) id: &'a CommandId,
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CommandReport {
+    /// Id of the command.
+    pub id: CommandId,
     /// `None` means the current run.
-    pub(crate) run: Option<u32>,
-    pub(crate) agent: &'a AgentId,
-    pub(crate) epoch: Epoch,
+    pub run: Option<u32>,
+    /// Agent that reports.
+    pub agent: AgentId,
+    /// Epoch of the reporting connection.
+    pub epoch: Epoch,
 }
 
 /// Marks a command as sent. The gateway sends it once this was applied.
 pub(crate) fn sent(txn: &mut Txn<'_>, id: &CommandId, run: u32, epoch: Epoch, attempt: u32) -> Applied {
-    txn.actor.require_node()?;
+    txn.authorize(Permission::ActAsCluster)?;
     let now = txn.now();
     let Some(command) = txn.state().command(id).cloned() else {
         return Ok(Outcome::Stale);
@@ -60,7 +64,7 @@ pub(crate) fn sent(txn: &mut Txn<'_>, id: &CommandId, run: u32, epoch: Epoch, at
     let handed = CommandState::Sent {
         epoch,
         at: now,
-        deadline: now.saturating_add(ack_ms),
+        deadline: now.after(ack_ms),
     };
     let state = match command.state {
         CommandState::Pending { not_before }
@@ -80,7 +84,7 @@ pub(crate) fn sent(txn: &mut Txn<'_>, id: &CommandId, run: u32, epoch: Epoch, at
         } if earlier != epoch => CommandState::Acknowledged {
             epoch,
             at,
-            deadline: now.saturating_add(execution_ms(&command.action)),
+            deadline: now.after(command.action.timeout_ms()),
         },
         CommandState::Pending { .. }
         | CommandState::Sent { .. }
@@ -96,17 +100,13 @@ pub(crate) fn sent(txn: &mut Txn<'_>, id: &CommandId, run: u32, epoch: Epoch, at
         sent_at: Some(now),
         ..(*command).clone()
     };
-    let command = txn.put_command(EventKind::CommandStatus, next);
-    effects::sent(
-        txn,
-        &command,
-        ack_ms.saturating_add(execution_ms(&command.action)),
-    );
-    Ok(Outcome::Command(command))
+    let command = txn.put(EventKind::CommandStatus, next);
+    effects::sent(txn, &command, ack_ms.saturating_add(command.action.timeout_ms()));
+    Ok(command.into())
 }
 
 /// Marks a command as acknowledged.
-pub(crate) fn acked(txn: &mut Txn<'_>, report: &CommandReport<'_>) -> Applied {
+pub(crate) fn acked(txn: &mut Txn<'_>, report: &CommandReport) -> Applied {
     let Some(command) = current_run(txn, report)? else {
         return Ok(Outcome::Stale);
     };
@@ -122,7 +122,7 @@ pub(crate) fn acked(txn: &mut Txn<'_>, report: &CommandReport<'_>) -> Applied {
         | CommandState::Cancelled { .. }
         | CommandState::Expired { .. } => return Ok(Outcome::Stale),
     };
-    let deadline = now.saturating_add(execution_ms(&command.action));
+    let deadline = now.after(command.action.timeout_ms());
     let next = Command {
         state: CommandState::Acknowledged {
             epoch: report.epoch,
@@ -132,13 +132,13 @@ pub(crate) fn acked(txn: &mut Txn<'_>, report: &CommandReport<'_>) -> Applied {
         acknowledged_at: Some(since),
         ..(*command).clone()
     };
-    Ok(Outcome::Command(txn.put_command(EventKind::CommandStatus, next)))
+    Ok(txn.put(EventKind::CommandStatus, next).into())
 }
 
 /// Marks a command as completed. `url` and `metadata` are new values for its session.
 pub(crate) fn completed(
     txn: &mut Txn<'_>,
-    report: &CommandReport<'_>,
+    report: &CommandReport,
     result: &str,
     url: Option<&str>,
     metadata: Option<&str>,
@@ -157,47 +157,43 @@ pub(crate) fn completed(
         acknowledged_at: command.acknowledged_at.or(Some(now)),
         ..(*command).clone()
     };
-    let command = txn.put_command(EventKind::CommandStatus, next);
+    let command = txn.put(EventKind::CommandStatus, next);
     effects::completed(txn, &command, url, metadata);
     delete_if_stray(txn, &command);
-    Ok(Outcome::Command(command))
+    Ok(command.into())
 }
 
 /// Marks a run as failed.
-pub(crate) fn failed(txn: &mut Txn<'_>, report: &CommandReport<'_>, error: &str, retryable: bool) -> Applied {
+pub(crate) fn failed(txn: &mut Txn<'_>, report: &CommandReport, error: &str, retryable: bool) -> Applied {
     let Some(command) = current_in_flight(txn, report)? else {
         return Ok(Outcome::Stale);
     };
     if is_duplicate_start(txn.state(), &command, error) {
         return completed(txn, report, "{}", None, None);
     }
-    Ok(Outcome::Command(fail(txn, &command, error, retryable)))
+    Ok(fail(txn, &command, error, retryable).into())
 }
 
 /// Handles a command that a reconciler found to be overdue.
 pub(crate) fn overdue(txn: &mut Txn<'_>, id: &CommandId, changed: Revision) -> Applied {
-    txn.actor.require_node()?;
+    txn.authorize(Permission::ActAsCluster)?;
     let now = txn.now();
     let Some(command) = txn.state().command(id).filter(|c| c.changed == changed).cloned() else {
         return Ok(Outcome::Stale);
     };
     match due(txn.state(), &command, now) {
-        Some(Deadline::Expiry) => {
+        Some(Overdue::Expiry) => {
             // Only commands of operators expire, and no session waits for those.
-            Ok(Outcome::Command(finish(
-                txn,
-                &command,
-                CommandState::Expired { at: now },
-            )))
+            Ok(finish(txn, &command, CommandState::Expired { at: now }).into())
         }
-        Some(Deadline::Acknowledgement) => Ok(Outcome::Command(resend_later(txn, &command))),
-        Some(Deadline::Execution) => {
-            let limit = execution_ms(&command.action) / 1000;
+        Some(Overdue::Acknowledgement) => Ok(resend_later(txn, &command).into()),
+        Some(Overdue::Execution) => {
+            let limit = command.action.timeout_ms() / 1000;
             // Custom actions may run more than once. A session action that has exceeded its time limit would probably
             // exceed it again.
             let retryable = matches!(command.action, Action::Custom(_));
             let error = format!("the agent did not finish it within {limit} s");
-            Ok(Outcome::Command(fail(txn, &command, &error, retryable)))
+            Ok(fail(txn, &command, &error, retryable).into())
         }
         None => Ok(Outcome::Stale),
     }
@@ -214,9 +210,9 @@ fn is_duplicate_start(state: &State, command: &Command, error: &str) -> bool {
             .is_some_and(|connection| connection.protocol == STREAMSPACE)
 }
 
-/// Deadline of a command.
+/// Deadline of a command that has passed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Deadline {
+pub(crate) enum Overdue {
     /// The expiry of a command that was not acknowledged.
     Expiry,
     /// The acknowledgement is overdue.
@@ -227,34 +223,23 @@ pub(crate) enum Deadline {
 
 /// Returns the deadline that has passed. Except for the expiry, deadlines run only while the connection that carried
 /// the command is leading.
-pub(crate) fn due(state: &State, command: &Command, now: u64) -> Option<Deadline> {
+pub(crate) fn due(state: &State, command: &Command, now: Timestamp) -> Option<Overdue> {
     let is_leading =
         |epoch: Epoch| leading_connection(state, &command.agent).is_some_and(|c| c.epoch == epoch);
     let expired = command.expires_at.is_some_and(|at| at <= now);
     match command.state {
-        CommandState::Pending { .. } => expired.then_some(Deadline::Expiry),
-        CommandState::Sent { .. } if expired => Some(Deadline::Expiry),
+        CommandState::Pending { .. } => expired.then_some(Overdue::Expiry),
+        CommandState::Sent { .. } if expired => Some(Overdue::Expiry),
         CommandState::Sent { epoch, deadline, .. } => {
-            (deadline <= now && is_leading(epoch)).then_some(Deadline::Acknowledgement)
+            (deadline <= now && is_leading(epoch)).then_some(Overdue::Acknowledgement)
         }
         CommandState::Acknowledged { epoch, deadline, .. } => {
-            (deadline <= now && is_leading(epoch)).then_some(Deadline::Execution)
+            (deadline <= now && is_leading(epoch)).then_some(Overdue::Execution)
         }
         CommandState::Completed { .. }
         | CommandState::Failed { .. }
         | CommandState::Cancelled { .. }
         | CommandState::Expired { .. } => None,
-    }
-}
-
-/// Returns the time limit of an action, from its acknowledgement.
-pub(crate) fn execution_ms(action: &Action) -> u64 {
-    match action {
-        Action::StartSession => START_TIMEOUT_MS,
-        Action::StopSession => STOP_TIMEOUT_MS,
-        Action::HibernateSession => HIBERNATE_TIMEOUT_MS,
-        Action::WakeSession => WAKE_TIMEOUT_MS,
-        Action::Custom(_) => CUSTOM_ACTION_TIMEOUT_MS,
     }
 }
 
@@ -273,18 +258,18 @@ fn resend_later(txn: &mut Txn<'_>, command: &Command) -> Arc<Command> {
             false,
         );
     }
-    let not_before = txn.now().saturating_add(backoff(unanswered));
+    let not_before = txn.now().after(backoff(unanswered));
     let next = Command {
         state: CommandState::Sent {
             epoch: NO_CONNECTION,
-            at: command.sent_at.unwrap_or(0),
+            at: command.sent_at.unwrap_or_default(),
             deadline: not_before,
         },
         unanswered,
         last_error: Some(error.into()),
         ..command.clone()
     };
-    let command = txn.put_command(EventKind::CommandStatus, next);
+    let command = txn.put(EventKind::CommandStatus, next);
     effects::resending(txn, &command, not_before);
     command
 }
@@ -313,35 +298,35 @@ fn fail(txn: &mut Txn<'_>, command: &Command, error: &str, retryable: bool) -> A
         delete_if_stray(txn, &command);
         return command;
     };
-    let not_before = txn.now().saturating_add(wait);
+    let not_before = txn.now().after(wait);
     let next = Command {
         automatic_runs: n,
         last_error: Some(cut(error.to_owned()).into()),
         ..next_run(command, not_before)
     };
-    let command = txn.put_command(EventKind::CommandStatus, next);
+    let command = txn.put(EventKind::CommandStatus, next);
     effects::retrying(txn, &command, error, not_before);
     command
 }
 
 /// Returns the command of a report if the report belongs to the current run. Rejects reports that do not come from the
 /// leading connection.
-fn current_run(txn: &Txn<'_>, report: &CommandReport<'_>) -> Result<Option<Arc<Command>>, Rejection> {
-    txn.actor.require_node()?;
-    if leading_connection(txn.state(), report.agent).is_none_or(|c| c.epoch != report.epoch)
+fn current_run(txn: &Txn<'_>, report: &CommandReport) -> Result<Option<Arc<Command>>, Rejection> {
+    txn.authorize(Permission::ActAsCluster)?;
+    if leading_connection(txn.state(), &report.agent).is_none_or(|c| c.epoch != report.epoch)
         && !faults::seeded(Fault::EpochUnchecked)
     {
         return Err(Rejection::Superseded);
     }
     let command = txn
         .state()
-        .command(report.id)
-        .filter(|command| command.agent == *report.agent && report.run.is_none_or(|run| run == command.run));
+        .command(&report.id)
+        .filter(|command| command.agent == report.agent && report.run.is_none_or(|run| run == command.run));
     Ok(command.cloned())
 }
 
 /// Like `current`, but only if the command was sent and has not ended.
-fn current_in_flight(txn: &Txn<'_>, report: &CommandReport<'_>) -> Result<Option<Arc<Command>>, Rejection> {
+fn current_in_flight(txn: &Txn<'_>, report: &CommandReport) -> Result<Option<Arc<Command>>, Rejection> {
     Ok(current_run(txn, report)?.filter(|command| match command.state {
         CommandState::Sent { .. } | CommandState::Acknowledged { .. } => true,
         CommandState::Pending { .. }

@@ -9,17 +9,40 @@
 use std::sync::Arc;
 
 use regent_types::lease::MAX_CANDIDATES;
-use regent_types::{LeaseName, Principal, ReplicaName, Revision};
+use regent_types::{CandidateId, Epoch, LeaseName, Principal, ReplicaName, Revision, Token};
+use serde::{Deserialize, Serialize};
 
-use super::prefixes::may_hold;
 use super::{check, check_lease_limits, check_not_frozen, grant, owner};
 use crate::agents;
-use crate::event::EventKind;
 use crate::limits::{MAX_CANDIDACIES, MAX_CANDIDACIES_EACH};
-use crate::operation::Campaign;
 use crate::outcome::{Applied, Outcome, Rejection};
-use crate::record::{Candidate, RenewedBy, Role, WaiterLocation};
-use crate::txn::Txn;
+use crate::policy::{Permission, owner_may};
+use crate::record::{Candidate, RenewedBy, WaiterLocation};
+use crate::store::record::Record as _;
+use crate::store::tables::EventKind;
+use crate::store::txn::Txn;
+
+/// Arguments of [`Operation::Campaign`](crate::Operation::Campaign).
+///
+/// A repeated request with the same candidate id keeps its position in the queue and moves to the process that sent it.
+/// If the lease was granted in the meantime, the request returns that grant.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the names and types of most fields say everything")]
+pub struct Campaign {
+    pub name: LeaseName,
+    /// Id of the candidate; for `agent/{id}`, the name of the replica.
+    pub candidate: CandidateId,
+    /// Description of the holder, for users.
+    pub holder: String,
+    /// Time to live of the lease, in milliseconds.
+    pub ttl_ms: u64,
+    /// Process through which the candidate waits.
+    pub at: WaiterLocation,
+    /// For `agent/{id}`: connection of the replica.
+    pub connection: Option<(ReplicaName, Epoch)>,
+    /// Token under which the candidate held the lease before.
+    pub resume: Option<Token>,
+}
 
 /// Acquires a lease, returns the candidate's existing grant, or joins the queue.
 pub(crate) fn campaign(txn: &mut Txn<'_>, op: &Campaign) -> Applied {
@@ -37,7 +60,7 @@ pub(crate) fn campaign(txn: &mut Txn<'_>, op: &Campaign) -> Applied {
             check_lease_limits(txn, &owner)?;
         }
         let lease = grant(txn, &op.name, &op.holder, owner, op.ttl_ms, renewed_by);
-        return Ok(Outcome::Lease(lease));
+        return Ok(lease.into());
     };
     if lease.owner == owner {
         let resumes = op.resume.is_some_and(|token| lease.is_held_under(token))
@@ -50,7 +73,7 @@ pub(crate) fn campaign(txn: &mut Txn<'_>, op: &Campaign) -> Applied {
             return Err(Rejection::IdempotencyKeyReused);
         }
         if resumes || asks_again {
-            return Ok(Outcome::Lease(lease));
+            return Ok(lease.into());
         }
     }
     join(txn, op, owner)
@@ -59,9 +82,9 @@ pub(crate) fn campaign(txn: &mut Txn<'_>, op: &Campaign) -> Applied {
 fn authorize_replica(
     txn: &Txn<'_>,
     op: &Campaign,
-    (replica, epoch): &(ReplicaName, regent_types::Epoch),
+    (replica, epoch): &(ReplicaName, Epoch),
 ) -> Result<(Principal, RenewedBy), Rejection> {
-    txn.actor.require_node()?;
+    txn.authorize(Permission::ActAsCluster)?;
     let agent = op
         .name
         .agent()
@@ -129,13 +152,13 @@ fn join(txn: &mut Txn<'_>, op: &Campaign, owner: Principal) -> Applied {
     Ok(Outcome::Queued(match known {
         // Nothing has changed: no event is needed.
         Some(known) if *known == candidate => known,
-        Some(_) | None => txn.put_candidate(candidate),
+        Some(_) | None => txn.put(EventKind::LeaseQueued, candidate),
     }))
 }
 
 /// Rejects the request if the cluster or the owner has reached the maximum number of candidates.
 fn check_candidate_limits(txn: &Txn<'_>, owner: &Principal) -> Result<(), Rejection> {
-    if !txn.actor.is_at_least(Role::Operator) && txn.state().candidacies_of(owner) >= MAX_CANDIDACIES_EACH {
+    if txn.has_limits() && txn.state().candidacies_of(owner) >= MAX_CANDIDACIES_EACH {
         return Err(Rejection::QuotaExceeded(format!(
             "{owner} has {MAX_CANDIDACIES_EACH} candidates waiting for leases, which is the maximum per user or agent; \
              withdraw some first"
@@ -150,12 +173,7 @@ fn check_candidate_limits(txn: &Txn<'_>, owner: &Principal) -> Result<(), Reject
 }
 
 /// Removes a candidate from the queue, unless it waits through another process now.
-pub(crate) fn withdraw(
-    txn: &mut Txn<'_>,
-    name: &LeaseName,
-    id: &regent_types::CandidateId,
-    at: WaiterLocation,
-) -> Applied {
+pub(crate) fn withdraw(txn: &mut Txn<'_>, name: &LeaseName, id: &CandidateId, at: WaiterLocation) -> Applied {
     let Some(candidate) = txn
         .state()
         .candidate(name, id)
@@ -164,15 +182,8 @@ pub(crate) fn withdraw(
     else {
         return Ok(Outcome::Stale);
     };
-    if let Some(principal) = txn.actor.principal()
-        && principal != candidate.owner
-    {
-        return Err(Rejection::Forbidden(format!(
-            "the candidate belongs to {}",
-            candidate.owner
-        )));
-    }
-    txn.remove_candidate(&candidate, "withdrawn");
+    txn.authorize(Permission::KeepCandidate(&candidate.owner))?;
+    remove(txn, &candidate, "withdrawn");
     Ok(Outcome::Done)
 }
 
@@ -189,7 +200,7 @@ pub(crate) fn remove_lapsed(
         return false;
     };
     let reason = format!("node {} stopped responding", candidate.at.node);
-    txn.remove_candidate(&candidate, &reason);
+    remove(txn, &candidate, &reason);
     if let (Some((replica, epoch)), Some(agent)) = (&candidate.connection, name.agent()) {
         agents::drop_connection(txn, &agent, replica, *epoch, EventKind::LeaseExpired, &reason);
     }
@@ -202,15 +213,16 @@ pub(super) fn promote(txn: &mut Txn<'_>, name: &LeaseName) {
         let first = txn.state().queue_of(name).next().cloned();
         let Some(first) = first else { return };
         if !exists(txn, &first.owner) {
-            txn.remove_candidate(&first, "its user or agent was deleted");
+            remove(txn, &first, "its user or agent was deleted");
             continue;
         }
         // Candidates for `agent/{id}` are its replicas, which need no permission.
-        if first.connection.is_none() && may_hold(txn.state(), name, &first.owner).is_err() {
-            txn.remove_candidate(&first, "the name was reserved for others");
+        if first.connection.is_none() && !owner_may(txn.state(), &first.owner, Permission::HoldLease(name)) {
+            remove(txn, &first, "the name was reserved for others");
             continue;
         }
-        txn.promote_candidate(&first);
+        // The event of the grant suffices.
+        txn.remove_without_event::<Candidate>(&first.key());
         let renewed_by = match &first.connection {
             Some((replica, _)) => RenewedBy::Replica(replica.clone()),
             None => RenewedBy::Candidacy(first.id.clone(), first.at),
@@ -228,12 +240,7 @@ pub(super) fn promote(txn: &mut Txn<'_>, name: &LeaseName) {
 }
 
 /// Removes the candidate of a closed connection.
-pub(crate) fn connection_closed(
-    txn: &mut Txn<'_>,
-    name: &LeaseName,
-    replica: &ReplicaName,
-    epoch: regent_types::Epoch,
-) {
+pub(crate) fn connection_closed(txn: &mut Txn<'_>, name: &LeaseName, replica: &ReplicaName, epoch: Epoch) {
     let gone = (replica.clone(), epoch);
     let candidate = txn
         .state()
@@ -241,7 +248,7 @@ pub(crate) fn connection_closed(
         .find(|candidate| candidate.connection.as_ref() == Some(&gone))
         .cloned();
     if let Some(candidate) = candidate {
-        txn.remove_candidate(&candidate, "its connection was closed");
+        remove(txn, &candidate, "its connection was closed");
     }
 }
 
@@ -250,7 +257,7 @@ pub(crate) fn connection_replaced(
     txn: &mut Txn<'_>,
     name: &LeaseName,
     replica: &ReplicaName,
-    epoch: regent_types::Epoch,
+    epoch: Epoch,
     at: WaiterLocation,
 ) {
     let candidate = txn
@@ -259,11 +266,14 @@ pub(crate) fn connection_replaced(
         .find(|candidate| matches!(&candidate.connection, Some((waits, _)) if waits == replica))
         .cloned();
     if let Some(candidate) = candidate {
-        txn.put_candidate(Candidate {
-            connection: Some((replica.clone(), epoch)),
-            at,
-            ..Candidate::clone(&candidate)
-        });
+        txn.put(
+            EventKind::LeaseQueued,
+            Candidate {
+                connection: Some((replica.clone(), epoch)),
+                at,
+                ..Candidate::clone(&candidate)
+            },
+        );
     }
 }
 
@@ -271,8 +281,13 @@ pub(crate) fn connection_replaced(
 pub(crate) fn remove_all(txn: &mut Txn<'_>, name: &LeaseName, reason: &str) {
     let all: Vec<Arc<Candidate>> = txn.state().queue_of(name).cloned().collect();
     for candidate in all {
-        txn.remove_candidate(&candidate, reason);
+        remove(txn, &candidate, reason);
     }
+}
+
+/// Removes a candidate without granting it the lease.
+pub(super) fn remove(txn: &mut Txn<'_>, candidate: &Candidate, reason: &str) {
+    txn.remove::<Candidate>(EventKind::LeaseLeft, &candidate.key(), reason);
 }
 
 fn exists(txn: &Txn<'_>, owner: &Principal) -> bool {

@@ -7,16 +7,15 @@ use std::sync::Arc;
 
 use regent_types::{CommandId, Revision, SessionName};
 
-use super::effects::{self, failed};
-use super::stopping::terminate;
-use super::{change, deadline, enter};
-use crate::commands::{self, require_unused};
-use crate::event::EventKind;
+use super::commands::{failed, waiting_session};
+use super::lifecycle::{deadline, revert, terminate, update};
+use crate::commands;
 use crate::limits::STOP_TIMEOUT_MS;
 use crate::outcome::{Applied, Outcome};
-use crate::record::{Command, Note, Session, SessionState};
+use crate::policy::Permission;
+use crate::record::{Command, Note, Session, SessionState, Timestamp};
 use crate::state::State;
-use crate::txn::Txn;
+use crate::store::txn::Txn;
 
 /// Fails the transition, or extends the deadline of a session that is being stopped. Changes nothing if the session has
 /// changed since `changed` or its agent is offline.
@@ -26,7 +25,7 @@ pub(crate) fn overdue(
     changed: Revision,
     command: &CommandId,
 ) -> Applied {
-    txn.actor.require_node()?;
+    txn.authorize(Permission::ActAsCluster)?;
     let Some(session) = txn
         .state()
         .session(name)
@@ -35,7 +34,7 @@ pub(crate) fn overdue(
     else {
         return Ok(Outcome::Stale);
     };
-    require_unused(txn.state(), command)?;
+    txn.state().require_absent::<Command>(command)?;
     let open = awaited_command(txn.state(), &session);
     match (&session.state, open) {
         (SessionState::Terminating { .. }, Some(stop)) => extend_stop(txn, &session, &stop),
@@ -45,35 +44,41 @@ pub(crate) fn overdue(
                 terminate(txn, &session, agent, command.clone(), &session.reason);
             }
         }
-        (_, Some(open)) => {
-            let error = if commands::was_sent(&open) {
-                format!("{} timed out", session.state.as_str())
-            } else {
-                format!("its agent did not receive {} in time", open.action)
-            };
-            let failure = commands::failure(txn, &error);
-            let open = commands::finish(txn, &open, failure);
-            failed(txn, &open, &error);
+        (SessionState::Pending { .. } | SessionState::Starting { .. }, open) => {
+            time_out(txn, &session, open, "starting")
         }
-        (&SessionState::Hibernating { running_since, .. }, None) => {
-            let running = SessionState::Running { since: running_since };
-            enter(txn, &session, running, "hibernating timed out");
-        }
-        (&SessionState::Waking { needs_restart, .. }, None) => {
-            let hibernated = SessionState::Hibernated { needs_restart };
-            enter(txn, &session, hibernated, "waking timed out");
-        }
-        (_, None) => {
-            let failed = SessionState::Failed { at: txn.now() };
-            enter(txn, &session, failed, "starting timed out");
-        }
+        (SessionState::Hibernating { .. }, open) => time_out(txn, &session, open, "hibernating"),
+        (SessionState::Waking { .. }, open) => time_out(txn, &session, open, "waking"),
+        // These states have no deadline.
+        (
+            SessionState::Running { .. }
+            | SessionState::Hibernated { .. }
+            | SessionState::Terminated { .. }
+            | SessionState::Failed { .. }
+            | SessionState::Lost { .. },
+            _,
+        ) => {}
     }
-    let session = super::get(txn.state(), name)?;
-    Ok(Outcome::Session(session))
+    Ok(txn.state().require::<Session>(name)?.clone().into())
+}
+
+/// Undoes a transition, by failing its command if there is one.
+fn time_out(txn: &mut Txn<'_>, session: &Session, open: Option<Arc<Command>>, transition: &str) {
+    let Some(open) = open else {
+        return revert(txn, session, &format!("{transition} timed out"));
+    };
+    let error = if commands::was_sent(&open) {
+        format!("{} timed out", session.state.as_str())
+    } else {
+        format!("its agent did not receive {} in time", open.action)
+    };
+    let failure = commands::failure(txn, &error);
+    let open = commands::finish(txn, &open, failure);
+    failed(txn, &open, &error);
 }
 
 /// Returns true if the session's deadline has passed and its agent is online.
-pub(crate) fn is_due(state: &State, session: &Session, now: u64) -> bool {
+pub(crate) fn is_due(state: &State, session: &Session, now: Timestamp) -> bool {
     session.state.deadline().is_some_and(|at| at <= now)
         && session
             .agent
@@ -86,7 +91,7 @@ pub(crate) fn is_due(state: &State, session: &Session, now: u64) -> bool {
 fn awaited_command(state: &State, session: &Session) -> Option<Arc<Command>> {
     state
         .session_commands(&session.name)
-        .filter(|command| !command.state.is_final() && effects::waiting_session(state, command).is_some())
+        .filter(|command| !command.state.is_final() && waiting_session(state, command).is_some())
         .last()
         .cloned()
 }
@@ -105,7 +110,7 @@ fn extend_stop(txn: &mut Txn<'_>, session: &Session, stop: &Command) {
         None => Note::StopDelayed,
     };
     let deadline = deadline(txn, session.agent.as_ref(), STOP_TIMEOUT_MS);
-    change(txn, session, EventKind::SessionUpdated, |session| {
+    update(txn, session, |session| {
         session.state.set_deadline(deadline);
         session.note = Some(Box::new(note));
     });

@@ -128,14 +128,13 @@ fn name(request: &Request) -> &'static str {
         Op::CorrectTime { .. } => "CorrectTime",
         Op::SetLeasePrefix { .. } => "SetLeasePrefix",
         Op::DeleteLeasePrefix { .. } => "DeleteLeasePrefix",
-        Op::CreateCustomSession(_) => "CreateCustomSession",
         Op::AccessSession { .. } => "AccessSession",
         Op::RevokeLease { .. } => "RevokeLease",
     }
 }
 
 /// Number of operations in [`name`].
-const VARIANTS: usize = 51;
+const VARIANTS: usize = 50;
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {

@@ -6,10 +6,13 @@ use regent_state::limits::{
     MAX_SESSIONS_EACH, MAX_WAITING_EACH,
 };
 use regent_state::operation::{
-    AgentConnected, Campaign, CreateSession, CreateToken, InitCluster, PatchSession, RegisterAgent,
-    ReportedSession, ReportedState, SessionOperation,
+    AgentConnected, Campaign, CommandReport, CreateSession, CreateToken, CreateUser, InitCluster,
+    PatchFields, PatchSession, RegisterAgent, ReportFields, ReportedSession, ReportedState, SessionOperation,
 };
-use regent_state::record::{Capacity, Labels, Placement, Quota, Role, Subject, WaiterLocation};
+use regent_state::record::{
+    AgentFields, Capacity, Labels, Quota, Role, SessionOptions, Subject, TokenFields, UserFields,
+    WaiterLocation,
+};
 use regent_state::{
     Applied, Caller, Idempotency, Leadership, MAX_EVENT_BYTES, MAX_RECORDED_EACH, Meta, Operation, Outcome,
     Rejection, Request, State,
@@ -63,12 +66,13 @@ fn cluster() -> State {
     };
     apply(&mut state, NODE, Operation::InitCluster(init)).unwrap();
     for (name, hash) in [("alice", [2; 32]), ("bob", [3; 32])] {
-        let user = Operation::CreateUser {
+        let user = Operation::CreateUser(CreateUser {
             name: UserName::new(name).unwrap(),
-            password_hash: String::new(),
+            password_hash: Some(String::new()),
             role: Role::User,
             quota: Quota::default(),
-        };
+            optional: UserFields::default(),
+        });
         apply(&mut state, token("admin"), user).unwrap();
         let made = CreateToken {
             id: TokenId::new(name).unwrap(),
@@ -77,6 +81,7 @@ fn cluster() -> State {
             description: String::new(),
             ttl_ms: None,
             login: None,
+            optional: TokenFields::default(),
         };
         apply(&mut state, token("admin"), Operation::CreateToken(made)).unwrap();
     }
@@ -113,14 +118,13 @@ fn create(state: &mut State, who: &str, name: &str) -> Applied {
         template: TemplateName::new("demo").unwrap(),
         cpu: None,
         memory: None,
-        persistent_home: false,
-        idle_timeout: None,
-        max_duration: None,
         tags: [].into(),
-        placement: Placement::default(),
         queue: true,
+        is_named: false,
+        manifest: None,
+        options: SessionOptions::default(),
     };
-    apply(state, token(who), Operation::CreateSession(create))
+    apply(state, token(who), Operation::CreateSession(Box::new(create)))
 }
 
 fn act(
@@ -149,6 +153,7 @@ fn connect(state: &mut State, sessions: impl Iterator<Item = String>) {
         capacity: Capacity::default(),
         labels: Labels::new(),
         metadata: String::new(),
+        optional: AgentFields::default(),
     };
     apply(state, token("admin"), Operation::RegisterAgent(register)).unwrap();
     let sessions = sessions.map(|name| ReportedSession {
@@ -158,6 +163,7 @@ fn connect(state: &mut State, sessions: impl Iterator<Item = String>) {
         reason: String::new(),
         url: None,
         metadata: String::new(),
+        optional: ReportFields::default(),
     });
     let connected = AgentConnected {
         agent: dev,
@@ -194,10 +200,12 @@ fn work(state: &mut State) {
             };
             apply(state, NODE, sent).unwrap();
             let completed = Operation::CommandCompleted {
-                id: command.id.clone(),
-                run: None,
-                agent: dev.clone(),
-                epoch,
+                report: CommandReport {
+                    id: command.id.clone(),
+                    run: None,
+                    agent: dev.clone(),
+                    epoch,
+                },
                 result: "{}".to_owned(),
                 url: None,
                 metadata: None,
@@ -355,6 +363,7 @@ fn events_and_results_have_bounded_size() {
             tags: Some((0..32).map(|tag| format!("{n:0100}{tag:0100}")).collect()),
             idle_timeout: None,
             max_duration: None,
+            optional: PatchFields::default(),
         };
         apply(&mut state, token("alice"), Operation::PatchSession(patch)).unwrap();
     }

@@ -205,6 +205,7 @@ fn line(world: &World, at: usize, (kind, a, b): Choice) -> String {
                 world
                     .state
                     .candidates()
+                    .values()
                     .map(|c| format!("{}@{}", c.lease, c.place)),
                 b,
             );

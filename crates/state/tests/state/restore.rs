@@ -3,8 +3,8 @@
 use regent_state::operation::AgentConnected;
 use regent_state::record::WaiterLocation;
 use regent_state::{
-    Applied, Caller, LEASE_FREEZE_MS, Leadership, Meta, Operation, Outcome, Rejection, Request, RestoreError,
-    RestorePlan, State,
+    AnyRecord, Applied, Caller, LEASE_FREEZE_MS, Leadership, Meta, Operation, Outcome, Rejection, Request,
+    RestoreError, RestorePlan, State,
 };
 use regent_types::lease::MAX_TTL_MS;
 use regent_types::{AgentId, ClusterId, CommandId, LeaseName, NodeId, ReplicaName, Revision, Token, TokenId};
@@ -100,7 +100,7 @@ fn leases_and_connections_wait_for_old_leases() {
         assert_eq!(new.leases_frozen(now), Some(at + LEASE_FREEZE_MS));
     }
     let granted = acquire(&mut new, at + LEASE_FREEZE_MS).unwrap();
-    let Outcome::Lease(lease) = granted else {
+    let Outcome::Record(AnyRecord::Lease(lease)) = granted else {
         panic!("{granted:?}");
     };
     assert!(lease.token > before);
@@ -150,7 +150,7 @@ fn restore_and_acquire(old: &State, at: u64, above: Revision) -> (State, u64) {
     };
     let mut new = old.restored_as(&confirmed).unwrap();
     match acquire(&mut new, at).unwrap() {
-        Outcome::Lease(lease) => (new, lease.token.0),
+        Outcome::Record(AnyRecord::Lease(lease)) => (new, lease.token.0),
         other => panic!("{other:?}"),
     }
 }

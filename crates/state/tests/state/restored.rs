@@ -48,7 +48,7 @@ pub(crate) fn check(old: &State, at: u64, keep_tokens: bool) {
     );
     let restored = new.restored().unwrap();
     assert_eq!(restored.from.first(), old.cluster_id());
-    assert_eq!(new.leases().len() + new.candidates().count(), 0);
+    assert_eq!(new.leases().len() + new.candidates().len(), 0);
     for agent in new.agents().values() {
         assert!(!agent.is_online() && agent.leader.is_none(), "{agent:?}");
     }

@@ -1,25 +1,23 @@
-//! Parsing and serialization of agent frames, including the variants that StreamSpace agents send.
+//! Parsing and serialization of agent frames.
 //!
 //! Parse errors are short, whatever the frame contains, because they end up in logs and close frames.
 
 use std::fmt;
 
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use serde_json::{Map, Value};
 
-use super::{AgentFrame, CommandResponse, ServerFrame};
+use super::{AgentFrame, ServerFrame};
 use crate::Time;
 use crate::problem::cut;
 
-/// Result of parsing a frame from an agent.
-#[derive(Debug, Clone, PartialEq)]
-pub enum ParsedFrame {
-    /// A known frame.
-    Frame(AgentFrame),
-    /// A response without a command id, from StreamSpace's Docker agent.
-    Response(CommandResponse),
-    /// A frame of an unknown type. The gateway counts and ignores it.
-    Unknown(String),
+/// A frame from an agent whose payload is not parsed yet.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Envelope {
+    /// Type of the frame.
+    pub kind: String,
+    /// The field `payload`. Without it, the fields beside `type`.
+    pub payload: Value,
 }
 
 /// Error for a frame that cannot be parsed.
@@ -48,7 +46,8 @@ impl FrameError {
         Self::NotAFrame(why)
     }
 
-    fn payload(mut kind: String, why: &dyn fmt::Display) -> Self {
+    /// Returns the error for an invalid payload of this type.
+    pub fn payload(mut kind: String, why: &dyn fmt::Display) -> Self {
         let mut reason = why.to_string();
         cut(&mut kind, MAX_ERROR);
         cut(&mut reason, MAX_ERROR);
@@ -84,48 +83,44 @@ const SERVER_FRAME_TYPES: [&str; 11] = [
     "stream_open",
 ];
 
-impl AgentFrame {
-    /// Parses a frame from an agent. Also accepts the variants of StreamSpace agents.
-    pub fn parse(text: &str) -> Result<ParsedFrame, FrameError> {
-        let mut object: Map<String, Value> =
+impl Envelope {
+    /// Parses the parts that all frames have.
+    pub fn parse(text: &str) -> Result<Self, FrameError> {
+        let mut rest: Map<String, Value> =
             serde_json::from_str(text).map_err(|error| FrameError::not_a_frame(&error))?;
-        let Some(Value::String(mut kind)) = object.remove("type") else {
+        let Some(Value::String(kind)) = rest.remove("type") else {
             return Err(FrameError::not_a_frame(&"\"type\" is missing"));
         };
         // Validates the timestamp but does not use it: nothing depends on the clock of an agent.
-        if let Some(timestamp) = object.remove("timestamp")
-            && !timestamp.is_null()
-            && let Err(error) = serde_json::from_value::<Time>(timestamp)
+        if let Some(timestamp) = rest.remove("timestamp")
+            && let Err(error) = serde_json::from_value::<Option<Time>>(timestamp)
         {
             return Err(FrameError::payload(kind, &error));
         }
-        if kind == "command_error" {
-            "failed".clone_into(&mut kind);
+        let payload = rest.remove("payload").filter(|payload| !payload.is_null());
+        let payload = payload.unwrap_or_else(|| rest.into());
+        Ok(Self { kind, payload })
+    }
+
+    /// Parses the payload. Returns `None` if the type of the frame is unknown.
+    pub fn into_frame(self) -> Result<Option<AgentFrame>, FrameError> {
+        let Self { kind, payload } = self;
+        if !AGENT_FRAME_TYPES.contains(&kind.as_str()) {
+            return Ok(None);
         }
-        let is_response = kind == "command_response";
-        if !is_response && !AGENT_FRAME_TYPES.contains(&kind.as_str()) {
-            return Ok(ParsedFrame::Unknown(kind));
-        }
-        let payload = match object.remove("payload") {
-            None | Some(Value::Null) => Value::Object(object),
-            // Rejects arrays, which serde accepts as a list of field values.
-            Some(payload @ Value::Object(_)) => payload,
-            Some(_) => return Err(FrameError::payload(kind, &"the payload is not a JSON object")),
-        };
-        if is_response {
-            let response = CommandResponse::deserialize(&payload);
-            return match response {
-                Ok(response) => Ok(ParsedFrame::Response(CommandResponse {
-                    result: payload,
-                    ..response
-                })),
-                Err(error) => Err(FrameError::payload(kind, &error)),
-            };
+        // serde would accept an array as a list of field values.
+        if !payload.is_object() {
+            return Err(FrameError::payload(kind, &"the payload is not a JSON object"));
         }
         let tagged = Value::from_iter([("type", kind.as_str().into()), ("payload", payload)]);
-        serde_json::from_value(tagged)
-            .map(ParsedFrame::Frame)
-            .map_err(|error| FrameError::payload(kind, &error))
+        serde_json::from_value(tagged).map_err(|error| FrameError::payload(kind, &error))
+    }
+}
+
+impl AgentFrame {
+    /// Parses a frame from an agent. Returns `None` if its type is unknown.
+    pub fn parse(text: &str) -> Result<Option<Self>, FrameError> {
+        Envelope::parse(text)?.into_frame()
     }
 
     /// Serializes the frame with a timestamp.
@@ -173,8 +168,7 @@ fn with_timestamp(frame: &impl Serialize, now: Option<Time>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::CommandId;
-    use crate::frame::{Ack, Empty, MAX_FRAME};
+    use crate::frame::{Empty, MAX_FRAME};
 
     #[test]
     fn timestamps_can_be_text_numbers_or_absent() {
@@ -182,39 +176,18 @@ mod tests {
             let text =
                 format!(r#"{{"type":"heartbeat","timestamp":{timestamp},"payload":{{"activeSessions":2}}}}"#);
             assert!(
-                matches!(AgentFrame::parse(&text), Ok(ParsedFrame::Frame(AgentFrame::Heartbeat(h))) if h.active_sessions == 2)
+                matches!(AgentFrame::parse(&text), Ok(Some(AgentFrame::Heartbeat(h))) if h.active_sessions == 2)
             );
         }
         assert!(matches!(
             AgentFrame::parse(r#"{"type":"pong"}"#),
-            Ok(ParsedFrame::Frame(AgentFrame::Pong(_)))
+            Ok(Some(AgentFrame::Pong(_)))
         ));
     }
 
     #[test]
-    fn parses_frames_of_streamspace_agents() {
-        let ack = AgentFrame::parse(r#"{"type":"ack","commandId":"c1"}"#).unwrap();
-        assert_eq!(
-            ack,
-            ParsedFrame::Frame(AgentFrame::Ack(Ack {
-                command_id: CommandId::new("c1").unwrap(),
-                run: None
-            }))
-        );
-        let failed =
-            AgentFrame::parse(r#"{"type":"command_error","payload":{"commandId":"c1","error":"no"}}"#)
-                .unwrap();
-        assert!(
-            matches!(failed, ParsedFrame::Frame(AgentFrame::Failed(f)) if f.error == "no" && !f.retryable)
-        );
-    }
-
-    #[test]
     fn unknown_types_are_not_errors() {
-        assert_eq!(
-            AgentFrame::parse(r#"{"type":"vnc_data","payload":{}}"#),
-            Ok(ParsedFrame::Unknown("vnc_data".to_owned()))
-        );
+        assert_eq!(AgentFrame::parse(r#"{"type":"vnc_data","payload":{}}"#), Ok(None));
         assert!(AgentFrame::parse("{\"type\":\"ack\"}").is_err());
         assert!(AgentFrame::parse("[]").is_err());
         assert!(AgentFrame::parse("{\"type\":\"ack\"}\n{\"type\":\"ack\"}").is_err());
@@ -232,11 +205,11 @@ mod tests {
 
     /// Regression: an unknown enum value inside the payload was reported as an unknown frame type.
     #[test]
-    fn unknown_code_is_a_payload_error() {
+    fn unknown_code_keeps_the_frame() {
         let text = r#"{"type":"lease_refused","payload":{"name":"jobs","code":"later","detail":"d"}}"#;
         assert!(matches!(
             ServerFrame::parse(text),
-            Err(FrameError::Payload { kind, .. }) if kind == "lease_refused"
+            Ok(Some(ServerFrame::LeaseRefused(refused))) if refused.code == crate::Code::Unknown
         ));
     }
 

@@ -1,13 +1,13 @@
 //! Dispatches queued commands to the agent. A command frame is sent only after `CommandSent` is applied for
 //! this epoch.
 
-use regent_state::record::{Action, Command, CommandState};
-use regent_state::{Applied, Outcome, State};
+use regent_state::record::{Command, CommandState};
+use regent_state::{AnyRecord, Applied, Outcome, State};
 use regent_types::frame::{CommandFrame, ServerFrame};
 use regent_types::{CommandId, Epoch, Revision, Time, Token};
 
 use super::{Connection, ConnectionPhase, DispatchState, Effect, V2};
-use crate::gateway::{payload, v2};
+use crate::gateway::{payload, streamspace};
 
 /// Retry delay of a dispatch that was not decided, for example because there is no leader.
 pub(super) const RETRY_MS: u64 = 200;
@@ -42,7 +42,7 @@ impl Connection {
             }
         };
         let command = match applied {
-            Ok(Outcome::Command(command)) => Some(command),
+            Ok(Outcome::Record(AnyRecord::Command(command))) => Some(command),
             // An earlier attempt of this proposal may have been applied, with only its answer lost.
             Ok(_) => state.command(&id).cloned(),
             Err(rejection) => {
@@ -83,8 +83,11 @@ impl Connection {
         let payload = payload::of(state, command);
         if protocol == V2 {
             self.streamspace.sent(&command.id, command.session.as_ref());
-            self.effects
-                .push(Effect::Send(v2::command(&command.id, &command.action, &payload)));
+            self.effects.push(Effect::Send(streamspace::command(
+                &command.id,
+                &command.action,
+                &payload,
+            )));
             return;
         }
         let frame = CommandFrame {
@@ -94,22 +97,8 @@ impl Connection {
             payload,
             token: token.unwrap_or_default(),
             attempt: command.attempts,
-            deadline: Some(execution_ms(&command.action)),
+            deadline: Some(command.action.timeout_ms()),
         };
         self.send(&ServerFrame::Command(frame), wall);
-    }
-}
-
-/// Returns the execution timeout of an action, for the agent's information. The state machine enforces it.
-fn execution_ms(action: &Action) -> u64 {
-    use regent_state::limits::{
-        CUSTOM_ACTION_TIMEOUT_MS, HIBERNATE_TIMEOUT_MS, START_TIMEOUT_MS, STOP_TIMEOUT_MS, WAKE_TIMEOUT_MS,
-    };
-    match action {
-        Action::StartSession => START_TIMEOUT_MS,
-        Action::StopSession => STOP_TIMEOUT_MS,
-        Action::HibernateSession => HIBERNATE_TIMEOUT_MS,
-        Action::WakeSession => WAKE_TIMEOUT_MS,
-        Action::Custom(_) => CUSTOM_ACTION_TIMEOUT_MS,
     }
 }

@@ -6,7 +6,7 @@
 //! may act on it only after its first keepalive is acknowledged.
 
 use regent_state::record::{Lease, RenewedBy};
-use regent_state::{Applied, Outcome, Rejection, State};
+use regent_state::{AnyRecord, Applied, Outcome, Rejection, State};
 use regent_types::frame::{
     LeaseCampaignFrame, LeaseGrantedFrame, LeaseKeepaliveFrame, LeaseLostFrame, LeaseObservedFrame,
     LeaseRefusedFrame, LeaseReleaseFrame, LeaseRenewedFrame, ServerFrame,
@@ -181,7 +181,7 @@ impl Connection {
         };
         campaign.in_flight = false;
         match result {
-            Ok((revision, Ok(Outcome::Lease(lease)))) => {
+            Ok((revision, Ok(Outcome::Record(AnyRecord::Lease(lease))))) => {
                 campaign.decided_at = revision;
                 self.send_grant(&lease, wall);
             }
@@ -456,11 +456,11 @@ impl Connection {
     }
 
     pub(super) fn owns(&self, name: &LeaseName, state: &State) -> bool {
-        let me = state.principal_of(&self.params.token, state.now());
+        let me = state.identity(&self.params.token, state.now());
         name.agent().is_none()
             && state
                 .lease(name)
-                .is_some_and(|lease| me.is_some_and(|(me, _)| lease.owner == me))
+                .is_some_and(|lease| me.is_some_and(|me| lease.owner == me.principal))
     }
 
     fn send_lost(&mut self, name: LeaseName, token: Token, reason: &str, wall: Time) {

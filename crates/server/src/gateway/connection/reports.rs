@@ -4,19 +4,15 @@
 //! Reports about one subject are applied in the order in which they were sent.
 
 use axum::http::Uri;
-use regent_state::operation::{ReportSession, ReportedSession, ReportedState};
-use regent_state::record::Action;
-use regent_state::{Operation, Outcome, Rejection, State};
-use regent_types::frame::{
-    AgentFrame, Complete, FailedFrame, Heartbeat, Progress, RunningSession, StatusFrame,
-};
+use regent_state::operation::{CommandReport, ReportFields, ReportSession, ReportedSession, ReportedState};
+use regent_state::{Operation, Outcome, Rejection, State, record};
+use regent_types::frame::{AgentFrame, Complete, Exit, FailedFrame, Heartbeat, Progress, SessionReport};
 use regent_types::session::SessionState;
 use regent_types::{CommandId, Epoch, Time, Token};
 use serde_json::Value;
 
-use super::{CLOSE_TRY_LATER, Connection, ConnectionPhase, Effect, V2};
+use super::{CLOSE_TRY_LATER, Connection, ConnectionPhase, Effect};
 use crate::gateway::report_queues::ReportSubject;
-use crate::gateway::v2;
 use crate::validate::{MAX_JSON_DEPTH, is_shallow};
 
 /// Maximum stored length of a progress message, in characters.
@@ -26,13 +22,11 @@ impl Connection {
     pub(super) fn on_frame(
         &mut self,
         frame: AgentFrame,
-        protocol: u32,
         epoch: Epoch,
         token: Option<Token>,
         (now, wall): (u64, Time),
         state: &State,
     ) {
-        let agent = self.params.agent.clone();
         match frame {
             AgentFrame::Hello(_) => {
                 metrics::counter!("regent_agent_frames_ignored_total", "reason" => "hello_twice")
@@ -42,31 +36,13 @@ impl Connection {
                 self.on_capacity(&heartbeat, epoch, state);
             }
             AgentFrame::Pong(_) => {}
-            AgentFrame::Ack(ack) if self.streamspace.is_repair(&ack.command_id) => {}
             AgentFrame::Ack(ack) => {
-                let operation = Operation::CommandAcked {
-                    id: ack.command_id.clone(),
-                    run: ack.run,
-                    agent,
-                    epoch,
-                };
-                self.report(subject_of(&ack.command_id, state), operation);
+                let (subject, report) = self.command_report(ack.command_id, ack.run, epoch, state);
+                self.report(subject, Operation::CommandAcked(report));
             }
             AgentFrame::Progress(progress) => self.on_progress(&progress, epoch, state),
-            AgentFrame::Complete(complete) => {
-                self.streamspace.answered(&complete.command_id);
-                match self.streamspace.take_repair(&complete.command_id) {
-                    Some(repair) => self.on_repair_result(repair, Ok(complete.result), epoch, state),
-                    None => self.on_complete(complete, epoch, state),
-                }
-            }
-            AgentFrame::Failed(failed) => {
-                self.streamspace.answered(&failed.command_id);
-                match self.streamspace.take_repair(&failed.command_id) {
-                    Some(repair) => self.on_repair_result(repair, Err(failed.error), epoch, state),
-                    None => self.on_failed(failed, protocol, epoch, state),
-                }
-            }
+            AgentFrame::Complete(complete) => self.on_complete(complete, None, epoch, state),
+            AgentFrame::Failed(failed) => self.on_failed(failed, epoch, state),
             AgentFrame::Status(status) => self.on_status(status, epoch),
             AgentFrame::LeaseKeepalive(keepalive) => self.on_keepalive(keepalive, token, wall, state),
             AgentFrame::LeaseRelease(release) => self.on_release(release),
@@ -95,6 +71,7 @@ impl Connection {
             reason: progress.message.chars().take(MAX_PROGRESS).collect(),
             url: None,
             metadata: String::new(),
+            optional: ReportFields::default(),
         };
         self.report(
             subject,
@@ -106,84 +83,77 @@ impl Connection {
         );
     }
 
-    pub(super) fn on_complete(&mut self, complete: Complete, epoch: Epoch, state: &State) {
-        let subject = subject_of(&complete.command_id, state);
-        let (url, metadata) = session_fields(&complete.result);
+    /// Reports a completed command. `metadata` is that of the session if the result contains none.
+    pub(super) fn on_complete(
+        &mut self,
+        complete: Complete,
+        metadata: Option<String>,
+        epoch: Epoch,
+        state: &State,
+    ) {
+        let (subject, report) = self.command_report(complete.command_id, complete.run, epoch, state);
+        let result = &complete.result;
+        let in_result = result.get("metadata").filter(|metadata| metadata.is_object());
         let completed = Operation::CommandCompleted {
-            id: complete.command_id,
-            run: complete.run,
-            agent: self.params.agent.clone(),
-            epoch,
-            result: stored_json(&complete.result),
-            url,
-            metadata,
+            report,
+            result: stored_json(result),
+            url: result["url"].as_str().and_then(http_url),
+            metadata: in_result.map(stored_json).or(metadata),
         };
         self.report(subject, completed);
     }
 
-    pub(super) fn on_failed(&mut self, failed: FailedFrame, protocol: u32, epoch: Epoch, state: &State) {
-        let agent = self.params.agent.clone();
-        let subject = subject_of(&failed.command_id, state);
-        let command = state.command(&failed.command_id).filter(|_| protocol == V2);
-        if let Some(start) = command.filter(|command| command.action == Action::StartSession)
-            && v2::already_exists(&failed.error)
-            && self.repair(start, &failed.error)
-        {
-            return;
-        }
-        let was_done = command.is_some_and(|command| v2::was_already_done(&command.action, &failed.error));
-        let operation = if was_done {
-            tracing::info!(command = %failed.command_id, error = failed.error, "repeated command was already completed");
-            let result = serde_json::json!({ "message": failed.error }).to_string();
-            Operation::CommandCompleted {
-                id: failed.command_id,
-                run: failed.run,
-                agent,
-                epoch,
-                result,
-                url: None,
-                metadata: None,
-            }
-        } else {
+    pub(super) fn on_failed(&mut self, failed: FailedFrame, epoch: Epoch, state: &State) {
+        let (subject, report) = self.command_report(failed.command_id, failed.run, epoch, state);
+        let (error, retryable) = (failed.error, failed.retryable);
+        self.report(
+            subject,
             Operation::CommandFailed {
-                id: failed.command_id,
-                run: failed.run,
-                agent,
-                epoch,
-                error: failed.error,
-                retryable: failed.retryable,
-            }
-        };
-        self.report(subject, operation);
+                report,
+                error,
+                retryable,
+            },
+        );
     }
 
-    pub(super) fn on_status(&mut self, status: StatusFrame, epoch: Epoch) {
-        let Some(reported) = v2::reported(&status.state) else {
+    /// Returns a report about a command, and its subject: the session of the command, if it has one.
+    fn command_report(
+        &self,
+        id: CommandId,
+        run: Option<u32>,
+        epoch: Epoch,
+        state: &State,
+    ) -> (ReportSubject, CommandReport) {
+        let subject = match state.command(&id).and_then(|command| command.session.clone()) {
+            Some(session) => ReportSubject::Session(session),
+            None => ReportSubject::Command(id.clone()),
+        };
+        let agent = self.params.agent.clone();
+        (
+            subject,
+            CommandReport {
+                id,
+                run,
+                agent,
+                epoch,
+            },
+        )
+    }
+
+    fn on_status(&mut self, status: SessionReport, epoch: Epoch) {
+        if status.state == SessionState::Unknown {
             metrics::counter!("regent_agent_frames_ignored_total", "reason" => "unknown_state").increment(1);
-            tracing::debug!(session = %status.session_id, state = status.state, "ignored an unknown session state");
-            return;
-        };
-        let metadata = if status.metadata.is_null() {
-            String::new()
-        } else {
-            stored_json(&status.metadata)
-        };
-        let session = ReportedSession {
-            name: status.session_id.clone(),
-            state: reported,
-            generation: status.generation,
-            reason: status.reason,
-            url: status.url.as_deref().and_then(http_url),
-            metadata,
-        };
-        let report = ReportSession {
-            agent: self.params.agent.clone(),
-            epoch,
-            session,
-        };
+            return tracing::debug!(session = %status.session_id, "ignored an unknown session state");
+        }
+        let subject = ReportSubject::Session(status.session_id.clone());
+        let (agent, session) = (self.params.agent.clone(), reported(status));
         self.report(
-            ReportSubject::Session(status.session_id),
-            Operation::ReportSession(report),
+            subject,
+            Operation::ReportSession(ReportSession {
+                agent,
+                epoch,
+                session,
+            }),
         );
     }
 
@@ -244,28 +214,6 @@ impl Connection {
     }
 }
 
-/// Returns the subject of a report about a command: its session, if it has one.
-pub(super) fn subject_of(command: &CommandId, state: &State) -> ReportSubject {
-    match state
-        .command(command)
-        .and_then(|command| command.session.as_ref())
-    {
-        Some(session) => ReportSubject::Session(session.clone()),
-        None => ReportSubject::Command(command.clone()),
-    }
-}
-
-/// Returns the URL and the metadata of the session in the result of a command.
-fn session_fields(result: &Value) -> (Option<String>, Option<String>) {
-    let url = result.get("url").and_then(Value::as_str).and_then(http_url);
-    let metadata = result
-        .get("metadata")
-        .filter(|metadata| metadata.is_object())
-        .map(stored_json)
-        .or_else(|| v2::metadata(result));
-    (url, metadata)
-}
-
 /// Returns the URL of a session if it is a valid HTTP(S) URL. An agent could otherwise report `javascript:`
 /// URLs or terminal escape sequences.
 fn http_url(url: &str) -> Option<String> {
@@ -289,26 +237,44 @@ fn stored_json(value: &Value) -> String {
     serde_json::json!({ "omitted": format!("more than {MAX_JSON_DEPTH} levels") }).to_string()
 }
 
-pub(super) fn running_session(session: RunningSession) -> ReportedSession {
-    let state = match session.state {
-        SessionState::Pending | SessionState::Starting => ReportedState::Starting,
+/// Converts a session in `hello`.
+pub(super) fn in_hello(mut report: SessionReport) -> ReportedSession {
+    report.generation.get_or_insert(0);
+    reported(report)
+}
+
+fn reported(report: SessionReport) -> ReportedSession {
+    let state = match report.state {
+        // These say only that the agent has the session.
+        SessionState::Pending | SessionState::Starting | SessionState::Waking | SessionState::Unknown => {
+            ReportedState::Starting
+        }
         SessionState::Running | SessionState::Hibernating | SessionState::Terminating => {
             ReportedState::Running
         }
-        SessionState::Hibernated | SessionState::Waking => ReportedState::Hibernated,
+        SessionState::Hibernated => ReportedState::Hibernated,
         SessionState::Terminated => ReportedState::Exited,
         SessionState::Failed | SessionState::Lost => ReportedState::Failed,
     };
+    let exit = report.exit.map(|exit| match exit {
+        Exit::Code(code) => record::Exit::Code(code),
+        Exit::Signal(signal) => record::Exit::Signal(signal),
+        Exit::OutOfMemory => record::Exit::OutOfMemory,
+        Exit::Removed => record::Exit::Removed,
+        Exit::Unknown => record::Exit::Unknown,
+    });
+    let metadata = Some(&report.metadata).filter(|metadata| !metadata.is_null());
     ReportedSession {
-        name: session.session_id,
+        name: report.session_id,
         state,
-        generation: Some(session.generation),
-        reason: session.reason,
-        url: session.url.as_deref().and_then(http_url),
-        metadata: session
-            .last_output
-            .map(|output| serde_json::json!({ "lastOutput": output }).to_string())
-            .unwrap_or_default(),
+        generation: report.generation,
+        reason: report.reason,
+        url: report.url.as_deref().and_then(http_url),
+        metadata: metadata.map(stored_json).unwrap_or_default(),
+        optional: ReportFields {
+            exit,
+            last_output: report.last_output.map(Into::into),
+        },
     }
 }
 

@@ -8,14 +8,14 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use regent_state::State;
 use regent_state::record::{Action, Command};
-use regent_state::{Operation, State};
-use regent_types::frame::{AgentFrame, CommandResponse, Complete, FailedFrame};
+use regent_types::frame::{AgentFrame, Complete, FailedFrame, SessionTarget, StopSession};
 use regent_types::{CommandId, Epoch, SessionName};
 use serde_json::{Value, json};
 
 use super::{Connection, Effect};
-use crate::gateway::v2;
+use crate::gateway::streamspace as v2;
 
 /// Unanswered commands that are tracked; the oldest are dropped first. The agent executes commands one at a
 /// time.
@@ -33,7 +33,7 @@ pub(super) struct Streamspace {
 /// A command that the gateway sent to repair a failed start. It exists only on this connection, not in the
 /// state.
 #[derive(Debug)]
-pub(super) struct StartRepair {
+struct StartRepair {
     action: Action,
     start: CommandId,
     run: u32,
@@ -50,48 +50,75 @@ impl Streamspace {
     }
 
     /// Stops tracking a command that was answered by its id.
-    pub(super) fn answered(&mut self, command: &CommandId) {
+    fn answered(&mut self, command: &CommandId) {
         self.unanswered.retain(|(id, _)| id != command);
     }
 
-    /// Assigns a response without a command id to the oldest unanswered command of the same session, or to the
-    /// oldest of all.
-    pub(super) fn identify(&mut self, response: CommandResponse) -> Option<AgentFrame> {
-        let is_same_session = |(_, session): &(CommandId, Option<SessionName>)| {
-            session.as_ref().map(SessionName::as_str) == response.session_id.as_deref()
-        };
-        let position = self.unanswered.iter().position(is_same_session).unwrap_or(0);
-        let (command_id, _) = self.unanswered.remove(position)?;
-        Some(if response.success {
-            AgentFrame::Complete(Complete {
-                command_id,
-                run: None,
-                result: response.result,
-            })
-        } else {
-            AgentFrame::Failed(FailedFrame {
-                command_id,
-                run: None,
-                error: response.error,
-                retryable: false,
-            })
-        })
-    }
-
-    /// Returns whether this is the id of a repair command.
-    pub(super) fn is_repair(&self, command: &CommandId) -> bool {
-        self.repairs.contains_key(command)
-    }
-
-    /// Removes and returns the repair with this command id.
-    pub(super) fn take_repair(&mut self, command: &CommandId) -> Option<StartRepair> {
-        self.repairs.remove(command)
+    /// Returns the command of a response without a command id: the oldest unanswered one of the same session, or the oldest
+    /// of all.
+    pub(super) fn identify(&mut self, session: Option<&str>) -> Option<CommandId> {
+        let mut sessions = self.unanswered.iter().map(|(_, session)| session.as_ref());
+        let position = sessions.position(|of| of.map(SessionName::as_str) == session);
+        Some(self.unanswered.remove(position.unwrap_or(0))?.0)
     }
 }
 
 impl Connection {
+    /// Handles the responses of a StreamSpace agent to commands. Returns frames that need no special treatment.
+    pub(super) fn on_streamspace_frame(
+        &mut self,
+        frame: AgentFrame,
+        epoch: Epoch,
+        state: &State,
+    ) -> Option<AgentFrame> {
+        match frame {
+            AgentFrame::Ack(ack) if self.streamspace.repairs.contains_key(&ack.command_id) => {}
+            AgentFrame::Complete(complete) => {
+                self.streamspace.answered(&complete.command_id);
+                match self.streamspace.repairs.remove(&complete.command_id) {
+                    Some(repair) => self.on_repair_result(repair, Ok(complete.result), epoch, state),
+                    None => self.on_streamspace_complete(complete, epoch, state),
+                }
+            }
+            AgentFrame::Failed(failed) => {
+                self.streamspace.answered(&failed.command_id);
+                match self.streamspace.repairs.remove(&failed.command_id) {
+                    Some(repair) => self.on_repair_result(repair, Err(failed.error), epoch, state),
+                    None => self.on_streamspace_failure(failed, epoch, state),
+                }
+            }
+            other => return Some(other),
+        }
+        None
+    }
+
+    fn on_streamspace_complete(&mut self, complete: Complete, epoch: Epoch, state: &State) {
+        let metadata = v2::metadata(&complete.result);
+        self.on_complete(complete, metadata, epoch, state);
+    }
+
+    fn on_streamspace_failure(&mut self, failed: FailedFrame, epoch: Epoch, state: &State) {
+        let command = state.command(&failed.command_id);
+        if let Some(start) = command.filter(|command| command.action == Action::StartSession)
+            && v2::already_exists(&failed.error)
+            && self.repair(start, &failed.error)
+        {
+            return;
+        }
+        if !command.is_some_and(|command| v2::was_already_done(&command.action, &failed.error)) {
+            return self.on_failed(failed, epoch, state);
+        }
+        tracing::info!(command = %failed.command_id, error = failed.error, "repeated command was already completed");
+        let complete = Complete {
+            command_id: failed.command_id,
+            run: failed.run,
+            result: json!({ "message": failed.error }),
+        };
+        self.on_complete(complete, None, epoch, state);
+    }
+
     /// Repairs a start that failed with "already exists". Returns false if it cannot be repaired.
-    pub(super) fn repair(&mut self, start: &Command, error: &str) -> bool {
+    fn repair(&mut self, start: &Command, error: &str) -> bool {
         let action = if v2::is_home(error) {
             Action::WakeSession
         } else {
@@ -104,9 +131,16 @@ impl Connection {
             return false;
         };
         tracing::info!(command = %start.id, error, repair = action.as_str(), "session resources already exist; repairing the start");
-        let payload = json!({ "sessionId": session, "generation": start.generation, "deletePVC": false });
+        let payload = StopSession {
+            target: SessionTarget {
+                session_id: session.clone(),
+                generation: start.generation,
+            },
+            delete_home: false,
+            grace_ms: None,
+        };
         self.effects
-            .push(Effect::Send(v2::command(&id, &action, &payload)));
+            .push(Effect::Send(v2::command(&id, &action, &json!(payload))));
         self.streamspace.sent(&id, Some(session));
         let repair = StartRepair {
             action,
@@ -118,7 +152,7 @@ impl Connection {
     }
 
     /// Reports the result of a repaired start.
-    pub(super) fn on_repair_result(
+    fn on_repair_result(
         &mut self,
         repair: StartRepair,
         outcome: Result<Value, String>,
@@ -132,7 +166,7 @@ impl Connection {
                     run: Some(repair.run),
                     result,
                 };
-                return self.on_complete(complete, epoch, state);
+                return self.on_streamspace_complete(complete, epoch, state);
             }
             (Action::WakeSession, Err(error)) => (error, false),
             // A failure to stop means that nothing is left to remove.
@@ -141,15 +175,12 @@ impl Connection {
                 true,
             ),
         };
-        let subject = super::reports::subject_of(&repair.start, state);
-        let failed = Operation::CommandFailed {
-            id: repair.start,
+        let failed = FailedFrame {
+            command_id: repair.start,
             run: Some(repair.run),
-            agent: self.params.agent.clone(),
-            epoch,
             error,
             retryable,
         };
-        self.report(subject, failed);
+        self.on_failed(failed, epoch, state);
     }
 }

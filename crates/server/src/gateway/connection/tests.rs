@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 use regent_state::operation::{Campaign, CreateCommand, InitCluster, RegisterAgent};
-use regent_state::record::{Action, Capacity, WaiterLocation};
+use regent_state::record::{Action, AgentFields, Capacity, WaiterLocation};
 use regent_state::{Caller, Leadership, Meta, Operation, Outcome, Request};
 use regent_types::frame::{CommandFrame, ServerFrame};
 use regent_types::{AgentId, ClusterId, NodeId, TokenId, UserName};
@@ -71,6 +71,7 @@ impl World {
             },
             labels: std::collections::BTreeMap::new(),
             metadata: "{}".to_owned(),
+            optional: AgentFields::default(),
         };
         self.propose_as_admin(Operation::RegisterAgent(register)).unwrap();
     }

@@ -122,12 +122,12 @@ impl BrowserAccess {
         }
         let (caller, created_at) = self.authenticate(&host, &mut request).await?;
         let mut session = session_of(&self.app, &caller, &host.session).await?;
-        if created_at.is_some_and(|created_at| created_at > session.created_at) {
+        if created_at.is_some_and(|created_at| created_at > session.created_at.0) {
             // The cookie is for a newer session, which this node has not applied yet.
             self.app.read().await?;
             session = session_of(&self.app, &caller, &host.session).await?;
         }
-        if created_at.is_some_and(|created_at| created_at != session.created_at) {
+        if created_at.is_some_and(|created_at| created_at != session.created_at.0) {
             return Err(ApiError::new(
                 Code::Unauthenticated,
                 "the session was replaced by another one of the same name; open it again",
@@ -153,7 +153,7 @@ impl BrowserAccess {
         let client = self.app.stream_clients().register(&caller, &session)?;
         let target = SessionTarget {
             session: session.name.clone(),
-            created_at: session.created_at,
+            created_at: session.created_at.0,
             generation: session.generation,
             target: StreamTarget::Port(PortTarget(host.port)),
         };
@@ -294,7 +294,7 @@ pub(crate) fn entry_link(
         kind: GrantKind::Entry,
         token: caller.token.clone(),
         session: session.name.clone(),
-        created_at: session.created_at,
+        created_at: session.created_at.0,
         expires_at,
     });
     let url = domain.url(&session.name, port);

@@ -278,7 +278,11 @@ impl Records {
         let reserve = format!("/api/v1/lease-prefixes/{prefix}");
         node.put(&reserve, json!({ "users": [user] })).await.is(200);
         let spec = json!({ "command": ["true"], "env": [{ "name": "A", "value": "hunter2" }] });
-        post("/templates", json!({ "metadata": { "name": template }, "spec": spec })).await;
+        post(
+            "/templates",
+            json!({ "metadata": { "name": template }, "spec": spec }),
+        )
+        .await;
 
         let token_of = async |user: &str| text(&post("/tokens", json!({ "user": user })).await["token"]);
         let tokens = [

@@ -4,7 +4,7 @@ use regent_state::record::{
     Agent, Candidate, Capacity, Command, CommandState, Lease, LeasePrefix, Member, Quota, Scheduling,
     Session, Subject, Usage,
 };
-use regent_state::{Applied, Event, EventRecord, Outcome, Rejection};
+use regent_state::{AnyRecord, Applied, Event, Outcome, Rejection};
 
 use super::world::BEGIN;
 
@@ -18,28 +18,21 @@ pub(crate) fn applied(applied: &Applied) -> String {
 fn outcome(outcome: &Outcome) -> String {
     match outcome {
         Outcome::Done => "done".to_owned(),
-        Outcome::Session(r) => session(r),
         Outcome::SessionAction { session: r, command } => match command {
             Some(command) => format!("{}; by {command}", session(r)),
             None => session(r),
         },
-        Outcome::Agent { agent: r, created } => format!("{}{}", if *created { "new " } else { "" }, agent(r)),
+        Outcome::Record(AnyRecord::User(r)) => format!("user {}", r.name),
+        Outcome::Record(AnyRecord::Token(r)) => format!("token {}", r.id),
+        Outcome::Record(r) => record(r),
+        Outcome::Created(r) => format!("new {}", record(r)),
         Outcome::Connected { epoch, token } => match token {
             Some(token) => format!("connected, epoch {epoch}, leads under token {token}"),
             None => format!("connected, epoch {epoch}, stands by"),
         },
-        Outcome::Command(r) => command(r),
-        Outcome::Lease(r) => lease(r),
-        Outcome::Template { template, created } => {
-            format!("{}template {}", if *created { "new " } else { "" }, template.name)
-        }
-        Outcome::User(r) => format!("user {}", r.name),
-        Outcome::ApiToken(r) => format!("token {}", r.id),
         Outcome::Count(n) => format!("{n} changed"),
         Outcome::Stale => "stale".to_owned(),
         Outcome::Queued(r) => candidate(r),
-        Outcome::Member(r) => member(r),
-        Outcome::LeasePrefix(r) => lease_prefix(r),
         Outcome::Replayed(inner) => format!("replayed: {}", self::outcome(inner)),
     }
 }
@@ -62,14 +55,14 @@ fn rejection(rejection: &Rejection) -> String {
     }
 }
 
-pub(crate) fn event(event: &Event) -> String {
-    let record = match &event.record {
-        EventRecord::Session(r) => session(r),
-        EventRecord::Agent(r) => agent(r),
-        EventRecord::Command(r) => command(r),
-        EventRecord::Lease(r) => lease(r),
-        EventRecord::Template(r) => format!("template {}", r.name),
-        EventRecord::User(r) => {
+fn record(record: &AnyRecord) -> String {
+    match record {
+        AnyRecord::Session(r) => session(r),
+        AnyRecord::Agent(r) => agent(r),
+        AnyRecord::Command(r) => command(r),
+        AnyRecord::Lease(r) => lease(r),
+        AnyRecord::Template(r) => format!("template {}", r.name),
+        AnyRecord::User(r) => {
             format!(
                 "user {} {} quota {} used {}",
                 r.name,
@@ -78,17 +71,21 @@ pub(crate) fn event(event: &Event) -> String {
                 usage(r.used)
             )
         }
-        EventRecord::ApiToken(r) => match &r.subject {
+        AnyRecord::Token(r) => match &r.subject {
             Subject::User(name) => format!("token {} of user {name}", r.id),
             Subject::Agent(id) => format!("token {} of agent {id}", r.id),
             Subject::Join(scope) => format!("token {} to join as {scope}", r.id),
         },
-        EventRecord::Candidate(r) => candidate(r),
-        EventRecord::Member(r) => member(r),
-        EventRecord::LeasePrefix(r) => lease_prefix(r),
-        EventRecord::Cluster(id) => format!("cluster {id}"),
-        EventRecord::Restored(r) => format!("cluster {} from {:?}", r.cluster, r.from),
-    };
+        AnyRecord::Candidate(r) => candidate(r),
+        AnyRecord::Member(r) => member(r),
+        AnyRecord::LeasePrefix(r) => lease_prefix(r),
+        AnyRecord::Cluster(r) => format!("cluster {}", r.id),
+        AnyRecord::Restored(r) => format!("cluster {} from {:?}", r.cluster, r.from),
+    }
+}
+
+pub(crate) fn event(event: &Event) -> String {
+    let record = record(&event.record);
     let reason = event.reason.as_ref().map(|reason| format!(": {reason}"));
     let reason = reason.unwrap_or_default();
     format!("{} by {}{reason}: {record}", event.name(), event.actor)
@@ -97,7 +94,7 @@ pub(crate) fn event(event: &Event) -> String {
 pub(crate) fn member(r: &Member) -> String {
     let mut text = format!("member {} at {} and {}", r.id, r.peer, r.http);
     if let Some(at) = r.removed_at {
-        text += &format!(", removed at {}", time(at));
+        text += &format!(", removed at {}", time(at.0));
     }
     text
 }
@@ -109,7 +106,7 @@ pub(crate) fn session(r: &Session) -> String {
         None => text += " on no agent",
     }
     if let Some(at) = r.state.deadline() {
-        text += &format!(", until {}", time(at));
+        text += &format!(", until {}", time(at.0));
     }
     if let Some(url) = &r.url {
         text += &format!(", at {url}");
@@ -139,7 +136,7 @@ pub(crate) fn agent(r: &Agent) -> String {
         Scheduling::Eligible => {}
         Scheduling::Cordoned => text += " cordoned",
         Scheduling::Draining { deadline: None } => text += " draining",
-        Scheduling::Draining { deadline: Some(at) } => text += &format!(" draining until {}", time(at)),
+        Scheduling::Draining { deadline: Some(at) } => text += &format!(" draining until {}", time(at.0)),
     }
     text + &format!(" has {} of {}", usage(r.allocated), capacity(r.capacity))
 }
@@ -152,13 +149,13 @@ pub(crate) fn command(r: &Command) -> String {
     text += &format!(" for {} {}", r.agent, r.state.as_str());
     match &r.state {
         CommandState::Pending { not_before } if *not_before > r.created_at => {
-            text += &format!(", not before {}", time(*not_before));
+            text += &format!(", not before {}", time(not_before.0));
         }
         CommandState::Sent { epoch, deadline, .. } if epoch.0 == 0 => {
-            text += &format!(", again from {}", time(*deadline));
+            text += &format!(", again from {}", time(deadline.0));
         }
         CommandState::Sent { epoch, deadline, .. } | CommandState::Acknowledged { epoch, deadline, .. } => {
-            text += &format!(" under epoch {epoch}, until {}", time(*deadline));
+            text += &format!(" under epoch {epoch}, until {}", time(deadline.0));
         }
         CommandState::Completed { result, .. } => text += &format!(" {result}"),
         CommandState::Failed { error, .. } => text += &format!(" ({error})"),

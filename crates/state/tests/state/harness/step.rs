@@ -11,14 +11,15 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use regent_state::operation::{
-    AdmitMember, AgentConnected, AuditedRequest, Campaign, CreateCommand, CreateSession, CreateToken,
-    CustomSession, InitCluster, PatchSession, RegisterAgent, ReportSession, ReportedSession, ReportedState,
-    SessionOperation,
+    AdmitMember, AgentConnected, AuditedRequest, Campaign, CommandReport, CreateCommand, CreateSession,
+    CreateToken, CreateUser, InitCluster, PatchFields, PatchSession, PutTemplate, RegisterAgent,
+    ReportFields, ReportSession, ReportedSession, ReportedState, SessionOperation,
 };
 use regent_state::record::{
-    Capacity, JoinScope, Labels, Placement, Quota, Role, Scheduling, Subject, WaiterLocation,
+    AgentFields, Capacity, JoinScope, Labels, Manifest, Needs, Placement, Quota, Role, Scheduling,
+    SessionOptions, Subject, TemplateFields, TemplateKind, TokenFields, UserFields, WaiterLocation,
 };
-use regent_state::{Caller, Idempotency, Leadership, Operation, Overdue};
+use regent_state::{Caller, Idempotency, Leadership, Operation};
 use regent_types::{
     AgentId, CandidateId, ClusterId, CommandId, Epoch, LeaseName, NodeId, Principal, ReplicaName, Revision,
     SessionName, TemplateName, Token, TokenId, UserName,
@@ -197,6 +198,7 @@ fn make_token(world: &mut World, id: &str, subject: Subject) -> String {
         description: String::new(),
         ttl_ms: None,
         login: None,
+        optional: TokenFields::default(),
     };
     world.caller = Caller::Token(token("admin"));
     world.apply(Operation::CreateToken(op))
@@ -237,6 +239,7 @@ fn control(world: &mut World, step: &Step<'_>) -> Option<String> {
         "candidates" => world
             .state
             .candidates()
+            .values()
             .for_each(|r| writeln!(text, "{}", show::candidate(r)).unwrap()),
         "tokens" => world
             .state
@@ -271,25 +274,7 @@ fn control(world: &mut World, step: &Step<'_>) -> Option<String> {
                 writeln!(text, "wake at {}", show::time(at)).unwrap();
             }
         }
-        "due" => {
-            let (s, now, all) = (&world.state, world.cluster_now(), usize::MAX);
-            for overdue in s.overdue(now, all) {
-                match overdue {
-                    Overdue::Session { name, .. } => writeln!(text, "overdue: session {name}").unwrap(),
-                    Overdue::Command { id, .. } => writeln!(text, "overdue: command {id}").unwrap(),
-                }
-            }
-            s.drain_due(now, all)
-                .iter()
-                .for_each(|r| writeln!(text, "to drain: {}", r.name).unwrap());
-            s.max_duration_due(now, all)
-                .iter()
-                .for_each(|r| writeln!(text, "at its end: {}", r.name).unwrap());
-            s.idle_candidates()
-                .for_each(|r| writeln!(text, "may idle: {}", r.name).unwrap());
-            let next = s.next_deadline().map_or_else(|| "none".to_owned(), show::time);
-            writeln!(text, "now {}, next deadline {next}", show::time(now)).unwrap();
-        }
+        "due" => text = due(world),
         "kept" => {
             let s = &world.state;
             writeln!(
@@ -308,6 +293,57 @@ fn control(world: &mut World, step: &Step<'_>) -> Option<String> {
         _ => return None,
     }
     Some(text)
+}
+
+/// Returns the operations that are due, the sessions that may become idle, and the next deadline apart from idle timeouts.
+fn due(world: &World) -> String {
+    let now = world.cluster_now();
+    let all = world
+        .state
+        .due(u64::MAX, usize::MAX, &|_| 0, &mut || command("due"));
+    let (mut lines, mut deadlines) = (Vec::new(), Vec::new());
+    for due in all.operations {
+        let line = match &due.operation {
+            Operation::CommandOverdue { id, .. } => (0, format!("overdue: command {id}")),
+            Operation::SessionOverdue { name, .. } => (1, format!("overdue: session {name}")),
+            Operation::StopSession(op) if op.reason.contains("drained") => {
+                (2, format!("to drain: {}", op.name))
+            }
+            Operation::StopSession(op) => (3, format!("at its end: {}", op.name)),
+            Operation::HibernateSession(op) => {
+                lines.push((4, format!("may idle: {}", op.name)));
+                continue;
+            }
+            _ => continue,
+        };
+        deadlines.push(due.at);
+        lines.extend((due.at <= now).then_some(line));
+    }
+    lines.sort_by_key(|(rank, _)| *rank);
+    let next = deadlines
+        .into_iter()
+        .min()
+        .map_or_else(|| "none".to_owned(), show::time);
+    lines.push((5, format!("now {}, next deadline {next}", show::time(now))));
+    lines.into_iter().map(|(_, line)| line + "\n").collect()
+}
+
+/// Returns a manifest with the needs that a node would find in it. Stories also use invalid ones, which need nothing.
+fn manifest(text: &str) -> Manifest {
+    let parsed = serde_json::from_str::<regent_types::template::Manifest>(text);
+    Manifest {
+        text: text.into(),
+        needs: parsed.map(|parsed| Needs::from(&parsed.spec)).unwrap_or_default(),
+    }
+}
+
+fn template_kind(name: &str) -> TemplateKind {
+    match name {
+        "command" => TemplateKind::Command,
+        "image" => TemplateKind::Image,
+        "regent" => TemplateKind::Regent,
+        other => panic!("unknown kind of template {other:?}"),
+    }
 }
 
 /// Returns the operation of a step, and whether the cluster itself is its default caller.
@@ -356,12 +392,13 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 "agent" => Role::Agent,
                 other => panic!("unknown role {other:?}"),
             };
-            let op = Operation::CreateUser {
+            let op = Operation::CreateUser(CreateUser {
                 name: user(step.arg(0)),
-                password_hash: "hash-1".to_owned(),
+                password_hash: Some("hash-1".to_owned()),
                 role,
                 quota: quota(step),
-            };
+                optional: UserFields::default(),
+            });
             (op, false)
         }
         "delete-user" => (
@@ -418,6 +455,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 description: String::new(),
                 ttl_ms: None,
                 login: None,
+                optional: TokenFields::default(),
             };
             let join = hash(step.raw("token").unwrap_or("none"));
             (Operation::EnrolAgent { join, token }, true)
@@ -456,6 +494,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 description: String::new(),
                 ttl_ms: step.number("ttl"),
                 login: step.raw("login").map(str::to_owned),
+                optional: TokenFields::default(),
             };
             let by_node = op.login.is_some();
             (Operation::CreateToken(op), by_node)
@@ -467,14 +506,15 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
             false,
         ),
         "template" => {
-            let op = Operation::PutTemplate {
+            let op = Operation::PutTemplate(PutTemplate {
                 name: TemplateName::new(step.arg(0)).unwrap(),
-                manifest: step.text("manifest", "{}"),
+                manifest: manifest(&step.text("manifest", "{}")),
                 cpu: step.number("cpu").unwrap_or(100),
                 memory: step.number("memory").unwrap_or(1 << 20),
                 create_only: step.flag("create-only"),
                 if_match: step.number("if-match").map(Revision),
-            };
+                optional: TemplateFields::default(),
+            });
             (op, false)
         }
         "delete-template" => (
@@ -490,9 +530,12 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 region: step.raw("region").unwrap_or_default().to_owned(),
                 capacity: capacity(step),
                 labels: labels(step.raw("labels")),
-                metadata: match step.raw("runs") {
-                    Some(runs) => format!(r#"{{"runs":["{}"]}}"#, runs.replace(',', r#"",""#)),
-                    None => "{}".to_owned(),
+                metadata: "{}".to_owned(),
+                optional: AgentFields {
+                    isolation: None,
+                    runs: step
+                        .raw("runs")
+                        .map(|runs| runs.split(',').map(template_kind).collect()),
                 },
             };
             (Operation::RegisterAgent(op), false)
@@ -578,7 +621,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
             )
         }
         "create" => {
-            let op = CreateSession {
+            let mut op = CreateSession {
                 name: session(step.arg(0)),
                 command: command(
                     step.raw("command")
@@ -588,34 +631,29 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 template: TemplateName::new(step.raw("template").unwrap_or("demo")).unwrap(),
                 cpu: step.number("cpu"),
                 memory: step.number("memory"),
-                persistent_home: false,
-                idle_timeout: step.number("idle"),
-                max_duration: step.number("max"),
                 tags: step
                     .raw("tags")
                     .map_or_else(|| [].into(), |t| t.split(',').map(str::to_owned).collect()),
-                placement: Placement {
-                    platform: step.raw("platform").map(str::to_owned),
-                    region: step.raw("region").map(str::to_owned),
-                    labels: labels(step.raw("labels")),
-                },
                 queue: step.flag("queue"),
-            };
-            if !step.flag("named") && step.raw("manifest").is_none() {
-                return (Operation::CreateSession(op), false);
-            }
-            let based_on = || {
-                let changed = state
-                    .template(&op.template)
-                    .map_or(Revision(0), |template| template.changed);
-                step.number("based-on").map_or(changed, Revision)
-            };
-            let custom = CustomSession {
                 is_named: step.flag("named"),
-                manifest: step.raw("manifest").map(|manifest| (manifest.into(), based_on())),
-                session: op,
+                manifest: None,
+                options: SessionOptions {
+                    idle_timeout: step.number("idle"),
+                    max_duration: step.number("max"),
+                    placement: Placement {
+                        platform: step.raw("platform").map(str::to_owned),
+                        region: step.raw("region").map(str::to_owned),
+                        labels: labels(step.raw("labels")),
+                    },
+                    ..SessionOptions::default()
+                },
             };
-            (Operation::CreateCustomSession(Box::new(custom)), false)
+            let current = state
+                .template(&op.template)
+                .map_or(Revision(0), |template| template.changed);
+            let based_on = step.number("based-on").map_or(current, Revision);
+            op.manifest = step.raw("manifest").map(|text| (manifest(text), based_on));
+            (Operation::CreateSession(Box::new(op)), false)
         }
         "access" => {
             let op = Operation::AccessSession {
@@ -638,6 +676,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                     .map(|t| t.split(',').map(str::to_owned).collect()),
                 idle_timeout: limit("idle"),
                 max_duration: limit("max"),
+                optional: PatchFields::default(),
             };
             (Operation::PatchSession(op), false)
         }
@@ -679,6 +718,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                     reason: step.text("reason", ""),
                     url: step.raw("url").map(str::to_owned),
                     metadata: step.text("metadata", ""),
+                    optional: ReportFields::default(),
                 },
             };
             (Operation::ReportSession(op), true)
@@ -710,12 +750,12 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
             let id = command(step.arg(0));
             let by = agent_of(&id);
             (
-                Operation::CommandAcked {
+                Operation::CommandAcked(CommandReport {
                     id,
                     run,
                     epoch: leading(&by),
                     agent: by,
-                },
+                }),
                 true,
             )
         }
@@ -723,10 +763,12 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
             let id = command(step.arg(0));
             let by = agent_of(&id);
             let op = Operation::CommandCompleted {
-                id,
-                run,
-                epoch: leading(&by),
-                agent: by,
+                report: CommandReport {
+                    id,
+                    run,
+                    epoch: leading(&by),
+                    agent: by,
+                },
                 result: step.text("result", "{}"),
                 url: step.raw("url").map(str::to_owned),
                 metadata: step.raw("metadata").map(str::to_owned),
@@ -737,10 +779,12 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
             let id = command(step.arg(0));
             let by = agent_of(&id);
             let op = Operation::CommandFailed {
-                id,
-                run,
-                epoch: leading(&by),
-                agent: by,
+                report: CommandReport {
+                    id,
+                    run,
+                    epoch: leading(&by),
+                    agent: by,
+                },
                 error: step.text("error", "broken"),
                 retryable: step.flag("retryable"),
             };
@@ -939,5 +983,6 @@ fn reported_session(text: &str) -> ReportedSession {
         reason: String::new(),
         url: None,
         metadata: String::new(),
+        optional: ReportFields::default(),
     }
 }

@@ -2,6 +2,8 @@
 
 use serde_json::Value;
 
+use regent_state::record::SessionOptions;
+
 use super::*;
 
 impl World {
@@ -86,14 +88,18 @@ fn starting(world: &mut World) -> Connection {
         template: regent_types::TemplateName::new("demo").unwrap(),
         cpu: None,
         memory: None,
-        persistent_home: false,
-        idle_timeout: None,
-        max_duration: None,
         tags: [].into(),
-        placement: regent_state::record::Placement::default(),
         queue: false,
+        is_named: false,
+        manifest: None,
+        options: SessionOptions {
+            placement: regent_state::record::Placement::default(),
+            ..SessionOptions::default()
+        },
     };
-    world.propose_as_admin(Operation::CreateSession(create)).unwrap();
+    world
+        .propose_as_admin(Operation::CreateSession(Box::new(create)))
+        .unwrap();
     world.settle(&mut connection);
     let start = world.v2_command();
     assert_eq!((start.0.as_str(), start.1.as_str()), ("start", "start_session"));

@@ -1,0 +1,135 @@
+//! Errors of all runtimes.
+
+use regent_types::SessionName;
+use regent_types::stream::PortTarget;
+
+use crate::fence::FenceError;
+use crate::spec::Generation;
+
+/// Reason why an action failed.
+#[derive(Debug, thiserror::Error)]
+pub enum RuntimeError {
+    /// The session does not exist.
+    #[error("session {session} does not exist on this agent")]
+    NotFound {
+        /// Name of the session.
+        session: SessionName,
+    },
+    /// A newer generation exists, so the request is outdated.
+    #[error("session {session} is at generation {have}, newer than {asked}")]
+    StaleGeneration {
+        /// Name of the session.
+        session: SessionName,
+        /// Existing generation.
+        have: Generation,
+        /// Requested generation.
+        asked: Generation,
+    },
+    /// Only an older generation exists, so the requested one cannot be hibernated or woken.
+    #[error("session {session} is at generation {have}, older than {asked}")]
+    GenerationNotFound {
+        /// Name of the session.
+        session: SessionName,
+        /// Existing generation.
+        have: Generation,
+        /// Requested generation.
+        asked: Generation,
+    },
+    /// The fence rejected the token or is unusable.
+    #[error(transparent)]
+    Fence(#[from] FenceError),
+    /// The session's state does not allow the action, for example waking an exited session.
+    #[error("cannot {action} session {session}: it {state}")]
+    WrongState {
+        /// Name of the session.
+        session: SessionName,
+        /// Requested action, as a verb.
+        action: &'static str,
+        /// Description of the state, which completes "it".
+        state: String,
+    },
+    /// No program of the session accepts connections on the port.
+    #[error("cannot connect to {target} of session {session}: {reason}")]
+    PortUnreachable {
+        /// Name of the session.
+        session: SessionName,
+        /// Requested port.
+        target: PortTarget,
+        /// Reason for users.
+        reason: String,
+    },
+    /// The session can never start: its program or image does not exist or is not usable, or its settings are
+    /// invalid.
+    #[error("cannot start session {session}: {reason}")]
+    InvalidSpec {
+        /// Name of the session.
+        session: SessionName,
+        /// Reason for users.
+        reason: String,
+    },
+    /// The start failed and was rolled back. A retry may succeed.
+    #[error("failed to start session {session}: {reason}")]
+    StartFailed {
+        /// Name of the session.
+        session: SessionName,
+        /// Reason for users.
+        reason: String,
+    },
+    /// Parts of the session still exist after a stop.
+    #[error("failed to stop session {session}: {left}")]
+    StopIncomplete {
+        /// Name of the session.
+        session: SessionName,
+        /// Description of the remaining parts or of the error.
+        left: String,
+    },
+    /// A file operation or a system call failed.
+    #[error("{what}")]
+    Io {
+        /// Description of the failed operation.
+        what: String,
+        /// Error of the operating system.
+        #[source]
+        source: std::io::Error,
+    },
+    /// The engine rejected a request or is unreachable.
+    #[error("{what}")]
+    Engine {
+        /// Description of the failed operation.
+        what: String,
+        /// True if a retry may succeed.
+        retryable: bool,
+        /// Error of the engine.
+        #[source]
+        source: Box<dyn std::error::Error + Send + Sync>,
+    },
+}
+
+impl RuntimeError {
+    /// Returns an error unless the existing generation of a session is the requested one.
+    pub fn check_generation(session: &SessionName, have: Generation, asked: Generation) -> Result<(), Self> {
+        let session = session.clone();
+        match have.cmp(&asked) {
+            std::cmp::Ordering::Equal => Ok(()),
+            std::cmp::Ordering::Greater => Err(Self::StaleGeneration { session, have, asked }),
+            std::cmp::Ordering::Less => Err(Self::GenerationNotFound { session, have, asked }),
+        }
+    }
+
+    /// Returns whether a retry may succeed without any other change.
+    pub fn is_retryable(&self) -> bool {
+        match self {
+            Self::NotFound { .. }
+            | Self::StaleGeneration { .. }
+            | Self::GenerationNotFound { .. }
+            | Self::WrongState { .. }
+            | Self::InvalidSpec { .. } => false,
+            Self::Fence(error) => error.is_retryable(),
+            Self::PortUnreachable { .. }
+            | Self::StartFailed { .. }
+            | Self::StopIncomplete { .. }
+            | Self::Io { .. } => true,
+            Self::Engine { retryable, .. } => *retryable,
+        }
+    }
+}

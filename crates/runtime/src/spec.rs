@@ -1,0 +1,247 @@
+//! Arguments of the actions of a runtime.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use regent_types::frame::StartSession;
+use regent_types::template::{
+    self, Manifest, ManifestMount, ManifestPort, ManifestSecurity, ManifestToleration, Network,
+};
+use regent_types::{AgentId, SessionName, TemplateName, Token, UserId, UserName};
+use serde::{Deserialize, Serialize};
+
+/// Maximum time that a start waits for the session's port. The session keeps running after that.
+const READY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Number of a session's start, from 1. The control plane raises it for each new start.
+pub type Generation = u64;
+
+/// Way to hibernate a session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum HibernateMode {
+    /// Pauses the processes and keeps their memory.
+    #[serde(rename = "stop")]
+    Pause,
+    /// Stops the processes and keeps the files. A wake starts the session again.
+    Restart,
+}
+
+/// Port that a session serves.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PortSpec {
+    /// Port inside the container. The process runtime chooses a free port and passes it in `PORT`.
+    pub container_port: Option<u16>,
+    /// Maximum time that a start waits until the port accepts connections. The session keeps running after
+    /// that. Zero does not wait.
+    pub ready_within: Duration,
+}
+
+/// Template settings for runtimes with containers.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct ContainerSpec {
+    /// All ports that the session serves. The first one is also in [`StartSpec::port`].
+    pub ports: Vec<ManifestPort>,
+    /// Volumes and their mount paths.
+    pub mounts: Vec<ManifestMount>,
+    /// Security settings of the container.
+    pub security: ManifestSecurity,
+    /// Labels that a Kubernetes node must have.
+    pub node_selector: BTreeMap<String, String>,
+    /// Taints of Kubernetes nodes that the session tolerates.
+    pub tolerations: Vec<ManifestToleration>,
+    /// Names of the secrets for pulling the image.
+    pub image_pull_secrets: Vec<String>,
+}
+
+impl ContainerSpec {
+    /// Returns the mount path of the home folder, or `default` if the template does not set one.
+    pub fn home_path<'a>(&'a self, default: &'a str) -> &'a str {
+        self.mounts
+            .iter()
+            .find(|mount| is_home(mount))
+            .map_or(default, |mount| &mount.mount_path)
+    }
+
+    /// Returns all volumes except the home folder.
+    pub fn other_mounts(&self) -> impl Iterator<Item = &ManifestMount> {
+        self.mounts.iter().filter(|mount| !is_home(mount))
+    }
+}
+
+/// Returns whether a mount is the home folder. StreamSpace's templates name it `user-home`.
+fn is_home(mount: &ManifestMount) -> bool {
+    mount.host_path.is_none() && matches!(mount.name.as_str(), "home" | "user-home")
+}
+
+/// Everything that a runtime needs to start a session.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StartSpec {
+    /// Name of the session.
+    pub session: SessionName,
+    /// Generation to start.
+    pub generation: Generation,
+    /// Fencing token of the start command.
+    pub token: Token,
+    /// Agent that starts the session.
+    pub agent: AgentId,
+    /// Owner of the session.
+    pub user: UserName,
+    /// Id of the owner, or 0 if it is unknown.
+    #[serde(default)]
+    pub user_id: UserId,
+    /// Template of the session.
+    pub template: TemplateName,
+    /// Container image.
+    pub image: Option<String>,
+    /// Program to run. In the process runtime, `regent` and `{regent}` mean the running executable.
+    pub command: String,
+    /// Arguments of the program.
+    pub args: Vec<String>,
+    /// Environment variables of the template. They cannot override variables that Regent sets.
+    pub env: BTreeMap<String, String>,
+    /// CPU limit in thousandths of a core. `None` is unlimited.
+    pub cpu_milli: Option<u64>,
+    /// Memory limit in bytes. `None` is unlimited.
+    pub memory_bytes: Option<u64>,
+    /// Keeps the home folder after the session is removed.
+    pub persistent_home: bool,
+    /// Port that the session serves, if any.
+    pub port: Option<PortSpec>,
+    /// Connections that the session may open. A runtime that cannot enforce this must reject the start.
+    #[serde(default)]
+    pub network: Network,
+    /// Way to hibernate the session. `None` uses the runtime's default.
+    pub hibernate: Option<HibernateMode>,
+    /// Settings for runtimes with containers.
+    #[serde(default)]
+    pub container: ContainerSpec,
+    /// Arbitrary values, returned in [`Observed::metadata`].
+    pub metadata: BTreeMap<String, String>,
+}
+
+impl StartSpec {
+    /// Converts the payload of a start command. The error is a message for users.
+    pub fn of(agent: &AgentId, payload: StartSession, token: Token) -> Result<Self, String> {
+        let Manifest { spec, .. } = serde_json::from_value(payload.template_manifest)
+            .map_err(|error| format!("invalid payload of start_session: {error}"))?;
+        let mut words = spec.command.into_iter();
+        let command = words.next().unwrap_or_default();
+        if command.is_empty() && spec.base_image.is_empty() {
+            return Err(format!(
+                "template {} has neither a command nor an image; add one",
+                payload.template
+            ));
+        }
+        Ok(Self {
+            session: payload.target.session_id,
+            generation: payload.target.generation,
+            token,
+            agent: agent.clone(),
+            user: payload.user,
+            user_id: payload.user_id,
+            template: payload.template,
+            image: Some(spec.base_image).filter(|image| !image.is_empty()),
+            command,
+            args: words.chain(spec.args).collect(),
+            env: spec.env.into_iter().map(|one| (one.name, one.value)).collect(),
+            cpu_milli: payload.cpu.map(|cpu| cpu.0).filter(|&milli| milli > 0),
+            memory_bytes: payload.memory.map(|memory| memory.0).filter(|&bytes| bytes > 0),
+            persistent_home: payload.persistent_home,
+            port: spec.ports.first().map(|port| PortSpec {
+                container_port: Some(port.container_port).filter(|&port| port > 0),
+                ready_within: READY_TIMEOUT,
+            }),
+            network: spec.network,
+            hibernate: spec.hibernate.map(|mode| match mode {
+                template::HibernateMode::Pause => HibernateMode::Pause,
+                template::HibernateMode::Restart => HibernateMode::Restart,
+            }),
+            container: ContainerSpec {
+                ports: spec.ports,
+                mounts: spec.volume_mounts,
+                security: spec.security,
+                node_selector: spec.node_selector,
+                tolerations: spec.tolerations,
+                image_pull_secrets: spec.image_pull_secrets,
+            },
+            metadata: BTreeMap::new(),
+        })
+    }
+
+    /// Returns the reference for later actions on this session.
+    pub fn session_ref(&self) -> SessionRef {
+        SessionRef {
+            session: self.session.clone(),
+            generation: self.generation,
+            token: self.token,
+        }
+    }
+
+    /// Returns the owner name for persistent home folders. Contains the user id, so that a later user with
+    /// the same name gets new folders.
+    pub fn home_owner(&self) -> String {
+        match self.user_id {
+            UserId(0) => self.user.to_string(),
+            id => format!("{}.{id}", self.user),
+        }
+    }
+
+    /// Returns the environment variables that Regent sets in every runtime. Templates cannot override them.
+    pub fn regent_env(&self) -> [(&'static str, String); 5] {
+        [
+            (ENV_SESSION, self.session.to_string()),
+            (ENV_GENERATION, self.generation.to_string()),
+            (ENV_TOKEN, self.token.to_string()),
+            ("REGENT_AGENT", self.agent.to_string()),
+            ("REGENT_USER", self.user.to_string()),
+        ]
+    }
+
+    /// Rejects invalid names of environment variables. A name that contains `=` could override a variable of
+    /// Regent.
+    pub fn check_env(&self) -> Result<(), String> {
+        match self.env.keys().find(|name| name.is_empty() || name.contains('=')) {
+            Some(name) => Err(format!("{name:?} is not a valid name of an environment variable")),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Environment variable with the session's name.
+pub const ENV_SESSION: &str = "REGENT_SESSION";
+/// Environment variable with the session's generation.
+pub const ENV_GENERATION: &str = "REGENT_GENERATION";
+/// Environment variable with the fencing token of the start. Not `REGENT_TOKEN`, from which the command line
+/// reads an API token.
+pub const ENV_TOKEN: &str = "REGENT_FENCING_TOKEN";
+
+/// Session and generation that an action applies to, with the fencing token of the action.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SessionRef {
+    /// Name of the session.
+    pub session: SessionName,
+    /// Generation that the action applies to.
+    pub generation: Generation,
+    /// Fencing token of this action, not of the session's start.
+    pub token: Token,
+}
+
+/// Options of a stop.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Stop {
+    /// Time to exit after SIGTERM, before the session is killed.
+    pub grace: Duration,
+    /// Also deletes a persistent home folder, unless another session uses it.
+    pub delete_home: bool,
+}
+
+impl Stop {
+    /// Stops with this grace period and keeps a persistent home folder.
+    pub fn with_grace(grace: Duration) -> Self {
+        Self {
+            grace,
+            delete_home: false,
+        }
+    }
+}

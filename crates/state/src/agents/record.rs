@@ -1,0 +1,230 @@
+//! Agents, their connections, and their capacity.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use regent_types::{AgentId, Epoch, NodeId, ReplicaName, Revision, Token, TokenId};
+
+use crate::level::FIRST_LEVEL;
+use crate::store::optional::optional_fields;
+use crate::store::record::Record;
+use crate::time::{Correct, Correction, Deadline, Timestamp};
+use crate::usage::Usage;
+
+/// Labels of an agent, or labels that a session requires.
+pub type Labels = BTreeMap<String, String>;
+
+/// An agent.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Agent {
+    /// Unique id.
+    pub id: AgentId,
+    /// Platform on which it runs sessions, such as `docker`.
+    pub platform: String,
+    /// Region.
+    pub region: String,
+    /// Maximum of the resources that its sessions may use.
+    pub capacity: Capacity,
+    /// Resources that its sessions use.
+    pub allocated: Usage,
+    /// Labels for placement.
+    pub labels: Labels,
+    /// Properties that the agent cannot change.
+    pub set_by_operator: SetByOperator,
+    /// JSON text reported by the agent.
+    pub metadata: String,
+    /// Controls whether new sessions are placed on it.
+    pub scheduling: Scheduling,
+    /// Current connections by replica. The agent is online if there is at least one.
+    pub connections: BTreeMap<ReplicaName, Connection>,
+    /// The leading replica and its token for the lease `agent/{id}`.
+    pub leader: Option<(ReplicaName, Token)>,
+    /// Highest epoch of all closed connections; before the first one, the revision of the registration.
+    pub newest_ended: Epoch,
+    /// Identifies the engine that runs its sessions. A replica that uses another engine cannot lead.
+    pub runtime_id: String,
+    /// Why it is offline, for users.
+    pub offline_reason: String,
+    /// Time at which its last connection closed; before the first one, the time of the registration.
+    pub offline_since: Timestamp,
+    /// Time of the first registration.
+    pub created_at: Timestamp,
+    /// Time of the last change.
+    pub updated_at: Timestamp,
+    /// Revision of the last change.
+    pub changed: Revision,
+    /// Optional fields.
+    pub optional: AgentFields,
+}
+
+impl Agent {
+    /// Returns true if at least one replica is connected.
+    pub fn is_online(&self) -> bool {
+        !self.connections.is_empty()
+    }
+
+    /// Returns the connection of the leading replica. Only that one receives commands, and only its reports count.
+    pub fn leading(&self) -> Option<&Connection> {
+        self.leader
+            .as_ref()
+            .and_then(|(replica, _)| self.connections.get(replica))
+    }
+
+    /// Returns the time at which a drain stops the remaining sessions.
+    pub fn drain_deadline(&self) -> Option<Deadline> {
+        match self.scheduling {
+            Scheduling::Draining { deadline } => deadline,
+            Scheduling::Eligible | Scheduling::Cordoned => None,
+        }
+    }
+}
+
+impl Record for Agent {
+    type Key = AgentId;
+
+    fn key(&self) -> AgentId {
+        self.id.clone()
+    }
+
+    fn subject(&self) -> String {
+        self.id.to_string()
+    }
+
+    fn stamp(&mut self, old: Option<&Self>, revision: Revision, now: Timestamp) {
+        self.changed = revision;
+        self.updated_at = now;
+        self.allocated = old.map(|old| old.allocated).unwrap_or_default();
+    }
+}
+
+impl Correct for Agent {
+    fn correct(&mut self, correction: Correction) {
+        if let Scheduling::Draining { deadline } = &mut self.scheduling {
+            deadline.correct(correction);
+        }
+        for connection in self.connections.values_mut() {
+            connection.connected_at.correct(correction);
+        }
+        self.offline_since.correct(correction);
+        self.created_at.correct(correction);
+        self.updated_at.correct(correction);
+        self.optional.correct(correction);
+    }
+}
+
+optional_fields! {
+    /// Capabilities that an agent reports when it registers.
+    AgentFields {
+        /// Separation of its sessions. An agent without it is assumed to enforce nothing.
+        isolation: Isolation = FIRST_LEVEL,
+        /// Kinds of templates that it can start. An agent without them is assumed to start all.
+        runs: Vec<TemplateKind> = FIRST_LEVEL,
+    }
+}
+
+/// Separation of an agent's sessions from each other and from the agent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Isolation {
+    /// All sessions run as the agent's user.
+    None,
+    /// Each session has Linux namespaces of its own.
+    Sandbox,
+    /// Each session is a container or a pod.
+    Container,
+}
+
+impl Correct for Isolation {}
+
+/// Way to start a template.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum TemplateKind {
+    /// By its command, as a program of the agent's machine.
+    Command,
+    /// By its container image.
+    Image,
+    /// By its command `regent`, without an image.
+    Regent,
+}
+
+impl Correct for TemplateKind {}
+
+/// A connection of an agent.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Connection {
+    /// Node that serves the connection.
+    pub node: NodeId,
+    /// Revision at which it was accepted. Identifies the connection.
+    pub epoch: Epoch,
+    /// Version of the agent protocol; 2 for agents of `StreamSpace`.
+    pub protocol: u32,
+    /// Time at which it was accepted.
+    pub connected_at: Timestamp,
+    /// Heartbeat timeout in milliseconds.
+    pub stale_ms: u64,
+    /// API token with which the agent authenticated.
+    pub token: TokenId,
+}
+
+/// Maximum of the resources that sessions may use on an agent. `None` means unlimited.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Capacity {
+    /// Number of sessions.
+    pub max_sessions: Option<u32>,
+    /// CPU in thousandths of a core.
+    pub cpu: Option<u64>,
+    /// Memory in bytes.
+    pub memory: Option<u64>,
+}
+
+impl Capacity {
+    /// Returns the lower limit of each resource.
+    #[must_use]
+    pub fn at_most(self, ceiling: Self) -> Self {
+        fn smaller<T: Ord>(one: Option<T>, other: Option<T>) -> Option<T> {
+            one.into_iter().chain(other).min()
+        }
+        Self {
+            max_sessions: smaller(self.max_sessions, ceiling.max_sessions),
+            cpu: smaller(self.cpu, ceiling.cpu),
+            memory: smaller(self.memory, ceiling.memory),
+        }
+    }
+
+    /// Returns these limits, and those of `other` where there is none here.
+    #[must_use]
+    pub fn or(self, other: Self) -> Self {
+        Self {
+            max_sessions: self.max_sessions.or(other.max_sessions),
+            cpu: self.cpu.or(other.cpu),
+            memory: self.memory.or(other.memory),
+        }
+    }
+}
+
+/// Properties of an agent that an operator has set. The agent itself cannot change them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct SetByOperator {
+    /// True if the platform was set.
+    pub platform: bool,
+    /// True if the region was set.
+    pub region: bool,
+    /// True if the labels were set.
+    pub labels: bool,
+    /// Upper limit for the capacity that the agent reports.
+    pub capacity: Capacity,
+}
+
+/// Controls whether new sessions are placed on an agent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Scheduling {
+    /// New sessions are placed on it.
+    Eligible,
+    /// No new sessions are placed on it. Existing sessions stay.
+    Cordoned,
+    /// No new sessions are placed on it. Existing sessions may end by themselves until the deadline.
+    Draining {
+        /// Time at which the remaining sessions are stopped. `None` means never.
+        deadline: Option<Deadline>,
+    },
+}

@@ -1,0 +1,63 @@
+//! Records about the cluster as a whole. Each of these tables has at most one row.
+
+use serde::{Deserialize, Serialize};
+
+use regent_types::{ClusterId, Revision};
+
+use crate::store::record::Record;
+use crate::time::{Correct, Correction, Deadline, Timestamp};
+
+/// Identity of the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cluster {
+    /// Unique id. A restore creates a new one.
+    pub id: ClusterId,
+    /// Highest feature level that operations may use.
+    pub feature_level: u32,
+}
+
+impl Record for Cluster {
+    type Key = ();
+
+    fn key(&self) {}
+
+    fn subject(&self) -> String {
+        self.id.to_string()
+    }
+}
+
+impl Correct for Cluster {}
+
+/// Origin of a restored or recovered cluster. Only the latest restore is recorded.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Restored {
+    /// Id of the new cluster.
+    pub cluster: ClusterId,
+    /// Ids of its former clusters, newest first. Agents of a former cluster may connect to the new one.
+    pub from: Vec<ClusterId>,
+    /// Time of the restore.
+    pub at: Timestamp,
+    /// Revision of the restore. All revisions of former clusters are lower.
+    pub revision: Revision,
+    /// Last revision of the state from which it was restored.
+    pub state_revision: Revision,
+    /// No lease is granted before this time. `None` if the operator confirmed that the old cluster is dead.
+    pub no_lease_before: Option<Deadline>,
+}
+
+impl Record for Restored {
+    type Key = ();
+
+    fn key(&self) {}
+
+    fn subject(&self) -> String {
+        self.cluster.to_string()
+    }
+}
+
+impl Correct for Restored {
+    fn correct(&mut self, correction: Correction) {
+        self.at.correct(correction);
+        self.no_lease_before.correct(correction);
+    }
+}

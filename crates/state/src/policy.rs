@@ -1,0 +1,283 @@
+//! All permissions: for writes, reads, lists, events and streams.
+//!
+//! Writes are authorized when they are applied. So a revoked token cannot change anything, even through a node that has
+//! not applied the revocation yet. `docs/security.md` has the resulting table, which a test compares with the API.
+
+use regent_types::{AgentId, LeaseName, Principal, Revision, UserName};
+
+use crate::actor::Identity;
+use crate::outcome::Rejection;
+use crate::record::{Command, JoinScope, Lease, Role, Session, Subject};
+use crate::state::State;
+use crate::store::tables::AnyRecord;
+
+/// An action, with the record that it applies to.
+#[derive(Debug, Clone, Copy)]
+#[allow(missing_docs, reason = "the names say everything")]
+pub enum Permission<'a> {
+    /// Operations of gateways and of the leader's periodic tasks.
+    ActAsCluster,
+    /// Seeing an event of this revision about this record.
+    WatchEvent(Revision, &'a AnyRecord),
+
+    /// Creating a session for this owner.
+    CreateSession(&'a UserName),
+    /// Listing the sessions of this user, or of all.
+    ListSessions(Option<&'a UserName>),
+    ReadSession(&'a Session),
+    /// Ports, pages, logs, programs and files.
+    UseSession(&'a Session),
+    ChangeSession(&'a Session),
+    StopSession(&'a Session),
+    HibernateSession(&'a Session),
+    WakeSession(&'a Session),
+
+    ListAgents,
+    ReadAgent(&'a AgentId),
+    RegisterAgent(&'a AgentId),
+    /// Setting properties of an agent that the agent itself cannot change.
+    PinAgentProperties,
+    ConnectAgent(&'a AgentId),
+    ScheduleAgent,
+    DeleteAgent,
+
+    ReadCommand(&'a Command),
+    SendCommand,
+    CancelCommand,
+    RetryCommand,
+
+    HoldLease(&'a LeaseName),
+    /// Renewing or releasing a lease of this owner.
+    KeepLease(&'a Principal),
+    /// Moving or withdrawing a candidate of this owner.
+    KeepCandidate(&'a Principal),
+    /// Seeing the leases and candidates of this owner in lists and events.
+    ListLeases(&'a Principal),
+    ReadLease(&'a Lease),
+    /// Watching a name. Each holder is shown only with [`Permission::ReadLease`].
+    WatchLease(&'a LeaseName),
+    RevokeLease,
+    ListLeasePrefixes,
+    ReserveLeaseNames,
+
+    ReadTemplateSecrets,
+    ChangeTemplate,
+    DeleteTemplate,
+
+    ReadUser(&'a UserName),
+    CreateUser,
+    DeleteUser,
+    SetPassword(&'a UserName),
+    SetQuota,
+
+    /// Listing the tokens of this user, or all tokens.
+    ListTokens(Option<&'a UserName>),
+    CreateToken(&'a Subject),
+    /// `None` is a token that does not exist, so that callers cannot find out which ids do.
+    RevokeToken(Option<&'a Subject>),
+
+    ReadMetricHistory,
+    TransferLeadership,
+    PromoteMember,
+    RemoveMember,
+    TakeBackup,
+}
+
+/// Returns true if the caller has the permission.
+pub fn may(state: &State, caller: &Identity, permission: Permission<'_>) -> bool {
+    decide(state, &caller.principal, caller.role, permission).is_ok()
+}
+
+/// Returns a rejection with the reason unless the caller has the permission.
+pub fn authorize(state: &State, caller: &Identity, permission: Permission<'_>) -> Result<(), Rejection> {
+    let who = &caller.principal;
+    let Err(denial) = decide(state, who, caller.role, permission) else {
+        return Ok(());
+    };
+    Err(Rejection::Forbidden(match denial {
+        Denial::Role(role, what) => format!("{who} may not {what}: this requires the role {}", role.as_str()),
+        Denial::Other(message) => message,
+    }))
+}
+
+/// Like [`may`], for the owner of a record, who is not the caller. Returns false if that user was deleted.
+pub(crate) fn owner_may(state: &State, owner: &Principal, permission: Permission<'_>) -> bool {
+    let role = match owner {
+        Principal::User(name) => state.user(name).map(|user| user.role),
+        Principal::Agent(_) => Some(Role::Agent),
+    };
+    role.is_some_and(|role| decide(state, owner, role, permission).is_ok())
+}
+
+/// Returns true if the limits per user or agent apply to this role. They protect users from each other.
+pub fn has_limits(role: Role) -> bool {
+    role < Role::Operator
+}
+
+/// Returns true if the rate limit of requests applies to this role.
+pub fn has_rate_limit(role: Role) -> bool {
+    role < Role::Admin
+}
+
+enum Denial {
+    /// The missing role, and the action as the end of "may not ...". Needs no allocation, because lists deny many records.
+    Role(Role, &'static str),
+    Other(String),
+}
+
+fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>) -> Result<(), Denial> {
+    use Permission as P;
+    let at_least = |needed: Role| {
+        move |is_own: bool, what| {
+            if is_own || role >= needed {
+                Ok(())
+            } else {
+                Err(Denial::Role(needed, what))
+            }
+        }
+    };
+    // Each takes a condition under which the role is not needed, and the action.
+    let (operator, admin) = (at_least(Role::Operator), at_least(Role::Admin));
+    let only = |is_permitted: bool, message: &dyn Fn() -> String| {
+        if is_permitted {
+            Ok(())
+        } else {
+            Err(Denial::Other(message()))
+        }
+    };
+    let same_as = |other| decide(state, who, role, other);
+    let is_user = |name: &UserName| matches!(who, Principal::User(own) if own == name);
+    let is_agent = |id: &AgentId| matches!(who, Principal::Agent(own) if own == id);
+    let owns = |session: &Session| is_user(&session.user) && state.owner_of(session).is_some();
+    let is_reserved = |name: &LeaseName| match name.user() {
+        Some(user) => matches!(who, Principal::User(own) if own.as_str() == user),
+        None => state
+            .prefix_of(name)
+            .is_some_and(|prefix| prefix.holders.contains(who)),
+    };
+    match permission {
+        P::ActAsCluster => Err(Denial::Other("only the cluster itself may do this".to_owned())),
+        P::WatchEvent(revision, record) => {
+            let user = if let Principal::User(name) = who {
+                state.user(name)
+            } else {
+                None
+            };
+            let is_of_former_user = user.is_some_and(|user| revision.0 < user.id.0);
+            if is_of_former_user && !matches!(record, AnyRecord::Template(_)) {
+                operator(false, "watch events from before its creation")?;
+            }
+            match record {
+                AnyRecord::Session(session) if session.agent.as_ref().is_some_and(is_agent) => Ok(()),
+                AnyRecord::Session(session) => same_as(P::ReadSession(session)),
+                AnyRecord::Agent(agent) => same_as(P::ReadAgent(&agent.id)),
+                AnyRecord::Command(command) => same_as(P::ReadCommand(command)),
+                AnyRecord::Lease(lease) => same_as(P::ListLeases(&lease.owner)),
+                AnyRecord::Candidate(candidate) => same_as(P::ListLeases(&candidate.owner)),
+                AnyRecord::LeasePrefix(_) => same_as(P::ListLeasePrefixes),
+                AnyRecord::Template(_) => Ok(()),
+                AnyRecord::User(user) => same_as(P::ReadUser(&user.name)),
+                AnyRecord::Token(token) => match &token.subject {
+                    Subject::User(name) => same_as(P::ListTokens(Some(name))),
+                    Subject::Agent(id) => admin(is_agent(id), "watch tokens of other agents"),
+                    Subject::Join(_) => operator(false, "watch join tokens"),
+                },
+                AnyRecord::Member(_) | AnyRecord::Restored(_) | AnyRecord::Cluster(_) => {
+                    operator(false, "watch the cluster")
+                }
+            }
+        }
+
+        P::CreateSession(owner) => operator(is_user(owner), "create sessions for other users"),
+        P::ListSessions(owner) => operator(owner.is_some_and(is_user), "list sessions of other users"),
+        P::ReadSession(session) => operator(owns(session), "read sessions of other users"),
+        P::UseSession(session) => operator(owns(session), "use sessions of other users"),
+        P::ChangeSession(session) => operator(owns(session), "change sessions of other users"),
+        P::StopSession(session) => operator(owns(session), "stop sessions of other users"),
+        P::HibernateSession(session) => operator(owns(session), "hibernate sessions of other users"),
+        P::WakeSession(session) => operator(owns(session), "wake sessions of other users"),
+
+        P::ListAgents => operator(role == Role::Agent, "list agents"),
+        P::ReadAgent(id) => operator(is_agent(id), "read other agents"),
+        P::RegisterAgent(id) => operator(is_agent(id), "register other agents"),
+        P::PinAgentProperties => operator(false, "set properties of agents"),
+        P::ConnectAgent(id) => only(is_agent(id) || role == Role::Admin, &|| {
+            format!("the token of {who} cannot be used to connect agent {id}")
+        }),
+        P::ScheduleAgent => operator(false, "cordon or drain agents"),
+        P::DeleteAgent => operator(false, "delete agents"),
+
+        P::ReadCommand(command) => {
+            let session = || command.session.as_ref().and_then(|name| state.session(name));
+            operator(is_agent(&command.agent), "read commands of other users' sessions")
+                .or_else(|denial| session().filter(|session| owns(session)).map(drop).ok_or(denial))
+        }
+        P::SendCommand => operator(false, "send commands"),
+        P::CancelCommand => operator(false, "cancel commands"),
+        P::RetryCommand => operator(false, "retry commands"),
+
+        // Another holder would prevent the agent's own connections from leading.
+        P::HoldLease(name) if name.as_str().starts_with("agent/") => Err(Denial::Other(format!(
+            "{name} is reserved for the connections of that agent"
+        ))),
+        P::HoldLease(name) => match (name.user(), state.prefix_of(name)) {
+            (Some(user), _) => only(is_reserved(name), &|| {
+                format!("lease {name} is reserved for user {user}")
+            }),
+            (None, Some(prefix)) => only(is_reserved(name) || role >= Role::Operator, &|| {
+                format!(
+                    "leases with the prefix {} are reserved, and not for {who}; an operator can change that with \
+                     `regent lease prefix set`",
+                    prefix.name
+                )
+            }),
+            (None, None) => Ok(()),
+        },
+        P::KeepLease(owner) => only(owner == who, &|| format!("the lease belongs to {owner}")),
+        P::KeepCandidate(owner) => only(owner == who, &|| format!("the candidate belongs to {owner}")),
+        P::ListLeases(owner) => operator(owner == who, "list leases of others"),
+        P::ReadLease(lease) => operator(
+            lease.owner == *who || is_reserved(&lease.name),
+            "read leases of others",
+        ),
+        P::WatchLease(name) => operator(
+            name.agent().as_ref().is_none_or(is_agent),
+            "watch leases of other agents",
+        ),
+        P::RevokeLease => operator(false, "revoke leases"),
+        P::ListLeasePrefixes => operator(false, "list lease prefixes"),
+        P::ReserveLeaseNames => operator(false, "reserve lease names"),
+
+        P::ReadTemplateSecrets => operator(false, "read variables of templates"),
+        P::ChangeTemplate => operator(false, "change templates"),
+        P::DeleteTemplate => operator(false, "delete templates"),
+
+        P::ReadUser(name) => admin(is_user(name), "read other users"),
+        P::CreateUser => admin(false, "create users"),
+        P::DeleteUser => admin(false, "delete users"),
+        P::SetPassword(name) => admin(is_user(name), "change another user's password"),
+        P::SetQuota => admin(false, "change quotas"),
+
+        P::ListTokens(owner) => admin(owner.is_some_and(is_user), "list tokens of other users"),
+        P::CreateToken(subject) => match subject {
+            Subject::User(name) => admin(is_user(name), "create tokens for other users"),
+            Subject::Agent(_) => operator(false, "create tokens for agents"),
+            Subject::Join(JoinScope::Agent(_)) => operator(false, "create join tokens for agents"),
+            Subject::Join(JoinScope::Node) => admin(false, "create join tokens for nodes"),
+        },
+        P::RevokeToken(subject) => {
+            let is_own = match subject {
+                Some(Subject::User(name)) => is_user(name),
+                Some(Subject::Agent(id)) => is_agent(id) || role >= Role::Operator,
+                Some(Subject::Join(_)) | None => false,
+            };
+            admin(is_own, "revoke tokens of other users")
+        }
+
+        P::ReadMetricHistory => operator(false, "read the metrics of the cluster"),
+        P::TransferLeadership => operator(false, "transfer the leadership"),
+        P::PromoteMember => admin(false, "promote members"),
+        P::RemoveMember => admin(false, "remove members"),
+        P::TakeBackup => admin(false, "take backups"),
+    }
+}

@@ -1,0 +1,260 @@
+//! Applies command outcomes to the session that is waiting for them.
+//!
+//! A session waits for at most one command: one for its current agent, generation and state ([`waiting_session`]).
+//! Outcomes of all other commands are stale and do not change it.
+
+use std::sync::Arc;
+
+use regent_types::session::SessionState as StateKind;
+
+use super::lifecycle::{self, EndCause, update};
+use super::requests::wrong_state;
+use crate::commands::{self, NewCommand, derived_id, was_sent};
+use crate::limits::{SEND_TIMEOUT_MS, SESSION_MARGIN_MS, cut};
+use crate::outcome::Rejection;
+use crate::record::{Action, Command, Deadline, Note, Session, SessionState};
+use crate::state::State;
+use crate::store::txn::Txn;
+
+/// Returns the session that is waiting for this command.
+pub(crate) fn waiting_session(state: &State, command: &Command) -> Option<Arc<Session>> {
+    let session = state.session(command.session.as_ref()?)?;
+    if session.agent.as_ref() != Some(&command.agent) {
+        return None;
+    }
+    let is_current = session.generation == command.generation;
+    let waits = match (&command.action, &session.state) {
+        (
+            Action::StartSession,
+            SessionState::Pending { .. } | SessionState::Starting { .. } | SessionState::Waking { .. },
+        )
+        | (Action::HibernateSession, SessionState::Hibernating { .. })
+        | (Action::WakeSession, SessionState::Waking { .. }) => is_current,
+        (Action::StopSession, SessionState::Terminating { command: stop, .. }) => *stop == command.id,
+        (
+            Action::StartSession
+            | Action::HibernateSession
+            | Action::WakeSession
+            | Action::StopSession
+            | Action::Custom(_),
+            _,
+        ) => false,
+    };
+    waits.then(|| session.clone())
+}
+
+/// Returns true if another run of the command is still useful.
+pub(crate) fn is_wanted(state: &State, command: &Command) -> bool {
+    match command.action {
+        Action::StartSession | Action::HibernateSession | Action::WakeSession => {
+            waiting_session(state, command).is_some()
+        }
+        Action::StopSession | Action::Custom(_) => true,
+    }
+}
+
+/// Handles a command that is being sent and may take up to `ms`.
+pub(crate) fn sent(txn: &mut Txn<'_>, command: &Command, ms: u64) {
+    let Some(session) = waiting_session(txn.state(), command) else {
+        return;
+    };
+    let deadline = Some(txn.now().after(ms).after(SESSION_MARGIN_MS));
+    if matches!(session.state, SessionState::Pending { .. }) {
+        lifecycle::starting(txn, Session::clone(&session), deadline);
+    } else {
+        update(txn, &session, |session| session.state.set_deadline(deadline));
+    }
+}
+
+/// Handles the success of a command. `url` and `metadata` are those that the agent reported with it.
+pub(crate) fn completed(txn: &mut Txn<'_>, command: &Command, url: Option<&str>, metadata: Option<&str>) {
+    let Some(session) = waiting_session(txn.state(), command) else {
+        return;
+    };
+    match command.action {
+        Action::StartSession | Action::WakeSession => {
+            let reason = if session.restarted { &*session.reason } else { "" };
+            lifecycle::running(txn, session.with_details(url, metadata), reason);
+        }
+        Action::HibernateSession => {
+            lifecycle::hibernated(txn, session.with_details(url, metadata), &session.reason)
+        }
+        Action::StopSession => {
+            let cause = EndCause::Stopped(Some(&command.id));
+            lifecycle::end(txn, Session::clone(&session), cause, &session.reason);
+        }
+        Action::Custom(_) => {}
+    }
+}
+
+/// Handles a command that was not acknowledged and is sent again at `not_before`.
+pub(crate) fn resending(txn: &mut Txn<'_>, command: &Command, not_before: Deadline) {
+    let Some(session) = waiting_session(txn.state(), command) else {
+        return;
+    };
+    update(txn, &session, |session| {
+        session
+            .state
+            .set_deadline(Some(not_before.after(SEND_TIMEOUT_MS)));
+    });
+}
+
+/// Handles a failed run of a command that is retried at `not_before`.
+pub(crate) fn retrying(txn: &mut Txn<'_>, command: &Command, error: &str, not_before: Deadline) {
+    let Some(session) = waiting_session(txn.state(), command) else {
+        return;
+    };
+    let note = Box::new(Note::Retrying {
+        action: command.action.clone(),
+        error: cut(error.to_owned()),
+        run: command.run,
+    });
+    update(txn, &session, |session| {
+        session
+            .state
+            .set_deadline(Some(not_before.after(SEND_TIMEOUT_MS)));
+        session.note = Some(note);
+    });
+}
+
+/// Handles the final failure of a command.
+pub(crate) fn failed(txn: &mut Txn<'_>, command: &Command, error: &str) {
+    let Some(session) = waiting_session(txn.state(), command) else {
+        return cleanup_failed(txn, command, error);
+    };
+    let what = match command.action {
+        Action::StartSession => "start",
+        Action::HibernateSession => "hibernating",
+        Action::WakeSession => "waking",
+        // A stop command does not fail while its session waits for it: it is retried until it succeeds.
+        Action::StopSession | Action::Custom(_) => return,
+    };
+    lifecycle::revert(txn, &session, &format!("{what} failed: {error}"));
+    if command.action == Action::StartSession && was_sent(command) {
+        // Removes what may remain on the agent. The session does not wait for it.
+        let (id, agent) = (derived_id(txn), command.agent.clone());
+        commands::queue(
+            txn,
+            NewCommand::for_session(id, agent, &session, Action::StopSession),
+        );
+    }
+}
+
+/// Checks whether a command that was not acknowledged yet may be cancelled.
+pub(crate) fn may_cancel(state: &State, command: &Command) -> Result<(), Rejection> {
+    let Some(session) = waiting_session(state, command) else {
+        return Ok(());
+    };
+    let (id, name) = (&command.id, &session.name);
+    if let SessionState::Terminating { previous, .. } = session.state
+        && (previous.is_none() || was_sent(command))
+    {
+        return Err(Rejection::WrongState(format!(
+            "command {id} cannot be cancelled: session {name} is already being stopped"
+        )));
+    }
+    if was_sent(command) && !is_plain_start(command, &session) {
+        return Err(Rejection::WrongState(format!(
+            "command {id} was already sent and cannot be cancelled, because session {name} needs its outcome"
+        )));
+    }
+    Ok(())
+}
+
+/// Handles the cancellation of a command that [`may_cancel`] has allowed.
+pub(crate) fn cancelled(txn: &mut Txn<'_>, command: &Command) {
+    let Some(session) = waiting_session(txn.state(), command) else {
+        return;
+    };
+    if !is_plain_start(command, &session) {
+        let is_start = command.action == Action::StartSession;
+        lifecycle::revert(txn, &session, if is_start { "waking cancelled" } else { "" });
+    } else if was_sent(command) {
+        let id = derived_id(txn);
+        lifecycle::terminate(txn, &session, command.agent.clone(), id, "start cancelled");
+    } else {
+        lifecycle::end(
+            txn,
+            Session::clone(&session),
+            EndCause::Stopped(None),
+            "start cancelled",
+        );
+    }
+}
+
+/// Returns true if the command starts a session that has no hibernated state to return to.
+fn is_plain_start(command: &Command, session: &Session) -> bool {
+    command.action == Action::StartSession && session.state.kind() != StateKind::Waking
+}
+
+/// Checks whether an operator may run a command again that failed, expired or was cancelled. It must still fit the
+/// state of its session.
+pub(crate) fn may_retry(state: &State, command: &Command) -> Result<(), Rejection> {
+    let Some(session) = command.session.as_ref().and_then(|name| state.session(name)) else {
+        return match command.action {
+            Action::Custom(_) | Action::StopSession => Ok(()),
+            Action::StartSession | Action::HibernateSession | Action::WakeSession => Err(
+                Rejection::WrongState(format!("the session of command {} no longer exists", command.id)),
+            ),
+        };
+    };
+    let is_current =
+        session.agent.as_ref() == Some(&command.agent) && session.generation == command.generation;
+    match (&command.action, &session.state) {
+        (Action::Custom(_), _) => Ok(()),
+        (Action::StopSession, state) if state.is_final() => Ok(()),
+        (Action::StopSession, _) => Err(wrong_state(session, "stop the session instead")),
+        (Action::HibernateSession, SessionState::Running { .. })
+        | (Action::WakeSession, SessionState::Hibernated { needs_restart: false })
+            if is_current =>
+        {
+            Ok(())
+        }
+        (Action::StartSession, _) => Err(wrong_state(
+            session,
+            "a start cannot be retried; create another session",
+        )),
+        (Action::HibernateSession | Action::WakeSession, _) => {
+            Err(wrong_state(session, "the command no longer applies"))
+        }
+    }
+}
+
+/// Handles the new run of a command that [`may_retry`] has allowed.
+pub(crate) fn rerun(txn: &mut Txn<'_>, command: &Command) {
+    let Some(session) = command
+        .session
+        .as_ref()
+        .and_then(|name| txn.state().session(name))
+        .cloned()
+    else {
+        return;
+    };
+    if let (Action::HibernateSession, &SessionState::Running { since }) = (&command.action, &session.state) {
+        lifecycle::hibernating(txn, &session, since, "");
+    } else if command.action == Action::WakeSession {
+        lifecycle::waking(txn, &session, "");
+    }
+}
+
+/// Tells the owner of an ended session that its agent failed to remove what remained of it.
+fn cleanup_failed(txn: &mut Txn<'_>, command: &Command, error: &str) {
+    let session = command
+        .session
+        .as_ref()
+        .and_then(|name| txn.state().session(name))
+        .cloned();
+    if let (Action::StopSession, Some(session)) = (&command.action, session)
+        && session.state.is_final()
+        && session.agent.as_ref() == Some(&command.agent)
+        && !matches!(session.note.as_deref(), Some(Note::CleanupFailed { .. }))
+    {
+        let note = Box::new(Note::CleanupFailed {
+            agent: command.agent.clone(),
+            error: cut(error.to_owned()),
+        });
+        update(txn, &session, |session| {
+            session.note = Some(note);
+        });
+    }
+}

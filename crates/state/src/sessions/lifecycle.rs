@@ -1,0 +1,268 @@
+//! All transitions of a session. No other module sets its state.
+//!
+//! A generation begins in [`start_generation`]. Every final state is set by [`end`], and every transition that does not
+//! complete is undone by [`revert`]. The other functions are the steps between them.
+
+use std::sync::Arc;
+
+use regent_types::{AgentId, CommandId};
+
+use super::reported::ReportFields;
+use crate::commands::{self, NewCommand};
+use crate::limits::{HIBERNATE_TIMEOUT_MS, MAX_JSON, SEND_TIMEOUT_MS, STOP_TIMEOUT_MS, WAKE_TIMEOUT_MS, cut};
+use crate::record::{Action, Deadline, Note, PreviousState, Session, SessionState, Timestamp};
+use crate::state::State;
+use crate::store::tables::EventKind;
+use crate::store::txn::Txn;
+
+/// Reason why a generation starts.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum StartCause<'a> {
+    Created,
+    /// The session has waited for capacity.
+    Placed,
+    /// The agent no longer has the running session.
+    Missing,
+    /// The agent no longer has the session that it should wake.
+    MissingAtWake,
+    /// A hibernated session is woken that its agent is known to have lost. Contains the reason for users.
+    Woken(&'a str),
+}
+
+/// Reason why a session ends.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum EndCause<'a> {
+    /// Its program exited by itself.
+    Exited {
+        failed: bool,
+        report: &'a ReportFields,
+    },
+    StartFailed,
+    /// Its agent was deleted.
+    AgentLost,
+    /// It was stopped, by this command if one was needed.
+    Stopped(Option<&'a CommandId>),
+}
+
+/// Starts the next generation of a session on an agent.
+pub(super) fn start_generation(
+    txn: &mut Txn<'_>,
+    mut session: Session,
+    agent: AgentId,
+    command: CommandId,
+    cause: StartCause<'_>,
+) -> Arc<Session> {
+    let pending = SessionState::Pending {
+        deadline: deadline(txn, Some(&agent), SEND_TIMEOUT_MS),
+    };
+    let waking = SessionState::Waking {
+        deadline: deadline(txn, Some(&agent), WAKE_TIMEOUT_MS),
+        needs_restart: true,
+    };
+    let again = |verb| format!("started again: agent {agent} no longer {verb} it");
+    let (kind, state, reason) = match cause {
+        StartCause::Created => (EventKind::SessionCreated, pending, String::new()),
+        StartCause::Placed => (EventKind::SessionUpdated, pending, String::new()),
+        StartCause::Missing => (EventKind::SessionState, pending, again("ran")),
+        StartCause::MissingAtWake => (EventKind::SessionState, waking, again("had")),
+        StartCause::Woken(reason) => (EventKind::SessionState, waking, reason.to_owned()),
+    };
+    session.agent = Some(agent.clone());
+    session.generation = session.generation.saturating_add(1);
+    session.url = None;
+    set_state(txn, &mut session, state, &reason);
+    session.restarted = matches!(cause, StartCause::Missing | StartCause::MissingAtWake);
+    commands::queue(
+        txn,
+        NewCommand::for_session(command, agent, &session, Action::StartSession),
+    );
+    txn.put(kind, session)
+}
+
+/// Ends a session.
+pub(super) fn end(
+    txn: &mut Txn<'_>,
+    mut session: Session,
+    cause: EndCause<'_>,
+    reason: &str,
+) -> Arc<Session> {
+    let at = txn.now();
+    let state = match cause {
+        EndCause::Exited { failed, report } => {
+            session.optional.exit = report.exit;
+            if failed {
+                session.optional.last_output =
+                    report.last_output.clone().filter(|text| text.len() <= MAX_JSON);
+                SessionState::Failed { at }
+            } else {
+                SessionState::Terminated { at, command: None }
+            }
+        }
+        EndCause::StartFailed => SessionState::Failed { at },
+        EndCause::AgentLost => SessionState::Lost {
+            at,
+            command: session.state.stop_command().cloned(),
+        },
+        EndCause::Stopped(command) => SessionState::Terminated {
+            at,
+            command: command.cloned(),
+        },
+    };
+    session.url = None;
+    enter(txn, session, state, reason)
+}
+
+/// Undoes a transition that failed or was cancelled. A start has no state to return to, so its session ends. Changes nothing
+/// if there is no transition, or if it is a stop that cannot be cancelled.
+pub(super) fn revert(txn: &mut Txn<'_>, session: &Session, reason: &str) {
+    let previous = match session.state {
+        SessionState::Pending { .. } | SessionState::Starting { .. } => {
+            end(txn, session.clone(), EndCause::StartFailed, reason);
+            return;
+        }
+        SessionState::Hibernating { running_since, .. } => SessionState::Running { since: running_since },
+        SessionState::Waking { needs_restart, .. } => SessionState::Hibernated { needs_restart },
+        SessionState::Terminating {
+            previous: Some(previous),
+            ..
+        } => previous.into(),
+        SessionState::Terminating { previous: None, .. }
+        | SessionState::Running { .. }
+        | SessionState::Hibernated { .. }
+        | SessionState::Terminated { .. }
+        | SessionState::Failed { .. }
+        | SessionState::Lost { .. } => return,
+    };
+    enter(txn, session.clone(), previous, reason);
+}
+
+/// Marks the start command of a pending session as sent. The reason stays.
+pub(super) fn starting(txn: &mut Txn<'_>, mut session: Session, deadline: Option<Deadline>) {
+    session.state = SessionState::Starting { deadline };
+    txn.put(EventKind::SessionState, session);
+}
+
+/// Marks a session as running from now on.
+pub(super) fn running(txn: &mut Txn<'_>, session: Session, reason: &str) {
+    let since = txn.now();
+    enter(txn, session, SessionState::Running { since }, reason);
+}
+
+/// Lets a running session wait for its hibernate command.
+pub(super) fn hibernating(
+    txn: &mut Txn<'_>,
+    session: &Session,
+    running_since: Timestamp,
+    reason: &str,
+) -> Arc<Session> {
+    let state = SessionState::Hibernating {
+        deadline: deadline(txn, session.agent.as_ref(), HIBERNATE_TIMEOUT_MS),
+        running_since,
+    };
+    enter(txn, session.clone(), state, reason)
+}
+
+/// Marks a session as hibernated.
+pub(super) fn hibernated(txn: &mut Txn<'_>, session: Session, reason: &str) {
+    enter(
+        txn,
+        session,
+        SessionState::Hibernated { needs_restart: false },
+        reason,
+    );
+}
+
+/// Marks a session as hibernated although its agent no longer has it.
+pub(super) fn hibernated_and_missing(txn: &mut Txn<'_>, mut session: Session, agent: &AgentId) {
+    let reason = format!("agent {agent} no longer has it: waking will start it again");
+    session.url = None;
+    enter(
+        txn,
+        session,
+        SessionState::Hibernated { needs_restart: true },
+        &reason,
+    );
+}
+
+/// Lets a hibernated session wait for its wake command.
+pub(super) fn waking(txn: &mut Txn<'_>, session: &Session, reason: &str) -> Arc<Session> {
+    let state = SessionState::Waking {
+        deadline: deadline(txn, session.agent.as_ref(), WAKE_TIMEOUT_MS),
+        needs_restart: false,
+    };
+    enter(txn, session.clone(), state, reason)
+}
+
+/// Queues the stop command of a session that may run, or may have left something on its agent.
+pub(super) fn terminate(
+    txn: &mut Txn<'_>,
+    session: &Session,
+    agent: AgentId,
+    command: CommandId,
+    reason: &str,
+) -> Arc<Session> {
+    commands::queue(
+        txn,
+        NewCommand::for_session(command.clone(), agent, session, Action::StopSession),
+    );
+    let previous = match session.state {
+        SessionState::Running { since } => Some(PreviousState::Running { since }),
+        SessionState::Hibernated { needs_restart } => Some(PreviousState::Hibernated { needs_restart }),
+        SessionState::Pending { .. }
+        | SessionState::Starting { .. }
+        | SessionState::Hibernating { .. }
+        | SessionState::Waking { .. }
+        | SessionState::Terminating { .. }
+        | SessionState::Terminated { .. }
+        | SessionState::Failed { .. }
+        | SessionState::Lost { .. } => None,
+    };
+    let terminating = SessionState::Terminating {
+        deadline: deadline(txn, session.agent.as_ref(), STOP_TIMEOUT_MS),
+        command,
+        previous,
+    };
+    enter(txn, session.clone(), terminating, reason)
+}
+
+/// Changes fields of a session other than its state.
+pub(super) fn update(
+    txn: &mut Txn<'_>,
+    session: &Session,
+    change: impl FnOnce(&mut Session),
+) -> Arc<Session> {
+    let mut session = session.clone();
+    change(&mut session);
+    txn.put(EventKind::SessionUpdated, session)
+}
+
+/// Returns the deadline of a state that begins now, or `None` while the agent is offline.
+pub(super) fn deadline(txn: &Txn<'_>, agent: Option<&AgentId>, ms: u64) -> Option<Deadline> {
+    let online = agent
+        .and_then(|id| txn.state().agent(id))
+        .is_some_and(|agent| agent.is_online());
+    online.then(|| txn.now().after(ms))
+}
+
+/// Returns the note of a session that waits for an offline agent, or `None` if the agent is online.
+pub(super) fn offline_note(state: &State, agent: Option<&AgentId>) -> Option<Box<Note>> {
+    let agent = state.agent(agent?).filter(|agent| !agent.is_online())?;
+    Some(Box::new(Note::AgentOffline {
+        agent: agent.id.clone(),
+        reason: agent.offline_reason.clone(),
+    }))
+}
+
+fn enter(txn: &mut Txn<'_>, mut session: Session, state: SessionState, reason: &str) -> Arc<Session> {
+    set_state(txn, &mut session, state, reason);
+    txn.put(EventKind::SessionState, session)
+}
+
+/// Sets the state, and replaces the previous reason and note.
+fn set_state(txn: &Txn<'_>, session: &mut Session, state: SessionState, reason: &str) {
+    let waits_for = session.agent.as_ref().filter(|_| state.is_transitional());
+    session.note = offline_note(txn.state(), waits_for);
+    session.state = state;
+    session.reason = cut(reason.to_owned()).into();
+    session.restarted = false;
+}

@@ -1,0 +1,234 @@
+//! Selects the agent for a new session.
+//!
+//! This happens when the operation is applied, so capacity cannot be assigned twice. A suitable agent is eligible,
+//! online, matches the constraints (platform, region, labels), can run the template, and has enough capacity. Of those,
+//! the least loaded one is selected.
+
+use std::fmt;
+
+use regent_types::AgentId;
+
+use crate::agents::load::Load;
+use crate::limits::MAX_PLACEMENT_REASONS;
+use crate::record::{Agent, Capacity, Isolation, Needs, Placement, Scheduling, TemplateKind, Usage};
+use crate::state::State;
+
+/// Returns the agent for a session, or the reason for each agent why it is unsuitable (at most [`MAX_PLACEMENT_REASONS`]).
+pub(crate) fn choose(
+    state: &State,
+    cpu: u64,
+    memory: u64,
+    wanted: &Placement,
+    needs: Needs,
+) -> Result<AgentId, Vec<(AgentId, String)>> {
+    let mut by_load = state.index.by_load.iter();
+    let best = by_load.find(|Load { agent, .. }| {
+        state.agent(agent).is_some_and(|agent| {
+            unsuitability(state, agent, wanted).is_none()
+                && missing_capacity(agent, cpu, memory).is_none()
+                && incompatibility(agent, needs).is_none()
+        })
+    });
+    match best {
+        Some(Load { agent, .. }) => Ok(agent.clone()),
+        None => Err(state
+            .agents()
+            .values()
+            .take(MAX_PLACEMENT_REASONS)
+            .map(|agent| {
+                let why = unsuitability(state, agent, wanted)
+                    .or_else(|| incompatibility(agent, needs))
+                    .or_else(|| missing_capacity(agent, cpu, memory));
+                (
+                    agent.id.clone(),
+                    why.map(|why| why.to_string()).unwrap_or_default(),
+                )
+            })
+            .collect()),
+    }
+}
+
+/// Returns the reasons in one line.
+pub(crate) fn describe(reasons: &[(AgentId, String)]) -> String {
+    if reasons.is_empty() {
+        return "no agent is registered".to_owned();
+    }
+    reasons
+        .iter()
+        .map(|(agent, why)| format!("{agent}: {why}"))
+        .collect::<Vec<_>>()
+        .join("; ")
+}
+
+/// Why an agent cannot run a session.
+#[derive(Debug)]
+enum Obstacle<'a> {
+    /// Contains the reason, which may be empty.
+    Offline(&'a str),
+    NoLeader,
+    Cordoned,
+    Draining,
+    Platform {
+        has: &'a str,
+        wanted: &'a str,
+    },
+    Region {
+        has: &'a str,
+        wanted: &'a str,
+    },
+    Label {
+        key: &'a str,
+        has: Option<&'a str>,
+        wanted: &'a str,
+    },
+    NeedsImage,
+    NeedsCommand,
+    /// Contains the setting of the template.
+    CannotEnforce(&'static str),
+    Sessions {
+        max: u32,
+    },
+    Cpu {
+        wanted: u64,
+        free: u64,
+        max: u64,
+    },
+    Memory {
+        wanted: u64,
+        free: u64,
+        max: u64,
+    },
+}
+
+impl fmt::Display for Obstacle<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Offline("") => f.write_str("offline"),
+            Self::Offline(reason) => write!(f, "offline ({reason})"),
+            Self::NoLeader => f.write_str("none of its replicas is leading"),
+            Self::Cordoned => f.write_str("cordoned"),
+            Self::Draining => f.write_str("draining"),
+            Self::Platform { has, wanted } => write!(f, "platform is {has:?}, not {wanted:?}"),
+            Self::Region { has, wanted } => write!(f, "region is {has:?}, not {wanted:?}"),
+            Self::Label {
+                key,
+                has: Some(has),
+                wanted,
+            } => write!(f, "label {key} is {has:?}, not {wanted:?}"),
+            Self::Label {
+                key,
+                has: None,
+                wanted,
+            } => write!(f, "has no label {key}={wanted}"),
+            Self::NeedsImage => f.write_str("it runs container images, but the template has none"),
+            Self::NeedsCommand => f.write_str("it runs commands, but the template has only an image"),
+            Self::CannotEnforce(setting) => {
+                write!(f, "its isolation cannot enforce `{setting}` of the template")
+            }
+            Self::Sessions { max } => write!(f, "it has its maximum of {max} sessions"),
+            Self::Cpu { wanted, free, max } => {
+                write!(f, "{wanted}m CPU requested, but only {free}m of {max}m are free")
+            }
+            Self::Memory { wanted, free, max } => {
+                write!(
+                    f,
+                    "{wanted} bytes of memory requested, but only {free} of {max} are free"
+                )
+            }
+        }
+    }
+}
+
+/// Returns true if the agent has a leader or will soon have one. Otherwise no connection would carry the start command.
+fn has_leader(state: &State, agent: &Agent) -> bool {
+    agent.leading().is_some() || (agent.is_online() && state.has_successor(&agent.id))
+}
+
+/// Returns why the agent is unsuitable, apart from its capacity. The most fundamental reason comes first.
+fn unsuitability<'a>(state: &State, agent: &'a Agent, wanted: &'a Placement) -> Option<Obstacle<'a>> {
+    if agent.connections.is_empty() {
+        return Some(Obstacle::Offline(&agent.offline_reason));
+    }
+    if !has_leader(state, agent) {
+        return Some(Obstacle::NoLeader);
+    }
+    match agent.scheduling {
+        Scheduling::Cordoned => return Some(Obstacle::Cordoned),
+        Scheduling::Draining { .. } => return Some(Obstacle::Draining),
+        Scheduling::Eligible => {}
+    }
+    mismatch(agent, wanted)
+}
+
+/// Returns why the agent cannot run the template.
+fn incompatibility(agent: &Agent, needs: Needs) -> Option<Obstacle<'static>> {
+    let isolation = agent.optional.isolation;
+    if needs.no_network && matches!(isolation, None | Some(Isolation::None)) {
+        return Some(Obstacle::CannotEnforce("network: none"));
+    }
+    if needs.container_runtime && isolation != Some(Isolation::Container) {
+        return Some(Obstacle::CannotEnforce("security.runtime"));
+    }
+    let can_start = |kind: &TemplateKind| match kind {
+        TemplateKind::Command => needs.has_command,
+        TemplateKind::Image => needs.has_image,
+        TemplateKind::Regent => needs.is_regent,
+    };
+    if agent.optional.runs.as_ref()?.iter().any(can_start) {
+        None
+    } else if needs.has_command {
+        Some(Obstacle::NeedsImage)
+    } else {
+        needs.has_image.then_some(Obstacle::NeedsCommand)
+    }
+}
+
+fn mismatch<'a>(agent: &'a Agent, wanted: &'a Placement) -> Option<Obstacle<'a>> {
+    let differs = |has: &str, wanted: &'a Option<String>| wanted.as_deref().filter(|wanted| *wanted != has);
+    if let Some(wanted) = differs(&agent.platform, &wanted.platform) {
+        let has = &agent.platform;
+        return Some(Obstacle::Platform { has, wanted });
+    }
+    if let Some(wanted) = differs(&agent.region, &wanted.region) {
+        let has = &agent.region;
+        return Some(Obstacle::Region { has, wanted });
+    }
+    let mut labels = wanted.labels.iter();
+    let (key, wanted) = labels.find(|(key, value)| agent.labels.get(*key) != Some(value))?;
+    let has = agent.labels.get(key).map(String::as_str);
+    Some(Obstacle::Label { key, has, wanted })
+}
+
+/// Returns which resource the agent lacks.
+fn missing_capacity(agent: &Agent, cpu: u64, memory: u64) -> Option<Obstacle<'static>> {
+    let Capacity {
+        max_sessions,
+        cpu: max_cpu,
+        memory: max_memory,
+    } = agent.capacity;
+    let Usage {
+        sessions,
+        cpu: used_cpu,
+        memory: used_memory,
+    } = agent.allocated;
+    if let Some(max) = max_sessions.filter(|max| sessions >= *max) {
+        return Some(Obstacle::Sessions { max });
+    }
+    if let Some(max) = max_cpu.filter(|max| used_cpu.saturating_add(cpu) > *max) {
+        let free = max.saturating_sub(used_cpu);
+        return Some(Obstacle::Cpu {
+            wanted: cpu,
+            free,
+            max,
+        });
+    }
+    if let Some(max) = max_memory.filter(|max| used_memory.saturating_add(memory) > *max) {
+        let free = max.saturating_sub(used_memory);
+        return Some(Obstacle::Memory {
+            wanted: memory,
+            free,
+            max,
+        });
+    }
+    None
+}

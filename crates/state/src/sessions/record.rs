@@ -1,0 +1,520 @@
+//! Sessions and their states.
+//!
+//! Data that exists only in some states is part of those states, so that a session cannot have, for example, a stop
+//! command while it runs.
+
+use std::borrow::Cow;
+use std::fmt;
+use std::sync::Arc;
+
+use arcstr::ArcStr;
+use serde::{Deserialize, Serialize};
+
+use regent_types::session::SessionState as StateKind;
+use regent_types::{AgentId, CommandId, Revision, SessionName, TemplateName, UserId, UserName};
+
+use super::tags::Tags;
+use crate::level::FIRST_LEVEL;
+use crate::limits::{MAX_JSON, cut};
+use crate::record::{Action, Labels, Manifest};
+use crate::store::optional::optional_fields;
+use crate::store::record::Record;
+use crate::time::{Correct, Correction, Deadline, Timestamp};
+use crate::usage::{Charge, Usage};
+
+/// A session.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Session {
+    /// Unique name.
+    pub name: SessionName,
+    /// Name of its owner.
+    pub user: UserName,
+    /// Id of its owner. A later user of the same name has another id and no rights to the session.
+    pub user_id: UserId,
+    /// Name of the template that it was created from.
+    pub template: TemplateName,
+    /// Manifest of the template at that time, with the changes of the creator.
+    pub manifest: Manifest,
+    /// State, with the data that belongs to it.
+    pub state: SessionState,
+    /// Explanation of the state for users. Use [`Session::message`] to show it.
+    pub reason: ArcStr,
+    /// Why the session makes no progress, or what went wrong in the background.
+    pub note: Option<Box<Note>>,
+    /// True if `reason` says that the agent had lost the session, so that it was started again. Users still see that
+    /// reason when the session runs.
+    pub restarted: bool,
+    /// Agent on which it is placed, also after its end. `None` while it waits for capacity.
+    pub agent: Option<AgentId>,
+    /// Number of its starts. Reports of earlier starts are stale.
+    pub generation: u64,
+    /// Reserved CPU in thousandths of a core.
+    pub cpu: u64,
+    /// Reserved memory in bytes.
+    pub memory: u64,
+    /// User-defined tags.
+    pub tags: Tags,
+    /// Settings that its creator chose. Sessions with equal options share them in memory.
+    pub options: Arc<SessionOptions>,
+    /// Address reported by the agent. `None` once the session has ended.
+    pub url: Option<ArcStr>,
+    /// JSON text reported by the agent.
+    pub metadata: ArcStr,
+    /// Time of creation.
+    pub created_at: Timestamp,
+    /// Time of the last change.
+    pub updated_at: Timestamp,
+    /// Revision of the last change.
+    pub changed: Revision,
+    /// Optional fields.
+    pub optional: SessionFields,
+}
+
+// With the two counters of its `Arc`, a session fits into an allocation of 256 bytes. The next size is 320.
+const _: () = assert!(size_of::<Session>() <= 240);
+
+impl Session {
+    /// Returns the reason with its note, as shown to users.
+    pub fn message(&self) -> Cow<'_, str> {
+        match &self.note {
+            None => Cow::Borrowed(&self.reason),
+            Some(note) if self.reason.is_empty() => Cow::Owned(cut(note.to_string())),
+            Some(note) => Cow::Owned(cut(format!("{}; {note}", self.reason))),
+        }
+    }
+
+    /// Returns the resources that count against its owner's quota and its agent's capacity.
+    pub fn taken(&self) -> Usage {
+        if self.state.is_final() {
+            Usage::default()
+        } else {
+            Usage {
+                sessions: 1,
+                cpu: self.cpu,
+                memory: self.memory,
+            }
+        }
+    }
+
+    /// Returns true if the session waits for an agent with capacity.
+    pub(crate) fn is_queued(&self) -> bool {
+        self.agent.is_none() && matches!(self.state, SessionState::Pending { .. })
+    }
+
+    /// Returns the session with the URL and metadata that its agent reported. Ignores metadata that is too large.
+    pub(crate) fn with_details(&self, url: Option<&str>, metadata: Option<&str>) -> Self {
+        let mut session = self.clone();
+        if let Some(url) = url {
+            session.url = (!url.is_empty()).then(|| cut(url.to_owned()).into());
+        }
+        if let Some(metadata) = metadata.filter(|text| !text.is_empty() && text.len() <= MAX_JSON) {
+            session.metadata = metadata.into();
+        }
+        session
+    }
+}
+
+impl Record for Session {
+    type Key = SessionName;
+
+    fn key(&self) -> SessionName {
+        self.name.clone()
+    }
+
+    fn subject(&self) -> String {
+        self.name.to_string()
+    }
+
+    fn stamp(&mut self, _: Option<&Self>, revision: Revision, now: Timestamp) {
+        self.changed = revision;
+        self.updated_at = now;
+    }
+
+    fn charge(&self) -> Option<Charge<'_>> {
+        Some(Charge {
+            usage: self.taken(),
+            user: &self.user,
+            user_id: self.user_id,
+            agent: self.agent.as_ref(),
+        })
+    }
+}
+
+impl Correct for Session {
+    fn correct(&mut self, correction: Correction) {
+        self.state.correct(correction);
+        self.created_at.correct(correction);
+        self.updated_at.correct(correction);
+        self.optional.correct(correction);
+    }
+}
+
+optional_fields! {
+    /// Optional fields of a session that the cluster sets.
+    SessionFields {
+        /// End of its program.
+        exit: Exit = FIRST_LEVEL,
+        /// Last lines of the output of a program that failed.
+        last_output: ArcStr = FIRST_LEVEL,
+    }
+}
+
+/// End of a session's program.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Exit {
+    /// Exited with this code.
+    Code(i32),
+    /// Killed by this signal.
+    Signal(i32),
+    /// Killed because it exceeded its memory limit.
+    OutOfMemory,
+    /// Its container was removed outside of Regent.
+    Removed,
+    /// The agent did not observe the exit.
+    Unknown,
+}
+
+impl Correct for Exit {}
+
+/// Settings of a session that its creator chooses.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
+pub struct SessionOptions {
+    /// Keep the home directory when the session ends.
+    pub persistent_home: bool,
+    /// Hibernate after this many milliseconds without activity.
+    pub idle_timeout: Option<u64>,
+    /// Stop this many milliseconds after creation.
+    pub max_duration: Option<u64>,
+    /// Constraints on the agent.
+    pub placement: Placement,
+    /// Optional fields.
+    pub optional: OptionFields,
+}
+
+optional_fields! {
+    /// Optional settings of a session. They must not contain times, because sessions share them.
+    OptionFields {}
+}
+
+/// A rule of sessions that becomes due with time. `crate::timers` returns the operation for each.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum SessionTimer {
+    /// A transitional state takes too long.
+    Overdue,
+    MaxDuration,
+    /// The idle timeout ends, unless the session was used. Only the leader knows that.
+    Idle,
+}
+
+impl SessionTimer {
+    pub(crate) const ALL: &[Self] = &[Self::Overdue, Self::MaxDuration, Self::Idle];
+
+    /// Returns the cluster time at which the rule is due, or `None` if it does not apply to the session.
+    pub(crate) fn due_at(self, session: &Session) -> Option<u64> {
+        match self {
+            Self::Overdue => Some(session.state.deadline()?.0),
+            Self::MaxDuration => {
+                let limit = session
+                    .options
+                    .max_duration
+                    .filter(|_| !session.state.is_ending())?;
+                Some(session.created_at.plus(limit).0)
+            }
+            Self::Idle => {
+                let SessionState::Running { since } = session.state else {
+                    return None;
+                };
+                Some(since.plus(session.options.idle_timeout?).0)
+            }
+        }
+    }
+}
+
+/// Constraints on the agent of a session.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
+pub struct Placement {
+    /// Required platform.
+    pub platform: Option<String>,
+    /// Required region.
+    pub region: Option<String>,
+    /// Required labels.
+    pub labels: Labels,
+}
+
+/// State of a session.
+///
+/// The `deadline` of a transitional state is `None` while the agent is offline, because the agent cannot act then, and
+/// while the session waits for capacity.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SessionState {
+    /// Waiting for capacity, or for the start command to be sent.
+    Pending {
+        /// Time at which the state is overdue.
+        deadline: Option<Deadline>,
+    },
+    /// Start command sent.
+    Starting {
+        /// Time at which the state is overdue.
+        deadline: Option<Deadline>,
+    },
+    /// Running.
+    Running {
+        /// Time at which it last started or woke.
+        since: Timestamp,
+    },
+    /// Waiting for its agent to hibernate it.
+    Hibernating {
+        /// Time at which the state is overdue.
+        deadline: Option<Deadline>,
+        /// Restored if hibernation fails.
+        running_since: Timestamp,
+    },
+    /// Hibernated: it keeps its resources and its home.
+    Hibernated {
+        /// True if the agent no longer has the session, so that waking it must start it again.
+        needs_restart: bool,
+    },
+    /// Waiting for its agent to wake it, or to start it again.
+    Waking {
+        /// Time at which the state is overdue.
+        deadline: Option<Deadline>,
+        /// Restored if waking fails.
+        needs_restart: bool,
+    },
+    /// Waiting for its agent to stop it.
+    Terminating {
+        /// Time at which the state is overdue.
+        deadline: Option<Deadline>,
+        /// The stop command.
+        command: CommandId,
+        /// State to return to if the stop command is cancelled before it is sent. `None` if the stop cannot be
+        /// cancelled.
+        previous: Option<PreviousState>,
+    },
+    /// Stopped, or exited successfully. Final.
+    Terminated {
+        /// Time of the end.
+        at: Timestamp,
+        /// The stop command. `None` if the session exited without one.
+        command: Option<CommandId>,
+    },
+    /// Failed to start, or exited with an error. Final.
+    Failed {
+        /// Time of the end.
+        at: Timestamp,
+    },
+    /// Lost with its agent, which was removed. Final.
+    Lost {
+        /// Time of the removal.
+        at: Timestamp,
+        /// The stop command, if the session was being stopped.
+        command: Option<CommandId>,
+    },
+}
+
+impl Correct for SessionState {
+    fn correct(&mut self, correction: Correction) {
+        match self {
+            Self::Running { since: at }
+            | Self::Hibernating {
+                running_since: at, ..
+            }
+            | Self::Terminating {
+                previous: Some(PreviousState::Running { since: at }),
+                ..
+            }
+            | Self::Terminated { at, .. }
+            | Self::Failed { at }
+            | Self::Lost { at, .. } => at.correct(correction),
+            Self::Pending { .. }
+            | Self::Starting { .. }
+            | Self::Hibernated { .. }
+            | Self::Waking { .. }
+            | Self::Terminating { .. } => {}
+        }
+        let mut deadline = self.deadline();
+        deadline.correct(correction);
+        self.set_deadline(deadline);
+    }
+}
+
+/// State of a session before it was stopped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PreviousState {
+    /// See [`SessionState::Running`].
+    Running {
+        /// Time at which it last started or woke.
+        since: Timestamp,
+    },
+    /// See [`SessionState::Hibernated`].
+    Hibernated {
+        /// True if waking must start the session again.
+        needs_restart: bool,
+    },
+}
+
+impl From<PreviousState> for SessionState {
+    fn from(previous: PreviousState) -> Self {
+        match previous {
+            PreviousState::Running { since } => Self::Running { since },
+            PreviousState::Hibernated { needs_restart } => Self::Hibernated { needs_restart },
+        }
+    }
+}
+
+impl SessionState {
+    /// Returns the state without its data, as the API shows it.
+    pub fn kind(&self) -> StateKind {
+        match self {
+            Self::Pending { .. } => StateKind::Pending,
+            Self::Starting { .. } => StateKind::Starting,
+            Self::Running { .. } => StateKind::Running,
+            Self::Hibernating { .. } => StateKind::Hibernating,
+            Self::Hibernated { .. } => StateKind::Hibernated,
+            Self::Waking { .. } => StateKind::Waking,
+            Self::Terminating { .. } => StateKind::Terminating,
+            Self::Terminated { .. } => StateKind::Terminated,
+            Self::Failed { .. } => StateKind::Failed,
+            Self::Lost { .. } => StateKind::Lost,
+        }
+    }
+
+    /// Returns the name of the state, such as `running`.
+    pub fn as_str(&self) -> &'static str {
+        self.kind().as_str()
+    }
+
+    /// Returns true if the session has ended.
+    pub fn is_final(&self) -> bool {
+        self.ended_at().is_some()
+    }
+
+    /// Returns true if the session has ended or is being stopped.
+    pub fn is_ending(&self) -> bool {
+        self.is_final() || matches!(self, Self::Terminating { .. })
+    }
+
+    /// Returns true if the session waits for its agent, or for capacity.
+    pub fn is_transitional(&self) -> bool {
+        self.kind().is_transitional()
+    }
+
+    /// Returns the time at which the session ended.
+    pub fn ended_at(&self) -> Option<Timestamp> {
+        match self {
+            Self::Terminated { at, .. } | Self::Failed { at } | Self::Lost { at, .. } => Some(*at),
+            Self::Pending { .. }
+            | Self::Starting { .. }
+            | Self::Running { .. }
+            | Self::Hibernating { .. }
+            | Self::Hibernated { .. }
+            | Self::Waking { .. }
+            | Self::Terminating { .. } => None,
+        }
+    }
+
+    /// Returns the command that stops or stopped the session.
+    pub fn stop_command(&self) -> Option<&CommandId> {
+        match self {
+            Self::Terminating { command, .. } => Some(command),
+            Self::Terminated { command, .. } | Self::Lost { command, .. } => command.as_ref(),
+            Self::Pending { .. }
+            | Self::Starting { .. }
+            | Self::Running { .. }
+            | Self::Hibernating { .. }
+            | Self::Hibernated { .. }
+            | Self::Waking { .. }
+            | Self::Failed { .. } => None,
+        }
+    }
+
+    /// Returns the time at which a transitional state is overdue.
+    pub fn deadline(&self) -> Option<Deadline> {
+        match self {
+            Self::Pending { deadline }
+            | Self::Starting { deadline }
+            | Self::Hibernating { deadline, .. }
+            | Self::Waking { deadline, .. }
+            | Self::Terminating { deadline, .. } => *deadline,
+            Self::Running { .. }
+            | Self::Hibernated { .. }
+            | Self::Terminated { .. }
+            | Self::Failed { .. }
+            | Self::Lost { .. } => None,
+        }
+    }
+
+    /// Sets the deadline of a transitional state. Other states have none.
+    pub(crate) fn set_deadline(&mut self, at: Option<Deadline>) {
+        match self {
+            Self::Pending { deadline }
+            | Self::Starting { deadline }
+            | Self::Hibernating { deadline, .. }
+            | Self::Waking { deadline, .. }
+            | Self::Terminating { deadline, .. } => *deadline = at,
+            Self::Running { .. }
+            | Self::Hibernated { .. }
+            | Self::Terminated { .. }
+            | Self::Failed { .. }
+            | Self::Lost { .. } => {}
+        }
+    }
+}
+
+/// Temporary addition to the reason of a session. Each note replaces the previous one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Note {
+    /// The agent is offline, so the session's deadline does not run.
+    AgentOffline {
+        /// The agent.
+        agent: AgentId,
+        /// Why the agent is offline; may be empty.
+        reason: String,
+    },
+    /// A command failed and is being retried.
+    Retrying {
+        /// Action of the command.
+        action: Action,
+        /// Error of the failed run.
+        error: String,
+        /// Number of the next run.
+        run: u32,
+    },
+    /// The stop command is queued behind another command of the session.
+    StopBlocked {
+        /// Action and status of that command.
+        by: String,
+    },
+    /// The agent has had the stop command for a long time.
+    StopDelayed,
+    /// The session has ended, but its agent failed to remove what remained of it.
+    CleanupFailed {
+        /// The agent.
+        agent: AgentId,
+        /// Error of the last attempt.
+        error: String,
+    },
+}
+
+impl fmt::Display for Note {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::AgentOffline { agent, reason } => {
+                write!(f, "waiting for agent {agent}, which is offline")?;
+                if reason.is_empty() {
+                    Ok(())
+                } else {
+                    write!(f, " ({reason})")
+                }
+            }
+            Self::Retrying { action, error, run } => {
+                write!(f, "retrying: {action} failed: {error} (next run: {run})")
+            }
+            Self::StopBlocked { by } => write!(f, "stop is queued behind {by}"),
+            Self::StopDelayed => f.write_str("the agent has not stopped it yet"),
+            Self::CleanupFailed { agent, error } => {
+                write!(f, "cleanup on agent {agent} failed: {error}")
+            }
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! Sessions as their agents report them, and summaries to compare the reports with.
+
+use arcstr::ArcStr;
+use regent_types::SessionName;
+use regent_types::session::SessionState as StateKind;
+use serde::{Deserialize, Serialize};
+
+use crate::level::FIRST_LEVEL;
+use crate::record::{Exit, Session};
+use crate::store::optional::optional_fields;
+
+/// A session as its agent reports it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the names and types of most fields say everything")]
+pub struct ReportedSession {
+    pub name: SessionName,
+    pub state: ReportedState,
+    /// `None` means the current generation: agents of `StreamSpace` do not report it.
+    pub generation: Option<u64>,
+    /// Explanation for users.
+    pub reason: String,
+    /// Address of the session.
+    pub url: Option<String>,
+    /// JSON text; may be empty.
+    pub metadata: String,
+    pub optional: ReportFields,
+}
+
+optional_fields! {
+    /// Optional fields of an agent's report about a session.
+    ReportFields {
+        /// End of the program.
+        exit: Exit = FIRST_LEVEL,
+        /// Last lines of the output of a program that failed.
+        last_output: ArcStr = FIRST_LEVEL,
+    }
+}
+
+/// State of a session as its agent sees it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the names and types of most fields say everything")]
+pub enum ReportedState {
+    Starting,
+    Running,
+    Hibernated,
+    /// Exited successfully.
+    Exited,
+    /// Exited with an error.
+    Failed,
+}
+
+/// Fields of a session that its agent reports, in the index by agent.
+///
+/// An agent that reconnects reports all its sessions, and usually none of them has changed. Reading thousands of records
+/// would delay all other operations, so the reports are compared with these summaries first.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct SessionSummary {
+    pub(crate) state: StateKind,
+    generation: u64,
+    url: Option<ArcStr>,
+}
+
+impl SessionSummary {
+    pub(crate) fn of(session: &Session) -> Self {
+        Self {
+            state: session.state.kind(),
+            generation: session.generation,
+            url: session.url.clone(),
+        }
+    }
+
+    /// Returns true if the session is running or hibernated, and the report would not change it.
+    pub(crate) fn matches(&self, report: &ReportedSession) -> bool {
+        let ReportedSession {
+            name: _,
+            state,
+            generation,
+            reason,
+            url,
+            metadata,
+            optional,
+        } = report;
+        let state = match state {
+            ReportedState::Running => StateKind::Running,
+            ReportedState::Hibernated => StateKind::Hibernated,
+            ReportedState::Starting | ReportedState::Exited | ReportedState::Failed => return false,
+        };
+        state == self.state
+            && reason.is_empty()
+            && metadata.is_empty()
+            && *optional == ReportFields::default()
+            && *generation == Some(self.generation)
+            && url.as_deref() == self.url.as_deref()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn report_with_any_difference_does_not_match() {
+        let summary = SessionSummary {
+            state: StateKind::Running,
+            generation: 2,
+            url: Some("http://a".into()),
+        };
+        let same = ReportedSession {
+            name: "web".parse().unwrap(),
+            state: ReportedState::Running,
+            generation: Some(2),
+            reason: String::new(),
+            url: Some("http://a".to_owned()),
+            metadata: String::new(),
+            optional: ReportFields::default(),
+        };
+        assert!(summary.matches(&same));
+        let changes: [fn(&mut ReportedSession); 7] = [
+            |report| report.state = ReportedState::Hibernated,
+            |report| report.state = ReportedState::Failed,
+            |report| report.generation = Some(1),
+            |report| report.url = Some("http://b".to_owned()),
+            |report| report.url = Some(String::new()),
+            |report| report.reason.push_str("slow"),
+            |report| report.metadata.push_str("{}"),
+        ];
+        for change in changes {
+            let mut report = same.clone();
+            change(&mut report);
+            assert!(!summary.matches(&report), "{report:?}");
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! Applies unsolicited reports of an agent about a session.
+//!
+//! Reports count only if they come from the agent's leading connection and are about the current generation. While a
+//! session waits for a command, only the command's outcome changes its state; a report can add a URL and a reason.
+
+use regent_types::{AgentId, Epoch};
+use serde::{Deserialize, Serialize};
+
+use super::lifecycle::{self, EndCause};
+use super::reported::{ReportedSession, ReportedState};
+use crate::limits::cut;
+use crate::outcome::{Applied, Outcome, Rejection};
+use crate::policy::Permission;
+use crate::record::{Session, SessionState};
+use crate::store::tables::EventKind;
+use crate::store::txn::Txn;
+
+/// Arguments of [`Operation::ReportSession`](crate::Operation::ReportSession).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the names and types of most fields say everything")]
+pub struct ReportSession {
+    pub agent: AgentId,
+    /// Epoch of the reporting connection.
+    pub epoch: Epoch,
+    pub session: ReportedSession,
+}
+
+/// Takes a report, unless it is out of date.
+pub(crate) fn report(txn: &mut Txn<'_>, op: &ReportSession) -> Applied {
+    txn.authorize(Permission::ActAsCluster)?;
+    let leads = txn
+        .state()
+        .agent(&op.agent)
+        .and_then(|agent| agent.leading())
+        .is_some_and(|c| c.epoch == op.epoch);
+    if !leads {
+        return Err(Rejection::Superseded);
+    }
+    let Some(session) = txn
+        .state()
+        .session(&op.session.name)
+        .filter(|session| session.agent.as_ref() == Some(&op.agent))
+        .cloned()
+    else {
+        return Ok(Outcome::Stale);
+    };
+    if !apply_report(txn, &session, &op.session) {
+        return Ok(Outcome::Stale);
+    }
+    Ok(txn.state().require::<Session>(&op.session.name)?.clone().into())
+}
+
+/// Updates the session from a report. Returns false if nothing changed.
+pub(crate) fn apply_report(txn: &mut Txn<'_>, session: &Session, report: &ReportedSession) -> bool {
+    if report
+        .generation
+        .is_some_and(|generation| generation != session.generation)
+    {
+        return false;
+    }
+    let with_details = || session.with_details(report.url.as_deref(), Some(&report.metadata));
+    match (report.state, &session.state) {
+        // Ended, or decided by the stop command, or not sent to the agent yet.
+        (
+            _,
+            SessionState::Terminated { .. }
+            | SessionState::Failed { .. }
+            | SessionState::Lost { .. }
+            | SessionState::Terminating { .. }
+            | SessionState::Pending { .. },
+        ) => false,
+        (ReportedState::Exited | ReportedState::Failed, _) => {
+            let failed = report.state == ReportedState::Failed;
+            let (session, default) = if failed {
+                (with_details(), "exited with an error")
+            } else {
+                (session.clone(), "exited with code 0")
+            };
+            let reason = if report.reason.is_empty() {
+                default
+            } else {
+                &report.reason
+            };
+            let report = &report.optional;
+            lifecycle::end(txn, session, EndCause::Exited { failed, report }, reason);
+            true
+        }
+        (ReportedState::Running, SessionState::Hibernated { .. }) => {
+            lifecycle::running(txn, with_details(), "running according to its agent");
+            true
+        }
+        (ReportedState::Hibernated, SessionState::Running { .. }) => {
+            lifecycle::hibernated(txn, with_details(), "hibernated according to its agent");
+            true
+        }
+        (
+            ReportedState::Starting | ReportedState::Running | ReportedState::Hibernated,
+            SessionState::Starting { .. }
+            | SessionState::Running { .. }
+            | SessionState::Hibernating { .. }
+            | SessionState::Hibernated { .. }
+            | SessionState::Waking { .. },
+        ) => {
+            let mut next = with_details();
+            // An agent with nothing to explain sends no reason; the previous one stays.
+            if !report.reason.is_empty() {
+                next.reason = cut(report.reason.clone()).into();
+                next.note = None;
+                next.restarted = false;
+            }
+            let is_changed = next != *session;
+            if is_changed {
+                txn.put(EventKind::SessionUpdated, next);
+            }
+            is_changed
+        }
+    }
+}

@@ -1,0 +1,229 @@
+//! Requests about an existing session: use, change, stop, hibernate and wake.
+//!
+//! A hibernated session keeps its agent, its resources and its home.
+
+use std::sync::Arc;
+
+use regent_types::{AgentId, CommandId, Revision, SessionName};
+use serde::{Deserialize, Serialize};
+
+use super::lifecycle::{self, EndCause, StartCause};
+use super::validate::{check_span, check_tags};
+use crate::commands::{self, NewCommand};
+use crate::limits::cut;
+use crate::outcome::{Applied, Outcome, Rejection, check_revision};
+use crate::policy::Permission;
+use crate::record::{Action, Command, CommandState, Session, SessionOptions, SessionState, Tags};
+use crate::store::optional::optional_fields;
+use crate::store::tables::{AnyRecord, EventKind};
+use crate::store::txn::Txn;
+
+/// Arguments of [`Operation::PatchSession`](crate::Operation::PatchSession). `None` leaves a field unchanged,
+/// `Some(None)` removes a limit.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the names and types of most fields say everything")]
+pub struct PatchSession {
+    pub name: SessionName,
+    /// Reject if the session has changed since this revision.
+    pub if_match: Option<Revision>,
+    /// Replaces all tags.
+    pub tags: Option<Tags>,
+    /// Hibernate after this many milliseconds without activity.
+    pub idle_timeout: Option<Option<u64>>,
+    /// Stop this many milliseconds after creation.
+    pub max_duration: Option<Option<u64>>,
+    pub optional: PatchFields,
+}
+
+optional_fields! {
+    /// Optional changes of a session.
+    PatchFields {}
+}
+
+/// Arguments of the operations that stop, hibernate or wake a session.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the names and types of most fields say everything")]
+pub struct SessionOperation {
+    pub name: SessionName,
+    /// Id for the command, if one is needed.
+    pub command: CommandId,
+    /// Explanation for users, such as `idle for 30m`. Empty if the user asked for it.
+    pub reason: String,
+    /// Reject if the session has changed since this revision. Set by reconcilers.
+    pub if_match: Option<Revision>,
+}
+
+/// Records that the caller uses a session.
+pub(crate) fn access(txn: &mut Txn<'_>, name: &SessionName, purpose: &str) -> Applied {
+    let session = find(txn, name, |session| Permission::UseSession(session), None)?;
+    let reason = cut(purpose.to_owned());
+    txn.emit(EventKind::SessionAccessed, AnyRecord::Session(session), &reason);
+    Ok(Outcome::Done)
+}
+
+/// Changes the tags and time limits of a session.
+pub(crate) fn patch(txn: &mut Txn<'_>, op: &PatchSession) -> Applied {
+    let session = find(
+        txn,
+        &op.name,
+        |session| Permission::ChangeSession(session),
+        op.if_match,
+    )?;
+    if session.state.is_final() {
+        return Err(wrong_state(&session, "it can no longer be changed"));
+    }
+    if let Some(tags) = &op.tags {
+        check_tags(tags)?;
+    }
+    check_span("idleTimeout", op.idle_timeout.flatten())?;
+    check_span("maxSessionDuration", op.max_duration.flatten())?;
+    let mut session = Session::clone(&session);
+    if let Some(tags) = &op.tags {
+        session.tags = txn.share_tags(tags);
+    }
+    if op.idle_timeout.is_some() || op.max_duration.is_some() {
+        session.options = txn.share_options(&SessionOptions {
+            idle_timeout: op.idle_timeout.unwrap_or(session.options.idle_timeout),
+            max_duration: op.max_duration.unwrap_or(session.options.max_duration),
+            ..SessionOptions::clone(&session.options)
+        });
+    }
+    Ok(txn.put(EventKind::SessionUpdated, session).into())
+}
+
+/// Hibernates a running session.
+pub(crate) fn hibernate(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
+    let session = find(
+        txn,
+        &op.name,
+        |session| Permission::HibernateSession(session),
+        op.if_match,
+    )?;
+    let (Some(agent), &SessionState::Running { since }) = (session.agent.clone(), &session.state) else {
+        return Err(wrong_state(&session, "only a running session can hibernate"));
+    };
+    txn.state().require_absent::<Command>(&op.command)?;
+    queue(txn, &session, agent, &op.command, Action::HibernateSession);
+    Ok(Outcome::SessionAction {
+        session: lifecycle::hibernating(txn, &session, since, &op.reason),
+        command: Some(op.command.clone()),
+    })
+}
+
+/// Wakes a hibernated session, or starts it again if its agent has lost it.
+pub(crate) fn wake(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
+    let session = find(
+        txn,
+        &op.name,
+        |session| Permission::WakeSession(session),
+        op.if_match,
+    )?;
+    let (Some(agent), &SessionState::Hibernated { needs_restart }) = (session.agent.clone(), &session.state)
+    else {
+        return Err(wrong_state(&session, "only a hibernated session can wake"));
+    };
+    txn.state().require_absent::<Command>(&op.command)?;
+    let session = if needs_restart {
+        let cause = StartCause::Woken(&op.reason);
+        lifecycle::start_generation(txn, Session::clone(&session), agent, op.command.clone(), cause)
+    } else {
+        queue(txn, &session, agent, &op.command, Action::WakeSession);
+        lifecycle::waking(txn, &session, &op.reason)
+    };
+    Ok(Outcome::SessionAction {
+        session,
+        command: Some(op.command.clone()),
+    })
+}
+
+/// Stops a session. Idempotent: later calls return the stop command of the first one.
+///
+/// A start command that the agent has not acknowledged is cancelled. If the agent is already starting the session, the
+/// stop command waits for that, because only then is it known what must be removed. If the start command was never
+/// sent, the session ends immediately.
+pub(crate) fn stop(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
+    let session = find(
+        txn,
+        &op.name,
+        |session| Permission::StopSession(session),
+        op.if_match,
+    )?;
+    let session = if session.state.is_ending() {
+        session
+    } else {
+        txn.state().require_absent::<Command>(&op.command)?;
+        stop_live(txn, &session, &op.command, &op.reason)
+    };
+    Ok(Outcome::SessionAction {
+        command: session.state.stop_command().cloned(),
+        session,
+    })
+}
+
+/// Stops a live session that is not being stopped yet.
+pub(crate) fn stop_live(
+    txn: &mut Txn<'_>,
+    session: &Session,
+    command: &CommandId,
+    reason: &str,
+) -> Arc<Session> {
+    let reason_or = |default| if reason.is_empty() { default } else { reason };
+    let Some(agent) = session.agent.clone() else {
+        let reason = reason_or("stopped while waiting for capacity");
+        return lifecycle::end(txn, session.clone(), EndCause::Stopped(None), reason);
+    };
+    let start = commands::open_command(txn.state(), &session.name, &Action::StartSession)
+        .filter(|start| start.generation == session.generation);
+    if let Some(start) = start.filter(|start| !matches!(start.state, CommandState::Acknowledged { .. })) {
+        let cancelled = commands::cancelled(txn, "the session is being stopped");
+        commands::finish(txn, &start, cancelled);
+        if !commands::was_sent(&start) && session.generation == 1 {
+            // The stop command is recorded as completed, so that callers can look it up like any other.
+            let stop = queue(txn, session, agent, command, Action::StopSession);
+            let result = "{\"message\":\"the session had not been started\"}".to_owned();
+            commands::finish(
+                txn,
+                &stop,
+                CommandState::Completed {
+                    result,
+                    at: txn.now(),
+                },
+            );
+            let reason = reason_or("stopped before it started");
+            return lifecycle::end(txn, session.clone(), EndCause::Stopped(Some(command)), reason);
+        }
+    }
+    lifecycle::terminate(txn, session, agent, command.clone(), reason)
+}
+
+/// Returns a rejection that names the current state and a possible action.
+pub(super) fn wrong_state(session: &Session, possible: &str) -> Rejection {
+    Rejection::WrongState(format!(
+        "session {} is {}: {possible}",
+        session.name,
+        session.state.as_str()
+    ))
+}
+
+/// Returns a session if the caller has the permission and has seen its current revision.
+fn find(
+    txn: &Txn<'_>,
+    name: &SessionName,
+    permission: fn(&Session) -> Permission<'_>,
+    if_match: Option<Revision>,
+) -> Result<Arc<Session>, Rejection> {
+    let session = txn.state().require::<Session>(name)?;
+    txn.authorize(permission(session))?;
+    check_revision(session.changed, if_match)?;
+    Ok(session.clone())
+}
+
+fn queue(
+    txn: &mut Txn<'_>,
+    session: &Session,
+    agent: AgentId,
+    id: &CommandId,
+    action: Action,
+) -> Arc<Command> {
+    commands::queue(txn, NewCommand::for_session(id.clone(), agent, session, action))
+}

@@ -1,0 +1,67 @@
+//! Applies a correction of cluster time to all records. `crate::time` has the rules.
+
+use std::sync::Arc;
+
+use imbl::OrdMap;
+
+use super::digest::Change;
+use super::idempotency::RecordedResult;
+use super::index::{Indexes, Timer};
+use super::tables::{AnyRecord, RecordKind, Tables};
+use super::txn::Txn;
+use crate::record::SessionTimer;
+use crate::time::{Correct as _, Correction};
+
+impl Txn<'_> {
+    /// Sets the difference between cluster time and log time, and adjusts the times of all records.
+    pub(crate) fn correct_time(&mut self, offset_ms: i64) {
+        let by_ms = offset_ms.saturating_sub(self.state.time_offset);
+        self.state.now = self.state.now.saturating_add_signed(by_ms);
+        self.state.time_offset = offset_ms;
+        let now = self.now();
+        let correction = Correction { by_ms, now };
+        let state = &mut *self.state;
+        let (tables, index) = (state.tables.clone(), state.index.clone());
+        for &kind in RecordKind::ALL {
+            // Each restart of the cluster sets the clock forward. That moves only deadlines, and must not read millions of
+            // records that have none.
+            let records: Box<dyn Iterator<Item = AnyRecord>> = match kind {
+                RecordKind::Session if by_ms > 0 => Box::new(sessions_with_deadline(&tables, &index)),
+                RecordKind::Command if by_ms > 0 => Box::new(open_commands(&tables, &index)),
+                _ => tables.records(kind),
+            };
+            for old in records {
+                let mut new = old.clone();
+                new.correct(correction);
+                if new != old {
+                    state.tables.insert_any(new, &mut state.index);
+                }
+            }
+        }
+        for old in state.recorded.by_key.clone().values().filter(|old| old.at > now) {
+            let mut new = RecordedResult::clone(old);
+            new.at.correct(correction);
+            state.recorded.insert(Arc::new(new));
+        }
+        state.events.change(|event| {
+            event.at.correct(correction);
+            event.record.correct(correction);
+        });
+        state.contribution.add(&Change::TimeCorrected, &offset_ms);
+    }
+}
+
+fn sessions_with_deadline(tables: &Tables, index: &Indexes) -> impl Iterator<Item = AnyRecord> {
+    let names = index.timers.iter().filter_map(|(_, timer)| match timer {
+        Timer::Session(SessionTimer::MaxDuration | SessionTimer::Idle, _)
+        | Timer::CommandExpiry(_)
+        | Timer::Drain(_) => None,
+        Timer::Session(_, name) => Some(name),
+    });
+    names.filter_map(|name| tables.session(name).cloned().map(AnyRecord::Session))
+}
+
+fn open_commands(tables: &Tables, index: &Indexes) -> impl Iterator<Item = AnyRecord> {
+    let ids = index.queue.values().flat_map(OrdMap::values);
+    ids.filter_map(|id| tables.command(id).cloned().map(AnyRecord::Command))
+}

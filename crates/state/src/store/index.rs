@@ -1,0 +1,408 @@
+//! Indexes of the state's tables.
+//!
+//! Each index is a pure function of the records. It is updated with every change of a record, is not part of snapshots,
+//! and is rebuilt after a snapshot was loaded.
+
+use imbl::{OrdMap, OrdSet};
+
+use regent_types::session::SessionState as StateKind;
+use regent_types::{
+    AgentId, CandidateId, CommandId, Epoch, LeaseName, Principal, Revision, SessionName, TokenId, UserId,
+};
+
+use crate::agents::load::Load;
+use crate::record::{
+    Agent, ApiToken, Candidate, Command, CommandState, Lease, Session, SessionTimer, Subject, Timestamp,
+};
+use crate::sessions::reported::SessionSummary;
+
+/// A rule that becomes due at some time, and its record. `crate::timers` returns the operation for each.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Timer {
+    CommandExpiry(CommandId),
+    Session(SessionTimer, SessionName),
+    Drain(AgentId),
+}
+
+/// Position of a command in its queue.
+pub(crate) type QueuePosition = (Revision, u32);
+/// Key of a line: the commands of one session, or those without a session. Commands of a line run one after another.
+type Line = (AgentId, Option<SessionName>);
+/// Positions before and after all commands.
+const FIRST: QueuePosition = (Revision(0), 0);
+const LAST: QueuePosition = (Revision(u64::MAX), u32::MAX);
+
+/// All indexes. Sessions are ordered by the given time where there is one.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Indexes {
+    pub(crate) by_agent: OrdMap<AgentId, OrdMap<SessionName, SessionSummary>>,
+    pub(crate) by_user: OrdMap<UserId, OrdSet<SessionName>>,
+    /// Sessions that do not run. There is no set of those that run, because they usually are the majority.
+    pub(crate) by_state: OrdMap<StateKind, OrdSet<SessionName>>,
+    /// Agents that get new sessions, least loaded first.
+    pub(crate) by_load: OrdSet<Load>,
+    /// Sessions waiting for capacity, by creation time.
+    pub(crate) waiting: OrdSet<(Timestamp, SessionName)>,
+    /// Like `waiting`, per user.
+    pub(crate) waiting_of_user: OrdMap<UserId, OrdSet<(Timestamp, SessionName)>>,
+    /// Timers of all records, by cluster time.
+    pub(crate) timers: OrdSet<(u64, Timer)>,
+    /// Ended sessions, by end time.
+    pub(crate) ended_sessions: OrdSet<(Timestamp, SessionName)>,
+    /// Like `ended_sessions`, per user.
+    pub(crate) ended_of_user: OrdMap<UserId, OrdSet<(Timestamp, SessionName)>>,
+    /// Open commands.
+    pub(crate) queue: OrdMap<AgentId, OrdMap<QueuePosition, CommandId>>,
+    /// Open commands by line and position. One map for all lines, because a map of its own takes 600 bytes.
+    lines: OrdMap<(Line, QueuePosition), CommandId>,
+    /// All commands by session and position.
+    pub(crate) by_session: OrdMap<(SessionName, QueuePosition), CommandId>,
+    /// Open commands that wait to be sent or resent.
+    pub(crate) unsent: OrdMap<AgentId, OrdMap<QueuePosition, CommandId>>,
+    /// The subset of `unsent` that waits for a backoff.
+    pub(crate) backoffs: OrdMap<AgentId, OrdSet<(u64, CommandId)>>,
+    /// Open commands by the connection that carried them.
+    pub(crate) in_flight: OrdMap<AgentId, OrdMap<(Epoch, QueuePosition), CommandId>>,
+    /// Deadline for the agent's next response. Per agent, because deadlines of offline agents do not count and need not
+    /// be visited.
+    pub(crate) response_deadlines: OrdMap<AgentId, OrdSet<(u64, CommandId)>>,
+    /// Ended commands, by end time.
+    pub(crate) ended_commands: OrdSet<(Timestamp, CommandId)>,
+    pub(crate) token_hashes: OrdMap<[u8; 32], TokenId>,
+    pub(crate) tokens_of: OrdMap<Subject, OrdSet<TokenId>>,
+    pub(crate) token_expiry: OrdSet<(Timestamp, TokenId)>,
+    /// Tokens that were created with a login token, by that token.
+    pub(crate) made_by: OrdMap<TokenId, OrdSet<TokenId>>,
+    /// Queue position of each candidate.
+    pub(crate) candidacies: OrdMap<(LeaseName, CandidateId), Revision>,
+    pub(crate) queue_lengths: OrdMap<LeaseName, usize>,
+    pub(crate) candidacies_of: OrdMap<Principal, OrdSet<(LeaseName, Revision)>>,
+    pub(crate) leases_of: OrdMap<Principal, OrdSet<LeaseName>>,
+}
+
+impl Indexes {
+    /// Returns the commands of a session in queue order, including ended ones.
+    pub(crate) fn commands_of(&self, session: &SessionName) -> impl Iterator<Item = &CommandId> {
+        let all = (session.clone(), FIRST)..=(session.clone(), LAST);
+        self.by_session.range(all).map(|(_, id)| id)
+    }
+
+    /// Returns the number of open commands.
+    pub(crate) fn open_commands(&self) -> usize {
+        self.lines.len()
+    }
+
+    /// Returns the first open command of a session on an agent, or of the commands without a session.
+    pub(crate) fn first_in_line(&self, agent: &AgentId, session: Option<&SessionName>) -> Option<&CommandId> {
+        let line = (agent.clone(), session.cloned());
+        let ((found, _), id) = self.lines.get_next(&(line.clone(), FIRST))?;
+        (*found == line).then_some(id)
+    }
+
+    pub(super) fn change_candidate(&mut self, old: Option<&Candidate>, new: Option<&Candidate>) {
+        if let Some(old) = old {
+            self.candidacies.remove(&(old.lease.clone(), old.id.clone()));
+            let place = (old.lease.clone(), old.place);
+            drop_from_set(&mut self.candidacies_of, &old.owner, &place);
+            if let Some(length @ 2..) = self.queue_lengths.remove(&old.lease) {
+                self.queue_lengths.insert(old.lease.clone(), length - 1);
+            }
+        }
+        if let Some(new) = new {
+            self.candidacies
+                .insert((new.lease.clone(), new.id.clone()), new.place);
+            let places = self.candidacies_of.entry(new.owner.clone()).or_default();
+            places.insert((new.lease.clone(), new.place));
+            *self.queue_lengths.entry(new.lease.clone()).or_default() += 1;
+        }
+    }
+
+    pub(super) fn change_lease(&mut self, old: Option<&Lease>, new: Option<&Lease>) {
+        if let Some(Lease { name, .. }) = new.or(old) {
+            let owner = |lease: Option<&Lease>| lease.map(|lease| lease.owner.clone());
+            change_in_map(&mut self.leases_of, owner(old), owner(new), name);
+        }
+    }
+
+    /// Updates the indexes for a changed session. Does nothing if no index key has changed, which is the common case.
+    pub(crate) fn change_session(&mut self, old: Option<&Session>, new: Option<&Session>) {
+        let (before, after) = (
+            old.map(SessionKeys::of).unwrap_or_default(),
+            new.map(SessionKeys::of).unwrap_or_default(),
+        );
+        let Some(Session { name, .. }) = new.or(old) else {
+            return;
+        };
+        for &timer in SessionTimer::ALL {
+            let entry = |session: Option<&Session>| {
+                Some((timer.due_at(session?)?, Timer::Session(timer, name.clone())))
+            };
+            change_in_set(&mut self.timers, entry(old), entry(new));
+        }
+        if before == after {
+            return;
+        }
+        if let Some(agent) = before.agent.filter(|_| before.agent != after.agent) {
+            drop_from_map(&mut self.by_agent, agent, name);
+        }
+        if let (Some(agent), Some(summary)) = (after.agent, after.summary) {
+            let sessions = self.by_agent.entry(agent.clone()).or_default();
+            sessions.insert(name.clone(), summary);
+        }
+        change_in_map(&mut self.by_user, before.user, after.user, name);
+        change_in_map(&mut self.by_state, before.state, after.state, name);
+        let named = |at: Option<Timestamp>| at.map(|at| (at, name.clone()));
+        for (set, old, new) in [
+            (&mut self.waiting, before.waits_since, after.waits_since),
+            (&mut self.ended_sessions, before.ended_at, after.ended_at),
+        ] {
+            change_in_set(set, named(old), named(new));
+        }
+        for (index, old, new) in [
+            (&mut self.waiting_of_user, before.waits_since, after.waits_since),
+            (&mut self.ended_of_user, before.ended_at, after.ended_at),
+        ] {
+            if old == new {
+                continue;
+            }
+            if let (Some(entry), Some(user)) = (named(old), before.user) {
+                drop_from_set(index, &user, &entry);
+            }
+            if let (Some(entry), Some(user)) = (named(new), after.user) {
+                index.entry(user).or_default().insert(entry);
+            }
+        }
+    }
+
+    pub(super) fn change_agent(&mut self, old: Option<&Agent>, new: Option<&Agent>) {
+        self.change_load(old.and_then(Load::of), new.and_then(Load::of));
+        let drain = |agent: &Agent| Some((agent.drain_deadline()?.0, Timer::Drain(agent.id.clone())));
+        change_in_set(&mut self.timers, old.and_then(drain), new.and_then(drain));
+    }
+
+    pub(crate) fn change_load(&mut self, old: Option<Load>, new: Option<Load>) {
+        change_in_set(&mut self.by_load, old, new);
+    }
+
+    pub(super) fn change_command(&mut self, old: Option<&Command>, new: Option<&Command>) {
+        old.into_iter().for_each(|old| self.remove_command(old));
+        new.into_iter().for_each(|new| self.add_command(new));
+    }
+
+    fn add_command(&mut self, command: &Command) {
+        let id = &command.id;
+        if let Some(session) = &command.session {
+            self.by_session.insert((session.clone(), command.seq), id.clone());
+        }
+        if let Some(at) = command.state.ended_at() {
+            self.ended_commands.insert((at, id.clone()));
+        } else {
+            self.add_open_command(command);
+        }
+    }
+
+    /// Adds a command to the indexes of open commands.
+    pub(crate) fn add_open_command(&mut self, command: &Command) {
+        let id = &command.id;
+        self.queue
+            .entry(command.agent.clone())
+            .or_default()
+            .insert(command.seq, id.clone());
+        self.lines.insert((line(command), command.seq), id.clone());
+        if command.backoff().is_some() {
+            self.unsent
+                .entry(command.agent.clone())
+                .or_default()
+                .insert(command.seq, id.clone());
+        }
+        if let Some(at) = backoff_end(command) {
+            self.backoffs
+                .entry(command.agent.clone())
+                .or_default()
+                .insert((at, id.clone()));
+        }
+        if let Some(epoch) = in_flight_epoch(command) {
+            self.in_flight
+                .entry(command.agent.clone())
+                .or_default()
+                .insert((epoch, command.seq), id.clone());
+        }
+        if let Some(at) = expiry(command) {
+            self.timers.insert((at.0, Timer::CommandExpiry(id.clone())));
+        }
+        if let Some(at) = response_deadline(command) {
+            self.response_deadlines
+                .entry(command.agent.clone())
+                .or_default()
+                .insert((at, id.clone()));
+        }
+    }
+
+    fn remove_command(&mut self, command: &Command) {
+        let id = &command.id;
+        if let Some(session) = &command.session {
+            self.by_session.remove(&(session.clone(), command.seq));
+        }
+        if let Some(at) = command.state.ended_at() {
+            self.ended_commands.remove(&(at, id.clone()));
+            return;
+        }
+        drop_from_map(&mut self.queue, &command.agent, &command.seq);
+        self.lines.remove(&(line(command), command.seq));
+        if command.backoff().is_some() {
+            drop_from_map(&mut self.unsent, &command.agent, &command.seq);
+        }
+        if let Some(at) = backoff_end(command) {
+            drop_from_set(&mut self.backoffs, &command.agent, &(at, id.clone()));
+        }
+        if let Some(epoch) = in_flight_epoch(command) {
+            drop_from_map(&mut self.in_flight, &command.agent, &(epoch, command.seq));
+        }
+        if let Some(at) = expiry(command) {
+            self.timers.remove(&(at.0, Timer::CommandExpiry(id.clone())));
+        }
+        if let Some(at) = response_deadline(command) {
+            drop_from_set(&mut self.response_deadlines, &command.agent, &(at, id.clone()));
+        }
+    }
+
+    pub(super) fn change_token(&mut self, old: Option<&ApiToken>, new: Option<&ApiToken>) {
+        let Some(ApiToken { id, .. }) = new.or(old) else {
+            return;
+        };
+        if let Some(old) = old {
+            self.token_hashes.remove(&old.hash);
+        }
+        self.token_hashes.extend(new.map(|new| (new.hash, id.clone())));
+        let subject = |token: &ApiToken| token.subject.clone();
+        change_in_map(&mut self.tokens_of, old.map(subject), new.map(subject), id);
+        let login = |token: &ApiToken| token.made_by.clone();
+        change_in_map(&mut self.made_by, old.and_then(login), new.and_then(login), id);
+        let expiry = |token: &ApiToken| Some((token.expires_at?, id.clone()));
+        change_in_set(&mut self.token_expiry, old.and_then(expiry), new.and_then(expiry));
+    }
+}
+
+/// Index keys of a session.
+#[derive(PartialEq, Default)]
+struct SessionKeys<'a> {
+    agent: Option<&'a AgentId>,
+    summary: Option<SessionSummary>,
+    user: Option<UserId>,
+    state: Option<StateKind>,
+    waits_since: Option<Timestamp>,
+    ended_at: Option<Timestamp>,
+}
+
+impl<'a> SessionKeys<'a> {
+    fn of(session: &'a Session) -> Self {
+        Self {
+            agent: session.agent.as_ref(),
+            summary: Some(SessionSummary::of(session)),
+            user: Some(session.user_id),
+            state: Some(session.state.kind()).filter(|state| *state != StateKind::Running),
+            waits_since: session.is_queued().then_some(session.created_at),
+            ended_at: session.state.ended_at(),
+        }
+    }
+}
+
+fn line(command: &Command) -> Line {
+    (command.agent.clone(), command.session.clone())
+}
+
+/// Returns the end of a command's backoff. `None` if it was only just queued.
+fn backoff_end(command: &Command) -> Option<u64> {
+    Some(command.backoff().filter(|at| *at > command.created_at)?.0)
+}
+
+/// Returns the epoch of the connection that carried an open command.
+fn in_flight_epoch(command: &Command) -> Option<Epoch> {
+    match &command.state {
+        CommandState::Sent { epoch, .. } if *epoch != Epoch(0) => Some(*epoch),
+        CommandState::Acknowledged { epoch, .. } => Some(*epoch),
+        CommandState::Pending { .. }
+        | CommandState::Sent { .. }
+        | CommandState::Completed { .. }
+        | CommandState::Failed { .. }
+        | CommandState::Cancelled { .. }
+        | CommandState::Expired { .. } => None,
+    }
+}
+
+/// Returns the expiry of a command. Acknowledged commands do not expire.
+fn expiry(command: &Command) -> Option<Timestamp> {
+    match &command.state {
+        CommandState::Pending { .. } | CommandState::Sent { .. } => command.expires_at,
+        CommandState::Acknowledged { .. }
+        | CommandState::Completed { .. }
+        | CommandState::Failed { .. }
+        | CommandState::Cancelled { .. }
+        | CommandState::Expired { .. } => None,
+    }
+}
+
+/// Returns the time at which the agent's next response is overdue.
+fn response_deadline(command: &Command) -> Option<u64> {
+    match &command.state {
+        CommandState::Sent { epoch, deadline, .. } if *epoch != Epoch(0) => Some(deadline.0),
+        CommandState::Acknowledged { deadline, .. } => Some(deadline.0),
+        CommandState::Pending { .. }
+        | CommandState::Sent { .. }
+        | CommandState::Completed { .. }
+        | CommandState::Failed { .. }
+        | CommandState::Cancelled { .. }
+        | CommandState::Expired { .. } => None,
+    }
+}
+
+fn change_in_map<K: Ord + Clone, V: Ord + Clone>(
+    index: &mut OrdMap<K, OrdSet<V>>,
+    old: Option<K>,
+    new: Option<K>,
+    value: &V,
+) {
+    if old == new {
+        return;
+    }
+    if let Some(key) = old {
+        drop_from_set(index, &key, value);
+    }
+    if let Some(key) = new {
+        index.entry(key).or_default().insert(value.clone());
+    }
+}
+
+fn change_in_set<T: Ord + Clone>(set: &mut OrdSet<T>, old: Option<T>, new: Option<T>) {
+    if old == new {
+        return;
+    }
+    if let Some(old) = old {
+        set.remove(&old);
+    }
+    if let Some(new) = new {
+        set.insert(new);
+    }
+}
+
+fn drop_from_set<K: Ord + Clone, V: Ord + Clone>(index: &mut OrdMap<K, OrdSet<V>>, key: &K, value: &V) {
+    if let Some(set) = index.get_mut(key) {
+        set.remove(value);
+        if set.is_empty() {
+            index.remove(key);
+        }
+    }
+}
+
+fn drop_from_map<K: Ord + Clone, P: Ord + Clone, V: Clone>(
+    index: &mut OrdMap<K, OrdMap<P, V>>,
+    key: &K,
+    place: &P,
+) {
+    if let Some(map) = index.get_mut(key) {
+        map.remove(place);
+        if map.is_empty() {
+            index.remove(key);
+        }
+    }
+}

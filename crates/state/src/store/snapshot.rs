@@ -1,0 +1,393 @@
+//! Encodes a state as a snapshot, in chunks of bounded size, and decodes it.
+//!
+//! A snapshot consists of a header, all records in the order of their tables, and a trailer with the number of records
+//! and the content digest. Each item is prefixed with its length. Indexes are not included; the decoder builds them.
+//! The decoder returns a state only if the trailer matches the records that it has read, so a truncated or corrupt snapshot
+//! is never used.
+
+mod command_indexes;
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::Arc;
+
+use arcstr::ArcStr;
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::Xxh3;
+
+use regent_types::Revision;
+
+use self::command_indexes::CommandIndexBuilder;
+use super::codec::{self, CodecError, FORMAT, MAX_ENCODED};
+use super::idempotency::RecordedResult;
+use super::tables::{AnyRecord, Writable as _};
+use crate::event::{Event, EventId};
+use crate::faults::{self, Fault};
+use crate::record::Command;
+use crate::state::State;
+
+/// Maximum size of a chunk of [`State::encode_chunks`]. A chunk fits into a network frame.
+pub const MAX_CHUNK: usize = 256 << 10;
+
+/// Everything that is not in a table.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Header {
+    revision_base: u64,
+    revision: Revision,
+    now: u64,
+    time_offset: i64,
+    digest: u64,
+    events_floor: EventId,
+}
+
+/// An item of a snapshot. Variants are only appended.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Item {
+    Header(Header),
+    Record(AnyRecord),
+    RecordedResult(Arc<RecordedResult>),
+    Event(EventId, Arc<Event>),
+    Trailer { records: u64, content: u64 },
+}
+
+impl State {
+    /// Encodes the state in chunks of at most [`MAX_CHUNK`] bytes.
+    pub fn encode_chunks(&self) -> impl Iterator<Item = Vec<u8>> {
+        let mut items = self.items();
+        let mut content = ContentDigest::new(&self.header());
+        let mut pending = vec![FORMAT];
+        frame(&mut pending, &Item::Header(self.header()));
+        let mut ended = false;
+        std::iter::from_fn(move || {
+            while pending.len() < MAX_CHUNK && !ended {
+                if let Some(item) = items.next() {
+                    let at = frame(&mut pending, &item);
+                    content.item(&pending[at..]);
+                } else {
+                    let (records, content) = content.finish();
+                    frame(&mut pending, &Item::Trailer { records, content });
+                    ended = true;
+                }
+            }
+            if pending.is_empty() {
+                return None;
+            }
+            let rest = pending.split_off(pending.len().min(MAX_CHUNK));
+            Some(std::mem::replace(&mut pending, rest))
+        })
+    }
+
+    /// Returns a hash of all tables. States with equal content have equal hashes, regardless
+    /// of revision, time and rolling digest. Expensive: it encodes everything.
+    pub fn content_digest(&self) -> u64 {
+        let mut content = ContentDigest::new(&self.header());
+        let mut buffer = Vec::new();
+        for item in self.items() {
+            buffer.clear();
+            codec::append(&mut buffer, &item);
+            content.item(&buffer);
+        }
+        content.finish().1
+    }
+
+    fn header(&self) -> Header {
+        Header {
+            revision_base: self.revision_base,
+            revision: self.revision,
+            now: self.now,
+            time_offset: self.time_offset,
+            digest: self.digest,
+            events_floor: self.events_floor,
+        }
+    }
+
+    /// Returns the number of records, which is that of [`State::items`].
+    fn rows(&self) -> u64 {
+        (self.tables.rows() + self.recorded.by_key.len() + self.events.len()) as u64
+    }
+
+    fn items(&self) -> impl Iterator<Item = Item> {
+        let is_dropped = |record: &AnyRecord| {
+            faults::seeded(Fault::SnapshotDropsTable) && matches!(record, AnyRecord::Lease(_))
+        };
+        let records = self.tables.all().filter(move |record| !is_dropped(record));
+        let recorded = self.recorded.by_key.values().cloned();
+        let events = self.events.iter().cloned();
+        records
+            .map(Item::Record)
+            .chain(recorded.map(Item::RecordedResult))
+            .chain(events.map(|(id, event)| Item::Event(id, event)))
+    }
+}
+
+/// Appends an item, prefixed with its length. Returns the offset of the item itself.
+pub(crate) fn frame(buffer: &mut Vec<u8>, item: &Item) -> usize {
+    let start = buffer.len();
+    buffer.extend_from_slice(&[0; 4]);
+    codec::append(buffer, item);
+    let length = u32::try_from(buffer.len() - start - 4).expect("a record is far below 4 GiB");
+    buffer[start..start + 4].copy_from_slice(&length.to_le_bytes());
+    start + 4
+}
+
+/// Computes the content digest.
+struct ContentDigest {
+    hash: Xxh3,
+    records: u64,
+}
+
+impl fmt::Debug for ContentDigest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let digest = format_args!("{:016x}", self.hash.digest());
+        f.debug_tuple("ContentDigest").field(&digest).finish()
+    }
+}
+
+impl ContentDigest {
+    fn new(header: &Header) -> Self {
+        let mut buffer = Vec::new();
+        codec::append(&mut buffer, &(header.revision_base, &header.events_floor));
+        let mut hash = Xxh3::new();
+        hash.update(&buffer);
+        Self { hash, records: 0 }
+    }
+
+    fn item(&mut self, encoded: &[u8]) {
+        self.records += 1;
+        self.hash.update(encoded);
+    }
+
+    fn finish(&self) -> (u64, u64) {
+        (self.records, self.hash.digest())
+    }
+}
+
+/// Decodes the chunks of [`State::encode_chunks`].
+///
+/// To use two processors, read the records with a [`RecordReader`] and pass them to a [`StateBuilder`] in another thread.
+#[derive(Debug, Default)]
+pub struct StateDecoder {
+    reader: RecordReader,
+    builder: StateBuilder,
+}
+
+impl StateDecoder {
+    /// Returns a decoder without any data.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Decodes the next chunk. The decoder must not be used after an error.
+    pub fn push(&mut self, chunk: &[u8]) -> Result<(), CodecError> {
+        self.builder.add(self.reader.read(chunk)?)
+    }
+
+    /// Returns the state if it is complete and matches its digest.
+    pub fn finish(self) -> Result<State, CodecError> {
+        self.builder.finish(&self.reader)
+    }
+
+    /// Returns the trailer that completes the data so far.
+    #[cfg(feature = "testing")]
+    pub(crate) fn expected_trailer(&self) -> (u64, u64) {
+        self.reader.digest()
+    }
+}
+
+/// Decodes the records in the chunks of [`State::encode_chunks`], and computes their digest.
+#[derive(Debug, Default)]
+pub struct RecordReader {
+    pending: Vec<u8>,
+    begun: bool,
+    /// Digest of the records so far; `None` before the header.
+    content: Option<ContentDigest>,
+}
+
+/// Decoded records, for a [`StateBuilder`].
+pub struct Records(Vec<Item>);
+
+impl fmt::Debug for Records {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} records", self.0.len())
+    }
+}
+
+impl RecordReader {
+    /// Returns the records that the next chunk completes. The reader must not be used after an error.
+    pub fn read(&mut self, chunk: &[u8]) -> Result<Records, CodecError> {
+        let mut records = Vec::new();
+        self.pending.extend_from_slice(chunk);
+        let mut at = 0;
+        if !self.begun {
+            match self.pending.first() {
+                None => return Ok(Records(records)),
+                Some(&FORMAT) => at = 1,
+                Some(&found) => return Err(CodecError::Version { found }),
+            }
+            self.begun = true;
+        }
+        while let Some(length) = self.pending.get(at..at + 4) {
+            let length = u32::from_le_bytes(length.try_into().expect("four bytes"));
+            if u64::from(length) > MAX_ENCODED {
+                return Err(CodecError::TooLarge {
+                    bytes: u64::from(length),
+                });
+            }
+            let (from, to) = (at + 4, at + 4 + length as usize);
+            if self.pending.len() < to {
+                break;
+            }
+            let encoded = &self.pending[from..to];
+            let item = codec::read(encoded)?;
+            match (&item, &mut self.content) {
+                (Item::Header(header), content @ None) => *content = Some(ContentDigest::new(header)),
+                (Item::Header(_), Some(_)) | (_, None) => {
+                    return Err(CodecError::Snapshot(
+                        "the header is missing or duplicated".to_owned(),
+                    ));
+                }
+                (Item::Trailer { .. }, Some(_)) => {}
+                (_, Some(content)) => content.item(encoded),
+            }
+            records.push(item);
+            at = to;
+        }
+        self.pending.drain(..at);
+        Ok(Records(records))
+    }
+
+    /// Returns the number of records so far and their digest.
+    fn digest(&self) -> (u64, u64) {
+        self.content.as_ref().map_or((0, 0), ContentDigest::finish)
+    }
+}
+
+/// Builds a state from decoded records.
+#[derive(Debug, Default)]
+pub struct StateBuilder {
+    state: State,
+    trailer: Option<(u64, u64)>,
+    /// All manifests so far. Sessions of one template share its manifest in memory.
+    manifests: BTreeSet<ArcStr>,
+    commands: CommandIndexBuilder,
+}
+
+impl StateBuilder {
+    /// Adds records. The builder must not be used after an error.
+    pub fn add(&mut self, records: Records) -> Result<(), CodecError> {
+        records.0.into_iter().try_for_each(|item| self.item(item))
+    }
+
+    /// Returns the state if `reader`, which has read all its records, confirms that it is complete and unchanged.
+    pub fn finish(mut self, reader: &RecordReader) -> Result<State, CodecError> {
+        let Some((records, content)) = self.trailer else {
+            return Err(CodecError::Truncated);
+        };
+        if !reader.pending.is_empty() {
+            return Err(CodecError::Snapshot(format!(
+                "{} bytes follow its trailer",
+                reader.pending.len()
+            )));
+        }
+        let (read, found) = reader.digest();
+        let distinct = self.state.rows();
+        if (read, distinct) != (records, records) {
+            return Err(CodecError::Snapshot(format!(
+                "it has {read} records, {distinct} of them distinct, instead of {records}"
+            )));
+        }
+        if found != content {
+            return Err(CodecError::Snapshot(format!(
+                "its content digest is {found:016x}, not {content:016x}"
+            )));
+        }
+        self.commands.finish(&mut self.state.index);
+        Ok(self.state)
+    }
+
+    fn item(&mut self, item: Item) -> Result<(), CodecError> {
+        if self.trailer.is_some() {
+            return Err(CodecError::Snapshot("a record follows the trailer".to_owned()));
+        }
+        let state = &mut self.state;
+        match item {
+            Item::Header(header) => {
+                state.revision_base = header.revision_base;
+                state.revision = header.revision;
+                state.now = header.now;
+                state.time_offset = header.time_offset;
+                state.digest = header.digest;
+                state.events_floor = header.events_floor;
+            }
+            Item::Record(AnyRecord::Command(mut r)) => {
+                let command = Arc::make_mut(&mut r);
+                state.recent.share_agent(&mut command.agent);
+                self.commands
+                    .add(command, state.tables.sessions().keys(), &mut state.index);
+                Command::table_mut(&mut state.tables).insert(r.id.clone(), r);
+            }
+            Item::Record(mut record) => {
+                if let AnyRecord::Session(session) = &mut record {
+                    let session = Arc::make_mut(session);
+                    deduplicate(&mut self.manifests, &mut session.manifest.text);
+                    state.recent.share_fields(session);
+                } else if let AnyRecord::Template(template) = &mut record {
+                    deduplicate(&mut self.manifests, &mut Arc::make_mut(template).manifest.text);
+                }
+                state.tables.insert_any(record, &mut state.index);
+            }
+            Item::RecordedResult(r) => state.recorded.insert(r),
+            Item::Event(id, mut r) => {
+                share_record(state, &mut Arc::make_mut(&mut r).record);
+                if !state.events.push(id, r) {
+                    return Err(CodecError::Snapshot(format!("event {id} is out of order")));
+                }
+            }
+            Item::Trailer { records, content } => self.trailer = Some((records, content)),
+        }
+        Ok(())
+    }
+}
+
+/// Replaces the record of an event by the current one if they are equal, or shares its largest fields.
+fn share_record(state: &State, record: &mut AnyRecord) {
+    match record {
+        AnyRecord::Session(old) => match state.session(&old.name) {
+            Some(current) if current == old => *old = current.clone(),
+            Some(current) => {
+                let old = Arc::make_mut(old);
+                old.name = current.name.clone();
+                if old.manifest == current.manifest {
+                    old.manifest = current.manifest.clone();
+                }
+                if old.tags == current.tags {
+                    old.tags = current.tags.clone();
+                }
+                if old.options == current.options {
+                    old.options = current.options.clone();
+                }
+            }
+            None => {}
+        },
+        AnyRecord::Command(old) => match state.command(&old.id) {
+            Some(current) if current == old => *old = current.clone(),
+            Some(current) => {
+                let old = Arc::make_mut(old);
+                old.id = current.id.clone();
+                if old.session == current.session {
+                    old.session.clone_from(&current.session);
+                }
+            }
+            None => {}
+        },
+        _ => {}
+    }
+}
+
+/// Replaces the text by an equal one that was seen before, to save memory.
+fn deduplicate(seen: &mut BTreeSet<ArcStr>, text: &mut ArcStr) {
+    match seen.get(text) {
+        Some(same) => *text = same.clone(),
+        None => drop(seen.insert(text.clone())),
+    }
+}

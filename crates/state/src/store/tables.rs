@@ -1,0 +1,289 @@
+//! The list of all tables and of all kinds of events.
+//!
+//! Snapshots, digests, events, results and time corrections follow from these lists. Their positions are stored, so lines
+//! are only appended.
+
+use std::sync::Arc;
+
+use imbl::OrdMap;
+use regent_types::Code;
+use serde::{Deserialize, Serialize};
+
+use super::index::Indexes;
+use super::record::Record;
+use crate::record;
+use crate::time::{Correct, Correction};
+
+/// Declares the tables. Each line is `Kind(Type) in table [, getter]: "noun", error code [, index update];`.
+macro_rules! tables {
+    ($($kind:ident($type:ty) in $table:ident $(, $get:ident)?: $noun:literal, $code:ident $(, $index:path)?;)*) => {
+        /// All tables. Cheap to clone.
+        #[derive(Debug, Clone, Default)]
+        pub struct Tables {
+            $($table: OrdMap<<$type as Record>::Key, Arc<$type>>,)*
+        }
+
+        /// A record of any table.
+        #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+        #[allow(missing_docs, reason = "the names say everything")]
+        pub enum AnyRecord {
+            $($kind(Arc<$type>),)*
+        }
+
+        /// Identifies a table.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+        #[allow(missing_docs, reason = "the names say everything")]
+        pub enum RecordKind {
+            $($kind,)*
+        }
+
+        impl Tables {
+            $(
+                #[doc = concat!("Returns every ", $noun, ".")]
+                pub fn $table(&self) -> &OrdMap<<$type as Record>::Key, Arc<$type>> {
+                    &self.$table
+                }
+
+                $(
+                    #[doc = concat!("Returns a ", $noun, ".")]
+                    pub fn $get(&self, key: &<$type as Record>::Key) -> Option<&Arc<$type>> {
+                        self.$table.get(key)
+                    }
+                )?
+            )*
+
+            /// Returns the number of records in all tables.
+            pub(crate) fn rows(&self) -> usize {
+                [$(self.$table.len()),*].iter().sum()
+            }
+
+            /// Returns the records of a table.
+            pub(crate) fn records(&self, kind: RecordKind) -> Box<dyn Iterator<Item = AnyRecord> + Send + '_> {
+                match kind {
+                    $(RecordKind::$kind => Box::new(self.$table.values().cloned().map(AnyRecord::$kind)),)*
+                }
+            }
+
+            /// Like [`Tables::insert`], for a record of any table.
+            pub(crate) fn insert_any(&mut self, record: AnyRecord, indexes: &mut Indexes) {
+                match record {
+                    $(AnyRecord::$kind(record) => drop(self.insert(&record, indexes)),)*
+                }
+            }
+        }
+
+        impl AnyRecord {
+            /// Returns the name or id by which events refer to the record.
+            pub fn subject(&self) -> String {
+                match self {
+                    $(Self::$kind(record) => record.subject(),)*
+                }
+            }
+        }
+
+        impl Correct for AnyRecord {
+            fn correct(&mut self, correction: Correction) {
+                match self {
+                    $(Self::$kind(record) => Arc::make_mut(record).correct(correction),)*
+                }
+            }
+        }
+
+        impl RecordKind {
+            pub(crate) const ALL: &[Self] = &[$(Self::$kind),*];
+
+            /// Returns the word for a record of this table in messages.
+            pub fn noun(self) -> &'static str {
+                match self {
+                    $(Self::$kind => $noun,)*
+                }
+            }
+
+            /// Returns the error code for a record that does not exist.
+            pub fn not_found(self) -> Code {
+                match self {
+                    $(Self::$kind => Code::$code,)*
+                }
+            }
+        }
+
+        $(
+            impl Stored for $type {
+                const KIND: RecordKind = RecordKind::$kind;
+
+                fn table(tables: &Tables) -> &OrdMap<Self::Key, Arc<Self>> {
+                    &tables.$table
+                }
+
+                fn into_any(self: Arc<Self>) -> AnyRecord {
+                    AnyRecord::$kind(self)
+                }
+
+                fn from_any(any: &AnyRecord) -> Option<&Arc<Self>> {
+                    if let AnyRecord::$kind(record) = any { Some(record) } else { None }
+                }
+            }
+
+            impl Writable for $type {
+                fn table_mut(tables: &mut Tables) -> &mut OrdMap<Self::Key, Arc<Self>> {
+                    &mut tables.$table
+                }
+
+                $(
+                    fn index(indexes: &mut Indexes, old: Option<&Self>, new: Option<&Self>) {
+                        $index(indexes, old, new);
+                    }
+                )?
+            }
+        )*
+    };
+}
+
+tables! {
+    Cluster(record::Cluster) in clusters: "cluster", Internal;
+    Restored(record::Restored) in restores: "restore", Internal;
+    Member(record::Member) in members, member: "member", MemberNotFound;
+    User(record::User) in users, user: "user", UserNotFound;
+    Token(record::ApiToken) in tokens, token: "token", TokenNotFound, Indexes::change_token;
+    Template(record::Template) in templates, template: "template", TemplateNotFound;
+    Agent(record::Agent) in agents, agent: "agent", AgentNotFound, Indexes::change_agent;
+    Session(record::Session) in sessions, session: "session", SessionNotFound, Indexes::change_session;
+    Command(record::Command) in commands, command: "command", CommandNotFound, Indexes::change_command;
+    Lease(record::Lease) in leases, lease: "lease", LeaseNotFound, Indexes::change_lease;
+    Candidate(record::Candidate) in candidates: "candidate", LeaseNotFound, Indexes::change_candidate;
+    LeasePrefix(record::LeasePrefix) in lease_prefixes: "lease prefix", LeasePrefixNotFound;
+}
+
+/// Declares the kinds of events. Each line is `Kind = "name" [removal],`.
+macro_rules! event_kinds {
+    ($($(#[$doc:meta])* $kind:ident = $name:literal $($mark:ident)?,)*) => {
+        /// Kind of a change. [`Event::name`](crate::Event::name) returns its name in the API, such as `session.running`.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+        #[allow(missing_docs, reason = "the names say everything")]
+        pub enum EventKind {
+            $($(#[$doc])* $kind,)*
+        }
+
+        impl EventKind {
+            pub(crate) const ALL: &[Self] = &[$(Self::$kind),*];
+
+            /// Returns the name in the API without the state.
+            pub fn as_str(self) -> &'static str {
+                match self {
+                    $(Self::$kind => $name,)*
+                }
+            }
+
+            /// Returns true if the API shows the event without its record.
+            pub fn is_removal(self) -> bool {
+                match self {
+                    $(Self::$kind => event_kinds!(@is $($mark)?),)*
+                }
+            }
+        }
+    };
+    (@is removal) => { true };
+    (@is) => { false };
+}
+
+event_kinds! {
+    SessionCreated = "session.created",
+    /// Anything but the state changed.
+    SessionUpdated = "session.updated",
+    /// The state changed.
+    SessionState = "session.state",
+    SessionDeleted = "session.deleted" removal,
+    AgentRegistered = "agent.registered",
+    AgentUpdated = "agent.updated",
+    /// The first replica connected.
+    AgentOnline = "agent.online",
+    /// The last replica disconnected.
+    AgentOffline = "agent.offline",
+    /// Another replica connected, or a connection was superseded.
+    AgentConnected = "agent.connected",
+    /// One of several replicas disconnected.
+    AgentDisconnected = "agent.disconnected",
+    /// The agent was cordoned, uncordoned or drained.
+    AgentScheduling = "agent.scheduling",
+    AgentDeleted = "agent.deleted" removal,
+    CommandCreated = "command.created",
+    /// The state changed.
+    CommandStatus = "command.status",
+    CommandDeleted = "command.deleted" removal,
+    LeaseGranted = "lease.granted",
+    LeaseReleased = "lease.released" removal,
+    LeaseExpired = "lease.expired" removal,
+    /// The lease was taken from its holder. Unless it was also ended, `LeaseExpired` follows when its TTL is over.
+    LeaseForceReleased = "lease.force_released" removal,
+    /// The template was created or updated.
+    TemplateApplied = "template.applied",
+    TemplateDeleted = "template.deleted" removal,
+    UserCreated = "user.created",
+    UserUpdated = "user.updated",
+    UserDeleted = "user.deleted" removal,
+    TokenCreated = "token.created",
+    /// The token was revoked or has expired.
+    TokenDeleted = "token.deleted" removal,
+    /// A candidate joined the queue, or waits through another process.
+    LeaseQueued = "lease.queued",
+    /// A candidate left the queue without getting the lease.
+    LeaseLeft = "lease.left",
+    MemberAdded = "member.added",
+    /// The member's addresses changed.
+    MemberUpdated = "member.updated",
+    MemberRemoved = "member.removed",
+    ClusterRestored = "cluster.restored",
+    ClusterTransferRequested = "cluster.transfer_requested",
+    ClusterBackupRequested = "cluster.backup_requested",
+    MemberPromotionRequested = "member.promotion_requested",
+    ClusterTimeCorrected = "cluster.time_corrected",
+    /// The prefix was reserved, or its holders changed.
+    LeasePrefixSet = "lease.prefix_set",
+    LeasePrefixDeleted = "lease.prefix_deleted" removal,
+    /// A user opened the session in a browser, started a program in it or copied files. The reason says which.
+    SessionAccessed = "session.accessed",
+}
+
+/// A record with a table in the list.
+pub trait Stored: Record {
+    /// Identifies the table.
+    const KIND: RecordKind;
+
+    /// Returns the table.
+    fn table(tables: &Tables) -> &OrdMap<Self::Key, Arc<Self>>;
+
+    /// Wraps the record.
+    fn into_any(self: Arc<Self>) -> AnyRecord;
+
+    /// Returns the wrapped record if it has this type.
+    fn from_any(any: &AnyRecord) -> Option<&Arc<Self>>;
+}
+
+/// Write access to a table, for the store.
+pub(crate) trait Writable: Stored {
+    fn table_mut(tables: &mut Tables) -> &mut OrdMap<Self::Key, Arc<Self>>;
+
+    /// Updates the indexes for a record that was created, changed or deleted.
+    fn index(_: &mut Indexes, _old: Option<&Self>, _new: Option<&Self>) {}
+}
+
+impl Tables {
+    /// Creates or replaces a record and updates the indexes. Returns the previous record.
+    pub(super) fn insert<R: Writable>(&mut self, record: &Arc<R>, indexes: &mut Indexes) -> Option<Arc<R>> {
+        let old = R::table_mut(self).insert(record.key(), record.clone());
+        R::index(indexes, old.as_deref(), Some(record));
+        old
+    }
+
+    /// Deletes a record and updates the indexes.
+    pub(super) fn remove<R: Writable>(&mut self, key: &R::Key, indexes: &mut Indexes) -> Option<Arc<R>> {
+        let old = R::table_mut(self).remove(key)?;
+        R::index(indexes, Some(&old), None);
+        Some(old)
+    }
+
+    /// Returns all records, in the order of the tables.
+    pub(crate) fn all(&self) -> impl Iterator<Item = AnyRecord> {
+        RecordKind::ALL.iter().flat_map(|kind| self.records(*kind))
+    }
+}

@@ -1,0 +1,101 @@
+//! Session templates and their manifests.
+
+use arcstr::ArcStr;
+use regent_types::template::{ManifestSpec, Network};
+use regent_types::{Revision, TemplateName};
+use serde::{Deserialize, Serialize};
+
+use crate::store::optional::optional_fields;
+use crate::store::record::Record;
+use crate::time::{Correct, Correction, Timestamp};
+
+/// A session template.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Template {
+    /// Unique name.
+    pub name: TemplateName,
+    /// Program and settings of its sessions.
+    pub manifest: Manifest,
+    /// Default CPU of a session, in thousandths of a core.
+    pub cpu: u64,
+    /// Default memory of a session, in bytes.
+    pub memory: u64,
+    /// True for templates that ship with Regent.
+    pub built_in: bool,
+    /// Time of creation.
+    pub created_at: Timestamp,
+    /// Time of the last change.
+    pub updated_at: Timestamp,
+    /// Revision of the last change.
+    pub changed: Revision,
+    /// Optional fields.
+    pub optional: TemplateFields,
+}
+
+impl Record for Template {
+    type Key = TemplateName;
+
+    fn key(&self) -> TemplateName {
+        self.name.clone()
+    }
+
+    fn subject(&self) -> String {
+        self.name.to_string()
+    }
+
+    fn stamp(&mut self, _: Option<&Self>, revision: Revision, now: Timestamp) {
+        self.changed = revision;
+        self.updated_at = now;
+    }
+}
+
+impl Correct for Template {
+    fn correct(&mut self, correction: Correction) {
+        self.created_at.correct(correction);
+        self.updated_at.correct(correction);
+        self.optional.correct(correction);
+    }
+}
+
+optional_fields! {
+    /// Optional fields of a template.
+    TemplateFields {}
+}
+
+/// Manifest of a template or session.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Manifest {
+    /// JSON text for the API and for agents. `apply` never parses it, because two versions could read it differently.
+    pub text: ArcStr,
+    /// Parts of the text on which placement depends.
+    pub needs: Needs,
+}
+
+/// Abilities that a manifest needs from an agent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
+pub struct Needs {
+    /// It can be started by its image.
+    pub has_image: bool,
+    /// It can be started by its command.
+    pub has_command: bool,
+    /// Its command is `regent`, and it has no image.
+    pub is_regent: bool,
+    /// It sets `network: none`.
+    pub no_network: bool,
+    /// It sets `security.runtime`.
+    pub container_runtime: bool,
+}
+
+impl From<&ManifestSpec> for Needs {
+    fn from(spec: &ManifestSpec) -> Self {
+        let has_image = !spec.base_image.is_empty();
+        Self {
+            has_image,
+            has_command: !spec.command.is_empty(),
+            is_regent: !has_image && spec.command.first().is_some_and(|program| program == "regent"),
+            no_network: spec.network == Network::None,
+            container_runtime: spec.security.runtime.is_some(),
+        }
+    }
+}

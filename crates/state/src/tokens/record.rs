@@ -1,0 +1,105 @@
+//! API tokens and join tokens.
+
+use std::fmt;
+
+use regent_types::{AgentId, TokenId, UserName};
+use serde::{Deserialize, Serialize};
+
+use crate::store::optional::optional_fields;
+use crate::store::record::Record;
+use crate::time::{Correct, Correction, Timestamp};
+
+/// An API token.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ApiToken {
+    /// Unique id.
+    pub id: TokenId,
+    /// SHA-256 of the secret.
+    pub hash: [u8; 32],
+    /// User or agent that it authenticates.
+    pub subject: Subject,
+    /// Description for users.
+    pub description: String,
+    /// True if it was created by a login with a password.
+    pub login: bool,
+    /// Login token with which it was created. It is revoked together with that token.
+    pub made_by: Option<TokenId>,
+    /// Time of creation.
+    pub created_at: Timestamp,
+    /// Time of expiry. `None` means never.
+    pub expires_at: Option<Timestamp>,
+    /// Optional fields.
+    pub optional: TokenFields,
+}
+
+impl Record for ApiToken {
+    type Key = TokenId;
+
+    fn key(&self) -> TokenId {
+        self.id.clone()
+    }
+
+    fn subject(&self) -> String {
+        self.id.to_string()
+    }
+}
+
+impl Correct for ApiToken {
+    fn correct(&mut self, correction: Correction) {
+        correction.expiry(self.created_at, &mut self.expires_at);
+        self.created_at.correct(correction);
+        self.optional.correct(correction);
+    }
+}
+
+optional_fields! {
+    /// Optional fields of an API token.
+    TokenFields {}
+}
+
+/// User or agent that an API token authenticates.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Subject {
+    /// A user.
+    User(UserName),
+    /// An agent.
+    Agent(AgentId),
+    /// None yet. The token can be used once, to join as a member or to get an agent's token.
+    Join(JoinScope),
+}
+
+/// Scope of a join token. Each token can be used once.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum JoinScope {
+    /// Admits a node.
+    Node,
+    /// Admits the agent with this id, or with this prefix if it ends with `*`.
+    Agent(String),
+}
+
+impl JoinScope {
+    /// Returns true if an agent with this id may join.
+    pub fn admits_agent(&self, id: &str) -> bool {
+        match self {
+            Self::Node => false,
+            Self::Agent(pattern) => match pattern.strip_suffix('*') {
+                Some(prefix) => id.starts_with(prefix),
+                None => id == pattern,
+            },
+        }
+    }
+
+    /// Returns true if it admits any agent with a certain prefix.
+    pub fn is_pattern(&self) -> bool {
+        matches!(self, Self::Agent(pattern) if pattern.ends_with('*'))
+    }
+}
+
+impl fmt::Display for JoinScope {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Node => f.write_str("node"),
+            Self::Agent(pattern) => write!(f, "agent:{pattern}"),
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! Commands to agents, and the payloads of the actions on sessions. Field names are those of StreamSpace.
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::session::Resources;
+use crate::{CommandId, Cpu, Memory, SessionName, TemplateName, Token, UserId, UserName};
+
+/// Payload of `command`.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct CommandFrame {
+    /// Id of the command. Agents execute each pair of command id and run once.
+    pub command_id: CommandId,
+    /// Number of the run; a retry has a greater number.
+    pub run: u32,
+    /// Action, such as `start_session`.
+    pub action: String,
+    /// [`StartSession`], [`StopSession`], a [`SessionTarget`], or any JSON for a custom action.
+    pub payload: Value,
+    /// Fencing token. The agent rejects the command if it has seen a greater token.
+    pub token: Token,
+    /// Number of this delivery attempt, starting at 1.
+    pub attempt: u32,
+    /// Timeout of the execution in milliseconds, starting at the acknowledgement.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deadline: Option<u64>,
+}
+
+/// Payload of `hibernate_session` and `wake_session`, and part of every other command about a session.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct SessionTarget {
+    /// Name of the session.
+    pub session_id: SessionName,
+    /// Number of the start that the command applies to.
+    pub generation: u64,
+}
+
+/// Payload of `start_session`.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct StartSession {
+    /// Session and generation to start.
+    #[serde(flatten)]
+    pub target: SessionTarget,
+    /// Owner of the session.
+    pub user: UserName,
+    /// Id of the owner, or 0 if it is unknown.
+    #[serde(default)]
+    pub user_id: UserId,
+    /// Template that the session was created from.
+    pub template: TemplateName,
+    /// A [`Manifest`](crate::template::Manifest). Nodes pass it on unparsed, so that an older node drops no setting.
+    pub template_manifest: Value,
+    /// Memory limit [default: none].
+    #[serde(default)]
+    pub memory: Option<Memory>,
+    /// CPU limit [default: none].
+    #[serde(default)]
+    pub cpu: Option<Cpu>,
+    /// Keep the home directory when the session is removed.
+    #[serde(default)]
+    pub persistent_home: bool,
+    /// `memory` and `cpu` again, for the Docker agent of StreamSpace.
+    #[serde(skip_deserializing)]
+    pub resources: Resources,
+    /// Idle timeout, or an empty text. Only for StreamSpace agents: the control plane enforces it.
+    #[serde(skip_deserializing)]
+    pub idle_timeout: String,
+    /// Maximum duration, or an empty text. Only for StreamSpace agents: the control plane enforces it.
+    #[serde(skip_deserializing)]
+    pub max_session_duration: String,
+    /// Tags, for StreamSpace agents.
+    #[serde(skip_deserializing)]
+    pub tags: Vec<String>,
+}
+
+/// Payload of `stop_session`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct StopSession {
+    /// Session and generation to stop.
+    #[serde(flatten)]
+    pub target: SessionTarget,
+    /// Delete the home directory, also a persistent one.
+    #[serde(default, rename = "deletePVC")]
+    pub delete_home: bool,
+    /// Time between SIGTERM and SIGKILL in milliseconds [default: the agent's].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub grace_ms: Option<u64>,
+}

@@ -1,0 +1,134 @@
+//! Reports of agents about commands and sessions.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::lenient::{self, Fallback};
+use crate::session::SessionState;
+use crate::{CommandId, SessionName, Token};
+
+/// Payload of `ack`. A missing run means the current one, because StreamSpace agents do not know runs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Ack {
+    /// Id of the command.
+    pub command_id: CommandId,
+    /// Number of the run [default: the current one].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub run: Option<u32>,
+}
+
+/// Payload of `progress`.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Progress {
+    /// Id of the command.
+    pub command_id: CommandId,
+    /// Human-readable description of the progress.
+    #[serde(default)]
+    pub message: String,
+    /// Progress in percent: 0 to 100.
+    #[serde(default)]
+    pub percent: Option<f64>,
+}
+
+/// Payload of `complete`.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Complete {
+    /// Id of the command.
+    pub command_id: CommandId,
+    /// Number of the run [default: the current one].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub run: Option<u32>,
+    /// Result of the action as custom JSON. For started sessions it contains `url` and `metadata`.
+    #[serde(default)]
+    pub result: Value,
+}
+
+/// Payload of `failed`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct FailedFrame {
+    /// Id of the command.
+    pub command_id: CommandId,
+    /// Number of the run [default: the current one].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub run: Option<u32>,
+    /// Human-readable error.
+    #[serde(default)]
+    pub error: String,
+    /// `true` if a retry may succeed.
+    #[serde(default)]
+    pub retryable: bool,
+}
+
+/// Payload of `status`, and a session in `hello`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct SessionReport {
+    /// Name of the session.
+    pub session_id: SessionName,
+    /// State: `starting`, `running`, `hibernated`, `terminated` (exited with code 0) or `failed`.
+    #[serde(deserialize_with = "lenient::or_unknown")]
+    pub state: SessionState,
+    /// Generation of the session [default: the current one in `status`, 0 in `hello`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub generation: Option<u64>,
+    /// Fencing token under which the session was started.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token: Option<Token>,
+    /// Human-readable reason of the state.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub reason: String,
+    /// URL at which the session can be opened; absent if it has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub url: Option<String>,
+    /// Custom JSON about the session.
+    #[serde(default, skip_serializing_if = "Value::is_null")]
+    pub metadata: Value,
+    /// End of the program, if it has exited.
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "lenient::or_unknown"
+    )]
+    pub exit: Option<Exit>,
+    /// Last lines of the output of a failed session.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_output: Option<String>,
+}
+
+/// Exit status of a session's program.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "how", content = "value", rename_all = "lowercase")]
+pub enum Exit {
+    /// Exited with this code.
+    Code(i32),
+    /// Killed by this signal.
+    Signal(i32),
+    /// Killed because it exceeded its memory limit.
+    OutOfMemory,
+    /// Its container was removed outside of Regent.
+    Removed,
+    /// The exit was not observed, for example because the machine went down.
+    Unknown,
+}
+
+impl Fallback for Exit {
+    const UNKNOWN: Self = Self::Unknown;
+}
+
+impl fmt::Display for Exit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Code(code) => write!(f, "exited with code {code}"),
+            Self::Signal(signal) => write!(f, "ended by signal {signal}"),
+            Self::OutOfMemory => f.write_str("ran out of memory: it exceeded its limit"),
+            Self::Removed => f.write_str("was removed outside of Regent"),
+            Self::Unknown => f.write_str("exited with unknown status"),
+        }
+    }
+}
