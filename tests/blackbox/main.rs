@@ -6,6 +6,7 @@
 #![allow(clippy::unwrap_used, clippy::print_stderr)]
 
 mod agent_outage;
+mod architecture;
 mod cli;
 mod connections;
 mod data_directory;

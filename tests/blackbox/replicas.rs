@@ -5,7 +5,7 @@
 use regent_harness::{Dev, eventually, session_state};
 use regent_types::agent::Agent;
 use regent_types::session::{CreateSession, Session, SessionState};
-use regent_types::{AgentId, Token};
+use regent_types::{AgentId, FencingToken};
 use serde_json::json;
 
 use crate::process::{Frozen, Process, environment};
@@ -48,7 +48,7 @@ impl Trio {
     }
 
     /// Waits for a leader with a newer fencing token.
-    async fn led_after(&self, token: Option<Token>) -> Agent {
+    async fn led_after(&self, token: Option<FencingToken>) -> Agent {
         eventually("the next leader", || async {
             let agent = self.dev.client().agent(&self.id).await.ok()?;
             (agent.token > token && agent.token.is_some()).then_some(agent)

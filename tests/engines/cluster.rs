@@ -7,7 +7,7 @@ use regent_harness::{Dev, eventually};
 use regent_types::agent::Agent;
 use regent_types::session::{CreateSession, Session};
 use regent_types::template::Manifest;
-use regent_types::{AgentId, SessionName, Token};
+use regent_types::{AgentId, FencingToken, SessionName};
 use serde_json::{Value, json};
 
 /// Id of the agent.
@@ -94,7 +94,7 @@ impl TestCluster {
     }
 
     /// Waits until `connected` replicas are connected and one of them leads with a newer token than `token`.
-    pub(crate) async fn leader_elected(&self, token: Option<Token>, connected: usize) -> Agent {
+    pub(crate) async fn leader_elected(&self, token: Option<FencingToken>, connected: usize) -> Agent {
         eventually("a leader among the replicas", || async {
             let agent = self.client.agent(&self.agent).await.ok()?;
             let is_newer = agent.token.is_some() && agent.token > token;

@@ -7,7 +7,7 @@ use clap::Parser;
 
 use crate::cluster::System;
 use crate::load::Plan;
-use crate::works::Settings;
+use crate::workloads::Settings;
 
 /// Default number of records, and the larger default for memory, restart and growth.
 const RECORDS: u32 = 10_000;

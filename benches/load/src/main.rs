@@ -19,7 +19,7 @@ mod plot;
 mod process;
 mod report;
 mod rpc;
-mod works;
+mod workloads;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -36,7 +36,7 @@ use machine::Machine;
 use measure::{Measured, Metric, Row};
 use output::say;
 use report::Report;
-use works::{Place, Work};
+use workloads::{Place, Work};
 
 /// File name of Regent's executable.
 const PROGRAM: &str = "regent";
@@ -45,7 +45,7 @@ const ENDED_BY_SIGNAL: u8 = 130;
 
 fn main() -> anyhow::Result<ExitCode> {
     process::guarded()?;
-    works::streams::program::serve_if_requested()?;
+    workloads::streams::program::serve_if_requested()?;
     process::many_files()?;
     let args = Args::read();
     // One thread needs the least CPU, and the generator shares the CPU with the servers.

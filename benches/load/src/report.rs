@@ -6,7 +6,7 @@ use serde::Serialize;
 use crate::cluster::System;
 use crate::machine::Machine;
 use crate::measure::{Bound, Goal, Measured, Metric, Row, median};
-use crate::works::Settings;
+use crate::workloads::Settings;
 
 /// Results and settings of a run. Also the content of `bench.json`.
 #[derive(Debug, Serialize)]

@@ -1,22 +1,25 @@
 //! State that all actions on one Docker engine share: connection, options, fence and the cluster that the agent joined.
 
 use std::collections::HashMap;
+use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::{OnceLock, Weak};
 use std::time::Duration;
 
 use bollard::Docker;
+use bytes::Bytes;
+use http_body_util::Empty;
+use hyper::client::conn::http2;
 use parking_lot::Mutex;
 use regent_runtime::fence::{Fence, FenceError};
 use regent_runtime::{RuntimeError, RuntimeEvent};
-use regent_types::{ClusterId, Token};
+use regent_types::image::ImageReference;
+use regent_types::{ClusterId, FencingToken};
 use tokio::sync::broadcast;
 
 use crate::exit_tracker::ExitTracker;
 use crate::names::Scope;
 use crate::options::DockerOptions;
-use crate::ports::RelaySlot;
-use crate::regent_image::RegentImage;
-use crate::spec::EngineInfo;
 
 /// Timeout of one call to the engine. Calls that stop a container add its grace period.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -83,7 +86,7 @@ impl Backend {
     }
 
     /// Rejects a fencing token older than the highest one seen, and raises the fence to a newer one.
-    pub(crate) async fn check_fence(&self, token: Token) -> Result<(), RuntimeError> {
+    pub(crate) async fn check_fence(&self, token: FencingToken) -> Result<(), RuntimeError> {
         let fence = self.fence.clone();
         let admitted = tokio::task::spawn_blocking(move || fence.admit(token)).await;
         admitted.unwrap_or_else(|error| {
@@ -94,3 +97,29 @@ impl Backend {
         Ok(())
     }
 }
+
+/// Properties of the engine that affect container configuration.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct EngineInfo {
+    /// The engine's socket if it is on this host. Sessions cannot mount it.
+    pub(crate) socket: Option<PathBuf>,
+    /// Whether the engine logs to JSON files, which grow without bound unless a container sets a limit.
+    pub(crate) logs_to_json_files: bool,
+    /// Whether the engine has an init process that it can run in containers.
+    pub(crate) has_init: bool,
+}
+
+/// Objects of the engine that contain the agent's executable.
+#[derive(Debug, Clone)]
+pub(crate) struct RegentImage {
+    /// Its tag identifies the version of the files.
+    pub(crate) name: ImageReference,
+    /// Name of the container whose volume is [`RELAY_FOLDER`](crate::names::RELAY_FOLDER).
+    pub(crate) holder: String,
+    pub(crate) relay_command: Vec<String>,
+}
+
+/// Connection to the relay of one container, once it was started.
+pub(crate) type RelaySlot = Arc<tokio::sync::Mutex<Option<Relay>>>;
+
+pub(crate) type Relay = http2::SendRequest<Empty<Bytes>>;

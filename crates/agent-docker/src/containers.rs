@@ -13,7 +13,7 @@ use bollard::query_parameters::{
 };
 use futures::{StreamExt as _, TryStreamExt as _};
 use regent_runtime::{Exit, Generation, Observed, ObservedState, RuntimeError, SessionRef};
-use regent_types::{SessionName, Time, Token};
+use regent_types::{FencingToken, SessionName, Time};
 use tokio::time::Instant;
 
 use crate::backend::{Backend, CALL_TIMEOUT, POLL_INTERVAL};
@@ -90,7 +90,7 @@ impl SessionContainer {
         (self.id.clone(), self.started_at().to_owned())
     }
 
-    pub(crate) fn session_ref(&self, token: Token) -> SessionRef {
+    pub(crate) fn session_ref(&self, token: FencingToken) -> SessionRef {
         SessionRef {
             session: self.identity.session.clone(),
             generation: self.identity.generation,
@@ -194,10 +194,10 @@ impl Backend {
     pub(crate) async fn running_container(
         &self,
         session: &SessionName,
-        asked: Generation,
+        requested: Generation,
         action: &'static str,
     ) -> Result<SessionContainer, RuntimeError> {
-        let container = self.container(session, asked).await?;
+        let container = self.container(session, requested).await?;
         container.state().require_running(session, action)?;
         Ok(container)
     }
@@ -206,7 +206,7 @@ impl Backend {
     pub(crate) async fn container(
         &self,
         session: &SessionName,
-        asked: Generation,
+        requested: Generation,
     ) -> Result<SessionContainer, RuntimeError> {
         let containers = self
             .list_containers(&self.require_scope()?, Some(session))
@@ -217,7 +217,7 @@ impl Backend {
         let container = newest.ok_or_else(|| RuntimeError::NotFound {
             session: session.clone(),
         })?;
-        RuntimeError::check_generation(session, container.identity.generation, asked)?;
+        RuntimeError::check_generation(session, container.identity.generation, requested)?;
         Ok(container)
     }
 

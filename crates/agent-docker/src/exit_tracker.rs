@@ -141,7 +141,7 @@ impl ExitTracker {
 
 #[cfg(test)]
 mod tests {
-    use regent_types::Token;
+    use regent_types::FencingToken;
 
     use super::*;
 
@@ -151,7 +151,7 @@ mod tests {
         let identity = ContainerIdentity {
             session: session.clone(),
             generation: 1,
-            token: Token(1),
+            token: FencingToken(1),
         };
         let mut tracker = ExitTracker::default();
         assert!(!tracker.record_exit("c", &session, Exit::Code(0)), "not tracked");

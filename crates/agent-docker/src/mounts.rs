@@ -11,9 +11,9 @@ use bollard::models::{Mount, MountType, MountVolumeOptions};
 use regent_runtime::{SessionRef, StartSpec};
 use regent_types::template::ManifestMount;
 
+use crate::names::RELAY_FOLDER;
 use crate::names::{Scope, VolumePurpose};
 use crate::options::DockerOptions;
-use crate::regent_image::RELAY_FOLDER;
 
 /// Paths in the container at which nothing can be mounted, because they enforce its isolation or hold the relay.
 const PROTECTED_PATHS: [&str; 4] = ["/proc", "/sys", "/dev", RELAY_FOLDER];

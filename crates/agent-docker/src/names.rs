@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use bollard::models::ContainerInspectResponse;
 use regent_runtime::names::{MAX_LABEL, dns_label};
 use regent_runtime::{Generation, HibernateMode, SessionRef, StartSpec};
-use regent_types::{AgentId, ClusterId, SessionName, Token, UserName};
+use regent_types::{AgentId, ClusterId, FencingToken, SessionName, UserName};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
@@ -45,7 +45,7 @@ pub(crate) struct ContainerRecord {
 pub(crate) struct ContainerIdentity {
     pub(crate) session: SessionName,
     pub(crate) generation: Generation,
-    pub(crate) token: Token,
+    pub(crate) token: FencingToken,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -232,7 +232,7 @@ pub(crate) fn identity(labels: &HashMap<String, String>) -> Option<ContainerIden
     Some(ContainerIdentity {
         session: SessionName::new(labels.get(SESSION)?).ok()?,
         generation: generation_of(labels)?,
-        token: Token(labels.get(TOKEN)?.parse().ok()?),
+        token: FencingToken(labels.get(TOKEN)?.parse().ok()?),
     })
 }
 
@@ -241,6 +241,9 @@ pub(crate) fn record(container: &ContainerInspectResponse) -> Option<ContainerRe
     let labels = container.config.as_ref()?.labels.as_ref()?;
     serde_json::from_str(labels.get(RECORD)?).ok()
 }
+
+/// Folder with the executable and its libraries in every container.
+pub(crate) const RELAY_FOLDER: &str = "/.regent";
 
 #[cfg(test)]
 mod tests {

@@ -12,7 +12,7 @@ use bollard::models::{Ipam, IpamConfig, NetworkCreateRequest};
 use bollard::query_parameters::{ListContainersOptionsBuilder, ListNetworksOptionsBuilder};
 use ipnet::Ipv4Net;
 use regent_runtime::{RuntimeError, StartSpec};
-use regent_types::Token;
+use regent_types::FencingToken;
 
 use crate::backend::{Backend, POLL_INTERVAL};
 use crate::error::{engine_error, is_missing, message};
@@ -68,13 +68,13 @@ impl Backend {
     }
 
     /// Removes the networks that no container refers to. After a failure, the next call removes them.
-    pub(crate) async fn remove_unused_networks(&self, token: Token) {
+    pub(crate) async fn remove_unused_networks(&self, token: FencingToken) {
         if let Err(error) = self.try_remove_unused_networks(token).await {
             tracing::warn!(%error, "failed to remove unused networks; retrying after the next stop");
         }
     }
 
-    pub(crate) async fn try_remove_unused_networks(&self, token: Token) -> Result<(), RuntimeError> {
+    pub(crate) async fn try_remove_unused_networks(&self, token: FencingToken) -> Result<(), RuntimeError> {
         let Some(scope) = self.scope() else { return Ok(()) };
         let reservations = self.network_reservations.lock().await;
         // Reservations are read before containers, because a start creates its container before it ends its reservation.

@@ -11,7 +11,6 @@ use std::time::Duration;
 use bollard::container::LogOutput;
 use bollard::exec::{CreateExecOptions, StartExecResults};
 use bollard::models::ContainerInspectResponse;
-use bytes::Bytes;
 use futures::StreamExt as _;
 use http::Request;
 use http_body_util::Empty;
@@ -24,6 +23,7 @@ use regent_types::stream::PortTarget;
 use tokio_util::io::StreamReader;
 
 use crate::backend::Backend;
+use crate::backend::Relay;
 use crate::containers::{address, main_port};
 use crate::error::message;
 use crate::names;
@@ -33,10 +33,6 @@ use crate::relay::{FRAME_BYTES, STREAM_WINDOW, TOTAL_WINDOW};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// User and group of the relay. They differ from those of most sessions, whose programs then cannot signal it.
 const RELAY_USER: &str = "65534:65534";
-
-/// Connection to the relay of one container, once it was started.
-pub(crate) type RelaySlot = Arc<tokio::sync::Mutex<Option<Relay>>>;
-type Relay = http2::SendRequest<Empty<Bytes>>;
 
 impl Backend {
     /// Connects to a port of a running session.

@@ -25,28 +25,18 @@ use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
 use tokio_util::io::ReaderStream;
 
+use crate::backend::RegentImage;
 use crate::backend::{Backend, CALL_TIMEOUT, POLL_INTERVAL};
 use crate::error::{is_conflict, is_missing, message};
 use crate::images::exists;
+use crate::names::RELAY_FOLDER;
 use crate::names::Scope;
 
 /// Path of the executable in the image.
 pub(crate) const REGENT_PATH: &str = "/usr/local/bin/regent";
-/// Folder with the executable and its libraries in every container.
-pub(crate) const RELAY_FOLDER: &str = "/.regent";
 const REPOSITORY: &str = "regent-own";
 /// Start of an ELF file that contains its build id, which is a hash of the whole file.
 const HEADER_BYTES: u64 = 4096;
-
-/// Objects of the engine that contain the agent's executable.
-#[derive(Debug, Clone)]
-pub(crate) struct RegentImage {
-    /// Its tag identifies the version of the files.
-    pub(crate) name: ImageReference,
-    /// Name of the container whose volume is [`RELAY_FOLDER`].
-    pub(crate) holder: String,
-    pub(crate) relay_command: Vec<String>,
-}
 
 impl Backend {
     /// Creates image and holder unless the engine has them.

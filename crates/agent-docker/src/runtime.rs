@@ -15,14 +15,14 @@ use regent_runtime::{
 use regent_stream::BoxedDuplex;
 use regent_types::agent::Isolation;
 use regent_types::stream::{ExecRequest, LogRequest, PortTarget};
-use regent_types::{ClusterId, SessionName, Token};
+use regent_types::{ClusterId, FencingToken, SessionName};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use crate::backend::EngineInfo;
 use crate::backend::{Backend, CALL_TIMEOUT};
 use crate::error::engine_error;
 use crate::events;
 use crate::options::DockerOptions;
-use crate::spec::EngineInfo;
 
 /// Runs sessions as containers. Must be used within a tokio runtime.
 pub struct DockerRuntime {
@@ -103,7 +103,7 @@ impl DockerRuntime {
 
     /// Removes the agent's unused networks and the files of its relay. Call this after the last stop of an agent that does not
     /// return.
-    pub async fn clean_up(&self, token: Token) -> Result<(), RuntimeError> {
+    pub async fn clean_up(&self, token: FencingToken) -> Result<(), RuntimeError> {
         self.backend.try_remove_unused_networks(token).await?;
         let removed = self
             .backend
@@ -165,7 +165,7 @@ impl Runtime for DockerRuntime {
         self.backend.join(cluster);
     }
 
-    fn take_over(&self, token: Token) -> BoxFuture<'_, Result<(), RuntimeError>> {
+    fn take_over(&self, token: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>> {
         Box::pin(async move {
             self.backend.check_fence(token).await?;
             // The previous leader may have crashed during a start or stop. A slow engine must not delay the takeover.

@@ -6,7 +6,6 @@
 //! configuration; otherwise the start fails with an error that names the setting.
 
 use std::collections::HashMap;
-use std::path::PathBuf;
 
 use bollard::models::{
     ContainerCreateBody, EndpointSettings, HostConfig, HostConfigLogConfig, Mount, NetworkingConfig,
@@ -16,10 +15,11 @@ use regent_runtime::{HibernateMode, StartSpec};
 use regent_types::image::ImageReference;
 use regent_types::template::{ManifestPort, Network};
 
+use crate::backend::EngineInfo;
+use crate::backend::RegentImage;
 use crate::mounts::{Volumes, mounts};
 use crate::names::{ContainerRecord, Scope};
 use crate::options::DockerOptions;
-use crate::regent_image::RegentImage;
 
 /// Maximum size of a container's log file. Two files are kept.
 const LOG_FILE_SIZE: &str = "8m";
@@ -30,17 +30,6 @@ pub(crate) struct ContainerPlan {
     /// Volumes that must exist before the container is created.
     pub(crate) volumes: Volumes,
     pub(crate) container: ContainerCreateBody,
-}
-
-/// Properties of the engine that affect container configuration.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct EngineInfo {
-    /// The engine's socket if it is on this host. Sessions cannot mount it.
-    pub(crate) socket: Option<PathBuf>,
-    /// Whether the engine logs to JSON files, which grow without bound unless a container sets a limit.
-    pub(crate) logs_to_json_files: bool,
-    /// Whether the engine has an init process that it can run in containers.
-    pub(crate) has_init: bool,
 }
 
 /// Plans the container of a session. The error text is for users: it says which setting is invalid or not allowed.
@@ -220,7 +209,7 @@ mod tests {
     use bollard::models::MountType;
     use regent_runtime::{ContainerSpec, PortSpec};
     use regent_types::template::{ManifestMount, ManifestSecurity};
-    use regent_types::{AgentId, ClusterId, SessionName, TemplateName, Token, UserName};
+    use regent_types::{AgentId, ClusterId, FencingToken, SessionName, TemplateName, UserName};
 
     use super::*;
 
@@ -229,7 +218,7 @@ mod tests {
             network: regent_types::template::Network::Outbound,
             session: SessionName::new("alice-web-1").unwrap(),
             generation: 3,
-            token: Token(7),
+            token: FencingToken(7),
             agent: AgentId::new("a").unwrap(),
             user: UserName::new("Alice@example.org").unwrap(),
             user_id: regent_types::UserId(1),
@@ -246,7 +235,7 @@ mod tests {
             persistent_home: false,
             port: Some(PortSpec {
                 container_port: Some(3000),
-                ready_within: Duration::ZERO,
+                ready_timeout: Duration::ZERO,
             }),
             hibernate: None,
             container: ContainerSpec {

@@ -223,7 +223,7 @@ impl Backend {
         let timeout = spec
             .port
             .as_ref()
-            .map_or(HEALTH_CHECK_TIMEOUT, |port| port.ready_within);
+            .map_or(HEALTH_CHECK_TIMEOUT, |port| port.ready_timeout);
         if let Err(error) = self.wait_until_ready(id, timeout).await {
             tracing::warn!(%error, "failed to check readiness; the session runs");
         }

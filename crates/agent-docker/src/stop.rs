@@ -112,8 +112,8 @@ impl Backend {
 pub(crate) fn reject_stale_generation(
     containers: &[SessionContainer],
     session: &SessionName,
-    asked: Generation,
+    requested: Generation,
 ) -> Result<(), RuntimeError> {
     let generations = containers.iter().map(|container| container.identity.generation);
-    RuntimeError::check_generation(session, generations.fold(asked, Generation::max), asked)
+    RuntimeError::check_generation(session, generations.fold(requested, Generation::max), requested)
 }

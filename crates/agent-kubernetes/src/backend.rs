@@ -10,7 +10,7 @@ use kube::ResourceExt;
 use kube::api::DynamicObject;
 use parking_lot::Mutex;
 use regent_runtime::{Generation, Observed, RuntimeError, RuntimeEvent, SessionRef};
-use regent_types::{SessionName, Token};
+use regent_types::{FencingToken, SessionName};
 use serde_json::json;
 use tokio::sync::broadcast;
 
@@ -81,7 +81,7 @@ impl Backend {
     }
 
     /// Rejects a fencing token older than the highest one seen, and raises the fence to a newer one.
-    pub(crate) async fn check_fence(&self, token: Token) -> Result<&Scope, RuntimeError> {
+    pub(crate) async fn check_fence(&self, token: FencingToken) -> Result<&Scope, RuntimeError> {
         let scope = self.scope()?;
         self.fence.check(scope, token).await?;
         self.highest_used_token.fetch_max(token.0, Ordering::Relaxed);
@@ -89,8 +89,8 @@ impl Backend {
     }
 
     /// Returns the token for writes of the watch, which no command requested, or `None` if this process never acted.
-    pub(crate) fn watch_token(&self) -> Option<Token> {
-        Some(Token(self.highest_used_token.load(Ordering::Relaxed))).filter(|token| token.0 > 0)
+    pub(crate) fn watch_token(&self) -> Option<FencingToken> {
+        Some(FencingToken(self.highest_used_token.load(Ordering::Relaxed))).filter(|token| token.0 > 0)
     }
 
     pub(crate) fn mark_started_here(&self, session: &SessionName, generation: Generation) {
@@ -176,7 +176,7 @@ impl Backend {
 
     /// Raises the fence and then writes the token to all objects. This changes their resource versions, so the API
     /// server rejects writes that a former leader bases on an earlier read.
-    pub(crate) async fn take_over(&self, token: Token) -> Result<(), RuntimeError> {
+    pub(crate) async fn take_over(&self, token: FencingToken) -> Result<(), RuntimeError> {
         let selector = self.check_fence(token).await?.selector();
         tokio::try_join!(
             adopt(self.client.deployments(), &selector, token),
@@ -211,7 +211,7 @@ impl ChangeWaiter {
 }
 
 /// Writes the token to all selected objects that have an older one.
-async fn adopt(resource: ResourceClient, selector: &str, token: Token) -> Result<(), RuntimeError> {
+async fn adopt(resource: ResourceClient, selector: &str, token: FencingToken) -> Result<(), RuntimeError> {
     let found = resource.list(selector).await?;
     stream::iter(found)
         .map(|object| {

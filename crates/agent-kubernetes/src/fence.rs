@@ -15,7 +15,7 @@ use kube::api::DynamicObject;
 use regent_runtime::RuntimeError;
 use regent_runtime::fence::FenceError;
 use regent_runtime::names::{MAX_LABEL, dns_label};
-use regent_types::{AgentId, Token};
+use regent_types::{AgentId, FencingToken};
 use serde_json::json;
 
 use crate::api::{NamespaceClient, ResourceClient};
@@ -53,7 +53,7 @@ impl ConfigMapFence {
     }
 
     /// Rejects a token older than the highest one. Stores a newer token before it returns.
-    pub(crate) async fn check(&self, scope: &Scope, token: Token) -> Result<(), RuntimeError> {
+    pub(crate) async fn check(&self, scope: &Scope, token: FencingToken) -> Result<(), RuntimeError> {
         let key = names::fence_annotation(scope);
         for _ in 0..MAX_ATTEMPTS {
             let Some(found) = self.config_maps.get(&self.name).await? else {
@@ -63,7 +63,7 @@ impl ConfigMapFence {
             let highest = self.read(&found, &key)?;
             if token < highest {
                 return Err(FenceError::Fenced {
-                    asked: token,
+                    requested: token,
                     highest,
                 }
                 .into());
@@ -124,9 +124,9 @@ impl ConfigMapFence {
     }
 
     /// Reads the highest token, zero if there is none. An unreadable token is an error, so that no action passes.
-    fn read(&self, found: &DynamicObject, key: &str) -> Result<Token, FenceError> {
+    fn read(&self, found: &DynamicObject, key: &str) -> Result<FencingToken, FenceError> {
         let Some(text) = found.annotations().get(key) else {
-            return Ok(Token(0));
+            return Ok(FencingToken(0));
         };
         text.parse().map_err(|error| FenceError::Damaged {
             path: PathBuf::from(format!("configmap/{}", self.name)),

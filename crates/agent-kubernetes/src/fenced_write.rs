@@ -10,7 +10,7 @@ use kube::ResourceExt;
 use kube::api::{DeleteParams, DynamicObject, Preconditions};
 use regent_runtime::RuntimeError;
 use regent_runtime::fence::FenceError;
-use regent_types::Token;
+use regent_types::FencingToken;
 use serde_json::{Value, json};
 
 use crate::api::ResourceClient;
@@ -30,7 +30,7 @@ impl ResourceClient {
     pub(crate) async fn change(
         &self,
         name: &str,
-        token: Token,
+        token: FencingToken,
         decide: &mut Decide<'_, Option<Value>>,
     ) -> Result<Option<DynamicObject>, RuntimeError> {
         for _ in 0..MAX_ATTEMPTS {
@@ -60,7 +60,7 @@ impl ResourceClient {
     pub(crate) async fn remove(
         &self,
         name: &str,
-        token: Token,
+        token: FencingToken,
         params: &DeleteParams,
         decide: &mut Decide<'_, bool>,
     ) -> Result<bool, RuntimeError> {
@@ -98,11 +98,11 @@ impl ResourceClient {
 }
 
 /// Rejects a token older than the one on the object.
-fn check_token(meta: &ObjectMeta, token: Token) -> Result<(), RuntimeError> {
+fn check_token(meta: &ObjectMeta, token: FencingToken) -> Result<(), RuntimeError> {
     let highest = token_of(meta.annotations.as_ref());
     if token < highest {
         return Err(FenceError::Fenced {
-            asked: token,
+            requested: token,
             highest,
         }
         .into());
@@ -206,7 +206,10 @@ mod tests {
         let server = server(5, 2);
         let deployments = deployments(&server);
         let mut decide = |_: &DynamicObject| Ok(Some(scale_to_zero()));
-        deployments.change("d", Token(7), &mut decide).await.unwrap();
+        deployments
+            .change("d", FencingToken(7), &mut decide)
+            .await
+            .unwrap();
         let writes = &server.lock().unwrap().writes;
         assert_eq!(
             *writes,
@@ -227,13 +230,13 @@ mod tests {
             take_over(&server);
             Ok(Some(scale_to_zero()))
         };
-        let late = deployments.change("d", Token(7), &mut decide);
+        let late = deployments.change("d", FencingToken(7), &mut decide);
         let fenced = |error: &RuntimeError| {
             matches!(
                 error,
                 RuntimeError::Fence(FenceError::Fenced {
-                    asked: Token(7),
-                    highest: Token(9)
+                    requested: FencingToken(7),
+                    highest: FencingToken(9)
                 })
             )
         };
@@ -248,7 +251,7 @@ mod tests {
             take_over(&server);
             Ok(true)
         };
-        let late = deployments.remove("d", Token(7), &params, &mut decide);
+        let late = deployments.remove("d", FencingToken(7), &params, &mut decide);
         assert!(fenced(&late.await.unwrap_err()));
         assert_eq!(server.lock().unwrap().writes, Vec::<Value>::new());
     }
@@ -258,7 +261,10 @@ mod tests {
         let server = server(5, u64::MAX);
         let deployments = deployments(&server);
         let mut decide = |_: &DynamicObject| Ok(Some(scale_to_zero()));
-        let error = deployments.change("d", Token(7), &mut decide).await.unwrap_err();
+        let error = deployments
+            .change("d", FencingToken(7), &mut decide)
+            .await
+            .unwrap_err();
         assert!(error.is_retryable(), "{error:?}");
     }
 }

@@ -77,7 +77,10 @@ impl SessionManifests {
         }
         let mut deployment_annotations = annotations.clone();
         let (phase, starting) = SessionPhase::Starting.annotation();
-        let ready_timeout = spec.port.as_ref().map_or(0, |port| port.ready_within.as_millis());
+        let ready_timeout = spec
+            .port
+            .as_ref()
+            .map_or(0, |port| port.ready_timeout.as_millis());
         deployment_annotations.extend([
             (phase, starting.to_owned()),
             (annotation::STARTED_TOKEN, spec.token.to_string()),
@@ -189,7 +192,7 @@ mod tests {
     use k8s_openapi::api::networking::v1::NetworkPolicy;
     use regent_runtime::PortSpec;
     use regent_types::template::{ManifestPort, ManifestToleration};
-    use regent_types::{AgentId, ClusterId, Token};
+    use regent_types::{AgentId, ClusterId, FencingToken};
     use serde::Serialize;
     use serde::de::DeserializeOwned;
 
@@ -227,7 +230,7 @@ mod tests {
         assert_eq!(record.session, spec().session);
         assert_eq!(
             (record.generation, record.started_token, record.replicas),
-            (3, Token(7), 1)
+            (3, FencingToken(7), 1)
         );
         assert_eq!(record.phase, SessionPhase::Starting);
         assert_eq!(record.metadata["colour"], "blue");
@@ -257,7 +260,7 @@ mod tests {
         let mut spec = spec();
         spec.port = Some(PortSpec {
             container_port: Some(3000),
-            ready_within: Duration::ZERO,
+            ready_timeout: Duration::ZERO,
         });
         spec.container.tolerations = vec![ManifestToleration::default()];
         spec.container.image_pull_secrets = vec!["registry".to_owned()];
@@ -306,7 +309,7 @@ mod tests {
         ];
         spec.port = Some(PortSpec {
             container_port: Some(3000),
-            ready_within: Duration::from_secs(5),
+            ready_timeout: Duration::from_secs(5),
         });
         let ports = container(&spec)["ports"].clone();
         let numbers: Vec<&Value> = ports

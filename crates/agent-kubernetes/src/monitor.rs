@@ -10,7 +10,7 @@ use std::time::Duration;
 use kube::api::{ApiResource, DynamicObject};
 use kube::runtime::watcher::Event;
 use regent_runtime::{Exit, Generation, RuntimeEvent};
-use regent_types::{SessionName, Token};
+use regent_types::{FencingToken, SessionName};
 use tokio::time::Instant;
 
 use crate::object_cache::ObjectCache;
@@ -47,7 +47,7 @@ pub(crate) struct SessionMonitor {
 #[derive(Debug)]
 struct ReportedStatus {
     generation: Generation,
-    token: Token,
+    token: FencingToken,
     is_exit_reported: bool,
     /// Whether a start or stop is in progress. If the Deployment disappears meanwhile, that action handles it, so no
     /// exit is reported.

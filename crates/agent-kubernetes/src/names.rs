@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use regent_runtime::names::{MAX_LABEL, dns_label};
-use regent_types::{AgentId, ClusterId, SessionName, TemplateName, Token, UserId, UserName};
+use regent_types::{AgentId, ClusterId, FencingToken, SessionName, TemplateName, UserId, UserName};
 use sha2::{Digest, Sha256};
 
 /// Field manager of all writes.
@@ -163,11 +163,11 @@ pub(crate) fn fence_annotation(scope: &Scope) -> String {
 }
 
 /// Returns the fencing token on an object, or zero if it has none.
-pub(crate) fn token_of(annotations: Option<&BTreeMap<String, String>>) -> Token {
+pub(crate) fn token_of(annotations: Option<&BTreeMap<String, String>>) -> FencingToken {
     annotations
         .and_then(|all| all.get(annotation::TOKEN))
         .and_then(|token| token.parse().ok())
-        .unwrap_or(Token(0))
+        .unwrap_or(FencingToken(0))
 }
 
 /// Hashes the parts, joined by slashes. No part contains a slash, so different parts give different input.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use kube::ResourceExt as _;
 use kube::api::DynamicObject;
 use regent_runtime::{Exit, Generation, RuntimeError};
-use regent_types::{SessionName, Token};
+use regent_types::{FencingToken, SessionName};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -105,7 +105,7 @@ pub(crate) struct SessionRecord {
     pub(crate) version: String,
     pub(crate) session: SessionName,
     pub(crate) generation: Generation,
-    pub(crate) started_token: Token,
+    pub(crate) started_token: FencingToken,
     pub(crate) phase: SessionPhase,
     pub(crate) is_being_deleted: bool,
     /// Requested number of pods. Differs from that of the phase if a user scaled the Deployment.

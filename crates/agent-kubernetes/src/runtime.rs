@@ -12,7 +12,7 @@ use regent_runtime::{
 use regent_stream::BoxedDuplex;
 use regent_types::agent::Isolation;
 use regent_types::stream::{ExecRequest, LogRequest, PortTarget};
-use regent_types::{ClusterId, SessionName, Token};
+use regent_types::{ClusterId, FencingToken, SessionName};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::api::NamespaceClient;
@@ -85,7 +85,7 @@ impl Runtime for KubernetesRuntime {
         }
     }
 
-    fn take_over(&self, token: Token) -> BoxFuture<'_, Result<(), RuntimeError>> {
+    fn take_over(&self, token: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>> {
         Box::pin(self.backend.take_over(token))
     }
 

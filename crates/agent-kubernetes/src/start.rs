@@ -6,7 +6,7 @@ use std::time::Duration;
 use kube::ResourceExt;
 use kube::api::DynamicObject;
 use regent_runtime::{Observed, RuntimeError, SessionRef, StartSpec, Stop};
-use regent_types::Token;
+use regent_types::FencingToken;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -248,7 +248,7 @@ impl Backend {
 }
 
 /// Returns an empty patch if the object has an older token. The write itself then stores the new token.
-fn patch_for_token(object: &DynamicObject, token: Token) -> Option<Value> {
+fn patch_for_token(object: &DynamicObject, token: FencingToken) -> Option<Value> {
     (token_of(object.metadata.annotations.as_ref()) < token).then(|| json!({}))
 }
 

@@ -45,7 +45,7 @@ impl Backend {
                 return Err(RuntimeError::StaleGeneration {
                     session: session.session.clone(),
                     have: record.generation,
-                    asked: session.generation,
+                    requested: session.generation,
                 });
             }
             let is_stopping = record.phase == SessionPhase::Stopping && record.replicas == 0;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use regent_runtime::{ContainerSpec, StartSpec};
-use regent_types::{AgentId, SessionName, TemplateName, Token, UserName};
+use regent_types::{AgentId, FencingToken, SessionName, TemplateName, UserName};
 
 use crate::options::KubernetesOptions;
 
@@ -18,7 +18,7 @@ pub(crate) fn spec() -> StartSpec {
     StartSpec {
         session: SessionName::new("alice-demo-1").unwrap(),
         generation: 3,
-        token: Token(7),
+        token: FencingToken(7),
         agent: AgentId::new("k8s").unwrap(),
         user: UserName::new("Alice@example.com").unwrap(),
         user_id: regent_types::UserId(1),

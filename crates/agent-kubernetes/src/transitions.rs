@@ -4,7 +4,7 @@
 
 use kube::api::DynamicObject;
 use regent_runtime::{Generation, RuntimeError, SessionRef};
-use regent_types::{SessionName, Token};
+use regent_types::{FencingToken, SessionName};
 
 use crate::backend::Backend;
 use crate::fenced_write::MAX_ATTEMPTS;
@@ -75,7 +75,7 @@ impl Backend {
         &self,
         session: &SessionName,
         generation: Generation,
-        token: Token,
+        token: FencingToken,
     ) -> Result<bool, RuntimeError> {
         for _ in 0..MAX_ATTEMPTS {
             let Some(workload) = self.workload(session).await? else {

@@ -14,7 +14,7 @@ use std::process::ExitCode;
 use regent_agent_process::{ProcessOptions, ProcessRuntime, run_internal};
 use regent_runtime::lifeline::ProcessId;
 use regent_runtime::{ContainerSpec, Runtime, StartSpec};
-use regent_types::{AgentId, SessionName, TemplateName, Token, UserName};
+use regent_types::{AgentId, FencingToken, SessionName, TemplateName, UserName};
 
 fn main() -> anyhow::Result<ExitCode> {
     if let Some(code) = run_internal() {
@@ -60,7 +60,7 @@ async fn lifeline(data: &str, session: &str, script: &str) -> anyhow::Result<Exi
     let spec = StartSpec {
         session: SessionName::new(session)?,
         generation: 1,
-        token: Token(1),
+        token: FencingToken(1),
         agent: AgentId::new("test")?,
         user: UserName::new("alice")?,
         user_id: regent_types::UserId(1),

@@ -13,8 +13,6 @@ use regent_runtime::StartSpec;
 use regent_runtime::lifeline::ProcessId;
 use serde::{Deserialize, Serialize};
 
-use crate::signals::FREEZE_INTERVAL;
-
 /// Period of the CPU quota in microseconds, the kernel's default.
 const CPU_PERIOD_US: u64 = 100_000;
 /// Minimum CPU quota in microseconds that the kernel accepts.
@@ -172,6 +170,9 @@ pub(crate) fn describe_limits(spec: &StartSpec, cgroups: &[Cgroup]) -> [(String,
     };
     [("cpuLimit".to_owned(), cpu), ("memoryLimit".to_owned(), memory)]
 }
+
+/// Interval between checks whether processes have stopped.
+pub(crate) const FREEZE_INTERVAL: Duration = Duration::from_millis(2);
 
 #[cfg(test)]
 mod tests {

@@ -4,6 +4,9 @@
 //! on data read from disk and `/proc` under the session's lock, never on state in memory. A failed start terminates all its
 //! processes before it returns the error.
 
+pub(crate) mod inspect;
+pub(crate) mod launch;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
@@ -20,11 +23,11 @@ use regent_runtime::{
     files,
 };
 use regent_types::stream::{LogRequest, PortTarget};
-use regent_types::{SessionName, Token};
+use regent_types::{FencingToken, SessionName};
 
+use self::inspect::Inspection;
+use self::launch::LAUNCH_TIMEOUT;
 use crate::family::Family;
-use crate::inspect::Inspection;
-use crate::launch::LAUNCH_TIMEOUT;
 use crate::layout::{LaunchRecord, Layout, SessionFolder, SessionLock, boot_id};
 use crate::options::ProcessOptions;
 use crate::sandbox::factory::Sandboxes;
@@ -46,7 +49,7 @@ pub(crate) struct LaunchedSession {
     /// Handle to the shim if it is a child of this process, to reap it when it ends.
     pub(crate) child: Option<Child>,
     /// Time to wait for the port, if the session was just started.
-    pub(crate) ready_within: Option<Duration>,
+    pub(crate) ready_timeout: Option<Duration>,
 }
 
 impl From<Inspection> for LaunchedSession {
@@ -55,7 +58,7 @@ impl From<Inspection> for LaunchedSession {
             observed: inspection.observed,
             shim: inspection.shim,
             child: None,
-            ready_within: None,
+            ready_timeout: None,
         }
     }
 }
@@ -111,7 +114,7 @@ impl Engine {
         Ok(engine)
     }
 
-    pub(crate) fn take_over(&self, token: Token) -> Result<(), RuntimeError> {
+    pub(crate) fn take_over(&self, token: FencingToken) -> Result<(), RuntimeError> {
         Ok(self.fence.admit(token)?)
     }
 
@@ -302,7 +305,7 @@ impl Engine {
         &self,
         session: &SessionName,
         shim: ProcessId,
-    ) -> Result<Option<(Token, Exit)>, RuntimeError> {
+    ) -> Result<Option<(FencingToken, Exit)>, RuntimeError> {
         let lock = self
             .layout
             .lock(session)

@@ -3,19 +3,21 @@
 //! Some settings can only be made in the new process. Invariant: the user's environment takes effect only afterwards.
 //! Variables such as `LD_PRELOAD` would run the user's code too early, so the parent passes all of them with a prefix.
 
+use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Write as _};
 use std::os::fd::AsFd as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
 use std::process::{Command, ExitCode, Stdio};
 
 use regent_runtime::exec::{CANNOT_EXECUTE, NOT_FOUND};
 use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit};
+use serde::{Deserialize, Serialize};
 
 use crate::channel::{self, Failure, Reply};
-use crate::parent::Program;
 
 /// Prefix of the variables that are meant for the program.
 const PREFIX: &str = "_";
@@ -133,3 +135,15 @@ fn prepare(has_terminal: bool) -> io::Result<()> {
         },
     )?)
 }
+
+/// Main program of a session, and the environment of all its programs. Paths are those that the session sees.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Program {
+    /// Program and its arguments.
+    pub(crate) command: Vec<String>,
+    pub(crate) env: BTreeMap<String, String>,
+    pub(crate) home: PathBuf,
+}
+
+/// `PATH` of sessions if the agent itself has none.
+pub(crate) const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";

@@ -30,8 +30,8 @@ use regent_runtime::lifeline::ProcessId;
 use regent_runtime::{Exit, HibernateMode, StartSpec, files};
 
 use crate::cgroup::Cgroup;
-use crate::parent::Program;
-use crate::sandbox::Plan;
+use crate::enter::Program;
+use crate::sandbox::plan::Plan;
 
 /// Content of `launch.json`: everything that the shim needs.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 use regent_stream::BoxedDuplex;
 use regent_types::agent::Isolation;
 use regent_types::stream::{ExecRequest, LogRequest, PortTarget};
-use regent_types::{SessionName, Token};
+use regent_types::{FencingToken, SessionName};
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, broadcast};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -45,9 +45,7 @@ mod engine;
 mod enter;
 mod exec;
 mod family;
-mod inspect;
 mod internal;
-mod launch;
 mod layout;
 mod log;
 mod log_reader;
@@ -128,13 +126,13 @@ impl ProcessRuntime {
             observed,
             shim,
             child,
-            ready_within,
+            ready_timeout,
         } = launched;
         if let Some(shim) = shim {
             self.state
                 .watch(&observed.session, observed.generation, shim, child);
         }
-        if let (Some(port), Some(limit), Some(shim)) = (observed.port, ready_within, shim)
+        if let (Some(port), Some(limit), Some(shim)) = (observed.port, ready_timeout, shim)
             && tokio::time::timeout(limit, self.wait_for_port(&observed.session, port, shim))
                 .await
                 .is_err()
@@ -179,7 +177,7 @@ impl Runtime for ProcessRuntime {
         &[TemplateKind::Command]
     }
 
-    fn take_over(&self, token: Token) -> BoxFuture<'_, Result<(), RuntimeError>> {
+    fn take_over(&self, token: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>> {
         Box::pin(self.state.blocking(move |engine| engine.take_over(token)))
     }
 

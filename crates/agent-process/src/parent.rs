@@ -3,12 +3,10 @@
 //! In a sandbox, its first process has this role. Otherwise the shim has it. Programs inherit the namespaces, the user and
 //! the limits of their parent. Invariant: no call blocks on a client or a program.
 
-use std::collections::BTreeMap;
 use std::io::{self, Read as _};
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::ExitStatusExt as _;
-use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
@@ -19,24 +17,15 @@ use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, kill_process_group};
 use rustix::pty::OpenptFlags;
-use serde::{Deserialize, Serialize};
 
 use crate::channel::{self, Failure, Reply, Request, failed};
+use crate::enter::Program;
 use crate::enter::{self, Mode};
 
 /// Time between SIGHUP and SIGKILL for a program after its agent has ended.
 const HANGUP_GRACE: Duration = Duration::from_secs(2);
 /// Timeout for the main program to be executed.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// Main program of a session, and the environment of all its programs. Paths are those that the session sees.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Program {
-    /// Program and its arguments.
-    pub(crate) command: Vec<String>,
-    pub(crate) env: BTreeMap<String, String>,
-    pub(crate) home: PathBuf,
-}
 
 /// Children of this process, and the connections of the agent.
 pub(crate) struct Parent<'a> {

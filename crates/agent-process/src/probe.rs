@@ -10,11 +10,12 @@ use std::time::Duration;
 
 use regent_runtime::{ContainerSpec, Exit, StartSpec};
 use regent_types::template::Network;
-use regent_types::{Token, UserId};
+use regent_types::{FencingToken, UserId};
 
 use crate::engine::Engine;
 use crate::layout::SessionFolder;
-use crate::sandbox::{GATEWAY, INTERFACE, User};
+use crate::sandbox::plan::User;
+use crate::sandbox::{GATEWAY, INTERFACE};
 
 /// Timeout for the test program to exit.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -80,7 +81,7 @@ pub(crate) fn spec() -> StartSpec {
     StartSpec {
         session: "probe".parse().expect(VALID),
         generation: 1,
-        token: Token(0),
+        token: FencingToken(0),
         agent: "probe".parse().expect(VALID),
         user: "probe".parse().expect(VALID),
         user_id: UserId(0),

@@ -11,6 +11,7 @@ use regent_runtime::lifeline::ProcessId;
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use crate::cgroup::Cgroup;
+use crate::cgroup::FREEZE_INTERVAL;
 use crate::family::{Family, Member};
 use crate::layout::ProcessRecord;
 
@@ -22,9 +23,6 @@ const FREEZE_TIMEOUT: Duration = Duration::from_secs(5);
 const ORDERED_FREEZE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between searches for new children.
 pub(crate) const RESCAN_INTERVAL: Duration = Duration::from_millis(100);
-/// Interval between checks whether processes have stopped.
-pub(crate) const FREEZE_INTERVAL: Duration = Duration::from_millis(2);
-
 /// Sends SIGTERM to all processes of a session and SIGKILL after `grace`. Waits until the shim has ended.
 pub(crate) fn terminate(shim: ProcessId, running: Option<&ProcessRecord>, grace: Duration) -> io::Result<()> {
     let Some(shim) = shim.open()? else {

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use regent_client::Error as ClientError;
 
-use crate::effect::Fatal;
-use crate::executor::ExecutorError;
+use crate::control::effect::Fatal;
+use crate::execute::ExecutorError;
 use regent_runtime::RuntimeError;
 
 /// Reason why the agent exited.

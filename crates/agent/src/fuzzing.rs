@@ -7,8 +7,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::journal::Entry;
-use crate::membership::ClusterIdentity;
+use crate::control::membership::ClusterIdentity;
+use crate::execute::journal::Entry;
 use regent_runtime::fence;
 use regent_runtime::files::from_json;
 
@@ -48,7 +48,7 @@ pub fn files() -> Vec<Vec<u8>> {
     let spec = serde_json::json!({
         "session": "alice-demo-1", "generation": 1, "token": 3, "agent": "a", "user": "alice", "template": "demo",
         "image": null, "command": "sleep", "args": ["1"], "env": {"A": "b"}, "cpu_milli": 100, "memory_bytes": null,
-        "persistent_home": false, "port": {"container_port": 80, "ready_within": {"secs": 1, "nanos": 0}},
+        "persistent_home": false, "port": {"container_port": 80, "ready_timeout": {"secs": 1, "nanos": 0}},
         "hibernate": "stop", "metadata": {},
     });
     let files: [(u8, Value); 5] = [
@@ -57,7 +57,7 @@ pub fn files() -> Vec<Vec<u8>> {
             1,
             serde_json::json!({
                 "key": { "command": "c-1", "run": 1 },
-                "intent": { "session": "a", "generation": 1, "action": "start_session", "token": 3, "begun_at_ms": 5 },
+                "intent": { "session": "a", "generation": 1, "action": "start_session", "token": 3, "started_at_ms": 5 },
                 "outcome": { "outcome": "completed", "result": { "url": "http://a" } },
             }),
         ),
@@ -65,7 +65,7 @@ pub fn files() -> Vec<Vec<u8>> {
             1,
             serde_json::json!({
                 "key": { "command": "c-1", "run": 1 },
-                "intent": { "session": null, "generation": 0, "action": "x", "token": 3, "begun_at_ms": 5 },
+                "intent": { "session": null, "generation": 0, "action": "x", "token": 3, "started_at_ms": 5 },
                 "outcome": { "outcome": "failed", "error": "no", "retryable": true },
             }),
         ),

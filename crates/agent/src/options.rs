@@ -11,7 +11,7 @@ use regent_types::agent::Capacity;
 use regent_types::frame::ReleaseOnDisconnect;
 use regent_types::{AgentId, Cpu, LeaseName, Memory, ReplicaName};
 
-use crate::leadership::Candidacy;
+use crate::control::leadership::Candidacy;
 use crate::memory_limit::memory_limit;
 use regent_runtime::RuntimeKind;
 
@@ -49,7 +49,7 @@ pub struct Options {
     pub labels: BTreeMap<String, String>,
     /// Resources that the agent offers to sessions.
     pub capacity: Capacity,
-    /// Maximum number of commands executed in parallel [default: [`crate::session::MAX_PARALLEL`]].
+    /// Maximum number of commands executed in parallel [default: [`crate::control::MAX_PARALLEL`]].
     pub parallel: Option<NonZeroUsize>,
     /// Stops all sessions when the agent exits, as `regent dev` does. Otherwise they keep running and the
     /// next start adopts them.

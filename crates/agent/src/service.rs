@@ -17,7 +17,7 @@ use regent_client::clock::boot_ms;
 use regent_panics::contain;
 use regent_types::agent::{Capabilities, RegisterAgent};
 use regent_types::frame::{CommandFrame, Reason, ServerFrame};
-use regent_types::{ClusterId, SessionName, Token};
+use regent_types::{ClusterId, FencingToken, SessionName};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -25,16 +25,16 @@ use tokio_util::task::TaskTracker;
 use tracing::Instrument as _;
 use tracing::field::{Empty, display};
 
-use crate::action::CommandScope;
 use crate::attempt::{ConnectAttempt, ConnectError, NewConnection};
 use crate::connection::{Connection, ConnectionEvent, NodeAddress};
+use crate::control::membership::cluster_file;
+use crate::control::{ClusterIdentity, Controller, Effect, Fatal, InitialState};
 use crate::error::Error;
-use crate::executor::{Executor, Recovered, Takeover, error_chain};
-use crate::journal::Outcome;
-use crate::membership::cluster_file;
+use crate::execute::action::CommandScope;
+use crate::execute::journal::Outcome;
+use crate::execute::permit::Permit;
+use crate::execute::{Executor, Recovered, Takeover, error_chain};
 use crate::options::Options;
-use crate::permit::Permit;
-use crate::session::{ClusterIdentity, ControlSession, Effect, Fatal, InitialState};
 use crate::shutdown;
 use crate::streams::SessionStreams;
 use regent_runtime::files;
@@ -87,7 +87,7 @@ enum TaskResult {
     Listed(Vec<Observed>),
     /// A session exited; with its last output if it failed.
     Exited(SessionName, Generation, Exit, Option<String>),
-    TookOver(Token, Result<Takeover, String>),
+    TookOver(FencingToken, Result<Takeover, String>),
 }
 
 struct AgentService {
@@ -95,7 +95,7 @@ struct AgentService {
     client: Client,
     runtime: Arc<dyn Runtime>,
     executor: Executor,
-    session: ControlSession,
+    session: Controller,
     permit: Permit,
     streams: SessionStreams,
     events: BoxStream<'static, RuntimeEvent>,
@@ -161,7 +161,7 @@ impl AgentService {
             run_blocking(recover).await?
         };
         let cluster = membership.as_ref().map(|known| known.origin().clone());
-        let session = ControlSession::new(InitialState {
+        let session = Controller::new(InitialState {
             replica,
             runtime_id: runtime.runtime_id().to_owned(),
             membership,
@@ -580,7 +580,7 @@ impl AgentService {
         self.tasks.spawn(work.instrument(span));
     }
 
-    fn take_over(&mut self, token: Token) {
+    fn take_over(&mut self, token: FencingToken) {
         let (executor, result_sender) = (self.executor.clone(), self.result_sender.clone());
         self.tasks.spawn(async move {
             let taken = tokio::time::timeout(TAKEOVER_TIMEOUT, executor.take_over(token)).await;

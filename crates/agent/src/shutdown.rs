@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use regent_types::Token;
+use regent_types::FencingToken;
 
 use regent_runtime::{Runtime, SessionRef, Stop};
 
@@ -15,7 +15,7 @@ pub(crate) const STOP_SESSIONS_TIMEOUT: Duration = Duration::from_secs(8);
 const MAX_PARALLEL_STOPS: usize = 64;
 
 /// Stops all sessions of a runtime.
-pub async fn stop_sessions(runtime: &dyn Runtime, token: Token) {
+pub async fn stop_sessions(runtime: &dyn Runtime, token: FencingToken) {
     let found = match runtime.list().await {
         Ok(found) => found,
         Err(error) => {

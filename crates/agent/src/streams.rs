@@ -3,6 +3,8 @@
 //! Each stream has its own WebSocket and task, so streams delay neither each other nor commands. They continue if the
 //! agent loses its control connection.
 
+pub(crate) mod programs;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
@@ -22,9 +24,8 @@ use tokio::time::Instant;
 use tracing::Instrument as _;
 
 use crate::connection::NodeAddress;
-use crate::executor::error_chain;
+use crate::execute::error_chain;
 use crate::logs::SessionLogs;
-use crate::programs;
 use regent_runtime::exec::{self, LogStream, StartedProgram};
 use regent_runtime::{Runtime, RuntimeError};
 

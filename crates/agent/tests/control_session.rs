@@ -5,15 +5,15 @@
 
 use std::collections::BTreeMap;
 
-use regent_agent::journal::{Outcome, RunKey};
-use regent_agent::session::{
-    ClusterIdentity, ControlSession, EXITED_SESSION_RETENTION, Effect, Fatal, InitialState, MAX_PARALLEL,
+use regent_agent::control::{
+    ClusterIdentity, Controller, EXITED_SESSION_RETENTION, Effect, Fatal, InitialState, MAX_PARALLEL,
     MAX_QUEUED, MAX_REMEMBERED,
 };
+use regent_agent::execute::journal::{Outcome, RunKey};
 use regent_runtime::{Exit, Observed, ObservedState};
 use regent_types::frame::{AgentFrame, CommandFrame, Reason, ServerFrame, Welcome};
 use regent_types::session::SessionState;
-use regent_types::{ClusterId, CommandId, Epoch, NodeId, SessionName, Token};
+use regent_types::{ClusterId, CommandId, Epoch, FencingToken, NodeId, SessionName};
 use serde_json::json;
 
 const HEARTBEAT: u64 = 1000;
@@ -31,7 +31,7 @@ fn welcome(cluster: &ClusterIdentity) -> ServerFrame {
         cluster_id: cluster.cluster_id.clone(),
         base: cluster.base,
         epoch: Epoch(5),
-        token: Some(Token(5)),
+        token: Some(FencingToken(5)),
         heartbeat_ms: HEARTBEAT,
         stale_ms: 4 * HEARTBEAT,
         protocol: 3,
@@ -47,7 +47,7 @@ fn command(id: &str, run: u32, action: &str, session: &str, token: u64) -> Comma
         run,
         action: action.to_owned(),
         payload: json!({ "sessionId": session, "generation": 1 }),
-        token: Token(token),
+        token: FencingToken(token),
         attempt: 1,
         deadline: None,
     }
@@ -74,7 +74,7 @@ fn observed(session: &str, state: ObservedState) -> Observed {
     Observed {
         session: SessionName::new(session).unwrap(),
         generation: 1,
-        token: Token(5),
+        token: FencingToken(5),
         state,
         pid: None,
         port: None,
@@ -85,7 +85,7 @@ fn observed(session: &str, state: ObservedState) -> Observed {
 }
 
 /// Returns the effects as short texts, without heartbeats and pings.
-fn effects(session: &mut ControlSession) -> Vec<String> {
+fn effects(session: &mut Controller) -> Vec<String> {
     let mut words = Vec::new();
     while let Some(effect) = session.next_effect() {
         words.push(match effect {
@@ -120,14 +120,14 @@ fn effects(session: &mut ControlSession) -> Vec<String> {
     words
 }
 
-fn connect(session: &mut ControlSession, now: u64) {
+fn connect(session: &mut Controller, now: u64) {
     session.connected(now, &[]);
     session.frame(now, welcome(&cluster(0)));
     effects(session);
 }
 
-fn up() -> ControlSession {
-    let mut session = ControlSession::new(InitialState::default());
+fn up() -> Controller {
+    let mut session = Controller::new(InitialState::default());
     connect(&mut session, 0);
     session
 }
@@ -135,7 +135,7 @@ fn up() -> ControlSession {
 /// Regression: a huge interval overflowed the time of the next heartbeat.
 #[test]
 fn huge_heartbeat_interval_is_limited() {
-    let mut session = ControlSession::new(InitialState::default());
+    let mut session = Controller::new(InitialState::default());
     session.connected(1_000, &[]);
     let ServerFrame::Welcome(mut frame) = welcome(&cluster(0)) else {
         unreachable!("`welcome` returns a welcome frame")
@@ -149,7 +149,7 @@ fn huge_heartbeat_interval_is_limited() {
 /// Regression: after a reboot or a killed `regent dev`, all sessions came back as failed.
 #[test]
 fn session_with_unknown_exit_is_missing_not_failed() {
-    let mut session = ControlSession::new(InitialState::default());
+    let mut session = Controller::new(InitialState::default());
     session.connected(
         0,
         &[
@@ -168,7 +168,7 @@ fn session_with_unknown_exit_is_missing_not_failed() {
 
 #[test]
 fn hello_comes_first_and_lists_all_sessions() {
-    let mut session = ControlSession::new(InitialState::default());
+    let mut session = Controller::new(InitialState::default());
     session.connected(
         0,
         &[
@@ -237,9 +237,9 @@ fn redelivered_command_executes_once() {
 fn outcome_recovered_after_a_crash_answers_redelivery() {
     // The executor found this outcome in the journal or in the runtime's sessions.
     let one = start("one", "a");
-    let mut session = ControlSession::new(InitialState {
+    let mut session = Controller::new(InitialState {
         outcomes: vec![(key(&one), done())],
-        highest: Token(5),
+        highest: FencingToken(5),
         ..InitialState::default()
     });
     connect(&mut session, 0);
@@ -322,8 +322,8 @@ fn newer_token_rejects_older_and_queued_commands() {
 
 #[test]
 fn fence_of_an_earlier_process_applies() {
-    let mut session = ControlSession::new(InitialState {
-        highest: Token(7),
+    let mut session = Controller::new(InitialState {
+        highest: FencingToken(7),
         ..InitialState::default()
     });
     connect(&mut session, 0);
@@ -395,7 +395,7 @@ fn silent_node_or_missing_welcome_causes_a_reconnect() {
 
 #[test]
 fn older_base_is_rejected_and_newer_base_is_saved_first() {
-    let mut session = ControlSession::new(InitialState {
+    let mut session = Controller::new(InitialState {
         membership: Some(cluster(8)),
         ..InitialState::default()
     });
@@ -419,7 +419,7 @@ fn older_base_is_rejected_and_newer_base_is_saved_first() {
 
 #[test]
 fn commands_of_another_cluster_are_rejected() {
-    let mut session = ControlSession::new(InitialState {
+    let mut session = Controller::new(InitialState {
         membership: Some(ClusterIdentity {
             cluster_id: ClusterId::new("ours").unwrap(),
             base: 0,
@@ -461,7 +461,7 @@ fn agent_follows_a_restored_cluster_and_rejects_the_old_one() {
         membership: Some(old.clone()),
         ..InitialState::default()
     };
-    let mut session = ControlSession::new(known());
+    let mut session = Controller::new(known());
     session.connected(0, &[]);
     session.frame(0, restored(9));
     assert_eq!(session.next_effect().map(|_| ()), Some(()), "hello");
@@ -473,7 +473,7 @@ fn agent_follows_a_restored_cluster_and_rejects_the_old_one() {
     assert!(session.is_up());
 
     let answer_of = |name: &str, base, former: &[&str]| {
-        let mut session = ControlSession::new(InitialState {
+        let mut session = Controller::new(InitialState {
             membership: Some(followed.clone()),
             ..InitialState::default()
         });
@@ -565,7 +565,7 @@ fn oldest_outcomes_are_forgotten_first() {
     let outcomes = (0..=MAX_REMEMBERED)
         .map(|n| (key(&start(&format!("c{n}"), "a")), done()))
         .collect();
-    let mut session = ControlSession::new(InitialState {
+    let mut session = Controller::new(InitialState {
         outcomes,
         ..InitialState::default()
     });

@@ -10,17 +10,55 @@ use figment::providers::{Data, Format as _, Serialized, Toml};
 use figment::value::{Dict, Map, Value};
 use figment::{Figment, Metadata, Profile, Provider};
 use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, Deserializer, Visitor};
 
 use crate::input;
 use crate::usage_error::UsageError;
 
+/// Keys that `regent dev` sets for its child processes. A variable must not set them by accident.
+const INTERNAL: [&str; 2] = ["dev", "lifeline"];
+
 /// Settings that can be set in a file, by environment variables and by flags.
 pub(crate) trait Settings: Serialize + DeserializeOwned {
-    /// All keys, as written in the file.
-    const KEYS: &'static [&'static str];
     /// Keys with a list as value. Their variables use the syntax of the file: `["a", "b"]`.
     const LISTS: &'static [&'static str];
+
+    /// Returns the keys that variables can set, as written in the file.
+    fn keys() -> Vec<&'static str> {
+        let mut keys: &[&str] = &[];
+        // Always fails, after it has stored the keys.
+        let _ = Self::deserialize(FieldNames(&mut keys));
+        keys.iter()
+            .copied()
+            .filter(|key| !INTERNAL.contains(key))
+            .collect()
+    }
+}
+
+/// Stores the field names of the struct that is deserialized from it.
+struct FieldNames<'a>(&'a mut &'static [&'static str]);
+
+impl<'de> Deserializer<'de> for FieldNames<'_> {
+    type Error = serde::de::value::Error;
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Self::Error> {
+        *self.0 = fields;
+        self.deserialize_any(visitor)
+    }
+
+    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Self::Error> {
+        Err(serde::de::Error::custom("there are no values"))
+    }
+
+    serde::forward_to_deserialize_any! {
+        bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf option unit unit_struct newtype_struct seq
+        tuple tuple_struct map enum identifier ignored_any
+    }
 }
 
 /// Loads the settings of a command from all sources.
@@ -60,10 +98,10 @@ pub(crate) fn combine<S: Settings>(
     all: impl Iterator<Item = (String, Result<String, OsString>)>,
     flags: S,
 ) -> Result<S, UsageError> {
-    let mut variables = Variables(Dict::new());
+    let (keys, mut variables) = (S::keys(), Variables(Dict::new()));
     for (name, value) in all {
         let key = name.replace('_', "-");
-        if !S::KEYS.contains(&key.as_str()) {
+        if !keys.contains(&key.as_str()) {
             continue;
         }
         let text =

@@ -49,7 +49,7 @@ pub(crate) fn warn() {
 
 /// Returns the unknown `REGENT_*` variables, each with the most similar setting.
 fn find(names: impl Iterator<Item = String>) -> Vec<String> {
-    let settings = [ServerConfig::KEYS, AgentConfig::KEYS].concat();
+    let settings = [ServerConfig::keys(), AgentConfig::keys()].concat();
     let unknown = names.filter_map(|name| {
         let key = name.strip_prefix("REGENT_")?.to_ascii_lowercase();
         let setting = key.replace('_', "-");

@@ -8,7 +8,7 @@ use regent_types::lease::{
     AcquireLease, Lease, LeaseConfirmed, LeaseGrant, LeaseList, LeasePrefix, LeasePrefixList, LeaseTokenBody,
     SetLeasePrefix,
 };
-use regent_types::{Code, LeaseName, Revision, Token};
+use regent_types::{Code, FencingToken, LeaseName, Revision};
 use serde::Deserialize;
 
 use crate::acquire::{LeaseRequest, Wait};
@@ -50,7 +50,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Code::LeaseLost`] if the token is no longer valid.
-    pub async fn renew_lease(&self, name: &LeaseName, token: Token) -> Result<LeaseConfirmed, Error> {
+    pub async fn renew_lease(&self, name: &LeaseName, token: FencingToken) -> Result<LeaseConfirmed, Error> {
         self.fetch(
             ApiRequest::post(["leases", name.as_str(), "renew"])
                 .body(&LeaseTokenBody { token })
@@ -63,7 +63,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Code::LeaseLost`] if the token is no longer valid; [`Code::Forbidden`] for a lease of another owner.
-    pub async fn release_lease(&self, name: &LeaseName, token: Token) -> Result<(), Error> {
+    pub async fn release_lease(&self, name: &LeaseName, token: FencingToken) -> Result<(), Error> {
         self.send(ApiRequest::post(["leases", name.as_str(), "release"]).body(&LeaseTokenBody { token }))
             .await
             .map(drop)
@@ -74,7 +74,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Code::LeaseLost`] if the token is no longer valid.
-    pub async fn verify_lease(&self, name: &LeaseName, token: Token) -> Result<LeaseConfirmed, Error> {
+    pub async fn verify_lease(&self, name: &LeaseName, token: FencingToken) -> Result<LeaseConfirmed, Error> {
         self.fetch(
             ApiRequest::post(["leases", name.as_str(), "verify"])
                 .body(&LeaseTokenBody { token })
@@ -222,7 +222,7 @@ pub struct Leader {
     #[serde(default)]
     pub owner: String,
     /// Fencing token of the holder.
-    pub token: Token,
+    pub token: FencingToken,
 }
 
 struct LeaseWatch {

@@ -72,6 +72,9 @@ impl From<io::Error> for WebSocketError {
 
 impl Client {
     /// Opens a WebSocket to a path of one node, such as `/api/v1/agents/connect`, authenticated by this client's token.
+    ///
+    /// # Errors
+    /// [`WebSocketError`] if the connection or the upgrade fails.
     pub async fn open_websocket(
         &self,
         server: &str,
@@ -96,6 +99,9 @@ impl Client {
     }
 
     /// Like [`Client::open_websocket`], for paths that carry a byte stream.
+    ///
+    /// # Errors
+    /// [`WebSocketError`] if the connection or the upgrade fails.
     pub async fn connect_stream(&self, server: &str, path: &str) -> Result<NodeStream, WebSocketError> {
         self.connect_stream_within(server, path, OPEN_TIMEOUT).await
     }

@@ -15,7 +15,7 @@ use regent_client::clock::boot_ms;
 use regent_client::{Client, LeaderElector, Leadership, LeadershipStatus, LossReason};
 use regent_harness::until;
 use regent_types::lease::AcquireLease;
-use regent_types::{Code, LeaseName, Problem, Token};
+use regent_types::{Code, FencingToken, LeaseName, Problem};
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpListener;
@@ -206,7 +206,7 @@ async fn validity_starts_with_the_request_and_ends_before_the_ttl() {
     .await;
     let before = boot_ms();
     let leadership = lead(&elector(&[&node.url])).await;
-    assert_eq!(leadership.token(), Token(7));
+    assert_eq!(leadership.token(), FencingToken(7));
     let until = leadership.valid_until();
     let arrived = node.requests("acquire")[0].received_at;
     assert!(
@@ -229,7 +229,7 @@ async fn grant_with_a_lost_response_is_returned_to_the_retry() {
     })
     .await;
     let leadership = lead(&elector(&[&dying, &node.url])).await;
-    assert!(leadership.is_valid() && leadership.token() == Token(9));
+    assert!(leadership.is_valid() && leadership.token() == FencingToken(9));
     let again = node.requests("acquire")[0].clone();
     let lost = requests.lock().unwrap()[0].to_lowercase();
     assert!(
@@ -270,7 +270,7 @@ async fn campaign_continues_if_the_grant_is_withdrawn() {
     })
     .await;
     let leadership = lead(&elector(&[&node.url])).await;
-    assert_eq!(leadership.token(), Token(8));
+    assert_eq!(leadership.token(), FencingToken(8));
     let keys: Vec<_> = node
         .requests("acquire")
         .into_iter()

@@ -11,7 +11,7 @@ use regent_state::Leadership;
 use regent_types::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::clocks::millis;
+use crate::time::system::millis;
 use crate::timing::Timing;
 
 openraft::declare_raft_types!(

@@ -14,13 +14,12 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::config::Member;
-use crate::error::Unavailable;
-use crate::failure_detector::{Heartbeats, LeaderState};
-use crate::identity::NodeIdentity;
+use crate::health::heartbeats::Heartbeats;
 use crate::log::LogProgress;
 use crate::machine::{PublishedState, Raft};
-use crate::member_table::MemberTable;
-use crate::timing::{HEARTBEAT_INTERVAL, Timing};
+use crate::membership::identity::NodeIdentity;
+use crate::membership::member_table::MemberTable;
+use crate::timing::Timing;
 use crate::transport::peers::Peers;
 
 /// Leadership of the cluster, as known to this node.
@@ -32,7 +31,7 @@ pub struct LeadershipView {
     pub term: u64,
     /// This node's leadership. Only set once this node has applied the first entry of its term, because its
     /// state then contains every write that earlier leaders acknowledged.
-    pub mine: Option<Leadership>,
+    pub own: Option<Leadership>,
 }
 
 /// Reason why a node has stopped serving requests.
@@ -153,57 +152,5 @@ impl NodeContext {
     pub(crate) fn is_quorum(&self, counts: impl Fn(NodeId) -> bool) -> bool {
         let voters = self.voters();
         voters.iter().filter(|id| counts(**id)).count() > voters.len() / 2
-    }
-
-    /// Returns true if no quorum is reachable at this moment.
-    pub(crate) fn misses_quorum(&self) -> bool {
-        !self.is_quorum(|id| self.peers.is_reachable(id))
-            || self.leader_state() == LeaderState::LeadingWithoutQuorum
-    }
-
-    /// Returns true if no quorum has been reachable for longer than the election timeout.
-    pub(crate) fn is_quorum_lost(&self) -> bool {
-        self.has_lasted(&self.quorum_lost_since) && self.misses_quorum()
-    }
-
-    /// Returns true if this node has had no working leader for longer than the election timeout, and could not start an
-    /// election. Usually the other members still reach the leader.
-    pub(crate) fn is_leader_lost(&self) -> bool {
-        self.has_lasted(&self.leader_lost_since) && self.leader_state() == LeaderState::Missing
-    }
-
-    fn has_lasted(&self, since: &Mutex<Option<Instant>>) -> bool {
-        let since = *since.lock();
-        since.is_some_and(|since| since.elapsed() > self.timing.election_timeout)
-    }
-
-    /// See [`crate::Node::check_available`].
-    pub(crate) fn check_available(&self) -> Result<(), Unavailable> {
-        if let Some(why) = self.halt_reason() {
-            Err(Unavailable::Stopped(why))
-        } else if self.must_yield_to_others() {
-            Err(Unavailable::Stopped("its disk hangs".to_owned()))
-        } else if self.is_quorum_lost() {
-            Err(Unavailable::NoQuorum(self.peers.reachable()))
-        } else if self.is_leader_lost() {
-            Err(Unavailable::NoLeader(self.peers.reachable()))
-        } else {
-            Ok(())
-        }
-    }
-
-    /// See [`crate::Node::leader_is_gone`].
-    pub(crate) async fn leader_is_gone(&self, leader: NodeId) {
-        let mut leadership = self.leadership.subscribe();
-        while leadership
-            .borrow_and_update()
-            .leader
-            .is_none_or(|current| current == leader)
-            && !self.is_leader_lost()
-            && !self.is_quorum_lost()
-        {
-            // Never fails with a closed channel: `self` holds the sender.
-            let _ = tokio::time::timeout(HEARTBEAT_INTERVAL, leadership.changed()).await;
-        }
     }
 }

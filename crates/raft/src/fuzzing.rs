@@ -12,8 +12,10 @@ use serde::de::DeserializeOwned;
 
 use crate::config::{LeaderId, LogId, Member, SnapshotMeta, StoredMembership, Vote};
 pub use crate::log::fuzzing::{log_mark, log_record, log_records, log_value};
-use crate::manifest::{ClusterManifest, IdentityRecord, IdentityReply, Incarnation, ManifestMember};
-use crate::refusal::Refusal;
+use crate::membership::manifest::{
+    ClusterManifest, IdentityRecord, IdentityReply, Incarnation, ManifestMember,
+};
+use crate::membership::refusal::Refusal;
 pub use crate::snapshot::fuzzing::{snapshot, snapshots};
 use crate::transport::handshake;
 use crate::transport::wire::{

@@ -3,12 +3,11 @@
 //! A [`Node`] is one member of a cluster. The server uses it to replicate operations, to read linearizably,
 //! to follow the leadership and to call other nodes. No other crate uses openraft or sled directly.
 //!
-//! - `node` is the public handle; `start` creates a node, and `bootstrap` forms a new cluster.
+//! - `node` is the public handle; `start` creates a node.
 //! - `propose` and `read` implement writes and linearizable reads on any node.
-//! - `failure_detector` decides whether the leader works, `elections` replaces it, and `timing` has their timeouts.
-//! - `watch`, `monitor` and `slowness` detect other failures and report the health of the cluster.
-//! - `identity` and `member_table` decide which peers may connect; `members` changes the Raft membership.
-//! - `clock` and `cluster_clock` keep the time that entries are stamped with.
+//! - `health` detects failures and replaces the leader; `timing` has the timeouts.
+//! - `membership` forms the cluster, decides which peers may connect, and changes the Raft membership.
+//! - `time` keeps the time that entries are stamped with.
 //! - `machine` applies entries; `log` and `snapshot` store them.
 //! - `transport` connects the nodes.
 //! - `backup` writes backups; `offline` restores them, and recovers a cluster that lost its quorum.
@@ -16,39 +15,26 @@
 //! Invariants:
 //! - A write that was reported as rejected was never appended (`propose`).
 //! - A read only uses a round of heartbeats that starts after the read arrived (`read`).
-//! - A node that lost its data never votes again under its old id (`identity`).
-//! - Log time never goes back (`clock`).
+//! - A node that lost its data never votes again under its old id (`membership::identity`).
+//! - Log time never goes back (`time::log_clock`).
 //! - Every confirmed write is durable (`log`).
 
 mod backup;
-mod bootstrap;
-mod clock;
-pub mod clocks;
-mod cluster_clock;
 mod codec;
 mod config;
 mod connection_limiter;
 mod context;
 mod descriptors;
-mod digest;
-mod elections;
 mod error;
-mod failure_detector;
 mod folder;
 #[cfg(feature = "testing")]
 #[doc(hidden)]
 pub mod fuzzing;
 mod gather;
-mod identity;
-mod identity_store;
-mod joining;
-mod leadership_transfer;
+mod health;
 mod log;
 mod machine;
-mod manifest;
-mod member_table;
-mod members;
-mod monitor;
+mod membership;
 mod node;
 pub mod offline;
 mod offload;
@@ -56,15 +42,13 @@ mod options;
 mod peer_handler;
 mod propose;
 mod read;
-mod refusal;
-mod slowness;
 mod snapshot;
 mod sockets;
 mod start;
 mod status;
+pub mod time;
 mod timing;
 mod transport;
-mod watch;
 #[cfg(feature = "testing")]
 #[doc(hidden)]
 pub mod workbench;
@@ -76,17 +60,18 @@ pub use context::LeadershipView;
 pub use descriptors::ConnectionLimits;
 pub use error::{CallError, ChangeError, ProposeError, ReadError, StartError, TransferError};
 pub use folder::{FolderError, has_log};
-pub use joining::{JoiningFolder, MemberInfo};
 pub use log::{LogError, MemoryDisk};
 pub use machine::View;
-pub use members::RaftMembership;
+pub use membership::changes::RaftMembership;
+pub use membership::joining::{JoiningFolder, MemberInfo};
 pub use node::Node;
 pub use options::{ClusterSecret, MIN_SECRET_BYTES, Options, SecretTooShort, Storage};
-pub use peer_handler::{PeerService, StreamHandler};
+pub use peer_handler::PeerService;
 pub use propose::Proposed;
 pub use snapshot::SnapshotError;
 pub use sockets::tls::Tls;
 pub use sockets::{Port, Sockets, Stream, Tcp};
 pub use status::{Alarm, ClusterStatus, Health, MemberStatus, Role};
 pub use timing::{DEFAULT_ELECTION_TIMEOUT, ELECTION_TIMEOUTS, Timing};
+pub use transport::tunnel::StreamHandler;
 pub use transport::wire::MAX_CALL;

@@ -30,10 +30,10 @@ use tracing::{debug, info};
 use crate::config::{
     Entry, LeaderId, LogId, Member, Payload, Reply, SnapshotMeta, StoredMembership, TypeConfig,
 };
-use crate::digest::Checkpoint;
+use crate::health::digest::Checkpoint;
 use crate::log::Log;
 use crate::offload::Offload;
-use crate::snapshot::{SnapshotError, SnapshotFile, SnapshotStore, schedule};
+use crate::snapshot::{SnapshotError, SnapshotFile, SnapshotStore, is_due};
 
 /// openraft with Regent's types and state machine.
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
@@ -314,7 +314,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let requested = self.published.0.snapshot_requested.swap(false, Relaxed);
         let newest = self.snapshots.newest();
         let behind = index_of(self.applied) - newest.map_or(0, |(meta, _)| index_of(meta.last_log_id));
-        let wanted = force || requested || schedule::is_due(&self.state, behind);
+        let wanted = force || requested || is_due(&self.state, behind);
         if wanted {
             Some(self.get_snapshot_builder().await)
         } else {

@@ -12,20 +12,20 @@ use regent_types::{ClusterId, NodeId, Revision};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::cluster_clock::ClusterClock;
 use crate::context::{Halt, LeadershipView, NodeContext};
 use crate::error::{CallError, ProposeError, ReadError, TransferError};
-use crate::failure_detector::LeaderState;
-use crate::identity_store::IdentityStore;
-use crate::leadership_transfer::transfer;
+use crate::health::failure_detector::LeaderState;
+use crate::health::leadership_transfer::transfer;
+use crate::health::monitor::Monitor;
 use crate::machine::View;
-use crate::monitor::Monitor;
+use crate::membership::identity_store::IdentityStore;
 use crate::peer_handler::PeerService;
 use crate::propose::{Proposals, Proposed};
 use crate::read::Reads;
 use crate::snapshot::schedule;
 use crate::sockets::Stream;
 use crate::status::ClusterStatus;
+use crate::time::cluster_clock::ClusterClock;
 use crate::transport::channel::RequestError;
 use crate::transport::tunnel;
 use crate::transport::wire::{MAX_CALL, Request as PeerRequest, Response};
@@ -240,7 +240,7 @@ impl Node {
     #[cfg(feature = "testing")]
     pub async fn suspect_leader(&self) {
         if let Some(raft) = self.parts.context.raft.get() {
-            crate::elections::request_pre_votes(&self.parts.context, raft).await;
+            crate::health::elections::request_pre_votes(&self.parts.context, raft).await;
         }
     }
 

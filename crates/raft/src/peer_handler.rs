@@ -9,17 +9,17 @@ use futures::future::BoxFuture;
 use regent_types::NodeId;
 
 use crate::context::NodeContext;
-use crate::elections;
-use crate::identity_store::IdentityStore;
+use crate::health::elections;
+use crate::health::monitor::Monitor;
 use crate::machine::Raft;
-use crate::manifest::IdentityReply;
-use crate::monitor::Monitor;
+use crate::membership::identity_store::IdentityStore;
+use crate::membership::manifest::IdentityReply;
 use crate::offload::Offload;
 use crate::propose::Proposals;
 use crate::read::Reads;
-use crate::sockets::Stream;
 use crate::transport::listener::PeerHandler;
 use crate::transport::peers::AcceptedConnection;
+use crate::transport::tunnel::StreamHandler;
 use crate::transport::wire::{MAX_CALL, Request, Response};
 
 /// Answers calls of other nodes. The server implements this; see [`Node::call`](crate::Node::call).
@@ -35,9 +35,6 @@ pub trait PeerService: Send + Sync + 'static {
         Err("this node accepts no streams".to_owned())
     }
 }
-
-/// Serves an accepted byte stream.
-pub type StreamHandler = Box<dyn FnOnce(Stream) -> BoxFuture<'static, ()> + Send>;
 
 /// Passes each request of another node to the part of this node that it is for.
 pub(crate) struct NodePeerHandler {
@@ -142,7 +139,7 @@ impl PeerHandler for NodePeerHandler {
         let accepted = self.context.peers.get(from)?.accept();
         if let Some(raft) = self
             .raft()
-            .filter(|_| self.context.leadership.borrow().mine.is_some())
+            .filter(|_| self.context.leadership.borrow().own.is_some())
         {
             // The peer may have been restarted: send it the missing entries without waiting for the end of the backoff.
             tokio::spawn(async move { raft.trigger().reset_backoff([from.0]).await });

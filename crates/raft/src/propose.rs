@@ -22,13 +22,13 @@ use regent_types::{NodeId, Revision};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
-use crate::clocks::millis;
-use crate::cluster_clock::ClusterClock;
 use crate::config::{MAX_PROPOSAL, Proposal, TypeConfig};
 use crate::context::NodeContext;
 use crate::error::ProposeError;
-use crate::failure_detector::LeaderState;
 use crate::gather::gather;
+use crate::health::failure_detector::LeaderState;
+use crate::time::cluster_clock::ClusterClock;
+use crate::time::system::millis;
 use crate::timing::HEARTBEAT_INTERVAL;
 use crate::transport::channel::RequestError;
 use crate::transport::wire::{ProposeReply, Request as PeerRequest, Response};
@@ -152,7 +152,7 @@ impl Proposals {
             context.check_available()?;
             let view = *leadership.borrow_and_update();
             let queue = match view.leader {
-                Some(leader) if leader == context.node => view.mine.map(|_| &self.local),
+                Some(leader) if leader == context.node => view.own.map(|_| &self.local),
                 // A leader that missed two heartbeats may have failed, and a proposal sent to it would have
                 // an unknown outcome. Wait until it responds again or another leader is elected.
                 Some(leader) => {
@@ -218,7 +218,7 @@ impl Proposals {
         for body in bodies {
             if body.len() > MAX_PROPOSAL
                 || self.context.halt_reason().is_some()
-                || self.context.leadership.borrow().mine.is_none()
+                || self.context.leadership.borrow().own.is_none()
             {
                 responses.push(Err(ProposeReply::NotLeader));
                 continue;
@@ -273,7 +273,7 @@ async fn run_local(proposals: &Proposals, mut queue: mpsc::Receiver<PendingPropo
         if batch.is_empty() {
             continue;
         }
-        let rejection = if context.leadership.borrow().mine.is_none() {
+        let rejection = if context.leadership.borrow().own.is_none() {
             Some(ProposeReply::NotLeader)
         } else if context.leader_state() != LeaderState::Leading {
             Some(ProposeReply::NoQuorum)

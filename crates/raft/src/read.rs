@@ -20,12 +20,12 @@ use regent_types::{NodeId, Revision};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
-use crate::clocks::millis;
 use crate::config::{LogId, leadership_of};
 use crate::context::NodeContext;
 use crate::error::ReadError;
 use crate::machine::View;
 use crate::propose::RETRY_BACKOFF;
+use crate::time::system::millis;
 use crate::transport::channel::RequestError;
 use crate::transport::wire::{ReadIndexReply, Request, Response};
 
@@ -64,7 +64,7 @@ impl Reads {
         let not_leading = || ReadError::NoLeader {
             reachable: self.context.peers.reachable(),
         };
-        let mine = self.context.leadership.borrow().mine.ok_or_else(not_leading)?;
+        let own = self.context.leadership.borrow().own.ok_or_else(not_leading)?;
         let confirmed = match self.join_round(deadline).await? {
             ReadIndexReply::At(log_id) => log_id,
             ReadIndexReply::NotLeader => return Err(not_leading()),
@@ -77,13 +77,13 @@ impl Reads {
         };
         // The read index contains the term and node that the quorum has confirmed. They must still be those
         // of this node's leadership before the round.
-        if leadership_of(&confirmed) != mine {
+        if leadership_of(&confirmed) != own {
             return Err(not_leading());
         }
         let view = self
             .wait_applied(deadline, |view| view.applied_index >= confirmed.index)
             .await?;
-        Ok((mine, view))
+        Ok((own, view))
     }
 
     /// See [`crate::Node::wait_for`].

@@ -16,6 +16,20 @@ pub(crate) mod fuzzing;
 pub(crate) mod schedule;
 mod store;
 
+/// Under load, one entry per this many records must follow a snapshot before the next one. Snapshots then use at most a
+/// fifth of the processor time of the writes.
+const RECORDS_PER_ENTRY_UNDER_LOAD: u64 = 4;
+
+/// Returns whether a snapshot is due under load.
+pub(crate) fn is_due(state: &regent_state::State, entries_since_last: u64) -> bool {
+    entries_since_last >= records(state) / RECORDS_PER_ENTRY_UNDER_LOAD
+}
+
+/// Returns the number of records that determine the size of a snapshot.
+fn records(state: &regent_state::State) -> u64 {
+    (state.sessions().len() + state.commands().len()) as u64
+}
+
 #[cfg(test)]
 mod tests;
 

@@ -11,18 +11,20 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::cluster_clock::ClusterClock;
 use crate::config::{Member, SnapshotPolicy, raft_config};
 use crate::context::{Halt, LeadershipView, NodeContext};
 use crate::error::StartError;
-use crate::failure_detector::Heartbeats;
-use crate::identity::{NodeIdentity, members_text};
-use crate::identity_store::{self, IdentityStore};
+use crate::health::heartbeats::Heartbeats;
+use crate::health::monitor::Monitor;
+use crate::health::{elections, slowness, watch as watchers};
 use crate::log::Log;
 use crate::machine::{Raft, StateMachine};
-use crate::manifest::{ClusterManifest, IdentityRecord};
-use crate::member_table::MemberTable;
-use crate::monitor::Monitor;
+use crate::membership::identity::{NodeIdentity, members_text};
+use crate::membership::identity_store;
+use crate::membership::identity_store::IdentityStore;
+use crate::membership::manifest::{ClusterManifest, IdentityRecord};
+use crate::membership::member_table::MemberTable;
+use crate::membership::{bootstrap, changes};
 use crate::node::{Node, NodeParts};
 use crate::options::Options;
 use crate::peer_handler::{NodePeerHandler, PeerService};
@@ -30,10 +32,10 @@ use crate::propose::{self, Proposals};
 use crate::read::{self, Reads};
 use crate::snapshot::schedule;
 use crate::sockets::Port;
+use crate::time::cluster_clock::ClusterClock;
 use crate::transport::listener;
 use crate::transport::network::NetworkFactory;
 use crate::transport::peers::Peers;
-use crate::{bootstrap, elections, members, slowness, watch as watchers};
 
 impl Node {
     /// Opens the data folder and the peer port, and starts the node in the background. Returns before the
@@ -123,7 +125,7 @@ async fn start(options: Options, service: Arc<dyn PeerService>) -> Result<Node, 
     tasks.spawn(watchers::stop_on_failure(context.clone()));
     tasks.spawn(watchers::watch_store(context.clone(), log.failed()));
     context.peers.set(&context.known_members());
-    tasks.spawn(members::follow_members(context.clone(), parts.monitor.clone()));
+    tasks.spawn(changes::follow_members(context.clone(), parts.monitor.clone()));
     let snapshots = options.snapshots;
     tasks.spawn({
         let parts = parts.clone();

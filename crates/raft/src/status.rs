@@ -5,8 +5,8 @@ use std::time::Duration;
 use regent_types::{ClusterId, NodeId, Revision};
 use serde::{Deserialize, Serialize};
 
-use crate::clock::WrongClock;
 use crate::log::SyncTimes;
+use crate::time::log_clock::WrongClock;
 
 /// Status of the cluster as seen by one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -243,6 +243,6 @@ pub(crate) struct Report {
     /// Wrong clocks found by this node while it leads; empty on other nodes.
     pub(crate) wrong_clocks: Vec<WrongClock>,
     /// Latest state digests, oldest first.
-    pub(crate) checkpoints: Vec<crate::digest::Checkpoint>,
+    pub(crate) checkpoints: Vec<crate::health::digest::Checkpoint>,
     pub(crate) syncs: SyncTimes,
 }

@@ -18,5 +18,6 @@ pub(crate) mod network;
 pub(crate) mod peers;
 pub(crate) mod replicate;
 pub(crate) mod snapshot;
+pub(crate) mod speed;
 pub(crate) mod tunnel;
 pub(crate) mod wire;

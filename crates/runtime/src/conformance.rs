@@ -14,7 +14,7 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use regent_types::stream::PortTarget;
-use regent_types::{SessionName, Token};
+use regent_types::{FencingToken, SessionName};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpListener;
 
@@ -144,8 +144,8 @@ async fn generations(target: &dyn Target) -> Result<(), Violation> {
     )?;
     rule.equal("list", rule.ok(runtime.list().await)?, vec![second.clone()])?;
     let stale = |error: &RuntimeError| {
-        matches!(error, RuntimeError::StaleGeneration { have, asked, .. }
-            if *have == new.generation && *asked == old.generation)
+        matches!(error, RuntimeError::StaleGeneration { have, requested, .. }
+            if *have == new.generation && *requested == old.generation)
     };
     rule.refused("start of the older generation", runtime.start(&old).await, stale)?;
     rule.refused(
@@ -175,7 +175,7 @@ async fn fencing(target: &dyn Target) -> Result<(), Violation> {
     let rule = Rule("an older fencing token is rejected, also after a restart of the agent");
     let runtime = target.open();
     let spec = target.sleeper(name("fencing"));
-    let newer = Token(spec.token.0 + 1);
+    let newer = FencingToken(spec.token.0 + 1);
     rule.ok(runtime.start(&spec).await)?;
     let raised = StartSpec {
         token: newer,
@@ -507,8 +507,8 @@ fn name(what: &str) -> SessionName {
 }
 
 /// Returns the token to which [`take_over`] raises the fence, given the token of the previous tests.
-fn latest(token: Token) -> Token {
-    Token(token.0 + 1)
+fn latest(token: FencingToken) -> FencingToken {
+    FencingToken(token.0 + 1)
 }
 
 /// Sets the token to which [`fencing`] has raised the fence.

@@ -8,32 +8,28 @@ use crate::spec::Generation;
 
 /// Reason why an action failed.
 #[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the names of most fields say everything")]
 pub enum RuntimeError {
     /// The session does not exist.
     #[error("session {session} does not exist on this agent")]
-    NotFound {
-        /// Name of the session.
-        session: SessionName,
-    },
+    NotFound { session: SessionName },
     /// A newer generation exists, so the request is outdated.
-    #[error("session {session} is at generation {have}, newer than {asked}")]
+    #[error("session {session} is at generation {have}, newer than {requested}")]
     StaleGeneration {
-        /// Name of the session.
         session: SessionName,
         /// Existing generation.
         have: Generation,
         /// Requested generation.
-        asked: Generation,
+        requested: Generation,
     },
     /// Only an older generation exists, so the requested one cannot be hibernated or woken.
-    #[error("session {session} is at generation {have}, older than {asked}")]
+    #[error("session {session} is at generation {have}, older than {requested}")]
     GenerationNotFound {
-        /// Name of the session.
         session: SessionName,
         /// Existing generation.
         have: Generation,
         /// Requested generation.
-        asked: Generation,
+        requested: Generation,
     },
     /// The fence rejected the token or is unusable.
     #[error(transparent)]
@@ -41,7 +37,6 @@ pub enum RuntimeError {
     /// The session's state does not allow the action, for example waking an exited session.
     #[error("cannot {action} session {session}: it {state}")]
     WrongState {
-        /// Name of the session.
         session: SessionName,
         /// Requested action, as a verb.
         action: &'static str,
@@ -51,34 +46,20 @@ pub enum RuntimeError {
     /// No program of the session accepts connections on the port.
     #[error("cannot connect to {target} of session {session}: {reason}")]
     PortUnreachable {
-        /// Name of the session.
         session: SessionName,
-        /// Requested port.
         target: PortTarget,
-        /// Reason for users.
         reason: String,
     },
     /// The session can never start: its program or image does not exist or is not usable, or its settings are
     /// invalid.
     #[error("cannot start session {session}: {reason}")]
-    InvalidSpec {
-        /// Name of the session.
-        session: SessionName,
-        /// Reason for users.
-        reason: String,
-    },
+    InvalidSpec { session: SessionName, reason: String },
     /// The start failed and was rolled back. A retry may succeed.
     #[error("failed to start session {session}: {reason}")]
-    StartFailed {
-        /// Name of the session.
-        session: SessionName,
-        /// Reason for users.
-        reason: String,
-    },
+    StartFailed { session: SessionName, reason: String },
     /// Parts of the session still exist after a stop.
     #[error("failed to stop session {session}: {left}")]
     StopIncomplete {
-        /// Name of the session.
         session: SessionName,
         /// Description of the remaining parts or of the error.
         left: String,
@@ -88,7 +69,6 @@ pub enum RuntimeError {
     Io {
         /// Description of the failed operation.
         what: String,
-        /// Error of the operating system.
         #[source]
         source: std::io::Error,
     },
@@ -99,7 +79,6 @@ pub enum RuntimeError {
         what: String,
         /// True if a retry may succeed.
         retryable: bool,
-        /// Error of the engine.
         #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
     },
@@ -107,12 +86,24 @@ pub enum RuntimeError {
 
 impl RuntimeError {
     /// Returns an error unless the existing generation of a session is the requested one.
-    pub fn check_generation(session: &SessionName, have: Generation, asked: Generation) -> Result<(), Self> {
+    pub fn check_generation(
+        session: &SessionName,
+        have: Generation,
+        requested: Generation,
+    ) -> Result<(), Self> {
         let session = session.clone();
-        match have.cmp(&asked) {
+        match have.cmp(&requested) {
             std::cmp::Ordering::Equal => Ok(()),
-            std::cmp::Ordering::Greater => Err(Self::StaleGeneration { session, have, asked }),
-            std::cmp::Ordering::Less => Err(Self::GenerationNotFound { session, have, asked }),
+            std::cmp::Ordering::Greater => Err(Self::StaleGeneration {
+                session,
+                have,
+                requested,
+            }),
+            std::cmp::Ordering::Less => Err(Self::GenerationNotFound {
+                session,
+                have,
+                requested,
+            }),
         }
     }
 

@@ -13,7 +13,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
-use regent_types::Token;
+use regent_types::FencingToken;
 use serde::{Deserialize, Serialize};
 
 use crate::files;
@@ -22,12 +22,12 @@ use crate::files;
 #[derive(Debug, thiserror::Error)]
 pub enum FenceError {
     /// A newer leader has acted in this data folder.
-    #[error("fencing token {asked} is older than {highest}, the token of a newer leader")]
+    #[error("fencing token {requested} is older than {highest}, the token of a newer leader")]
     Fenced {
         /// Rejected token.
-        asked: Token,
+        requested: FencingToken,
         /// Highest token seen.
-        highest: Token,
+        highest: FencingToken,
     },
     /// The file is damaged. All actions are rejected, because their tokens cannot be checked.
     #[error("the fence file {path} is damaged")]
@@ -62,7 +62,7 @@ impl FenceError {
 /// Content of the fence file.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct FenceRecord {
-    token: Token,
+    token: FencingToken,
 }
 
 /// Handle to the fence of a data folder. Cheap to clone and safe to use from several processes.
@@ -93,12 +93,12 @@ impl Fence {
 
     /// Accepts `token` if it is not older than the highest seen, otherwise returns [`FenceError::Fenced`]. A
     /// higher token is made durable first. Blocks on a file lock, and on a sync if the token is new.
-    pub fn admit(&self, token: Token) -> Result<(), FenceError> {
+    pub fn admit(&self, token: FencingToken) -> Result<(), FenceError> {
         let _held = self.lock()?;
         let highest = self.read()?;
         if token < highest {
             return Err(FenceError::Fenced {
-                asked: token,
+                requested: token,
                 highest,
             });
         }
@@ -110,7 +110,7 @@ impl Fence {
     }
 
     /// Returns the highest token seen, or zero.
-    pub fn highest(&self) -> Result<Token, FenceError> {
+    pub fn highest(&self) -> Result<FencingToken, FenceError> {
         let _held = self.lock()?;
         self.read()
     }
@@ -132,9 +132,9 @@ impl Fence {
         open().map_err(|source| self.io(source))
     }
 
-    fn read(&self) -> Result<Token, FenceError> {
+    fn read(&self) -> Result<FencingToken, FenceError> {
         match files::read_json::<FenceRecord>(&self.path) {
-            Ok(record) => Ok(record.map_or(Token(0), |record| record.token)),
+            Ok(record) => Ok(record.map_or(FencingToken(0), |record| record.token)),
             Err(source) if source.kind() == io::ErrorKind::InvalidData => Err(FenceError::Damaged {
                 path: self.path.clone(),
                 source,
@@ -162,27 +162,33 @@ mod tests {
         let data = tempfile::tempdir().unwrap();
         let first = Fence::open(data.path()).unwrap();
         let second = Fence::open(data.path()).unwrap();
-        first.admit(Token(5)).unwrap();
-        second.admit(Token(7)).unwrap();
+        first.admit(FencingToken(5)).unwrap();
+        second.admit(FencingToken(7)).unwrap();
         assert!(matches!(
-            first.admit(Token(5)),
+            first.admit(FencingToken(5)),
             Err(FenceError::Fenced {
-                asked: Token(5),
-                highest: Token(7)
+                requested: FencingToken(5),
+                highest: FencingToken(7)
             })
         ));
-        first.admit(Token(7)).unwrap();
+        first.admit(FencingToken(7)).unwrap();
         drop((first, second));
-        assert_eq!(Fence::open(data.path()).unwrap().highest().unwrap(), Token(7));
+        assert_eq!(
+            Fence::open(data.path()).unwrap().highest().unwrap(),
+            FencingToken(7)
+        );
     }
 
     #[test]
     fn damaged_fence_rejects_all_tokens() {
         let data = tempfile::tempdir().unwrap();
         let fence = Fence::open(data.path()).unwrap();
-        fence.admit(Token(5)).unwrap();
+        fence.admit(FencingToken(5)).unwrap();
         fs::write(data.path().join("fence.json"), b"{").unwrap();
-        assert!(matches!(fence.admit(Token(9)), Err(FenceError::Damaged { .. })));
+        assert!(matches!(
+            fence.admit(FencingToken(9)),
+            Err(FenceError::Damaged { .. })
+        ));
     }
 
     #[test]
@@ -190,7 +196,7 @@ mod tests {
         let data = tempfile::tempdir().unwrap();
         let passed = std::sync::Mutex::new(Vec::new());
         std::thread::scope(|scope| {
-            for token in (0..8).map(|n| Token(1 + (n * 5) % 8)) {
+            for token in (0..8).map(|n| FencingToken(1 + (n * 5) % 8)) {
                 let (data, passed) = (data.path(), &passed);
                 scope.spawn(move || {
                     if Fence::open(data).unwrap().admit(token).is_ok() {
@@ -199,7 +205,10 @@ mod tests {
                 });
             }
         });
-        assert_eq!(Fence::open(data.path()).unwrap().highest().unwrap(), Token(8));
-        assert!(passed.lock().unwrap().contains(&Token(8)));
+        assert_eq!(
+            Fence::open(data.path()).unwrap().highest().unwrap(),
+            FencingToken(8)
+        );
+        assert!(passed.lock().unwrap().contains(&FencingToken(8)));
     }
 }

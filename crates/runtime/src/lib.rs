@@ -21,7 +21,7 @@ use regent_stream::BoxedDuplex;
 use regent_types::agent::Isolation;
 use regent_types::problem::quoted;
 use regent_types::stream::{ExecRequest, LogRequest, PortTarget};
-use regent_types::{ClusterId, SessionName, Token};
+use regent_types::{ClusterId, FencingToken, SessionName};
 use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast;
 
@@ -130,7 +130,7 @@ pub struct Observed {
     /// Generation of the session.
     pub generation: Generation,
     /// Fencing token of the session's start.
-    pub token: Token,
+    pub token: FencingToken,
     /// Current state.
     #[serde(flatten)]
     pub state: ObservedState,
@@ -157,7 +157,7 @@ pub enum RuntimeEvent {
         /// Generation that exited.
         generation: Generation,
         /// Fencing token of the session's start.
-        token: Token,
+        token: FencingToken,
         /// Exit status.
         exit: Exit,
     },
@@ -231,7 +231,7 @@ pub trait Runtime: Send + Sync + 'static {
     }
 
     /// Raises the backend's fence to this token. Actions with older tokens are rejected from then on.
-    fn take_over(&self, token: Token) -> BoxFuture<'_, Result<(), RuntimeError>>;
+    fn take_over(&self, token: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>>;
 
     /// Starts a session. Returns the existing session if this generation was already started.
     fn start<'a>(&'a self, spec: &'a StartSpec) -> BoxFuture<'a, Result<Observed, RuntimeError>>;

@@ -7,7 +7,7 @@ use regent_types::frame::StartSession;
 use regent_types::template::{
     self, Manifest, ManifestMount, ManifestPort, ManifestSecurity, ManifestToleration, Network,
 };
-use regent_types::{AgentId, SessionName, TemplateName, Token, UserId, UserName};
+use regent_types::{AgentId, FencingToken, SessionName, TemplateName, UserId, UserName};
 use serde::{Deserialize, Serialize};
 
 /// Maximum time that a start waits for the session's port. The session keeps running after that.
@@ -34,7 +34,7 @@ pub struct PortSpec {
     pub container_port: Option<u16>,
     /// Maximum time that a start waits until the port accepts connections. The session keeps running after
     /// that. Zero does not wait.
-    pub ready_within: Duration,
+    pub ready_timeout: Duration,
 }
 
 /// Template settings for runtimes with containers.
@@ -82,7 +82,7 @@ pub struct StartSpec {
     /// Generation to start.
     pub generation: Generation,
     /// Fencing token of the start command.
-    pub token: Token,
+    pub token: FencingToken,
     /// Agent that starts the session.
     pub agent: AgentId,
     /// Owner of the session.
@@ -122,7 +122,7 @@ pub struct StartSpec {
 
 impl StartSpec {
     /// Converts the payload of a start command. The error is a message for users.
-    pub fn of(agent: &AgentId, payload: StartSession, token: Token) -> Result<Self, String> {
+    pub fn of(agent: &AgentId, payload: StartSession, token: FencingToken) -> Result<Self, String> {
         let Manifest { spec, .. } = serde_json::from_value(payload.template_manifest)
             .map_err(|error| format!("invalid payload of start_session: {error}"))?;
         let mut words = spec.command.into_iter();
@@ -150,7 +150,7 @@ impl StartSpec {
             persistent_home: payload.persistent_home,
             port: spec.ports.first().map(|port| PortSpec {
                 container_port: Some(port.container_port).filter(|&port| port > 0),
-                ready_within: READY_TIMEOUT,
+                ready_timeout: READY_TIMEOUT,
             }),
             network: spec.network,
             hibernate: spec.hibernate.map(|mode| match mode {
@@ -224,7 +224,7 @@ pub struct SessionRef {
     /// Generation that the action applies to.
     pub generation: Generation,
     /// Fencing token of this action, not of the session's start.
-    pub token: Token,
+    pub token: FencingToken,
 }
 
 /// Options of a stop.

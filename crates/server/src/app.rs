@@ -8,6 +8,7 @@ use regent_types::NodeId;
 use tokio_util::sync::CancellationToken;
 
 use crate::agents::registry::ConnectionRegistry;
+use crate::auth::rate_limit::RequestLimiter;
 use crate::cluster::{ClusterError, ClusterHandle};
 use crate::history::MetricHistory;
 use crate::leader::client::LeaderClient;
@@ -15,10 +16,9 @@ use crate::leases::keepalive::KeepaliveBatcher;
 use crate::leases::waiters::LeaseWaiters;
 use crate::membership::node_info_cache::NodeInfoCache;
 use crate::options::Options;
-use crate::rate_limit::RequestLimiter;
 use crate::readiness::Readiness;
-use crate::streams::broker::StreamBroker;
-use crate::streams::clients::StreamClients;
+use crate::relay::broker::StreamBroker;
+use crate::relay::clients::StreamClients;
 
 /// Shared state of the handlers. Cheap to clone.
 #[derive(Clone)]

@@ -37,7 +37,7 @@ pub(crate) async fn run(
     loop {
         if readiness.check().is_ok() {
             // If nodes share a directory, the followers give the leader one interval to write the backup.
-            let leads = cluster.node().leadership().borrow().mine.is_some();
+            let leads = cluster.node().leadership().borrow().own.is_some();
             let grace = if leads { Duration::ZERO } else { check_interval };
             let skips_first = !leads && !std::mem::replace(&mut has_checked, true);
             let result = tokio::select! {
@@ -77,7 +77,7 @@ async fn back_up_if_due(
     let Some(cluster_id) = view.state.cluster_id().map(ToString::to_string) else {
         return Ok(None);
     };
-    let now = regent_raft::clocks::wall_ms();
+    let now = regent_raft::time::system::wall_ms();
     let (directory, keep) = (schedule.folder.clone(), schedule.keep);
     let newest = {
         let (directory, cluster_id) = (directory.clone(), cluster_id.clone());

@@ -198,5 +198,5 @@ impl ClusterHandle {
 
 /// Returns the wall-clock time for timestamps that people read. Nothing is decided by it.
 pub(crate) fn wall_now() -> Time {
-    Time(regent_raft::clocks::wall_ms())
+    Time(regent_raft::time::system::wall_ms())
 }

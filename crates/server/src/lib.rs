@@ -3,25 +3,16 @@
 //! [`Server::start`] wires the parts. They do not send state changes to each other: each part reads the replicated state
 //! after an operation was applied, and reacts to what changed.
 //!
-//! No module outside `http` depends on a module that depends on it. From top to bottom:
-//!
-//! - `server` starts and stops everything.
-//! - `http` and `gateway` serve clients and agents. They share `auth`, `api_error`, `validate` and others.
-//! - `app` combines the parts below for the handlers.
-//! - `reconcile`, `membership`, `events` and `backups` react to changes and time.
-//! - `leases` renews leases and manages their queues.
-//! - `cluster` reads and writes the replicated state.
-//! - `leader` keeps the state that only the leader has, such as the lease clock, and gives every node access to it.
+//! ARCHITECTURE.md lists the modules in the order of their dependencies.
 
 mod agents;
-mod api_error;
-mod api_response;
+mod api;
 mod app;
 mod auth;
-mod authentication;
 mod backups;
 mod cluster;
-mod events;
+mod dispatcher;
+mod event_cursor;
 #[cfg(feature = "testing")]
 #[doc(hidden)]
 pub mod fuzzing;
@@ -34,16 +25,16 @@ mod leases;
 mod listener;
 mod membership;
 mod options;
-mod passwords;
-mod rate_limit;
 mod readiness;
-mod reconcile;
 pub mod recovery;
+mod relay;
+mod request;
 mod server;
+mod session_domain;
 mod streams;
+mod timers;
 mod traces;
 mod trusted_proxies;
-mod validate;
 
 pub use http::openapi_json;
 pub use membership::join::{JoinError, Joining};
@@ -53,7 +44,7 @@ pub use options::{
     Sockets, has_log,
 };
 pub use server::{Error, Server};
-pub use streams::browser::domain::SessionDomain;
+pub use session_domain::SessionDomain;
 pub use trusted_proxies::TrustedProxies;
 
 /// Injects a fault into this process; see `regent_state::faults`.

@@ -17,7 +17,7 @@ pub use regent_tls::{Credentials, Files, HttpClientAuth, HttpFiles};
 use regent_types::NodeId;
 use regent_types::lease::{MAX_TTL_MS, MIN_TTL_DEV_MS, MIN_TTL_MS};
 
-use crate::streams::browser::domain::SessionDomain;
+use crate::session_domain::SessionDomain;
 use crate::trusted_proxies::TrustedProxies;
 
 /// Default heartbeat interval of agents.

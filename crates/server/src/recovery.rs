@@ -26,5 +26,5 @@ pub fn admin_token(secret: &str) -> Result<(TokenId, [u8; 32]), String> {
 
 /// Returns the wall-clock time in milliseconds since the Unix epoch.
 pub fn wall_ms() -> u64 {
-    regent_raft::clocks::wall_ms()
+    regent_raft::time::system::wall_ms()
 }

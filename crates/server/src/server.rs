@@ -11,9 +11,11 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::agents::registry::ConnectionRegistry;
+use crate::agents::waiting_streams::WaitingStreams;
 use crate::app::{AppParts, AppState};
+use crate::auth::rate_limit::RequestLimiter;
 use crate::cluster::ClusterHandle;
-use crate::events::dispatcher;
+use crate::dispatcher;
 use crate::history::{self, MetricHistory};
 use crate::leader::client::LeaderClient;
 use crate::leader::peer_service::RequestHandler;
@@ -24,13 +26,11 @@ use crate::membership::bootstrap;
 use crate::membership::node_info_cache::{self, NodeInfoCache};
 use crate::membership::reconciler::MembershipReconciler;
 use crate::options::{Limits, Options};
-use crate::rate_limit::RequestLimiter;
 use crate::readiness::Readiness;
-use crate::streams::broker::StreamBroker;
+use crate::relay::broker::StreamBroker;
+use crate::relay::clients::StreamClients;
 use crate::streams::client_checks;
-use crate::streams::clients::StreamClients;
-use crate::streams::waiting::WaitingStreams;
-use crate::{backups, gateway, http, listener, reconcile};
+use crate::{backups, gateway, http, listener, timers};
 
 /// Interval at which [`Server::ready`] checks readiness, which depends on more than one event.
 const READY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -151,8 +151,8 @@ impl Server {
         tasks.spawn(client_checks::run(app.clone(), stop.clone()));
         tasks.spawn(gateway::quorum_watch::run(app.clone(), stop.clone()));
         tasks.spawn(gateway::orphaned_connections::run(app.clone(), stop.clone()));
-        tasks.spawn(reconcile::run(cluster.clone(), leader_service, stop.clone()));
-        tasks.spawn(reconcile::time::run(cluster.clone(), stop.clone()));
+        tasks.spawn(timers::run(cluster.clone(), leader_service, stop.clone()));
+        tasks.spawn(timers::time::run(cluster.clone(), stop.clone()));
         if let Some(schedule) = options.backups.clone() {
             tasks.spawn(backups::run(cluster.clone(), readiness, schedule, stop.clone()));
         }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use regent_types::{
-    AgentId, CommandId, Epoch, LeaseName, NodeId, Principal, ReplicaName, Revision, Token, TokenId,
+    AgentId, CommandId, Epoch, FencingToken, LeaseName, NodeId, Principal, ReplicaName, Revision, TokenId,
 };
 use serde::{Deserialize, Serialize};
 
@@ -66,7 +66,7 @@ pub struct AgentConnected {
     /// Identifies the engine that runs the agent's sessions. Empty if unknown.
     pub runtime_id: String,
     /// Token of the lease `agent/{id}` that the replica believes to hold.
-    pub holds: Option<Token>,
+    pub holds: Option<FencingToken>,
     /// Process through which the replica waits for the lease from now on.
     pub at: WaiterLocation,
     /// All sessions that the agent has. `None` if it does not report them.
@@ -228,7 +228,7 @@ pub(crate) fn connected(txn: &mut Txn<'_>, op: &AgentConnected) -> Applied {
     let lease_name = LeaseName::of_agent(&op.agent);
     let by_gateway = op.replica.as_str().is_empty() && can_take_lease(txn, &lease_name, &op.replica);
     let token = if by_gateway {
-        Some(Token(txn.revision().0))
+        Some(FencingToken(txn.revision().0))
     } else {
         token_of_replica(txn, &lease_name, &op.replica).filter(|token| op.holds == Some(*token))
     };
@@ -322,7 +322,7 @@ fn check_replica_naming(txn: &Txn<'_>, agent: &Agent, op: &AgentConnected) -> Re
 }
 
 /// Returns the token under which this replica holds the lease.
-fn token_of_replica(txn: &Txn<'_>, name: &LeaseName, replica: &ReplicaName) -> Option<Token> {
+fn token_of_replica(txn: &Txn<'_>, name: &LeaseName, replica: &ReplicaName) -> Option<FencingToken> {
     let lease = txn.state().lease(name)?;
     matches!(&lease.renewed_by, RenewedBy::Replica(holder) if holder == replica).then_some(lease.token)
 }

@@ -10,7 +10,7 @@
 use std::sync::Arc;
 
 use regent_types::lease::{MAX_TTL_MS, MIN_TTL_DEV_MS};
-use regent_types::{AgentId, Epoch, LeaseName, Principal, ReplicaName, Revision, Token};
+use regent_types::{AgentId, Epoch, FencingToken, LeaseName, Principal, ReplicaName, Revision};
 
 use crate::agents;
 use crate::faults::{self, Fault};
@@ -116,7 +116,7 @@ fn grant(
         name: name.clone(),
         holder: holder.to_owned(),
         owner,
-        token: Token(txn.revision().0),
+        token: FencingToken(txn.revision().0),
         ttl_ms,
         granted_at: txn.now(),
         renewed_by,
@@ -125,7 +125,7 @@ fn grant(
 }
 
 /// Releases a lease.
-pub(crate) fn release(txn: &mut Txn<'_>, name: &LeaseName, token: Token) -> Applied {
+pub(crate) fn release(txn: &mut Txn<'_>, name: &LeaseName, token: FencingToken) -> Applied {
     let Some(lease) = txn.state().lease(name).cloned() else {
         return Err(Rejection::LeaseLost);
     };
@@ -185,7 +185,7 @@ fn lease_as_revoked(lease: &Lease) -> Lease {
 pub(crate) fn expire(
     txn: &mut Txn<'_>,
     decided: Leadership,
-    leases: &[(LeaseName, Token)],
+    leases: &[(LeaseName, FencingToken)],
     lapsed: &[(LeaseName, Revision, WaiterLocation)],
 ) -> Applied {
     txn.authorize(Permission::ActAsCluster)?;
@@ -223,7 +223,7 @@ pub(crate) fn expire(
 pub(crate) fn release_abandoned(
     txn: &mut Txn<'_>,
     name: &LeaseName,
-    token: Token,
+    token: FencingToken,
     agent: &AgentId,
     (replica, epoch): (&ReplicaName, Epoch),
 ) -> Applied {
@@ -305,7 +305,7 @@ fn connection_of_holder(
     txn: &Txn<'_>,
     agent: &AgentId,
     replica: &ReplicaName,
-    token: Token,
+    token: FencingToken,
 ) -> Option<Epoch> {
     let agent = txn.state().agent(agent)?;
     let epoch = agent.connections.get(replica)?.epoch;

@@ -10,8 +10,8 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use regent_types::{
-    AgentId, CandidateId, CommandId, Epoch, LeaseName, NodeId, Principal, ReplicaName, Revision, SessionName,
-    TemplateName, Token, TokenId, UserName,
+    AgentId, CandidateId, CommandId, Epoch, FencingToken, LeaseName, NodeId, Principal, ReplicaName,
+    Revision, SessionName, TemplateName, TokenId, UserName,
 };
 
 use crate::level::{FIRST_LEVEL, LATEST_LEVEL, UnsupportedLevel, check_level};
@@ -189,7 +189,7 @@ pub enum Operation {
         ttl_ms: u64,
     },
     /// Releases a lease.
-    ReleaseLease { name: LeaseName, token: Token },
+    ReleaseLease { name: LeaseName, token: FencingToken },
     /// Ends a lease immediately, although its holder may still act.
     ForceReleaseLease {
         name: LeaseName,
@@ -213,7 +213,7 @@ pub enum Operation {
         /// Leadership that decided this by its lease clock. Rejected if another leadership appended the entry: a
         /// deposed leader must not expire leases.
         leadership: Leadership,
-        leases: Vec<(LeaseName, Token)>,
+        leases: Vec<(LeaseName, FencingToken)>,
         /// Candidates to remove, by queue position and process. Ignored if they wait through another process now.
         lapsed: Vec<(LeaseName, Revision, WaiterLocation)>,
     },
@@ -221,7 +221,7 @@ pub enum Operation {
     /// again.
     ReleaseAbandoned {
         name: LeaseName,
-        token: Token,
+        token: FencingToken,
         agent: AgentId,
         replica: ReplicaName,
         /// Epoch of the lost connection.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use regent_types::{AgentId, CommandId, Epoch, Revision, SessionName, Token};
+use regent_types::{AgentId, CommandId, Epoch, FencingToken, Revision, SessionName};
 
 use crate::record::{Candidate, Session};
 use crate::store::codec::{self, CodecError};
@@ -31,7 +31,7 @@ pub enum Outcome {
     Connected {
         epoch: Epoch,
         /// Token of the lease `agent/{id}` if the connection leads.
-        token: Option<Token>,
+        token: Option<FencingToken>,
     },
     /// Number of sessions placed, leases ended or records deleted.
     Count(u64),
@@ -98,7 +98,7 @@ pub enum Rejection {
     #[error("no agent can run the session now")]
     NoAgents(Vec<(AgentId, String)>),
     #[error("the lease is held by {holder:?} under token {token}")]
-    LeaseHeld { holder: String, token: Token },
+    LeaseHeld { holder: String, token: FencingToken },
     #[error("the lease is not held under this token")]
     LeaseLost,
     #[error("the idempotency key was used before with another body")]

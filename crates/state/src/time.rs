@@ -104,7 +104,9 @@ impl Correct for Deadline {
 
 impl<T: Correct> Correct for Option<T> {
     fn correct(&mut self, correction: Correction) {
-        self.iter_mut().for_each(|value| value.correct(correction));
+        if let Some(value) = self {
+            value.correct(correction);
+        }
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::lenient::{self, Fallback};
-use crate::{AgentId, Cpu, Epoch, Memory, NodeId, ReplicaName, Time, Token};
+use crate::{AgentId, Cpu, Epoch, FencingToken, Memory, NodeId, ReplicaName, Time};
 
 /// Connection status of an agent. `online` if at least one of its replicas is connected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -212,7 +212,7 @@ pub struct Agent {
     /// Epoch of the connection of the leading replica; `null` if no replica leads.
     pub epoch: Option<Epoch>,
     /// Fencing token of the lease `agent/{id}`; `null` if no replica holds it.
-    pub token: Option<Token>,
+    pub token: Option<FencingToken>,
     /// Time of the last message from the agent. `null` in stale reads, because only the leader knows it.
     pub last_heartbeat: Option<Time>,
     /// Time at which the leading replica connected; `null` if no replica leads.

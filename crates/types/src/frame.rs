@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::agent::Capacity;
 use crate::lenient;
 use crate::stream::{StreamId, StreamTarget};
-use crate::{ClusterId, Epoch, LeaseName, NodeId, ReplicaName, SessionName, Token};
+use crate::{ClusterId, Epoch, FencingToken, LeaseName, NodeId, ReplicaName, SessionName};
 
 pub use command::{CommandFrame, SessionTarget, StartSession, StopSession};
 pub use parse::{Envelope, FrameError};
@@ -106,7 +106,7 @@ pub struct Welcome {
     pub epoch: Epoch,
     /// Fencing token of the lease `agent/{id}`; absent if another replica holds the lease.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub token: Option<Token>,
+    pub token: Option<FencingToken>,
     /// Interval of heartbeats in milliseconds.
     pub heartbeat_ms: u64,
     /// Time without a heartbeat after which the agent is offline, in milliseconds.
@@ -191,7 +191,7 @@ pub struct LeaseCampaignFrame {
     pub ttl_ms: u64,
     /// Fencing token of a lease that the agent still holds, to continue under it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub token: Option<Token>,
+    pub token: Option<FencingToken>,
     /// Release the lease before its TTL ends if this connection is lost [default: off]. `docs/leases.md` explains the
     /// risk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -212,7 +212,7 @@ pub struct LeaseKeepaliveFrame {
     /// Name of the lease.
     pub name: LeaseName,
     /// Fencing token of the lease.
-    pub token: Token,
+    pub token: FencingToken,
     /// Sequence number, returned in `lease_renewed`.
     pub seq: u64,
 }
@@ -223,7 +223,7 @@ pub struct LeaseReleaseFrame {
     /// Name of the lease.
     pub name: LeaseName,
     /// Fencing token of the lease.
-    pub token: Token,
+    pub token: FencingToken,
 }
 
 /// A lease of an agent in `hello`.
@@ -233,7 +233,7 @@ pub struct HeldLease {
     /// Name of the lease.
     pub name: LeaseName,
     /// Fencing token of the lease.
-    pub token: Token,
+    pub token: FencingToken,
     /// As in `lease_campaign`. The setting belongs to the connection and must be repeated after a reconnect.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub release_on_disconnect: Option<ReleaseOnDisconnect>,
@@ -246,7 +246,7 @@ pub struct LeaseGrantedFrame {
     /// Name of the lease.
     pub name: LeaseName,
     /// Fencing token of the lease.
-    pub token: Token,
+    pub token: FencingToken,
     /// Time to live in milliseconds.
     pub ttl_ms: u64,
 }
@@ -258,7 +258,7 @@ pub struct LeaseRenewedFrame {
     /// Name of the lease.
     pub name: LeaseName,
     /// Fencing token of the lease.
-    pub token: Token,
+    pub token: FencingToken,
     /// Time to live in milliseconds. It starts when the agent sent the keepalive with this `seq`.
     pub ttl_ms: u64,
     /// Sequence number of the keepalive.
@@ -272,7 +272,7 @@ pub struct LeaseLostFrame {
     pub name: LeaseName,
     /// Fencing token of the lost grant. A later grant of the same lease is not affected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub token: Option<Token>,
+    pub token: Option<FencingToken>,
     /// Human-readable reason.
     pub reason: String,
 }
@@ -297,5 +297,5 @@ pub struct LeaseObservedFrame {
     /// Description of the holder.
     pub holder: String,
     /// Fencing token of the holder.
-    pub token: Token,
+    pub token: FencingToken,
 }

@@ -257,7 +257,7 @@ number_id!(
 number_id!(
     /// Fencing token of a lease: the revision at which the lease was granted, so each grant has a greater token than
     /// all earlier ones. A resource that remembers the greatest token can reject requests from former holders.
-    Token
+    FencingToken
 );
 number_id!(
     /// Epoch of an agent connection: the revision at which it was established. Reports from connections with an older

@@ -4,7 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{AgentId, LeaseName, Time, Token, UserName};
+use crate::{AgentId, FencingToken, LeaseName, Time, UserName};
 
 /// Minimum TTL in milliseconds.
 pub const MIN_TTL_MS: u64 = 1_000;
@@ -43,7 +43,7 @@ pub struct LeaseGrant {
     /// Description of the holder.
     pub holder: String,
     /// Fencing token, greater than the tokens of all earlier grants.
-    pub token: Token,
+    pub token: FencingToken,
     /// Time to live in milliseconds. If `waited` is `false`, it starts when the client sent the request.
     pub ttl_ms: u64,
     /// `true` if the lease was granted while the request waited in the queue. Then renew the lease once before acting
@@ -57,7 +57,7 @@ pub struct LeaseGrant {
 #[serde(deny_unknown_fields)]
 pub struct LeaseTokenBody {
     /// Fencing token of the grant.
-    pub token: Token,
+    pub token: FencingToken,
 }
 
 /// Response to `POST /leases/{name}/renew`, `/release` and `/verify`.
@@ -66,7 +66,7 @@ pub struct LeaseTokenBody {
 #[serde(rename_all = "camelCase")]
 pub struct LeaseConfirmed {
     /// Fencing token of the lease.
-    pub token: Token,
+    pub token: FencingToken,
     /// Time to live in milliseconds. After a renewal it starts when the client sent the request.
     pub ttl_ms: u64,
 }
@@ -83,7 +83,7 @@ pub struct Lease {
     /// Principal that acquired the lease, such as `user:alice` or `agent:docker-1`.
     pub owner: String,
     /// Fencing token of the grant.
-    pub token: Token,
+    pub token: FencingToken,
     /// Time to live in milliseconds.
     pub ttl_ms: u64,
     /// Remaining time in milliseconds according to the leader; `null` in stale reads.

@@ -25,8 +25,8 @@ pub mod template;
 pub mod time;
 
 pub use id::{
-    AgentId, CandidateId, ClusterId, CommandId, Epoch, IdError, LeaseName, NodeId, Principal, ReplicaName,
-    Revision, SessionName, TemplateName, Token, TokenId, UserId, UserName,
+    AgentId, CandidateId, ClusterId, CommandId, Epoch, FencingToken, IdError, LeaseName, NodeId, Principal,
+    ReplicaName, Revision, SessionName, TemplateName, TokenId, UserId, UserName,
 };
 pub use log_time::LogTime;
 pub use problem::{Code, FieldError, Problem};

@@ -211,7 +211,7 @@ impl Cluster {
     pub fn leader(&self) -> Option<Host> {
         (0..self.len()).find(|host| {
             self.node(*host)
-                .is_some_and(|node| node.leadership().borrow().mine.is_some())
+                .is_some_and(|node| node.leadership().borrow().own.is_some())
         })
     }
 }

@@ -9,7 +9,7 @@ use std::cell::Cell;
 use std::future::Future;
 use std::time::Duration;
 
-use regent_raft::clocks::Clocks;
+use regent_raft::time::system::Clocks;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::time::Instant;
 
@@ -37,7 +37,7 @@ struct ClockState {
 
 /// Replaces the clocks of this process with those of the simulated machines. Must be called once.
 pub fn simulate_clocks() {
-    regent_raft::clocks::simulate(|| {
+    regent_raft::time::system::simulate(|| {
         let Some(clock_state) = CURRENT.get() else {
             return Clocks {
                 boot_ms: 0,
@@ -55,7 +55,7 @@ pub fn simulate_clocks() {
 
 /// Returns the boot clock of the machine that is running, in milliseconds.
 pub fn boot_ms() -> u64 {
-    regent_raft::clocks::boot_ms()
+    regent_raft::time::system::boot_ms()
 }
 
 /// Relation of a machine's clock to simulated time.

@@ -46,12 +46,12 @@ impl Observer {
             let view = node.view();
             let leadership = *node.leadership().borrow();
             let index = view.applied_index;
-            if let Some(mine) = leadership.mine
-                && self.leaderships.insert((mine.term, mine.node.0))
+            if let Some(own) = leadership.own
+                && self.leaderships.insert((own.term, own.node.0))
             {
                 // The leader has applied an entry of its own term.
                 let known = self.terms.entry(index).or_default();
-                *known = mine.term.max(*known);
+                *known = own.term.max(*known);
             }
             let start = cluster.members[host].starts;
             let (before, last, term) = self.last.get(&host).copied().unwrap_or_default();

@@ -11,7 +11,7 @@ use regent_harness::docker::Engine;
 use regent_runtime::{ContainerSpec, Exit, PortSpec, Runtime, RuntimeEvent, StartSpec, Stop};
 use regent_types::stream::PortTarget;
 use regent_types::template::ManifestPort;
-use regent_types::{AgentId, ClusterId, SessionName, TemplateName, Token, UserName};
+use regent_types::{AgentId, ClusterId, FencingToken, SessionName, TemplateName, UserName};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 pub(crate) const GRACE: Duration = Duration::from_secs(10);
@@ -113,7 +113,7 @@ pub(crate) fn spec(agent: &AgentId, session: &str, script: &str) -> StartSpec {
     StartSpec {
         session: SessionName::new(session).unwrap(),
         generation: 1,
-        token: Token(1),
+        token: FencingToken(1),
         agent: agent.clone(),
         user: UserName::new("alice").unwrap(),
         user_id: regent_types::UserId(1),
@@ -139,7 +139,7 @@ pub(crate) fn with_port(spec: StartSpec, port: u16) -> StartSpec {
     StartSpec {
         port: Some(PortSpec {
             container_port: Some(port),
-            ready_within: EVENT_TIMEOUT,
+            ready_timeout: EVENT_TIMEOUT,
         }),
         container: ContainerSpec {
             ports: vec![ManifestPort {

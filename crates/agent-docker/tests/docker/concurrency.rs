@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use regent_agent_docker::DockerRuntime;
 use regent_runtime::{Exit, ObservedState, Runtime as _, RuntimeError, StartSpec, Stop};
-use regent_types::{ClusterId, Token};
+use regent_types::{ClusterId, FencingToken};
 
 use crate::agent::{SLEEP, TestAgent, next_exit, spec, stop};
 
@@ -31,26 +31,26 @@ async fn concurrent_starts_create_one_container() {
 #[tokio::test(flavor = "multi_thread")]
 async fn agents_and_clusters_sharing_an_engine_are_isolated() {
     let engine = engine!("agents_and_clusters_sharing_an_engine_are_isolated");
-    let (mine, mut other) = (TestAgent::new(engine, "apart"), TestAgent::new(engine, "apart"));
+    let (own, mut other) = (TestAgent::new(engine, "apart"), TestAgent::new(engine, "apart"));
     other.cluster = ClusterId::new("other-cluster").unwrap();
     let another = TestAgent::new(engine, "apart-too");
     let mut runtimes = Vec::new();
-    for agent in [&mine, &other, &another] {
+    for agent in [&own, &other, &another] {
         let runtime = agent.open().await;
         // All three use the same session name and generation.
         let started = runtime.start(&spec(&agent.id, "apart-1", SLEEP)).await.unwrap();
         assert_eq!(runtime.list().await.unwrap(), vec![started]);
         runtimes.push(runtime);
     }
-    let unjoined = DockerRuntime::connect(mine.options()).await.unwrap();
+    let unjoined = DockerRuntime::connect(own.options()).await.unwrap();
     assert_eq!(
         unjoined.list().await.unwrap(),
         vec![],
         "an agent without a cluster has no sessions"
     );
-    stop(&runtimes[0], &spec(&mine.id, "apart-1", SLEEP)).await;
+    stop(&runtimes[0], &spec(&own.id, "apart-1", SLEEP)).await;
     assert_eq!(runtimes[0].list().await.unwrap(), vec![]);
-    for (runtime, agent) in runtimes.iter().zip([&mine, &other, &another]).skip(1) {
+    for (runtime, agent) in runtimes.iter().zip([&own, &other, &another]).skip(1) {
         assert_eq!(runtime.list().await.unwrap().len(), 1);
         stop(runtime, &spec(&agent.id, "apart-1", SLEEP)).await;
     }
@@ -66,11 +66,11 @@ async fn takeover_during_a_start_leaves_one_container() {
     let volumes = || engine.docker(&["volume", "ls", "-q", "--filter", "name=deposed"]);
     for round in 1..=12 {
         let before = StartSpec {
-            token: Token(2 * round),
+            token: FencingToken(2 * round),
             ..spec(&agent.id, &format!("deposed-{round}"), SLEEP)
         };
         let after = StartSpec {
-            token: Token(2 * round + 1),
+            token: FencingToken(2 * round + 1),
             ..before.clone()
         };
         old.take_over(before.token).await.unwrap();
@@ -132,15 +132,15 @@ async fn container_of_a_deposed_leader_is_adopted() {
     let spec = spec(&agent.id, "late-1", SLEEP);
     // The control plane never learned of this start.
     old.start(&spec).await.unwrap();
-    new.take_over(Token(2)).await.unwrap();
+    new.take_over(FencingToken(2)).await.unwrap();
     let id = agent.container("late-1");
     let newer = StartSpec {
-        token: Token(2),
+        token: FencingToken(2),
         ..spec.clone()
     };
     assert_eq!(
         new.start(&newer).await.unwrap().token,
-        Token(1),
+        FencingToken(1),
         "the container was created again instead of adopted"
     );
     assert_eq!(agent.container("late-1"), id);

@@ -8,7 +8,7 @@ use regent_agent_docker::DockerOptions;
 use regent_harness::docker::Engine;
 use regent_harness::eventually;
 use regent_runtime::{Runtime as _, StartSpec};
-use regent_types::{Token, UserId};
+use regent_types::{FencingToken, UserId};
 
 use crate::agent::{PAGE, SLEEP, TestAgent, page, spec, stop, with_port};
 
@@ -97,7 +97,7 @@ async fn network_exists_as_long_as_a_container_needs_it() {
     // The same remains as after a crash during a stop.
     runtime.start(&crashed).await.unwrap();
     engine.docker(&["rm", "--force", &agent.container("sweep-2")]);
-    agent.open().await.take_over(Token(1)).await.unwrap();
+    agent.open().await.take_over(FencingToken(1)).await.unwrap();
     eventually("the removal after a takeover", async || {
         (agent.networks() == needed).then_some(())
     })

@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use futures::StreamExt as _;
 use regent_agent_docker::{DockerOptions, DockerRuntime, PullPolicy};
 use regent_runtime::{ObservedState, Runtime as _, RuntimeError, RuntimeEvent, StartSpec};
-use regent_types::Token;
+use regent_types::FencingToken;
 
 use crate::agent::{SLEEP, TestAgent, spec, stop, write};
 use crate::registry::Registry;
@@ -129,7 +129,7 @@ async fn slow_pull_times_out_and_takeover_fences_the_start() {
         while !matches!(events.next().await, Some(RuntimeEvent::Progress { message, .. }) if message.contains("retrying"))
         {
         }
-        new.take_over(Token(2)).await.unwrap();
+        new.take_over(FencingToken(2)).await.unwrap();
         registry.state.failures.store(0, Ordering::SeqCst);
     };
     let (deposed, ()) = tokio::join!(deposed, takeover);

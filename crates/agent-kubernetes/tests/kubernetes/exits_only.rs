@@ -12,7 +12,7 @@ use regent_runtime::{
 use regent_stream::BoxedDuplex;
 use regent_types::agent::Isolation;
 use regent_types::stream::{ExecRequest, LogRequest, PortTarget};
-use regent_types::{ClusterId, SessionName, Token};
+use regent_types::{ClusterId, FencingToken, SessionName};
 
 /// Filters progress and status events out. The conformance suite checks exits only, and the other events depend on how
 /// long the cluster takes to start a pod.
@@ -43,7 +43,7 @@ impl Runtime for ExitsOnly {
         self.0.set_cluster(cluster);
     }
 
-    fn take_over(&self, token: Token) -> BoxFuture<'_, Result<(), RuntimeError>> {
+    fn take_over(&self, token: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>> {
         self.0.take_over(token)
     }
 

@@ -23,7 +23,7 @@ use regent_runtime::exec::StartedProgram;
 use regent_runtime::{ContainerSpec, PortSpec, Runtime as _, RuntimeEvent, StartSpec, Stop};
 use regent_types::stream::ExecRequest;
 use regent_types::template::ManifestPort;
-use regent_types::{AgentId, ClusterId, SessionName, TemplateName, Token, UserName};
+use regent_types::{AgentId, ClusterId, FencingToken, SessionName, TemplateName, UserName};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -270,7 +270,7 @@ pub(crate) fn shell(name: SessionName, line: &str) -> StartSpec {
     StartSpec {
         session: name,
         generation: 1,
-        token: Token(7),
+        token: FencingToken(7),
         agent: agent_id(),
         user: UserName::new("alice").unwrap(),
         user_id: regent_types::UserId(1),
@@ -291,10 +291,10 @@ pub(crate) fn shell(name: SessionName, line: &str) -> StartSpec {
 }
 
 /// Adds a TCP port to a start request.
-pub(crate) fn with_port(mut spec: StartSpec, port: u16, ready_within: Duration) -> StartSpec {
+pub(crate) fn with_port(mut spec: StartSpec, port: u16, ready_timeout: Duration) -> StartSpec {
     spec.port = Some(PortSpec {
         container_port: Some(port),
-        ready_within,
+        ready_timeout,
     });
     spec.container.ports = vec![ManifestPort {
         name: "http".to_owned(),

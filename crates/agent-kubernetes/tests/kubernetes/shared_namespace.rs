@@ -9,7 +9,7 @@ use kube::api::{DeleteParams, Patch, PatchParams};
 use regent_agent_kubernetes::KubernetesRuntime;
 use regent_runtime::fence::FenceError;
 use regent_runtime::{PortSpec, Runtime as _, RuntimeError, RuntimeEvent, SessionRef, StartSpec};
-use regent_types::{ClusterId, Token};
+use regent_types::{ClusterId, FencingToken};
 use serde_json::json;
 
 use crate::namespace::{GRACE, SLEEP, TestNamespace, event, is_cluster_missing, session, shell};
@@ -27,7 +27,7 @@ async fn takeover_marks_objects_and_fences_the_old_leader() {
     };
     spec.port = Some(PortSpec {
         container_port: Some(8080),
-        ready_within: Duration::ZERO,
+        ready_timeout: Duration::ZERO,
     });
     let started = before.start(&spec).await.unwrap();
     before.start(&shell(session("without"), SLEEP)).await.unwrap();
@@ -36,7 +36,7 @@ async fn takeover_marks_objects_and_fences_the_old_leader() {
 
     let after = namespace.open().await;
     assert_eq!(before.runtime_id(), after.runtime_id());
-    after.take_over(Token(9)).await.unwrap();
+    after.take_over(FencingToken(9)).await.unwrap();
     let mut tokens = Vec::new();
     tokens.extend(tokens_of(&namespace.all::<Deployment>().await));
     tokens.extend(tokens_of(&namespace.all::<Service>().await));
@@ -57,8 +57,8 @@ async fn takeover_marks_objects_and_fences_the_old_leader() {
         matches!(
             error,
             RuntimeError::Fence(FenceError::Fenced {
-                asked: Token(7),
-                highest: Token(9)
+                requested: FencingToken(7),
+                highest: FencingToken(9)
             })
         ),
         "{error:?}"
@@ -67,9 +67,9 @@ async fn takeover_marks_objects_and_fences_the_old_leader() {
     // The new leader adopts the session. The token of its start is kept.
     let listed = after.list().await.unwrap();
     assert_eq!(listed[0], started);
-    assert_eq!(listed[0].token, Token(7));
+    assert_eq!(listed[0].token, FencingToken(7));
     let adopted = SessionRef {
-        token: Token(9),
+        token: FencingToken(9),
         ..spec.session_ref()
     };
     after.stop(&adopted, GRACE).await.unwrap();
@@ -114,7 +114,7 @@ async fn clusters_sharing_a_namespace_are_isolated() {
     theirs.set_cluster(&ClusterId::new("Cluster.2").unwrap());
     let mut events = theirs.watch();
     let newer = StartSpec {
-        token: Token(99),
+        token: FencingToken(99),
         ..spec.clone()
     };
     ours.start(&newer).await.unwrap();

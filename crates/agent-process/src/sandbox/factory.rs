@@ -4,8 +4,8 @@ use std::fs::OpenOptions;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::view::View;
-use super::{Plan, User};
+use super::plan::View;
+use super::plan::{Plan, User};
 use crate::layout::Layout;
 use crate::options::SandboxOptions;
 use crate::users::UserIds;
@@ -77,7 +77,7 @@ impl Sandboxes {
 }
 
 fn find(program: &str, package: &str) -> io::Result<PathBuf> {
-    let path = std::env::var_os("PATH").unwrap_or_else(|| crate::launch::DEFAULT_PATH.into());
+    let path = std::env::var_os("PATH").unwrap_or_else(|| crate::enter::DEFAULT_PATH.into());
     let mut candidates = std::env::split_paths(&path).map(|folder| folder.join(program));
     let found = candidates.find(|path| path.is_absolute() && path.is_file());
     found.ok_or_else(|| io::Error::other(format!("{program} is not in PATH; install the package {package}")))

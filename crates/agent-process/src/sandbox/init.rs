@@ -16,8 +16,9 @@ use rustix::mount::MountFlags;
 use rustix::process::{DumpableBehavior, Gid, PidfdFlags, Resource, Rlimit, Signal, Uid};
 use rustix::thread::{CapabilitySet, CapabilitySets};
 
+use super::plan::{Plan, User};
 use super::view::MACHINE_ETC;
-use super::{NAME_SERVER, Plan, User, filter, routes};
+use super::{NAME_SERVER, filter, routes};
 use crate::channel::{self, Failure, Reply, failed};
 use crate::layout::LaunchRecord;
 use crate::parent::Parent;
@@ -74,7 +75,7 @@ fn complete(launch: &LaunchRecord, plan: &Plan) -> io::Result<()> {
     rustix::process::umask(Mode::from_raw_mode(0o022));
     let (User::Assigned(id) | User::Mapped(id)) = plan.user;
     let (name, home) = (&launch.spec.user, launch.program.home.display());
-    let shell = crate::launch::default_shell();
+    let shell = crate::engine::launch::default_shell();
     let machine = |file: &str| fs::read_to_string(Path::new(MACHINE_ETC).join(file)).unwrap_or_default();
     let resolver = machine("resolv.conf");
     let searches = resolver

@@ -10,9 +10,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use serde::{Deserialize, Serialize};
-
-use super::Plan;
+use super::plan::Plan;
+use super::plan::View;
 use crate::layout::{LaunchRecord, SessionFolder};
 
 /// Path of Regent's executable in a sandbox.
@@ -37,17 +36,6 @@ const SYSTEM: [&str; 10] = [
 const OWN: [&str; 8] = ["/", "/dev", "/home", "/proc", "/run", "/tmp", "/var", "/var/tmp"];
 /// Size of `/dev/shm` for sessions without a memory limit.
 const DEFAULT_SHM_BYTES: u64 = 512 << 20;
-
-/// Folders of the machine in a sandbox.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct View {
-    /// Source and destination of each read-only mount.
-    mounts: Vec<(PathBuf, PathBuf)>,
-    /// Target and path of each symbolic link, such as `/bin` on most systems.
-    links: Vec<(PathBuf, PathBuf)>,
-    /// Folders below the mounts that are covered by empty ones.
-    covered: Vec<PathBuf>,
-}
 
 impl View {
     /// Returns a view of the system and of `shared`. It hides each folder in `secrets`, and the folder of each file in it.

@@ -23,7 +23,7 @@ use regent_runtime::{
     ContainerSpec, Exit, ObservedState, PortSpec, Runtime, RuntimeError, RuntimeEvent, SessionRef, StartSpec,
     Stop, conformance,
 };
-use regent_types::{AgentId, SessionName, TemplateName, Token, UserName};
+use regent_types::{AgentId, FencingToken, SessionName, TemplateName, UserName};
 
 const GRACE: Duration = Duration::from_secs(20);
 
@@ -48,7 +48,7 @@ fn spec(session: &str, script: &str) -> StartSpec {
     StartSpec {
         session: SessionName::new(session).unwrap(),
         generation: 1,
-        token: Token(1),
+        token: FencingToken(1),
         agent: AgentId::new("test").unwrap(),
         user: UserName::new("alice").unwrap(),
         user_id: regent_types::UserId(1),
@@ -187,7 +187,7 @@ impl conformance::Target for Data {
             args: vec!["ports".to_owned()],
             port: Some(PortSpec {
                 container_port: None,
-                ready_within: TIMEOUT,
+                ready_timeout: TIMEOUT,
             }),
             ..spec(session.as_str(), "")
         }
@@ -232,7 +232,7 @@ async fn program_gets_a_clean_environment_and_its_output_is_logged() {
     ]);
     spec.port = Some(PortSpec {
         container_port: None,
-        ready_within: Duration::ZERO,
+        ready_timeout: Duration::ZERO,
     });
     let mut events = runtime.watch();
     let started = runtime.start(&spec).await.unwrap();
@@ -770,7 +770,7 @@ async fn fifty_sessions_start_in_parallel() {
         .map(|n| StartSpec {
             port: Some(PortSpec {
                 container_port: None,
-                ready_within: Duration::ZERO,
+                ready_timeout: Duration::ZERO,
             }),
             ..spec(&format!("many-{n}"), SLEEP)
         })
@@ -872,7 +872,7 @@ async fn demo_is_reachable_after_its_start() {
         args: vec!["internal".to_owned(), "demo".to_owned()],
         port: Some(PortSpec {
             container_port: None,
-            ready_within: TIMEOUT,
+            ready_timeout: TIMEOUT,
         }),
         ..spec("demo-1", "")
     };

@@ -235,7 +235,7 @@ async fn usual_tools_work(data: &Data) {
         args: vec!["ports".to_owned()],
         port: Some(PortSpec {
             container_port: Some(80),
-            ready_within: TIMEOUT,
+            ready_timeout: TIMEOUT,
         }),
         ..spec("tools", "")
     };

@@ -7,8 +7,8 @@ mod random_walk;
 
 use std::collections::BTreeMap;
 
-use regent_agent::journal::Outcome;
-use regent_agent::session::{Candidacy, ControlSession, Effect, InitialState, key_of};
+use regent_agent::control::{Candidacy, Controller, Effect, InitialState, key_of};
+use regent_agent::execute::journal::Outcome;
 use regent_client::guard::validity_ms;
 use regent_runtime::{Exit, Observed, ObservedState};
 use regent_types::frame::{
@@ -16,7 +16,7 @@ use regent_types::frame::{
     LeaseRenewedFrame, ReleaseOnDisconnect, ServerFrame, Welcome,
 };
 use regent_types::{
-    AgentId, ClusterId, Code, CommandId, Epoch, LeaseName, NodeId, ReplicaName, SessionName, Token,
+    AgentId, ClusterId, Code, CommandId, Epoch, FencingToken, LeaseName, NodeId, ReplicaName, SessionName,
 };
 use serde_json::json;
 
@@ -37,7 +37,7 @@ fn welcome(token: Option<u64>) -> ServerFrame {
         cluster_id: ClusterId::new("c-1").unwrap(),
         base: 0,
         epoch: Epoch(5),
-        token: token.map(Token),
+        token: token.map(FencingToken),
         heartbeat_ms: HEARTBEAT,
         stale_ms: 3 * HEARTBEAT,
         protocol: 3,
@@ -50,7 +50,7 @@ fn welcome(token: Option<u64>) -> ServerFrame {
 fn granted(token: u64) -> ServerFrame {
     ServerFrame::LeaseGranted(LeaseGrantedFrame {
         name: lease(),
-        token: Token(token),
+        token: FencingToken(token),
         ttl_ms: TTL,
     })
 }
@@ -58,7 +58,7 @@ fn granted(token: u64) -> ServerFrame {
 fn renewed(token: u64, seq: u64) -> ServerFrame {
     ServerFrame::LeaseRenewed(LeaseRenewedFrame {
         name: lease(),
-        token: Token(token),
+        token: FencingToken(token),
         ttl_ms: TTL,
         seq,
     })
@@ -68,7 +68,7 @@ fn observed(token: u64) -> ServerFrame {
     ServerFrame::LeaseObserved(LeaseObservedFrame {
         name: lease(),
         holder: "r2".to_owned(),
-        token: Token(token),
+        token: FencingToken(token),
     })
 }
 
@@ -94,7 +94,7 @@ fn command(id: &str, action: &str, session: &str, token: u64) -> CommandFrame {
         run: 1,
         action: action.to_owned(),
         payload: json!({ "sessionId": session, "generation": 1 }),
-        token: Token(token),
+        token: FencingToken(token),
         attempt: 1,
         deadline: None,
     }
@@ -119,7 +119,7 @@ fn here(session: &str, state: ObservedState) -> Observed {
     Observed {
         session: name(session),
         generation: 1,
-        token: Token(5),
+        token: FencingToken(5),
         state,
         pid: None,
         port: None,
@@ -129,7 +129,7 @@ fn here(session: &str, state: ObservedState) -> Observed {
     }
 }
 
-fn tokens<'a>(tokens: impl Iterator<Item = &'a Token>) -> String {
+fn tokens<'a>(tokens: impl Iterator<Item = &'a FencingToken>) -> String {
     tokens.map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
 
@@ -169,18 +169,18 @@ fn describe(effect: Effect) -> Option<String> {
 }
 
 /// Session under test. Its methods return the effects as short texts, without heartbeats.
-struct Replica(ControlSession);
+struct Replica(Controller);
 
 impl Replica {
     fn with_highest_token(highest: u64) -> Self {
-        Self(ControlSession::new(InitialState {
+        Self(Controller::new(InitialState {
             replica: Some(Candidacy {
                 replica: ReplicaName::new("r1").unwrap(),
                 lease: lease(),
                 ttl_ms: TTL,
                 release_on_disconnect: None,
             }),
-            highest: Token(highest),
+            highest: FencingToken(highest),
             ..InitialState::default()
         }))
     }
@@ -238,7 +238,7 @@ impl Replica {
     }
 
     fn took_over(&mut self, now: u64, token: u64, found: &[Observed]) -> Vec<String> {
-        self.0.taken_over(now, Token(token), found, Vec::new());
+        self.0.taken_over(now, FencingToken(token), found, Vec::new());
         self.effects()
     }
 
@@ -276,7 +276,7 @@ fn standby_stays_connected_and_executes_nothing() {
 #[test]
 fn campaign_contains_the_configured_release_option() {
     let wish = Some(ReleaseOnDisconnect { grace_ms: 500 });
-    let mut session = ControlSession::new(InitialState {
+    let mut session = Controller::new(InitialState {
         replica: Some(Candidacy {
             replica: ReplicaName::new("r1").unwrap(),
             lease: lease(),
@@ -313,7 +313,7 @@ fn replica_acts_only_after_keepalive_takeover_and_welcome() {
     assert!(replica.receive_command(30, &one).is_empty());
     assert_eq!(replica.receive(40, welcome(Some(9))), ["keepalive 9 #2"]);
     assert_eq!(replica.receive_command(40, &one), ["ack one", "begin one 9"]);
-    assert_eq!(replica.0.permit(), Some((Token(9), 10 + validity_ms(TTL))));
+    assert_eq!(replica.0.permit(), Some((FencingToken(9), 10 + validity_ms(TTL))));
     assert!(
         replica.receive(40, welcome(Some(9))).is_empty(),
         "a welcome without a preceding hello is ignored"
@@ -328,7 +328,7 @@ fn outcomes_of_the_previous_leader_answer_redeliveries() {
     replica.receive(0, renewed(9, 1));
     replica
         .0
-        .taken_over(0, Token(9), &[], vec![(key_of(&one), done())]);
+        .taken_over(0, FencingToken(9), &[], vec![(key_of(&one), done())]);
     replica.receive(0, welcome(Some(9)));
     assert_eq!(replica.receive_command(0, &one), ["complete one"]);
 }
@@ -498,7 +498,7 @@ fn reconnecting_leader_keeps_leading() {
         replica.finished(50, &one, done()).is_empty(),
         "no command starts without a connection"
     );
-    assert_eq!(replica.0.permit(), Some((Token(9), validity_ms(TTL))));
+    assert_eq!(replica.0.permit(), Some((FencingToken(9), validity_ms(TTL))));
     assert_eq!(
         replica.connect(300, Some(9)),
         ["hello 0 [9]", "keepalive 9 #3"],
@@ -529,7 +529,7 @@ fn loss_of_an_earlier_token_keeps_the_newer_grant() {
     let mut replica = Replica::leading(0, 9);
     for (token, ends) in [(8, false), (9, true)] {
         let loss = ServerFrame::LeaseLost(LeaseLostFrame {
-            token: Some(Token(token)),
+            token: Some(FencingToken(token)),
             name: lease(),
             reason: "expired".to_owned(),
         });
@@ -810,7 +810,7 @@ fn failed_takeover_releases_the_lease() {
     replica.receive(0, renewed(9, 1));
     replica
         .0
-        .takeover_failed(0, Token(9), "the fence file is damaged");
+        .takeover_failed(0, FencingToken(9), "the fence file is damaged");
     assert_eq!(replica.effects(), ["release 9"]);
     let again = replica.0.next_tick().unwrap();
     assert_eq!(replica.tick(again), ["campaign"]);
@@ -843,7 +843,7 @@ fn exits_during_a_takeover_are_listed_or_reported() {
 /// Regression: an exit during dialing was lost, because an older list overwrote it.
 #[test]
 fn exit_between_list_and_connection_is_reported() {
-    let mut session = ControlSession::new(InitialState::default());
+    let mut session = Controller::new(InitialState::default());
     session.exited(0, &name("a"), 1, Exit::Code(3), None);
     session.connected(0, &[here("a", ObservedState::Running)]);
     session.frame(0, welcome(Some(5)));

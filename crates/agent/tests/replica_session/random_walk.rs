@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use regent_agent::journal::RunKey;
-use regent_agent::session::{Effect, key_of};
+use regent_agent::control::{Effect, key_of};
+use regent_agent::execute::journal::RunKey;
 use regent_client::guard::validity_ms;
 use regent_runtime::Exit;
-use regent_types::Token;
+use regent_types::FencingToken;
 use regent_types::frame::{AgentFrame, CommandFrame, ServerFrame};
 
 use crate::{Replica, TTL, done, granted, lost, name, renewed, start, welcome};
@@ -159,7 +159,7 @@ fn random_events_never_cause_actions_without_a_valid_guard() {
                 8 | 9 => {
                     if let Some(token) = pending.pop_first() {
                         model.taken.insert(token);
-                        session.taken_over(now, Token(token), &[], Vec::new());
+                        session.taken_over(now, FencingToken(token), &[], Vec::new());
                     }
                 }
                 10 | 11 if connected => {

@@ -4,7 +4,7 @@ use clap::Subcommand;
 use regent_client::{Client, LeaseState};
 use regent_types::duration::HumanDuration;
 use regent_types::lease::{AcquireLease, Lease, LeaseConfirmed, LeasePrefix, SetLeasePrefix};
-use regent_types::{AgentId, LeaseName, Token, UserName};
+use regent_types::{AgentId, FencingToken, LeaseName, UserName};
 use serde_json::json;
 
 use crate::hold::HoldArgs;
@@ -107,7 +107,7 @@ pub(crate) struct HeldLease {
     name: LeaseName,
     /// Fencing token, printed when the lease was acquired.
     #[arg(long)]
-    token: Token,
+    token: FencingToken,
 }
 
 const COLUMNS: [&str; 8] = [

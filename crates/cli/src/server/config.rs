@@ -244,40 +244,6 @@ pub(crate) struct ServerConfig {
 }
 
 impl Settings for ServerConfig {
-    const KEYS: &'static [&'static str] = &[
-        "node-id",
-        "data",
-        "http",
-        "peer",
-        "members",
-        "join",
-        "join-token-file",
-        "remove-dead-after",
-        "min-voters",
-        "cluster-secret-file",
-        "advertise-http",
-        "advertise-peer",
-        "snapshot-every",
-        "heartbeat",
-        "stale-after",
-        "backup-dir",
-        "backup-interval",
-        "backup-keep",
-        "bootstrap-token-file",
-        "bootstrap-password-file",
-        "connections-per-address",
-        "requests-per-second",
-        "trusted-proxies",
-        "session-domain",
-        "tls-cert",
-        "tls-key",
-        "tls-ca",
-        "tls-require-client-cert",
-        "http-cert",
-        "http-key",
-        "plaintext",
-        "otlp-endpoint",
-    ];
     const LISTS: &'static [&'static str] = &[];
 }
 
@@ -396,6 +362,13 @@ mod tests {
         assert_eq!(config.node_id, Some(NodeId(2)));
         assert_eq!(config.heartbeat, Some(HumanDuration(5_000)));
         assert_eq!(config.members.unwrap().0.len(), 2);
+    }
+
+    /// Regression: the list of keys was written by hand and lacked `election-timeout`.
+    #[test]
+    fn variables_set_all_but_the_internal_keys() {
+        let keys = ServerConfig::keys();
+        assert!(keys.contains(&"election-timeout") && !keys.contains(&"dev"));
     }
 
     #[test]

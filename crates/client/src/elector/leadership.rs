@@ -12,12 +12,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use regent_types::lease::LeaseTokenBody;
-use regent_types::{Code, LeaseName, Problem, Token};
+use regent_types::{Code, FencingToken, LeaseName};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::renewer::Renewer;
+use super::status::{LeadershipStatus, LossReason, StatusCell};
 use crate::acquire::AcquiredLease;
 use crate::backoff::FullJitter;
 use crate::guard::LeaseGuard;
@@ -29,32 +30,6 @@ use crate::{Client, Error, clock};
 const RELEASE_TIMEOUT_PART: u32 = 4;
 /// Minimum timeout for the release on one server.
 const MIN_RELEASE_TIMEOUT: Duration = Duration::from_millis(250);
-
-/// Status of a [`Leadership`].
-#[derive(Debug, Clone, PartialEq)]
-pub enum LeadershipStatus {
-    /// The program is the leader and can act.
-    Valid {
-        /// Time at which the leadership lapses if no further renewal succeeds, in milliseconds of [`clock::boot_ms`].
-        until: u64,
-    },
-    /// No renewal was acknowledged in time, so the program must not act. The renewals continue. The leadership becomes
-    /// valid again, with the same token, if one succeeds before another candidate receives the lease.
-    Lapsed,
-    /// The leadership has ended permanently.
-    Lost(LossReason),
-}
-
-/// Reason for the end of a [`Leadership`].
-#[derive(Debug, Clone, PartialEq)]
-pub enum LossReason {
-    /// The lease expired or was revoked.
-    NotHeld(Box<Problem>),
-    /// The caller has no permission to renew the lease, for example because its API token was revoked.
-    Rejected(Box<Problem>),
-    /// The program called [`Leadership::resign`] or dropped the [`Leadership`].
-    Resigned,
-}
 
 impl fmt::Display for LossReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -76,59 +51,13 @@ impl fmt::Display for LossReason {
 pub struct Leadership {
     client: Client,
     lease: LeaseName,
-    token: Token,
+    token: FencingToken,
     ttl: Duration,
     status: Arc<StatusCell>,
     status_changes: watch::Receiver<LeadershipStatus>,
     renewer: JoinHandle<()>,
     runtime: Handle,
     is_released: bool,
-}
-
-/// Status that the background task writes and the [`Leadership`] reads.
-#[derive(Debug)]
-pub(super) struct StatusCell {
-    /// End of the validity; 0 if the leadership is lost.
-    valid_until: AtomicU64,
-    changes: watch::Sender<LeadershipStatus>,
-}
-
-impl StatusCell {
-    /// Extends the validity, unless the leadership is lost.
-    pub(super) fn set_valid(&self, until: u64) {
-        // Writes the atomic under the lock of the channel, so that a renewal cannot overwrite a concurrent loss.
-        self.changes.send_if_modified(|status| {
-            if matches!(status, LeadershipStatus::Lost(_)) {
-                return false;
-            }
-            self.valid_until.store(until, Ordering::SeqCst);
-            *status = LeadershipStatus::Valid { until };
-            true
-        });
-    }
-
-    /// Reports that the validity has ended.
-    pub(super) fn set_lapsed(&self) {
-        self.changes.send_if_modified(|status| {
-            let was_valid = matches!(status, LeadershipStatus::Valid { .. });
-            if was_valid {
-                *status = LeadershipStatus::Lapsed;
-            }
-            was_valid
-        });
-    }
-
-    /// Ends the leadership permanently. Later calls do not change the reason.
-    pub(super) fn set_lost(&self, reason: LossReason) {
-        self.changes.send_if_modified(|status| {
-            self.valid_until.store(0, Ordering::SeqCst);
-            let is_first = !matches!(status, LeadershipStatus::Lost(_));
-            if is_first {
-                *status = LeadershipStatus::Lost(reason);
-            }
-            is_first
-        });
-    }
 }
 
 impl Leadership {
@@ -190,7 +119,7 @@ impl Leadership {
     }
 
     /// Returns the fencing token. Send it with every action, so that the target can reject actions of former leaders.
-    pub fn token(&self) -> Token {
+    pub fn token(&self) -> FencingToken {
         self.token
     }
 
@@ -243,6 +172,9 @@ impl Leadership {
     /// of the call.
     ///
     /// If the release fails, the lease ends with its TTL.
+    ///
+    /// # Errors
+    /// The error of the release. The lease then ends after its TTL.
     pub async fn resign(mut self) -> Result<(), Error> {
         match self.end() {
             Some(release) => release.await,
@@ -262,7 +194,7 @@ impl Leadership {
 }
 
 /// Releases a lease, with retries on all servers until the TTL is over.
-async fn release(client: Client, lease: LeaseName, token: Token, ttl: Duration) -> Result<(), Error> {
+async fn release(client: Client, lease: LeaseName, token: FencingToken, ttl: Duration) -> Result<(), Error> {
     let started = Instant::now();
     let request = ApiRequest::post(["leases", lease.as_str(), "release"]).body(&LeaseTokenBody { token });
     let key = new_idempotency_key();

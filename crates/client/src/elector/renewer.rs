@@ -9,10 +9,10 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use regent_types::lease::{LeaseConfirmed, LeaseTokenBody};
-use regent_types::{Code, LeaseName, Token};
+use regent_types::{Code, FencingToken, LeaseName};
 
-use super::leadership::{LossReason, StatusCell};
 use super::schedule::RenewalSchedule;
+use super::status::{LossReason, StatusCell};
 use crate::guard::LeaseGuard;
 use crate::request::{ApiRequest, RetryPolicy};
 use crate::{Client, Error, clock};
@@ -36,7 +36,7 @@ struct RenewalResult {
 pub(super) struct Renewer {
     client: Client,
     lease: LeaseName,
-    token: Token,
+    token: FencingToken,
     guard: LeaseGuard,
     schedule: RenewalSchedule,
     status: Arc<StatusCell>,
@@ -47,7 +47,7 @@ impl Renewer {
     pub(super) fn new(
         client: Client,
         lease: LeaseName,
-        token: Token,
+        token: FencingToken,
         guard: LeaseGuard,
         status: Arc<StatusCell>,
     ) -> Self {

@@ -17,7 +17,7 @@ use regent_client::{Client, Consistency, Error, EventFilter, SessionFilter, Trus
 use regent_types::lease::AcquireLease;
 use regent_types::session::{CreateSession, PatchSession};
 use regent_types::stream::ExecRequest;
-use regent_types::{Code, LeaseName, Problem, Revision, SessionName, TemplateName, Token};
+use regent_types::{Code, FencingToken, LeaseName, Problem, Revision, SessionName, TemplateName};
 use serde_json::{Value, json};
 
 /// A request that a node received.
@@ -297,7 +297,7 @@ async fn names_are_encoded_and_reads_request_their_consistency() {
         wait_ms: None,
     };
     let grant = client.acquire_lease(&lease, &acquire).await.unwrap();
-    assert_eq!(grant.token, Token(9));
+    assert_eq!(grant.token, FencingToken(9));
     client.renew_lease(&lease, grant.token).await.unwrap();
     let fresh = client.with_consistency(Consistency::AtLeast(Revision(12)));
     fresh.session(&name()).await.unwrap();

@@ -17,9 +17,9 @@ use regent_types::{ClusterId, NodeId, Revision, TokenId};
 use super::error::{OfflineError, failed};
 use crate::backup::BackupInfo;
 use crate::config::{LeaderId, LogId, Member, SnapshotMeta, StoredMembership, Vote};
-use crate::identity_store;
 use crate::log::Log;
-use crate::manifest::{ClusterManifest, IdentityRecord, ManifestMember, new_cluster_id};
+use crate::membership::identity_store;
+use crate::membership::manifest::{ClusterManifest, IdentityRecord, ManifestMember, new_cluster_id};
 use crate::offload::Offload;
 use crate::snapshot::SnapshotStore;
 

@@ -18,10 +18,10 @@ use super::error::{OfflineError, failed};
 use super::new_cluster::{self, FirstMember, RestoreOptions, RestoredCluster, private};
 use crate::config::{LogId, Vote};
 use crate::folder::{DataFolder, has_log};
-use crate::identity_store;
 use crate::log::Log;
 use crate::machine::StateMachine;
-use crate::manifest::IdentityRecord;
+use crate::membership::identity_store;
+use crate::membership::manifest::IdentityRecord;
 
 /// Files and folders of a data folder that are copied.
 const COPIED_ITEMS: [&str; 3] = ["log", "log.mark", "snapshots"];

@@ -13,11 +13,11 @@ use super::*;
 use crate::backup::BackupInfo;
 use crate::config::{Entry, LeaderId, LogId, Member, Payload, TypeConfig, Vote};
 use crate::folder::DataFolder;
-use crate::identity_store;
 use crate::log::{Log, LogError, ONE_SLED};
 use crate::machine::StateMachine;
 use crate::machine::tests::entry;
-use crate::manifest::{ClusterManifest, IdentityRecord, Incarnation, ManifestMember};
+use crate::membership::identity_store;
+use crate::membership::manifest::{ClusterManifest, IdentityRecord, Incarnation, ManifestMember};
 
 /// Data folder of a stopped node.
 struct Left {

@@ -1,7 +1,7 @@
 //! Decides when a snapshot is taken.
 //!
 //! Under load, openraft asks for one every [`SnapshotPolicy::every`](crate::SnapshotPolicy::every) entries. A large state
-//! refuses most of these requests ([`is_due`]), because writing it so often would slow down the writes. Afterwards, many
+//! refuses most of these requests ([`super::is_due`]), because writing it so often would slow down the writes. Afterwards, many
 //! entries may remain, and applying them can take longer than reading the snapshot. Therefore one more is taken when the
 //! load ends, and when the node stops.
 
@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
-use regent_state::State;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
+use super::records;
 use crate::context::NodeContext;
 use crate::machine::Raft;
 
@@ -21,9 +21,6 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const IDLE_ENTRIES: u64 = 25;
 /// Minimum number of entries for a snapshot. They are applied in some milliseconds.
 const MIN_ENTRIES: u64 = 1_000;
-/// Under load, one entry per this many records must follow a snapshot before the next one. Snapshots then use at most a
-/// fifth of the processor time of the writes.
-const RECORDS_PER_ENTRY_UNDER_LOAD: u64 = 4;
 /// Applying an entry takes about as long as reading this many records of a snapshot.
 const RECORDS_PER_ENTRY: u64 = 2;
 /// Large operations count as one entry per this many bytes. For example, an agent reports all its sessions in one entry.
@@ -36,16 +33,6 @@ const PAUSE_FACTOR: u32 = 10;
 const REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time for the snapshot of a node that is stopping.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Returns whether a snapshot is due under load.
-pub(crate) fn is_due(state: &State, entries_since_last: u64) -> bool {
-    entries_since_last >= records(state) / RECORDS_PER_ENTRY_UNDER_LOAD
-}
-
-/// Returns the number of records that determine the size of a snapshot.
-fn records(state: &State) -> u64 {
-    (state.sessions().len() + state.commands().len()) as u64
-}
 
 /// Takes snapshots when the load has ended, until the node stops.
 pub(crate) async fn run(context: Arc<NodeContext>, raft: Raft) {

@@ -20,8 +20,8 @@ use super::connection::{Connection, ConnectionError};
 use super::handshake::dial;
 use super::wire::{Purpose, Request, Response, decode, encode};
 use crate::gather::gather;
-use crate::identity::NodeIdentity;
-use crate::refusal::Refusal;
+use crate::membership::identity::NodeIdentity;
+use crate::membership::refusal::Refusal;
 
 /// Maximum requests waiting to be sent; further ones fail with `NotSent`.
 const MAX_QUEUED: usize = 256;

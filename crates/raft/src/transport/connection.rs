@@ -11,7 +11,7 @@ use tokio_util::codec::{FramedRead, FramedWrite, LengthDelimitedCodec};
 
 use super::wire::{decode, encode};
 use crate::codec::CodecError;
-use crate::refusal::Refusal;
+use crate::membership::refusal::Refusal;
 use crate::sockets::Stream;
 
 /// Reason why a connection failed or ended.

@@ -29,10 +29,10 @@ use tokio::time::timeout;
 
 use super::connection::{Connection, ConnectionError};
 use super::wire::{Hello, Nonce, PROTOCOL, Purpose, decode, encode};
-use crate::identity::NodeIdentity;
-use crate::manifest::Incarnation;
+use crate::membership::identity::NodeIdentity;
+use crate::membership::manifest::Incarnation;
+use crate::membership::refusal::Refusal;
 use crate::options::ClusterSecret;
-use crate::refusal::Refusal;
 use crate::sockets::Stream;
 
 /// Timeout of the whole handshake, which takes six messages.
@@ -196,8 +196,8 @@ mod tests {
     use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
-    use crate::manifest::IdentityRecord;
-    use crate::member_table::MemberTable;
+    use crate::membership::manifest::IdentityRecord;
+    use crate::membership::member_table::MemberTable;
     use crate::sockets::Tcp;
 
     fn identity(node: u64) -> NodeIdentity {

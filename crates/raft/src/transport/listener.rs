@@ -20,15 +20,15 @@ use super::channel::write_frames;
 use super::connection::{Connection, ConnectionError};
 use super::handshake::accept;
 use super::peers::AcceptedConnection;
+use super::tunnel::StreamHandler;
 use super::wire::{Purpose, Request, Response, decode, encode};
 use super::{replicate, snapshot, tunnel};
 use crate::connection_limiter::{ConnectionLimiter, ConnectionPermit};
 use crate::descriptors::ConnectionLimits;
-use crate::identity::NodeIdentity;
 use crate::machine::Raft;
+use crate::membership::identity::NodeIdentity;
+use crate::membership::refusal::Refusal;
 use crate::offload::Offload;
-use crate::peer_handler::StreamHandler;
-use crate::refusal::Refusal;
 use crate::sockets::{Port, Stream};
 
 /// Maximum connections from one address, so that one client cannot lock out the members. Twice the number

@@ -20,7 +20,7 @@ use super::peers::{Peer, Peers};
 use super::replicate::{ReplicationClient, unreachable};
 use super::wire::{Request, Response};
 use crate::config::{LeaderId, Member, TypeConfig, Vote};
-use crate::identity::NodeIdentity;
+use crate::membership::identity::NodeIdentity;
 use crate::snapshot::SnapshotFile;
 
 type RpcError = RPCError<TypeConfig>;

@@ -13,9 +13,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::addresses::Addresses;
 use super::channel::{Channel, ConnectionState};
+use super::speed::PeerSpeed;
 use super::wire::Purpose;
-use crate::identity::NodeIdentity;
-use crate::slowness::PeerSpeed;
+use crate::membership::identity::NodeIdentity;
 
 /// Another member.
 pub(crate) struct Peer {

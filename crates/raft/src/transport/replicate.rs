@@ -22,8 +22,8 @@ use super::connection::{Connection, ConnectionError};
 use super::handshake::dial;
 use super::wire::{LogAck, LogFrame, Purpose, decode, encode};
 use crate::config::TypeConfig;
-use crate::identity::NodeIdentity;
 use crate::machine::Raft;
+use crate::membership::identity::NodeIdentity;
 
 type RpcError = openraft::error::RPCError<TypeConfig>;
 type AppendResult = Result<StreamAppendResult<TypeConfig>, RpcError>;

@@ -16,8 +16,8 @@ use super::connection::{Connection, ConnectionError};
 use super::handshake::dial;
 use super::wire::{Purpose, SnapshotAck, SnapshotFrame};
 use crate::config::{LeaderId, Member, TypeConfig, Vote};
-use crate::identity::NodeIdentity;
 use crate::machine::Raft;
+use crate::membership::identity::NodeIdentity;
 use crate::offload::Offload;
 use crate::snapshot::{IncomingSnapshot, SnapshotFile};
 

@@ -10,14 +10,14 @@
 use std::io::Cursor;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use regent_types::NodeId;
 use tokio::io::AsyncReadExt as _;
 
 use super::connection::{Connection, ConnectionError};
 use super::handshake::dial;
 use super::wire::Purpose;
-use crate::identity::NodeIdentity;
-use crate::peer_handler::StreamHandler;
+use crate::membership::identity::NodeIdentity;
 use crate::sockets::Stream;
 
 /// Connects to a node and waits until its service accepts the stream. Returns the reason if it refuses.
@@ -64,3 +64,6 @@ fn into_stream(connection: Connection) -> Stream {
         writer: connection.writer.into_inner(),
     }
 }
+
+/// Serves an accepted byte stream.
+pub type StreamHandler = Box<dyn FnOnce(Stream) -> BoxFuture<'static, ()> + Send>;

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec::{self, CodecError};
 use crate::config::{LogId, Reply, SnapshotMeta, TypeConfig, Vote};
-use crate::manifest::{ClusterManifest, IdentityReply, Incarnation};
+use crate::membership::manifest::{ClusterManifest, IdentityReply, Incarnation};
 use crate::status::Report;
 
 /// Version of the peer protocol; the first byte of every frame.

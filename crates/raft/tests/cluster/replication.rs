@@ -389,7 +389,7 @@ async fn diverged_node_stops_serving() -> Test {
         let others = cluster.nodes.iter().filter(|(id, _)| **id != odd);
         others
             .into_iter()
-            .any(|(_, node)| node.leadership().borrow().mine.is_some())
+            .any(|(_, node)| node.leadership().borrow().own.is_some())
             .then_some(())
     })
     .await;

@@ -184,7 +184,7 @@ impl Cluster {
             let cut = self.cut.borrow();
             self.nodes
                 .iter()
-                .find(|(id, n)| !cut.contains(id) && n.leadership().borrow().mine.is_some())
+                .find(|(id, n)| !cut.contains(id) && n.leadership().borrow().own.is_some())
                 .map(|(id, _)| *id)
         })
         .await

@@ -24,7 +24,7 @@ use regent_state::{Rejection, State};
 use regent_types::frame::{
     AgentFrame, CLOSE_SUPERSEDED, Empty, Envelope, FrameError, Hello, PROTOCOL, Reason, ServerFrame, Welcome,
 };
-use regent_types::{CommandId, Epoch, LeaseName, ReplicaName, Revision, Time, Token, stream};
+use regent_types::{CommandId, Epoch, FencingToken, LeaseName, ReplicaName, Revision, Time, stream};
 
 pub(super) use self::effects::{ConnectionParams, Effect, JoinRequest, JoinResult};
 use self::streamspace::Streamspace;
@@ -60,7 +60,7 @@ enum ConnectionPhase {
     Joined {
         protocol: u32,
         epoch: Epoch,
-        token: Option<Token>,
+        token: Option<FencingToken>,
     },
     /// The connection is closed and requests no more effects.
     Closed,

@@ -14,7 +14,7 @@ use crate::app::AppState;
 /// Rejects a join if the previous connection still answers. `own` is the current epoch of the same socket, if
 /// it has joined before.
 pub(super) async fn reject_duplicate(
-    service: &AppState,
+    app: &AppState,
     operation: &Operation,
     own: Option<Epoch>,
 ) -> Result<(), Rejection> {
@@ -28,7 +28,7 @@ pub(super) async fn reject_duplicate(
     else {
         return Ok(());
     };
-    let view = service.node().view();
+    let view = app.node().view();
     let previous = view
         .state
         .agent(agent)
@@ -44,7 +44,7 @@ pub(super) async fn reject_duplicate(
     if lease.is_some_and(|lease| Some(lease.token) == *holds) {
         return Ok(());
     }
-    let is_alive = service
+    let is_alive = app
         .leader()
         .is_agent_alive(previous.node, agent.clone(), previous.epoch)
         .await;

@@ -24,16 +24,16 @@ const MAX_ENDED: usize = 256;
 type ConnectionKey = (AgentId, ReplicaName, Epoch);
 
 /// Runs until `stop` is cancelled.
-pub(crate) async fn run(service: AppState, stop: CancellationToken) {
+pub(crate) async fn run(app: AppState, stop: CancellationToken) {
     let mut previous = BTreeSet::new();
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
             () = tokio::time::sleep(SWEEP_INTERVAL) => {}
         }
-        let view = service.node().view();
-        let here = |agent: &AgentId, epoch| service.registry().is_here(agent, epoch);
-        let found = without_socket(&view.state, service.id(), here);
+        let view = app.node().view();
+        let here = |agent: &AgentId, epoch| app.registry().is_here(agent, epoch);
+        let found = without_socket(&view.state, app.id(), here);
         for (agent, replica, epoch) in found.intersection(&previous).take(MAX_ENDED) {
             tracing::info!(%agent, %replica, %epoch, "connection has no socket; ending it");
             let operation = Operation::AgentDisconnected {
@@ -42,7 +42,7 @@ pub(crate) async fn run(service: AppState, stop: CancellationToken) {
                 epoch: *epoch,
                 reason: "its node no longer has the connection".to_owned(),
             };
-            if let Err(error) = service.propose_own(operation).await {
+            if let Err(error) = app.propose_own(operation).await {
                 tracing::debug!(%error, "failed to end a connection; retrying");
                 break;
             }

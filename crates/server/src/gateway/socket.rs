@@ -13,13 +13,13 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, SplitSink, SplitStream};
 use futures::{FutureExt, SinkExt, StreamExt};
-use regent_raft::clocks::boot_ms;
+use regent_raft::time::system::boot_ms;
 use regent_state::operation::Campaign;
 use regent_state::{Applied, Caller, Operation, Outcome, Rejection, Request};
 use regent_types::frame::ServerFrame;
 use regent_types::lease::MAX_TTL_MS;
 use regent_types::{
-    AgentId, CandidateId, CommandId, Epoch, LeaseName, ReplicaName, Revision, Token, TokenId,
+    AgentId, CandidateId, CommandId, Epoch, FencingToken, LeaseName, ReplicaName, Revision, TokenId,
 };
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
@@ -65,13 +65,13 @@ enum Completion {
     Joined(JoinResult),
     Reported(ReportSubject, Result<Applied, String>),
     Dispatched((CommandId, u32, u32, Epoch), ProposalResult),
-    Renewed(LeaseName, Token, Option<u64>, Result<u64, KeepaliveError>),
+    Renewed(LeaseName, FencingToken, Option<u64>, Result<u64, KeepaliveError>),
     Campaigned(LeaseName, ProposalResult),
 }
 
 /// Runs a connection until it closes, then proposes its disconnect.
 pub(super) async fn run(
-    service: AppState,
+    app: AppState,
     socket: WebSocket,
     params: ConnectionParams,
     guard: ConnectionGuard,
@@ -82,7 +82,7 @@ pub(super) async fn run(
     let writer = tokio::spawn(write(sink, queued, stream_requests));
     let mut driver = ConnectionDriver {
         connection: Connection::new(params.clone(), boot_ms()),
-        service: service.clone(),
+        app: app.clone(),
         params,
         queue: Some(queue),
         work: FuturesUnordered::new(),
@@ -110,7 +110,7 @@ pub(super) async fn run(
     let final_epoch = driver.final_epoch().await;
     if let Some(epoch) = final_epoch {
         release_after_grace(
-            &service,
+            &app,
             &agent,
             &replica,
             epoch,
@@ -133,10 +133,10 @@ pub(super) async fn run(
         reason,
     };
     // After the stale time the lease clock ends the connection anyway.
-    let timeout = service.options().stale_after;
+    let timeout = app.options().stale_after;
     let ((), decided) = tokio::join!(
         finish_closing,
-        propose_until(&service, node_request(&service, operation), timeout)
+        propose_until(&app, node_request(&app, operation), timeout)
     );
     if let Err(error) = decided {
         tracing::warn!(
@@ -149,7 +149,7 @@ pub(super) async fn run(
 
 struct ConnectionDriver {
     connection: Connection,
-    service: AppState,
+    app: AppState,
     params: ConnectionParams,
     /// `None` once no more frames are sent.
     queue: Option<mpsc::Sender<Message>>,
@@ -165,7 +165,7 @@ struct ConnectionDriver {
 
 impl ConnectionDriver {
     async fn serve(&mut self, stream: &mut SplitStream<WebSocket>, guard: &ConnectionGuard) {
-        let node = self.service.node().clone();
+        let node = self.app.node().clone();
         while self.run_effects() {
             let timer = self
                 .connection
@@ -237,7 +237,7 @@ impl ConnectionDriver {
     }
 
     fn refresh(&mut self) {
-        let node = self.service.node();
+        let node = self.app.node();
         let view = node.view();
         self.connection
             .on_state(&view.state, boot_ms(), node.cluster_now(), wall_now());
@@ -259,7 +259,7 @@ impl ConnectionDriver {
     }
 
     fn run_effect(&mut self, effect: Effect) -> bool {
-        let service = self.service.clone();
+        let app = self.app.clone();
         match effect {
             Effect::Send(text) => return self.enqueue(Message::Text(Utf8Bytes::from(text))),
             Effect::Ping => return self.enqueue(Message::Ping(Bytes::new())),
@@ -275,17 +275,14 @@ impl ConnectionDriver {
                 return false;
             }
             Effect::Join(join) => {
-                let operation = join.operation(
-                    &self.params,
-                    service.waiters().location(),
-                    crate::ids::command_id(),
-                );
+                let operation =
+                    join.operation(&self.params, app.waiters().location(), crate::ids::command_id());
                 self.joining = true;
                 let current_epoch = self.connection.disconnect_epoch();
                 let work = async move {
                     Completion::Joined(
-                        match duplicate_agents::reject_duplicate(&service, &operation, current_epoch).await {
-                            Ok(()) => propose_join(&service, operation).await,
+                        match duplicate_agents::reject_duplicate(&app, &operation, current_epoch).await {
+                            Ok(()) => propose_join(&app, operation).await,
                             Err(rejection) => JoinResult::Rejected(rejection),
                         },
                     )
@@ -293,10 +290,10 @@ impl ConnectionDriver {
                 self.work.push(work.boxed());
             }
             Effect::Report { subject, operation } => {
-                let timeout = service.options().stale_after;
-                let span = traces::report(&service.node().view().state, &operation);
+                let timeout = app.options().stale_after;
+                let span = traces::report(&app.node().view().state, &operation);
                 let work = async move {
-                    let decided = propose_until(&service, node_request(&service, operation), timeout).await;
+                    let decided = propose_until(&app, node_request(&app, operation), timeout).await;
                     record_failure(&span, &decided);
                     Completion::Reported(subject, decided.map(|(_, applied)| applied))
                 };
@@ -314,10 +311,9 @@ impl ConnectionDriver {
                     epoch,
                     attempt,
                 };
-                let span = traces::dispatch(&service.node().view().state, &id, run, attempt);
+                let span = traces::dispatch(&app.node().view().state, &id, run, attempt);
                 let work = async move {
-                    let decided =
-                        propose_until(&service, node_request(&service, operation), PROPOSAL_TIMEOUT).await;
+                    let decided = propose_until(&app, node_request(&app, operation), PROPOSAL_TIMEOUT).await;
                     record_failure(&span, &decided);
                     Completion::Dispatched((id, run, attempt, epoch), decided)
                 };
@@ -325,7 +321,7 @@ impl ConnectionDriver {
             }
             Effect::Renew { name, token, seq } => {
                 let work = async move {
-                    let result = service.keepalives().renew(name.clone(), token).await;
+                    let result = app.keepalives().renew(name.clone(), token).await;
                     Completion::Renewed(name, token, seq, result)
                 };
                 self.work.push(work.boxed());
@@ -349,7 +345,7 @@ impl ConnectionDriver {
             } => {
                 let operation = Operation::ReleaseLease { name, token };
                 let request = if is_own {
-                    node_request(&service, operation)
+                    node_request(&app, operation)
                 } else {
                     agent_request(&self.params.token, operation)
                 };
@@ -359,7 +355,7 @@ impl ConnectionDriver {
                     return true;
                 };
                 tokio::spawn(async move {
-                    if let Err(error) = propose_until(&service, request, PROPOSAL_TIMEOUT).await {
+                    if let Err(error) = propose_until(&app, request, PROPOSAL_TIMEOUT).await {
                         tracing::debug!(error, "failed to release lease; it will expire after its TTL");
                     }
                     drop(permit);
@@ -374,11 +370,11 @@ impl ConnectionDriver {
         name: LeaseName,
         candidate: CandidateId,
         ttl_ms: u64,
-        resume: Option<Token>,
+        resume: Option<FencingToken>,
         epoch: Option<Epoch>,
     ) {
-        let service = self.service.clone();
-        let ttls = service.options().ttls();
+        let app = self.app.clone();
+        let ttls = app.options().ttls();
         let rejection = if !ttls.contains(&ttl_ms) {
             Some(Rejection::Invalid {
                 field: "ttlMs".to_owned(),
@@ -386,7 +382,7 @@ impl ConnectionDriver {
             })
         } else if self.waiters.contains_key(&name) {
             None
-        } else if let Some(waiter) = service.waiters().register(name.clone(), candidate.clone()) {
+        } else if let Some(waiter) = app.waiters().register(name.clone(), candidate.clone()) {
             self.waiters.insert(name.clone(), waiter);
             None
         } else {
@@ -407,22 +403,21 @@ impl ConnectionDriver {
             candidate,
             holder,
             ttl_ms,
-            at: service.waiters().location(),
+            at: app.waiters().location(),
             connection: epoch.map(|epoch| (self.connection.replica().clone(), epoch)),
             resume,
         });
         let request = match epoch {
-            Some(_) => node_request(&service, operation),
+            Some(_) => node_request(&app, operation),
             None => agent_request(&self.params.token, operation),
         };
-        let work = async move {
-            Completion::Campaigned(name, propose_until(&service, request, PROPOSAL_TIMEOUT).await)
-        };
+        let work =
+            async move { Completion::Campaigned(name, propose_until(&app, request, PROPOSAL_TIMEOUT).await) };
         self.work.push(work.boxed());
     }
 
     async fn on_completion(&mut self, completion: Completion, guard: &ConnectionGuard) {
-        let node = self.service.node();
+        let node = self.app.node();
         let (now, wall) = (boot_ms(), wall_now());
         match completion {
             Completion::Joined(joined) => {
@@ -517,8 +512,8 @@ async fn sleep_until(at: Option<Instant>) {
     }
 }
 
-async fn propose_join(service: &AppState, operation: Operation) -> JoinResult {
-    match propose_until(service, node_request(service, operation), JOIN_TIMEOUT).await {
+async fn propose_join(app: &AppState, operation: Operation) -> JoinResult {
+    match propose_until(app, node_request(app, operation), JOIN_TIMEOUT).await {
         Ok((_, Ok(Outcome::Connected { epoch, token }))) => JoinResult::Accepted { epoch, token },
         Ok((_, Ok(other))) => JoinResult::Unavailable(format!("unexpected outcome of the join: {other:?}")),
         Ok((_, Err(rejection))) => JoinResult::Rejected(rejection),
@@ -529,11 +524,11 @@ async fn propose_join(service: &AppState, operation: Operation) -> JoinResult {
 /// Releases leases after their grace periods, for holders that requested it. A replica that has reconnected by
 /// then, to any node, keeps its leases.
 fn release_after_grace(
-    service: &AppState,
+    app: &AppState,
     agent: &AgentId,
     replica: &ReplicaName,
     epoch: Epoch,
-    leases: Vec<(LeaseName, Token, u64)>,
+    leases: Vec<(LeaseName, FencingToken, u64)>,
 ) {
     for (name, token, grace_ms) in leases {
         // No lease lasts longer than the maximum TTL, so a longer grace period has no effect.
@@ -549,10 +544,10 @@ fn release_after_grace(
             replica: replica.clone(),
             epoch,
         };
-        let (service, request) = (service.clone(), node_request(service, operation));
+        let (app, request) = (app.clone(), node_request(app, operation));
         tokio::spawn(async move {
             tokio::time::sleep(grace).await;
-            if let Err(error) = propose_until(&service, request, PROPOSAL_TIMEOUT).await {
+            if let Err(error) = propose_until(&app, request, PROPOSAL_TIMEOUT).await {
                 tracing::debug!(
                     error,
                     "failed to release lease after its grace period; it will expire after its TTL"
@@ -563,9 +558,9 @@ fn release_after_grace(
     }
 }
 
-fn node_request(service: &AppState, operation: Operation) -> Request {
+fn node_request(app: &AppState, operation: Operation) -> Request {
     Request {
-        caller: Caller::Node(service.id()),
+        caller: Caller::Node(app.id()),
         idempotency: None,
         operation,
     }
@@ -582,8 +577,8 @@ fn agent_request(token: &TokenId, operation: Operation) -> Request {
 /// Proposes a request until it is decided. Repeating is safe: a report or dispatch that was already applied
 /// changes nothing, a repeated campaign keeps its place in the queue, and a repeated join is rejected, so that
 /// the agent reconnects.
-async fn propose_until(service: &AppState, request: Request, timeout: Duration) -> ProposalResult {
-    match service.cluster().propose_until(&request, timeout).await {
+async fn propose_until(app: &AppState, request: Request, timeout: Duration) -> ProposalResult {
+    match app.cluster().propose_until(&request, timeout).await {
         Ok(proposed) => Ok((proposed.revision, proposed.applied)),
         Err(error) => Err(error.to_string()),
     }

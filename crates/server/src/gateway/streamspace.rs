@@ -14,7 +14,7 @@ use regent_types::session::SessionState;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::validate::is_shallow;
+use crate::api::validate::is_shallow;
 
 /// Payload of `command_response`, the only response of StreamSpace's Docker agent. It does not contain the command id.
 #[derive(Debug, Deserialize)]

@@ -20,15 +20,16 @@ use regent_types::{AgentId, Cpu, Memory, Time};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use super::caller::{Committed, ReadRequest, Snapshot, WriteRequest};
-use super::openapi::{ReadProblems, WriteProblems};
-use super::paging::{Keys, PageQuery};
-use super::query::{Name, NoQuery, Query, Read};
 use super::stored_json;
-use crate::api_error::{ApiError, Result, find};
+use super::users::allocated;
+use crate::api::error::{ApiError, Result, find};
+use crate::api::openapi::{ReadProblems, WriteProblems};
+use crate::api::paging::{Keys, PageQuery};
+use crate::api::query::{Name, NoQuery, Query, Read};
+use crate::api::{response, validate};
 use crate::app::AppState;
 use crate::ids;
-use crate::{api_response, validate};
+use crate::request::{Committed, ReadRequest, ReadView, WriteRequest};
 
 /// List agents
 ///
@@ -54,7 +55,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
         total,
         next_cursor,
     };
-    Ok(api_response::json(StatusCode::OK, snapshot.revision(), &body))
+    Ok(response::json(StatusCode::OK, snapshot.revision(), &body))
 }
 
 /// Get an agent
@@ -73,7 +74,7 @@ pub(super) async fn get(
     let record = find::<record::Agent>(snapshot.state(), &id)?;
     let last_heartbeats = last_heard(&request, &snapshot, std::slice::from_ref(&id)).await;
     let body = view(record, snapshot.state(), last_heartbeats.get(&id).copied());
-    Ok(api_response::record(
+    Ok(response::record(
         StatusCode::OK,
         snapshot.revision(),
         record.changed,
@@ -220,7 +221,7 @@ async fn schedule(
 pub(super) async fn token(
     Name(id): Name<AgentId>,
     Query(NoQuery {}): Query<NoQuery>,
-    State(service): State<AppState>,
+    State(app): State<AppState>,
     request: Request<Body>,
 ) -> Result<Response> {
     let (secret, hash) = ids::secret();
@@ -233,15 +234,15 @@ pub(super) async fn token(
         login: None,
         optional: TokenFields {},
     };
-    let token_hash = ids::secret_hash(&crate::auth::bearer_token(request.headers())?);
+    let token_hash = ids::secret_hash(&crate::auth::caller::bearer_token(request.headers())?);
     let is_join_token = |state: &regent_state::State| {
         let token = state.token_by_hash(&token_hash)?;
         Some(matches!(token.subject, Subject::Join(_)))
     };
     // If this node does not know the token, it may have been created through another node.
-    let uses_join_token = match is_join_token(&service.node().view().state) {
+    let uses_join_token = match is_join_token(&app.node().view().state) {
         Some(uses_join_token) => uses_join_token,
-        None => is_join_token(&service.read().await?.state) == Some(true),
+        None => is_join_token(&app.read().await?.state) == Some(true),
     };
     if uses_join_token {
         let operation = Operation::EnrolAgent {
@@ -249,17 +250,17 @@ pub(super) async fn token(
             token: operation,
         };
         let proposal = Proposal {
-            caller: Caller::Node(service.id()),
+            caller: Caller::Node(app.id()),
             idempotency: None,
             operation,
         };
-        let done = Committed::from_proposal(service.propose(proposal).await?);
+        let done = Committed::from_proposal(app.propose(proposal).await?);
         let done = done.map_err(|(rejection, revision)| ApiError::from(rejection).at(revision))?;
-        return super::tokens::created_reply(&service, &done, secret);
+        return super::tokens::created_reply(&app, &done, secret);
     }
-    let request = WriteRequest::from_request(request, &service).await?;
+    let request = WriteRequest::from_request(request, &app).await?;
     let done = request.propose(Operation::CreateToken(operation)).await?;
-    super::tokens::created_reply(&request.service, &done, secret)
+    super::tokens::created_reply(&request.app, &done, secret)
 }
 
 /// Send a command to an agent
@@ -303,11 +304,11 @@ fn is_action(text: &str) -> bool {
 
 /// Returns the last heartbeat of each agent in Unix milliseconds, as known to the leader. The result is empty
 /// if the leader cannot be reached, so that the rest of the response is still served.
-async fn last_heard(request: &ReadRequest, snapshot: &Snapshot, agents: &[AgentId]) -> HashMap<AgentId, u64> {
+async fn last_heard(request: &ReadRequest, snapshot: &ReadView, agents: &[AgentId]) -> HashMap<AgentId, u64> {
     if !snapshot.ask_leader || agents.is_empty() {
         return HashMap::new();
     }
-    match request.service().leader().last_contact(agents).await {
+    match request.app().leader().last_contact(agents).await {
         Ok(times) => agents
             .iter()
             .cloned()
@@ -323,8 +324,8 @@ async fn last_heard(request: &ReadRequest, snapshot: &Snapshot, agents: &[AgentI
 
 fn agent_reply(request: &WriteRequest, done: &Committed) -> Result<Response> {
     let agent = done.record::<record::Agent>()?;
-    let latest = request.service.node().view();
-    Ok(api_response::record(
+    let latest = request.app.node().view();
+    Ok(response::record(
         done.status(),
         done.revision,
         agent.changed,
@@ -382,14 +383,6 @@ pub(super) fn view(
                 leader: record.leader.as_ref().is_some_and(|(leader, _)| leader == name),
             })
             .collect(),
-    }
-}
-
-pub(super) fn allocated(usage: record::Usage) -> api::AllocatedResources {
-    api::AllocatedResources {
-        sessions: usage.sessions,
-        cpu: Cpu(usage.cpu),
-        memory: Memory(usage.memory),
     }
 }
 

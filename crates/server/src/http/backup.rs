@@ -17,11 +17,11 @@ use regent_types::Code;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc};
 
-use super::caller::ReadRequest;
-use super::openapi::WriteProblems;
-use super::query::{Consistency, Query, Read};
-use crate::api_error::{ApiError, Result};
-use crate::api_response;
+use crate::api::error::{ApiError, Result};
+use crate::api::openapi::WriteProblems;
+use crate::api::query::{Consistency, Query, Read};
+use crate::api::response;
+use crate::request::ReadRequest;
 
 /// Concurrent backups per process. Each occupies a thread and keeps an old state in memory.
 const MAX_BACKUPS: usize = 2;
@@ -48,7 +48,7 @@ pub(super) async fn get(request: ReadRequest, Query(read): Query<Read>) -> Resul
     let snapshot = request.view(read).await?;
     snapshot.authorize(Permission::TakeBackup)?;
     let Some(cluster) = snapshot.view.state.cluster_id() else {
-        return Err(crate::api_error::not_serving(
+        return Err(crate::api::error::not_serving(
             "the cluster is not initialised yet",
         ));
     };
@@ -92,7 +92,7 @@ pub(super) async fn get(request: ReadRequest, Query(read): Query<Read>) -> Resul
         header::CONTENT_DISPOSITION,
         attachment.expect("cluster ids and revisions are plain text"),
     );
-    api_response::stream(&mut response, snapshot.revision());
+    response::stream(&mut response, snapshot.revision());
     Ok(response)
 }
 

@@ -9,20 +9,21 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use regent_raft::View;
 use regent_state::operation::AuditedRequest;
-use regent_state::record::Isolation;
+use regent_state::record::{Isolation, Restored};
 use regent_state::{Permission, State};
 use regent_types::cluster::{Cluster, Member, Transfer};
 use regent_types::{Revision, Time};
+use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
-use super::caller::{ReadRequest, WriteRequest};
 use super::findings;
-use super::openapi::{ReadProblems, WriteProblems};
-use super::query::{Consistency, NoQuery, Query, Read};
-use crate::api_error::{ApiError, Result};
-use crate::api_response;
+use crate::api::error::{ApiError, Result};
+use crate::api::openapi::{ReadProblems, WriteProblems};
+use crate::api::query::{Consistency, NoQuery, Query, Read};
+use crate::api::response;
 use crate::app::AppState;
 use crate::leader::client::LeaderChangeError;
+use crate::request::{ReadRequest, WriteRequest};
 
 /// Timeout of a leadership transfer. The new leader may first have to catch up, and then wins one election
 /// round.
@@ -46,8 +47,8 @@ pub(super) async fn get(request: ReadRequest, Query(read): Query<Read>) -> Resul
             ..read
         })
         .await?;
-    let body = cluster_status(request.service(), &snapshot.view);
-    Ok(api_response::json(StatusCode::OK, snapshot.revision(), &body))
+    let body = cluster_status(request.app(), &snapshot.view);
+    Ok(response::json(StatusCode::OK, snapshot.revision(), &body))
 }
 
 /// Transfer the leadership
@@ -58,10 +59,10 @@ pub(super) async fn get(request: ReadRequest, Query(read): Query<Read>) -> Resul
     responses((status = 200, description = "The cluster with its new leader", body = Cluster), WriteProblems))]
 pub(super) async fn transfer(Query(NoQuery {}): Query<NoQuery>, request: WriteRequest) -> Result<Response> {
     let Transfer { to } = request.json_or_default()?;
-    let service = &request.service;
-    let node = service.node();
+    let app = &request.app;
+    let node = app.node();
     // No log entry decides this operation, so the permission is checked against a linearizable state.
-    let view = service.read().await?;
+    let view = app.read().await?;
     let caller = request.caller.revalidate(&view.state, node.cluster_now())?;
     caller.authorize(&view.state, Permission::TransferLeadership)?;
     let status = node.status();
@@ -73,8 +74,7 @@ pub(super) async fn transfer(Query(NoQuery {}): Query<NoQuery>, request: WriteRe
     let leader = status.leader.ok_or(LeaderChangeError::Unreachable)?;
     if to != Some(leader) {
         request.audit(AuditedRequest::Transfer(to)).await?;
-        service
-            .leader()
+        app.leader()
             .transfer(leader, to, Instant::now() + TRANSFER_TIMEOUT)
             .await
             .map_err(|error| ApiError::from(error).at(view.revision))?;
@@ -83,20 +83,20 @@ pub(super) async fn transfer(Query(NoQuery {}): Query<NoQuery>, request: WriteRe
         let _ = timeout(NEW_LEADER_TIMEOUT, another).await;
     }
     let view = node.view();
-    Ok(api_response::json(
+    Ok(response::json(
         StatusCode::OK,
         view.revision,
-        &cluster_status(service, &view),
+        &cluster_status(app, &view),
     ))
 }
 
 /// Returns this node's view of the cluster.
-pub(super) fn cluster_status(service: &AppState, view: &View) -> Cluster {
+pub(super) fn cluster_status(app: &AppState, view: &View) -> Cluster {
     let base = view.state.revision_base();
-    let status = service.node().status();
-    let node_info = |id| service.node_info().of(id);
+    let status = app.node().status();
+    let node_info = |id| app.node_info().of(id);
     let mut findings = findings::find(&status, &view.state, node_info);
-    let frozen_until = view.state.leases_frozen(service.node().cluster_now()).map(Time);
+    let frozen_until = view.state.leases_frozen(app.node().cluster_now()).map(Time);
     if let Some(until) = frozen_until {
         findings.push(format!(
             "this cluster was restored and grants no leases and accepts no agents until {until}, because lease holders of \
@@ -157,5 +157,17 @@ fn shared_without_isolation(state: &State) -> Option<String> {
              token; unless these users trust each other, use --isolation sandbox",
             names.join(", ")
         )
+    })
+}
+
+/// Returns the record of a restore: the origin of the cluster's state.
+pub(super) fn view_restored(record: &Restored) -> Value {
+    json!({
+        "clusterId": record.cluster,
+        "formerClusterIds": record.from,
+        "at": Time::from(record.at),
+        "revision": record.revision,
+        "stateRevision": record.state_revision,
+        "noLeaseBefore": record.no_lease_before.map(Time::from),
     })
 }

@@ -14,13 +14,13 @@ use serde::Deserialize;
 use serde_json::Value;
 use utoipa::IntoParams;
 
-use super::caller::{Committed, ReadRequest, WriteRequest};
-use super::openapi::{ReadProblems, WriteProblems};
-use super::paging::{Keys, Page, contains};
-use super::query::{Consistency, Name, NoQuery, Query, Read};
 use super::stored_json;
-use crate::api_error::{Result, find};
-use crate::api_response;
+use crate::api::error::{Result, find};
+use crate::api::openapi::{ReadProblems, WriteProblems};
+use crate::api::paging::{Keys, Page, contains};
+use crate::api::query::{Consistency, Name, NoQuery, Query, Read};
+use crate::api::response;
+use crate::request::{Committed, ReadRequest, WriteRequest};
 
 /// Query of `GET /commands`.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -84,7 +84,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListCommands>
     };
     let (records, total, next_cursor) = page.take(records, key);
     let commands = records.into_iter().map(|command| view(command)).collect();
-    Ok(api_response::json(
+    Ok(response::json(
         StatusCode::OK,
         snapshot.revision(),
         &api::CommandList {
@@ -109,7 +109,7 @@ pub(super) async fn get(
     let snapshot = request.view(read).await?;
     let record = find::<record::Command>(snapshot.state(), &id)?;
     snapshot.authorize(Permission::ReadCommand(record))?;
-    Ok(api_response::record(
+    Ok(response::record(
         StatusCode::OK,
         snapshot.revision(),
         record.changed,
@@ -151,7 +151,7 @@ pub(super) async fn retry(
 
 pub(super) fn command_reply(status: StatusCode, done: &Committed) -> Result<Response> {
     let record = done.record::<record::Command>()?;
-    Ok(api_response::record(
+    Ok(response::record(
         status,
         done.revision,
         record.changed,

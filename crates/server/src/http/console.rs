@@ -18,8 +18,8 @@ use axum::routing::{any, get};
 use regent_types::Code;
 
 pub(super) use self::cors::allow_other_members;
-use super::router::no_route;
-use crate::api_error::{ApiError, Result};
+use crate::api::error::no_route;
+use crate::api::error::{ApiError, Result};
 use crate::app::AppState;
 
 /// Path of the console.

@@ -8,7 +8,7 @@ use regent_types::template::{Manifest, ManifestEnv};
 use regent_types::{Revision, SessionName, TemplateName};
 
 use super::templates::{check_count, check_image, check_text, stored};
-use crate::api_error::{ApiError, Result, find};
+use crate::api::error::{ApiError, Result, find};
 use crate::app::AppState;
 
 /// Maximum length of a chosen name. Host names append `--65535` to it.

@@ -1,29 +1,17 @@
 //! Converts events into their API type.
 
-use regent_state::{AnyRecord, Event, EventId, State, record};
+use regent_state::{Event, EventId, State};
 use regent_types::{LeaseName, Time};
 use serde_json::{Value, json};
 
-use super::{agents, commands, lease_prefixes, leases, sessions, templates, tokens, users};
+use super::{leases, view_in_event};
 
 /// Converts an event. The result is the same on every node, whatever revision it has applied.
 pub(super) fn event(id: EventId, event: &Event, state: &State) -> regent_types::event::Event {
-    let record = match &event.record {
-        _ if event.kind.is_removal() => Value::Null,
-        AnyRecord::Session(record) => value(&sessions::view(record, None)),
-        AnyRecord::Agent(record) => without("activeSessions", value(&agents::view(record, state, None))),
-        AnyRecord::Command(record) => value(&commands::view(record)),
-        // Candidates have events of their own.
-        AnyRecord::Lease(record) => value(&leases::view(record, None, [])),
-        AnyRecord::Candidate(record) => value(&leases::view_candidate(record)),
-        // Clients may store events.
-        AnyRecord::Template(record) => value(&templates::view(record, false)),
-        AnyRecord::User(record) => value(&users::view(record)),
-        AnyRecord::Token(record) => without("role", value(&tokens::view(record, state))),
-        AnyRecord::Member(record) => value(&member(record)),
-        AnyRecord::LeasePrefix(record) => value(&lease_prefixes::view(record)),
-        AnyRecord::Restored(record) => restored(record),
-        AnyRecord::Cluster(record) => json!({ "clusterId": record.id }),
+    let record = if event.kind.is_removal() {
+        Value::Null
+    } else {
+        view_in_event(&event.record, state)
     };
     regent_types::event::Event {
         by: event.actor.clone(),
@@ -37,14 +25,6 @@ pub(super) fn event(id: EventId, event: &Event, state: &State) -> regent_types::
     }
 }
 
-/// Removes a field that is computed from the current state, because an event must be the same on every node.
-fn without(field: &str, mut record: Value) -> Value {
-    if let Some(record) = record.as_object_mut() {
-        record.remove(field);
-    }
-    record
-}
-
 /// Returns the first event of a lease stream, which contains the current lease.
 pub(super) fn lease_state(id: EventId, name: &LeaseName, state: &State) -> regent_types::event::Event {
     regent_types::event::Event {
@@ -56,7 +36,7 @@ pub(super) fn lease_state(id: EventId, name: &LeaseName, state: &State) -> regen
         kind: "lease.state".to_owned(),
         subject: name.to_string(),
         record: state.lease(name).map_or(Value::Null, |record| {
-            value(&leases::view(record, None, state.queue_of(name)))
+            json!(leases::view(record, None, state.queue_of(name)))
         }),
     }
 }
@@ -67,32 +47,6 @@ pub(super) fn parse_event_id(text: &str) -> Option<EventId> {
     let digits = |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
     (digits(revision) && digits(n)).then_some(())?;
     Some(EventId(revision.parse().ok()?, n.parse().ok()?))
-}
-
-/// Returns the record of a restore: the origin of the cluster's state.
-fn restored(record: &record::Restored) -> Value {
-    json!({
-        "clusterId": record.cluster,
-        "formerClusterIds": record.from,
-        "at": Time::from(record.at),
-        "revision": record.revision,
-        "stateRevision": record.state_revision,
-        "noLeaseBefore": record.no_lease_before.map(Time::from),
-    })
-}
-
-/// Returns a member as stored in the member table.
-fn member(record: &record::Member) -> Value {
-    json!({
-        "id": record.id,
-        "peer": record.peer,
-        "http": record.http,
-        "removed": !record.is_live(),
-    })
-}
-
-fn value<T: serde::Serialize>(record: &T) -> Value {
-    serde_json::to_value(record).unwrap_or(Value::Null)
 }
 
 #[cfg(test)]

@@ -19,15 +19,15 @@ use serde::Deserialize;
 use tokio::sync::mpsc;
 use utoipa::IntoParams;
 
-use super::caller::ReadRequest;
+use super::event_limits::{Permit, Streams};
 use super::event_view as view;
-use super::openapi::EventProblems;
-use super::query::{Consistency, Name, Query, Read};
-use super::streams::{Permit, Streams};
-use crate::api_error::{ApiError, Result};
-use crate::api_response;
+use crate::api::error::{ApiError, Result};
+use crate::api::openapi::EventProblems;
+use crate::api::query::{Consistency, Name, Query, Read};
+use crate::api::response;
 use crate::app::AppState;
-use crate::auth::AuthenticatedCaller;
+use crate::auth::caller::AuthenticatedCaller;
+use crate::request::ReadRequest;
 
 static STREAMS: Streams = Streams::new();
 /// Events per batch, and events buffered for a slow client.
@@ -159,7 +159,7 @@ async fn stream_after(
     };
     let revision = snapshot.revision();
     let watcher = Watcher {
-        service: request.service().clone(),
+        app: request.app().clone(),
         caller: snapshot.caller,
         selection,
         position,
@@ -173,7 +173,7 @@ async fn stream_after(
     let mut response = Sse::new(events)
         .keep_alive(KeepAlive::new().interval(KEEP_ALIVE_INTERVAL))
         .into_response();
-    api_response::stream(&mut response, revision);
+    response::stream(&mut response, revision);
     Ok(response)
 }
 
@@ -238,7 +238,7 @@ impl Selection {
 }
 
 struct Watcher {
-    service: AppState,
+    app: AppState,
     caller: AuthenticatedCaller,
     selection: Selection,
     /// Last event that was processed.
@@ -267,10 +267,10 @@ impl Watcher {
     }
 
     async fn feed(&mut self) {
-        let mut applied = self.service.node().applied();
+        let mut applied = self.app.node().applied();
         loop {
             applied.borrow_and_update();
-            if self.service.node().out_of_service().is_some() {
+            if self.app.node().out_of_service().is_some() {
                 return; // the client can resume on another node
             }
             match self.batch() {
@@ -288,7 +288,7 @@ impl Watcher {
                 Batch::Waiting => tokio::select! {
                     changed = applied.changed() => if changed.is_err() { return },
                     () = tokio::time::sleep(TOKEN_CHECK_INTERVAL) => {}
-                    () = self.service.stopping().cancelled() => return,
+                    () = self.app.stopping().cancelled() => return,
                     () = self.sender.closed() => return,
                 },
                 Batch::Pruned => {
@@ -307,7 +307,7 @@ impl Watcher {
     /// Reads the next events. They are serialized immediately, so that a slow client does not keep an old state
     /// in memory.
     fn batch(&mut self) -> Batch {
-        let node = self.service.node();
+        let node = self.app.node();
         let view = node.view();
         let Ok(caller) = self.caller.revalidate(&view.state, node.cluster_now()) else {
             return Batch::Unauthorized;

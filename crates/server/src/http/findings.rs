@@ -4,7 +4,7 @@ use regent_raft::{ClusterStatus, Health, MemberStatus};
 use regent_state::State;
 use regent_types::NodeId;
 
-use crate::membership::node_info::NodeInfo;
+use crate::leader::node_info::NodeInfo;
 
 /// Free disk space, in percent, below which a problem is reported. A node stops when its disk is full.
 const LOW_DISK_PERCENT: u64 = 10;

@@ -15,12 +15,13 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::caller::revision_of;
-use super::paging::{Page, PageQuery, contains};
-use super::{agents, body as bodies_of, commands, events, idempotency, query};
+use super::{agents, commands, events};
 use super::{event_view as view, sessions, templates, tokens};
-use crate::api_error::{ApiError, Result};
-use crate::validate;
+use crate::api::error::{ApiError, Result};
+use crate::api::paging::{Page, PageQuery, contains};
+use crate::api::validate;
+use crate::api::{body as bodies_of, idempotency, query};
+use crate::request::revision_of;
 
 /// Maximum size of an error response in bytes.
 const MAX_PROBLEM_BYTES: usize = 20 << 10;

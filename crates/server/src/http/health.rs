@@ -10,7 +10,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::app::AppState;
-use crate::membership::node_info;
+use crate::leader::node_info;
 
 /// Readiness of this node.
 #[derive(Debug, Serialize, ToSchema)]
@@ -58,8 +58,8 @@ pub(super) async fn livez() -> &'static str {
 #[utoipa::path(get, path = "/readyz", tag = "health", security(()),
     responses((status = 200, description = "The node is ready", body = Readiness),
         (status = 503, description = "The node is not ready", body = Readiness)))]
-pub(super) async fn readyz(State(service): State<AppState>) -> Response {
-    match service.readiness().prove().await {
+pub(super) async fn readyz(State(app): State<AppState>) -> Response {
+    match app.readiness().prove().await {
         Ok(()) => Json(Readiness {
             status: "ready",
             reasons: Vec::new(),
@@ -82,9 +82,9 @@ pub(super) async fn readyz(State(service): State<AppState>) -> Response {
 #[utoipa::path(get, path = "/health", tag = "health", security(()),
     responses((status = 200, description = "The node serves requests", body = Health),
         (status = 503, description = "The node does not serve requests", body = Health)))]
-pub(super) async fn health(State(service): State<AppState>) -> Response {
-    let mut reasons = service.readiness().prove().await.err().unwrap_or_default();
-    let cluster = service.node().status();
+pub(super) async fn health(State(app): State<AppState>) -> Response {
+    let mut reasons = app.readiness().prove().await.err().unwrap_or_default();
+    let cluster = app.node().status();
     let is_ready = reasons.is_empty();
     let reachable = cluster
         .members

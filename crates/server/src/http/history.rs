@@ -5,11 +5,11 @@ use axum::response::Response;
 use regent_state::Permission;
 use regent_types::cluster::MetricHistory;
 
-use super::caller::ReadRequest;
-use super::openapi::ReadProblems;
-use super::query::{Consistency, NoQuery, Query, Read};
-use crate::api_error::Result;
-use crate::api_response;
+use crate::api::error::Result;
+use crate::api::openapi::ReadProblems;
+use crate::api::query::{Consistency, NoQuery, Query, Read};
+use crate::api::response;
+use crate::request::ReadRequest;
 
 /// Get metrics of the last hour
 ///
@@ -24,8 +24,8 @@ pub(super) async fn get(request: ReadRequest, Query(NoQuery {}): Query<NoQuery>)
     };
     let snapshot = request.view(read).await?;
     snapshot.authorize(Permission::ReadMetricHistory)?;
-    let samples = request.service().history().samples();
-    Ok(api_response::json(
+    let samples = request.app().history().samples();
+    Ok(response::json(
         StatusCode::OK,
         snapshot.revision(),
         &MetricHistory { samples },

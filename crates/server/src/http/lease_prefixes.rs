@@ -7,12 +7,12 @@ use regent_state::{Operation, Permission};
 use regent_types::lease as api;
 use regent_types::{LeaseName, Principal};
 
-use super::caller::{ReadRequest, WriteRequest};
-use super::openapi::{ReadProblems, WriteProblems};
-use super::paging::{Keys, PageQuery};
-use super::query::{Name, NoQuery, Query};
-use crate::api_error::Result;
-use crate::api_response;
+use crate::api::error::Result;
+use crate::api::openapi::{ReadProblems, WriteProblems};
+use crate::api::paging::{Keys, PageQuery};
+use crate::api::query::{Name, NoQuery, Query};
+use crate::api::response;
+use crate::request::{ReadRequest, WriteRequest};
 
 /// List lease prefixes
 ///
@@ -31,7 +31,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
         total,
         next_cursor,
     };
-    Ok(api_response::json(StatusCode::OK, snapshot.revision(), &body))
+    Ok(response::json(StatusCode::OK, snapshot.revision(), &body))
 }
 
 /// Reserve a lease prefix
@@ -57,7 +57,7 @@ pub(super) async fn set(
     let done = request.propose(operation).await?;
     let record = done.record::<record::LeasePrefix>()?;
     let body = view(record);
-    Ok(api_response::record(
+    Ok(response::record(
         StatusCode::OK,
         done.revision,
         record.changed,
@@ -77,7 +77,7 @@ pub(super) async fn delete(
     request: WriteRequest,
 ) -> Result<Response> {
     let done = request.propose(Operation::DeleteLeasePrefix { prefix }).await?;
-    Ok(api_response::no_content(done.revision))
+    Ok(response::no_content(done.revision))
 }
 
 pub(super) fn view(record: &record::LeasePrefix) -> api::LeasePrefix {

@@ -13,19 +13,19 @@ use regent_raft::ReadError;
 use regent_state::record;
 use regent_state::{Operation, Permission, Rejection, State};
 use regent_types::lease as api;
-use regent_types::{Code, LeaseName, Principal, Revision, Token};
+use regent_types::{Code, FencingToken, LeaseName, Principal, Revision};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use super::caller::{ReadRequest, Snapshot, WriteRequest};
-use super::openapi::{ReadProblems, WriteProblems};
-use super::paging::{Keys, PageQuery};
-use super::query::{Name, NoQuery, Query, Read};
-use crate::api_error::{ApiError, Result};
-use crate::api_response;
+use crate::api::error::{ApiError, Result};
+use crate::api::openapi::{ReadProblems, WriteProblems};
+use crate::api::paging::{Keys, PageQuery};
+use crate::api::query::{Name, NoQuery, Query, Read};
+use crate::api::response;
 use crate::ids;
 use crate::leases::keepalive::KeepaliveError;
 use crate::leases::waiters::{AcquireOutcome, AcquireRequest};
+use crate::request::{ReadRequest, ReadView, WriteRequest};
 
 /// Maximum length of a holder's description, in characters.
 const MAX_HOLDER_CHARS: usize = 200;
@@ -57,7 +57,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
             view(lease, remaining.get(&lease.name).copied(), queue)
         })
         .collect();
-    Ok(api_response::json(
+    Ok(response::json(
         StatusCode::OK,
         snapshot.revision(),
         &api::LeaseList {
@@ -88,7 +88,7 @@ pub(super) async fn get(
     let remaining = remaining(&request, &snapshot, std::slice::from_ref(&name)).await;
     let queue = snapshot.state().queue_of(&name);
     let body = view(record, remaining.get(&name).copied(), queue);
-    Ok(api_response::record(
+    Ok(response::record(
         StatusCode::OK,
         snapshot.revision(),
         Revision(record.token.0),
@@ -120,7 +120,7 @@ pub(super) async fn acquire(
             format!("must be 1 to {MAX_HOLDER_CHARS} characters without control characters"),
         ));
     }
-    let ttls = request.service.options().ttls();
+    let ttls = request.app.options().ttls();
     if !ttls.contains(&body.ttl_ms) {
         return Err(ApiError::field(
             "ttlMs",
@@ -170,7 +170,7 @@ async fn acquire_or_wait(
         ttl_ms: body.ttl_ms,
         token: request.caller.token.clone(),
     };
-    acquire_reply(request.service.waiters().acquire(acquire, wait).await?)
+    acquire_reply(request.app.waiters().acquire(acquire, wait).await?)
 }
 
 /// Removes a candidate that waited under this idempotency key and now asks without waiting. Returns its grant
@@ -190,7 +190,7 @@ async fn leave_queue(
         ttl_ms: body.ttl_ms,
         token: request.caller.token.clone(),
     };
-    Ok(request.service.waiters().leave(&acquire).await?)
+    Ok(request.app.waiters().leave(&acquire).await?)
 }
 
 fn acquire_reply(outcome: AcquireOutcome) -> Result<Response> {
@@ -221,7 +221,7 @@ fn grant_reply(lease: &record::Lease, revision: Revision, waited: bool) -> Respo
         ttl_ms: lease.ttl_ms,
         waited,
     };
-    api_response::record(StatusCode::OK, revision, Revision(lease.token.0), &grant)
+    response::record(StatusCode::OK, revision, Revision(lease.token.0), &grant)
 }
 
 /// Renew a lease
@@ -240,8 +240,8 @@ pub(super) async fn renew(
     let owner = owner_of(&request, &name, body.token).await?;
     request.authorize(Permission::KeepLease(&owner))?;
     let ttl_ms = renew_lease(&request, name, body.token).await?;
-    let revision = request.service.node().view().revision;
-    Ok(api_response::json(
+    let revision = request.app.node().view().revision;
+    Ok(response::json(
         StatusCode::OK,
         revision,
         &api::LeaseConfirmed {
@@ -271,7 +271,7 @@ pub(super) async fn release(
         })
         .await?;
     let lease = done.record::<record::Lease>()?;
-    Ok(api_response::json(
+    Ok(response::json(
         StatusCode::OK,
         done.revision,
         &api::LeaseConfirmed {
@@ -295,10 +295,10 @@ pub(super) async fn verify(
     request: WriteRequest,
 ) -> Result<Response> {
     let body: api::LeaseTokenBody = request.json()?;
-    let view = request.service.read().await?;
+    let view = request.app.read().await?;
     request
         .caller
-        .revalidate(&view.state, request.service.node().cluster_now())?;
+        .revalidate(&view.state, request.app.node().cluster_now())?;
     match view
         .state
         .lease(&name)
@@ -309,7 +309,7 @@ pub(super) async fn verify(
                 token: lease.token,
                 ttl_ms: lease.ttl_ms,
             };
-            Ok(api_response::json(StatusCode::OK, view.revision, &confirmed))
+            Ok(response::json(StatusCode::OK, view.revision, &confirmed))
         }
         None => Err(lost(&name).at(view.revision)),
     }
@@ -354,7 +354,7 @@ pub(super) async fn force_release(
     };
     let done = request.propose(operation).await?;
     let lease = done.record::<record::Lease>()?;
-    Ok(api_response::json(
+    Ok(response::json(
         StatusCode::OK,
         done.revision,
         &view(lease, None, []),
@@ -363,23 +363,23 @@ pub(super) async fn force_release(
 
 /// Returns the owner of the lease, if the token is current. If this node does not know the grant, it may lag
 /// and reads a linearizable state.
-async fn owner_of(request: &WriteRequest, name: &LeaseName, token: Token) -> Result<Principal> {
+async fn owner_of(request: &WriteRequest, name: &LeaseName, token: FencingToken) -> Result<Principal> {
     let owner = |state: &State| {
         state
             .lease(name)
             .filter(|lease| lease.token == token)
             .map(|lease| lease.owner.clone())
     };
-    if let Some(owner) = owner(&request.service.node().view().state) {
+    if let Some(owner) = owner(&request.app.node().view().state) {
         return Ok(owner);
     }
-    let view = request.service.read().await?;
+    let view = request.app.read().await?;
     owner(&view.state).ok_or_else(|| lost(name).at(view.revision))
 }
 
 /// Renews the lease and returns its TTL in milliseconds.
-async fn renew_lease(request: &WriteRequest, name: LeaseName, token: Token) -> Result<u64> {
-    match request.service.keepalives().renew(name.clone(), token).await {
+async fn renew_lease(request: &WriteRequest, name: LeaseName, token: FencingToken) -> Result<u64> {
+    match request.app.keepalives().renew(name.clone(), token).await {
         Ok(ttl_ms) => Ok(ttl_ms),
         Err(KeepaliveError::Lost) => Err(lost(&name)),
         // The leader may have applied the renewal before its answer was lost.
@@ -402,13 +402,13 @@ fn lost(name: &LeaseName) -> ApiError {
 /// leader cannot be reached.
 async fn remaining(
     request: &ReadRequest,
-    snapshot: &Snapshot,
+    snapshot: &ReadView,
     names: &[LeaseName],
 ) -> HashMap<LeaseName, u64> {
     if !snapshot.ask_leader || names.is_empty() {
         return HashMap::new();
     }
-    match request.service().leader().remaining(names).await {
+    match request.app().leader().remaining(names).await {
         Ok(times) => names
             .iter()
             .cloned()

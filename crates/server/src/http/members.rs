@@ -12,21 +12,22 @@ use regent_state::record::{self, Subject};
 use regent_state::{Caller, Operation, Permission, Request as Proposal};
 use regent_types::cluster::{Cluster, Join, JoinResponse, JoinedMember};
 use regent_types::{Code, NodeId};
+use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::body;
-use super::caller::{Committed, WriteRequest};
 use super::cluster::cluster_status;
-use super::openapi::WriteProblems;
-use super::query::{Name, NoQuery, Query};
-use crate::api_error::{ApiError, Result};
-use crate::api_response;
+use crate::api::body;
+use crate::api::error::{ApiError, Result};
+use crate::api::openapi::WriteProblems;
+use crate::api::query::{Name, NoQuery, Query};
+use crate::api::response;
 use crate::app::AppState;
-use crate::auth::bearer_token;
+use crate::auth::caller::bearer_token;
 use crate::cluster::REQUEST_DEADLINE;
 use crate::ids::secret_hash;
 use crate::leader::client::LeaderChangeError;
 use crate::membership::join::folder_name;
+use crate::request::{Committed, WriteRequest};
 
 /// Maximum length of a node address, in bytes.
 const MAX_ADDRESS: usize = 300;
@@ -39,13 +40,13 @@ const MAX_ADDRESS: usize = 300;
     responses((status = 201, description = "The node is a member. The response contains the cluster secret", body = JoinResponse), WriteProblems))]
 pub(super) async fn join(
     Query(NoQuery {}): Query<NoQuery>,
-    State(service): State<AppState>,
+    State(app): State<AppState>,
     request: Request<Body>,
 ) -> Result<Response> {
     let hash = secret_hash(&bearer_token(request.headers())?);
     // Authenticates before reading the body. Whether a used token is valid for this node is decided when the
     // operation is applied.
-    let view = service.read().await?;
+    let view = app.read().await?;
     let is_used = view
         .state
         .members()
@@ -62,7 +63,7 @@ pub(super) async fn join(
         ));
     }
     // The response must list all members.
-    let status = service.node().status();
+    let status = app.node().status();
     if let Some(unknown) = status
         .members
         .iter()
@@ -86,15 +87,15 @@ pub(super) async fn join(
         token: Some(hash),
     });
     let proposal = Proposal {
-        caller: Caller::Node(service.id()),
+        caller: Caller::Node(app.id()),
         idempotency: None,
         operation,
     };
-    let done = Committed::from_proposal(service.propose(proposal).await?);
+    let done = Committed::from_proposal(app.propose(proposal).await?);
     let done = done.map_err(|(rejection, revision)| ApiError::from(rejection).at(revision))?;
     let member = done.record::<record::Member>()?;
     tracing::info!(member = %member.id, peer = member.peer, "node joined the cluster");
-    let view = service
+    let view = app
         .node()
         .wait_for(done.revision, Instant::now() + REQUEST_DEADLINE)
         .await?;
@@ -111,9 +112,9 @@ pub(super) async fn join(
             .ok_or_else(|| ApiError::new(Code::NoLeader, "the cluster is not initialised yet"))?,
         revision: member.changed,
         members: members.collect(),
-        cluster_secret: String::from_utf8_lossy(&service.options().secret).into_owned(),
+        cluster_secret: String::from_utf8_lossy(&app.options().secret).into_owned(),
     };
-    Ok(api_response::json(StatusCode::CREATED, done.revision, &joined))
+    Ok(response::json(StatusCode::CREATED, done.revision, &joined))
 }
 
 /// Remove a member
@@ -129,9 +130,9 @@ pub(super) async fn remove(
     request: WriteRequest,
 ) -> Result<Response> {
     request.authorize(Permission::RemoveMember)?;
-    let service = &request.service;
-    let table = service.read().await?;
-    let status = service.node().status();
+    let app = &request.app;
+    let table = app.read().await?;
+    let status = app.node().status();
     // A member that is being removed does not count, although it still votes.
     let is_live = |id| table.state.member(&id).is_none_or(|member| member.is_live());
     let remaining: Vec<_> = status
@@ -150,14 +151,14 @@ pub(super) async fn remove(
     }
     let reason = String::new();
     let done = request.propose(Operation::RemoveMember { id, reason }).await?;
-    let view = service
+    let view = app
         .node()
         .wait_for(done.revision, Instant::now() + REQUEST_DEADLINE)
         .await?;
-    Ok(api_response::json(
+    Ok(response::json(
         StatusCode::OK,
         done.revision,
-        &cluster_status(service, &view),
+        &cluster_status(app, &view),
     ))
 }
 
@@ -173,29 +174,26 @@ pub(super) async fn promote(
     Query(NoQuery {}): Query<NoQuery>,
     request: WriteRequest,
 ) -> Result<Response> {
-    let service = &request.service;
-    let view = service.read().await?;
-    let caller = request
-        .caller
-        .revalidate(&view.state, service.node().cluster_now())?;
+    let app = &request.app;
+    let view = app.read().await?;
+    let caller = request.caller.revalidate(&view.state, app.node().cluster_now())?;
     caller.authorize(&view.state, Permission::PromoteMember)?;
     if !view.state.member(&id).is_some_and(|member| member.is_live()) {
         return Err(ApiError::not_found(regent_state::RecordKind::Member, id));
     }
-    let leader = service.node().status().leader;
+    let leader = app.node().status().leader;
     let leader = leader.ok_or(LeaderChangeError::Unreachable)?;
     request.audit(AuditedRequest::Promote(id)).await?;
     let deadline = Instant::now() + REQUEST_DEADLINE;
-    service
-        .leader()
+    app.leader()
         .promote(leader, id, deadline)
         .await
         .map_err(|error| ApiError::from(error).at(view.revision))?;
-    let view = service.node().view();
-    Ok(api_response::json(
+    let view = app.node().view();
+    Ok(response::json(
         StatusCode::OK,
         view.revision,
-        &cluster_status(service, &view),
+        &cluster_status(app, &view),
     ))
 }
 
@@ -223,6 +221,16 @@ fn address(field: &str, text: &str) -> Result<String> {
         _ => "must be the HOST:PORT of the node's peer port, such as 10.0.0.4:7000",
     };
     Err(ApiError::field(field, message))
+}
+
+/// Returns a member as stored in the member table.
+pub(super) fn view(record: &record::Member) -> Value {
+    json!({
+        "id": record.id,
+        "peer": record.peer,
+        "http": record.http,
+        "removed": !record.is_live(),
+    })
 }
 
 #[cfg(test)]

@@ -21,9 +21,9 @@ use regent_raft::{Alarm, ClusterStatus};
 use regent_state::supported_level;
 use tokio_util::sync::CancellationToken;
 
-use crate::api_error::{ApiError, Result};
+use crate::api::error::{ApiError, Result};
 use crate::app::AppState;
-use crate::membership::node_info;
+use crate::leader::node_info;
 
 /// Histogram buckets in seconds: from a local read to several elections.
 const BUCKETS: [f64; 14] = [
@@ -74,12 +74,12 @@ pub(crate) async fn run_upkeep(stop: CancellationToken) {
 /// Returns the metrics of this node in the Prometheus text format.
 #[utoipa::path(get, path = "/metrics", tag = "health", security(()),
     responses((status = 200, description = "Metrics in the Prometheus text format", body = String, content_type = "text/plain"),
-        super::openapi::ReadProblems))]
-pub(super) async fn get(State(service): State<AppState>) -> Result<Response> {
+        crate::api::openapi::ReadProblems))]
+pub(super) async fn get(State(app): State<AppState>) -> Result<Response> {
     let handle = install().ok_or_else(|| ApiError::internal("the process uses another metrics recorder"))?;
     sample_runtime();
     let scrape = move || {
-        sample(&service);
+        sample(&app);
         handle.run_upkeep();
         handle.render()
     };
@@ -91,14 +91,14 @@ pub(super) async fn get(State(service): State<AppState>) -> Result<Response> {
 }
 
 /// Updates the gauges that are computed from the state.
-fn sample(service: &AppState) {
-    let status = service.node().status();
-    let view = service.node().view();
+fn sample(app: &AppState) {
+    let status = app.node().status();
+    let view = app.node().view();
     let state = &view.state;
     gauge("regent_applied_revision", view.revision.0);
     // Skips the write that `/readyz` performs, so that scrapes do not grow the log.
-    gauge("regent_ready", u64::from(service.readiness().check().is_ok()));
-    if let Some(tls) = &service.options().tls {
+    gauge("regent_ready", u64::from(app.readiness().check().is_ok()));
+    if let Some(tls) = &app.options().tls {
         gauge(
             "regent_certificate_expiry_timestamp_seconds",
             tls.not_after().max(0).cast_unsigned(),
@@ -114,8 +114,8 @@ fn sample(service: &AppState) {
         metrics::gauge!("regent_member_reachable", "member" => removed.id.to_string()).set(f64::NAN);
     }
     alarms(&status);
-    if service.options().memory.is_none() {
-        sample_disk(&service.options().data);
+    if app.options().memory.is_none() {
+        sample_disk(&app.options().data);
     }
     metrics_process::Collector::default().collect();
     metrics::gauge!("regent_build_info", "version" => node_info::version(),
@@ -123,7 +123,7 @@ fn sample(service: &AppState) {
     .set(1.0);
     gauge(
         "regent_raft_proposals_in_flight",
-        service.node().proposals_in_flight() as u64,
+        app.node().proposals_in_flight() as u64,
     );
     for kind in regent_types::session::SessionState::ALL {
         let count = state.count_sessions(kind);

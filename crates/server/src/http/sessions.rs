@@ -18,19 +18,19 @@ use serde::Deserialize;
 use serde_json::Value;
 use utoipa::IntoParams;
 
-use super::caller::{Committed, ReadRequest, Snapshot, WriteRequest};
 use super::custom_session::Customization;
-use super::openapi::{ReadProblems, WriteProblems};
-use super::paging::Page;
-use super::query::{Consistency, Name, NoQuery, Query, Read};
 use super::stored_json;
-use crate::api_error::{ApiError, Result, find};
+use crate::api::error::{ApiError, Result, find};
+use crate::api::openapi::{ReadProblems, WriteProblems};
+use crate::api::paging::Page;
+use crate::api::query::{Consistency, Name, NoQuery, Query, Read};
+use crate::api::{response, validate};
 use crate::app::AppState;
 use crate::ids;
+use crate::request::{Committed, ReadRequest, ReadView, WriteRequest};
 use crate::streams::browser::entry_link;
 use crate::streams::program::record_access;
-use crate::streams::readiness::{ended, session_of};
-use crate::{api_response, validate};
+use crate::streams::wake::{ended, session_of};
 
 /// Attempts to create a session with a generated name and an unchanged template. One almost always suffices.
 const ATTEMPTS: u32 = 4;
@@ -102,7 +102,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListSessions>
         .into_iter()
         .map(|record| {
             let shown = view_in(state, record, active.get(&record.name).copied());
-            with_url(request.service(), record, shown)
+            with_url(request.app(), record, shown)
         })
         .collect();
     let body = api::SessionList {
@@ -110,7 +110,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListSessions>
         total,
         next_cursor,
     };
-    Ok(api_response::json(StatusCode::OK, snapshot.revision(), &body))
+    Ok(response::json(StatusCode::OK, snapshot.revision(), &body))
 }
 
 /// Get a session
@@ -129,9 +129,9 @@ pub(super) async fn get(
     snapshot.authorize(Permission::ReadSession(record))?;
     let active = last_activity(&request, &snapshot, std::slice::from_ref(&name)).await;
     let shown = view_in(snapshot.state(), record, active.get(&name).copied());
-    let mut body = with_url(request.service(), record, shown);
+    let mut body = with_url(request.app(), record, shown);
     body.program = Some(program(record));
-    Ok(api_response::record(
+    Ok(response::record(
         StatusCode::OK,
         snapshot.revision(),
         record.changed,
@@ -192,7 +192,7 @@ pub(super) async fn create(Query(NoQuery {}): Query<NoQuery>, request: WriteRequ
     };
     for attempt in 0..ATTEMPTS {
         operation.manifest = custom
-            .manifest(&request.service, &operation.template, attempt > 0)
+            .manifest(&request.app, &operation.template, attempt > 0)
             .await?;
         let create = Operation::CreateSession(Box::new(operation.clone()));
         match request.try_propose(create).await? {
@@ -212,7 +212,7 @@ pub(super) async fn create(Query(NoQuery {}): Query<NoQuery>, request: WriteRequ
                 return Err(ApiError::new(Code::SessionExists, detail).at(revision));
             }
             Err((rejection, revision)) => return Err(ApiError::from(rejection).at(revision)),
-            Ok(done) => return session_reply(&request.service, StatusCode::ACCEPTED, &done),
+            Ok(done) => return session_reply(&request.app, StatusCode::ACCEPTED, &done),
         }
     }
     Err(ApiError::new(
@@ -255,7 +255,7 @@ pub(super) async fn patch(
         optional: PatchFields {},
     };
     let done = request.propose(Operation::PatchSession(operation)).await?;
-    session_reply(&request.service, StatusCode::OK, &done)
+    session_reply(&request.app, StatusCode::OK, &done)
 }
 
 /// Terminate a session
@@ -321,7 +321,7 @@ async fn propose_action(
         command_id: command.clone(),
         message: action_message(session),
     };
-    Ok(api_response::record(
+    Ok(response::record(
         StatusCode::ACCEPTED,
         done.revision,
         session.changed,
@@ -349,12 +349,12 @@ pub(super) async fn open(
     request: WriteRequest,
 ) -> Result<Response> {
     let body: api::OpenSession = request.json_or_default()?;
-    let session = session_of(&request.service, &request.caller, &name).await?;
+    let session = session_of(&request.app, &request.caller, &name).await?;
     if session.state.is_final() {
         return Err(ended(&session));
     }
     let port = body.port.map(std::num::NonZeroU16::get);
-    let Some((url, expires_at)) = entry_link(&request.service, &request.caller, &session, port) else {
+    let Some((url, expires_at)) = entry_link(&request.app, &request.caller, &session, port) else {
         return Err(ApiError::new(
             Code::WrongState,
             "this node has no domain for sessions; start it with --session-domain",
@@ -365,7 +365,7 @@ pub(super) async fn open(
         expires_at: Time(expires_at),
     };
     // In the background, because sessions open without a quorum.
-    let (app, caller) = (request.service.clone(), request.caller.clone());
+    let (app, caller) = (request.app.clone(), request.caller.clone());
     tokio::spawn(async move {
         let recorded = record_access(&app, &caller, &name, "opened in a browser".to_owned()).await;
         if let Err(error) = recorded {
@@ -373,8 +373,8 @@ pub(super) async fn open(
             tracing::warn!(session = %name, error, "failed to record that a session was opened");
         }
     });
-    let revision = request.service.node().view().revision;
-    Ok(api_response::json(StatusCode::OK, revision, &link))
+    let revision = request.app.node().view().revision;
+    Ok(response::json(StatusCode::OK, revision, &link))
 }
 
 /// Report session activity
@@ -388,10 +388,10 @@ pub(super) async fn heartbeat(
     Query(NoQuery {}): Query<NoQuery>,
     request: WriteRequest,
 ) -> Result<Response> {
-    let mut seen = request.service.node().view();
+    let mut seen = request.app.node().view();
     if seen.state.session(&name).is_none() {
         // It may have been created through another node, which this node has not applied yet.
-        seen = request.service.read().await?;
+        seen = request.app.read().await?;
     }
     let session = request.caller.session(&seen.state, &name)?;
     if session.state.is_final() {
@@ -400,8 +400,8 @@ pub(super) async fn heartbeat(
             format!("session {name} is {}", session.state.as_str()),
         ));
     }
-    request.service.leader().touch(vec![name]).await?;
-    Ok(api_response::no_content(seen.revision))
+    request.app.leader().touch(vec![name]).await?;
+    Ok(response::no_content(seen.revision))
 }
 
 /// Adds the address for browsers. It depends on the domain of this node.
@@ -422,13 +422,13 @@ fn with_url(app: &AppState, record: &record::Session, mut shown: api::Session) -
 /// if the leader cannot be reached, so that the rest of the response is still served.
 async fn last_activity(
     request: &ReadRequest,
-    snapshot: &Snapshot,
+    snapshot: &ReadView,
     names: &[SessionName],
 ) -> HashMap<SessionName, u64> {
     if !snapshot.ask_leader || names.is_empty() {
         return HashMap::new();
     }
-    match request.service().leader().last_activity(names).await {
+    match request.app().leader().last_activity(names).await {
         Ok(times) => names
             .iter()
             .cloned()
@@ -444,7 +444,7 @@ async fn last_activity(
 
 fn session_reply(app: &AppState, status: StatusCode, done: &Committed) -> Result<Response> {
     let record = done.record::<record::Session>()?;
-    Ok(api_response::record(
+    Ok(response::record(
         status,
         done.revision,
         record.changed,

@@ -13,12 +13,12 @@ use regent_types::image::ImageReference;
 use regent_types::template::{self as api, Manifest};
 use regent_types::{Revision, TemplateName};
 
-use super::caller::{ReadRequest, WriteRequest};
-use super::openapi::{ReadProblems, WriteProblems};
-use super::paging::{Keys, PageQuery};
-use super::query::{Name, NoQuery, Query, Read};
-use crate::api_error::{ApiError, Result, find};
-use crate::{api_response, validate};
+use crate::api::error::{ApiError, Result, find};
+use crate::api::openapi::{ReadProblems, WriteProblems};
+use crate::api::paging::{Keys, PageQuery};
+use crate::api::query::{Name, NoQuery, Query, Read};
+use crate::api::{response, validate};
+use crate::request::{ReadRequest, WriteRequest};
 
 const API_VERSION: &str = "stream.space/v1alpha1";
 const KIND: &str = "Template";
@@ -50,7 +50,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
         .into_iter()
         .filter_map(|template| view(template, snapshot.may(Permission::ReadTemplateSecrets)))
         .collect();
-    Ok(api_response::json(
+    Ok(response::json(
         StatusCode::OK,
         snapshot.revision(),
         &api::TemplateList {
@@ -76,7 +76,7 @@ pub(super) async fn get(
     let record = find::<record::Template>(snapshot.state(), &name)?;
     let body = view(record, snapshot.may(Permission::ReadTemplateSecrets))
         .ok_or_else(|| ApiError::internal("the stored manifest cannot be parsed"))?;
-    Ok(api_response::record(
+    Ok(response::record(
         StatusCode::OK,
         snapshot.revision(),
         record.changed,
@@ -140,7 +140,7 @@ async fn put_manifest(
     let done = request.propose(Operation::PutTemplate(operation)).await?;
     let template = done.record::<record::Template>()?;
     let body = view(template, true).ok_or_else(|| done.unexpected())?;
-    Ok(api_response::record(
+    Ok(response::record(
         done.status(),
         done.revision,
         template.changed,
@@ -160,7 +160,7 @@ pub(super) async fn delete(
     request: WriteRequest,
 ) -> Result<Response> {
     let done = request.propose(Operation::DeleteTemplate { name }).await?;
-    Ok(api_response::no_content(done.revision))
+    Ok(response::no_content(done.revision))
 }
 
 /// Validates a manifest and converts it for the state.

@@ -14,15 +14,15 @@ use regent_types::{Revision, Time, TokenId, UserName};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use super::caller::{Committed, ReadRequest, WriteRequest};
-use super::openapi::{ReadProblems, WriteProblems};
-use super::paging::{Page, contains};
-use super::query::{Consistency, Name, NoQuery, Query, Read};
 use super::users;
-use crate::api_error::{ApiError, Result};
+use crate::api::error::{ApiError, Result};
+use crate::api::openapi::{ReadProblems, WriteProblems};
+use crate::api::paging::{Page, contains};
+use crate::api::query::{Consistency, Name, NoQuery, Query, Read};
+use crate::api::{response, validate};
 use crate::app::AppState;
 use crate::ids;
-use crate::{api_response, validate};
+use crate::request::{Committed, ReadRequest, WriteRequest};
 
 /// Query of `GET /tokens`.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -82,7 +82,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListTokens>) 
         ),
     };
     let tokens = records.into_iter().map(|token| view(token, state)).collect();
-    Ok(api_response::json(
+    Ok(response::json(
         StatusCode::OK,
         snapshot.revision(),
         &api::TokenList {
@@ -125,7 +125,7 @@ pub(super) async fn create(Query(NoQuery {}): Query<NoQuery>, request: WriteRequ
         optional: TokenFields {},
     };
     let done = request.propose(Operation::CreateToken(operation)).await?;
-    created_reply(&request.service, &done, secret)
+    created_reply(&request.app, &done, secret)
 }
 
 fn join_scope(text: &str) -> Result<JoinScope> {
@@ -151,17 +151,17 @@ pub(super) async fn delete(
     request: WriteRequest,
 ) -> Result<Response> {
     let done = request.propose(Operation::DeleteToken { id }).await?;
-    Ok(api_response::no_content(done.revision))
+    Ok(response::no_content(done.revision))
 }
 
 /// Returns the response with a new token and its secret. A retry with the same idempotency key omits the
 /// secret: the cluster stores the hash of the first one, and this one was generated for the retry.
-pub(super) fn created_reply(service: &AppState, done: &Committed, secret: String) -> Result<Response> {
+pub(super) fn created_reply(app: &AppState, done: &Committed, secret: String) -> Result<Response> {
     let record = done.record::<record::ApiToken>()?;
-    let latest = service.node().view();
+    let latest = app.node().view();
     let mut body = view(record, &latest.state);
     body.token = (!done.replayed).then_some(secret);
-    Ok(api_response::json(StatusCode::CREATED, done.revision, &body))
+    Ok(response::json(StatusCode::CREATED, done.revision, &body))
 }
 
 /// Converts an API token, without its secret. `state` provides the role of its user.

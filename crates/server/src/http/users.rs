@@ -7,17 +7,18 @@ use axum::response::Response;
 use regent_state::operation::CreateUser;
 use regent_state::record::{self, Role, UserFields};
 use regent_state::{Operation, Permission};
+use regent_types::agent::AllocatedResources;
 use regent_types::auth as api;
 use regent_types::{Cpu, Memory, Principal, UserName};
 
-use super::agents::allocated;
-use super::caller::{ReadRequest, WriteRequest};
-use super::openapi::{ReadProblems, WriteProblems};
-use super::paging::{Keys, PageQuery};
-use super::query::{Name, NoQuery, Query};
-use crate::api_error::{ApiError, Result, find};
-use crate::passwords;
-use crate::{api_response, validate};
+use crate::api::error::{ApiError, Result, find};
+use crate::api::openapi::{ReadProblems, WriteProblems};
+use crate::api::paging::{Keys, PageQuery};
+use crate::api::query::{Name, NoQuery, Query};
+use crate::api::{response, validate};
+use crate::auth::login_limiter::LOGIN_LIMITER;
+use crate::auth::passwords;
+use crate::request::{ReadRequest, WriteRequest};
 
 /// Password length in characters. The maximum bounds the work of hashing.
 const PASSWORD_CHARS: std::ops::RangeInclusive<usize> = 8..=256;
@@ -38,7 +39,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
     };
     let (records, total, next_cursor) = page.take(records, |user| user.name.to_string());
     let users = records.into_iter().map(|user| view(user)).collect();
-    Ok(api_response::json(
+    Ok(response::json(
         StatusCode::OK,
         snapshot.revision(),
         &api::UserList {
@@ -78,7 +79,7 @@ pub(super) async fn create(Query(NoQuery {}): Query<NoQuery>, request: WriteRequ
     };
     let done = request.propose(Operation::CreateUser(operation)).await?;
     let record = done.record::<record::User>()?;
-    Ok(api_response::record(
+    Ok(response::record(
         StatusCode::CREATED,
         done.revision,
         record.changed,
@@ -98,7 +99,7 @@ pub(super) async fn delete(
     request: WriteRequest,
 ) -> Result<Response> {
     let done = request.propose(Operation::DeleteUser { name }).await?;
-    Ok(api_response::no_content(done.revision))
+    Ok(response::no_content(done.revision))
 }
 
 /// Change a password
@@ -117,7 +118,7 @@ pub(super) async fn set_password(
     let body: api::SetPassword = request.json()?;
     check_password(&body.password)?;
     let caller = &request.caller;
-    let view = request.service.read().await?;
+    let view = request.app.read().await?;
     caller.authorize(&view.state, Permission::SetPassword(&name))?;
     let user = find::<record::User>(&view.state, &name)?;
     if caller.principal == Principal::User(name.clone()) {
@@ -127,7 +128,7 @@ pub(super) async fn set_password(
             let given = body.current_password.ok_or_else(|| {
                 ApiError::field("currentPassword", "is required to change your own password")
             })?;
-            let attempt = super::auth::LOGIN_LIMITER.begin(name.as_str(), None, std::time::Instant::now())?;
+            let attempt = LOGIN_LIMITER.begin(name.as_str(), None, std::time::Instant::now())?;
             if !passwords::verify(given, current).await? {
                 return Err(ApiError::forbidden("the current password is wrong"));
             }
@@ -142,7 +143,7 @@ pub(super) async fn set_password(
             revoke_tokens: body.revoke_tokens,
         })
         .await?;
-    Ok(api_response::no_content(done.revision))
+    Ok(response::no_content(done.revision))
 }
 
 /// Set a user's quota
@@ -161,7 +162,7 @@ pub(super) async fn set_quota(
     let quota = validate::quota("", &body)?;
     let done = request.propose(Operation::SetQuota { name, quota }).await?;
     let record = done.record::<record::User>()?;
-    Ok(api_response::record(
+    Ok(response::record(
         StatusCode::OK,
         done.revision,
         record.changed,
@@ -199,5 +200,13 @@ pub(super) fn role(role: Role) -> api::Role {
         Role::User => api::Role::User,
         Role::Operator => api::Role::Operator,
         Role::Admin => api::Role::Admin,
+    }
+}
+
+pub(super) fn allocated(usage: record::Usage) -> AllocatedResources {
+    AllocatedResources {
+        sessions: usage.sessions,
+        cpu: Cpu(usage.cpu),
+        memory: Memory(usage.memory),
     }
 }

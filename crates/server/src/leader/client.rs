@@ -10,12 +10,12 @@ use regent_raft::{CallError, Node, ReadError};
 use regent_state::record::WaiterLocation;
 use regent_types::frame::StreamOpenFrame;
 use regent_types::stream::StreamTarget;
-use regent_types::{AgentId, Epoch, LeaseName, NodeId, SessionName, Token};
+use regent_types::{AgentId, Epoch, FencingToken, LeaseName, NodeId, SessionName};
 use tokio::time::Instant;
 
+use super::node_info::NodeInfo;
 use super::peer_service::{AGENT_PROBE_TIMEOUT, RequestHandler};
-use super::protocol::{LeaderRequest, LeaderResponse, decode, encode};
-use crate::membership::node_info::NodeInfo;
+use super::protocol::{LeaderResponse, NodeRequest, decode, encode};
 
 /// Timeout for a request to the leader, retries included.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -68,24 +68,24 @@ impl LeaderClient {
     /// lease is lost.
     pub(crate) async fn renew(
         &self,
-        leases: Vec<(LeaseName, Token)>,
+        leases: Vec<(LeaseName, FencingToken)>,
         deadline: Instant,
     ) -> Result<Vec<Option<u64>>, ReadError> {
         let count = leases.len();
-        let request = LeaderRequest::Renew(leases);
+        let request = NodeRequest::Renew(leases);
         self.call(request, deadline, |response| response.values(count))
             .await
     }
 
     /// Returns the remaining time of each lease in milliseconds, or `None` if it is not held.
     pub(crate) async fn remaining(&self, names: &[LeaseName]) -> Result<Vec<Option<u64>>, ReadError> {
-        self.values(LeaderRequest::Remaining(names.to_vec()), names.len())
+        self.values(NodeRequest::Remaining(names.to_vec()), names.len())
             .await
     }
 
     /// Returns the Unix time in milliseconds of the last contact with each agent, or `None` if the current leader had none.
     pub(crate) async fn last_contact(&self, agents: &[AgentId]) -> Result<Vec<Option<u64>>, ReadError> {
-        self.values(LeaderRequest::LastContact(agents.to_vec()), agents.len())
+        self.values(NodeRequest::LastContact(agents.to_vec()), agents.len())
             .await
     }
 
@@ -95,23 +95,23 @@ impl LeaderClient {
         &self,
         sessions: &[SessionName],
     ) -> Result<Vec<Option<u64>>, ReadError> {
-        self.values(LeaderRequest::LastActivity(sessions.to_vec()), sessions.len())
+        self.values(NodeRequest::LastActivity(sessions.to_vec()), sessions.len())
             .await
     }
 
     /// Records that sessions are in use.
     pub(crate) async fn touch(&self, sessions: Vec<SessionName>) -> Result<(), ReadError> {
-        self.execute(LeaderRequest::Touch(sessions)).await
+        self.execute(NodeRequest::Touch(sessions)).await
     }
 
     /// Keeps the lease candidates that wait at a server process in their queues.
     pub(crate) async fn send_waiter_heartbeat(&self, process: WaiterLocation) -> Result<(), ReadError> {
-        self.execute(LeaderRequest::WaiterHeartbeat(process)).await
+        self.execute(NodeRequest::WaiterHeartbeat(process)).await
     }
 
     /// Expires a lease that was granted to a candidate which no longer waits, unless the grant was already renewed.
-    pub(crate) async fn abandon_grant(&self, name: LeaseName, token: Token) -> Result<(), ReadError> {
-        self.execute(LeaderRequest::AbandonGrant(name, token)).await
+    pub(crate) async fn abandon_grant(&self, name: LeaseName, token: FencingToken) -> Result<(), ReadError> {
+        self.execute(NodeRequest::AbandonGrant(name, token)).await
     }
 
     /// Asks `leader` to transfer the leadership to `to`, or to any voter that has caught up.
@@ -121,7 +121,7 @@ impl LeaderClient {
         to: Option<NodeId>,
         deadline: Instant,
     ) -> Result<(), LeaderChangeError> {
-        self.change(leader, LeaderRequest::Transfer(to), deadline).await
+        self.change(leader, NodeRequest::Transfer(to), deadline).await
     }
 
     /// Asks `leader` to make a learner a voter now.
@@ -131,13 +131,13 @@ impl LeaderClient {
         id: NodeId,
         deadline: Instant,
     ) -> Result<(), LeaderChangeError> {
-        self.change(leader, LeaderRequest::Promote(id), deadline).await
+        self.change(leader, NodeRequest::Promote(id), deadline).await
     }
 
     /// Returns the program version and disk space of a node, or `None` if it does not answer.
     pub(crate) async fn node_info(&self, node: NodeId) -> Option<NodeInfo> {
         let deadline = Instant::now() + NODE_INFO_TIMEOUT;
-        match self.call_node(node, &LeaderRequest::NodeInfo, deadline).await {
+        match self.call_node(node, &NodeRequest::NodeInfo, deadline).await {
             Ok(Some(LeaderResponse::NodeInfo(json))) => serde_json::from_str(&json).ok(),
             _ => None,
         }
@@ -146,7 +146,7 @@ impl LeaderClient {
     /// Returns whether the agent behind a connection answers a ping of `node`, which holds the connection.
     pub(crate) async fn is_agent_alive(&self, node: NodeId, agent: AgentId, epoch: Epoch) -> bool {
         let deadline = Instant::now() + AGENT_PROBE_TIMEOUT + CALL_MARGIN;
-        let request = LeaderRequest::ProbeAgent(agent, epoch);
+        let request = NodeRequest::ProbeAgent(agent, epoch);
         let response = self.call_node(node, &request, deadline).await;
         matches!(response, Ok(Some(LeaderResponse::Alive(true))))
     }
@@ -161,7 +161,7 @@ impl LeaderClient {
     ) -> Result<(), StreamRequestError> {
         let starts_program = matches!(frame.target, StreamTarget::Exec(_));
         let frame = serde_json::to_string(frame).expect("a frame has only string keys");
-        let request = LeaderRequest::OpenStream(agent, epoch, frame);
+        let request = NodeRequest::OpenStream(agent, epoch, frame);
         match self
             .call_node(node, &request, Instant::now() + REQUEST_TIMEOUT)
             .await
@@ -190,14 +190,14 @@ impl LeaderClient {
         ReadError::NoLeader { reachable }
     }
 
-    async fn values(&self, request: LeaderRequest, count: usize) -> Result<Vec<Option<u64>>, ReadError> {
+    async fn values(&self, request: NodeRequest, count: usize) -> Result<Vec<Option<u64>>, ReadError> {
         self.call(request, Instant::now() + REQUEST_TIMEOUT, |response| {
             response.values(count)
         })
         .await
     }
 
-    async fn execute(&self, request: LeaderRequest) -> Result<(), ReadError> {
+    async fn execute(&self, request: NodeRequest) -> Result<(), ReadError> {
         self.call(request, Instant::now() + REQUEST_TIMEOUT, LeaderResponse::done)
             .await
     }
@@ -205,7 +205,7 @@ impl LeaderClient {
     /// Sends a request to the current leader, and to its successors if it fails, until `deadline`.
     async fn call<T>(
         &self,
-        request: LeaderRequest,
+        request: NodeRequest,
         deadline: Instant,
         convert: impl FnOnce(LeaderResponse) -> Option<T>,
     ) -> Result<T, ReadError> {
@@ -230,7 +230,7 @@ impl LeaderClient {
     /// Returns `None` if the response is unreadable.
     async fn try_call(
         &self,
-        request: &LeaderRequest,
+        request: &NodeRequest,
         deadline: Instant,
     ) -> Result<Option<LeaderResponse>, ReadError> {
         let leader = self.node.leadership().borrow().leader;
@@ -255,7 +255,7 @@ impl LeaderClient {
     async fn change(
         &self,
         leader: NodeId,
-        request: LeaderRequest,
+        request: NodeRequest,
         deadline: Instant,
     ) -> Result<(), LeaderChangeError> {
         let response = self.call_node(leader, &request, deadline).await;
@@ -275,7 +275,7 @@ impl LeaderClient {
     async fn call_node(
         &self,
         node: NodeId,
-        request: &LeaderRequest,
+        request: &NodeRequest,
         deadline: Instant,
     ) -> Result<Option<LeaderResponse>, CallError> {
         let response = self.node.call(node, encode(request), deadline).await?;

@@ -13,11 +13,11 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_util::io::InspectReader;
 
-use super::protocol::{LeaderRequest, LeaderResponse, decode, encode};
+use super::node_info::NodeInfo;
+use super::protocol::{LeaderResponse, NodeRequest, decode, encode};
 use super::service::LeaderService;
 use crate::agents::registry::ConnectionRegistry;
-use crate::membership::node_info::NodeInfo;
-use crate::streams::waiting::WaitingStreams;
+use crate::agents::waiting_streams::WaitingStreams;
 
 /// Timeout for handling one request of another node. The caller retries after that.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -52,35 +52,35 @@ impl RequestHandler {
     /// Handles a request. Requests to the leader fail if this node does not lead.
     pub(super) async fn handle(
         &self,
-        request: LeaderRequest,
+        request: NodeRequest,
         deadline: Instant,
     ) -> Result<LeaderResponse, ReadError> {
         let leader = &self.leader;
         let done = |()| LeaderResponse::Done;
         match request {
-            LeaderRequest::Renew(leases) => {
+            NodeRequest::Renew(leases) => {
                 let ttls = leader.renew(&leases, deadline).await;
                 ttls.map(LeaderResponse::Values)
             }
-            LeaderRequest::Remaining(names) => leader.remaining(&names).map(LeaderResponse::Values),
-            LeaderRequest::LastContact(agents) => leader.last_contact(&agents).map(LeaderResponse::Values),
-            LeaderRequest::Touch(sessions) => leader.touch(sessions).map(done),
-            LeaderRequest::LastActivity(sessions) => {
+            NodeRequest::Remaining(names) => leader.remaining(&names).map(LeaderResponse::Values),
+            NodeRequest::LastContact(agents) => leader.last_contact(&agents).map(LeaderResponse::Values),
+            NodeRequest::Touch(sessions) => leader.touch(sessions).map(done),
+            NodeRequest::LastActivity(sessions) => {
                 leader.last_activity(&sessions).map(LeaderResponse::Values)
             }
-            LeaderRequest::WaiterHeartbeat(process) => leader.record_waiter_heartbeat(process).map(done),
-            LeaderRequest::AbandonGrant(name, token) => leader.abandon_grant(&name, token).map(done),
-            LeaderRequest::Transfer(to) => leader.transfer(to, deadline).await,
-            LeaderRequest::Promote(id) => leader.promote(id, deadline).await,
-            LeaderRequest::NodeInfo => {
+            NodeRequest::WaiterHeartbeat(process) => leader.record_waiter_heartbeat(process).map(done),
+            NodeRequest::AbandonGrant(name, token) => leader.abandon_grant(&name, token).map(done),
+            NodeRequest::Transfer(to) => leader.transfer(to, deadline).await,
+            NodeRequest::Promote(id) => leader.promote(id, deadline).await,
+            NodeRequest::NodeInfo => {
                 let info = NodeInfo::of_this_node(self.data_dir.as_deref());
                 Ok(LeaderResponse::NodeInfo(info.to_json()))
             }
-            LeaderRequest::ProbeAgent(agent, epoch) => {
+            NodeRequest::ProbeAgent(agent, epoch) => {
                 let is_alive = self.registry.is_alive(&agent, epoch, AGENT_PROBE_TIMEOUT).await;
                 Ok(LeaderResponse::Alive(is_alive))
             }
-            LeaderRequest::OpenStream(agent, epoch, frame) => {
+            NodeRequest::OpenStream(agent, epoch, frame) => {
                 let Ok(frame) = serde_json::from_str(&frame) else {
                     return Ok(LeaderResponse::Unsupported);
                 };

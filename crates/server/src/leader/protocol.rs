@@ -6,7 +6,7 @@
 use bincode::Options as _;
 use bytes::Bytes;
 use regent_state::record::WaiterLocation;
-use regent_types::{AgentId, Epoch, LeaseName, NodeId, SessionName, Token};
+use regent_types::{AgentId, Epoch, FencingToken, LeaseName, NodeId, SessionName};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -15,9 +15,9 @@ const VERSION: u8 = 1;
 
 /// A request to the leader, or to any node where that is stated.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum LeaderRequest {
+pub(super) enum NodeRequest {
     /// Renew leases. Returns the TTL of each, or `None` for a lost lease.
-    Renew(Vec<(LeaseName, Token)>),
+    Renew(Vec<(LeaseName, FencingToken)>),
     /// Return the remaining time of each lease.
     Remaining(Vec<LeaseName>),
     /// Return the time of the last contact with each agent.
@@ -29,7 +29,7 @@ pub(super) enum LeaderRequest {
     /// Keep the lease candidates of a node process in their queues.
     WaiterHeartbeat(WaiterLocation),
     /// Expire a lease that was granted to a candidate which no longer waits, unless the grant was already renewed.
-    AbandonGrant(LeaseName, Token),
+    AbandonGrant(LeaseName, FencingToken),
     /// Transfer the leadership to a node, or to any voter that has caught up.
     Transfer(Option<NodeId>),
     /// Return the program version and disk space. Answered by every node.
@@ -43,7 +43,7 @@ pub(super) enum LeaderRequest {
     OpenStream(AgentId, Epoch, String),
 }
 
-/// Response to a [`LeaderRequest`]. [`LeaderClient`](super::client::LeaderClient) converts it to the type that belongs to
+/// Response to a [`NodeRequest`]. [`LeaderClient`](super::client::LeaderClient) converts it to the type that belongs to
 /// the request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum LeaderResponse {
@@ -55,7 +55,7 @@ pub(super) enum LeaderResponse {
     Refused(String),
     /// The leadership or membership change has started, but was not confirmed in time.
     Pending,
-    /// A [`NodeInfo`](crate::membership::node_info::NodeInfo) as JSON.
+    /// A [`NodeInfo`](crate::leader::node_info::NodeInfo) as JSON.
     NodeInfo(String),
     /// Whether the agent answered the ping.
     Alive(bool),
@@ -104,12 +104,12 @@ mod tests {
 
     #[test]
     fn messages_survive_a_round_trip_and_damage_is_detected() {
-        let request = LeaderRequest::Renew(vec![(LeaseName::new("agent/dev").unwrap(), Token(7))]);
+        let request = NodeRequest::Renew(vec![(LeaseName::new("agent/dev").unwrap(), FencingToken(7))]);
         let bytes = encode(&request);
-        assert_eq!(decode::<LeaderRequest>(&bytes), Some(request));
-        assert_eq!(decode::<LeaderRequest>(&bytes[..bytes.len() - 1]), None);
-        assert_eq!(decode::<LeaderRequest>(&[2]), None);
-        assert_eq!(decode::<LeaderRequest>(&[]), None);
+        assert_eq!(decode::<NodeRequest>(&bytes), Some(request));
+        assert_eq!(decode::<NodeRequest>(&bytes[..bytes.len() - 1]), None);
+        assert_eq!(decode::<NodeRequest>(&[2]), None);
+        assert_eq!(decode::<NodeRequest>(&[]), None);
         let response = LeaderResponse::Values(vec![Some(3), None]);
         assert_eq!(decode(&encode(&response)), Some(response));
     }
@@ -117,7 +117,7 @@ mod tests {
     /// Nodes of the previous version read these messages during an upgrade.
     #[test]
     fn positions_of_variants_are_stable() {
-        let probe = LeaderRequest::ProbeAgent(AgentId::new("a").unwrap(), Epoch(7));
+        let probe = NodeRequest::ProbeAgent(AgentId::new("a").unwrap(), Epoch(7));
         assert_eq!(encode(&probe)[..], [VERSION, 10, 1, b'a', 7]);
         assert_eq!(encode(&LeaderResponse::Alive(true))[..], [VERSION, 5, 1]);
     }

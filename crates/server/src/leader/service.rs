@@ -11,12 +11,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
-use regent_raft::clocks::{boot_ms, millis};
+use regent_raft::time::system::{boot_ms, millis};
 use regent_raft::{ChangeError, Node, ReadError, TransferError, View};
 use regent_state::faults::{self, Fault};
 use regent_state::record::WaiterLocation;
 use regent_state::{Caller, Leadership, Operation, Rejection, Request};
-use regent_types::{AgentId, LeaseName, NodeId, SessionName, Token};
+use regent_types::{AgentId, FencingToken, LeaseName, NodeId, SessionName};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -53,13 +53,13 @@ impl LeaderService {
     /// Renews leases. Returns the TTL of each in milliseconds, or `None` if it is lost.
     pub(super) async fn renew(
         &self,
-        leases: &[(LeaseName, Token)],
+        leases: &[(LeaseName, FencingToken)],
         deadline: Instant,
     ) -> Result<Vec<Option<u64>>, ReadError> {
         let node = self.node()?;
-        let mine = node.leadership().borrow().mine;
-        let leadership = match mine.filter(|_| faults::seeded(Fault::KeepaliveUnconfirmed)) {
-            Some(mine) => mine,
+        let own = node.leadership().borrow().own;
+        let leadership = match own.filter(|_| faults::seeded(Fault::KeepaliveUnconfirmed)) {
+            Some(own) => own,
             None => node.confirm(deadline).await?.0,
         };
         let (mut state, view) = self.lock_state(leadership)?;
@@ -111,7 +111,7 @@ impl LeaderService {
     }
 
     /// Expires a lease that was granted to a candidate which no longer waits, unless the grant was already renewed.
-    pub(super) fn abandon_grant(&self, name: &LeaseName, token: Token) -> Result<(), ReadError> {
+    pub(super) fn abandon_grant(&self, name: &LeaseName, token: FencingToken) -> Result<(), ReadError> {
         let (mut state, _) = self.lock_current_state()?;
         if state.clock.abandon(name, token, boot_ms()) {
             self.deadline_moved.notify_one();
@@ -172,7 +172,7 @@ impl LeaderService {
     }
 
     fn lock_current_state(&self) -> Result<(MappedMutexGuard<'_, LeaderState>, Arc<View>), ReadError> {
-        let leadership = self.node()?.leadership().borrow().mine;
+        let leadership = self.node()?.leadership().borrow().own;
         self.lock_state(leadership.ok_or_else(not_leading)?)
     }
 
@@ -238,23 +238,23 @@ pub(crate) async fn run(leader: Arc<LeaderService>, node: Node, stop: Cancellati
     let mut last_resync = Instant::now();
     loop {
         applied.mark_unchanged();
-        let mine = leadership.borrow_and_update().mine;
+        let own = leadership.borrow_and_update().own;
         let mut sleep = RESYNC_INTERVAL;
-        if let Some(mine) = mine {
+        if let Some(own) = own {
             let resync = last_resync.elapsed() >= RESYNC_INTERVAL;
             if resync {
                 last_resync = Instant::now();
             }
-            let (expired, next) = leader.take_expired(mine, resync);
+            let (expired, next) = leader.take_expired(own, resync);
             if expired != Expired::default() {
-                tokio::spawn(expire(node.clone(), mine, expired));
+                tokio::spawn(expire(node.clone(), own, expired));
             }
             sleep = next.min(QUORUM_CHECK_INTERVAL);
         }
         tokio::select! {
             () = stop.cancelled() => return,
             changed = leadership.changed() => if changed.is_err() { return },
-            changed = applied.changed(), if mine.is_some() => if changed.is_err() { return },
+            changed = applied.changed(), if own.is_some() => if changed.is_err() { return },
             () = leader.deadline_moved.notified() => {}
             () = tokio::time::sleep(sleep) => {}
         }

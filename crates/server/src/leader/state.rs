@@ -8,12 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use regent_state::record::{Lease, RenewedBy, WaiterLocation};
 use regent_state::{AnyRecord, EventKind, Leadership, State};
-use regent_types::{AgentId, LeaseName, Revision, Token};
+use regent_types::{AgentId, FencingToken, LeaseName, Revision};
 
 use super::activity::{CLEANUP_THRESHOLD, SessionActivity};
-use crate::events::cursor::{EventCursor, NewEvents};
-use crate::leases::clock::LeaseClock;
-use crate::leases::waiter_liveness::WaiterLiveness;
+use super::lease_clock::LeaseClock;
+use super::waiter_liveness::WaiterLiveness;
+use crate::event_cursor::{EventCursor, NewEvents};
 
 /// Leases expired by one operation. Bounds the size of its log entry.
 const MAX_EXPIRED_LEASES: usize = 256;
@@ -36,7 +36,7 @@ pub(super) struct LeaderState {
 /// Leases and candidates that have expired.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Expired {
-    pub(super) leases: Vec<(LeaseName, Token)>,
+    pub(super) leases: Vec<(LeaseName, FencingToken)>,
     /// Lease, position in its queue, and the server process at which the candidate waited.
     pub(super) candidates: Vec<(LeaseName, Revision, WaiterLocation)>,
 }
@@ -152,7 +152,7 @@ impl LeaderState {
     pub(super) fn renew(
         &mut self,
         state: &State,
-        leases: &[(LeaseName, Token)],
+        leases: &[(LeaseName, FencingToken)],
         now: u64,
     ) -> Vec<Option<u64>> {
         let mut ttls = Vec::with_capacity(leases.len());
@@ -175,7 +175,8 @@ impl LeaderState {
     }
 
     fn record_contact(&mut self, agent: AgentId) {
-        self.last_contact.insert(agent, regent_raft::clocks::wall_ms());
+        self.last_contact
+            .insert(agent, regent_raft::time::system::wall_ms());
     }
 
     /// Returns the wall-clock time of the last contact under this leadership.

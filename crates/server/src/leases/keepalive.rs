@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use regent_raft::ReadError;
-use regent_types::{LeaseName, Token};
+use regent_types::{FencingToken, LeaseName};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -53,7 +53,7 @@ pub(crate) struct KeepaliveBatcher {
 
 struct Renewal {
     name: LeaseName,
-    token: Token,
+    token: FencingToken,
     reply: oneshot::Sender<Result<u64, KeepaliveError>>,
 }
 
@@ -71,7 +71,7 @@ impl KeepaliveBatcher {
     }
 
     /// Renews a lease. Returns its TTL in milliseconds, which counts from before this call.
-    pub(crate) async fn renew(&self, name: LeaseName, token: Token) -> Result<u64, KeepaliveError> {
+    pub(crate) async fn renew(&self, name: LeaseName, token: FencingToken) -> Result<u64, KeepaliveError> {
         let (reply, response) = oneshot::channel();
         let renewal = Renewal { name, token, reply };
         self.queue.try_send(renewal).map_err(|_| ReadError::Busy)?;
@@ -164,7 +164,7 @@ struct QuorumRounds {
 impl QuorumRounds {
     async fn run(
         &self,
-        leases: Vec<(LeaseName, Token)>,
+        leases: Vec<(LeaseName, FencingToken)>,
         deadline: Instant,
     ) -> Result<Vec<Option<u64>>, ReadError> {
         let started = self.origin.elapsed();

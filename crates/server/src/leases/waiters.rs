@@ -4,7 +4,7 @@
 //! state itself, so unnecessary wake-ups are harmless.
 //!
 //! Each waiter holds a [`WaiterGuard`]. While there are guards, the node sends heartbeats to the leader
-//! ([`waiter_liveness`](super::waiter_liveness)). When the last guard of a candidate is dropped, the node withdraws the
+//! ([`waiter_liveness`](crate::leader::waiter_liveness)). When the last guard of a candidate is dropped, the node withdraws the
 //! candidate, and returns a grant that no waiter accepted. Both have no effect once the candidate waits at another node,
 //! where its client may have reconnected.
 
@@ -16,14 +16,14 @@ use parking_lot::Mutex;
 use regent_state::operation::Campaign;
 use regent_state::record::{Lease, RenewedBy, WaiterLocation};
 use regent_state::{AnyRecord, Caller, Operation, Outcome, Rejection, Request, State};
-use regent_types::{CandidateId, LeaseName, Revision, Token, TokenId};
+use regent_types::{CandidateId, FencingToken, LeaseName, Revision, TokenId};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::waiter_liveness::{HEARTBEAT_INTERVAL_MS, TIMEOUT_MS};
 use crate::cluster::{ClusterError, ClusterHandle, REQUEST_DEADLINE};
 use crate::leader::client::LeaderClient;
+use crate::leader::waiter_liveness::{HEARTBEAT_INTERVAL_MS, TIMEOUT_MS};
 
 /// Waiters per node. Each waiting request costs a connection and a few kilobytes.
 const MAX_WAITERS: usize = 50_000;
@@ -100,7 +100,7 @@ pub(crate) enum AcquireOutcome {
     /// The wait time is over and another holder has the lease.
     Held {
         holder: String,
-        token: Token,
+        token: FencingToken,
         revision: Revision,
     },
     Refused(Rejection, Revision),
@@ -114,7 +114,7 @@ impl LeaseWaiters {
         // takes longer to remove the candidates of the earlier process.
         let location = WaiterLocation {
             node: cluster.id(),
-            start: regent_raft::clocks::wall_ms(),
+            start: regent_raft::time::system::wall_ms(),
         };
         Self {
             inner: Arc::new(Inner {

@@ -14,7 +14,7 @@
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
@@ -25,28 +25,13 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Sleep, sleep, sleep_until};
 
 use super::accept::Stream;
+use crate::api::slow_reader::SlowReader;
 
 /// Maximum time between two requests on a connection. Proxies reuse idle connections and answer 502 when the node
 /// closes one first: nginx and AWS keep them for 60 s, Go for 90 s, Google Cloud for 600 s.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(620);
 /// Maximum time for which a client may stop reading a response.
 const WRITE_TIMEOUT: Duration = Duration::from_mins(1);
-
-/// Lifts the [`WRITE_TIMEOUT`] of a connection. Every request has one as an extension.
-///
-/// Browsers pause downloads and suspend tabs, and programs in sessions may read late. These connections have limits per
-/// user, and TCP detects unreachable hosts.
-#[derive(Clone, Default)]
-pub(crate) struct SlowReader {
-    is_allowed: Arc<AtomicBool>,
-}
-
-impl SlowReader {
-    /// Lets the client stop reading for any time.
-    pub(crate) fn allow(&self) {
-        self.is_allowed.store(true, Ordering::Relaxed);
-    }
-}
 
 /// Connection with timeouts. It keeps its file descriptor's permit until the socket is closed, even after an upgrade to a
 /// WebSocket.

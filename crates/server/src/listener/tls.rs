@@ -22,7 +22,7 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
 use super::accept::{Accept, Accepted};
-use crate::streams::browser::SessionDomain;
+use crate::session_domain::SessionDomain;
 
 /// Covers two messages in each direction over a very slow link.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);

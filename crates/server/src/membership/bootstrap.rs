@@ -13,9 +13,10 @@ use regent_types::UserName;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::auth::passwords;
 use crate::cluster::ClusterHandle;
+use crate::ids;
 use crate::options::Options;
-use crate::{ids, passwords};
 
 /// Name of the first user.
 const ADMIN: &str = "admin";

@@ -11,8 +11,8 @@ use regent_types::NodeId;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::node_info::NodeInfo;
 use crate::leader::client::LeaderClient;
+use crate::leader::node_info::NodeInfo;
 
 /// Interval at which each member is asked.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);

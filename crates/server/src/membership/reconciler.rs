@@ -123,7 +123,7 @@ impl MembershipReconciler {
         let mut health = MemberHealth::default();
         loop {
             match node.raft_membership() {
-                Some(consensus) if node.leadership().borrow().mine.is_some() => {
+                Some(consensus) if node.leadership().borrow().own.is_some() => {
                     self.reconcile(&consensus, &mut health).await;
                 }
                 _ => health = MemberHealth::default(),
@@ -283,7 +283,7 @@ fn next_step(
     if let Some(id) = nodes.iter().find(|id| state.member(&**id).is_none()) {
         return Some(Step::RecordMember(*id));
     }
-    let is_live = |id: &NodeId| state.member(&*id).is_some_and(|member| member.is_live());
+    let is_live = |id: &NodeId| state.member(id).is_some_and(|member| member.is_live());
     if let Some(removed) = nodes.iter().find(|id| !is_live(id)) {
         // Without a majority of the remaining voters, the change would start but never finish.
         let remaining: Vec<&NodeId> = consensus.voters.iter().filter(|id| *id != removed).collect();

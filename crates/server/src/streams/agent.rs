@@ -16,11 +16,11 @@ use utoipa::IntoParams;
 
 use super::spawn;
 use super::upgrade::upgrade;
-use crate::api_error::{ApiError, Result};
+use crate::api::error::{ApiError, Result};
+use crate::api::openapi::ReadProblems;
+use crate::api::query::{Name, Query};
 use crate::app::AppState;
-use crate::auth::AuthenticatedCaller;
-use crate::http::openapi::ReadProblems;
-use crate::http::query::{Name, Query};
+use crate::auth::caller::AuthenticatedCaller;
 use crate::leader::protocol::encode;
 
 /// Query of `GET /agents/streams/{id}`.

@@ -6,9 +6,9 @@ use futures::future::join_all;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
-use super::clients::Checked;
-use super::readiness::wake;
+use super::wake::wake;
 use crate::app::AppState;
+use crate::relay::clients::Checked;
 
 /// Interval at which the access of all clients is checked again and their activity is reported.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

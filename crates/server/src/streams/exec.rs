@@ -20,11 +20,11 @@ use tracing::Instrument as _;
 use super::program::{RunningProgram, start};
 use super::spawn;
 use super::upgrade::upgrade;
-use crate::api_error::{ApiError, Result};
+use crate::api::error::{ApiError, Result};
+use crate::api::openapi::WriteProblems;
+use crate::api::query::Name;
 use crate::app::AppState;
-use crate::auth::AuthenticatedCaller;
-use crate::http::openapi::WriteProblems;
-use crate::http::query::Name;
+use crate::auth::caller::AuthenticatedCaller;
 
 /// Maximum size of a message from a client.
 const MAX_MESSAGE_BYTES: usize = 1 << 20;

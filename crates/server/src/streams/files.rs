@@ -15,12 +15,12 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::program::{RunningProgram, start};
-use crate::api_error::{ApiError, Result};
+use crate::api::error::{ApiError, Result};
+use crate::api::openapi::{ReadProblems, WriteProblems};
+use crate::api::query::{Name, Query};
+use crate::api::slow_reader::SlowReader;
 use crate::app::AppState;
-use crate::auth::AuthenticatedCaller;
-use crate::http::openapi::{ReadProblems, WriteProblems};
-use crate::http::query::{Name, Query};
-use crate::listener::SlowReader;
+use crate::auth::caller::AuthenticatedCaller;
 
 /// Exit code of the scripts if the file does not exist. `tar` does not use it.
 const NO_SUCH_FILE: i32 = 66;

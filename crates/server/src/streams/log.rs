@@ -14,15 +14,15 @@ use serde::Deserialize;
 use tokio::io::AsyncReadExt as _;
 use utoipa::IntoParams;
 
-use super::broker::{SessionStream, SessionTarget};
-use super::clients::StreamClient;
-use super::readiness::session_of;
-use crate::api_error::{ApiError, Result};
+use super::wake::session_of;
+use crate::api::error::{ApiError, Result};
+use crate::api::openapi::ReadProblems;
+use crate::api::query::{Name, Query};
+use crate::api::slow_reader::SlowReader;
 use crate::app::AppState;
-use crate::auth::AuthenticatedCaller;
-use crate::http::openapi::ReadProblems;
-use crate::http::query::{Name, Query};
-use crate::listener::SlowReader;
+use crate::auth::caller::AuthenticatedCaller;
+use crate::relay::broker::{SessionStream, SessionTarget};
+use crate::relay::clients::StreamClient;
 
 /// Size of the pieces in which a log is sent.
 const PIECE_BYTES: usize = 64 << 10;

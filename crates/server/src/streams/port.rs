@@ -8,15 +8,15 @@ use regent_types::SessionName;
 use regent_types::stream::{PortTarget, StreamTarget};
 use tracing::Instrument as _;
 
-use super::broker::SessionTarget;
-use super::readiness::wait_until_running;
 use super::spawn;
 use super::upgrade::upgrade;
-use crate::api_error::{ApiError, Result};
+use super::wake::wait_until_running;
+use crate::api::error::{ApiError, Result};
+use crate::api::openapi::ReadProblems;
+use crate::api::query::{NoQuery, PathParams, Query};
 use crate::app::AppState;
-use crate::auth::AuthenticatedCaller;
-use crate::http::openapi::ReadProblems;
-use crate::http::query::{NoQuery, PathParams, Query};
+use crate::auth::caller::AuthenticatedCaller;
+use crate::relay::broker::SessionTarget;
 
 /// Connect to a port of a session
 ///

@@ -7,12 +7,12 @@ use regent_types::stream::{ExecRequest, StreamTarget};
 use regent_types::{Code, SessionName};
 use tokio::io::{ReadHalf, WriteHalf};
 
-use super::broker::{SessionStream, SessionTarget};
-use super::clients::StreamClient;
-use super::readiness::describe;
-use crate::api_error::{ApiError, Result};
+use super::wake::describe;
+use crate::api::error::{ApiError, Result};
 use crate::app::AppState;
-use crate::auth::AuthenticatedCaller;
+use crate::auth::caller::AuthenticatedCaller;
+use crate::relay::broker::{SessionStream, SessionTarget};
+use crate::relay::clients::StreamClient;
 
 /// A program that runs in a session.
 pub(super) struct RunningProgram {

@@ -8,9 +8,9 @@ use hyper::upgrade::OnUpgrade;
 use regent_types::Code;
 use tokio_tungstenite::tungstenite::handshake::server::create_response;
 
-use crate::api_error::{ApiError, Result};
-use crate::auth::subprotocols;
-use crate::listener::SlowReader;
+use crate::api::error::{ApiError, Result};
+use crate::api::slow_reader::SlowReader;
+use crate::auth::caller::subprotocols;
 
 /// Subprotocol that clients of VNC servers request. Browsers also request it together with their token.
 const BINARY: &str = "binary";

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use regent_types::{AgentId, Epoch, NodeId, ReplicaName, Revision, Token, TokenId};
+use regent_types::{AgentId, Epoch, FencingToken, NodeId, ReplicaName, Revision, TokenId};
 
 use crate::level::FIRST_LEVEL;
 use crate::store::optional::optional_fields;
@@ -39,7 +39,7 @@ pub struct Agent {
     /// Current connections by replica. The agent is online if there is at least one.
     pub connections: BTreeMap<ReplicaName, Connection>,
     /// The leading replica and its token for the lease `agent/{id}`.
-    pub leader: Option<(ReplicaName, Token)>,
+    pub leader: Option<(ReplicaName, FencingToken)>,
     /// Highest epoch of all closed connections; before the first one, the revision of the registration.
     pub newest_ended: Epoch,
     /// Identifies the engine that runs its sessions. A replica that uses another engine cannot lead.

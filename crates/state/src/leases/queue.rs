@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use regent_types::lease::MAX_CANDIDATES;
-use regent_types::{CandidateId, Epoch, LeaseName, Principal, ReplicaName, Revision, Token};
+use regent_types::{CandidateId, Epoch, FencingToken, LeaseName, Principal, ReplicaName, Revision};
 use serde::{Deserialize, Serialize};
 
 use super::{check, check_lease_limits, check_not_frozen, grant, owner};
@@ -41,7 +41,7 @@ pub struct Campaign {
     /// For `agent/{id}`: connection of the replica.
     pub connection: Option<(ReplicaName, Epoch)>,
     /// Token under which the candidate held the lease before.
-    pub resume: Option<Token>,
+    pub resume: Option<FencingToken>,
 }
 
 /// Acquires a lease, returns the candidate's existing grant, or joins the queue.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use regent_types::{CandidateId, Epoch, LeaseName, NodeId, Principal, ReplicaName, Revision, Token};
+use regent_types::{CandidateId, Epoch, FencingToken, LeaseName, NodeId, Principal, ReplicaName, Revision};
 
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Timestamp};
@@ -19,7 +19,7 @@ pub struct Lease {
     /// User or agent that acquired it.
     pub owner: Principal,
     /// Fencing token: the revision at which it was granted.
-    pub token: Token,
+    pub token: FencingToken,
     /// Time to live without a renewal, in milliseconds.
     pub ttl_ms: u64,
     /// Time at which it was granted.
@@ -30,7 +30,7 @@ pub struct Lease {
 
 impl Lease {
     /// Returns true if `token` is the token of this grant, and the lease was not revoked.
-    pub fn is_held_under(&self, token: Token) -> bool {
+    pub fn is_held_under(&self, token: FencingToken) -> bool {
         self.token == token && self.renewed_by != RenewedBy::Revoked
     }
 }

@@ -77,7 +77,7 @@ pub(crate) fn completed(txn: &mut Txn<'_>, command: &Command, url: Option<&str>,
             lifecycle::running(txn, session.with_details(url, metadata), reason);
         }
         Action::HibernateSession => {
-            lifecycle::hibernated(txn, session.with_details(url, metadata), &session.reason)
+            lifecycle::hibernated(txn, session.with_details(url, metadata), &session.reason);
         }
         Action::StopSession => {
             let cause = EndCause::Stopped(Some(&command.id));

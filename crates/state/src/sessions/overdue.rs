@@ -45,7 +45,7 @@ pub(crate) fn overdue(
             }
         }
         (SessionState::Pending { .. } | SessionState::Starting { .. }, open) => {
-            time_out(txn, &session, open, "starting")
+            time_out(txn, &session, open, "starting");
         }
         (SessionState::Hibernating { .. }, open) => time_out(txn, &session, open, "hibernating"),
         (SessionState::Waking { .. }, open) => time_out(txn, &session, open, "waking"),

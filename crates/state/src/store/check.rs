@@ -33,7 +33,7 @@ impl State {
         }
         let mut recorded = RecordedResults::default();
         for result in self.recorded.by_key.values() {
-            recorded.insert(result.clone());
+            recorded.insert(result);
         }
         if (&index, &recorded) == (&self.index, &self.recorded) {
             return Ok(());

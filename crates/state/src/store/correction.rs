@@ -41,7 +41,7 @@ impl Txn<'_> {
         for old in state.recorded.by_key.clone().values().filter(|old| old.at > now) {
             let mut new = RecordedResult::clone(old);
             new.at.correct(correction);
-            state.recorded.insert(Arc::new(new));
+            state.recorded.insert(&Arc::new(new));
         }
         state.events.change(|event| {
             event.at.correct(correction);

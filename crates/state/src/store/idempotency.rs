@@ -41,16 +41,16 @@ pub(crate) struct RecordedResults {
 
 impl RecordedResults {
     /// Adds a result, or replaces that of the same key.
-    pub(super) fn insert(&mut self, recorded: Arc<RecordedResult>) {
+    pub(super) fn insert(&mut self, recorded: &Arc<RecordedResult>) {
         let bytes = codec::size(&recorded.applied);
         if let Some(old) = self.by_key.insert(recorded.key, recorded.clone()) {
             self.remove_from_indexes(&old);
         }
         if let Some(by) = &recorded.by {
             let keys = self.by_principal.entry(by.clone()).or_default();
-            keys.add(&recorded, bytes);
+            keys.add(recorded, bytes);
         }
-        self.all.add(&recorded, bytes);
+        self.all.add(recorded, bytes);
     }
 
     pub(super) fn remove(&mut self, key: [u8; 16]) {

@@ -185,8 +185,12 @@ impl Indexes {
     }
 
     pub(super) fn change_command(&mut self, old: Option<&Command>, new: Option<&Command>) {
-        old.into_iter().for_each(|old| self.remove_command(old));
-        new.into_iter().for_each(|new| self.add_command(new));
+        if let Some(old) = old {
+            self.remove_command(old);
+        }
+        if let Some(new) = new {
+            self.add_command(new);
+        }
     }
 
     fn add_command(&mut self, command: &Command) {

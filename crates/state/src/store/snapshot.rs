@@ -336,7 +336,7 @@ impl StateBuilder {
                 }
                 state.tables.insert_any(record, &mut state.index);
             }
-            Item::RecordedResult(r) => state.recorded.insert(r),
+            Item::RecordedResult(r) => state.recorded.insert(&r),
             Item::Event(id, mut r) => {
                 share_record(state, &mut Arc::make_mut(&mut r).record);
                 if !state.events.push(id, r) {

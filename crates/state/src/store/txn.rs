@@ -148,7 +148,7 @@ impl<'a> Txn<'a> {
         let contribution = &mut self.state.contribution;
         contribution.add(&Change::KeyRecorded, &(recorded.key, recorded.body));
         let limited = recorded.by.clone().filter(|_| self.has_limits());
-        self.state.recorded.insert(Arc::new(recorded));
+        self.state.recorded.insert(&Arc::new(recorded));
         while let Some(key) = self.state.recorded.beyond_limits(limited.as_ref()) {
             self.delete_recorded(key);
         }

@@ -14,7 +14,7 @@ use proptest::prelude::*;
 use regent_state::record::{Command, CommandState, Usage};
 use regent_state::{SessionFilter, State};
 use regent_types::session::SessionState;
-use regent_types::{AgentId, CommandId, Epoch, LeaseName, Token};
+use regent_types::{AgentId, CommandId, Epoch, FencingToken, LeaseName};
 
 use crate::harness::world::World;
 use crate::restored;
@@ -229,10 +229,10 @@ fn nth<T: ToString>(of: impl Iterator<Item = T>, n: u8) -> Option<String> {
 struct Before {
     open: Vec<Arc<Command>>,
     steps: BTreeMap<CommandId, (u32, u8)>,
-    leases: BTreeMap<LeaseName, Token>,
+    leases: BTreeMap<LeaseName, FencingToken>,
     epochs: BTreeMap<(String, String), Epoch>,
     allocated: BTreeMap<AgentId, Usage>,
-    led_under: BTreeMap<AgentId, Token>,
+    led_under: BTreeMap<AgentId, FencingToken>,
 }
 
 /// Returns the run of a command and its progress within that run.
@@ -300,7 +300,7 @@ impl Before {
                 let was = self
                     .led_under
                     .insert(agent.id.clone(), *token)
-                    .unwrap_or(Token(0));
+                    .unwrap_or(FencingToken(0));
                 assert!(*token >= was, "{} is led under an older token", agent.id);
             }
         }

@@ -7,7 +7,9 @@ use regent_state::{
     RestoreError, RestorePlan, State,
 };
 use regent_types::lease::MAX_TTL_MS;
-use regent_types::{AgentId, ClusterId, CommandId, LeaseName, NodeId, ReplicaName, Revision, Token, TokenId};
+use regent_types::{
+    AgentId, ClusterId, CommandId, FencingToken, LeaseName, NodeId, ReplicaName, Revision, TokenId,
+};
 
 use crate::harness::world::{World, bytes};
 use crate::restored::{self, plan};
@@ -183,7 +185,7 @@ fn tokens_grow_after_a_restore_with_a_wrong_clock() {
 fn tokens_of_the_old_cluster_are_rejected() {
     let world = told(&["acquire jobs holder=old ttl=5s"]);
     let jobs = LeaseName::new("jobs").unwrap();
-    let before: Token = world.state.lease(&jobs).unwrap().token;
+    let before: FencingToken = world.state.lease(&jobs).unwrap().token;
     let confirmed = RestorePlan {
         old_cluster_is_dead: true,
         ..plan(&world.state, world.now)

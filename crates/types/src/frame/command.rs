@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::session::Resources;
-use crate::{CommandId, Cpu, Memory, SessionName, TemplateName, Token, UserId, UserName};
+use crate::{CommandId, Cpu, FencingToken, Memory, SessionName, TemplateName, UserId, UserName};
 
 /// Payload of `command`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -19,7 +19,7 @@ pub struct CommandFrame {
     /// [`StartSession`], [`StopSession`], a [`SessionTarget`], or any JSON for a custom action.
     pub payload: Value,
     /// Fencing token. The agent rejects the command if it has seen a greater token.
-    pub token: Token,
+    pub token: FencingToken,
     /// Number of this delivery attempt, starting at 1.
     pub attempt: u32,
     /// Timeout of the execution in milliseconds, starting at the acknowledgement.

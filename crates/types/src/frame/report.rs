@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::lenient::{self, Fallback};
 use crate::session::SessionState;
-use crate::{CommandId, SessionName, Token};
+use crate::{CommandId, FencingToken, SessionName};
 
 /// Payload of `ack`. A missing run means the current one, because StreamSpace agents do not know runs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,7 +79,7 @@ pub struct SessionReport {
     pub generation: Option<u64>,
     /// Fencing token under which the session was started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub token: Option<Token>,
+    pub token: Option<FencingToken>,
     /// Human-readable reason of the state.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reason: String,

@@ -1,4 +1,4 @@
-//! Agents of the simulation: the shipped session state machine (`regent_agent::session`) with a simulated network
+//! Agents of the simulation: the shipped session state machine (`regent_agent::control`) with a simulated network
 //! and an in-memory target.
 //!
 //! The shipped agent surrounds this state machine with sockets, files and a runtime. This module has minimal
@@ -16,18 +16,16 @@ use hyper::Method;
 use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use regent_agent::action::{Action, result_of};
-use regent_agent::journal::{Intent, Outcome, RunKey};
-use regent_agent::reconcile;
-use regent_agent::session::{
-    Candidacy, ClusterIdentity, ControlSession, Effect, Fatal, InitialState, key_of,
-};
+use regent_agent::control::{Candidacy, ClusterIdentity, Controller, Effect, Fatal, InitialState, key_of};
+use regent_agent::execute::action::{Action, result_of};
+use regent_agent::execute::journal::{Intent, Outcome, RunKey};
+use regent_agent::execute::recovery;
 use regent_history::effects;
-use regent_raft::clocks::wall_ms;
+use regent_raft::time::system::wall_ms;
 use regent_raft::{Sockets, Stream};
 use regent_runtime::{Observed, ObservedState, SessionRef};
 use regent_types::frame::{CLOSE_SUPERSEDED, CommandFrame, PROTOCOL, Reason, ServerFrame};
-use regent_types::{AgentId, LeaseName, ReplicaName, SessionName, Time, Token};
+use regent_types::{AgentId, FencingToken, LeaseName, ReplicaName, SessionName, Time};
 use serde_json::json;
 use tokio::io::{AsyncRead, AsyncWrite, Join};
 use tokio::sync::mpsc;
@@ -79,7 +77,7 @@ pub struct TargetState {
     pub sessions: BTreeMap<SessionName, Observed>,
     /// All session starts in their order.
     pub started: Vec<effects::SessionStart>,
-    fence: Token,
+    fence: FencingToken,
     journal: BTreeMap<RunKey, (Intent, Option<Outcome>)>,
     membership: Option<ClusterIdentity>,
 }
@@ -92,7 +90,7 @@ impl Target {
 }
 
 impl TargetState {
-    fn admit(&mut self, token: Token) -> Result<(), Outcome> {
+    fn admit(&mut self, token: FencingToken) -> Result<(), Outcome> {
         if token < self.fence {
             return Err(failed(
                 format!("token {token} is older than {}", self.fence),
@@ -109,7 +107,7 @@ impl TargetState {
         let mut outcomes = Vec::new();
         for (key, (intent, outcome)) in &mut self.journal {
             if outcome.is_none() {
-                *outcome = reconcile::resolve(intent, &found);
+                *outcome = recovery::resolve(intent, &found);
             }
             outcomes.extend(outcome.clone().map(|outcome| (key.clone(), outcome)));
         }
@@ -186,7 +184,7 @@ type Takeover = (Vec<Observed>, Vec<(RunKey, Outcome)>);
 enum TaskEvent {
     Connected(Option<Box<Socket>>, Vec<Observed>),
     Finished(Box<CommandFrame>, Outcome),
-    TookOver(Token, Result<Takeover, String>),
+    TookOver(FencingToken, Result<Takeover, String>),
 }
 
 struct Agent {
@@ -195,8 +193,8 @@ struct Agent {
     config: AgentConfig,
     target: Target,
     rng: StdRng,
-    session: ControlSession,
-    permit: Arc<Mutex<Option<(Token, u64)>>>,
+    session: Controller,
+    permit: Arc<Mutex<Option<(FencingToken, u64)>>>,
     /// Token under which this replica considers itself the leader.
     leading_token: Option<u64>,
     events: mpsc::Sender<TaskEvent>,
@@ -270,7 +268,7 @@ async fn run_process(
         node: rng.random_range(0..context.nodes),
         attempts: 0,
         rng,
-        session: ControlSession::new(known),
+        session: Controller::new(known),
         permit: Arc::default(),
         leading_token: None,
         events,
@@ -477,7 +475,7 @@ impl Agent {
         let (record, act) = (self.rng.random_range(1..80), self.rng.random_range(1..600));
         let (permit, context) = (self.permit.clone(), self.context.clone());
         tokio::spawn(async move {
-            let permitted = |token: Token| {
+            let permitted = |token: FencingToken| {
                 let permit = *permit.lock();
                 config.replica.is_none()
                     || permit.is_some_and(|(own, until)| own == token && boot_ms() < until)
@@ -487,7 +485,7 @@ impl Agent {
         });
     }
 
-    fn take_over(&mut self, token: Token) {
+    fn take_over(&mut self, token: FencingToken) {
         let (target, events) = (self.target.clone(), self.events.clone());
         let pause = Duration::from_millis(self.rng.random_range(1..200));
         tokio::spawn(async move {
@@ -515,7 +513,7 @@ async fn execute(
     command: &CommandFrame,
     record_ms: u64,
     act_ms: u64,
-    permitted: impl Fn(Token) -> bool,
+    permitted: impl Fn(FencingToken) -> bool,
 ) -> Outcome {
     let not_permitted = || failed("the guard has expired".to_owned(), true);
     let action = match Action::parse(&config.agent, command) {
@@ -538,7 +536,7 @@ async fn execute(
             generation: session.generation,
             action: command.action.clone(),
             token: command.token,
-            begun_at_ms: 0,
+            started_at_ms: 0,
         };
         let (_, before) = host.journal.entry(key.clone()).or_insert((intent, None));
         if let Some(outcome) = before {

@@ -18,7 +18,7 @@ use regent_client::elector::DEFAULT_TTL;
 use regent_client::guard::{LeaseGuard, validity_ms};
 use regent_history::Violation;
 use regent_raft::Alarm;
-use regent_raft::clocks::millis;
+use regent_raft::time::system::millis;
 use regent_state::EventKind;
 use regent_types::AgentId;
 use serde_json::json;

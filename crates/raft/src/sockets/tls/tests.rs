@@ -9,11 +9,11 @@ use rcgen::{
 use regent_tls::{Files, HttpClientAuth, node_host};
 
 use super::*;
-use crate::identity::NodeIdentity;
-use crate::manifest::IdentityRecord;
-use crate::member_table::MemberTable;
+use crate::membership::identity::NodeIdentity;
+use crate::membership::manifest::IdentityRecord;
+use crate::membership::member_table::MemberTable;
+use crate::membership::refusal::Refusal;
 use crate::options::ClusterSecret;
-use crate::refusal::Refusal;
 use crate::transport::connection::ConnectionError;
 use crate::transport::handshake::{accept, dial};
 use crate::transport::wire::Purpose;

@@ -4,7 +4,7 @@
 use regent_state::record::{Command, CommandState};
 use regent_state::{AnyRecord, Applied, Outcome, State};
 use regent_types::frame::{CommandFrame, ServerFrame};
-use regent_types::{CommandId, Epoch, Revision, Time, Token};
+use regent_types::{CommandId, Epoch, FencingToken, Revision, Time};
 
 use super::{Connection, ConnectionPhase, DispatchState, Effect, V2};
 use crate::gateway::{payload, streamspace};
@@ -76,7 +76,7 @@ impl Connection {
         &mut self,
         command: &Command,
         protocol: u32,
-        token: Option<Token>,
+        token: Option<FencingToken>,
         state: &State,
         wall: Time,
     ) {

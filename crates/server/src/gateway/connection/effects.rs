@@ -4,7 +4,7 @@ use regent_state::operation::{AgentConnected, ReportedSession};
 use regent_state::record::WaiterLocation;
 use regent_state::{Operation, Rejection};
 use regent_types::{
-    AgentId, CandidateId, CommandId, Epoch, LeaseName, NodeId, ReplicaName, Revision, Token, TokenId,
+    AgentId, CandidateId, CommandId, Epoch, FencingToken, LeaseName, NodeId, ReplicaName, Revision, TokenId,
 };
 
 use crate::gateway::report_queues::ReportSubject;
@@ -47,7 +47,7 @@ pub(in crate::gateway) enum Effect {
         name: LeaseName,
         candidate: CandidateId,
         ttl_ms: u64,
-        resume: Option<Token>,
+        resume: Option<FencingToken>,
         /// Set only for the agent's own lease.
         epoch: Option<Epoch>,
     },
@@ -56,13 +56,13 @@ pub(in crate::gateway) enum Effect {
     /// Release a lease for the agent. `own` marks the agent's own lease.
     Release {
         name: LeaseName,
-        token: Token,
+        token: FencingToken,
         own: bool,
     },
     /// Renew a lease, then call `on_renewal_result`.
     Renew {
         name: LeaseName,
-        token: Token,
+        token: FencingToken,
         seq: Option<u64>,
     },
     /// Send a text frame.
@@ -83,7 +83,7 @@ pub(in crate::gateway) struct JoinRequest {
     /// Sessions on the agent, or `None` if its protocol does not report them.
     pub(in crate::gateway) sessions: Option<Vec<ReportedSession>>,
     /// Token of the agent's own lease, if the replica claims to hold it.
-    pub(in crate::gateway) holds: Option<Token>,
+    pub(in crate::gateway) holds: Option<FencingToken>,
     /// Connections that joined after this revision are not superseded; the join is rejected instead.
     pub(in crate::gateway) since: Revision,
 }
@@ -118,7 +118,10 @@ impl JoinRequest {
 #[derive(Debug)]
 pub(in crate::gateway) enum JoinResult {
     /// The connection joined under this epoch.
-    Accepted { epoch: Epoch, token: Option<Token> },
+    Accepted {
+        epoch: Epoch,
+        token: Option<FencingToken>,
+    },
     /// The state rejected the join.
     Rejected(Rejection),
     /// The cluster did not decide in time.

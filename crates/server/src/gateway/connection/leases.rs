@@ -11,7 +11,7 @@ use regent_types::frame::{
     LeaseCampaignFrame, LeaseGrantedFrame, LeaseKeepaliveFrame, LeaseLostFrame, LeaseObservedFrame,
     LeaseRefusedFrame, LeaseReleaseFrame, LeaseRenewedFrame, ServerFrame,
 };
-use regent_types::{CandidateId, Code, Epoch, LeaseName, Revision, Time, Token};
+use regent_types::{CandidateId, Code, Epoch, FencingToken, LeaseName, Revision, Time};
 
 use super::{CLOSE_TRY_LATER, Connection, ConnectionPhase, Effect};
 use crate::ids;
@@ -26,7 +26,7 @@ const RETRY_MS: u64 = 500;
 #[derive(Debug)]
 pub(super) struct Campaign {
     ttl_ms: u64,
-    resume: Option<Token>,
+    resume: Option<FencingToken>,
     grace_ms: Option<u64>,
     /// The proposal is in flight.
     in_flight: bool,
@@ -35,15 +35,15 @@ pub(super) struct Campaign {
     /// Time of the next retry.
     retry_at: Option<u64>,
     /// Token of the grant that was sent to the agent.
-    granted: Option<Token>,
+    granted: Option<FencingToken>,
     /// Token of the current holder that was sent to the agent.
-    observed: Option<Token>,
+    observed: Option<FencingToken>,
 }
 
 /// A lease that the agent holds.
 #[derive(Debug)]
 pub(super) struct HeldLease {
-    token: Token,
+    token: FencingToken,
     grace_ms: Option<u64>,
 }
 
@@ -60,7 +60,7 @@ impl Connection {
     pub(super) fn on_keepalive(
         &mut self,
         keepalive: LeaseKeepaliveFrame,
-        own: Option<Token>,
+        own: Option<FencingToken>,
         wall: Time,
         state: &State,
     ) {
@@ -298,7 +298,7 @@ impl Connection {
     }
 
     /// Records that the agent joined as the leading replica under a token that it already held.
-    pub(super) fn resume_own_lease(&mut self, token: Token) {
+    pub(super) fn resume_own_lease(&mut self, token: FencingToken) {
         let name = self.own_lease();
         let grace_ms = self.own_grace_ms;
         self.campaigns.insert(
@@ -340,7 +340,7 @@ impl Connection {
     }
 
     /// Returns the leases to release after a disconnect, with their tokens and grace periods in milliseconds.
-    pub(in crate::gateway) fn releases_on_disconnect(&self) -> Vec<(LeaseName, Token, u64)> {
+    pub(in crate::gateway) fn releases_on_disconnect(&self) -> Vec<(LeaseName, FencingToken, u64)> {
         let own = self
             .campaigns
             .iter()
@@ -353,7 +353,7 @@ impl Connection {
     }
 
     /// Renews the agent's own lease after any frame, at most twice per heartbeat interval.
-    pub(super) fn renew_own(&mut self, token: Option<Token>, now: u64) {
+    pub(super) fn renew_own(&mut self, token: Option<FencingToken>, now: u64) {
         // A replica renews its lease with keepalive frames: a heartbeat does not prove that it still leads.
         let Some(token) = token.filter(|_| !self.is_replica()) else {
             return;
@@ -367,13 +367,13 @@ impl Connection {
     }
 
     /// Repeats a failed renewal of the agent's own lease if that is due. The next heartbeat could be too late.
-    pub(super) fn retry_renewal(&mut self, token: Option<Token>, now: u64) {
+    pub(super) fn retry_renewal(&mut self, token: Option<FencingToken>, now: u64) {
         if let (Some(token), Some(_)) = (token, self.renewal_retry_at.take_if(|at| now >= *at)) {
             self.start_renewal(token, now);
         }
     }
 
-    fn start_renewal(&mut self, token: Token, now: u64) {
+    fn start_renewal(&mut self, token: FencingToken, now: u64) {
         if self.renewal_in_flight {
             return;
         }
@@ -391,7 +391,7 @@ impl Connection {
     pub(in crate::gateway) fn on_renewal_result(
         &mut self,
         name: &LeaseName,
-        token: Token,
+        token: FencingToken,
         seq: Option<u64>,
         result: Result<u64, KeepaliveError>,
         wall: Time,
@@ -442,7 +442,7 @@ impl Connection {
     }
 
     /// Removes a lost lease, if it is still tracked under this token.
-    fn forget(&mut self, name: &LeaseName, token: Token) {
+    fn forget(&mut self, name: &LeaseName, token: FencingToken) {
         if self.held.get(name).is_some_and(|held| held.token == token) {
             self.held.remove(name);
         }
@@ -463,7 +463,7 @@ impl Connection {
                 .is_some_and(|lease| me.is_some_and(|me| lease.owner == me.principal))
     }
 
-    fn send_lost(&mut self, name: LeaseName, token: Token, reason: &str, wall: Time) {
+    fn send_lost(&mut self, name: LeaseName, token: FencingToken, reason: &str, wall: Time) {
         let frame = ServerFrame::LeaseLost(LeaseLostFrame {
             name,
             token: Some(token),

@@ -8,12 +8,12 @@ use regent_state::operation::{CommandReport, ReportFields, ReportSession, Report
 use regent_state::{Operation, Outcome, Rejection, State, record};
 use regent_types::frame::{AgentFrame, Complete, Exit, FailedFrame, Heartbeat, Progress, SessionReport};
 use regent_types::session::SessionState;
-use regent_types::{CommandId, Epoch, Time, Token};
+use regent_types::{CommandId, Epoch, FencingToken, Time};
 use serde_json::Value;
 
 use super::{CLOSE_TRY_LATER, Connection, ConnectionPhase, Effect};
+use crate::api::validate::{MAX_JSON_DEPTH, is_shallow};
 use crate::gateway::report_queues::ReportSubject;
-use crate::validate::{MAX_JSON_DEPTH, is_shallow};
 
 /// Maximum stored length of a progress message, in characters.
 const MAX_PROGRESS: usize = 500;
@@ -23,7 +23,7 @@ impl Connection {
         &mut self,
         frame: AgentFrame,
         epoch: Epoch,
-        token: Option<Token>,
+        token: Option<FencingToken>,
         (now, wall): (u64, Time),
         state: &State,
     ) {

@@ -27,7 +27,7 @@ struct World {
     state: State,
     now: u64,
     sent: VecDeque<String>,
-    renewals: Vec<(LeaseName, Token, Option<u64>)>,
+    renewals: Vec<(LeaseName, FencingToken, Option<u64>)>,
     closed: Option<(u16, String)>,
     pings: u32,
     ended_campaigns: Vec<LeaseName>,
@@ -463,7 +463,7 @@ fn keepalive_is_answered_with_its_sequence_number() {
     let mut world = World::new();
     let mut connection = world.joined();
     let token = world.state.lease(&LeaseName::of_agent(&agent())).unwrap().token;
-    let keepalive = |token: Token| {
+    let keepalive = |token: FencingToken| {
         format!(r#"{{"type":"lease_keepalive","payload":{{"name":"agent/a","token":{token},"seq":7}}}}"#)
     };
     world.text(&mut connection, &keepalive(token));
@@ -473,7 +473,7 @@ fn keepalive_is_answered_with_its_sequence_number() {
     assert!(
         matches!(world.frame(), ServerFrame::LeaseRenewed(renewed) if renewed.seq == 7 && renewed.ttl_ms == STALE)
     );
-    world.text(&mut connection, &keepalive(Token(token.0 - 1)));
+    world.text(&mut connection, &keepalive(FencingToken(token.0 - 1)));
     assert!(matches!(world.frame(), ServerFrame::LeaseLost(_)));
     assert!(world.renewals.is_empty());
 }

@@ -26,7 +26,7 @@ fn apply(state: &mut State, caller: Caller, operation: Operation) {
 }
 
 /// Returns a state in which the lease `a` is held.
-fn held() -> (State, LeaseName, Token) {
+fn held() -> (State, LeaseName, FencingToken) {
     let mut state = State::new();
     let token = TokenId::new("t").unwrap();
     let init = InitCluster {
@@ -133,7 +133,7 @@ fn only_promoted_candidates_must_renew_soon() {
 
 #[test]
 fn candidates_of_a_dead_node_are_skipped() {
-    use crate::leases::waiter_liveness::TIMEOUT_MS;
+    use crate::leader::waiter_liveness::TIMEOUT_MS;
 
     let (mut state, name, token) = held();
     let mut leader = LeaderState::new(LEADERSHIP, &state, 0);

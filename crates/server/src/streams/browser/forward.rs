@@ -27,10 +27,10 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tower::Service;
 use tracing::Instrument as _;
 
-use crate::api_error::{ApiError, Result};
-use crate::listener::SlowReader;
-use crate::streams::broker::{SessionStream, SessionTarget, StreamBroker};
-use crate::streams::clients::StreamClient;
+use crate::api::error::{ApiError, Result};
+use crate::api::slow_reader::SlowReader;
+use crate::relay::broker::{SessionStream, SessionTarget, StreamBroker};
+use crate::relay::clients::StreamClient;
 use crate::streams::spawn;
 
 /// Time for which an unused connection to a program is kept. Node.js, uvicorn and Apache close it after 5 s, possibly while a

@@ -5,7 +5,7 @@ use axum::response::{Html, IntoResponse, Response};
 use regent_state::record::Session;
 use regent_types::SessionName;
 
-use crate::api_error::ApiError;
+use crate::api::error::ApiError;
 
 const STYLE: &str = "body{font:16px/1.5 system-ui,sans-serif;margin:20vh auto;max-width:36em;padding:0 1em;color:#222;\
     background:#fff}h1{font-size:1.3em}@media(prefers-color-scheme:dark){body{color:#ddd;background:#181818}}";

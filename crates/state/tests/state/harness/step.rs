@@ -21,8 +21,8 @@ use regent_state::record::{
 };
 use regent_state::{Caller, Idempotency, Leadership, Operation};
 use regent_types::{
-    AgentId, CandidateId, ClusterId, CommandId, Epoch, LeaseName, NodeId, Principal, ReplicaName, Revision,
-    SessionName, TemplateName, Token, TokenId, UserName,
+    AgentId, CandidateId, ClusterId, CommandId, Epoch, FencingToken, LeaseName, NodeId, Principal,
+    ReplicaName, Revision, SessionName, TemplateName, TokenId, UserName,
 };
 
 use super::show;
@@ -587,7 +587,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 runtime_id: step.raw("runtime").unwrap_or_default().to_owned(),
                 holds: match step.raw("holds") {
                     Some("current") => held(),
-                    token => token.map(number).map(Token),
+                    token => token.map(number).map(FencingToken),
                 },
                 at: waits_at(step),
                 sessions,
@@ -903,7 +903,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 ttl_ms: step.number("ttl").unwrap_or(5_000),
                 at: waits_at(step),
                 connection,
-                resume: step.number("resume").map(Token),
+                resume: step.number("resume").map(FencingToken),
             };
             (Operation::Campaign(op), by_node)
         }
@@ -952,9 +952,12 @@ fn lease(step: &Step<'_>) -> LeaseName {
     LeaseName::new(step.arg(0)).unwrap()
 }
 
-fn lease_token(world: &World, step: &Step<'_>) -> Token {
+fn lease_token(world: &World, step: &Step<'_>) -> FencingToken {
     let held = || world.state.lease(&lease(step)).map(|lease| lease.token);
-    step.number("token").map(Token).or_else(held).unwrap_or_default()
+    step.number("token")
+        .map(FencingToken)
+        .or_else(held)
+        .unwrap_or_default()
 }
 
 fn capacity(step: &Step<'_>) -> Capacity {

@@ -19,7 +19,7 @@ impl World {
     }
 
     /// Returns the token in the next frame, which must be a `welcome`.
-    fn welcome(&mut self) -> Option<Token> {
+    fn welcome(&mut self) -> Option<FencingToken> {
         match self.frame() {
             ServerFrame::Welcome(welcome) => welcome.token,
             other => panic!("{other:?}"),
@@ -48,7 +48,7 @@ impl World {
     }
 
     /// Sends `hello` again with the granted token, as a replica does to take over.
-    fn take_over(&mut self, connection: &mut Connection, token: Token) -> Option<Token> {
+    fn take_over(&mut self, connection: &mut Connection, token: FencingToken) -> Option<FencingToken> {
         let hello = format!(
             r#"{{"type":"hello","payload":{{"protocol":3,"runtimeId":"r","sessions":[],"leases":[{{"name":"agent/a","token":{token}}}]}}}}"#
         );
@@ -343,14 +343,14 @@ fn lease_lost_names_the_lost_token() {
     let name = LeaseName::new("agent/a").unwrap();
     one.on_renewal_result(
         &name,
-        Token(1),
+        FencingToken(1),
         Some(1),
         Err(KeepaliveError::Lost),
         Time(world.now),
     );
     world.settle(&mut one);
     match world.frame() {
-        ServerFrame::LeaseLost(lost) => assert_eq!(lost.token, Some(Token(1))),
+        ServerFrame::LeaseLost(lost) => assert_eq!(lost.token, Some(FencingToken(1))),
         other => panic!("{other:?}"),
     }
     assert_eq!(world.take_over(&mut one, first), Some(first), "the grant stands");

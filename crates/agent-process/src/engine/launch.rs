@@ -1,0 +1,269 @@
+//! Starts a session's shim, which starts the program.
+//!
+//! Invariant: the launch record names the shim and is durable before the shim starts anything, so an interrupted start can
+//! be found. After an error, the caller must remove what was created.
+
+use std::collections::BTreeMap;
+use std::fs::{self, Permissions};
+use std::io;
+use std::net::{Ipv4Addr, TcpListener};
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use regent_runtime::lifeline::ProcessId;
+use regent_runtime::{ObservedState, RuntimeError, StartSpec, files};
+use regent_types::SessionName;
+use regent_types::template::Network;
+
+use super::inspect::describe;
+use crate::cgroup;
+use crate::channel::{self, Failure, Reply, failed};
+use crate::engine::{Engine, LaunchedSession};
+use crate::enter::DEFAULT_PATH;
+use crate::enter::Program;
+use crate::layout::{LaunchRecord, ProcessRecord, SessionFolder, private_folder};
+use crate::sandbox::plan::{Plan, User};
+use crate::sandbox::view;
+
+/// Timeout for the shim to start the program on a busy machine.
+pub(crate) const LAUNCH_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of attempts to find a port that no other session uses.
+const MAX_PORT_ATTEMPTS: usize = 64;
+/// Port in a sandbox if the template names no number.
+const DEFAULT_PORT: u16 = 8080;
+
+impl Engine {
+    /// Starts a session and waits until its program runs.
+    pub(crate) fn launch(
+        &self,
+        spec: &StartSpec,
+        folder: &SessionFolder,
+    ) -> Result<LaunchedSession, RuntimeError> {
+        let session = spec.session.clone();
+        if let Err(reason) = self.check(spec) {
+            return Err(RuntimeError::InvalidSpec { session, reason });
+        }
+        let user = self
+            .sandboxes
+            .as_ref()
+            .map(|sandboxes| sandboxes.user(&self.layout, &spec.home_owner()));
+        let user = user.transpose().map_err(failed("cannot assign a Unix user"));
+        let (running, child) = match user.and_then(|user| self.start_shim(spec, folder, user)) {
+            Ok(started) => started,
+            Err(Failure {
+                reason,
+                permanent: true,
+            }) => return Err(RuntimeError::InvalidSpec { session, reason }),
+            Err(Failure { reason, .. }) => return Err(RuntimeError::StartFailed { session, reason }),
+        };
+        tracing::info!(%session, generation = spec.generation, pid = running.program.pid, "session started");
+        Ok(LaunchedSession {
+            observed: describe(&running.launch, Some(&running), ObservedState::Running, folder),
+            shim: Some(running.launch.shim),
+            child: Some(child),
+            ready_timeout: spec.port.as_ref().map(|port| port.ready_timeout),
+        })
+    }
+
+    /// Rejects specifications that can never start, or that ask for more protection than this agent has.
+    fn check(&self, spec: &StartSpec) -> Result<(), String> {
+        if spec.command.is_empty() {
+            return Err("the template has no command".to_owned());
+        }
+        if spec.network == Network::None && self.sandboxes.is_none() {
+            return Err("`network: none` needs an agent with --isolation sandbox".to_owned());
+        }
+        if spec.container.security.runtime.is_some() {
+            return Err("`security.runtime` needs an agent that runs containers".to_owned());
+        }
+        spec.check_env()
+    }
+
+    /// Starts the shim, in a sandbox if there is a user. The shim loads while the launch record is written.
+    pub(crate) fn start_shim(
+        &self,
+        spec: &StartSpec,
+        folder: &SessionFolder,
+        user: Option<User>,
+    ) -> Result<(ProcessRecord, Child), Failure> {
+        let (channel, mut child) = self.spawn_shim(folder).map_err(failed("cannot start the shim"))?;
+        let shim = ProcessId::of(child.id()).map_err(failed("cannot start the shim"));
+        let started = shim.and_then(|shim| {
+            self.prepare(spec, folder, shim, user)
+                .map_err(failed("cannot prepare the session's folder"))?;
+            let reply =
+                channel::send(&channel, &Reply::Done, &[]).and_then(|()| channel::receive::<Reply>(&channel));
+            let reply = reply.inspect_err(|_| drop(crate::signals::kill_family(shim)));
+            reply.map_err(failed("the shim did not reply"))?.done()?;
+            let running = folder
+                .running()
+                .and_then(|running| Ok(running.ok_or(io::ErrorKind::NotFound)?));
+            running.map_err(failed("cannot read the process record"))
+        });
+        if started.is_err() {
+            // Both calls fail only if the shim has already ended.
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+        Ok((started?, child))
+    }
+
+    fn spawn_shim(&self, folder: &SessionFolder) -> io::Result<(OwnedFd, Child)> {
+        let (channel, other) = channel::pair(LAUNCH_TIMEOUT)?;
+        let mut shim = Command::new(&self.options.regent);
+        shim.args(["internal", "shim"])
+            .arg(&folder.path)
+            .env_clear()
+            .current_dir("/");
+        Ok((
+            channel,
+            shim.stdin(other)
+                .stdout(Stdio::null())
+                .stderr(Stdio::null())
+                .spawn()?,
+        ))
+    }
+
+    /// Creates the session's folders and its launch record.
+    fn prepare(
+        &self,
+        spec: &StartSpec,
+        folder: &SessionFolder,
+        shim: ProcessId,
+        user: Option<User>,
+    ) -> io::Result<()> {
+        // Another session cannot delete the home folder between its creation and the launch record.
+        let _lock = spec
+            .persistent_home
+            .then(|| self.layout.lock_homes(&spec.home_owner()))
+            .transpose()?;
+        let home = if spec.persistent_home {
+            self.layout.home(&spec.home_owner(), &spec.template)
+        } else {
+            folder.home()
+        };
+        private_folder(&folder.path)?;
+        private_folder(&home)?;
+        // An earlier session may have closed the folder.
+        fs::set_permissions(&home, Permissions::from_mode(0o700))?;
+        // A process record tells that this start is complete.
+        self.trash.discard(&folder.process_file())?;
+        let sandbox = self.sandboxes.as_ref().zip(user);
+        let sandbox =
+            sandbox.map(|(sandboxes, user)| sandboxes.plan(&self.options.regent, home.clone(), user));
+        if sandbox.is_some() {
+            self.trash.discard(&folder.tmp())?;
+            private_folder(&folder.tmp())?;
+        }
+        if let Some(User::Assigned(id)) = user {
+            for path in [&home, &folder.tmp()] {
+                std::os::unix::fs::lchown(path, Some(id), Some(id))?;
+            }
+        }
+        let port = spec.port.as_ref().map(|port| match sandbox {
+            Some(_) => Ok(port.container_port.unwrap_or(DEFAULT_PORT)),
+            None => self.free_port(&spec.session),
+        });
+        let port = port.transpose()?;
+        let has_limits = spec.cpu_milli.is_some() || spec.memory_bytes.is_some();
+        // Without a sandbox, the shim is in the groups and cannot remove them. A service manager would.
+        let parents = self.options.cgroups.iter();
+        let parents =
+            parents.filter(|parent| sandbox.is_some() || (has_limits && cgroup::is_delegated(parent)));
+        let name = format!("regent-{}-{}-{}", spec.session, shim.pid, shim.start);
+        let cgroups = parents.map(|parent| parent.join(&name)).collect();
+        let launch = LaunchRecord {
+            spec: spec.clone(),
+            shim,
+            boot: self.boot.clone(),
+            program: self.program(spec, home, port, sandbox.as_ref()),
+            sandbox,
+            port,
+            log_bytes: self.options.log_bytes,
+            lifeline: self.options.lifeline,
+            cgroups,
+        };
+        files::write_json(&folder.launch_file(), &launch)?;
+        files::sync_folder(&self.layout.sessions())
+    }
+
+    /// Returns the program as the session sees it. Takes only `PATH` from the agent's environment. Templates cannot override
+    /// the variables that identify the session.
+    fn program(&self, spec: &StartSpec, home: PathBuf, port: Option<u16>, sandbox: Option<&Plan>) -> Program {
+        let (home, regent, user) = match sandbox {
+            Some(_) => (
+                Path::new("/home").join(files::folder_name(spec.user.as_str())),
+                PathBuf::from(view::REGENT),
+                spec.user.to_string(),
+            ),
+            None => (home, self.options.regent.clone(), own_user_name()),
+        };
+        let defaults = [
+            (
+                "PATH",
+                std::env::var("PATH").unwrap_or_else(|_| DEFAULT_PATH.to_owned()),
+            ),
+            ("LANG", "C.UTF-8".to_owned()),
+            ("SHELL", default_shell().to_owned()),
+            ("USER", user.clone()),
+            ("LOGNAME", user),
+        ];
+        let fixed = spec
+            .regent_env()
+            .into_iter()
+            .chain([("HOME", home.to_string_lossy().into_owned())]);
+        let fixed = fixed.chain(port.map(|port| ("PORT", port.to_string())));
+        let mut env: BTreeMap<String, String> = defaults.map(|(name, value)| (name.to_owned(), value)).into();
+        env.extend(spec.env.clone());
+        env.extend(fixed.map(|(name, value)| (name.to_owned(), value)));
+        let resolve = |text: &str| text.replace("{regent}", &regent.to_string_lossy());
+        let path = if spec.command == "regent" {
+            "{regent}"
+        } else {
+            &spec.command
+        };
+        let words = std::iter::once(path).chain(spec.args.iter().map(String::as_str));
+        Program {
+            command: words.map(resolve).collect(),
+            env,
+            home,
+        }
+    }
+
+    /// Returns a free loopback port that this process has not assigned to another session.
+    fn free_port(&self, session: &SessionName) -> io::Result<u16> {
+        let mut ports = self.ports.lock();
+        for _ in 0..MAX_PORT_ATTEMPTS {
+            let port = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?.port();
+            if !ports
+                .iter()
+                .any(|(holder, held)| *held == port && holder != session)
+            {
+                ports.insert(session.clone(), port);
+                return Ok(port);
+            }
+        }
+        Err(io::Error::new(io::ErrorKind::AddrInUse, "found no free port"))
+    }
+}
+
+/// Returns the login shell of sessions.
+pub(crate) fn default_shell() -> &'static str {
+    if Path::new("/bin/bash").exists() {
+        "/bin/bash"
+    } else {
+        "/bin/sh"
+    }
+}
+
+/// Returns the name of the agent's Unix user, or its id if it has none.
+fn own_user_name() -> String {
+    let id = rustix::process::geteuid().as_raw().to_string();
+    let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
+    let entry = users.lines().find(|line| line.split(':').nth(2) == Some(&id));
+    let name = entry.and_then(|line| line.split(':').next()).map(str::to_owned);
+    name.or_else(|| std::env::var("USER").ok()).unwrap_or(id)
+}

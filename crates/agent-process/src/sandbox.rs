@@ -1,0 +1,255 @@
+//! Sandbox of a session: its own PID, mount, IPC, UTS and network namespaces.
+//!
+//! ```text
+//! shim                          the agent's user, outside of the sandbox
+//!   slirp4netns                 forwards outgoing connections, but never to the loopback address of the machine
+//!   bwrap                       creates the namespaces, and mounts what `view` lists
+//!     regent internal init      process 1: drops all privileges, then is the parent of the session's programs
+//! ```
+//!
+//! This module is the shim's side. Invariant: the program starts only after every step has succeeded, and the sandbox ends
+//! with its shim.
+
+pub(crate) mod factory;
+mod filter;
+pub(crate) mod init;
+pub(crate) mod plan;
+mod routes;
+pub(crate) mod view;
+
+use std::fs::{self, File};
+use std::io::{self, PipeReader, PipeWriter, Read};
+use std::net::Ipv4Addr;
+use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::ExitStatusExt as _;
+use std::process::{Command, ExitStatus};
+use std::time::Duration;
+
+use self::plan::{Plan, User};
+use regent_runtime::lifeline::ProcessId;
+use regent_types::template::Network;
+use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, prlimit};
+
+use crate::channel::{self, Failure, Message, Reply, failed};
+use crate::layout::{LaunchRecord, SessionFolder};
+
+/// Address of every sandbox in its own network. slirp4netns chooses it.
+pub(crate) const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 100);
+/// Address at which slirp4netns forwards DNS queries to the name server of the machine.
+const NAME_SERVER: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 3);
+/// Network interface of every sandbox.
+pub(crate) const INTERFACE: &str = "tap0";
+/// Address that slirp4netns would forward to the loopback address of the machine.
+pub(crate) const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 2);
+/// Timeout of each step of the start.
+const STEP_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum number of outgoing connections of a sandbox. Each has buffers in slirp4netns.
+const MAX_CONNECTIONS: u64 = 4096;
+/// Maximum size of the messages of a tool that an error quotes.
+const MAX_MESSAGE_BYTES: u64 = 4096;
+
+/// Handle of a shim to its sandbox.
+pub(crate) struct Sandbox {
+    /// First process of the sandbox.
+    pub(crate) init: ProcessId,
+    /// Exit status of the program, after it has ended.
+    pub(crate) status: Option<ExitStatus>,
+    /// Channel to the first process. `None` after that has ended.
+    channel: Option<OwnedFd>,
+    slirp: Option<Slirp>,
+}
+
+impl Sandbox {
+    /// Creates the namespaces and begins to connect them to the network. No program of the session runs yet.
+    pub(crate) fn create(
+        launch: &LaunchRecord,
+        plan: &Plan,
+        folder: &SessionFolder,
+        listener: OwnedFd,
+        writer: PipeWriter,
+        output: &mut PipeReader,
+    ) -> Result<Self, Failure> {
+        let spawned = (|| -> io::Result<OwnedFd> {
+            let (channel, other) = channel::pair(STEP_TIMEOUT)?;
+            rustix::net::sockopt::set_socket_passcred(&channel, true)?;
+            let record = File::open(folder.launch_file())?;
+            channel::send(&channel, &Reply::Done, &[record.as_fd(), listener.as_fd()])?;
+            drop(listener);
+            let mut bwrap = Command::new(&plan.bwrap);
+            bwrap.args([
+                "--unshare-pid",
+                "--unshare-ipc",
+                "--unshare-net",
+                "--unshare-uts",
+                "--unshare-cgroup-try",
+            ]);
+            bwrap.args([
+                "--as-pid-1",
+                "--die-with-parent",
+                "--new-session",
+                "--hostname",
+                launch.spec.session.as_str(),
+            ]);
+            match plan.user {
+                // Programs open the pipe again as `/dev/stdout`.
+                User::Assigned(id) => std::os::unix::fs::fchown(&writer, Some(id), Some(id))?,
+                User::Mapped(_) => {
+                    bwrap.args(["--unshare-user", "--uid", "0", "--gid", "0", "--cap-add", "ALL"]);
+                }
+            }
+            view::mount(&mut bwrap, launch, plan, folder);
+            bwrap.args(["--", view::REGENT, "internal", "init"]);
+            bwrap
+                .stdin(other)
+                .stdout(writer.try_clone()?)
+                .stderr(writer)
+                .spawn()?;
+            Ok(channel)
+        })();
+        let channel = spawned.map_err(failed("cannot start bwrap"))?;
+        let created = channel::receive::<Reply>(&channel).map_err(|error| with_messages(&error, output));
+        let sender = created
+            .map_err(failed("cannot create the sandbox"))?
+            .done()?
+            .sender;
+        let init = ProcessId::of(sender.unwrap_or_default()).map_err(failed("cannot find the sandbox"))?;
+        let slirp = (launch.spec.network == Network::Outbound).then(|| Slirp::start(plan, init));
+        Ok(Self {
+            init,
+            status: None,
+            channel: Some(channel),
+            slirp: slirp.transpose().map_err(failed("cannot start slirp4netns"))?,
+        })
+    }
+
+    /// Returns the processes that work for the session before its program starts.
+    pub(crate) fn processes(&self) -> Vec<ProcessId> {
+        let slirp = self.slirp.iter().map(|slirp| slirp.process);
+        slirp.chain([self.init]).collect()
+    }
+
+    /// Waits for the network and starts the program. Returns its process, or the first process if it has already ended.
+    pub(crate) fn start(&mut self) -> Result<ProcessId, Failure> {
+        if let Some(slirp) = &mut self.slirp {
+            slirp
+                .wait_until_ready()
+                .map_err(failed("cannot connect the sandbox to the network"))?;
+        }
+        let channel = self.channel.as_ref().expect("only `receive` closes the channel");
+        let started =
+            channel::send(channel, &Reply::Done, &[]).and_then(|()| channel::receive::<Reply>(channel));
+        let started = started
+            .map_err(failed("the sandbox did not start the program"))?
+            .done()?;
+        Ok(process_of(&started).unwrap_or(self.init))
+    }
+
+    /// Returns the descriptor that becomes readable when [`Sandbox::receive`] should be called.
+    pub(crate) fn channel(&self) -> Option<BorrowedFd<'_>> {
+        self.channel.as_ref().map(OwnedFd::as_fd)
+    }
+
+    /// Receives the exit status of the program, or notices the end of the sandbox.
+    pub(crate) fn receive(&mut self) {
+        let Some(channel) = &self.channel else { return };
+        if let Ok(Reply::Exited(status)) = channel::receive(channel).map(|message| message.value) {
+            self.status = Some(ExitStatus::from_raw(status));
+            return;
+        }
+        // The end of the first process kills all others.
+        self.status
+            .get_or_insert(ExitStatus::from_raw(Signal::KILL.as_raw()));
+        self.channel = None;
+        if let Some(Ok(Some(slirp))) = self.slirp.take().map(|slirp| slirp.process.open()) {
+            let _ = slirp.signal(Signal::KILL);
+        }
+    }
+}
+
+/// Returns the process of the pidfd in a message, with the pid that it has outside of the sandbox.
+fn process_of(message: &Message<Reply>) -> Option<ProcessId> {
+    let info = fs::read_to_string(format!(
+        "/proc/self/fdinfo/{}",
+        message.descriptors.first()?.as_raw_fd()
+    ))
+    .ok()?;
+    let pid = info.lines().find_map(|line| line.strip_prefix("Pid:"))?;
+    ProcessId::of(pid.trim().parse().ok()?).ok()
+}
+
+/// Running slirp4netns.
+struct Slirp {
+    process: ProcessId,
+    /// Receives one byte when the network is up.
+    ready: UnixStream,
+    /// Output of slirp4netns, which exits when this socket is closed.
+    messages: UnixStream,
+}
+
+impl Slirp {
+    fn start(plan: &Plan, init: ProcessId) -> io::Result<Self> {
+        let ((ready, stdin), (messages, output)) = (UnixStream::pair()?, UnixStream::pair()?);
+        ready.set_read_timeout(Some(STEP_TIMEOUT))?;
+        messages.set_nonblocking(true)?;
+        let mut slirp = Command::new(&plan.slirp);
+        slirp.args([
+            "--configure",
+            "--mtu=65520",
+            "--disable-host-loopback",
+            "--enable-sandbox",
+            "--enable-seccomp",
+        ]);
+        slirp.args(["--ready-fd=0", "--exit-fd=1"]);
+        match plan.user {
+            // A pid makes slirp4netns enter the user namespace, too.
+            User::Mapped(_) => slirp.arg(init.pid.to_string()),
+            User::Assigned(_) => slirp
+                .arg("--netns-type=path")
+                .arg(format!("/proc/{}/ns/net", init.pid)),
+        };
+        slirp.arg(INTERFACE);
+        slirp
+            .stdin(OwnedFd::from(stdin))
+            .stdout(OwnedFd::from(output.try_clone()?));
+        let pid = slirp.stderr(OwnedFd::from(output)).spawn()?.id();
+        let start = regent_runtime::lifeline::stat(pid)?.starttime;
+        Ok(Self {
+            process: ProcessId { pid, start },
+            ready,
+            messages,
+        })
+    }
+
+    fn wait_until_ready(&mut self) -> io::Result<()> {
+        let ready = self.ready.read_exact(&mut [0]);
+        ready.map_err(|error| with_messages(&error, &mut self.messages))?;
+        let limit = getrlimit(Resource::Nofile)
+            .maximum
+            .map(|limit| limit.min(MAX_CONNECTIONS));
+        let limit = Rlimit {
+            current: limit,
+            maximum: limit,
+        };
+        prlimit(
+            Pid::from_raw(self.process.pid.cast_signed()),
+            Resource::Nofile,
+            limit,
+        )?;
+        Ok(())
+    }
+}
+
+/// Replaces an error by the messages of the tool that caused it, if there are any.
+fn with_messages(error: &io::Error, messages: impl Read) -> io::Error {
+    let mut bytes = Vec::new();
+    // Ends with an error when no more is available.
+    let _ = messages.take(MAX_MESSAGE_BYTES).read_to_end(&mut bytes);
+    let text = String::from_utf8_lossy(&bytes);
+    let lines: Vec<&str> = text.lines().filter(|line| !line.starts_with("WARNING")).collect();
+    io::Error::other(if lines.is_empty() {
+        error.to_string()
+    } else {
+        lines.join("; ")
+    })
+}

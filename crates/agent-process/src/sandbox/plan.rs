@@ -1,0 +1,40 @@
+//! Settings of a sandbox, as stored with its session.
+
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+/// Settings of one sandbox, chosen by the agent.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Plan {
+    pub(crate) bwrap: PathBuf,
+    pub(crate) slirp: PathBuf,
+    /// Executable of Regent on the machine.
+    pub(crate) regent: PathBuf,
+    /// Home folder on the machine.
+    pub(crate) home: PathBuf,
+    pub(crate) view: View,
+    pub(crate) user: User,
+    /// Maximum number of processes and threads.
+    pub(crate) pids_limit: u64,
+}
+
+/// Unix user of a session. The group has the same id.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) enum User {
+    /// User of the machine that an agent with root has assigned.
+    Assigned(u32),
+    /// The agent's own user, which has this id in a user namespace.
+    Mapped(u32),
+}
+
+/// Folders of the machine in a sandbox.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct View {
+    /// Source and destination of each read-only mount.
+    pub(super) mounts: Vec<(PathBuf, PathBuf)>,
+    /// Target and path of each symbolic link, such as `/bin` on most systems.
+    pub(super) links: Vec<(PathBuf, PathBuf)>,
+    /// Folders below the mounts that are covered by empty ones.
+    pub(super) covered: Vec<PathBuf>,
+}

@@ -1,0 +1,615 @@
+//! The agent's session with the control plane, as a pure state machine.
+//!
+//! Receives events (frames, command outcomes, lost connections) together with the current time, and returns
+//! [`Effect`]s to carry out in order. Sockets, disks and timers are handled by its caller. Invariants:
+//!
+//! - A run of a command never starts again while it is running or its outcome is remembered. A redelivery is
+//!   acknowledged or answered with the recorded outcome.
+//! - Commands for the same session execute one at a time, commands for different sessions in parallel.
+//! - No command starts without a connection or under a fencing token older than the highest seen.
+//! - A replica starts commands and sends reports only while it leads (`leadership`), and accepts only
+//!   commands with its own fencing token.
+//! - Nodes of another cluster, and nodes with an older revision base of the same cluster, are rejected,
+//!   because they must not decide which sessions run here.
+
+pub(crate) mod effect;
+pub(crate) mod exited;
+pub(crate) mod inventory;
+pub(crate) mod leadership;
+pub(crate) mod liveness;
+pub(crate) mod membership;
+pub(crate) mod report;
+pub(crate) mod runs;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::num::NonZeroUsize;
+
+use regent_types::frame::{
+    Ack, AgentFrame, CommandFrame, Empty, Heartbeat, HeldLease, Hello, PROTOCOL, ServerFrame, Welcome,
+};
+use regent_types::{ClusterId, FencingToken, SessionName, stream};
+
+pub use self::effect::{Effect, Fatal};
+pub use self::exited::EXITED_SESSION_RETENTION;
+use self::inventory::SessionInventory;
+pub use self::leadership::Candidacy;
+use self::leadership::{Leadership, LeadershipEffect};
+use self::liveness::{Due, Liveness};
+use self::membership::ClusterCheck;
+pub use self::membership::ClusterIdentity;
+pub use self::runs::{MAX_PARALLEL, MAX_QUEUED, MAX_REMEMBERED, key_of};
+use self::runs::{RunStatus, RunTable};
+pub use crate::clock::Millis;
+use crate::execute::action::CommandScope;
+use crate::execute::journal::{Outcome, RunKey};
+use regent_runtime::{Exit, Generation, Observed, SessionRef};
+
+/// Minimum interval between progress reports of one command.
+const PROGRESS_INTERVAL: Millis = 1_000;
+
+/// State with which a session starts.
+#[derive(Debug, Clone, Default)]
+pub struct InitialState {
+    /// Replica name and lease. `None` for an agent without replicas, which leads whenever it is connected.
+    pub replica: Option<Candidacy>,
+    /// Identifies the backend that runs the sessions.
+    pub runtime_id: String,
+    /// Cluster that the data folder belongs to, if it is known.
+    pub membership: Option<ClusterIdentity>,
+    /// Highest fencing token seen.
+    pub highest: FencingToken,
+    /// Recorded outcomes, oldest first.
+    pub outcomes: Vec<(RunKey, Outcome)>,
+    /// Maximum number of commands executed in parallel [default: [`MAX_PARALLEL`]].
+    pub parallel: Option<NonZeroUsize>,
+}
+
+/// State machine of the session with the control plane.
+#[derive(Debug)]
+pub struct Controller {
+    leadership: Option<Leadership>,
+    runtime_id: String,
+    membership: Option<ClusterIdentity>,
+    highest: FencingToken,
+    connection: Liveness,
+    welcomed: bool,
+    /// Set before the agent exits. No command starts after that.
+    shutting_down: bool,
+    runs: RunTable,
+    inventory: SessionInventory,
+    /// When the last progress report about a session was sent.
+    progress_sent_at: BTreeMap<SessionName, Millis>,
+    effects: VecDeque<Effect>,
+}
+
+impl Controller {
+    /// Creates a session without a connection.
+    pub fn new(known: InitialState) -> Self {
+        let mut session = Self {
+            leadership: known.replica.map(Leadership::new),
+            runtime_id: known.runtime_id,
+            membership: known.membership,
+            highest: known.highest,
+            connection: Liveness::Disconnected,
+            welcomed: false,
+            shutting_down: false,
+            runs: RunTable::new(known.parallel.map_or(MAX_PARALLEL, NonZeroUsize::get)),
+            inventory: SessionInventory::default(),
+            progress_sent_at: BTreeMap::new(),
+            effects: VecDeque::new(),
+        };
+        for (key, outcome) in known.outcomes {
+            session.remember(key, outcome);
+        }
+        session
+    }
+
+    /// Returns the next effect to carry out.
+    pub fn next_effect(&mut self) -> Option<Effect> {
+        self.effects.pop_front()
+    }
+
+    /// Returns whether the node has answered `hello` on the current connection.
+    pub fn is_up(&self) -> bool {
+        self.connection.is_welcomed()
+    }
+
+    /// Starts the session on a new connection. `found` lists all sessions of the runtime, read after the last
+    /// connection was lost.
+    pub fn connected(&mut self, now: Millis, found: &[Observed]) {
+        self.connection = Liveness::AwaitingWelcome { since: now };
+        self.send_hello(now, found);
+    }
+
+    /// Handles a lost connection. Sessions and running commands continue. Queued commands are dropped,
+    /// because the control plane delivers them again.
+    pub fn disconnected(&mut self) {
+        self.connection = Liveness::Disconnected;
+        self.runs.drop_queued();
+        self.runs.clear_unreported();
+        self.inventory.exited.connection_lost();
+        if let Some(leadership) = &mut self.leadership {
+            leadership.disconnected();
+        }
+    }
+
+    /// Records traffic from the node, including pongs.
+    pub fn record_traffic(&mut self, now: Millis) {
+        self.connection.record_traffic(now);
+    }
+
+    /// Handles a frame from the node.
+    pub fn frame(&mut self, now: Millis, frame: ServerFrame) {
+        self.record_traffic(now);
+        match frame {
+            ServerFrame::Welcome(welcome) => self.handle_welcome(now, welcome),
+            ServerFrame::Command(command) => self.handle_command(now, command),
+            ServerFrame::Superseded(reason) => self.effects.push_back(Effect::Exit(Fatal::Superseded {
+                reason: reason.reason,
+            })),
+            // Nodes request streams only from the leader. A deposed one answers, too: it changes nothing.
+            ServerFrame::StreamOpen(request) => self.effects.push_back(Effect::OpenStream(Box::new(request))),
+            ServerFrame::Ping(_) => self.send(AgentFrame::Pong(Empty {})),
+            ServerFrame::Shutdown(reason) => {
+                self.reconnect(format!("node is shutting down: {}", reason.reason));
+            }
+            ServerFrame::LeaseGranted(_)
+            | ServerFrame::LeaseLost(_)
+            | ServerFrame::LeaseRefused(_)
+            | ServerFrame::LeaseObserved(_)
+            | ServerFrame::LeaseRenewed(_) => self.handle_lease_frame(now, &frame),
+        }
+    }
+
+    /// Handles the recorded outcome of a command.
+    pub fn finished(&mut self, now: Millis, command: &CommandFrame, outcome: Outcome) {
+        let key = key_of(command);
+        let redelivered = self.runs.finish(&key);
+        if let CommandScope::Session(session) = CommandScope::of(command) {
+            self.progress_sent_at.remove(&session);
+        }
+        if let Outcome::Completed { .. } = outcome {
+            self.inventory.record_completed(command);
+        }
+        let redelivered = redelivered.filter(|redelivered| self.accepts_token(redelivered.token));
+        if matches!(outcome, Outcome::Failed { .. }) && !self.is_current_leadership(command.token) {
+            // The command may have failed because the leadership ended. The next leader, possibly this
+            // replica, must execute it again.
+            self.runs.forget(&key);
+            if let Some(redelivered) = redelivered {
+                self.runs.enqueue_first(redelivered);
+            }
+        } else {
+            let requested = redelivered.is_some() || self.accepts_token(command.token);
+            self.remember(key.clone(), outcome.clone());
+            if requested {
+                self.report(now, key, outcome);
+            }
+        }
+        self.start_queued(now);
+    }
+
+    /// Completes the takeover under this token. `found` lists all sessions of the runtime, read after the
+    /// fence was raised. `outcomes` are the recorded outcomes of the previous leader.
+    pub fn taken_over(
+        &mut self,
+        now: Millis,
+        token: FencingToken,
+        found: &[Observed],
+        outcomes: Vec<(RunKey, Outcome)>,
+    ) {
+        let wanted = self
+            .leadership
+            .as_mut()
+            .is_some_and(|leadership| leadership.taken_over(token));
+        if !wanted {
+            tracing::debug!(%token, "ignored outdated takeover");
+            return;
+        }
+        self.highest = self.highest.max(token);
+        for (key, outcome) in outcomes {
+            // Commands that are still running here report their own outcomes.
+            if !self.runs.is_running(&key) {
+                self.remember(key, outcome);
+            }
+        }
+        self.connection.second_hello_sent(now);
+        self.send_hello(now, found);
+        self.apply_leadership(now);
+    }
+
+    /// Handles a failed takeover under this token.
+    pub fn takeover_failed(&mut self, now: Millis, token: FencingToken, reason: &str) {
+        if let Some(leadership) = &mut self.leadership {
+            leadership.takeover_failed(now, token, reason);
+        }
+        self.apply_leadership(now);
+    }
+
+    /// Handles the exit of a session's program.
+    pub fn exited(
+        &mut self,
+        now: Millis,
+        session: &SessionName,
+        generation: Generation,
+        exit: Exit,
+        last_output: Option<String>,
+    ) {
+        let keep = self.tracks_exits();
+        self.inventory
+            .record_exit(session, generation, (exit, last_output), keep);
+        if self.may_act(now) {
+            self.report_exits(now);
+        }
+    }
+
+    /// Reports a change of a running session, such as a new URL.
+    pub fn changed(&mut self, now: Millis, observed: Observed, reason: String) {
+        if self.may_act(now) && self.inventory.is_live(&observed.session, observed.generation) {
+            self.send(report::changed(observed, reason));
+        }
+    }
+
+    /// Reports progress of the command that is running for this session.
+    pub fn progressed(&mut self, now: Millis, session: &SessionName, message: String, percent: Option<u32>) {
+        // Each report is a write to the replicated log.
+        let soon = self
+            .progress_sent_at
+            .get(session)
+            .is_some_and(|last| now < last + PROGRESS_INTERVAL);
+        if soon || !self.may_act(now) {
+            return;
+        }
+        if let Some(key) = self.runs.running_for(session) {
+            self.progress_sent_at.insert(session.clone(), now);
+            self.send(report::progress(key, message, percent));
+        }
+    }
+
+    /// Reconnects after a restart of the engine, so that `hello` reports which sessions survived.
+    pub fn engine_restarted(&mut self, reason: &str) {
+        if !matches!(self.connection, Liveness::Disconnected) {
+            self.reconnect(format!("running sessions must be reported again: {reason}"));
+        }
+    }
+
+    /// Returns the cluster that the data folder belongs to, if it is known.
+    pub fn cluster(&self) -> Option<&ClusterId> {
+        self.membership.as_ref().map(|membership| &membership.cluster_id)
+    }
+
+    /// Handles timeouts. Must be called at the latest at the time that [`Controller::next_tick`] returns.
+    pub fn tick(&mut self, now: Millis) {
+        match self.connection.tick(now) {
+            Due::Nothing => {}
+            Due::SendHeartbeat => {
+                self.heartbeat();
+                if self.may_act(now) {
+                    self.remove_exited(now);
+                }
+            }
+            Due::Reconnect(reason) => self.reconnect(reason),
+        }
+        self.apply_leadership(now);
+    }
+
+    /// Returns the latest time for the next call of [`Controller::tick`].
+    pub fn next_tick(&self) -> Option<Millis> {
+        let leadership = self.leadership.as_ref().and_then(Leadership::next_tick);
+        self.connection.next_tick().into_iter().chain(leadership).min()
+    }
+
+    /// Stops starting commands, because the agent is about to exit. The control plane delivers queued
+    /// commands again.
+    pub fn prepare_shutdown(&mut self) {
+        self.shutting_down = true;
+        self.runs.drop_queued();
+        if let Some(leadership) = &mut self.leadership {
+            leadership.prepare_shutdown();
+        }
+    }
+
+    /// Releases the lease, so that another replica can lead immediately.
+    pub fn release(&mut self, now: Millis) {
+        if let Some(leadership) = &mut self.leadership {
+            leadership.release();
+        }
+        self.apply_leadership(now);
+    }
+
+    /// Returns whether no command is running.
+    pub fn is_idle(&self) -> bool {
+        self.runs.is_idle()
+    }
+
+    /// Returns whether this agent has replicas.
+    pub fn is_replica(&self) -> bool {
+        self.leadership.is_some()
+    }
+
+    /// Returns whether this process receives the agent's commands.
+    pub fn leads(&self) -> bool {
+        self.is_up()
+            && self
+                .leadership
+                .as_ref()
+                .is_none_or(|leadership| leadership.leading_token().is_some())
+    }
+
+    /// Returns the token under which a replica may act, and until when.
+    pub fn permit(&self) -> Option<(FencingToken, Millis)> {
+        self.leadership.as_ref().and_then(Leadership::permit)
+    }
+
+    /// Returns the longest time that a replica with a lease may wait for a node to answer, or before it connects again.
+    pub fn patience(&self) -> Option<Millis> {
+        self.leadership.as_ref().and_then(Leadership::patience)
+    }
+
+    /// Returns the highest fencing token seen.
+    pub fn highest_token(&self) -> FencingToken {
+        self.highest
+    }
+
+    /// Returns whether a node has answered `hello` since the agent started.
+    pub fn was_welcomed(&self) -> bool {
+        self.welcomed
+    }
+
+    fn handle_welcome(&mut self, now: Millis, welcome: Welcome) {
+        if !self.connection.awaits_welcome() {
+            return;
+        }
+        match membership::check_cluster(self.membership.as_ref(), &welcome) {
+            ClusterCheck::Accepted => {}
+            ClusterCheck::AcceptedIfSaved(found) => {
+                self.effects.push_back(Effect::SaveCluster(found.clone()));
+                self.membership = Some(found);
+            }
+            ClusterCheck::OlderBase(ours) => {
+                let Welcome { node, base, .. } = welcome;
+                self.reconnect(format!(
+                    "node {node} has revision base {base}, but the current cluster has {ours}"
+                ));
+                return;
+            }
+            ClusterCheck::OtherCluster(ours) => {
+                let found = welcome.cluster_id;
+                self.effects
+                    .push_back(Effect::Exit(Fatal::OtherCluster { ours, found }));
+                return;
+            }
+        }
+        self.welcomed = true;
+        let heartbeat = self.connection.welcomed(now, welcome.heartbeat_ms);
+        tracing::info!(node = %welcome.node, epoch = %welcome.epoch, heartbeat, "connected");
+        self.heartbeat();
+        match &mut self.leadership {
+            Some(leadership) => {
+                leadership.welcomed(now, welcome.token);
+                self.apply_leadership(now);
+            }
+            None => self.report_exits(now),
+        }
+    }
+
+    /// Sends `hello` with all sessions and held leases. `found` may be older than exits that were handled
+    /// since.
+    fn send_hello(&mut self, now: Millis, found: &[Observed]) {
+        let sessions = self.inventory.replace(now, found, self.tracks_exits());
+        let leadership = self.leadership.as_ref();
+        let replica = leadership.map(|leadership| leadership.replica().clone());
+        let leases: Vec<HeldLease> = leadership.map(Leadership::held_leases).unwrap_or_default();
+        self.send(AgentFrame::Hello(Hello {
+            protocol: PROTOCOL,
+            features: vec![stream::FEATURE.to_owned()],
+            replica,
+            runtime_id: self.runtime_id.clone(),
+            sessions,
+            leases,
+        }));
+    }
+
+    fn handle_lease_frame(&mut self, now: Millis, frame: &ServerFrame) {
+        // A lost lease counts immediately. All other lease frames answer requests of a welcomed connection.
+        let early = !self.is_up() && !matches!(frame, ServerFrame::LeaseLost(_));
+        let Some(leadership) = self.leadership.as_mut().filter(|_| !early) else {
+            tracing::debug!("ignored unexpected lease frame");
+            return;
+        };
+        match frame {
+            ServerFrame::LeaseGranted(grant) => leadership.granted(now, grant, self.highest),
+            ServerFrame::LeaseObserved(seen) => leadership.observed(now, seen),
+            ServerFrame::LeaseRefused(refusal) => leadership.refused(now, refusal),
+            ServerFrame::LeaseRenewed(renewal) => leadership.renewed(now, renewal),
+            ServerFrame::LeaseLost(loss) => leadership.lost(now, loss),
+            ServerFrame::Welcome(_)
+            | ServerFrame::Command(_)
+            | ServerFrame::Superseded(_)
+            | ServerFrame::Ping(_)
+            | ServerFrame::StreamOpen(_)
+            | ServerFrame::Shutdown(_) => {}
+        }
+        self.apply_leadership(now);
+    }
+
+    /// Carries out the decisions of the leadership state machine.
+    fn apply_leadership(&mut self, now: Millis) {
+        if let Some(leadership) = &mut self.leadership {
+            leadership.tick(now);
+        }
+        while let Some(effect) = self.leadership.as_mut().and_then(Leadership::next_effect) {
+            match effect {
+                // The answer to a keepalive also waits for the leader. Only a ping shows that this node is frozen.
+                LeadershipEffect::Send(frame @ AgentFrame::LeaseKeepalive(_)) => {
+                    self.send(frame);
+                    if let Some(patience) = self.patience() {
+                        self.connection.record_ping(now, patience);
+                        self.effects.push_back(Effect::Ping);
+                    }
+                }
+                LeadershipEffect::Send(frame) => self.send(frame),
+                LeadershipEffect::TakeOver(token) => self.effects.push_back(Effect::TakeOver(token)),
+                LeadershipEffect::Resume => {
+                    for (key, outcome) in self.runs.take_unreported() {
+                        self.report(now, key, outcome);
+                    }
+                    self.report_exits(now);
+                    self.start_queued(now);
+                }
+                LeadershipEffect::StandBy => {
+                    self.runs.drop_queued();
+                    self.runs.clear_unreported();
+                    self.inventory.stop_tracking_exits();
+                }
+            }
+        }
+    }
+
+    /// Returns whether this process may start commands and send reports.
+    fn may_act(&self, now: Millis) -> bool {
+        let leadership = self.leadership.as_ref();
+        self.is_up() && leadership.is_none_or(|leadership| leadership.may_act(now))
+    }
+
+    /// Returns whether the current connection delivers commands with this token.
+    fn accepts_token(&self, token: FencingToken) -> bool {
+        let leadership = self.leadership.as_ref();
+        self.is_up() && leadership.is_none_or(|leadership| leadership.leading_token() == Some(token))
+    }
+
+    /// Returns whether the leadership with this token is still current.
+    fn is_current_leadership(&self, token: FencingToken) -> bool {
+        let leadership = self.leadership.as_ref();
+        leadership.is_none_or(|leadership| leadership.taken_over_token() == Some(token))
+    }
+
+    fn handle_command(&mut self, now: Millis, command: CommandFrame) {
+        if !self.leads() || self.shutting_down {
+            tracing::debug!(command = %command.command_id, "ignored command: not leading or shutting down");
+            return;
+        }
+        let key = key_of(&command);
+        if command.token > self.highest && self.is_replica() {
+            let refusal = Outcome::Failed {
+                error: format!(
+                    "fencing token {} is newer than {}, under which this replica leads",
+                    command.token, self.highest
+                ),
+                retryable: true,
+            };
+            self.send(report::outcome(key, refusal));
+            return;
+        }
+        match self.runs.status(&command) {
+            RunStatus::Done(outcome) => {
+                tracing::debug!(command = %key.command, run = key.run, "answered redelivered command with its recorded outcome");
+                self.report(now, key, outcome);
+                return;
+            }
+            RunStatus::InProgress => {
+                self.acknowledge(key);
+                return;
+            }
+            RunStatus::New => {}
+        }
+        let token = command.token;
+        if token < self.highest {
+            self.send(report::outcome(key, stale_token(token, self.highest)));
+        } else if self.runs.enqueue(command) {
+            self.highest = token;
+            self.acknowledge(key);
+            self.start_queued(now);
+        } else {
+            tracing::warn!(command = %key.command, queued = MAX_QUEUED, "command queue is full; waiting for redelivery");
+        }
+    }
+
+    /// Starts queued commands, oldest first, except for sessions with a running command.
+    fn start_queued(&mut self, now: Millis) {
+        if !self.may_act(now) || self.shutting_down {
+            return;
+        }
+        while let Some(command) = self.runs.start_next() {
+            // The fence may have been raised while the command was queued.
+            if command.token < self.highest {
+                let key = key_of(&command);
+                self.runs.forget(&key);
+                self.send(report::outcome(key, stale_token(command.token, self.highest)));
+            } else {
+                self.effects.push_back(Effect::Execute(Box::new(command)));
+            }
+        }
+    }
+
+    fn remember(&mut self, key: RunKey, outcome: Outcome) {
+        for forgotten in self.runs.remember(key, outcome) {
+            self.effects.push_back(Effect::Forget(forgotten));
+        }
+    }
+
+    /// Returns whether this process must report exits. A standby does not: the leader reports them, and a
+    /// takeover lists all sessions.
+    fn tracks_exits(&self) -> bool {
+        self.leadership.as_ref().is_none_or(Leadership::has_token)
+    }
+
+    fn report_exits(&mut self, now: Millis) {
+        for (session, generation, exit, last_output) in self.inventory.exited.take_unreported(now) {
+            self.send(report::exit(session, generation, exit, last_output));
+        }
+    }
+
+    fn remove_exited(&mut self, now: Millis) {
+        for (session, generation) in self.inventory.exited.take_removable(now) {
+            let token = self.highest;
+            self.effects.push_back(Effect::Remove(SessionRef {
+                session,
+                generation,
+                token,
+            }));
+        }
+    }
+
+    fn heartbeat(&mut self) {
+        self.send(AgentFrame::Heartbeat(Heartbeat {
+            status: "online".to_owned(),
+            active_sessions: u32::try_from(self.inventory.live_count()).unwrap_or(u32::MAX),
+            capacity: None,
+        }));
+        self.effects.push_back(Effect::Ping);
+    }
+
+    fn acknowledge(&mut self, key: RunKey) {
+        self.send(AgentFrame::Ack(Ack {
+            command_id: key.command,
+            run: Some(key.run),
+        }));
+    }
+
+    /// Reports the outcome of a run, now or once the lease's guard is valid again.
+    fn report(&mut self, now: Millis, key: RunKey, outcome: Outcome) {
+        if self.may_act(now) {
+            self.send(report::outcome(key, outcome));
+        } else {
+            self.runs.defer_report(key);
+        }
+    }
+
+    fn send(&mut self, frame: AgentFrame) {
+        self.effects.push_back(Effect::Send(Box::new(frame)));
+    }
+
+    fn reconnect(&mut self, reason: String) {
+        self.disconnected();
+        self.effects.push_back(Effect::Reconnect(reason));
+    }
+}
+
+/// Returns the outcome of a command with an outdated fencing token.
+fn stale_token(requested: FencingToken, highest: FencingToken) -> Outcome {
+    Outcome::Failed {
+        error: regent_runtime::fence::FenceError::Fenced { requested, highest }.to_string(),
+        retryable: false,
+    }
+}

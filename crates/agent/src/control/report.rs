@@ -1,0 +1,91 @@
+//! Converts outcomes, exits and session lists to frames for the control plane.
+//!
+//! The session decides whether and when to send them.
+
+use regent_types::SessionName;
+use regent_types::frame::{AgentFrame, Complete, FailedFrame, Progress, SessionReport};
+use regent_types::session::SessionState;
+use serde_json::Value;
+
+use crate::execute::action;
+use crate::execute::journal::{Outcome, RunKey};
+use regent_runtime::{Exit, Generation, Observed, ObservedState};
+
+/// Returns the frame that reports the outcome of a run.
+pub(crate) fn outcome(key: RunKey, outcome: Outcome) -> AgentFrame {
+    match outcome {
+        Outcome::Completed { result } => AgentFrame::Complete(Complete {
+            command_id: key.command,
+            run: Some(key.run),
+            result,
+        }),
+        Outcome::Failed { error, retryable } => AgentFrame::Failed(FailedFrame {
+            command_id: key.command,
+            run: Some(key.run),
+            error,
+            retryable,
+        }),
+    }
+}
+
+/// Returns the frame that reports the exit of a session's program.
+pub(crate) fn exit(
+    session_id: SessionName,
+    generation: Generation,
+    exit: Exit,
+    last_output: Option<String>,
+) -> AgentFrame {
+    AgentFrame::Status(SessionReport {
+        last_output,
+        ..in_state(session_id, generation, ObservedState::Exited(exit))
+    })
+}
+
+/// Returns the frame that reports a change of a running session.
+pub(crate) fn changed(one: Observed, reason: String) -> AgentFrame {
+    let (report, metadata) = (session(&one), action::result_of(&one)["metadata"].take());
+    AgentFrame::Status(SessionReport {
+        reason,
+        metadata,
+        session_id: one.session,
+        ..report
+    })
+}
+
+/// Returns the frame that reports the progress of a run.
+pub(crate) fn progress(key: RunKey, message: String, percent: Option<u32>) -> AgentFrame {
+    AgentFrame::Progress(Progress {
+        command_id: key.command,
+        message,
+        percent: percent.map(f64::from),
+    })
+}
+
+/// Returns the entry of a session in `hello`.
+pub(crate) fn session(one: &Observed) -> SessionReport {
+    SessionReport {
+        token: Some(one.token),
+        url: one.url.clone(),
+        ..in_state(one.session.clone(), one.generation, one.state)
+    }
+}
+
+fn in_state(session_id: SessionName, generation: Generation, state: ObservedState) -> SessionReport {
+    let (state, exit) = match state {
+        ObservedState::Running => (SessionState::Running, None),
+        ObservedState::Hibernated => (SessionState::Hibernated, None),
+        ObservedState::Exited(exit @ Exit::Code(0)) => (SessionState::Terminated, Some(exit)),
+        ObservedState::Exited(exit) => (SessionState::Failed, Some(exit)),
+    };
+    SessionReport {
+        session_id,
+        state,
+        generation: Some(generation),
+        token: None,
+        reason: exit.map(|exit| exit.to_string()).unwrap_or_default(),
+        url: None,
+        metadata: Value::Null,
+        exit,
+        last_output: None,
+    }
+}

@@ -1,0 +1,360 @@
+//! Executes commands and records their outcomes.
+//!
+//! Each command runs in its own task, so a slow command never blocks the connection to the control plane.
+//! [`Controller`](crate::control::Controller) decides which commands run, and in which order.
+//!
+//! Invariant: each command passes these steps in order: **permit, fence, intent, permit, action, outcome**.
+//!
+//! - The permit is valid only while the replica certainly holds the agent's lease. A replica whose process was
+//!   suspended therefore starts nothing until its lease is renewed.
+//! - The fence rejects commands of an older leader before anything is written.
+//! - The intent is durable before the action starts, and the outcome is durable before it is reported.
+//! - If the permit or the fence prevents the action, no outcome is recorded, because the newer leader may be
+//!   executing the same run and uses the same journal entry.
+//!
+//! Only starts require a recorded intent. Other actions continue if the journal cannot be written, so that
+//! sessions can be stopped when the disk is full.
+
+pub mod action;
+pub mod journal;
+pub mod permit;
+pub mod recovery;
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use regent_types::frame::CommandFrame;
+use regent_types::{AgentId, FencingToken};
+
+use self::action::{Action, CommandScope, result_of};
+use self::journal::{Intent, Journal, Outcome, RunKey};
+use self::permit::{NotPermitted, Permit};
+use crate::clock::unix_ms;
+use crate::control::runs::key_of;
+use crate::logs::SessionLogs;
+use regent_runtime::fence::{Fence, FenceError};
+use regent_runtime::saved_logs::SavedLogs;
+use regent_runtime::{Observed, Runtime, RuntimeError, SessionRef, Stop, run_blocking};
+
+/// Maximum duration of an action, also if the control plane sets no deadline. Later commands for the session
+/// wait for it, and an engine may never answer.
+const MAX_ACTION_DURATION: Duration = Duration::from_mins(10);
+
+/// Reason why a command was not started.
+#[derive(Debug, thiserror::Error)]
+pub enum ExecutorError {
+    /// The replica does not hold the lease.
+    #[error(transparent)]
+    NotPermitted(#[from] NotPermitted),
+    /// The fence rejected the token or is unusable.
+    #[error(transparent)]
+    Fence(#[from] FenceError),
+    /// The journal is unusable.
+    #[error("cannot read or write the journal")]
+    Journal(#[source] std::io::Error),
+}
+
+/// Reason why a takeover failed.
+#[derive(Debug, thiserror::Error)]
+pub enum TakeoverError {
+    /// The fence or the journal is unusable.
+    #[error(transparent)]
+    Records(#[from] ExecutorError),
+    /// The runtime failed.
+    #[error("failed to take over the runtime")]
+    Runtime(#[from] RuntimeError),
+}
+
+/// Result of a takeover.
+#[derive(Debug, Default)]
+pub struct Takeover {
+    /// All sessions of the runtime, listed after the fence was raised.
+    pub found: Vec<Observed>,
+    /// Recorded outcomes, oldest first.
+    pub outcomes: Vec<(RunKey, Outcome)>,
+}
+
+/// Executes commands. Cheap to clone.
+#[derive(Clone)]
+pub struct Executor {
+    agent: AgentId,
+    runtime: Arc<dyn Runtime>,
+    fence: Fence,
+    journal: Journal,
+    permit: Permit,
+    logs: SessionLogs,
+}
+
+/// Records found in the data folder.
+#[derive(Debug, Default)]
+pub struct Recovered {
+    /// Highest fencing token seen.
+    pub highest: FencingToken,
+    /// Recorded outcomes, oldest first.
+    pub outcomes: Vec<(RunKey, Outcome)>,
+}
+
+impl Executor {
+    /// Opens the fence and the journal of a data folder.
+    pub fn open(
+        agent: AgentId,
+        runtime: Arc<dyn Runtime>,
+        data: &Path,
+        permit: Permit,
+    ) -> Result<Self, ExecutorError> {
+        let fence = Fence::open(data)?;
+        let journal = Journal::open(data).map_err(ExecutorError::Journal)?;
+        Ok(Self {
+            agent,
+            logs: SessionLogs::new(runtime.clone(), SavedLogs::new(data)),
+            runtime,
+            fence,
+            journal,
+            permit,
+        })
+    }
+
+    /// Returns the logs of the sessions.
+    pub(crate) fn logs(&self) -> &SessionLogs {
+        &self.logs
+    }
+
+    /// Returns the highest fencing token seen. Blocks.
+    pub fn highest(&self) -> Result<FencingToken, ExecutorError> {
+        Ok(self.fence.highest()?)
+    }
+
+    /// Makes this replica the leader of the data folder. Raises the fence before it reads the sessions and the
+    /// journal, so that the previous leader starts no action in between. Only an action that passed the fence
+    /// earlier can still change them.
+    pub async fn take_over(&self, token: FencingToken) -> Result<Takeover, TakeoverError> {
+        let fence = self.fence.clone();
+        run_blocking(move || fence.admit(token))
+            .await
+            .map_err(ExecutorError::from)?;
+        self.runtime.take_over(token).await?;
+        let found = self.runtime.list().await?;
+        let executor = self.clone();
+        let (recovered, found) = run_blocking(move || (executor.recover(&found), found)).await;
+        let outcomes = recovered?.outcomes;
+        Ok(Takeover { found, outcomes })
+    }
+
+    /// Loads all recorded outcomes. Also records outcomes for interrupted actions that had completed. Blocks.
+    pub fn recover(&self, found: &[Observed]) -> Result<Recovered, ExecutorError> {
+        let loaded = self.journal.load(unix_ms()).map_err(ExecutorError::Journal)?;
+        let mut outcomes = Vec::new();
+        for entry in loaded.entries {
+            let outcome = match entry.outcome {
+                Some(outcome) => outcome,
+                None => match recovery::resolve(&entry.intent, found) {
+                    Some(outcome) => {
+                        tracing::info!(command = %entry.key.command, run = entry.key.run, action = entry.intent.action, "action had completed before the agent was interrupted");
+                        let recorded = self.journal.finish(&entry.key, entry.intent, outcome.clone());
+                        recorded.unwrap_or_else(|error| {
+                            tracing::warn!(%error, "failed to record outcome; the next start will determine it again");
+                            outcome
+                        })
+                    }
+                    None => continue,
+                },
+            };
+            outcomes.push((entry.key, outcome));
+        }
+        Ok(Recovered {
+            highest: self.fence.highest()?,
+            outcomes,
+        })
+    }
+
+    /// Executes a command and returns its outcome. Returns the recorded outcome if the run already finished.
+    pub async fn execute(&self, command: &CommandFrame) -> Outcome {
+        let key = key_of(command);
+        let action = match Action::parse(&self.agent, command) {
+            Ok(action) => action,
+            Err(error) => {
+                return Outcome::Failed {
+                    error,
+                    retryable: false,
+                };
+            }
+        };
+        let intent = Intent {
+            session: match CommandScope::of(command) {
+                CommandScope::Session(session) => Some(session),
+                CommandScope::Agent => None,
+            },
+            generation: action.target().generation,
+            action: command.action.clone(),
+            token: command.token,
+            started_at_ms: unix_ms(),
+        };
+        let starts = matches!(action, Action::Start(_));
+        match self.begin(key.clone(), intent.clone(), starts).await {
+            Ok(None) => {}
+            Ok(Some(outcome)) => return outcome,
+            Err(ExecutorError::NotPermitted(error)) => return not_permitted(&error),
+            Err(error) => {
+                tracing::error!(%error, "failed to start command");
+                let retryable = match &error {
+                    ExecutorError::Fence(fence) => fence.is_retryable(),
+                    ExecutorError::Journal(_) | ExecutorError::NotPermitted(_) => true,
+                };
+                return Outcome::Failed {
+                    error: error_chain(&error),
+                    retryable,
+                };
+            }
+        }
+        // Checks again, because writing the record may have taken long.
+        if let Err(error) = self.permit.check(command.token) {
+            return not_permitted(&error);
+        }
+        let within = command
+            .deadline
+            .map_or(MAX_ACTION_DURATION, Duration::from_millis)
+            .min(MAX_ACTION_DURATION);
+        let outcome = match tokio::time::timeout(within, self.act(&action)).await {
+            Ok(Ok(result)) => Outcome::Completed { result },
+            Ok(Err(error)) => Outcome::Failed {
+                retryable: error.is_retryable(),
+                error: error_chain(&error),
+            },
+            Err(_) => Outcome::Failed {
+                error: format!("{} timed out after {} ms", command.action, within.as_millis()),
+                retryable: true,
+            },
+        };
+        self.finish(key, intent, outcome).await
+    }
+
+    /// Deletes the journal entry of a run in the background.
+    pub fn forget(&self, key: RunKey) {
+        let journal = self.journal.clone();
+        tokio::task::spawn_blocking(move || {
+            if let Err(error) = journal.forget(&key) {
+                tracing::warn!(command = %key.command, %error, "failed to delete journal entry");
+            }
+        });
+    }
+
+    /// Removes the remains of a session that exited.
+    pub async fn remove(&self, session: &SessionRef) {
+        if self.permit.check(session.token).is_err() {
+            tracing::debug!(session = %session.session, "not leading; the leader removes this exited session");
+            return;
+        }
+        let stopped = self.runtime.stop(session, Stop::with_grace(Duration::ZERO));
+        match self
+            .logs
+            .save_during(&session.session, session.generation, stopped)
+            .await
+        {
+            Ok(()) => tracing::info!(session = %session.session, "removed remains of exited session"),
+            Err(error) => {
+                tracing::warn!(session = %session.session, error = error_chain(&error), "failed to remove remains of exited session");
+            }
+        }
+    }
+
+    /// Checks permit and fence, and records the intent. If the journal cannot be written, fails only if
+    /// `required` is true. Returns the outcome if the run already finished.
+    async fn begin(
+        &self,
+        key: RunKey,
+        intent: Intent,
+        required: bool,
+    ) -> Result<Option<Outcome>, ExecutorError> {
+        let (fence, journal, permit) = (self.fence.clone(), self.journal.clone(), self.permit.clone());
+        run_blocking(move || {
+            permit.check(intent.token)?;
+            fence.admit(intent.token)?;
+            let before = match journal.begin(&key, intent) {
+                Err(error) if !required => {
+                    tracing::warn!(%error, "failed to record the intent; acting without it");
+                    None
+                }
+                before => before.map_err(ExecutorError::Journal)?,
+            };
+            // An interrupted run is executed again. Actions of a runtime are idempotent.
+            Ok(before.and_then(|entry| entry.outcome))
+        })
+        .await
+    }
+
+    async fn finish(&self, key: RunKey, intent: Intent, outcome: Outcome) -> Outcome {
+        let (fence, journal) = (self.fence.clone(), self.journal.clone());
+        let reported = outcome.clone();
+        let recorded = run_blocking(move || {
+            let failed = matches!(outcome, Outcome::Failed { .. });
+            // The first recorded outcome is final, so a failure must not take the place of the newer leader's
+            // outcome. If the fence cannot be read, records it anyway.
+            if failed && fence.highest().is_ok_and(|highest| highest > intent.token) {
+                tracing::info!("a newer leader took over; not recording the failure");
+                return Ok(outcome);
+            }
+            journal.finish(&key, intent, outcome)
+        })
+        .await;
+        recorded.unwrap_or_else(|error| {
+            // Report the outcome although it is not recorded. After a restart, `recover` determines it from the
+            // runtime's sessions, or a redelivery executes the action again.
+            tracing::error!(%error, "failed to record outcome");
+            reported
+        })
+    }
+
+    async fn act(&self, action: &Action) -> Result<serde_json::Value, RuntimeError> {
+        match action {
+            Action::Start(spec) => {
+                let start = self.runtime.start(spec);
+                // Removes the previous generation if it still exists.
+                let started = match spec.generation {
+                    0 | 1 => {
+                        self.logs.delete_saved(&spec.session).await;
+                        start.await
+                    }
+                    generation => self.logs.save_during(&spec.session, generation - 1, start).await,
+                };
+                started.map(|one| result_of(&one))
+            }
+            Action::Stop(session, how) => {
+                let stop = self.runtime.stop(session, *how);
+                let stopped = self.logs.save_during(&session.session, session.generation, stop);
+                stopped.await.map(|()| serde_json::Value::Null)
+            }
+            Action::Hibernate(session) => {
+                let hibernate = self.runtime.hibernate(session);
+                let hibernated = if self.runtime.loses_log_in_hibernation() {
+                    self.logs
+                        .save_during(&session.session, session.generation, hibernate)
+                        .await
+                } else {
+                    hibernate.await
+                };
+                hibernated.map(|one| result_of(&one))
+            }
+            Action::Wake(session) => self.runtime.wake(session).await.map(|one| result_of(&one)),
+        }
+    }
+}
+
+fn not_permitted(error: &NotPermitted) -> Outcome {
+    Outcome::Failed {
+        error: error.to_string(),
+        retryable: true,
+    }
+}
+
+/// Joins the messages of an error and all its causes.
+pub(crate) fn error_chain(error: &dyn std::error::Error) -> String {
+    let mut text = error.to_string();
+    let mut cause = error.source();
+    while let Some(error) = cause {
+        text.push_str(": ");
+        text.push_str(&error.to_string());
+        cause = error.source();
+    }
+    text
+}

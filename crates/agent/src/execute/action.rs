@@ -1,0 +1,193 @@
+//! Parses the payload of commands into actions of the runtime.
+//!
+//! Unknown actions and malformed payloads fail permanently, because a retry would fail again.
+
+use std::time::Duration;
+
+use regent_runtime::{Observed, SessionRef, StartSpec, Stop};
+use regent_types::frame::{CommandFrame, SessionTarget, StopSession};
+use regent_types::{AgentId, SessionName};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+/// Default grace period of a stop.
+const STOP_GRACE: Duration = Duration::from_secs(10);
+/// Maximum grace period that a payload can request.
+const MAX_STOP_GRACE: Duration = Duration::from_mins(1);
+
+/// Scope of a command. Commands with the same scope execute one at a time.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum CommandScope {
+    /// One session.
+    Session(SessionName),
+    /// The agent itself.
+    Agent,
+}
+
+impl CommandScope {
+    /// Returns the scope of a command.
+    pub fn of(command: &CommandFrame) -> Self {
+        command
+            .payload
+            .get("sessionId")
+            .and_then(Value::as_str)
+            .and_then(|name| SessionName::new(name).ok())
+            .map_or(Self::Agent, Self::Session)
+    }
+}
+
+/// Kind of an action. Commands and the journal contain its name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ActionKind {
+    /// `start_session`
+    Start,
+    /// `stop_session`
+    Stop,
+    /// `hibernate_session`
+    Hibernate,
+    /// `wake_session`
+    Wake,
+}
+
+impl ActionKind {
+    /// Returns the kind with this name, or `None` if this version does not support it.
+    pub fn from_name(name: &str) -> Option<Self> {
+        match name {
+            "start_session" => Some(Self::Start),
+            "stop_session" => Some(Self::Stop),
+            "hibernate_session" => Some(Self::Hibernate),
+            "wake_session" => Some(Self::Wake),
+            _ => None,
+        }
+    }
+}
+
+/// Action of a runtime, with its parameters.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Action {
+    /// Starts a session.
+    Start(Box<StartSpec>),
+    /// Stops a session.
+    Stop(SessionRef, Stop),
+    /// Hibernates a session.
+    Hibernate(SessionRef),
+    /// Wakes a hibernated session.
+    Wake(SessionRef),
+}
+
+impl Action {
+    /// Parses a command. The error is a message for users.
+    pub fn parse(agent: &AgentId, command: &CommandFrame) -> Result<Self, String> {
+        let target = |target: SessionTarget| SessionRef {
+            session: target.session_id,
+            generation: target.generation,
+            token: command.token,
+        };
+        let kind = ActionKind::from_name(&command.action).ok_or_else(|| {
+            format!(
+                "unknown action {:?}; this agent may need an upgrade",
+                command.action
+            )
+        })?;
+        match kind {
+            ActionKind::Start => {
+                StartSpec::of(agent, read(command)?, command.token).map(|spec| Self::Start(Box::new(spec)))
+            }
+            ActionKind::Stop => {
+                let stop: StopSession = read(command)?;
+                let grace = stop.grace_ms.map_or(STOP_GRACE, Duration::from_millis);
+                let how = Stop {
+                    grace: grace.min(MAX_STOP_GRACE),
+                    delete_home: stop.delete_home,
+                };
+                Ok(Self::Stop(target(stop.target), how))
+            }
+            ActionKind::Hibernate => Ok(Self::Hibernate(target(read(command)?))),
+            ActionKind::Wake => Ok(Self::Wake(target(read(command)?))),
+        }
+    }
+
+    /// Returns the session that the action changes.
+    pub fn target(&self) -> SessionRef {
+        match self {
+            Self::Start(spec) => spec.session_ref(),
+            Self::Stop(target, _) | Self::Hibernate(target) | Self::Wake(target) => target.clone(),
+        }
+    }
+}
+
+/// Returns the result of a completed start, hibernate or wake, as reported to the control plane.
+pub fn result_of(observed: &Observed) -> Value {
+    let mut metadata: serde_json::Map<String, Value> = observed
+        .metadata
+        .iter()
+        .map(|(name, value)| (name.clone(), Value::from(value.as_str())))
+        .collect();
+    metadata.insert("generation".to_owned(), observed.generation.into());
+    if let Some(pid) = observed.pid {
+        metadata.insert("pid".to_owned(), pid.into());
+    }
+    if let Some(port) = observed.port {
+        metadata.insert("port".to_owned(), port.into());
+    }
+    json!({ "url": observed.url, "metadata": metadata })
+}
+
+fn read<'a, T: Deserialize<'a>>(command: &'a CommandFrame) -> Result<T, String> {
+    T::deserialize(&command.payload)
+        .map_err(|error| format!("invalid payload of {}: {error}", command.action))
+}
+
+#[cfg(test)]
+mod tests {
+    use regent_runtime::HibernateMode;
+    use regent_types::FencingToken;
+
+    use super::*;
+
+    fn command(action: &str, payload: &Value) -> CommandFrame {
+        serde_json::from_value(json!({
+            "commandId": "c1", "run": 1, "action": action, "payload": payload, "token": 7, "attempt": 1
+        }))
+        .unwrap()
+    }
+
+    fn agent() -> AgentId {
+        AgentId::new("dev").unwrap()
+    }
+
+    #[test]
+    fn start_command_is_parsed_into_a_start_spec() {
+        let payload = json!({
+            "sessionId": "alice-demo-1", "generation": 3, "user": "alice", "template": "demo",
+            "templateManifest": { "metadata": { "name": "demo" }, "spec": {
+                "command": ["regent", "internal"], "args": ["demo"], "env": [{ "name": "A", "value": "b" }],
+                "ports": [{ "containerPort": 3000 }], "hibernate": "restart" } },
+            "memory": "64Mi", "cpu": "250m", "persistentHome": true, "idleTimeout": null, "tags": []
+        });
+        let Ok(Action::Start(spec)) = Action::parse(&agent(), &command("start_session", &payload)) else {
+            panic!("not parsed as a start");
+        };
+        assert_eq!(
+            (spec.command.as_str(), spec.args.join(" ")),
+            ("regent", "internal demo".to_owned())
+        );
+        assert_eq!((spec.cpu_milli, spec.memory_bytes), (Some(250), Some(64 << 20)));
+        assert_eq!(
+            (spec.generation, spec.token, spec.persistent_home),
+            (3, FencingToken(7), true)
+        );
+        assert_eq!(spec.env["A"], "b");
+        assert_eq!(spec.port.as_ref().unwrap().container_port, Some(3000));
+        assert_eq!(spec.hibernate, Some(HibernateMode::Restart));
+    }
+
+    #[test]
+    fn unknown_action_and_invalid_payload_are_rejected() {
+        let unknown = Action::parse(&agent(), &command("dance", &json!({}))).unwrap_err();
+        assert!(unknown.contains("\"dance\""), "{unknown}");
+        let unreadable =
+            Action::parse(&agent(), &command("stop_session", &json!({ "sessionId": "a" }))).unwrap_err();
+        assert!(unreadable.contains("generation"), "{unreadable}");
+    }
+}

@@ -1,0 +1,437 @@
+//! Scripted gateway and fake runtime for tests of the whole agent.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::ws::{CloseFrame, Message, WebSocket, WebSocketUpgrade};
+use axum::extract::{RawQuery, State};
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use futures::future::BoxFuture;
+use futures::stream::{self, BoxStream, StreamExt};
+use regent_runtime::exec::{LogStream, StartedProgram};
+use regent_runtime::{
+    Generation, Observed, ObservedState, Runtime, RuntimeError, RuntimeEvent, RuntimeKind, SessionRef,
+    StartSpec, Stop, TemplateKind,
+};
+use regent_stream::BoxedDuplex;
+use regent_types::agent::Isolation;
+use regent_types::frame::{AgentFrame, CommandFrame, Hello, ServerFrame};
+use regent_types::stream::{ExecRequest, LogRequest, PortTarget};
+use regent_types::{CommandId, FencingToken, SessionName};
+use serde_json::{Value, json};
+use tokio::sync::{Semaphore, broadcast, mpsc};
+
+/// Timeout of every wait. Only reached by failing tests.
+const TIMEOUT: Duration = Duration::from_secs(90);
+
+/// Longer than any test, so that no lease expires.
+const LEASE_TTL_MS: u64 = 600_000;
+
+pub(crate) const TOKEN: &str = "regent_secret";
+
+/// Node that serves the registration and the WebSocket of agents.
+pub(crate) struct Gateway {
+    pub(crate) url: String,
+    pub(crate) registrations: Arc<AtomicUsize>,
+    links: mpsc::UnboundedReceiver<Link>,
+}
+
+#[derive(Clone)]
+struct GatewayState {
+    links: mpsc::UnboundedSender<Link>,
+    registrations: Arc<AtomicUsize>,
+}
+
+/// Gateway's end of a connection.
+pub(crate) struct Link {
+    pub(crate) query: String,
+    from_agent: mpsc::UnboundedReceiver<Message>,
+    to_agent: mpsc::UnboundedSender<Message>,
+}
+
+impl Gateway {
+    pub(crate) async fn start() -> Self {
+        let (links, accepted) = mpsc::unbounded_channel();
+        let registrations = Arc::new(AtomicUsize::new(0));
+        let state = GatewayState {
+            links,
+            registrations: registrations.clone(),
+        };
+        let app = Router::new()
+            .route("/api/v1/agents/register", post(register))
+            .route("/api/v1/agents/connect", get(connect))
+            .with_state(state);
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        tokio::spawn(async move { axum::serve(listener, app).await.unwrap() });
+        Self {
+            url,
+            registrations,
+            links: accepted,
+        }
+    }
+
+    /// Waits for the next connection.
+    pub(crate) async fn link(&mut self) -> Link {
+        with_timeout("a connection", self.links.recv()).await.unwrap()
+    }
+
+    /// Accepts the next connection and answers `hello`. Returns the received `hello`.
+    pub(crate) async fn welcomed(&mut self, base: u64) -> (Link, Hello) {
+        let mut link = self.link().await;
+        let hello = link.hello().await;
+        link.welcome(base, Some(5));
+        (link, hello)
+    }
+
+    /// Accepts the next connection of a replica and waits for its campaign.
+    pub(crate) async fn campaigning(&mut self) -> (Link, Hello) {
+        let mut link = self.link().await;
+        let hello = link.hello().await;
+        link.welcome(0, None);
+        assert!(matches!(link.answer().await, AgentFrame::LeaseCampaign(_)));
+        (link, hello)
+    }
+
+    /// Accepts the next connection of a replica and promotes it. Returns the `hello` after its takeover.
+    pub(crate) async fn led(&mut self, token: u64) -> (Link, Hello) {
+        let (mut link, _) = self.campaigning().await;
+        let seq = link.promote(token).await;
+        link.renew(token, seq);
+        let hello = link.hello().await;
+        link.welcome(0, Some(token));
+        (link, hello)
+    }
+}
+
+async fn register(State(state): State<GatewayState>, headers: HeaderMap, body: String) -> Response {
+    if headers.get("authorization").and_then(|v| v.to_str().ok()) != Some(&format!("Bearer {TOKEN}")) {
+        return refused();
+    }
+    state.registrations.fetch_add(1, Ordering::SeqCst);
+    let body: Value = serde_json::from_str(&body).unwrap();
+    let agent = json!({
+        "agentId": body["agentId"], "platform": body["platform"], "region": "", "status": "offline",
+        "scheduling": "eligible", "capacity": body["capacity"], "allocated": { "sessions": 0, "cpu": "0", "memory": "0" },
+        "activeSessions": 0, "labels": {}, "metadata": {}, "replicas": []
+    });
+    (StatusCode::CREATED, axum::Json(agent)).into_response()
+}
+
+async fn connect(
+    State(state): State<GatewayState>,
+    RawQuery(query): RawQuery,
+    headers: HeaderMap,
+    upgrade: WebSocketUpgrade,
+) -> Response {
+    if headers.get("authorization").and_then(|v| v.to_str().ok()) != Some(&format!("Bearer {TOKEN}")) {
+        return refused();
+    }
+    upgrade.on_upgrade(move |socket| forward_messages(socket, state, query.unwrap_or_default()))
+}
+
+fn refused() -> Response {
+    let problem = regent_types::Problem::new(regent_types::Code::Unauthenticated, "unknown token");
+    (StatusCode::UNAUTHORIZED, axum::Json(problem)).into_response()
+}
+
+async fn forward_messages(mut socket: WebSocket, state: GatewayState, query: String) {
+    let (read, from_agent) = mpsc::unbounded_channel();
+    let (to_agent, mut to_write) = mpsc::unbounded_channel();
+    let link = Link {
+        query,
+        from_agent,
+        to_agent,
+    };
+    if state.links.send(link).is_err() {
+        return;
+    }
+    loop {
+        tokio::select! {
+            message = socket.recv() => match message {
+                Some(Ok(message)) => { let _ = read.send(message); }
+                _ => return,
+            },
+            // Dropping a link drops its socket, like a killed node.
+            message = to_write.recv() => match message {
+                Some(message) => if socket.send(message).await.is_err() { return; },
+                None => return,
+            },
+        }
+    }
+}
+
+impl Link {
+    pub(crate) fn send(&self, frame: &Value) {
+        self.send_text(&frame.to_string());
+    }
+
+    pub(crate) fn send_text(&self, text: &str) {
+        self.to_agent.send(Message::text(text)).unwrap();
+    }
+
+    pub(crate) fn command(&self, id: &str, action: &str, session: &str, token: u64) {
+        let frame = CommandFrame {
+            command_id: CommandId::new(id).unwrap(),
+            run: 1,
+            action: action.to_owned(),
+            payload: json!({
+                "sessionId": session, "generation": 1, "user": "alice", "template": "demo",
+                "templateManifest": { "metadata": { "name": "demo" }, "spec": { "command": ["true"] } }
+            }),
+            token: FencingToken(token),
+            attempt: 1,
+            deadline: None,
+        };
+        self.send_text(&ServerFrame::Command(frame).to_text(None));
+    }
+
+    pub(crate) fn welcome(&self, base: u64, token: Option<u64>) {
+        self.send(&json!({ "type": "welcome", "payload": {
+            "clusterId": "c-1", "base": base, "epoch": 5, "token": token, "heartbeatMs": 100, "staleMs": 60_000,
+            "protocol": 3, "node": 1 } }));
+    }
+
+    /// Grants the lease. Returns the number of the keepalive that must be acknowledged.
+    pub(crate) async fn promote(&mut self, token: u64) -> u64 {
+        self.send(&json!({ "type": "lease_granted", "payload": {
+            "name": "agent/dev", "token": token, "ttlMs": LEASE_TTL_MS } }));
+        match self.answer().await {
+            AgentFrame::LeaseKeepalive(keepalive) if keepalive.token == FencingToken(token) => keepalive.seq,
+            other => panic!("expected keepalive of {token}, got {other:?}"),
+        }
+    }
+
+    pub(crate) fn renew(&self, token: u64, seq: u64) {
+        self.send(&json!({ "type": "lease_renewed", "payload": {
+            "name": "agent/dev", "token": token, "ttlMs": LEASE_TTL_MS, "seq": seq } }));
+    }
+
+    /// Waits for `hello`, ignoring heartbeats.
+    pub(crate) async fn hello(&mut self) -> Hello {
+        match self.answer().await {
+            AgentFrame::Hello(hello) => hello,
+            other => panic!("expected hello, got {other:?}"),
+        }
+    }
+
+    pub(crate) fn close(&self, code: u16) {
+        let frame = CloseFrame {
+            code,
+            reason: "requested by the test".into(),
+        };
+        self.to_agent.send(Message::Close(Some(frame))).unwrap();
+    }
+
+    /// Returns the next message, ignoring pings and pongs.
+    pub(crate) async fn message(&mut self) -> Option<Message> {
+        loop {
+            match with_timeout("a message", self.from_agent.recv()).await {
+                Some(Message::Ping(_) | Message::Pong(_)) => {}
+                other => return other,
+            }
+        }
+    }
+
+    /// Returns the next frame. Panics if a message is not exactly one frame (fault 6).
+    pub(crate) async fn next(&mut self) -> AgentFrame {
+        match self.message().await {
+            Some(Message::Text(text)) => match AgentFrame::parse(&text) {
+                Ok(Some(frame)) => frame,
+                other => panic!("{text:?} is not one frame: {other:?}"),
+            },
+            other => panic!("expected a frame, got {other:?}"),
+        }
+    }
+
+    /// Returns the next frame, ignoring heartbeats.
+    pub(crate) async fn answer(&mut self) -> AgentFrame {
+        loop {
+            match self.next().await {
+                AgentFrame::Heartbeat(_) => {}
+                other => return other,
+            }
+        }
+    }
+
+    /// Returns the next frame, ignoring heartbeats, keepalives and acknowledgements.
+    pub(crate) async fn outcome(&mut self) -> AgentFrame {
+        loop {
+            match self.answer().await {
+                AgentFrame::Ack(_) | AgentFrame::LeaseKeepalive(_) => {}
+                other => return other,
+            }
+        }
+    }
+}
+
+pub(crate) async fn with_timeout<T>(what: &str, future: impl Future<Output = T>) -> T {
+    tokio::time::timeout(TIMEOUT, future)
+        .await
+        .unwrap_or_else(|_| panic!("timed out waiting for {what}"))
+}
+
+/// Runtime that keeps sessions in memory. A start waits for a permit if the session's name begins with
+/// `slow`, fails if it contains `fail`, and panics if it begins with `panic`.
+pub(crate) struct FakeRuntime {
+    pub(crate) sessions: Mutex<BTreeMap<SessionName, Observed>>,
+    pub(crate) starts: AtomicUsize,
+    pub(crate) permits: Semaphore,
+    pub(crate) events: broadcast::Sender<RuntimeEvent>,
+}
+
+impl FakeRuntime {
+    pub(crate) fn new() -> Arc<Self> {
+        Arc::new(Self {
+            sessions: Mutex::default(),
+            starts: AtomicUsize::new(0),
+            permits: Semaphore::new(0),
+            events: broadcast::channel(16).0,
+        })
+    }
+
+    pub(crate) fn put(&self, session: &str, state: ObservedState) {
+        let session = SessionName::new(session).unwrap();
+        let observed = Observed {
+            session: session.clone(),
+            generation: 1,
+            token: FencingToken(5),
+            state,
+            pid: Some(7),
+            port: None,
+            url: Some(format!("http://{session}/")),
+            started_at_ms: None,
+            metadata: BTreeMap::new(),
+        };
+        self.sessions.lock().unwrap().insert(session, observed);
+    }
+
+    pub(crate) fn names(&self) -> Vec<String> {
+        self.sessions
+            .lock()
+            .unwrap()
+            .keys()
+            .map(ToString::to_string)
+            .collect()
+    }
+
+    fn change(&self, session: &SessionRef, state: ObservedState) -> Result<Observed, RuntimeError> {
+        let mut sessions = self.sessions.lock().unwrap();
+        let observed = sessions.get_mut(&session.session).ok_or(RuntimeError::NotFound {
+            session: session.session.clone(),
+        })?;
+        observed.state = state;
+        Ok(observed.clone())
+    }
+}
+
+impl Runtime for FakeRuntime {
+    fn kind(&self) -> RuntimeKind {
+        RuntimeKind::Process
+    }
+
+    #[allow(clippy::unnecessary_literal_bound)] // the trait defines the signature
+    fn isolation(&self) -> Isolation {
+        Isolation::None
+    }
+
+    fn runtime_id(&self) -> &'static str {
+        "fake:1"
+    }
+
+    fn template_kinds(&self) -> &'static [TemplateKind] {
+        &[TemplateKind::Command]
+    }
+
+    fn take_over(&self, _token: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    fn start<'a>(&'a self, spec: &'a StartSpec) -> BoxFuture<'a, Result<Observed, RuntimeError>> {
+        Box::pin(async move {
+            self.starts.fetch_add(1, Ordering::SeqCst);
+            if spec.session.as_str().starts_with("slow") {
+                self.permits.acquire().await.unwrap().forget();
+            }
+            if spec.session.as_str().contains("fail") {
+                return Err(RuntimeError::StartFailed {
+                    session: spec.session.clone(),
+                    reason: "requested by the test".to_owned(),
+                });
+            }
+            if spec.session.as_str().starts_with("panic") {
+                // Skips the panic hook, which would print to the test log.
+                std::panic::resume_unwind(Box::new("requested by the test"));
+            }
+            self.put(spec.session.as_str(), ObservedState::Running);
+            Ok(self.sessions.lock().unwrap()[&spec.session].clone())
+        })
+    }
+
+    fn stop<'a>(&'a self, session: &'a SessionRef, _how: Stop) -> BoxFuture<'a, Result<(), RuntimeError>> {
+        Box::pin(async move {
+            self.sessions.lock().unwrap().remove(&session.session);
+            Ok(())
+        })
+    }
+
+    fn hibernate<'a>(&'a self, session: &'a SessionRef) -> BoxFuture<'a, Result<Observed, RuntimeError>> {
+        Box::pin(async move { self.change(session, ObservedState::Hibernated) })
+    }
+
+    fn wake<'a>(&'a self, session: &'a SessionRef) -> BoxFuture<'a, Result<Observed, RuntimeError>> {
+        Box::pin(async move { self.change(session, ObservedState::Running) })
+    }
+
+    fn list(&self) -> BoxFuture<'_, Result<Vec<Observed>, RuntimeError>> {
+        Box::pin(async move { Ok(self.sessions.lock().unwrap().values().cloned().collect()) })
+    }
+
+    fn open<'a>(
+        &'a self,
+        session: &'a SessionName,
+        generation: Generation,
+        target: PortTarget,
+    ) -> BoxFuture<'a, Result<BoxedDuplex, RuntimeError>> {
+        Box::pin(async move {
+            Err(RuntimeError::PortUnreachable {
+                session: session.clone(),
+                target,
+                reason: format!("generation {generation} has no ports"),
+            })
+        })
+    }
+
+    fn logs<'a>(
+        &'a self,
+        session: &'a SessionName,
+        _: Generation,
+        _: &'a LogRequest,
+    ) -> BoxFuture<'a, Result<LogStream, RuntimeError>> {
+        let session = session.clone();
+        Box::pin(async { Err(RuntimeError::NotFound { session }) })
+    }
+
+    fn exec<'a>(
+        &'a self,
+        session: &'a SessionName,
+        _: Generation,
+        _: &'a ExecRequest,
+    ) -> BoxFuture<'a, Result<StartedProgram, RuntimeError>> {
+        let session = session.clone();
+        Box::pin(async { Err(RuntimeError::NotFound { session }) })
+    }
+
+    fn watch(&self) -> BoxStream<'static, RuntimeEvent> {
+        let events = self.events.subscribe();
+        stream::unfold(events, |mut events| async move {
+            Some((events.recv().await.ok()?, events))
+        })
+        .boxed()
+    }
+}

@@ -1,0 +1,105 @@
+//! Stores the identity record in the metadata of the log.
+//!
+//! A log with entries or votes but without an identity record is damaged.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use regent_types::NodeId;
+use tokio::sync::Notify;
+use tokio::sync::futures::Notified;
+use tokio::time::timeout;
+
+use super::identity::NodeIdentity;
+use super::manifest::{ClusterManifest, IdentityRecord};
+use crate::error::StartError;
+use crate::log::{Log, LogError};
+
+/// Name of the identity record in the log's metadata.
+const IDENTITY: &str = "identity";
+
+/// Reads the identity record of a data folder, or returns `None` if the folder is new.
+pub(crate) fn load(log: &Log, data: &Path) -> Result<Option<IdentityRecord>, LogError> {
+    let damaged = |what| LogError::Damaged {
+        place: data.display().to_string(),
+        what,
+    };
+    let Some(bytes) = log.get_metadata(IDENTITY)? else {
+        if log.is_pristine() {
+            return Ok(None);
+        }
+        return Err(damaged("the identity record is missing".to_owned()));
+    };
+    IdentityRecord::decode(&bytes)
+        .map(Some)
+        .map_err(|error| damaged(format!("the identity record is invalid: {error}")))
+}
+
+/// Like [`load`], but fails if the data folder belongs to another node.
+pub(crate) fn load_for(log: &Log, data: &Path, node: NodeId) -> Result<Option<IdentityRecord>, StartError> {
+    let Some(record) = load(log, data)? else {
+        return Ok(None);
+    };
+    if record.node != node.0 {
+        return Err(StartError::NodeIdChanged {
+            data: data.to_owned(),
+            found: NodeId(record.node),
+            given: node,
+        });
+    }
+    Ok(Some(record))
+}
+
+/// Stores the identity record. It is durable when this returns.
+pub(crate) async fn store(log: &Log, record: &IdentityRecord) -> Result<(), LogError> {
+    log.put_metadata(IDENTITY, &record.encode()).await
+}
+
+/// Stores the cluster manifest of a running node, and closes the log when the node stops.
+pub(crate) struct IdentityStore {
+    identity: Arc<NodeIdentity>,
+    /// `None` once the node is stopping.
+    log: Mutex<Option<Log>>,
+    manifest_stored: Notify,
+}
+
+impl IdentityStore {
+    pub(crate) fn new(identity: Arc<NodeIdentity>, log: Log) -> Self {
+        Self {
+            identity,
+            log: Mutex::new(Some(log)),
+            manifest_stored: Notify::new(),
+        }
+    }
+
+    /// Stores the cluster manifest durably, then uses it as this node's identity.
+    pub(crate) async fn store_manifest(&self, manifest: ClusterManifest) -> Result<(), String> {
+        let record = self
+            .identity
+            .with_manifest(manifest)
+            .map_err(|error| error.to_string())?;
+        let log = self.log.lock().clone().ok_or("the node is stopping")?;
+        store(&log, &record).await.map_err(|error| error.to_string())?;
+        self.identity.adopt(record);
+        self.manifest_stored.notify_waiters();
+        Ok(())
+    }
+
+    /// Waits until a manifest is stored after this call.
+    pub(crate) fn manifest_stored(&self) -> Notified<'_> {
+        self.manifest_stored.notified()
+    }
+
+    /// Releases this handle to the log and waits until the log is closed, but at most for `limit`.
+    pub(crate) async fn close_log(&self, limit: Duration) {
+        let log = self.log.lock().take();
+        if let Some(log) = log {
+            // Ends once all queued writes are done and the engine is closed.
+            let mut ended = log.ended();
+            drop(log);
+            let _ = timeout(limit, ended.changed()).await;
+        }
+    }
+}

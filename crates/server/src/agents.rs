@@ -1,0 +1,4 @@
+//! Agent connections of this node.
+
+pub(crate) mod registry;
+pub(crate) mod waiting_streams;

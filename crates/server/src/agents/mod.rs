@@ -1,3 +1,0 @@
-//! Agent connections of this node.
-
-pub(crate) mod registry;

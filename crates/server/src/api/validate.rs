@@ -1,0 +1,232 @@
+//! Validates the fields of request bodies.
+//!
+//! The state machine relies on these checks. Each bound keeps a record small enough for a log entry, an event
+//! and a page of a list.
+
+use std::collections::BTreeMap;
+
+use regent_state::record::{Capacity, Quota};
+use regent_types::duration::HumanDuration;
+use regent_types::session::Resources;
+use regent_types::{agent, auth};
+use serde_json::Value;
+
+use super::error::{ApiError, Result};
+
+/// Tags per session.
+const MAX_TAGS: usize = 32;
+/// Length of a tag in bytes.
+const MAX_TAG_BYTES: usize = 256;
+/// Labels per agent or placement.
+const MAX_LABELS: usize = 64;
+/// Length of a label's key or value, and of other short texts, in bytes.
+const MAX_TEXT_BYTES: usize = 256;
+/// Length of arbitrary JSON in bytes: metadata of an agent, payload of a command.
+const MAX_JSON_BYTES: usize = 64 << 10;
+/// Nesting depth of arbitrary JSON. It is embedded in lists, events and frames, and most decoders, including
+/// Regent's, reject more than 127 levels in total.
+pub(crate) const MAX_JSON_DEPTH: usize = 100;
+/// Maximum duration: 366 days. Prevents overflows when times are added.
+const MAX_SPAN_MS: u64 = 366 * 86_400_000;
+/// Maximum CPU in thousandths of a core: a million cores. Prevents overflows when sessions are added up.
+const MAX_CPU: u64 = 1_000_000_000;
+/// Maximum memory in bytes: one pebibyte.
+const MAX_MEMORY: u64 = 1 << 50;
+
+/// Validates the tags of a session.
+pub(crate) fn tags(tags: &[String]) -> Result<()> {
+    if tags.len() > MAX_TAGS {
+        return Err(ApiError::field(
+            "tags",
+            format!("must have at most {MAX_TAGS} entries"),
+        ));
+    }
+    for (n, tag) in tags.iter().enumerate() {
+        if !(1..=MAX_TAG_BYTES).contains(&tag.len()) || tag.chars().any(char::is_control) {
+            return Err(ApiError::field(
+                format!("tags[{n}]"),
+                format!("must have 1 to {MAX_TAG_BYTES} bytes and no control characters"),
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Validates labels.
+pub(crate) fn labels(field: &str, labels: &BTreeMap<String, String>) -> Result<()> {
+    if labels.len() > MAX_LABELS {
+        return Err(ApiError::field(
+            field,
+            format!("must have at most {MAX_LABELS} entries"),
+        ));
+    }
+    for (key, value) in labels {
+        if key.is_empty() {
+            return Err(ApiError::field(field, "must not have an empty key"));
+        }
+        word(&format!("{field}.{key}"), key)?;
+        word(&format!("{field}.{key}"), value)?;
+    }
+    Ok(())
+}
+
+/// Validates a short text, which may be empty.
+pub(crate) fn word(field: &str, text: &str) -> Result<()> {
+    if text.len() > MAX_TEXT_BYTES || text.chars().any(char::is_control) {
+        return Err(ApiError::field(
+            field,
+            format!("must have at most {MAX_TEXT_BYTES} bytes and no control characters"),
+        ));
+    }
+    Ok(())
+}
+
+/// Validates a duration and returns it in milliseconds.
+pub(crate) fn span(field: &str, span: Option<HumanDuration>) -> Result<Option<u64>> {
+    match span {
+        Some(HumanDuration(ms)) if !(1..=MAX_SPAN_MS).contains(&ms) => Err(ApiError::field(
+            field,
+            "must be more than 0s and at most 366 days (8784h)",
+        )),
+        span => Ok(span.map(HumanDuration::millis)),
+    }
+}
+
+/// Validates requested CPU and memory, which must not be zero.
+pub(crate) fn resources(field: &str, resources: &Resources) -> Result<(Option<u64>, Option<u64>)> {
+    let cpu = amount(
+        &format!("{field}.cpu"),
+        resources.cpu.map(|cpu| cpu.0),
+        1,
+        MAX_CPU,
+    )?;
+    let memory = amount(
+        &format!("{field}.memory"),
+        resources.memory.map(|memory| memory.0),
+        1,
+        MAX_MEMORY,
+    )?;
+    Ok((cpu, memory))
+}
+
+/// Validates the capacity of an agent, which may be zero.
+pub(crate) fn capacity(capacity: &agent::Capacity) -> Result<Capacity> {
+    Ok(Capacity {
+        max_sessions: capacity.max_sessions,
+        cpu: amount("capacity.cpu", capacity.cpu.map(|cpu| cpu.0), 0, MAX_CPU)?,
+        memory: amount(
+            "capacity.memory",
+            capacity.memory.map(|memory| memory.0),
+            0,
+            MAX_MEMORY,
+        )?,
+    })
+}
+
+/// Validates a quota, which may be zero.
+pub(crate) fn quota(field: &str, quota: &auth::Quota) -> Result<Quota> {
+    Ok(Quota {
+        sessions: quota.sessions,
+        cpu: amount(&format!("{field}cpu"), quota.cpu.map(|cpu| cpu.0), 0, MAX_CPU)?,
+        memory: amount(
+            &format!("{field}memory"),
+            quota.memory.map(|memory| memory.0),
+            0,
+            MAX_MEMORY,
+        )?,
+    })
+}
+
+fn amount(field: &str, amount: Option<u64>, min: u64, max: u64) -> Result<Option<u64>> {
+    match amount {
+        Some(n) if n < min => Err(ApiError::field(field, "must be greater than 0")),
+        Some(n) if n > max => Err(ApiError::field(field, "is too large")),
+        amount => Ok(amount),
+    }
+}
+
+/// Validates arbitrary JSON and returns the text to store. Null becomes an empty text.
+pub(crate) fn json(field: &str, value: &Value) -> Result<String> {
+    if value.is_null() {
+        return Ok(String::new());
+    }
+    if !is_shallow(value) {
+        return Err(ApiError::field(
+            field,
+            format!("must have at most {MAX_JSON_DEPTH} levels of nesting"),
+        ));
+    }
+    let text = value.to_string();
+    if text.len() > MAX_JSON_BYTES {
+        return Err(ApiError::field(
+            field,
+            format!("must have at most {MAX_JSON_BYTES} bytes of JSON"),
+        ));
+    }
+    Ok(text)
+}
+
+/// Returns whether the nesting depth is at most [`MAX_JSON_DEPTH`].
+pub(crate) fn is_shallow(value: &Value) -> bool {
+    fn within(value: &Value, levels: usize) -> bool {
+        match value {
+            Value::Array(values) => levels > 0 && values.iter().all(|value| within(value, levels - 1)),
+            Value::Object(fields) => levels > 0 && fields.values().all(|value| within(value, levels - 1)),
+            Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => true,
+        }
+    }
+    within(value, MAX_JSON_DEPTH)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use regent_types::{Cpu, Memory};
+
+    /// A deeply nested payload made lists of commands and events unreadable, and the agent ignored its frame.
+    #[test]
+    fn too_deeply_nested_json_is_rejected() {
+        let nested =
+            |levels: usize| (0..levels).fold(serde_json::json!(1), |inner, _| serde_json::json!([inner]));
+        let kept = json("payload", &nested(MAX_JSON_DEPTH)).unwrap();
+        let shown = format!(r#"{{"type":"command","payload":{{"payload":{kept}}}}}"#);
+        assert!(serde_json::from_str::<Value>(&shown).is_ok());
+        assert!(json("payload", &nested(MAX_JSON_DEPTH + 1)).is_err());
+    }
+
+    #[test]
+    fn tags_are_validated() {
+        assert!(tags(&["t".repeat(256)]).is_ok());
+        assert!(tags(&["t".repeat(257)]).is_err());
+        assert!(tags(&[String::new()]).is_err());
+        assert!(tags(&vec!["t".to_owned(); 33]).is_err());
+        assert!(tags(&["a\nb".to_owned()]).is_err());
+    }
+
+    #[test]
+    fn resources_must_be_positive_and_bounded() {
+        let ask = |cpu: u64, memory: u64| {
+            resources(
+                "resources",
+                &Resources {
+                    cpu: Some(Cpu(cpu)),
+                    memory: Some(Memory(memory)),
+                },
+            )
+        };
+        assert_eq!(ask(1, 1).unwrap(), (Some(1), Some(1)));
+        assert!(ask(0, 1).is_err() && ask(1, 0).is_err());
+        assert!(ask(u64::MAX, 1).is_err() && ask(1, u64::MAX).is_err());
+    }
+
+    #[test]
+    fn durations_are_bounded() {
+        assert_eq!(span("idleTimeout", None).unwrap(), None);
+        assert_eq!(
+            span("idleTimeout", Some(HumanDuration(1_000))).unwrap(),
+            Some(1_000)
+        );
+        assert!(span("idleTimeout", Some(HumanDuration(0))).is_err());
+        assert!(span("idleTimeout", Some(HumanDuration(u64::MAX))).is_err());
+    }
+}

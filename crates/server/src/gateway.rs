@@ -1,0 +1,141 @@
+//! Accepts agent connections over WebSocket, on any node.
+//!
+//! - `connection` makes the decisions of one connection without I/O; `socket` executes them.
+//! - `report_queues` keeps an agent's reports in order.
+//! - `quorum_watch` disconnects agents when this node loses its quorum.
+//! - `orphaned_connections` ends connections that are in the state but have no socket.
+//! - `duplicate_agents` rejects a second process with the same agent id.
+//! - `streamspace` translates the protocol of StreamSpace v2 agents.
+
+mod connection;
+pub(crate) mod duplicate_agents;
+#[cfg(feature = "testing")]
+pub(crate) mod fuzzing;
+pub(crate) mod orphaned_connections;
+mod payload;
+pub(crate) mod quorum_watch;
+mod report_queues;
+mod socket;
+mod streamspace;
+
+use axum::extract::rejection::QueryRejection;
+use axum::extract::ws::rejection::WebSocketUpgradeRejection;
+use axum::extract::{Query, State, WebSocketUpgrade};
+use axum::http::HeaderMap;
+use axum::response::{IntoResponse, Response};
+use regent_panics::contain;
+use regent_state::Permission;
+use regent_types::frame::{MAX_FRAME, PROTOCOL};
+use regent_types::{AgentId, Code, ReplicaName, Revision, TokenId};
+use serde::Deserialize;
+use tracing::Instrument as _;
+use tracing::field::Empty;
+
+use self::connection::ConnectionParams;
+use crate::api::error::ApiError;
+use crate::api::openapi::ReadProblems;
+use crate::app::AppState;
+use crate::auth::caller::AuthenticatedCaller as Caller;
+
+/// Initial read buffer of a connection, in bytes; it grows for larger frames. A node holds thousands of connections, and
+/// most frames have a few hundred bytes.
+const READ_BUFFER: usize = 4 << 10;
+
+/// Query of `GET /api/v1/agents/connect`.
+#[derive(Debug, Deserialize)]
+pub(crate) struct ConnectQuery {
+    agent_id: String,
+    #[serde(default)]
+    replica: String,
+    #[serde(default)]
+    protocol: Option<String>,
+}
+
+/// Connect an agent
+///
+/// Upgrades the request to a WebSocket; docs/agent-protocol.md describes the frames. Requires the agent's own token, or
+/// an admin's. Answers 429 when this node, or this agent on this node, has too many connections: connect to another node.
+#[utoipa::path(get, path = "/api/v1/agents/connect", tag = "agents", security(("token" = []), ("agent" = [])),
+    params(("agent_id" = String, Query, description = "Agent id"),
+        ("replica" = Option<String>, Query, description = "Replica name; empty for an agent without replicas"),
+        ("protocol" = Option<u32>, Query, description = "Protocol version, currently 3. Without it, an agent that does not send `hello` within 2 s is treated as a StreamSpace v2 agent")),
+    responses((status = 101, description = "Switched to WebSocket"), ReadProblems))]
+pub(crate) async fn connect(
+    State(app): State<AppState>,
+    query: Result<Query<ConnectQuery>, QueryRejection>,
+    headers: HeaderMap,
+    upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
+) -> Result<Response, ApiError> {
+    let Query(query) = query.map_err(|error| ApiError::field("agent_id", error.body_text()))?;
+    let agent =
+        AgentId::new(&query.agent_id).map_err(|error| ApiError::field("agent_id", error.to_string()))?;
+    let replica =
+        ReplicaName::new(&query.replica).map_err(|error| ApiError::field("replica", error.to_string()))?;
+    let protocol: Option<u32> = match query.protocol.as_deref().map(str::parse) {
+        None => None,
+        Some(Ok(protocol)) => Some(protocol),
+        Some(Err(_)) => {
+            return Err(ApiError::field(
+                "protocol",
+                format!("must be a protocol version, such as {PROTOCOL}"),
+            ));
+        }
+    };
+    let (token, opened_at) = authenticate(&app, &agent, &headers).await?;
+    let upgrade = upgrade.map_err(|error| ApiError::new(Code::InvalidRequest, error.body_text()))?;
+    if app.readiness().is_draining() {
+        return Err(ApiError::new(
+            Code::NotServing,
+            "this node is stopping; connect to another node",
+        ));
+    }
+    let Some((guard, stream_requests)) = app.registry().register(&agent) else {
+        let detail =
+            "this node, or this agent on this node, has too many connections; connect to another node";
+        return Err(ApiError::busy(detail, 5));
+    };
+    let params = ConnectionParams {
+        agent,
+        replica,
+        token,
+        node: app.id(),
+        heartbeat_ms: app.options().heartbeat_ms(),
+        stale_ms: app.options().stale_ms(),
+        opened_at,
+        expects_hello: protocol.is_some_and(|protocol| protocol >= PROTOCOL),
+    };
+    let replica = Some(params.replica.as_str()).filter(|name| !name.is_empty());
+    // A child of the request's span would keep that span open for the life of the connection.
+    let span = tracing::info_span!(parent: None, "connection", agent = %params.agent, replica, epoch = Empty);
+    let response = upgrade
+        .read_buffer_size(READ_BUFFER)
+        .max_message_size(MAX_FRAME)
+        .max_frame_size(MAX_FRAME)
+        .on_upgrade(async move |socket| {
+            // An agent that causes a panic reconnects to another node. It must not stop one node after another.
+            let _ = contain(socket::run(app, socket, params, guard, stream_requests).instrument(span)).await;
+        });
+    Ok(response.into_response())
+}
+
+/// Checks that the token belongs to this agent or to an admin, and that the agent is registered. Returns the token and
+/// the revision at which this was true.
+///
+/// The read is linearizable: the agent may have been registered on another node just before, and a node without a quorum
+/// must not accept agents.
+async fn authenticate(
+    app: &AppState,
+    agent: &AgentId,
+    headers: &HeaderMap,
+) -> Result<(TokenId, Revision), ApiError> {
+    let caller = Caller::authenticate(app, headers).await?;
+    caller.authorize(&app.node().view().state, Permission::ConnectAgent(agent))?;
+    let view = app.read().await?;
+    if view.state.agent(agent).is_none() {
+        return Err(ApiError::new(
+            Code::AgentNotFound,
+            format!("agent {agent} is not registered; register it first (POST /api/v1/agents/register)"),
+        ));
+    }
+    Ok((caller.0.token, view.state.revision()))
+}

@@ -1,0 +1,138 @@
+//! Serves the REST API under `/api/v1`, and health checks, metrics and the API description beside it.
+//!
+//! - `observe` wraps every request: request id, metrics, panics and error documents.
+//! - `crate::request` authenticates it; `crate::api` parses it and checks the fields.
+//! - The handler then proposes one operation, or reads the state at one revision. Handlers never change records
+//!   themselves.
+//! - `view` in the file of each resource converts its record into the API type.
+
+mod agents;
+mod backup;
+mod cluster;
+mod commands;
+mod console;
+mod custom_session;
+mod event_limits;
+mod event_view;
+mod events;
+mod findings;
+#[cfg(feature = "testing")]
+pub(crate) mod fuzzing;
+mod health;
+mod history;
+mod lease_path;
+mod lease_prefixes;
+mod leases;
+mod login;
+mod members;
+pub(crate) mod metrics;
+mod observe;
+mod router;
+mod sessions;
+mod stored_json;
+mod templates;
+mod tokens;
+mod users;
+
+use regent_state::{AnyRecord, State};
+use serde_json::{Value, json};
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use crate::api::openapi;
+use crate::app::AppState;
+use crate::{gateway, streams};
+
+pub(crate) use router::HttpService;
+pub use router::openapi_json;
+
+/// Returns all routes. `#[utoipa::path]` at each handler declares its path, method and documentation.
+fn routes() -> OpenApiRouter<AppState> {
+    OpenApiRouter::with_openapi(openapi::base())
+        .routes(routes!(login::login))
+        .routes(routes!(login::logout))
+        .routes(routes!(login::me))
+        .routes(routes!(sessions::list, sessions::create))
+        .routes(routes!(sessions::get, sessions::patch, sessions::delete))
+        .routes(routes!(sessions::hibernate))
+        .routes(routes!(sessions::wake))
+        .routes(routes!(sessions::heartbeat))
+        .routes(routes!(sessions::open))
+        .routes(routes!(streams::port::connect))
+        .routes(routes!(streams::log::read))
+        .routes(routes!(streams::exec::connect))
+        .routes(routes!(streams::files::download, streams::files::upload))
+        .routes(routes!(agents::list))
+        .routes(routes!(agents::register))
+        .routes(routes!(gateway::connect))
+        .routes(routes!(streams::agent::connect))
+        .routes(routes!(agents::get, agents::delete))
+        .routes(routes!(agents::cordon))
+        .routes(routes!(agents::uncordon))
+        .routes(routes!(agents::drain))
+        .routes(routes!(agents::token))
+        .routes(routes!(agents::command))
+        .routes(routes!(commands::list))
+        .routes(routes!(commands::get))
+        .routes(routes!(commands::cancel))
+        .routes(routes!(commands::retry))
+        .routes(routes!(leases::list))
+        .routes(routes!(leases::get, leases::force_release))
+        .routes(routes!(events::watch_lease))
+        .routes(routes!(leases::acquire))
+        .routes(routes!(leases::renew))
+        .routes(routes!(leases::release))
+        .routes(routes!(leases::verify))
+        .routes(routes!(lease_prefixes::list))
+        .routes(routes!(lease_prefixes::set, lease_prefixes::delete))
+        .routes(routes!(templates::list, templates::create))
+        .routes(routes!(templates::get, templates::put, templates::delete))
+        .routes(routes!(users::list, users::create))
+        .routes(routes!(users::delete))
+        .routes(routes!(users::set_password))
+        .routes(routes!(users::set_quota))
+        .routes(routes!(tokens::list, tokens::create))
+        .routes(routes!(tokens::delete))
+        .routes(routes!(events::watch))
+        .routes(routes!(cluster::get))
+        .routes(routes!(cluster::transfer))
+        .routes(routes!(history::get))
+        .routes(routes!(backup::get))
+        .routes(routes!(members::join))
+        .routes(routes!(members::remove))
+        .routes(routes!(members::promote))
+        .routes(routes!(health::livez))
+        .routes(routes!(health::readyz))
+        .routes(routes!(health::health))
+        .routes(routes!(health::version))
+        .routes(routes!(metrics::get))
+        .routes(routes!(router::openapi_document))
+}
+
+/// Returns a record as events show it: equal on every node, and without secrets.
+fn view_in_event(record: &AnyRecord, state: &State) -> Value {
+    match record {
+        AnyRecord::Session(record) => json!(sessions::view(record, None)),
+        AnyRecord::Agent(record) => without("activeSessions", json!(agents::view(record, state, None))),
+        AnyRecord::Command(record) => json!(commands::view(record)),
+        // Candidates have events of their own.
+        AnyRecord::Lease(record) => json!(leases::view(record, None, [])),
+        AnyRecord::Candidate(record) => json!(leases::view_candidate(record)),
+        // Clients may store events.
+        AnyRecord::Template(record) => json!(templates::view(record, false)),
+        AnyRecord::User(record) => json!(users::view(record)),
+        AnyRecord::Token(record) => without("role", json!(tokens::view(record, state))),
+        AnyRecord::Member(record) => members::view(record),
+        AnyRecord::LeasePrefix(record) => json!(lease_prefixes::view(record)),
+        AnyRecord::Restored(record) => cluster::view_restored(record),
+        AnyRecord::Cluster(record) => json!({ "clusterId": record.id }),
+    }
+}
+
+/// Removes a field that is computed from the current state, because an event must be the same on every node.
+fn without(field: &str, mut record: Value) -> Value {
+    if let Some(record) = record.as_object_mut() {
+        record.remove(field);
+    }
+    record
+}

@@ -1,0 +1,138 @@
+//! Serves `/auth`: login with a password, and logout.
+
+use std::net::SocketAddr;
+use std::time::Instant;
+
+use axum::body::Body;
+use axum::extract::{ConnectInfo, State};
+use axum::http::{Request, StatusCode};
+use axum::response::Response;
+use regent_state::operation::CreateToken;
+use regent_state::record::{self, Subject, TokenFields};
+use regent_state::{Operation, Rejection};
+use regent_types::auth as api;
+use regent_types::{Code, UserName};
+
+use super::users;
+use crate::api::body;
+use crate::api::error::{ApiError, Result, find};
+use crate::api::openapi::{LoginProblems, ReadProblems, WriteProblems};
+use crate::api::query::{NoQuery, Query, Read};
+use crate::api::response;
+use crate::app::AppState;
+use crate::auth::caller::require_initialised;
+use crate::auth::login_limiter::LOGIN_LIMITER;
+use crate::auth::passwords;
+use crate::ids;
+use crate::request::{Committed, ReadRequest, WriteRequest};
+
+/// Lifetime of a login token: one day.
+const LOGIN_TTL_MS: u64 = 86_400_000;
+/// Maximum length of a password in characters. Longer ones cannot have been set.
+const MAX_PASSWORD_CHARS: usize = 256;
+
+/// Log in
+///
+/// Returns an API token that is valid for one day. Answers 401 if the user name or the password is wrong, and
+/// 429 after too many failures.
+#[utoipa::path(post, path = "/api/v1/auth/login", tag = "auth", request_body = api::Login, security(()),
+    responses((status = 200, description = "The login succeeded", body = api::LoginResponse), LoginProblems))]
+pub(super) async fn login(
+    Query(NoQuery {}): Query<NoQuery>,
+    State(app): State<AppState>,
+    request: Request<Body>,
+) -> Result<Response> {
+    let address = request.extensions().get::<ConnectInfo<SocketAddr>>().map(|info| {
+        app.options()
+            .trusted_proxies
+            .client(info.0.ip(), request.headers())
+    });
+    let headers = request.headers().clone();
+    let body: api::Login = body::parse(&headers, &body::read(&headers, request.into_body()).await?)?;
+    let attempt = LOGIN_LIMITER.begin(&body.username, address, Instant::now())?;
+    let read = app.read().await.map_err(ApiError::from);
+    let view = match read.and_then(|view| require_initialised(&view.state).map(|()| view)) {
+        Ok(view) => view,
+        // An unavailable cluster does not count as a failed login.
+        Err(failure) => {
+            attempt.discard();
+            return Err(failure);
+        }
+    };
+    let name = UserName::new(&body.username).ok();
+    let hash = name
+        .as_ref()
+        .and_then(|name| view.state.user(name)?.password_hash.clone());
+    let known = body.password.chars().count() <= MAX_PASSWORD_CHARS;
+    let (Some(name), Some(hash), true) = (
+        name,
+        hash.clone(),
+        known && passwords::verify(body.password, hash).await?,
+    ) else {
+        return Err(wrong_credentials());
+    };
+    attempt.discard();
+    let (secret, token_hash) = ids::secret();
+    let operation = CreateToken {
+        id: ids::token_id(),
+        hash: token_hash,
+        subject: Subject::User(name.clone()),
+        description: "login".to_owned(),
+        ttl_ms: Some(LOGIN_TTL_MS),
+        // Applying the operation fails if the password was changed since it was verified.
+        login: Some(hash),
+        optional: TokenFields {},
+    };
+    let done = match Committed::from_proposal(app.propose_own(Operation::CreateToken(operation)).await?) {
+        Ok(done) => done,
+        Err((Rejection::NotFound { .. } | Rejection::Unauthenticated | Rejection::WrongState(_), _)) => {
+            return Err(wrong_credentials());
+        }
+        Err((rejection, revision)) => return Err(ApiError::from(rejection).at(revision)),
+    };
+    let token = done.record::<record::ApiToken>()?;
+    let seen = app.node().view();
+    let user = seen.state.user(&name).ok_or_else(wrong_credentials)?;
+    let body = api::LoginResponse {
+        token: secret,
+        expires_at: token
+            .expires_at
+            .unwrap_or(token.created_at.plus(LOGIN_TTL_MS))
+            .into(),
+        user: users::view(user),
+    };
+    Ok(response::json(StatusCode::OK, done.revision, &body))
+}
+
+/// Returns the same error for every reason, so that callers cannot find out which users exist.
+fn wrong_credentials() -> ApiError {
+    ApiError::new(Code::Unauthenticated, "wrong user name or password")
+}
+
+/// Log out
+///
+/// Revokes the token of this request.
+#[utoipa::path(post, path = "/api/v1/auth/logout", tag = "auth",
+    responses((status = 204, description = "The token is revoked"), WriteProblems))]
+pub(super) async fn logout(Query(NoQuery {}): Query<NoQuery>, request: WriteRequest) -> Result<Response> {
+    let id = request.caller.token.clone();
+    let done = request.propose(Operation::DeleteToken { id }).await?;
+    Ok(response::no_content(done.revision))
+}
+
+/// Get the authenticated user
+///
+/// Returns the owner of the token in this request.
+#[utoipa::path(get, path = "/api/v1/auth/me", tag = "auth", params(Read),
+    responses((status = 200, description = "The user", body = api::User), ReadProblems))]
+pub(super) async fn me(request: ReadRequest, Query(read): Query<Read>) -> Result<Response> {
+    let snapshot = request.view(read).await?;
+    let name = snapshot.caller.user()?;
+    let user = find::<record::User>(snapshot.state(), name)?;
+    Ok(response::record(
+        StatusCode::OK,
+        snapshot.revision(),
+        user.changed,
+        &users::view(user),
+    ))
+}

@@ -1,0 +1,4 @@
+//! Streams that pass through this node: `broker` opens them through agents, `clients` registers and limits their clients.
+
+pub(crate) mod broker;
+pub(crate) mod clients;

@@ -1,0 +1,27 @@
+//! Byte streams between clients and programs in sessions.
+//!
+//! 1. `port`, `log`, `exec`, `files` or `browser` authenticates the client.
+//! 2. `broker` asks the node that holds the agent's connection to send `stream_open` to the agent.
+//! 3. The agent connects to the program and then to this node (`agent`). If it reaches only another node, that one relays.
+//! 4. Both connections are joined. The agent's control connection and the Raft leader can fail without any effect.
+//!
+//! `clients` registers and limits the clients. `client_checks` ends the streams of revoked tokens and reports activity.
+
+pub(crate) mod agent;
+pub(crate) mod browser;
+pub(crate) mod client_checks;
+pub(crate) mod exec;
+pub(crate) mod files;
+pub(crate) mod log;
+pub(crate) mod port;
+pub(crate) mod program;
+mod upgrade;
+pub(crate) mod wake;
+
+use regent_panics::contain;
+
+/// Runs a stream in the background. If a client or a program causes a panic, only its stream ends. Otherwise it could stop
+/// one node after another.
+fn spawn(stream: impl Future<Output = ()> + Send + 'static) {
+    tokio::spawn(async { contain(stream).await.unwrap_or_default() });
+}

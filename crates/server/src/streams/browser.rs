@@ -1,0 +1,349 @@
+//! Serves the pages of sessions to browsers, each session under its own host name.
+//!
+//! Programs in sessions are not trusted, so each session needs an origin of its own: `NAME.DOMAIN`, or `NAME--PORT.DOMAIN`
+//! for another port. A user enters with a signed link, which sets a cookie for that origin (`grant`). Every request checks
+//! the user's access again.
+//!
+//! Invariant: neither the cookie nor an API token of Regent reaches a session.
+
+mod forward;
+mod grant;
+mod origin;
+mod page;
+
+use std::net::SocketAddr;
+
+use axum::extract::{ConnectInfo, Request};
+use axum::http::uri::Authority;
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
+use axum::response::{IntoResponse, Response};
+use regent_state::record::Session;
+use regent_types::cluster::REQUEST_ID_HEADER;
+use regent_types::session::SessionState;
+use regent_types::stream::{PortTarget, StreamTarget};
+use regent_types::{Code, SessionName};
+
+use self::forward::Forwarder;
+use self::grant::{Grant, GrantKey, GrantKind};
+use self::origin::Sender;
+use super::wake::{session_of, wait_until_running, wake};
+use crate::api::error::{ApiError, Result, Unrendered};
+use crate::app::AppState;
+use crate::auth::caller::{AuthenticatedCaller, bearer_token};
+use crate::ids;
+use crate::relay::broker::SessionTarget;
+pub(crate) use crate::session_domain::SessionDomain;
+
+/// Path of entry links. Requests to it never reach the session.
+const ENTRY_PATH: &str = "/.regent/enter";
+/// Lifetime of an entry link in milliseconds.
+const ENTRY_LIFETIME_MS: u64 = 60_000;
+/// Prefix of API tokens. Other tokens in the `Authorization` header belong to the program in the session.
+const API_TOKEN_PREFIX: &str = "regent_";
+
+/// Browser access to sessions.
+pub(crate) struct BrowserAccess {
+    app: AppState,
+    domain: SessionDomain,
+    key: GrantKey,
+    forwarder: Forwarder,
+}
+
+/// Extension of requests whose client presented no certificate, although the API requires one. Browsers may still open
+/// sessions, because only clients with a certificate can request a link.
+#[derive(Clone, Copy)]
+pub(crate) struct SessionsOnly;
+
+/// Host name of a session, as requested by a browser.
+struct SessionHost {
+    /// Content of the `Host` header.
+    host: String,
+    session: SessionName,
+    port: Option<u16>,
+}
+
+impl BrowserAccess {
+    /// Returns `None` if the node has no session domain.
+    pub(crate) fn new(app: &AppState) -> Option<Self> {
+        Some(Self {
+            domain: app.options().session_domain.clone()?,
+            key: GrantKey::new(&app.options().secret),
+            forwarder: Forwarder::new(app.streams().clone()),
+            app: app.clone(),
+        })
+    }
+
+    /// Serves a request for a session, and passes all others to `api`.
+    pub(crate) async fn dispatch<F: Future<Output = Response>>(
+        &self,
+        request: Request,
+        api: impl FnOnce(Request) -> F,
+    ) -> Response {
+        let host = self.session_host(&request);
+        let sessions_only = request.extensions().get::<SessionsOnly>().is_some();
+        if sessions_only && (host.is_none() || has_api_token(request.headers())) {
+            let detail = "API tokens are accepted only from clients with a certificate; connect to a host name of the API";
+            return problem_response(ApiError::forbidden(detail));
+        }
+        let Some(host) = host else {
+            return api(request).await;
+        };
+        let wants_page = is_navigation(&request);
+        let session = host.session.clone();
+        // Boxed, because this large future would be copied for each request to the API.
+        match Box::pin(self.serve(host, request)).await {
+            Ok(response) => response,
+            Err(error) if wants_page => page::error(&session, &error),
+            Err(error) => problem_response(error),
+        }
+    }
+
+    /// Returns the session that the request is for, or `None` for a request to the API.
+    fn session_host(&self, request: &Request) -> Option<SessionHost> {
+        let header = request
+            .headers()
+            .get(header::HOST)
+            .and_then(|host| host.to_str().ok());
+        let host = header.or_else(|| request.uri().authority().map(Authority::as_str))?;
+        let label = self.domain.label(host)?;
+        let state = &self.app.node().view().state;
+        let (session, port) =
+            crate::session_domain::split_port(&label, |name| state.session(name).is_some())?;
+        Some(SessionHost {
+            host: host.to_owned(),
+            session,
+            port,
+        })
+    }
+
+    async fn serve(&self, host: SessionHost, mut request: Request) -> Result<Response> {
+        if request.uri().path() == ENTRY_PATH {
+            return self.enter(&host, request.uri());
+        }
+        let (caller, created_at) = self.authenticate(&host, &mut request).await?;
+        let mut session = session_of(&self.app, &caller, &host.session).await?;
+        if created_at.is_some_and(|created_at| created_at > session.created_at.0) {
+            // The cookie is for a newer session, which this node has not applied yet.
+            self.app.read().await?;
+            session = session_of(&self.app, &caller, &host.session).await?;
+        }
+        if created_at.is_some_and(|created_at| created_at != session.created_at.0) {
+            return Err(ApiError::new(
+                Code::Unauthenticated,
+                "the session was replaced by another one of the same name; open it again",
+            ));
+        }
+        if session.state.kind() != SessionState::Running {
+            if is_navigation(&request) && !session.state.is_final() {
+                wake(&self.app, &caller, &session).await?;
+                return Ok(page::starting(&session));
+            }
+            // Open pages connect again by themselves, which must not keep an unused session awake.
+            if is_background(&request) && session.state.kind() == SessionState::Hibernated {
+                return Err(ApiError::new(
+                    Code::WrongState,
+                    format!(
+                        "session {} is hibernated; load the page again to wake it",
+                        session.name
+                    ),
+                ));
+            }
+            session = wait_until_running(&self.app, &caller, &host.session).await?;
+        }
+        let client = self.app.stream_clients().register(&caller, &session)?;
+        let target = SessionTarget {
+            session: session.name.clone(),
+            created_at: session.created_at.0,
+            generation: session.generation,
+            target: StreamTarget::Port(PortTarget(host.port)),
+        };
+        let peer = request
+            .extensions()
+            .get::<ConnectInfo<SocketAddr>>()
+            .map(|from| from.0.ip());
+        let address = peer.map(|peer| self.app.options().trusted_proxies.client(peer, request.headers()));
+        let origin = forward::Origin {
+            host: &host.host,
+            scheme: self.domain.scheme(),
+            client: address,
+        };
+        self.forwarder.forward(request, &target, &origin, client).await
+    }
+
+    /// Exchanges an entry link for a cookie.
+    fn enter(&self, host: &SessionHost, uri: &Uri) -> Result<Response> {
+        let invalid = || {
+            ApiError::new(
+                Code::Unauthenticated,
+                "the link has expired or is not for this session; open the session again",
+            )
+        };
+        let text = uri
+            .query()
+            .and_then(|query| query.strip_prefix("grant="))
+            .ok_or_else(invalid)?;
+        let grant = self
+            .key
+            .verify(text, GrantKind::Entry, self.app.node().cluster_now())
+            .filter(|grant| grant.session == host.session)
+            .ok_or_else(invalid)?;
+        let cookie = self.key.sign(&Grant {
+            kind: GrantKind::Cookie,
+            expires_at: u64::MAX, // ends with the API token
+            ..grant
+        });
+        let secure = if self.is_secure() { "; Secure" } else { "" };
+        let cookie = format!(
+            "{}={cookie}; Path=/; HttpOnly; SameSite=Lax{secure}",
+            self.cookie_name()
+        );
+        let mut response = StatusCode::SEE_OTHER.into_response();
+        let headers = response.headers_mut();
+        headers.insert(header::LOCATION, HeaderValue::from_static("/"));
+        headers.insert(header::REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
+        headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        headers.insert(
+            header::SET_COOKIE,
+            HeaderValue::from_str(&cookie).map_err(|_| invalid())?,
+        );
+        Ok(response)
+    }
+
+    /// Authenticates a request by its cookie or API token, and removes both from it. Also returns the creation time of the
+    /// session that the cookie is for.
+    async fn authenticate(
+        &self,
+        host: &SessionHost,
+        request: &mut Request,
+    ) -> Result<(AuthenticatedCaller, Option<u64>)> {
+        let cookies = grant::take_cookies(request.headers_mut(), self.cookie_name());
+        if has_api_token(request.headers()) {
+            let caller = AuthenticatedCaller::authenticate(&self.app, request.headers()).await?;
+            request.headers_mut().remove(header::AUTHORIZATION);
+            return Ok((caller, None));
+        }
+        let now = self.app.node().cluster_now();
+        let grant = cookies
+            .iter()
+            .filter_map(|cookie| self.key.verify(cookie, GrantKind::Cookie, now))
+            .find(|grant| grant.session == host.session);
+        let grant = grant.ok_or_else(|| {
+            let port = host
+                .port
+                .map(|port| format!(" --port {port}"))
+                .unwrap_or_default();
+            let command = format!("regent session open {}{port}", host.session);
+            ApiError::new(
+                Code::Unauthenticated,
+                format!("open this session with `{command}`"),
+            )
+        })?;
+        self.check_origin(host, request.method(), request.headers())?;
+        let caller = AuthenticatedCaller::of_token(&self.app, &grant.token).await?;
+        Ok((caller, Some(grant.created_at)))
+    }
+
+    /// Rejects requests that pages of other origins send with the user's cookie.
+    fn check_origin(&self, host: &SessionHost, method: &Method, headers: &HeaderMap) -> Result<()> {
+        let sender_of = |other: &str| {
+            if other == host.host {
+                return Sender::SameSession;
+            }
+            let Some(label) = self.domain.label(other) else {
+                return Sender::Outside;
+            };
+            // Another session may be named like a port of this one.
+            let state = &self.app.node().view().state;
+            match crate::session_domain::split_port(&label, |name| state.session(name).is_some()) {
+                Some((session, _)) if session == host.session => Sender::SameSession,
+                _ => Sender::OtherSession,
+            }
+        };
+        if origin::is_foreign(method, headers, sender_of) {
+            return Err(ApiError::forbidden("a page of another origin sent this request"));
+        }
+        Ok(())
+    }
+
+    fn is_secure(&self) -> bool {
+        self.domain.scheme() == "https"
+    }
+
+    /// Returns the name of the cookie. Browsers accept the prefix only from the host itself, so other sessions cannot set
+    /// the cookie.
+    fn cookie_name(&self) -> &'static str {
+        if self.is_secure() {
+            "__Host-regent"
+        } else {
+            "regent"
+        }
+    }
+}
+
+/// Returns a link with which the caller can open the session in a browser, and its expiry. Returns `None` if the node has no
+/// session domain.
+pub(crate) fn entry_link(
+    app: &AppState,
+    caller: &AuthenticatedCaller,
+    session: &Session,
+    port: Option<u16>,
+) -> Option<(String, u64)> {
+    let domain = app.options().session_domain.as_ref()?;
+    let expires_at = app.node().cluster_now() + ENTRY_LIFETIME_MS;
+    let grant = GrantKey::new(&app.options().secret).sign(&Grant {
+        kind: GrantKind::Entry,
+        token: caller.token.clone(),
+        session: session.name.clone(),
+        created_at: session.created_at.0,
+        expires_at,
+    });
+    let url = domain.url(&session.name, port);
+    let url = format!("{}{ENTRY_PATH}?grant={grant}", url.trim_end_matches('/'));
+    Some((url, expires_at))
+}
+
+/// Renders a problem document. For the API, the middleware `observe` does this.
+fn problem_response(error: ApiError) -> Response {
+    let mut response = error.into_response();
+    if let Some(Unrendered(mut problem)) = response.extensions_mut().remove::<Unrendered>() {
+        problem.request_id = ids::request_id();
+        tracing::debug!(
+            request = problem.request_id,
+            code = problem.code.as_str(),
+            "request to a session rejected"
+        );
+        let body = serde_json::to_string(&problem).unwrap_or_default();
+        *response.body_mut() = body.into();
+        let headers = response.headers_mut();
+        let kind = HeaderValue::from_static("application/problem+json");
+        headers.insert(header::CONTENT_TYPE, kind);
+        if let Ok(id) = HeaderValue::from_str(&problem.request_id) {
+            headers.insert(HeaderName::from_static(REQUEST_ID_HEADER), id);
+        }
+    }
+    response
+}
+
+/// Returns whether the `Authorization` header contains an API token of Regent.
+fn has_api_token(headers: &HeaderMap) -> bool {
+    headers.contains_key(header::AUTHORIZATION)
+        && bearer_token(headers).is_ok_and(|token| token.starts_with(API_TOKEN_PREFIX))
+}
+
+/// Returns whether a page that is already open sends this request.
+fn is_background(request: &Request) -> bool {
+    let mode = request.headers().get("sec-fetch-mode");
+    mode.is_some_and(|mode| mode != "navigate")
+}
+
+/// Returns whether a browser requests a page for a person.
+fn is_navigation(request: &Request) -> bool {
+    let header = |name: &str| request.headers().get(name).and_then(|value| value.to_str().ok());
+    let accepts_page = header("accept").is_some_and(|accept| accept.contains("text/html"));
+    request.method() == Method::GET
+        && header("upgrade").is_none()
+        && match header("sec-fetch-mode") {
+            Some(mode) => mode == "navigate",
+            None => accepts_page,
+        }
+}

@@ -1,0 +1,160 @@
+//! Proposes operations that become due with time, without a request.
+//!
+//! These are the ends of overdue commands, drained, idle or overlong sessions, the placement of queued sessions, and the
+//! removal of old records. Only the leader proposes them. Each operation is checked again when it is applied, so it is safe
+//! to derive them from a slightly older state.
+
+mod placement;
+pub(crate) mod time;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use regent_raft::View;
+use regent_state::{DueOperation, Leadership, Outcome};
+use regent_types::Revision;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::cluster::ClusterHandle;
+use crate::ids;
+use crate::leader::service::LeaderService;
+
+/// Operations per pass. The next pass finds the remaining ones.
+const MAX_DUE: usize = 256;
+/// Minimum interval between passes. Under load, one pass then covers many applied operations.
+const MIN_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval after a search without result, as a multiple of its duration. With a million sessions, a search takes a large
+/// part of a second.
+const PAUSE_FACTOR: u32 = 10;
+const MAX_INTERVAL: Duration = Duration::from_secs(5);
+const MAX_PROPOSALS_IN_FLIGHT: usize = 32;
+/// Delay before an operation that failed or changed nothing is proposed again.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// Runs until `stop` is cancelled. Proposes operations only while this node leads.
+pub(crate) async fn run(cluster: ClusterHandle, leader: Arc<LeaderService>, stop: CancellationToken) {
+    let mut leadership = cluster.node().leadership();
+    let mut applied = cluster.node().applied();
+    let mut attempts = RecentAttempts::default();
+    loop {
+        applied.mark_unchanged();
+        let own = leadership.borrow_and_update().own;
+        let mut sleep = MAX_INTERVAL;
+        if let Some(own) = own {
+            let pass = reconcile(&cluster, &leader, own, &mut attempts).await;
+            sleep = pass.next_in.saturating_sub(pass.pause);
+            tokio::select! {
+                () = stop.cancelled() => return,
+                () = tokio::time::sleep(pass.pause) => {}
+            }
+        }
+        tokio::select! {
+            () = stop.cancelled() => return,
+            changed = leadership.changed() => if changed.is_err() { return },
+            changed = applied.changed(), if own.is_some() => if changed.is_err() { return },
+            () = tokio::time::sleep(sleep) => {}
+        }
+    }
+}
+
+/// Time until the next pass.
+struct Pass {
+    /// Minimum.
+    pause: Duration,
+    /// Maximum. Changes of the state cause an earlier pass.
+    next_in: Duration,
+}
+
+/// Proposes everything that is due.
+async fn reconcile(
+    cluster: &ClusterHandle,
+    leader: &LeaderService,
+    leadership: Leadership,
+    attempts: &mut RecentAttempts,
+) -> Pass {
+    let started = Instant::now();
+    let node = cluster.node();
+    let view = node.view();
+    let now = view.state.cluster_time(node.log_now());
+    // `None` if a newer leadership has started.
+    let Some(activity) = leader.session_activity(leadership) else {
+        return Pass {
+            pause: MIN_INTERVAL,
+            next_in: MAX_INTERVAL,
+        };
+    };
+    let idle_since = |session: &_| view.state.cluster_time(activity.idle_since(session));
+    let due = view.state.due(now, MAX_DUE, &idle_since, &mut ids::command_id);
+    let next = due.next_at.map_or(MAX_INTERVAL, |at| {
+        Duration::from_millis(at.saturating_sub(now) + 1)
+    });
+    let mut operations = due.operations;
+    operations.extend(place_queued(&view, node.log_now(), attempts));
+    operations.retain(|operation| attempts.record(operation));
+    let needs_check = !operations.is_empty();
+    let pause = if needs_check {
+        MIN_INTERVAL
+    } else {
+        (started.elapsed() * PAUSE_FACTOR).clamp(MIN_INTERVAL, MAX_INTERVAL)
+    };
+    futures::stream::iter(operations)
+        .for_each_concurrent(MAX_PROPOSALS_IN_FLIGHT, |operation| propose(cluster, operation))
+        .await;
+    Pass {
+        pause,
+        next_in: next.min(if needs_check { RETRY_DELAY } else { MAX_INTERVAL }),
+    }
+}
+
+/// Returns the placement of queued sessions, unless it was already tried with this revision.
+fn place_queued(view: &View, log_now: u64, attempts: &mut RecentAttempts) -> Option<DueOperation> {
+    if attempts.placed_at == Some(view.revision) {
+        return None;
+    }
+    attempts.placed_at = Some(view.revision);
+    placement::place_queued(&view.state, log_now, ids::command_id)
+}
+
+async fn propose(cluster: &ClusterHandle, due: DueOperation) {
+    let subject = due.subject;
+    let proposed = cluster.propose_own(due.operation).await;
+    match proposed.map(|proposed| proposed.applied) {
+        Ok(Ok(Outcome::Stale)) => tracing::debug!(subject, "due operation was outdated; nothing changed"),
+        Ok(Ok(_)) => {
+            metrics::counter!("regent_reconciler_actions_total").increment(1);
+            tracing::debug!(subject, "applied due operation");
+        }
+        Ok(Err(rejection)) => tracing::debug!(subject, %rejection, "due operation was rejected"),
+        Err(error) => tracing::debug!(subject, %error, "failed to propose due operation; retrying"),
+    }
+}
+
+/// Recently proposed operations. Prevents an operation that changes nothing from being written repeatedly.
+#[derive(Default)]
+struct RecentAttempts {
+    /// Revision and time of the last attempt by subject.
+    by_subject: BTreeMap<String, (Revision, Instant)>,
+    /// Revision with which the placement of queued sessions was last tried.
+    placed_at: Option<Revision>,
+}
+
+impl RecentAttempts {
+    /// Records an attempt. Returns false if the same one was made less than [`RETRY_DELAY`] ago.
+    fn record(&mut self, due: &DueOperation) -> bool {
+        let now = Instant::now();
+        let is_recent = |at: Instant| now.duration_since(at) < RETRY_DELAY;
+        if self.by_subject.len() >= 4 * MAX_DUE {
+            self.by_subject.retain(|_, (_, at)| is_recent(*at));
+        }
+        match self.by_subject.get(&due.subject) {
+            Some((changed, at)) if *changed == due.changed && is_recent(*at) => false,
+            _ => {
+                self.by_subject.insert(due.subject.clone(), (due.changed, now));
+                true
+            }
+        }
+    }
+}

@@ -1,0 +1,162 @@
+//! Checks the direction of imports that ARCHITECTURE.md describes.
+//!
+//! A module may use its ancestors. All other imports between the files of a crate must be free of cycles.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+/// Path of a module in its crate, such as `sessions::lifecycle`. Empty for the root.
+type Module = String;
+
+#[test]
+fn only_the_domain_has_import_cycles() {
+    let mut cycles = BTreeSet::new();
+    for folder in std::fs::read_dir(root().join("crates")).unwrap() {
+        let folder = folder.unwrap();
+        let imports = imports(&folder.path().join("src"));
+        for module in imports.keys() {
+            let reached = reachable(&imports, module).into_iter();
+            let cycle = reached.filter(|other| reachable(&imports, other).contains(module));
+            let cycle = cycle.map(String::as_str).collect::<Vec<_>>().join(" ");
+            cycles.extend((!cycle.is_empty()).then(|| format!("{}: {cycle}", folder.file_name().display())));
+        }
+    }
+    let expected = [
+        "state: agents leases leases::queue tokens",
+        "state: commands sessions::commands sessions::lifecycle sessions::requests",
+    ];
+    assert_eq!(Vec::from_iter(cycles), expected);
+}
+
+#[test]
+fn server_modules_use_only_those_further_down() {
+    let page = std::fs::read_to_string(root().join("ARCHITECTURE.md")).unwrap();
+    let table = page
+        .split("### ")
+        .find(|part| part.starts_with("server"))
+        .unwrap();
+    let row = |module: &str| {
+        let name = module.split("::").next().unwrap();
+        let link = format!("(crates/server/src/{name}.rs)");
+        let row = table.lines().position(|line| line.contains(&link));
+        (
+            row.unwrap_or_else(|| panic!("the table lacks {name}")),
+            name.to_owned(),
+        )
+    };
+    for (module, used) in imports(&root().join("crates/server/src")) {
+        for other in used.iter().filter(|_| !module.is_empty()) {
+            let (from, to) = (row(&module), row(other));
+            assert!(from == to || from.0 < to.0, "{module} uses {other}");
+        }
+    }
+}
+
+fn root() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+}
+
+fn reachable<'a>(imports: &'a BTreeMap<Module, BTreeSet<Module>>, from: &Module) -> BTreeSet<&'a Module> {
+    let (mut reached, mut next) = (BTreeSet::new(), Vec::from_iter(&imports[from]));
+    while let Some(module) = next.pop() {
+        if reached.insert(module) {
+            next.extend(&imports[module]);
+        }
+    }
+    reached
+}
+
+/// Returns the modules that each module of a crate uses, without its ancestors.
+fn imports(folder: &Path) -> BTreeMap<Module, BTreeSet<Module>> {
+    let mut sources = BTreeMap::new();
+    read_sources(folder, "", &mut sources);
+    let used_by = |(module, words): (&Module, &Vec<String>)| {
+        let used = paths(words)
+            .into_iter()
+            .filter_map(|path| resolve(&sources, module, &path));
+        let is_ancestor =
+            |other: &Module| other.is_empty() || format!("{module}::").starts_with(&format!("{other}::"));
+        (module.clone(), used.filter(|other| !is_ancestor(other)).collect())
+    };
+    sources.iter().map(used_by).collect()
+}
+
+/// Reads the production code of each module as words and punctuation.
+fn read_sources(folder: &Path, parent: &str, sources: &mut BTreeMap<Module, Vec<String>>) {
+    for file in std::fs::read_dir(folder).unwrap() {
+        let file = file.unwrap().path();
+        let module = match file.file_stem().unwrap().to_str().unwrap() {
+            "tests" | "fuzzing" => continue,
+            "lib" => String::new(),
+            name => child(parent, name),
+        };
+        if file.is_dir() {
+            read_sources(&file, &module, sources);
+        } else if file.extension().is_some_and(|extension| extension == "rs") {
+            let text = std::fs::read_to_string(&file).unwrap();
+            let lines = text.lines().take_while(|line| *line != "mod tests {");
+            let mut words = Vec::new();
+            for line in lines.filter(|line| !line.trim_start().starts_with("//") && !line.contains("pub(in "))
+            {
+                let is_word = |c: char| c.is_alphanumeric() || "_:".contains(c);
+                let characters: Vec<char> = line.chars().collect();
+                let parts = characters.chunk_by(|a, b| is_word(*a) && is_word(*b));
+                words.extend(parts.map(String::from_iter).filter(|word| word != " "));
+            }
+            sources.insert(module, words);
+        }
+    }
+}
+
+/// Returns all paths in the code. Expands lists such as `a::{b, c}`.
+fn paths(words: &[String]) -> Vec<String> {
+    let (mut paths, mut prefixes) = (Vec::new(), Vec::<String>::new());
+    for word in words {
+        let path = format!("{}{word}", prefixes.last().map_or("", String::as_str));
+        match word.as_str() {
+            "}" => drop(prefixes.pop()),
+            ";" => prefixes.clear(),
+            _ if word.ends_with("::") => prefixes.push(path),
+            _ => paths.extend(path.contains("::").then_some(path)),
+        }
+    }
+    paths
+}
+
+/// Returns the module that defines the item at a path, or `None` if the path leads to another crate.
+fn resolve(sources: &BTreeMap<Module, Vec<String>>, from: &Module, path: &str) -> Option<Module> {
+    let mut module = from.clone();
+    for (position, name) in path.split("::").enumerate() {
+        module = match name {
+            "crate" => String::new(),
+            "super" => module.rsplit_once("::").unwrap_or_default().0.to_owned(),
+            "self" => module,
+            _ if sources.contains_key(&child(&module, name)) => child(&module, name),
+            _ if position == 0 => return None,
+            // An item, or an inline module of re-exports. A re-exported item counts for the file that defines it.
+            _ => {
+                let defines = |words: &Vec<String>| {
+                    let keywords = ["struct", "enum", "trait", "type", "const", "fn"];
+                    words
+                        .windows(2)
+                        .any(|pair| pair[1] == name && keywords.contains(&&*pair[0]))
+                };
+                let mut defining = sources.iter().filter(|(_, words)| defines(words));
+                match (
+                    name.starts_with(char::is_uppercase),
+                    defining.next(),
+                    defining.next(),
+                ) {
+                    (true, Some((only, _)), None) => return Some(only.clone()),
+                    _ if module.is_empty() => module,
+                    _ => return Some(module),
+                }
+            }
+        };
+    }
+    Some(module)
+}
+
+fn child(parent: &str, name: &str) -> Module {
+    format!("{parent}::{name}").trim_start_matches(':').to_owned()
+}
