@@ -76,47 +76,7 @@ impl Error {
     /// Returns whether the same call may succeed later.
     pub fn is_retryable(&self) -> bool {
         match self {
-            Self::Problem(problem) => match problem.code {
-                Code::Busy
-                | Code::NoLeader
-                | Code::NoQuorum
-                | Code::NoAgentsAvailable
-                | Code::AgentUnreachable
-                | Code::NotServing
-                | Code::LeasesFrozen
-                | Code::OutcomeUnknown => true,
-                Code::Unknown => matches!(problem.status, 429 | 503 | 504),
-                Code::InvalidRequest
-                | Code::Unauthenticated
-                | Code::Forbidden
-                | Code::QuotaExceeded
-                | Code::RouteNotFound
-                | Code::SessionNotFound
-                | Code::AgentNotFound
-                | Code::CommandNotFound
-                | Code::LeaseNotFound
-                | Code::LeasePrefixNotFound
-                | Code::TemplateNotFound
-                | Code::UserNotFound
-                | Code::TokenNotFound
-                | Code::MemberNotFound
-                | Code::StreamNotFound
-                | Code::LogNotFound
-                | Code::FileNotFound
-                | Code::PortUnreachable
-                | Code::MethodNotAllowed
-                | Code::WrongState
-                | Code::AlreadyExists
-                | Code::SessionExists
-                | Code::LeaseHeld
-                | Code::LeaseLost
-                | Code::Gone
-                | Code::Changed
-                | Code::TooLarge
-                | Code::UnsupportedMediaType
-                | Code::IdempotencyKeyReused
-                | Code::Internal => false,
-            },
+            Self::Problem(problem) => matches!(problem.status, 429 | 503 | 504),
             Self::Unreachable { .. } => true,
             Self::UnexpectedResponse { status, .. } => *status >= 500,
             Self::InvalidResponse { .. }
