@@ -2,15 +2,13 @@
 //!
 //! Invariant: an agent that was asked for a sandbox either passes this test or does not start.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::TcpStream;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use regent_runtime::{ContainerSpec, Exit, StartSpec};
-use regent_types::template::Network;
-use regent_types::{FencingToken, UserId};
+use regent_runtime::{Exit, StartSpec};
+use regent_types::FencingToken;
 
 use crate::engine::Engine;
 use crate::layout::SessionFolder;
@@ -77,26 +75,14 @@ pub(crate) fn main() -> ExitCode {
 
 /// Returns the session of the test.
 pub(crate) fn spec() -> StartSpec {
-    const VALID: &str = "`probe` is a valid name";
-    StartSpec {
-        session: "probe".parse().expect(VALID),
-        generation: 1,
-        token: FencingToken(0),
-        agent: "probe".parse().expect(VALID),
-        user: "probe".parse().expect(VALID),
-        user_id: UserId(0),
-        template: "probe".parse().expect(VALID),
-        image: None,
-        command: "regent".to_owned(),
-        args: vec!["internal".to_owned(), "probe".to_owned()],
-        env: BTreeMap::new(),
-        cpu_milli: None,
-        memory_bytes: None,
-        persistent_home: false,
-        port: None,
-        network: Network::Outbound,
-        hibernate: None,
-        container: ContainerSpec::default(),
-        metadata: BTreeMap::new(),
-    }
+    const VALID: &str = "the command of the probe is valid";
+    let start = serde_json::json!({
+        "sessionId": "probe", "generation": 1, "user": "probe", "template": "probe",
+        "templateManifest": { "metadata": { "name": "probe" }, "spec": { "command": ["regent", "internal", "probe"] } },
+    });
+    let (agent, start) = (
+        "probe".parse().expect(VALID),
+        serde_json::from_value(start).expect(VALID),
+    );
+    StartSpec::of(&agent, start, FencingToken(0)).expect(VALID)
 }

@@ -34,6 +34,7 @@ mod tests;
 pub use self::error::LogError;
 pub use self::memory::MemoryDisk;
 pub(crate) use self::progress::{LogPosition, LogProgress, SyncTimes};
+#[cfg(feature = "testing")]
 pub(crate) use self::record::{decode_entry, encode_entry};
 pub(crate) use self::store::Log;
 

@@ -88,12 +88,8 @@ fn wake_targets(cursor: &mut EventCursor, state: &State) -> Option<WakeTargets> 
                 Subject::User(_) | Subject::Join(_) => return None,
             },
             AnyRecord::User(_) => return None,
-            AnyRecord::Session(_)
-            | AnyRecord::Template(_)
-            | AnyRecord::LeasePrefix(_)
-            | AnyRecord::Member(_)
-            | AnyRecord::Restored(_)
-            | AnyRecord::Cluster(_) => {}
+            // Connections and candidates depend on no other table.
+            _ => {}
         }
     }
     Some(targets)
