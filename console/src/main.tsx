@@ -5,10 +5,12 @@ import { start as startRouter } from './router';
 import * as cluster from './state/cluster';
 import * as live from './state/live';
 import { resume } from './state/login';
+import * as offline from './state/offline';
 import './style.css';
 
 startRouter();
 live.start();
 cluster.start();
+offline.start();
 await resume();
 render(<App />, document.body);

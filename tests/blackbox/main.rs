@@ -37,6 +37,7 @@ mod session_relay;
 mod sessions;
 mod streamspace_agent;
 mod streamspace_compatibility;
+mod survival;
 mod tls;
 mod traces;
 mod transfer;

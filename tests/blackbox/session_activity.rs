@@ -1,13 +1,16 @@
-//! Traffic counts as use of a session, and wakes it if it is hibernated.
+//! Traffic counts as use of a session, and a visit wakes it if it is hibernated.
 
 use std::time::Duration;
 
+use futures::StreamExt as _;
 use regent_client::Client;
-use regent_harness::{Dev, eventually, session_state};
+use regent_harness::{Dev, WAIT_TIMEOUT, eventually, session_state};
 use regent_types::SessionName;
 use regent_types::duration::HumanDuration;
 use regent_types::session::{Session, SessionState};
 use reqwest::Method;
+use tokio::io::AsyncReadExt as _;
+use tokio::time::timeout;
 
 use crate::session_clients::{Browser, echo};
 use crate::session_program;
@@ -49,14 +52,15 @@ async fn wake(dev: &Dev, session: &SessionName, browser: &Browser) {
         (node.send(navigate()).await.status == 200).then_some(())
     })
     .await;
-    // Other clients wait.
+    // An open page does not wake the session. Clients with an API token do, and wait.
     hibernate(&client, session).await;
-    assert_eq!(browser.get(&node, "/headers").await.status, 200);
+    assert_eq!(browser.get(&node, "/headers").await.status, 409);
+    assert_eq!(browser.websocket(&node).await.err(), Some(409));
+    let mut port = client.connect_port(session, 0).await.unwrap();
     hibernate(&client, session).await;
-    echo(&mut browser.websocket(&node).await.unwrap(), "awake").await;
-    hibernate(&client, session).await;
-    client.connect_port(session, 0).await.unwrap();
-    session_state(&client, session, SessionState::Running).await;
+    let read = timeout(WAIT_TIMEOUT, port.read_u8()).await;
+    let error = read.expect("the connection ends").unwrap_err();
+    assert!(error.to_string().contains("is hibernat"), "{error}");
 }
 
 async fn hibernate(client: &Client, session: &SessionName) {
@@ -83,12 +87,12 @@ async fn stay_awake(dev: &Dev) {
         "{}",
         now.reason
     );
-    // The session hibernates although the WebSocket is open, and its next message wakes the session.
-    // Input counts as a visit only once the node of the WebSocket knows that the session is hibernated.
-    for node in [2, 1, 0] {
-        session_state(&dev.client_of(node), &used.name, SessionState::Hibernated).await;
-    }
-    echo(&mut socket, "back again").await;
+    // The session hibernates although the WebSocket is open, and closes it.
+    session_state(&client, &used.name, SessionState::Hibernated).await;
+    let message = timeout(WAIT_TIMEOUT, socket.next())
+        .await
+        .expect("the WebSocket ends");
+    assert!(!matches!(message, Some(Ok(_))), "{message:?}");
 }
 
 async fn start(client: &Client) -> Session {

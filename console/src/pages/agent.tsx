@@ -23,9 +23,17 @@ export function AgentPage({ name }: { name: string }) {
     if (!(await ask('Create a token?', text, 'Create token'))) return;
     await attempt(async () => setSecret((await send<ApiToken>('POST', `/agents/${name}/token`)).token ?? ''));
   };
+  const declareLost = async () => {
+    const text =
+      `Sessions of agent ${name} with the policy "replace" start on other agents now, with an empty home unless storage is ` +
+      'shared. The others become lost. If the machine is only cut off, its programs keep running until the agent returns.';
+    if (await ask('Declare this agent lost?', text, 'Declare agent lost')) {
+      await attempt(() => send('POST', `/agents/${name}/lost`), `Agent ${name} was declared lost.`);
+    }
+  };
   const remove = async () => {
     const live = usageOf(agent).sessions;
-    const lost = live ? `Its ${plural(live, 'session')} will be lost.` : 'It has no sessions.';
+    const lost = live ? `Its ${plural(live, 'session')} will be lost, or move if the policy is "replace".` : 'It has no sessions.';
     if (!(await ask('Delete this agent?', `Agent ${name} and its tokens are deleted. ${lost}`, 'Delete agent'))) return;
     if (await attempt(() => send('DELETE', `/agents/${name}${live ? '?force=true' : ''}`))) go(to(['agents']));
   };
@@ -34,6 +42,7 @@ export function AgentPage({ name }: { name: string }) {
       <Heading title={name} note={<><State value={agent.status} /> <State value={agent.scheduling} /></>}>
         <CordonButton agent={agent} />
         <button type="button" onClick={() => setDraining(true)}>Drain</button>
+        {agent.status === 'offline' && <button type="button" onClick={declareLost}>Declare lost</button>}
         <button type="button" onClick={createToken}>Create token</button>
         <button type="button" onClick={remove}>Delete</button>
       </Heading>
@@ -77,7 +86,10 @@ function Drain({ agent, onClose }: { agent: Agent; onClose: () => void }) {
     send('POST', `/agents/${agent.agentId}/drain`, deadline ? { deadline } : {});
   return (
     <FormDialog title={`Drain ${agent.agentId}`} action="Drain agent" submit={submit} onClose={onClose}>
-      <p>The agent accepts no new sessions. Its {plural(usageOf(agent).sessions, 'session')} can end by themselves.</p>
+      <p>
+        The agent has {plural(usageOf(agent).sessions, 'session')} and accepts no new ones. Sessions with the policy "replace"
+        move to other agents. The others can end by themselves; stopping them deletes their files, except for persistent homes.
+      </p>
       <Field label="Stop the remaining sessions after" name="deadline" placeholder="never" hint="Such as 30m or 2h" />
     </FormDialog>
   );

@@ -15,3 +15,9 @@ test('variables and tags are collected', () => {
     tags: ['x', 'y'],
   });
 });
+
+test('only an explicit choice overrides the template', () => {
+  expect(bodyOf('demo', { restart: '', onHostLost: '', persistentHome: '' })).toEqual({ template: 'demo', resources: {} });
+  const chosen = bodyOf('demo', { restart: 'never', onHostLost: 'replace', persistentHome: 'no' });
+  expect(chosen).toMatchObject({ restart: 'never', onHostLost: 'replace', persistentHome: false });
+});

@@ -8,6 +8,8 @@ import { isOperator, user } from '../state/login';
 import { Field, Form } from '../ui/dialog';
 import { Heading } from '../ui/show';
 
+const FROM_TEMPLATE = 'from the template';
+
 export function NewSession() {
   const name = place.value.query.get('template');
   const template = name ? templates.all.value.find((template) => template.name === name) : undefined;
@@ -77,15 +79,17 @@ function SessionForm({ template }: { template: Template }) {
         <details>
           <summary>More settings</summary>
           <div class="columns">
-            <Field label="Hibernate when unused for" name="idleTimeout" placeholder="never" hint="Such as 30m or 2h" />
+            <Field label="Hibernate when unused for" name="idleTimeout" placeholder={spec.idleTimeout ?? 'never'} hint="Such as 30m or 2h" />
             <Field label="Stop after" name="maxSessionDuration" placeholder="never" hint="Such as 8h" />
             <Field label="Tags" name="tags" hint="Separated by commas" />
             {allowsImage(template) && <Field label="Image" name="image" placeholder={spec.baseImage ?? ''} />}
             {isOperator.value && <Field label="Owner" name="user" placeholder={user.value?.username ?? ''} />}
           </div>
-          <label class="check">
-            <input type="checkbox" name="persistentHome" value="yes" /> Keep the home directory for the next session
-          </label>
+          <div class="columns">
+            <Field label="Restart policy" name="restart" placeholder={FROM_TEMPLATE} options={['never', 'on-failure', 'always']} />
+            <Field label="If its machine is lost" name="onHostLost" placeholder={FROM_TEMPLATE} options={['wait', 'replace']} />
+            <Field label="Keep the home directory" name="persistentHome" placeholder={FROM_TEMPLATE} options={['yes', 'no']} />
+          </div>
           <label class="check">
             <input type="checkbox" name="queue" value="yes" /> Wait for free capacity if all agents are full
           </label>
@@ -107,10 +111,10 @@ export function bodyOf(template: string, values: Record<string, string>): Record
   return {
     template,
     resources: given('cpu', 'memory'),
-    ...given('name', 'idleTimeout', 'maxSessionDuration', 'image', 'user'),
+    ...given('name', 'idleTimeout', 'maxSessionDuration', 'image', 'user', 'restart', 'onHostLost'),
     ...(Object.keys(env).length && { env }),
     ...(tags.length && { tags }),
-    ...(values.persistentHome && { persistentHome: true }),
+    ...(values.persistentHome && { persistentHome: values.persistentHome === 'yes' }),
     ...(values.queue && { whenFull: 'queue' }),
   };
 }

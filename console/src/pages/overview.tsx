@@ -4,6 +4,7 @@ import type { ComponentChildren } from 'preact';
 import { parse, pause, request, send } from '../api/client';
 import type { Cluster, Member, MetricSample } from '../api/types';
 import { to } from '../router';
+import { stateOf } from '../session/status';
 import { cluster } from '../state/cluster';
 import { agents, commands, sessions } from '../state/live';
 import { isAdmin } from '../state/login';
@@ -182,10 +183,10 @@ function NodeButtons({ member, status }: { member: Member; status: Cluster }) {
 }
 
 function SessionStates() {
-  const all = sessions.all.value;
+  const all = sessions.all.value.map((session) => stateOf(session));
   const counts = SESSION_STATES.map((state) => ({
     state,
-    count: all.filter((session) => session.state === state).length,
+    count: all.filter((shown) => shown === state).length,
   })).filter(({ count }) => count > 0);
   let x = 0;
   return (

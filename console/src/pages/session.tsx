@@ -7,6 +7,7 @@ import { SessionButtons, desktopPort, hasEnded } from '../session/actions';
 import { Desktop } from '../session/desktop';
 import { Files } from '../session/files';
 import { Log } from '../session/log';
+import { exitText, reasonOf, stateOf } from '../session/status';
 import { Terminal, preload } from '../session/terminal';
 import { sessions } from '../state/live';
 import { isOperator } from '../state/login';
@@ -48,7 +49,7 @@ export function SessionPage({ name }: { name: string }) {
   ];
   return (
     <>
-      <Heading title={name} note={<><State value={session.state} /> {session.reason}</>}>
+      <Heading title={name} note={<><State value={stateOf(session)} /> {reasonOf(session)}</>}>
         <SessionButtons session={session} />
       </Heading>
       <nav class="tabs" aria-label="Parts of the session">
@@ -72,6 +73,12 @@ function Details({ session, more }: { session: Session; more: FullSession | null
   const agent = session.agentId;
   return (
     <>
+      {session.filesKeptUntil && !session.persistentHome && (
+        <p>
+          The files of this session are kept until {new Date(session.filesKeptUntil).toLocaleString()}. Restart continues with
+          them; Stop deletes them now.
+        </p>
+      )}
       {more?.lastOutput && (
         <Panel title="Last output">
           <pre class="output" tabIndex={0}>{more.lastOutput}</pre>
@@ -89,10 +96,14 @@ function Details({ session, more }: { session: Session; more: FullSession | null
             ['Hibernates when unused for', session.idleTimeout ?? 'never'],
             ['Stops after', session.maxSessionDuration ?? 'never'],
             ['Home directory', session.persistentHome ? 'kept' : 'deleted with the session'],
+            ['Restart policy', session.restart],
+            ['If its machine is lost', session.onHostLost],
             ['Tags', session.tags.join(', ')],
             ['Image', more?.image],
             ['Command', command && <code>{command}</code>],
             ['Starts', String(session.generation)],
+            ['Restarts', String(session.restarts ?? 0)],
+            ['Last exit', exitText(session.exit)],
           ]}
         />
       </Panel>

@@ -2,6 +2,7 @@
 import type { Session } from '../api/types';
 import { place, to } from '../router';
 import { SessionButtons, hasEnded } from '../session/actions';
+import { reasonOf, stateOf } from '../session/status';
 import { sessions } from '../state/live';
 import { isOperator } from '../state/login';
 import { plural } from '../text';
@@ -11,7 +12,8 @@ import { Table, type Column } from '../ui/table';
 import { TemplateList } from './new_session';
 
 export const SESSION_STATES = [
-  'pending', 'starting', 'running', 'hibernating', 'hibernated', 'waking', 'terminating', 'terminated', 'failed', 'lost',
+  'pending', 'starting', 'running', 'unreachable', 'hibernating', 'hibernated', 'waking', 'restarting',
+  'terminating', 'terminated', 'failed', 'lost',
 ] as const;
 
 const COLUMNS: Column<Session>[] = [
@@ -21,12 +23,12 @@ const COLUMNS: Column<Session>[] = [
     by: (session) => session.name,
     class: 'name',
   },
-  { title: 'State', show: (session) => <StateAndReason session={session} />, by: (session) => session.state, class: 'grow' },
+  { title: 'State', show: (session) => <StateAndReason session={session} />, by: (session) => stateOf(session), class: 'grow' },
   { title: 'User', show: (session) => session.user, by: (session) => session.user, class: 'wide operator' },
   { title: 'Template', show: (session) => session.template, by: (session) => session.template, class: 'wide' },
   { title: 'Agent', show: (session) => session.agentId ?? '–', by: (session) => session.agentId ?? '', class: 'wide operator' },
   { title: 'Created', show: (session) => <Ago time={session.createdAt} />, by: (session) => session.createdAt, class: 'wide' },
-  { title: 'Actions', show: (session) => <SessionButtons session={session} />, class: 'buttons' },
+  { title: 'Actions', show: (session) => <SessionButtons session={session} inRow />, class: 'buttons' },
 ];
 const NEWEST_FIRST = { column: 5, descending: true };
 
@@ -35,7 +37,7 @@ export function Sessions() {
   const state = place.value.query.get('state') ?? '';
   const shown = all.filter(
     (session) =>
-      (!state || (state === 'live' ? !hasEnded(session) : session.state === state)) &&
+      (!state || (state === 'live' ? !hasEnded(session) : stateOf(session) === state)) &&
       matchesSearch(session.name, session.user, session.template, session.agentId, session.reason, ...session.tags),
   );
   if (sessions.complete.value && all.length === 0 && !isOperator.value) return <FirstSession />;
@@ -70,8 +72,8 @@ export function SessionTable(props: { sessions: readonly Session[]; empty: strin
 
 function StateAndReason({ session }: { session: Session }) {
   return (
-    <span class="explained" title={session.reason}>
-      <State value={session.state} /> <span class="muted wide">{session.reason}</span>
+    <span class="explained" title={reasonOf(session)}>
+      <State value={stateOf(session)} /> <span class="muted wide">{reasonOf(session)}</span>
     </span>
   );
 }

@@ -4,11 +4,22 @@ import type { Session } from '../api/types';
 import { go, to } from '../router';
 import { templates } from '../state/live';
 import { ask, attempt } from '../ui/dialog';
+import { stateOf } from './status';
 
 const FINAL: readonly string[] = ['terminated', 'failed', 'lost'];
+const RESTARTABLE: readonly string[] = ['running', 'hibernated', 'restarting', 'failed', 'lost'];
 
 export function hasEnded(session: Session): boolean {
   return FINAL.includes(session.state);
+}
+
+export function canRestart(session: Session): boolean {
+  return RESTARTABLE.includes(session.state) || Boolean(session.filesKeptUntil);
+}
+
+/** Returns whether the session has a program to end or files to delete. */
+export function canStop(session: Session): boolean {
+  return hasEnded(session) ? Boolean(session.filesKeptUntil) : session.state !== 'terminating';
 }
 
 /** Returns whether the session serves pages. */
@@ -50,28 +61,44 @@ export async function wake(session: Session): Promise<void> {
   await attempt(() => send('PUT', path(session, 'wake')));
 }
 
+export async function restart(session: Session): Promise<void> {
+  const text = `This ends the program of session ${session.name} and starts it again. Its address and home directory are kept.`;
+  if (hasEnded(session) || (await ask('Restart this session?', text, 'Restart session'))) {
+    await attempt(() => send('POST', path(session, 'restart')));
+  }
+}
+
 export async function stop(session: Session): Promise<void> {
-  const kept = session.persistentHome ? 'Its home directory is kept.' : 'Its files are deleted.';
-  const text = `This ends the program of session ${session.name} for good. ${kept}`;
-  if (await ask('Stop this session?', text, 'Stop session')) {
+  if (await ask('Stop this session?', stopText(session), 'Stop session')) {
     await attempt(() => send('DELETE', path(session)));
   }
 }
 
-/** The buttons that the state of the session allows. */
-export function SessionButtons({ session }: { session: Session }) {
+export function stopText(session: Session): string {
+  const effect = hasEnded(session)
+    ? `Session ${session.name} has already ended.`
+    : `This ends the program of session ${session.name} for good.`;
+  return `${effect} ${session.persistentHome ? 'Its home directory is kept.' : 'Its files are deleted.'}`;
+}
+
+/** The buttons that the state of the session allows. A table row has room for Restart only if the session has ended. */
+export function SessionButtons({ session, inRow }: { session: Session; inRow?: boolean }) {
+  const state = stateOf(session);
   return (
     <>
-      {isOpenable(session) && (
+      {isOpenable(session) && state !== 'unreachable' && (
         <button type="button" class="primary" onClick={() => open(session)} aria-label={`Open ${session.name}`}>Open</button>
       )}
-      {session.state === 'running' && (
+      {state === 'running' && (
         <button type="button" onClick={() => hibernate(session)} aria-label={`Hibernate ${session.name}`}>Hibernate</button>
       )}
-      {session.state === 'hibernated' && (
+      {state === 'hibernated' && (
         <button type="button" onClick={() => wake(session)} aria-label={`Wake ${session.name}`}>Wake</button>
       )}
-      {!hasEnded(session) && session.state !== 'terminating' && (
+      {canRestart(session) && (!inRow || hasEnded(session)) && (
+        <button type="button" onClick={() => restart(session)} aria-label={`Restart ${session.name}`}>Restart</button>
+      )}
+      {canStop(session) && (
         <button type="button" onClick={() => stop(session)} aria-label={`Stop ${session.name}`}>Stop</button>
       )}
     </>

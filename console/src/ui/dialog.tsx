@@ -147,6 +147,7 @@ export function Field(props: {
   type?: 'text' | 'password' | 'number';
   value?: string;
   required?: boolean;
+  /** With `options`: label of a first option whose value is empty. */
   placeholder?: string;
   autocomplete?: string;
   options?: readonly string[];
@@ -158,6 +159,7 @@ export function Field(props: {
       <label for={id}>{props.label}</label>
       {props.options ? (
         <select {...common}>
+          {props.placeholder && <option value="">{props.placeholder}</option>}
           {props.options.map((option) => <option selected={option === props.value}>{option}</option>)}
         </select>
       ) : (

@@ -12,7 +12,7 @@ const FULL_TIME = new Intl.DateTimeFormat(undefined, { dateStyle: 'medium', time
 const TONES: Record<string, string> = {
   running: 'good', online: 'good', eligible: 'good', completed: 'good', leader: 'good', follower: 'good',
   pending: 'busy', starting: 'busy', hibernating: 'busy', waking: 'busy', terminating: 'busy', draining: 'busy',
-  sent: 'busy', acknowledged: 'busy', learner: 'busy', candidate: 'busy', cordoned: 'busy',
+  sent: 'busy', acknowledged: 'busy', learner: 'busy', candidate: 'busy', cordoned: 'busy', restarting: 'busy',
   failed: 'bad', lost: 'bad', offline: 'bad', expired: 'bad', unreachable: 'bad', unknown: 'bad',
 };
 

@@ -157,6 +157,13 @@ impl SessionContainer {
     }
 }
 
+fn stop_incomplete(session: &SessionName) -> impl Fn(bollard::errors::Error) -> RuntimeError {
+    |error| RuntimeError::StopIncomplete {
+        session: session.clone(),
+        left: format!("its container: {}", message(&error)),
+    }
+}
+
 fn exit_of(state: &ContainerState) -> Exit {
     let code = state.exit_code.unwrap_or_default();
     match i32::try_from(code) {
@@ -352,7 +359,7 @@ impl Backend {
         Ok(Some(container))
     }
 
-    async fn hibernation_markers(
+    pub(crate) async fn hibernation_markers(
         &self,
         scope: &Scope,
         session: Option<&SessionName>,
@@ -385,17 +392,14 @@ impl Backend {
         }
     }
 
-    /// Stops and removes a container, together with its anonymous volumes.
-    pub(crate) async fn remove_container(
+    /// Stops a container, also a paused one. Succeeds if it has exited or does not exist.
+    pub(crate) async fn end_program(
         &self,
         session: &SessionName,
         container: &SessionContainer,
         grace: Duration,
     ) -> Result<(), RuntimeError> {
-        let incomplete = |error: bollard::errors::Error| RuntimeError::StopIncomplete {
-            session: session.clone(),
-            left: format!("its container: {}", message(&error)),
-        };
+        let incomplete = stop_incomplete(session);
         if container.phase() == ContainerPhase::Paused {
             // A paused process cannot handle the stop signal.
             match self.docker.unpause_container(&container.id).await {
@@ -409,6 +413,18 @@ impl Backend {
         }
         self.exits.lock().forget_container(&container.id);
         self.relays.lock().remove(&container.id);
+        Ok(())
+    }
+
+    /// Stops and removes a container, together with its anonymous volumes.
+    pub(crate) async fn remove_container(
+        &self,
+        session: &SessionName,
+        container: &SessionContainer,
+        grace: Duration,
+    ) -> Result<(), RuntimeError> {
+        self.end_program(session, container, grace).await?;
+        let incomplete = stop_incomplete(session);
         let options = RemoveContainerOptionsBuilder::new().force(true).v(true).build();
         match self.docker.remove_container(&container.id, Some(options)).await {
             Ok(()) => Ok(()),

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::backend::Backend;
 use crate::containers::{ContainerPhase, SessionContainer};
 use crate::exit_tracker::TrackedContainer;
-use crate::names::ContainerIdentity;
+use crate::names::{ContainerIdentity, Scope};
 
 /// Time after an engine restart in which the engine may still end containers that it had left running.
 const RESTART_CLEANUP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -72,7 +72,26 @@ impl Backend {
             },
             None => Exit::Removed,
         };
+        if exit == Exit::Removed {
+            return self.report_removal(&scope, id, identity).await;
+        }
         self.report_exit(id, identity, exit);
+        Ok(())
+    }
+
+    /// Reports the removal of a container, unless its session is hibernated: a wake creates the container again.
+    async fn report_removal(
+        &self,
+        scope: &Scope,
+        id: &str,
+        identity: &ContainerIdentity,
+    ) -> Result<(), RuntimeError> {
+        if !self
+            .is_marked_hibernated(scope, &identity.session, identity.generation)
+            .await?
+        {
+            self.report_exit(id, identity, Exit::Removed);
+        }
         Ok(())
     }
 
@@ -124,7 +143,9 @@ impl Backend {
         for TrackedContainer { id, identity, .. } in tracked {
             let container = containers.iter().find(|container| container.id == id);
             match container.map(|container| (container, container.phase())) {
-                None | Some((_, ContainerPhase::Removing)) => self.report_exit(&id, &identity, Exit::Removed),
+                None | Some((_, ContainerPhase::Removing)) => {
+                    self.report_removal(&scope, &id, &identity).await?
+                }
                 Some((container, ContainerPhase::Exited(_))) if engine_was_unavailable => {
                     lost.push(container.clone());
                 }

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use regent_runtime::{HibernateMode, Observed, RuntimeError, SessionRef};
+use regent_runtime::{HibernateMode, Observed, RuntimeError, SessionRef, StartSpec};
 
 use crate::backend::Backend;
 use crate::containers::{ContainerPhase, SessionContainer};
@@ -82,7 +82,23 @@ impl Backend {
         let scope = self.require_scope()?;
         self.wait_for_engine().await?;
         self.check_fence(session.token).await?;
-        let container = self.container(&session.session, session.generation).await?;
+        let found = self.container(&session.session, session.generation).await;
+        let needs_start = match &found {
+            // An interrupted wake may have created the container again.
+            Ok(container) => container.phase() == ContainerPhase::Created,
+            Err(error) => matches!(error, RuntimeError::NotFound { .. }),
+        };
+        if needs_start && let Some(spec) = self.pruned_session(&scope, session).await? {
+            let spec = StartSpec {
+                token: session.token,
+                ..spec
+            };
+            let started = Box::pin(self.start(&spec)).await?;
+            let container = self.container(&session.session, session.generation).await?;
+            self.remove_old_markers(&scope, session, &container).await?;
+            return Ok(started);
+        }
+        let container = found?;
         let failed = || engine_error(format!("cannot wake session {}", session.session));
         match container.phase() {
             ContainerPhase::Exited(exit) => return Err(wrong_state(session, "wake", exit.to_string())),

@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `runtime`, `options` | public API: [`DockerRuntime`] and its [`DockerOptions`] |
 //! | `start`, `stop`, `hibernate`, `list`, `ports`, `logs`, `exec` | actions on sessions |
+//! | `pruned` | finds hibernated sessions whose containers were removed |
 //! | `spec`, `mounts` | translate a start request into a container configuration; pure, including all security checks |
 //! | `names` | names and labels of containers, volumes and networks |
 //! | `containers`, `volumes`, `network`, `readiness`, `init` | calls to the engine |
@@ -27,8 +28,8 @@
 //! - It can remove a network that was unused. A start that needs it fails and is retried.
 //! - It can stop, remove, pause or resume the container of its command.
 //!
-//! It cannot affect a newer generation: containers are addressed by id, volumes of a session contain the generation in
-//! their names, and the engine does not remove a persistent home that a container uses.
+//! It cannot affect a newer generation that runs: containers are addressed by id, volumes of a session contain the
+//! generation that created them in their names, and the engine does not remove a home that a container uses.
 //!
 //! # State stored in the engine
 //!
@@ -53,6 +54,7 @@ mod names;
 mod network;
 mod options;
 mod ports;
+mod pruned;
 mod readiness;
 mod regent_image;
 pub mod relay;

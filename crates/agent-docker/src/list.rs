@@ -1,12 +1,15 @@
 //! Lists sessions and describes their containers to the agent.
 
 use std::collections::BTreeMap;
+use std::time::UNIX_EPOCH;
 
 use regent_runtime::{Exit, Observed, ObservedState, RuntimeError};
-use regent_types::SessionName;
+use regent_types::{SessionName, Time};
 
 use crate::backend::Backend;
 use crate::containers::{ContainerPhase, SessionContainer};
+use crate::names::{self, VolumePurpose};
+use crate::pruned;
 
 impl Backend {
     /// Lists all sessions, each with its newest generation.
@@ -29,7 +32,42 @@ impl Backend {
                 newest.insert(container.identity.session.clone(), container);
             }
         }
-        Ok(newest.values().map(|container| self.observe(container)).collect())
+        let volumes = self.list_volumes(&scope.filter(None)).await?;
+        let pruned = pruned::hibernated(&volumes).filter(|spec| !newest.contains_key(&spec.session));
+        let mut sessions: Vec<Observed> = pruned.map(pruned::to_observed).collect();
+        let engine_start = self.engine_start().await;
+        for (session, container) in &newest {
+            let mut observed = self.observe(container);
+            let is_halted = || {
+                let (generation, purpose) = (observed.generation, VolumePurpose::HaltMarker);
+                volumes
+                    .iter()
+                    .any(|volume| names::is_volume_of(&volume.labels, session, generation, purpose))
+            };
+            // A shutdown or a power failure leaves exit codes that look like the program's own.
+            let is_of_earlier_engine = observed
+                .started_at_ms
+                .is_some_and(|started| Some(started) < engine_start);
+            if matches!(observed.state, ObservedState::Exited(_)) && is_of_earlier_engine && !is_halted() {
+                observed.state = ObservedState::Exited(Exit::Unknown);
+            }
+            sessions.push(observed);
+        }
+        sessions.sort_by(|a, b| a.session.cmp(&b.session));
+        Ok(sessions)
+    }
+
+    /// Returns the start time of the engine in milliseconds since the Unix epoch, if it is known. The API does not have it,
+    /// but each start creates the default network and the socket again.
+    async fn engine_start(&self) -> Option<u64> {
+        if let Ok(network) = self.docker.inspect_network("bridge", None).await {
+            return Some(network.created?.parse::<Time>().ok()?.0);
+        }
+        let socket = tokio::fs::metadata(self.engine_info.socket.as_ref()?)
+            .await
+            .ok()?;
+        let created = socket.modified().ok()?.duration_since(UNIX_EPOCH).ok()?;
+        created.as_millis().try_into().ok()
     }
 
     /// Returns the observed state of a container. Starts tracking one that runs or is hibernated, so that its exit is

@@ -12,7 +12,7 @@ use regent_runtime::{SessionRef, StartSpec};
 use regent_types::template::ManifestMount;
 
 use crate::names::RELAY_FOLDER;
-use crate::names::{Scope, VolumePurpose};
+use crate::names::{HOME_OWNER, Scope, VolumePurpose};
 use crate::options::DockerOptions;
 
 /// Paths in the container at which nothing can be mounted, because they enforce its isolation or hold the relay.
@@ -31,22 +31,23 @@ type Labels = HashMap<String, String>;
 pub(crate) type Volumes = Vec<(String, Labels)>;
 
 /// Returns the volumes to create and the mounts of the container. The error text says which mount is not allowed.
-/// `engine_socket` is the socket of the agent's own engine.
+/// `engine_socket` is the socket of the agent's own engine. `kept_home` is the home volume of an older generation.
 pub(crate) fn mounts(
     options: &DockerOptions,
     engine_socket: Option<&Path>,
     scope: &Scope,
     spec: &StartSpec,
+    kept_home: Option<&str>,
 ) -> Result<(Volumes, Vec<Mount>), String> {
     let session: SessionRef = spec.session_ref();
     let files = scope.volume_labels(&session, VolumePurpose::Files);
     let home = if spec.persistent_home {
         (scope.home(spec), scope.home_labels(&spec.user))
     } else {
-        (
-            scope.volume(&spec.session, spec.generation, "home"),
-            files.clone(),
-        )
+        let mut labels = files.clone();
+        labels.insert(HOME_OWNER.to_owned(), spec.home_owner());
+        let new_home = || scope.volume(&spec.session, spec.generation, "home");
+        (kept_home.map_or_else(new_home, str::to_owned), labels)
     };
     let home_path = spec.container.home_path(&options.home_path);
     if spec.container.mounts.len() - spec.container.other_mounts().count() > 1 {

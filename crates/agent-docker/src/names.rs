@@ -24,6 +24,10 @@ const RECORD: &str = "regent.record";
 const VOLUME: &str = "regent.volume";
 /// Label of a deletion marker with the name of the home volume to delete.
 const HOME: &str = "regent.home";
+/// Label of a home that is not persistent, with name and id of its user.
+pub(crate) const HOME_OWNER: &str = "regent.home-owner";
+/// Label of a volume with the [`StartSpec`] as JSON. Monitoring tools export the labels of containers, and it may hold secrets.
+const SPEC: &str = "regent.spec";
 /// Label of the container that holds the files of the relay, with cluster and agent.
 const RELAY: &str = "regent.relay";
 
@@ -50,12 +54,16 @@ pub(crate) struct ContainerIdentity {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum VolumePurpose {
-    /// Files of one generation, removed together with it.
+    /// Files of one generation, removed together with it. A newer generation can take over the home.
     Files,
     /// Marks one run of a container as ended by a hibernation.
     HibernationMarker,
     /// Marks a persistent home for deletion after the containers are removed.
     HomeDeletionMarker,
+    /// Marks a generation as ended by a halt.
+    HaltMarker,
+    /// Holds the start request, from which a wake creates a pruned container again.
+    Spec,
     /// A persistent home.
     Home,
 }
@@ -67,6 +75,8 @@ impl VolumePurpose {
             Self::Files => "files",
             Self::HibernationMarker => "asleep",
             Self::HomeDeletionMarker => "home-goes",
+            Self::HaltMarker => "halted",
+            Self::Spec => "spec",
             Self::Home => "home",
         }
     }
@@ -200,6 +210,14 @@ impl Scope {
         labels
     }
 
+    /// Returns the labels of the volume that holds a start request.
+    pub(crate) fn spec_labels(&self, spec: &StartSpec) -> HashMap<String, String> {
+        let mut labels = self.volume_labels(&spec.session_ref(), VolumePurpose::Spec);
+        let json = serde_json::to_string(spec).expect("maps with text keys are valid JSON");
+        labels.insert(SPEC.to_owned(), json);
+        labels
+    }
+
     /// Returns the labels of a persistent home.
     pub(crate) fn home_labels(&self, user: &UserName) -> HashMap<String, String> {
         let mut labels = self.labels();
@@ -220,6 +238,23 @@ impl Scope {
 /// Reads the generation that an object belongs to.
 pub(crate) fn generation_of(labels: &HashMap<String, String>) -> Option<Generation> {
     labels.get(GENERATION)?.parse().ok()
+}
+
+/// Returns whether a volume has this purpose for one generation of a session.
+pub(crate) fn is_volume_of(
+    labels: &HashMap<String, String>,
+    session: &SessionName,
+    generation: Generation,
+    purpose: VolumePurpose,
+) -> bool {
+    labels.get(VOLUME).is_some_and(|own| own == purpose.as_str())
+        && labels.get(SESSION).is_some_and(|own| own == session.as_str())
+        && generation_of(labels) == Some(generation)
+}
+
+/// Reads the start request that a volume holds. Returns `None` for other volumes.
+pub(crate) fn spec_of(labels: &HashMap<String, String>) -> Option<StartSpec> {
+    serde_json::from_str(labels.get(SPEC)?).ok()
 }
 
 /// Reads the home volume that a deletion marker refers to. Returns `None` for other volumes.

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bollard::{API_DEFAULT_VERSION, Docker};
 use futures::future::BoxFuture;
@@ -181,6 +182,14 @@ impl Runtime for DockerRuntime {
 
     fn stop<'a>(&'a self, session: &'a SessionRef, how: Stop) -> BoxFuture<'a, Result<(), RuntimeError>> {
         Box::pin(self.backend.stop(session, how))
+    }
+
+    fn halt<'a>(
+        &'a self,
+        session: &'a SessionRef,
+        grace: Duration,
+    ) -> BoxFuture<'a, Result<(), RuntimeError>> {
+        Box::pin(self.backend.halt(session, grace))
     }
 
     fn hibernate<'a>(&'a self, session: &'a SessionRef) -> BoxFuture<'a, Result<Observed, RuntimeError>> {

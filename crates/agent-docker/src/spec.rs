@@ -40,6 +40,7 @@ pub(crate) fn plan(
     spec: &StartSpec,
     image: &ImageReference,
     regent: &RegentImage,
+    kept_home: Option<&str>,
 ) -> Result<ContainerPlan, String> {
     spec.check_env()?;
     let mut env: Vec<String> = Vec::new();
@@ -53,7 +54,7 @@ pub(crate) fn plan(
     if let Some(port) = spec.port.as_ref().and_then(|port| port.container_port) {
         env.push(format!("PORT={port}"));
     }
-    let (volumes, mounts) = mounts(options, engine_info.socket.as_deref(), scope, spec)?;
+    let (volumes, mounts) = mounts(options, engine_info.socket.as_deref(), scope, spec, kept_home)?;
     let record = ContainerRecord {
         hibernate: spec.hibernate.unwrap_or(HibernateMode::Restart),
         port: spec.container.ports.first().map(port_name).transpose()?,
@@ -276,6 +277,7 @@ mod tests {
             spec,
             &"web:1".parse().unwrap(),
             &regent,
+            None,
         )
     }
 

@@ -1,4 +1,4 @@
-//! Starts a session: creates its volumes, network and container, runs it, and removes everything if that fails.
+//! Starts a session: creates its volumes, network and container, runs it, and removes what it created if that fails.
 //!
 //! Every decision is based on the engine's current state, so another replica decides the same. No lock is held across
 //! calls, because a replica that hangs must not block the next leader. Instead the fence is checked before the first
@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use bollard::query_parameters::CreateContainerOptionsBuilder;
-use regent_runtime::{Observed, RuntimeError, RuntimeEvent, SessionRef, StartSpec};
+use regent_runtime::{HibernateMode, Observed, RuntimeError, RuntimeEvent, SessionRef, StartSpec};
 use regent_types::image::ImageReference;
 use regent_types::problem::quoted;
 use regent_types::template::Network;
@@ -17,11 +17,11 @@ use crate::backend::{Backend, POLL_INTERVAL};
 use crate::containers::ContainerPhase;
 use crate::error::{engine_error, is_conflict, is_missing, message, status};
 use crate::images::{self, ImageError};
-use crate::names::{self, ContainerIdentity, Scope};
+use crate::names::{self, ContainerIdentity, Scope, VolumePurpose};
 use crate::readiness::HEALTH_CHECK_TIMEOUT;
 use crate::regent_image::REGENT_PATH;
 use crate::spec::{self, ContainerPlan};
-use crate::stop::{REPLACE_GRACE_PERIOD, reject_stale_generation};
+use crate::stop::{Homes, REPLACE_GRACE_PERIOD, reject_stale_generation};
 use crate::volumes::NO_FORCE;
 
 /// Timeout for a concurrent start of the same generation. The engine reserves the name of a new container before it
@@ -54,15 +54,16 @@ impl Backend {
                 };
             }
             // Only older generations can be left, possibly partly removed.
+            let kept_home = self.home_to_take_over(&scope, spec).await?;
             self.remove_session(
                 &scope,
                 &spec.session,
                 spec.generation.saturating_sub(1),
                 REPLACE_GRACE_PERIOD,
-                false,
+                Homes::Keep(kept_home.as_deref()),
             )
             .await?;
-            if let Some(id) = Box::pin(self.create_container(&scope, spec)).await? {
+            if let Some(id) = Box::pin(self.create_container(&scope, spec, kept_home.as_deref())).await? {
                 return self.run_container(&scope, spec, &id).await;
             }
             // Counts from the first conflict, because the pull before it can take longer.
@@ -76,11 +77,29 @@ impl Backend {
         }
     }
 
+    /// Returns the home volume that an older generation of the same user has left.
+    async fn home_to_take_over(
+        &self,
+        scope: &Scope,
+        spec: &StartSpec,
+    ) -> Result<Option<String>, RuntimeError> {
+        let volumes = self.list_volumes(&scope.filter(Some(&spec.session))).await?;
+        let owner = spec.home_owner();
+        Ok(volumes
+            .into_iter()
+            .filter(|volume| volume.labels.get(names::HOME_OWNER) == Some(&owner))
+            .filter_map(|volume| Some((names::generation_of(&volume.labels)?, volume.name)))
+            .filter(|(generation, _)| *generation < spec.generation)
+            .min()
+            .map(|(_, name)| name))
+    }
+
     /// Creates the container and its volumes. Returns `None` if a container of the same name exists.
     async fn create_container(
         &self,
         scope: &Scope,
         spec: &StartSpec,
+        kept_home: Option<&str>,
     ) -> Result<Option<String>, RuntimeError> {
         let bad_spec = |reason: String| RuntimeError::InvalidSpec {
             session: spec.session.clone(),
@@ -111,8 +130,16 @@ impl Backend {
             )
         })?;
         let image = image.as_ref().unwrap_or(&regent.name);
-        let mut plan =
-            spec::plan(&self.options, &self.engine_info, scope, spec, image, &regent).map_err(bad_spec)?;
+        let mut plan = spec::plan(
+            &self.options,
+            &self.engine_info,
+            scope,
+            spec,
+            image,
+            &regent,
+            kept_home,
+        )
+        .map_err(bad_spec)?;
         if runs_regent {
             plan.container.entrypoint = Some(vec![REGENT_PATH.to_owned()]);
         } else {
@@ -148,6 +175,10 @@ impl Backend {
         };
         for (name, labels) in plan.volumes {
             self.create_volume(&name, labels).await?;
+        }
+        if spec.hibernate != Some(HibernateMode::Pause) {
+            let name = scope.volume(&spec.session, spec.generation, VolumePurpose::Spec.as_str());
+            self.create_volume(&name, scope.spec_labels(spec)).await?;
         }
         let name = scope.container(&spec.session, spec.generation);
         let options = CreateContainerOptionsBuilder::new().name(&name).build();
@@ -248,8 +279,12 @@ impl Backend {
                 }
                 self.exits.lock().untrack(&session.session, session.generation);
             }
+            // After a failed wake of a pruned container, the session stays hibernated.
+            let is_wake = self
+                .is_marked_hibernated(scope, &session.session, session.generation)
+                .await?;
             for volume in self.list_volumes(&scope.filter(Some(&session.session))).await? {
-                if names::generation_of(&volume.labels) == Some(session.generation) {
+                if !is_wake && names::generation_of(&volume.labels) == Some(session.generation) {
                     match self.docker.remove_volume(&volume.name, NO_FORCE).await {
                         Err(error) if !is_missing(&error) && !is_conflict(&error) => {
                             return Err(engine_error(format!("cannot remove volume {}", volume.name))(

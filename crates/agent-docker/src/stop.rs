@@ -1,4 +1,5 @@
-//! Stops a session and removes its containers and volumes, and its network if no other session uses it.
+//! Stops a session and removes its containers and volumes, and its network if no other session uses it. A halt only
+//! stops the container.
 //!
 //! Containers are removed by id and volumes by generation, so a delayed call cannot affect the next generation.
 
@@ -16,7 +17,48 @@ use crate::names::{self, Scope, VolumePurpose};
 /// Grace period of a generation that a newer one replaces, and of a session that is hibernated by stopping it.
 pub(crate) const REPLACE_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
+/// Homes that are removed together with a session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Homes<'a> {
+    /// Removes its own home, and the persistent homes that are marked for deletion.
+    Remove,
+    /// Keeps all persistent homes, and the volume that a newer generation takes over.
+    Keep(Option<&'a str>),
+}
+
 impl Backend {
+    pub(crate) async fn halt(&self, session: &SessionRef, grace: Duration) -> Result<(), RuntimeError> {
+        let halted = self.stop_and_keep(session, grace).await;
+        if halted.is_err() {
+            self.report_missed_exit(&session.session).await;
+        }
+        halted
+    }
+
+    async fn stop_and_keep(&self, session: &SessionRef, grace: Duration) -> Result<(), RuntimeError> {
+        let scope = self.require_scope()?;
+        self.wait_for_engine().await?;
+        self.check_fence(session.token).await?;
+        let name = &session.session;
+        let _expected_exit = self.expect_exit(name);
+        let containers = self.list_containers(&scope, Some(name)).await?;
+        reject_stale_generation(&containers, name, session.generation)?;
+        for container in &containers {
+            self.end_program(name, container, grace).await?;
+            let purpose = VolumePurpose::HaltMarker;
+            let marker = scope.volume(name, container.identity.generation, purpose.as_str());
+            let labels = scope.volume_labels(&container.session_ref(session.token), purpose);
+            self.create_volume(&marker, labels).await?;
+        }
+        for marker in self.hibernation_markers(&scope, Some(name)).await? {
+            if names::generation_of(&marker.labels) <= Some(session.generation) {
+                self.remove_volume(name, &marker.name).await?;
+            }
+        }
+        self.exits.lock().untrack(name, session.generation);
+        Ok(())
+    }
+
     pub(crate) async fn stop(&self, session: &SessionRef, how: Stop) -> Result<(), RuntimeError> {
         let stopped = self.stop_and_remove(session, how).await;
         if stopped.is_err() {
@@ -35,34 +77,43 @@ impl Backend {
         if how.delete_home {
             // Only the container's labels name the home. Record it in a marker volume before the container is removed,
             // so that a repeated stop can finish an interrupted one.
-            for container in &containers {
-                if let Some(home) = names::record(&container.inspected).and_then(|record| record.home) {
-                    let marker = scope.volume(
-                        &session.session,
-                        container.identity.generation,
-                        VolumePurpose::HomeDeletionMarker.as_str(),
-                    );
-                    let labels = scope.delete_home_labels(&container.session_ref(session.token), &home);
-                    self.create_volume(&marker, labels).await?;
-                }
+            let mut home = containers
+                .iter()
+                .find_map(|container| names::record(&container.inspected)?.home);
+            if containers.is_empty() {
+                let pruned = self.pruned_session(&scope, session).await?;
+                home = pruned
+                    .filter(|spec| spec.persistent_home)
+                    .map(|spec| scope.home(&spec));
+            }
+            if let Some(home) = home {
+                let purpose = VolumePurpose::HomeDeletionMarker.as_str();
+                let marker = scope.volume(&session.session, session.generation, purpose);
+                self.create_volume(&marker, scope.delete_home_labels(session, &home))
+                    .await?;
             }
         }
-        self.remove_session(&scope, &session.session, session.generation, how.grace, true)
-            .await?;
+        self.remove_session(
+            &scope,
+            &session.session,
+            session.generation,
+            how.grace,
+            Homes::Remove,
+        )
+        .await?;
         self.exits.lock().untrack(&session.session, session.generation);
         self.remove_unused_networks(session.token).await;
         Ok(())
     }
 
-    /// Removes containers and volumes of a session up to the generation `newest`. If `delete_homes` is set, it also
-    /// removes the persistent homes that an earlier step marked for deletion.
+    /// Removes containers and volumes of a session up to the generation `newest`.
     pub(crate) async fn remove_session(
         &self,
         scope: &Scope,
         session: &SessionName,
         newest: Generation,
         grace: Duration,
-        delete_homes: bool,
+        homes: Homes<'_>,
     ) -> Result<(), RuntimeError> {
         let _expected_exit = self.expect_exit(session);
         for container in self.list_containers(scope, Some(session)).await? {
@@ -81,11 +132,12 @@ impl Backend {
         {
             match names::home_to_delete(&volume.labels).cloned() {
                 Some(home) => markers.push((volume.name, home)),
+                None if homes == Homes::Keep(Some(&volume.name)) => {}
                 None => self.remove_volume(session, &volume.name).await?,
             }
         }
         for (marker, home) in markers {
-            if !delete_homes {
+            if homes != Homes::Remove {
                 // The marker is from an interrupted stop. The session starts again, so its home must stay.
                 self.remove_volume(session, &marker).await?;
                 continue;

@@ -44,8 +44,13 @@
 //! The runtime misses an exit if the kubelet removes the exited container before reporting it. The program then runs again.
 //!
 //! A pod that is deleted, evicted or lost with its node does not end the session, because Kubernetes replaces it. Until
-//! then the runtime reports the problem. If a node reboots and keeps the pod, the container did exit. This looks the
-//! same as an exit of the program and therefore ends the session.
+//! then the runtime reports the problem. If a node reboots and keeps the pod, the container did exit. If containerd
+//! reports an unknown exit, the session counts as missing and starts again. Any other exit ends the session.
+//!
+//! # Homes
+//!
+//! The claim of a home that is not persistent belongs to the Deployment of its first generation. A newer generation of the
+//! same user removes that owner reference and keeps the claim. From then on only a stop deletes it.
 
 mod api;
 mod backend;

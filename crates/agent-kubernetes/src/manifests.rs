@@ -24,6 +24,7 @@ pub(crate) struct SessionManifests {
     policy: Option<Value>,
     claim: Value,
     has_persistent_home: bool,
+    pub(crate) home_owner: String,
 }
 
 impl SessionManifests {
@@ -57,7 +58,9 @@ impl SessionManifests {
         let (claim_labels, claim_annotations) = if spec.persistent_home {
             (&agent_labels, without(annotation::SESSION, &annotations))
         } else {
-            (&session_labels, annotations.clone())
+            let mut annotations = annotations.clone();
+            annotations.insert(annotation::HOME_OWNER, spec.home_owner());
+            (&session_labels, annotations)
         };
         let mut claim = json!({
             "apiVersion": "v1", "kind": "PersistentVolumeClaim",
@@ -117,6 +120,7 @@ impl SessionManifests {
             policy,
             claim,
             has_persistent_home: spec.persistent_home,
+            home_owner: spec.home_owner(),
         })
     }
 

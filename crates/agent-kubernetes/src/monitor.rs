@@ -78,6 +78,10 @@ impl ReportedStatus {
         if std::mem::replace(&mut self.is_exit_reported, true) {
             return None;
         }
+        if exit == Exit::Unknown {
+            let reason = format!("session {session} ended with its node");
+            return Some(Finding::Report(RuntimeEvent::Restarted { reason }));
+        }
         Some(Finding::Report(RuntimeEvent::Exited {
             session: session.clone(),
             generation: self.generation,
@@ -204,7 +208,8 @@ impl SessionMonitor {
         match (&record.phase, workload.container()) {
             (SessionPhase::Exited(exit), _) => {
                 let finding = reported.report_exit(session, exit.exit);
-                findings.extend(finding.filter(|_| reports_recorded_exit(record.generation)));
+                findings
+                    .extend(finding.filter(|_| !exit.is_halted && reports_recorded_exit(record.generation)));
             }
             (
                 SessionPhase::Starting | SessionPhase::Started | SessionPhase::Waking,
@@ -379,6 +384,7 @@ mod tests {
         deployment(&SessionPhase::Exited(crate::record::ExitRecord {
             exit: Exit::Code(7),
             message: String::new(),
+            is_halted: false,
         }))
     }
 
@@ -397,6 +403,16 @@ mod tests {
             scenario.review(4).is_empty(),
             "the removal was reported as a second exit"
         );
+    }
+
+    #[test]
+    fn reboot_of_the_node_is_not_reported_as_an_exit() {
+        let mut scenario = Scenario::new(vec![deployment(&SessionPhase::Started)], vec![ready()]);
+        scenario.review(0);
+        let lost = json!({ "exitCode": 255, "reason": "Unknown", "startedAt": "2026-01-01T00:00:00Z" });
+        let rebooted = pod(&json!({ "state": { "running": {} }, "lastState": { "terminated": lost } }));
+        scenario.monitor.apply_pod(&Event::Apply(rebooted));
+        assert!(scenario.review(1)[0].starts_with("Restarted"));
     }
 
     #[test]

@@ -45,6 +45,8 @@ pub(crate) mod annotation {
     pub(crate) const CLUSTER: &str = "regent.dev/cluster";
     pub(crate) const SESSION: &str = "regent.dev/session";
     pub(crate) const USER: &str = "regent.dev/user";
+    /// Name and id of the user, on the claim of a home that is not persistent.
+    pub(crate) const HOME_OWNER: &str = "regent.dev/home-owner";
     pub(crate) const TEMPLATE: &str = "regent.dev/template";
     /// Highest fencing token with which the object was changed or adopted.
     pub(crate) const TOKEN: &str = "regent.dev/token";

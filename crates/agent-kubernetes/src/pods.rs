@@ -223,6 +223,8 @@ fn exit_status(terminated: &Value) -> Option<ContainerStatus> {
     };
     let exit = match (reason, number("signal"), number("exitCode").unwrap_or_default()) {
         ("OOMKilled", _, _) => Exit::OutOfMemory,
+        // Containerd reports this for the containers that ran when their node went down.
+        ("Unknown", _, 255) => Exit::Unknown,
         (_, Some(signal), _) if signal > 0 => Exit::Signal(signal),
         (_, _, code) if (1..=MAX_SIGNAL).contains(&(code - SIGNAL_BASE)) => Exit::Signal(code - SIGNAL_BASE),
         (_, _, code) => Exit::Code(code),
@@ -230,6 +232,7 @@ fn exit_status(terminated: &Value) -> Option<ContainerStatus> {
     Some(ContainerStatus::Exited(ExitRecord {
         exit,
         message: message.unwrap_or_default().to_owned(),
+        is_halted: false,
     }))
 }
 

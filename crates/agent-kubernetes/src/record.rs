@@ -24,7 +24,7 @@ pub(crate) enum SessionPhase {
     Hibernated,
     /// Woken, and not seen running yet. A wake that fails in this phase hibernates the session again.
     Waking,
-    /// The container exited and was not stopped by an agent.
+    /// The container exited, or an agent halted it.
     Exited(ExitRecord),
     /// An agent is removing the session, so its disappearance is expected.
     Stopping,
@@ -37,6 +37,9 @@ pub(crate) struct ExitRecord {
     /// Message that Kubernetes reported with the exit.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(crate) message: String,
+    /// Whether a halt ended the program. No event reports such an exit.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_halted: bool,
 }
 
 impl SessionPhase {
@@ -62,6 +65,7 @@ impl SessionPhase {
                 ExitRecord {
                     exit: Exit::Unknown,
                     message: String::new(),
+                    is_halted: false,
                 },
             )),
             "stopping" => Self::Stopping,
@@ -206,6 +210,7 @@ mod tests {
         let exit = ExitRecord {
             exit: Exit::Code(7),
             message: "Error".to_owned(),
+            is_halted: false,
         };
         for phase in [
             SessionPhase::Starting,

@@ -1,6 +1,7 @@
 //! [`KubernetesRuntime`]: connects to the API server and implements the agent's [`Runtime`] trait.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
@@ -95,6 +96,14 @@ impl Runtime for KubernetesRuntime {
 
     fn stop<'a>(&'a self, session: &'a SessionRef, how: Stop) -> BoxFuture<'a, Result<(), RuntimeError>> {
         Box::pin(self.backend.stop(session, how))
+    }
+
+    fn halt<'a>(
+        &'a self,
+        session: &'a SessionRef,
+        grace: Duration,
+    ) -> BoxFuture<'a, Result<(), RuntimeError>> {
+        Box::pin(self.backend.halt(session, grace))
     }
 
     fn hibernate<'a>(&'a self, session: &'a SessionRef) -> BoxFuture<'a, Result<Observed, RuntimeError>> {

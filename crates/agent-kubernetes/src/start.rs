@@ -1,11 +1,11 @@
 //! Starts a session: creates the missing objects, waits until the container runs, and removes everything if it does
-//! not.
+//! not, except a home that it took over.
 
 use std::time::Duration;
 
 use kube::ResourceExt;
 use kube::api::DynamicObject;
-use regent_runtime::{Observed, RuntimeError, SessionRef, StartSpec, Stop};
+use regent_runtime::{Generation, Observed, RuntimeError, SessionRef, StartSpec, Stop};
 use regent_types::FencingToken;
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -14,7 +14,7 @@ use crate::api::{ApiError, ResourceClient};
 use crate::backend::Backend;
 use crate::fenced_write::MAX_ATTEMPTS;
 use crate::manifests::SessionManifests;
-use crate::names::{annotation, token_of};
+use crate::names::{annotation, label, token_of};
 use crate::record::{SessionPhase, SessionRecord};
 use crate::startup::StartupError;
 use crate::workload::Workload;
@@ -32,6 +32,9 @@ impl Backend {
             // The session may already run, if the agent's configuration allowed it earlier.
             Err(reason) => {
                 let existing = self.observe(&session).await;
+                if matches!(existing, Err(RuntimeError::GenerationNotFound { .. })) {
+                    Box::pin(self.halt(&session, REPLACE_GRACE_PERIOD)).await?;
+                }
                 return existing.map_err(|error| match error {
                     RuntimeError::NotFound { session } | RuntimeError::GenerationNotFound { session, .. } => {
                         RuntimeError::InvalidSpec { session, reason }
@@ -54,7 +57,8 @@ impl Backend {
         session: &SessionRef,
         deadline: Instant,
     ) -> Result<Observed, RuntimeError> {
-        let workload = Box::pin(self.find_or_create_deployment(manifests, session)).await?;
+        let keeps_home = self.take_over_home(manifests, session).await?;
+        let workload = Box::pin(self.find_or_create_deployment(manifests, session, keeps_home)).await?;
         let record = &workload.record;
         match record.phase {
             SessionPhase::Starting => {}
@@ -79,11 +83,34 @@ impl Backend {
             }
             Err(error) => {
                 if !matches!(error, StartupError::Removed(_)) {
-                    self.roll_back(session).await;
+                    self.roll_back(session, keeps_home).await;
                 }
                 Err(error.into_runtime_error(&session.session))
             }
         }
+    }
+
+    /// Detaches the home of an older generation from its Deployment if it belongs to the same user, so that Kubernetes does
+    /// not delete both together. Returns whether there is such a home.
+    async fn take_over_home(
+        &self,
+        manifests: &SessionManifests,
+        session: &SessionRef,
+    ) -> Result<bool, RuntimeError> {
+        let is_inherited = |claim: &DynamicObject| {
+            let generation = claim.labels().get(label::GENERATION);
+            let generation = generation.and_then(|number| number.parse::<Generation>().ok());
+            generation.is_some_and(|generation| generation < session.generation)
+                && claim.annotations().get(annotation::HOME_OWNER) == Some(&manifests.home_owner)
+                && claim.metadata.deletion_timestamp.is_none()
+        };
+        let mut decide = |claim: &DynamicObject| {
+            let is_attached = is_inherited(claim) && !claim.owner_references().is_empty();
+            Ok(is_attached.then(|| json!({ "metadata": { "ownerReferences": null } })))
+        };
+        let claims = self.client.claims();
+        let claim = claims.change(&manifests.name, session.token, &mut decide).await?;
+        Ok(claim.as_ref().is_some_and(is_inherited))
     }
 
     /// Returns the Deployment of this generation. Creates it if it does not exist, after removing older generations.
@@ -91,6 +118,7 @@ impl Backend {
         &self,
         manifests: &SessionManifests,
         session: &SessionRef,
+        keeps_home: bool,
     ) -> Result<Workload, RuntimeError> {
         for _ in 0..MAX_ATTEMPTS {
             match self.workload(&session.session).await? {
@@ -109,12 +137,14 @@ impl Backend {
                 // An older generation, or one with an interrupted removal. It must be gone before the next one
                 // starts.
                 Some(_) => {
-                    self.remove_session(session, Stop::with_grace(REPLACE_GRACE_PERIOD))
+                    self.remove_session(session, Stop::with_grace(REPLACE_GRACE_PERIOD), keeps_home)
                         .await?;
                 }
                 None => {
-                    Box::pin(self.wait_until_removed(session, REPLACE_GRACE_PERIOD)).await?;
-                    if let Some(record) = Box::pin(self.create_deployment(manifests, session)).await? {
+                    Box::pin(self.wait_until_removed(session, REPLACE_GRACE_PERIOD, keeps_home)).await?;
+                    if let Some(record) =
+                        Box::pin(self.create_deployment(manifests, session, keeps_home)).await?
+                    {
                         return Ok(Workload {
                             record,
                             pods: Vec::new(),
@@ -134,6 +164,7 @@ impl Backend {
         &self,
         manifests: &SessionManifests,
         session: &SessionRef,
+        keeps_home: bool,
     ) -> Result<Option<SessionRecord>, RuntimeError> {
         self.ensure_shared_policies().await?;
         let deployments = self.client.deployments();
@@ -146,7 +177,7 @@ impl Backend {
                 );
                 // A leader that took over just before the creation has not seen this Deployment, so remove it again.
                 if let Err(error) = self.check_fence(session.token).await {
-                    self.roll_back(session).await;
+                    self.roll_back(session, keeps_home).await;
                     return Err(error);
                 }
                 SessionRecord::read(&created).map(Some)
@@ -237,9 +268,9 @@ impl Backend {
         }
     }
 
-    async fn roll_back(&self, session: &SessionRef) {
+    async fn roll_back(&self, session: &SessionRef, keeps_home: bool) {
         if let Err(error) = self
-            .remove_session(session, Stop::with_grace(Duration::ZERO))
+            .remove_session(session, Stop::with_grace(Duration::ZERO), keeps_home)
             .await
         {
             tracing::error!(%error, "cleanup after a failed start did not complete");

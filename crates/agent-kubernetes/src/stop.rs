@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use kube::ResourceExt;
 use kube::api::{DeleteParams, DynamicObject, Preconditions};
-use regent_runtime::{RuntimeError, SessionRef, Stop};
+use regent_runtime::{Exit, RuntimeError, SessionRef, Stop};
 use tokio::time::Instant;
 
 use crate::backend::{Backend, ChangeWaiter};
@@ -17,7 +17,7 @@ use crate::fenced_write::MAX_ATTEMPTS;
 use crate::names::{Scope, label};
 use crate::pod_template::TERMINATION_GRACE_SECONDS;
 use crate::pods::PodStatus;
-use crate::record::{SessionPhase, SessionRecord};
+use crate::record::{ExitRecord, SessionPhase, SessionRecord};
 use crate::workload::session_of;
 
 /// Timeout for Kubernetes to delete objects, in addition to the grace period of containers.
@@ -26,16 +26,56 @@ const DELETION_TIMEOUT: Duration = Duration::from_secs(40);
 /// Minimum grace period of a pod. With zero, Kubernetes removes the pod object while its container may still run.
 pub(crate) const MIN_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
+/// Exit of a halted session: SIGTERM. Kubernetes deletes the pod together with its real exit status.
+const HALTED: Exit = Exit::Signal(15);
+
 impl Backend {
+    pub(crate) async fn halt(&self, session: &SessionRef, grace: Duration) -> Result<(), RuntimeError> {
+        self.check_fence(session.token).await?;
+        let Some(workload) = self.workload(&session.session).await? else {
+            return Ok(());
+        };
+        let record = &workload.record;
+        if record.generation > session.generation {
+            RuntimeError::check_generation(&session.session, record.generation, session.generation)?;
+        }
+        let halted = SessionPhase::Exited(ExitRecord {
+            exit: HALTED,
+            message: String::new(),
+            is_halted: true,
+        });
+        let mut decide = |deployment: &DynamicObject| {
+            let current = SessionRecord::read(deployment)?;
+            let is_final = current.uid != record.uid
+                || current.phase == SessionPhase::Stopping
+                || matches!(&current.phase, SessionPhase::Exited(exit) if exit.exit != Exit::Unknown);
+            Ok((!is_final).then(|| halted.patch()))
+        };
+        let deployments = self.client.deployments();
+        deployments
+            .change(&record.name, session.token, &mut decide)
+            .await?;
+        let session = SessionRef {
+            generation: record.generation,
+            ..session.clone()
+        };
+        self.wait_until_pods_finished(&session, grace).await
+    }
+
     pub(crate) async fn stop(&self, session: &SessionRef, how: Stop) -> Result<(), RuntimeError> {
         self.check_fence(session.token).await?;
-        self.remove_session(session, how).await?;
+        self.remove_session(session, how, false).await?;
         self.unmark_started_here(&session.session);
         Ok(())
     }
 
-    /// Removes a session at this generation or an older one.
-    pub(crate) async fn remove_session(&self, session: &SessionRef, how: Stop) -> Result<(), RuntimeError> {
+    /// Removes a session at this generation or an older one. `keeps_home` spares a claim that a start has taken over.
+    pub(crate) async fn remove_session(
+        &self,
+        session: &SessionRef,
+        how: Stop,
+        keeps_home: bool,
+    ) -> Result<(), RuntimeError> {
         let scope = self.scope()?;
         let name = scope.object(&session.session);
         let deployments = self.client.deployments();
@@ -67,7 +107,7 @@ impl Backend {
                 .remove(&name, session.token, &foreground, &mut decide)
                 .await?;
         }
-        Box::pin(self.wait_until_removed(session, how.grace)).await?;
+        Box::pin(self.wait_until_removed(session, how.grace, keeps_home)).await?;
         if let Some(home) = deleted_home {
             self.wait_until_home_deleted(session, &home).await?;
         }
@@ -136,6 +176,7 @@ impl Backend {
         &self,
         session: &SessionRef,
         grace: Duration,
+        keeps_home: bool,
     ) -> Result<(), RuntimeError> {
         let scope = self.scope()?;
         let selector = scope.session_selector(&session.session);
@@ -143,9 +184,9 @@ impl Backend {
         let mut changes = self.change_waiter(&session.session);
         let deployments = self.client.deployments();
         let owned = [
-            self.client.services(),
-            self.client.claims(),
-            self.client.policies(),
+            (self.client.services(), false),
+            (self.client.claims(), keeps_home),
+            (self.client.policies(), false),
         ];
         loop {
             // Read the owner first. If it does not exist, the objects read afterwards have no owner.
@@ -166,8 +207,11 @@ impl Backend {
                     .iter()
                     .map(|owner| deployments.display_name(&owner.name_any())),
             );
-            for resource in &owned {
+            for (resource, is_kept) in &owned {
                 for object in resource.list(&selector).await? {
+                    if *is_kept && object.metadata.deletion_timestamp.is_none() {
+                        continue;
+                    }
                     let name = object.name_any();
                     left.push(resource.display_name(&name));
                     if owner.is_none() && object.metadata.deletion_timestamp.is_none() {

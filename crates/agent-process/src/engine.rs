@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::process::Child;
 use std::time::{Duration, Instant};
 
@@ -24,11 +25,12 @@ use regent_runtime::{
 };
 use regent_types::stream::{LogRequest, PortTarget};
 use regent_types::{FencingToken, SessionName};
+use rustix::process::Signal;
 
 use self::inspect::Inspection;
 use self::launch::LAUNCH_TIMEOUT;
 use crate::family::Family;
-use crate::layout::{LaunchRecord, Layout, SessionFolder, SessionLock, boot_id};
+use crate::layout::{ExitRecord, LaunchRecord, Layout, SessionFolder, SessionLock, boot_id};
 use crate::options::ProcessOptions;
 use crate::sandbox::factory::Sandboxes;
 use crate::sockets::{self, KnownListeners};
@@ -128,19 +130,63 @@ impl Engine {
             return Ok(inspection.into());
         }
         // Removes an older generation, or the remains of a start during which the agent was killed.
-        self.remove(&folder, REPLACE_GRACE)
-            .map_err(stop_incomplete(session))?;
+        let previous = folder
+            .launch()
+            .map_err(io_error("cannot read the launch record"))?;
+        let keeps_home = previous.is_some_and(|previous| previous.spec.home_owner() == spec.home_owner());
+        let clean_up = |grace| {
+            if keeps_home {
+                // The launch record names the owner of the home.
+                self.clear(&folder, grace, &[folder.home(), folder.launch_file()])
+            } else {
+                self.remove(&folder, grace)
+            }
+        };
+        clean_up(REPLACE_GRACE).map_err(stop_incomplete(session))?;
         self.launch(spec, &folder)
-            .inspect_err(|_| match self.remove(&folder, Duration::ZERO) {
+            .inspect_err(|_| match clean_up(Duration::ZERO) {
+                Ok(()) if keeps_home => {}
                 Ok(()) => lock.remove(),
                 Err(error) => tracing::error!(%session, %error, "failed to clean up after a failed start"),
             })
     }
 
+    pub(crate) fn halt(&self, target: &SessionRef, grace: Duration) -> Result<(), RuntimeError> {
+        let session = &target.session;
+        let (lock, folder) = self.begin(target)?;
+        let Some(Inspection { launch, observed, .. }) = self.inspect(&folder)? else {
+            lock.remove();
+            return Ok(());
+        };
+        if observed.generation > target.generation {
+            RuntimeError::check_generation(session, observed.generation, target.generation)?;
+        }
+        if matches!(observed.state, ObservedState::Exited(exit) if exit != Exit::Unknown) {
+            return Ok(());
+        }
+        self.terminate(&folder, &launch, grace)
+            .map_err(stop_incomplete(session))?;
+        let ended = folder.ended().map_err(io_error("cannot read the exit status"))?;
+        let ended = ended.filter(|ended| ended.shim == launch.shim && ended.exit != Exit::Unknown);
+        let record = ExitRecord {
+            shim: launch.shim,
+            exit: ended.map_or(Exit::Signal(Signal::KILL.as_raw()), |ended| ended.exit),
+            is_halted: true,
+        };
+        files::write_reserved(&folder.exit_file(), &record)
+            .map_err(io_error("cannot record the exit status"))?;
+        files::remove_synced(&folder.hibernated_file())
+            .map(drop)
+            .map_err(io_error("cannot remove the hibernation mark"))
+    }
+
     pub(crate) fn stop(&self, target: &SessionRef, how: Stop) -> Result<(), RuntimeError> {
         let session = &target.session;
         let (lock, folder) = self.begin(target)?;
-        if let Some(Inspection { launch, .. }) = self.inspect(&folder)? {
+        if let Some(launch) = folder
+            .launch()
+            .map_err(io_error("cannot read the launch record"))?
+        {
             let spec = &launch.spec;
             if spec.generation > target.generation {
                 RuntimeError::check_generation(session, spec.generation, target.generation)?;
@@ -300,7 +346,7 @@ impl Engine {
         }
     }
 
-    /// Returns the exit of a session after its shim has ended. Returns `None` if it was stopped, hibernated or replaced.
+    /// Returns the exit of a session after its shim has ended. Returns `None` if it was stopped, halted, hibernated or replaced.
     pub(crate) fn exit_after(
         &self,
         session: &SessionName,
@@ -320,6 +366,10 @@ impl Engine {
         let Some(launch) = launch.filter(|launch| launch.shim == shim) else {
             return Ok(None);
         };
+        let ended = folder.ended().map_err(io_error("cannot read the exit status"))?;
+        if ended.is_some_and(|ended| ended.is_halted) {
+            return Ok(None);
+        }
         Ok(
             match self.inspect(&folder)?.map(|inspection| inspection.observed.state) {
                 Some(ObservedState::Exited(exit)) => Some((launch.spec.token, exit)),
@@ -355,16 +405,25 @@ impl Engine {
         if !folder.path.try_exists()? {
             return Ok(());
         }
+        self.clear(folder, grace, &[])?;
+        fs::remove_dir(&folder.path)?;
+        files::sync_folder(&self.layout.sessions())
+    }
+
+    /// Terminates all processes of a session and removes everything in its folder except `kept`.
+    fn clear(&self, folder: &SessionFolder, grace: Duration, kept: &[PathBuf]) -> io::Result<()> {
         if let Some(launch) = folder.launch()? {
             self.terminate(folder, &launch, grace)?;
             self.ports.lock().remove(&launch.spec.session);
             self.listeners.remove(&launch.spec.session);
         }
         for entry in fs::read_dir(&folder.path)? {
-            self.trash.discard(&entry?.path())?;
+            let path = entry?.path();
+            if !kept.contains(&path) {
+                self.trash.discard(&path)?;
+            }
         }
-        fs::remove_dir(&folder.path)?;
-        files::sync_folder(&self.layout.sessions())
+        Ok(())
     }
 
     /// Terminates all processes of a session and removes its control group.

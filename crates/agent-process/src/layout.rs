@@ -7,7 +7,7 @@
 //!                    hibernated.json  exists while the session is hibernated; hard link to launch.json
 //!                    socket           accepts requests of the agent
 //!                    log, log.1       output of the program, limited in size
-//!                    home/            home folder, unless it is persistent
+//!                    home/            home folder, unless it is persistent; passes to the owner's next generation
 //!                    tmp/             `/tmp` of a sandbox
 //! DATA/homes/USER.ID/TEMPLATE/        persistent home folder, shared by a user's sessions of a template
 //! DATA/locks/NAME.lock                locked during each action on the session, across processes
@@ -80,6 +80,9 @@ impl ProcessRecord {
 pub(crate) struct ExitRecord {
     pub(crate) shim: ProcessId,
     pub(crate) exit: Exit,
+    /// Whether a halt ended the program. No event reports such an exit.
+    #[serde(default)]
+    pub(crate) is_halted: bool,
 }
 
 /// Paths in a data folder.

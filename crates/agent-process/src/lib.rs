@@ -123,7 +123,7 @@ impl ProcessRuntime {
 
     async fn finish_start(&self, launched: LaunchedSession) -> Result<Observed, RuntimeError> {
         let LaunchedSession {
-            observed,
+            mut observed,
             shim,
             child,
             ready_timeout,
@@ -138,6 +138,13 @@ impl ProcessRuntime {
                 .is_err()
         {
             tracing::debug!(port, "session does not accept connections on its port yet");
+        }
+        if ready_timeout.is_some() && shim.is_some_and(|shim| !shim.is_alive()) {
+            let folder = self.state.engine.layout.session(&observed.session);
+            let inspection = self.state.blocking(move |engine| engine.inspect(&folder)).await?;
+            if let Some(inspection) = inspection.filter(|inspection| Some(inspection.launch.shim) == shim) {
+                observed = inspection.observed;
+            }
         }
         Ok(observed)
     }
@@ -196,6 +203,15 @@ impl Runtime for ProcessRuntime {
                 .blocking(move |engine| engine.stop(&session, how))
                 .await
         })
+    }
+
+    fn halt<'a>(
+        &'a self,
+        session: &'a SessionRef,
+        grace: Duration,
+    ) -> BoxFuture<'a, Result<(), RuntimeError>> {
+        let session = session.clone();
+        Box::pin(self.state.blocking(move |engine| engine.halt(&session, grace)))
     }
 
     fn hibernate<'a>(&'a self, session: &'a SessionRef) -> BoxFuture<'a, Result<Observed, RuntimeError>> {

@@ -94,6 +94,7 @@ fn run(folder: &SessionFolder) -> Result<(), Failure> {
             &ExitRecord {
                 shim: launch.shim,
                 exit,
+                is_halted: false,
             },
         )
     {

@@ -71,6 +71,8 @@ pub struct Controller {
     runtime_id: String,
     membership: Option<ClusterIdentity>,
     highest: FencingToken,
+    /// Token of the last `welcome`. Newer than `highest` until the first command arrives.
+    granted: Option<FencingToken>,
     connection: Liveness,
     welcomed: bool,
     /// Set before the agent exits. No command starts after that.
@@ -90,6 +92,7 @@ impl Controller {
             runtime_id: known.runtime_id,
             membership: known.membership,
             highest: known.highest,
+            granted: None,
             connection: Liveness::Disconnected,
             welcomed: false,
             shutting_down: false,
@@ -169,7 +172,7 @@ impl Controller {
             self.progress_sent_at.remove(&session);
         }
         if let Outcome::Completed { .. } = outcome {
-            self.inventory.record_completed(command);
+            self.inventory.record_completed(now, command);
         }
         let redelivered = redelivered.filter(|redelivered| self.accepts_token(redelivered.token));
         if matches!(outcome, Outcome::Failed { .. }) && !self.is_current_leadership(command.token) {
@@ -241,6 +244,45 @@ impl Controller {
         if self.may_act(now) {
             self.report_exits(now);
         }
+    }
+
+    /// Returns whether this or a newer generation of the session has exited.
+    pub fn has_exited(&self, session: &SessionName, generation: Generation) -> bool {
+        self.inventory.exited.has_exited(session, generation)
+    }
+
+    /// Handles a session that failed its health check with `error`. Returns it if the caller must halt it now. Its commands
+    /// then wait until [`Controller::halt_finished`] is called.
+    pub fn begin_halt(
+        &mut self,
+        now: Millis,
+        session: SessionName,
+        generation: Generation,
+        error: String,
+    ) -> Option<SessionRef> {
+        let busy = self.runs.running_for(&session).is_some() || self.runs.halting.contains(&session);
+        if busy || self.shutting_down || !self.may_act(now) || self.has_exited(&session, generation) {
+            return None;
+        }
+        self.runs.halting.insert(session.clone());
+        self.inventory
+            .unhealthy
+            .insert(session.clone(), (generation, error));
+        self.highest = self.highest.max(self.granted.unwrap_or_default());
+        Some(SessionRef {
+            session,
+            generation,
+            token: self.highest,
+        })
+    }
+
+    /// Starts the commands that waited for a halt. If it succeeded, call [`Controller::exited`] first.
+    pub fn halt_finished(&mut self, now: Millis, session: &SessionRef) {
+        self.runs.halting.remove(&session.session);
+        if !self.has_exited(&session.session, session.generation) {
+            self.inventory.unhealthy.remove(&session.session);
+        }
+        self.start_queued(now);
     }
 
     /// Reports a change of a running session, such as a new URL.
@@ -389,7 +431,10 @@ impl Controller {
                 leadership.welcomed(now, welcome.token);
                 self.apply_leadership(now);
             }
-            None => self.report_exits(now),
+            None => {
+                self.granted = welcome.token;
+                self.report_exits(now);
+            }
         }
     }
 
@@ -467,7 +512,7 @@ impl Controller {
     }
 
     /// Returns whether this process may start commands and send reports.
-    fn may_act(&self, now: Millis) -> bool {
+    pub(crate) fn may_act(&self, now: Millis) -> bool {
         let leadership = self.leadership.as_ref();
         self.is_up() && leadership.is_none_or(|leadership| leadership.may_act(now))
     }
@@ -556,12 +601,14 @@ impl Controller {
 
     fn report_exits(&mut self, now: Millis) {
         for (session, generation, exit, last_output) in self.inventory.exited.take_unreported(now) {
-            self.send(report::exit(session, generation, exit, last_output));
+            let report = report::exit(session, generation, exit, last_output);
+            self.send(AgentFrame::Status(self.inventory.with_health(report)));
         }
     }
 
     fn remove_exited(&mut self, now: Millis) {
         for (session, generation) in self.inventory.exited.take_removable(now) {
+            self.inventory.unhealthy.remove(&session);
             let token = self.highest;
             self.effects.push_back(Effect::Remove(SessionRef {
                 session,

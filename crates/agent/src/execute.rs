@@ -27,7 +27,7 @@ use std::time::Duration;
 use regent_types::frame::CommandFrame;
 use regent_types::{AgentId, FencingToken};
 
-use self::action::{Action, CommandScope, result_of};
+use self::action::{Action, CommandScope, STOP_GRACE, result_of};
 use self::journal::{Intent, Journal, Outcome, RunKey};
 use self::permit::{NotPermitted, Permit};
 use crate::clock::unix_ms;
@@ -40,6 +40,9 @@ use regent_runtime::{Observed, Runtime, RuntimeError, SessionRef, Stop, run_bloc
 /// Maximum duration of an action, also if the control plane sets no deadline. Later commands for the session
 /// wait for it, and an engine may never answer.
 const MAX_ACTION_DURATION: Duration = Duration::from_mins(10);
+
+/// Timeout for halting an unhealthy session. Commands for the session wait for it.
+const HALT_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Reason why a command was not started.
 #[derive(Debug, thiserror::Error)]
@@ -258,6 +261,21 @@ impl Executor {
         }
     }
 
+    /// Ends the program of an unhealthy session. Needs no journal entry, because no command requested it.
+    pub(crate) async fn halt(&self, session: &SessionRef) -> Result<(), String> {
+        let (fence, permit, token) = (self.fence.clone(), self.permit.clone(), session.token);
+        let admit = move || -> Result<(), ExecutorError> {
+            permit.check(token)?;
+            fence.admit(token)?;
+            Ok(permit.check(token)?)
+        };
+        run_blocking(admit).await.map_err(|error| error_chain(&error))?;
+        let halt = Action::Halt(session.clone(), STOP_GRACE);
+        let halted = tokio::time::timeout(HALT_TIMEOUT, self.act(&halt)).await;
+        let halted = halted.map_err(|error| error.to_string())?;
+        halted.map(drop).map_err(|error| error_chain(&error))
+    }
+
     /// Checks permit and fence, and records the intent. If the journal cannot be written, fails only if
     /// `required` is true. Returns the outcome if the run already finished.
     async fn begin(
@@ -324,18 +342,26 @@ impl Executor {
                 let stopped = self.logs.save_during(&session.session, session.generation, stop);
                 stopped.await.map(|()| serde_json::Value::Null)
             }
+            Action::Halt(session, grace) => {
+                let halted = self.keep_log(session, self.runtime.halt(session, *grace)).await;
+                halted.map(|()| serde_json::Value::Null)
+            }
             Action::Hibernate(session) => {
-                let hibernate = self.runtime.hibernate(session);
-                let hibernated = if self.runtime.loses_log_in_hibernation() {
-                    self.logs
-                        .save_during(&session.session, session.generation, hibernate)
-                        .await
-                } else {
-                    hibernate.await
-                };
+                let hibernated = self.keep_log(session, self.runtime.hibernate(session)).await;
                 hibernated.map(|one| result_of(&one))
             }
             Action::Wake(session) => self.runtime.wake(session).await.map(|one| result_of(&one)),
+        }
+    }
+
+    /// Runs an action that ends the program but keeps the session. Saves the log if the runtime loses it then.
+    async fn keep_log<T>(&self, session: &SessionRef, action: impl Future<Output = T>) -> T {
+        if self.runtime.loses_log_in_hibernation() {
+            self.logs
+                .save_during(&session.session, session.generation, action)
+                .await
+        } else {
+            action.await
         }
     }
 }

@@ -5,6 +5,7 @@
 //! - [`control`] decides what to send, execute and reject. It is a pure state machine without I/O.
 //! - [`execute`] executes commands while its permit is valid: it checks the fence, records the intent in the journal, runs
 //!   the action on the [runtime](regent_runtime) and records the outcome.
+//! - `health` runs the health checks of sessions.
 //! - `streams` connects clients to ports, `logs` and programs of sessions.
 //!
 //! Sessions outlive the agent, which may be killed and restarted at any time.
@@ -18,6 +19,7 @@ pub mod execute;
 #[cfg(feature = "testing")]
 #[doc(hidden)]
 pub mod fuzzing;
+mod health;
 mod logs;
 mod memory_limit;
 mod options;
@@ -27,6 +29,6 @@ mod streams;
 
 pub use control::membership::cluster_of;
 pub use error::Error;
-pub use options::{LEASE_TTL, Options, machine_capacity};
+pub use options::{HOST_TIMEOUT, LEASE_TTL, Options, machine_capacity};
 pub use service::run;
 pub use shutdown::stop_sessions;

@@ -19,6 +19,9 @@ use regent_runtime::RuntimeKind;
 /// keepalives, and short enough to replace a dead replica quickly.
 pub const LEASE_TTL: Duration = Duration::from_secs(4);
 
+/// Default time after which the machine of an offline agent counts as lost.
+pub const HOST_TIMEOUT: Duration = Duration::from_mins(1);
+
 /// Leases with a shorter TTL can expire during a leader election of the control plane (docs/leases.md).
 const MIN_RECOMMENDED_TTL: Duration = Duration::from_secs(3);
 
@@ -49,6 +52,10 @@ pub struct Options {
     pub labels: BTreeMap<String, String>,
     /// Resources that the agent offers to sessions.
     pub capacity: Capacity,
+    /// Time after which the control plane considers this machine lost if the agent is offline.
+    pub host_timeout: Duration,
+    /// Name of the storage of persistent homes. Agents with the same name see the same homes.
+    pub home_storage: Option<String>,
     /// Maximum number of commands executed in parallel [default: [`crate::control::MAX_PARALLEL`]].
     pub parallel: Option<NonZeroUsize>,
     /// Stops all sessions when the agent exits, as `regent dev` does. Otherwise they keep running and the
@@ -72,6 +79,8 @@ impl Options {
             region: String::new(),
             labels: BTreeMap::new(),
             capacity: machine_capacity(RuntimeKind::Process),
+            host_timeout: HOST_TIMEOUT,
+            home_storage: None,
             parallel: None,
             stop_sessions_on_exit: false,
         }

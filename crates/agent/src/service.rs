@@ -16,6 +16,7 @@ use regent_client::backoff::FullJitter;
 use regent_client::clock::boot_ms;
 use regent_panics::contain;
 use regent_types::agent::{Capabilities, RegisterAgent};
+use regent_types::duration::HumanDuration;
 use regent_types::frame::{CommandFrame, Reason, ServerFrame};
 use regent_types::{ClusterId, FencingToken, SessionName};
 use tokio::sync::mpsc;
@@ -30,16 +31,17 @@ use crate::connection::{Connection, ConnectionEvent, NodeAddress};
 use crate::control::membership::cluster_file;
 use crate::control::{ClusterIdentity, Controller, Effect, Fatal, InitialState};
 use crate::error::Error;
-use crate::execute::action::CommandScope;
+use crate::execute::action::{Action, CommandScope, early_exit};
 use crate::execute::journal::Outcome;
 use crate::execute::permit::Permit;
 use crate::execute::{Executor, Recovered, Takeover, error_chain};
+use crate::health::{HealthChecks, Unhealthy};
 use crate::options::Options;
 use crate::shutdown;
 use crate::streams::SessionStreams;
 use regent_runtime::files;
 use regent_runtime::run_blocking;
-use regent_runtime::{Exit, Generation, Observed, ObservedState, Runtime, RuntimeEvent};
+use regent_runtime::{Exit, Generation, Observed, ObservedState, Runtime, RuntimeEvent, SessionRef};
 
 /// Upper bound of the first reconnect delay.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
@@ -87,6 +89,8 @@ enum TaskResult {
     Listed(Vec<Observed>),
     /// A session exited; with its last output if it failed.
     Exited(SessionName, Generation, Exit, Option<String>),
+    /// The halt of an unhealthy session ended; with its last output if it succeeded.
+    Halted(SessionRef, Result<Option<String>, String>),
     TookOver(FencingToken, Result<Takeover, String>),
 }
 
@@ -98,6 +102,8 @@ struct AgentService {
     session: Controller,
     permit: Permit,
     streams: SessionStreams,
+    health: HealthChecks,
+    unhealthy: mpsc::Receiver<Unhealthy>,
     events: BoxStream<'static, RuntimeEvent>,
     /// Deadline for running commands, set when the agent starts to shut down.
     shutdown_deadline: Option<Instant>,
@@ -170,8 +176,11 @@ impl AgentService {
             parallel: options.parallel,
         });
         let (result_sender, results) = mpsc::channel(RESULT_QUEUE_CAPACITY);
+        let (unhealthy_sender, unhealthy) = mpsc::channel(RESULT_QUEUE_CAPACITY);
         Ok(Self {
             client,
+            health: HealthChecks::new(runtime.clone(), unhealthy_sender),
+            unhealthy,
             streams: SessionStreams::new(runtime.clone(), executor.logs().clone()),
             runtime,
             executor,
@@ -223,6 +232,7 @@ impl AgentService {
                 connection_event = or_pending(self.connection.as_mut().map(|connection| connection.next().boxed())) => {
                     self.handle_connection_event(connection_event);
                 }
+                Some(unhealthy) = self.unhealthy.recv() => self.halt(unhealthy),
             }
             self.run_effects().await?;
             // A replica keeps its lease until its running commands are reported, so that the next leader
@@ -248,6 +258,7 @@ impl AgentService {
             .shutdown_deadline
             .unwrap_or_else(|| Instant::now() + SHUTDOWN_TIMEOUT);
         self.attempt = None;
+        self.health.adopt(&[]);
         self.session.disconnected();
         if let Some(connection) = self.connection.take() {
             connection.close().await;
@@ -336,6 +347,10 @@ impl AgentService {
         let mut metadata = serde_json::json!(Capabilities {
             isolation: Some(self.runtime.isolation()),
             runs: Some(self.runtime.template_kinds().to_vec()),
+            host_timeout: Some(HumanDuration(
+                u64::try_from(self.options.host_timeout.as_millis()).unwrap_or(u64::MAX)
+            )),
+            home_storage: self.options.home_storage.clone(),
         });
         metadata["version"] = env!("CARGO_PKG_VERSION").into();
         metadata["runtime"] = self.runtime.kind().as_str().into();
@@ -360,6 +375,10 @@ impl AgentService {
                 self.cluster = self.cluster.take().or(cluster);
                 self.connection = Some(connection);
                 self.connected_at = Some(Instant::now());
+                // Later lists may be older than the outcomes of commands. A replica adopts sessions in its takeover.
+                if !self.session.was_welcomed() && !self.session.is_replica() {
+                    self.health.adopt(&found);
+                }
                 self.session.connected(boot_ms(), &found);
             }
             Err(error) => {
@@ -403,16 +422,30 @@ impl AgentService {
     fn handle_result(&mut self, result: TaskResult) {
         match result {
             TaskResult::Finished(command, outcome) => {
+                self.update_health_check(&command, &outcome);
                 self.session.finished(boot_ms(), &command, outcome);
             }
+            TaskResult::Halted(halted, result) => {
+                let (session, generation) = (&halted.session, halted.generation);
+                match result {
+                    Ok(output) => self.record_exit(session, generation, Exit::Unhealthy, output),
+                    Err(error) => {
+                        tracing::warn!(%session, error, "failed to halt unhealthy session; retrying")
+                    }
+                }
+                self.session.halt_finished(boot_ms(), &halted);
+            }
             TaskResult::TookOver(token, Ok(Takeover { found, outcomes })) => {
+                if token >= self.session.highest_token() {
+                    self.health.adopt(&found);
+                }
                 self.session.taken_over(boot_ms(), token, &found, outcomes);
             }
             TaskResult::TookOver(token, Err(reason)) => {
                 self.session.takeover_failed(boot_ms(), token, &reason);
             }
             TaskResult::Exited(session, generation, exit, output) => {
-                self.session.exited(boot_ms(), &session, generation, exit, output);
+                self.record_exit(&session, generation, exit, output);
             }
             TaskResult::Listed(found) => {
                 for one in found {
@@ -478,7 +511,7 @@ impl AgentService {
     /// Reports an exit. Reads the last output of a failed session first.
     fn exited(&mut self, session: SessionName, generation: Generation, exit: Exit) {
         if exit == Exit::Code(0) {
-            return self.session.exited(boot_ms(), &session, generation, exit, None);
+            return self.record_exit(&session, generation, exit, None);
         }
         let (logs, result_sender) = (self.executor.logs().clone(), self.result_sender.clone());
         self.tasks.spawn(async move {
@@ -489,7 +522,69 @@ impl AgentService {
         });
     }
 
+    fn record_exit(
+        &mut self,
+        session: &SessionName,
+        generation: Generation,
+        exit: Exit,
+        output: Option<String>,
+    ) {
+        self.health.remove(session, generation);
+        self.session.exited(boot_ms(), session, generation, exit, output);
+    }
+
+    /// Starts, resumes or ends the health check of a session after a command.
+    fn update_health_check(&mut self, command: &CommandFrame, outcome: &Outcome) {
+        let CommandScope::Session(session) = CommandScope::of(command) else {
+            return;
+        };
+        let completed = match outcome {
+            Outcome::Completed { .. } => Action::parse(&self.options.agent_id, command).ok(),
+            Outcome::Failed { .. } => None,
+        };
+        self.health.finished(&session, completed.as_ref());
+        // The exit of the program may arrive before the outcome of its start.
+        if let Some(Action::Start(spec)) = completed
+            && self.session.has_exited(&session, spec.generation)
+        {
+            self.health.remove(&session, spec.generation);
+        }
+    }
+
+    /// Halts a session that failed its health check, unless this process must not act now.
+    fn halt(&mut self, unhealthy: Unhealthy) {
+        if unhealthy.outdated.is_cancelled() {
+            return;
+        }
+        let Unhealthy {
+            session,
+            generation,
+            error,
+            ..
+        } = unhealthy;
+        let Some(target) = self
+            .session
+            .begin_halt(boot_ms(), session, generation, error.clone())
+        else {
+            return;
+        };
+        tracing::warn!(session = %target.session, generation, error, "session is unhealthy; halting it");
+        let (executor, result_sender) = (self.executor.clone(), self.result_sender.clone());
+        self.tasks.spawn(async move {
+            // A panic in a runtime must not block later commands for the same session.
+            let result = match contain(executor.halt(&target)).await {
+                Ok(Ok(())) => Ok(executor.logs().last_output(&target.session, generation).await),
+                Ok(Err(error)) => Err(error),
+                Err(_) => Err("the runtime panicked".to_owned()),
+            };
+            // Fails only while the agent is exiting.
+            let _ = result_sender.send(TaskResult::Halted(target, result)).await;
+        });
+    }
+
     async fn run_effects(&mut self) -> Result<(), Error> {
+        // Without a connection, the control plane could not restart a halted session.
+        self.health.set_enabled(self.session.may_act(boot_ms()));
         self.permit.set(self.session.permit());
         while let Some(effect) = self.session.next_effect() {
             match effect {
@@ -546,7 +641,10 @@ impl AgentService {
         let (executor, result_sender) = (self.executor.clone(), self.result_sender.clone());
         let (id, run, action) = (&command.command_id, command.run, &command.action);
         let session = match CommandScope::of(&command) {
-            CommandScope::Session(session) => Some(display(session)),
+            CommandScope::Session(session) => {
+                self.health.pause(&session);
+                Some(display(session))
+            }
             CommandScope::Agent => None,
         };
         let span = tracing::info_span!("command", command = %id, run, action, session);
@@ -574,6 +672,18 @@ impl AgentService {
                 }
             }
             drop(execute);
+            // Reported before the outcome, so that the session never counts as running.
+            if let Outcome::Completed { result } = &outcome
+                && let Some((session, generation, exit)) = early_exit(&command, result)
+            {
+                let output = match exit {
+                    Exit::Code(0) => None,
+                    _ => executor.logs().last_output(&session, generation).await,
+                };
+                let _ = result_sender
+                    .send(TaskResult::Exited(session, generation, exit, output))
+                    .await;
+            }
             // Fails only while the agent is exiting.
             let _ = result_sender.send(TaskResult::Finished(command, outcome)).await;
         };

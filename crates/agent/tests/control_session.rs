@@ -549,7 +549,16 @@ fn remains_of_exited_session_are_removed_unless_restarted() {
     again.payload["generation"] = json!(2);
     session.frame(0, ServerFrame::Command(again.clone()));
     session.finished(0, &again, done());
+    let (started, mut moved) = (start("started", "c"), start("moved", "c"));
+    moved.action = "stop_session".to_owned();
+    moved.payload["keepFiles"] = json!(true);
+    for command in [started, moved] {
+        session.frame(0, ServerFrame::Command(command.clone()));
+        session.finished(0, &command, done());
+    }
     effects(&mut session);
+    // The exit of the replaced generation may arrive late.
+    session.exited(0, &name("b"), 1, Exit::Code(0), None);
     let mut now = 0;
     while now < EXITED_SESSION_RETENTION {
         assert!(effects(&mut session).is_empty(), "removed after {now} ms");
@@ -557,7 +566,20 @@ fn remains_of_exited_session_are_removed_unless_restarted() {
         session.record_traffic(now);
         session.tick(now);
     }
-    assert_eq!(effects(&mut session), ["remove a"]);
+    assert_eq!(effects(&mut session), ["remove a", "remove c"]);
+}
+
+#[test]
+fn commands_wait_for_the_halt_of_an_unhealthy_session() {
+    let name = SessionName::new("a").unwrap();
+    let mut session = up();
+    let halted = session.begin_halt(0, name.clone(), 1, "slow".to_owned()).unwrap();
+    session.frame(0, ServerFrame::Command(start("one", "a")));
+    assert_eq!(effects(&mut session), ["ack one.1"]);
+    session.exited(0, &name, 1, Exit::Code(0), None);
+    session.halt_finished(0, &halted);
+    let expected = ["status a failed failed its health check: slow", "begin one.1"];
+    assert_eq!(effects(&mut session), expected);
 }
 
 #[test]

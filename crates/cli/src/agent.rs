@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use regent_agent::{LEASE_TTL, Options, machine_capacity};
+use regent_agent::{HOST_TIMEOUT, LEASE_TTL, Options, machine_capacity};
 use regent_types::agent::Capacity;
 use regent_types::duration::HumanDuration;
 use regent_types::lease::{MAX_TTL_MS, MIN_TTL_DEV_MS};
@@ -22,6 +22,11 @@ use crate::settings::required;
 use crate::shutdown_signals::ShutdownSignals;
 use crate::usage_error::UsageError;
 use config::{AgentConfig, RuntimeKind};
+
+/// Shortest host timeout. Leaves an agent time to reconnect after a node has failed.
+pub(crate) const MIN_HOST_TIMEOUT: HumanDuration = HumanDuration(5_000);
+/// Maximum length of the name of a home storage.
+const MAX_HOME_STORAGE_BYTES: usize = 64;
 
 /// Runs the agent.
 pub(crate) async fn run(config: AgentConfig) -> anyhow::Result<ExitCode> {
@@ -60,6 +65,7 @@ async fn options(config: &AgentConfig) -> anyhow::Result<Options> {
         .filter(|s| !s.is_empty())
         .collect();
     let agent_id = required(config.agent_id.clone(), "agent-id")?;
+    let (host_timeout, home_storage) = host_settings(config)?;
     let trust = trust(
         config.ca_file.as_ref(),
         config.cert_file.as_ref(),
@@ -118,10 +124,32 @@ async fn options(config: &AgentConfig) -> anyhow::Result<Options> {
             cpu: config.cpu.or(machine.cpu),
             memory: config.memory.or(machine.memory),
         },
+        host_timeout,
+        home_storage,
         parallel: config.parallel,
         stop_sessions_on_exit: config.lifeline.is_some()
             && config.runtime.unwrap_or_default() != RuntimeKind::Process,
     })
+}
+
+/// Returns the host timeout and the name of the home storage.
+fn host_settings(config: &AgentConfig) -> Result<(Duration, Option<String>), UsageError> {
+    let timeout = config.host_timeout.map_or(HOST_TIMEOUT, HumanDuration::duration);
+    if timeout < MIN_HOST_TIMEOUT.duration() {
+        return Err(UsageError(format!(
+            "host-timeout must be at least {MIN_HOST_TIMEOUT}"
+        )));
+    }
+    let storage = config.home_storage.clone();
+    if storage
+        .as_ref()
+        .is_some_and(|name| !(1..=MAX_HOME_STORAGE_BYTES).contains(&name.len()))
+    {
+        return Err(UsageError(format!(
+            "home-storage must have 1 to {MAX_HOME_STORAGE_BYTES} bytes"
+        )));
+    }
+    Ok((timeout, storage))
 }
 
 /// Returns the TTL of the leader lease, and the delay after which a disconnected leader releases it.

@@ -1,6 +1,6 @@
 //! `regent dev`: runs a complete cluster on this machine.
 //!
-//! Nodes and one agent run as child processes with their own data directories, started by the same commands that an
+//! Nodes and agents run as child processes with their own data directories, started by the same commands that an
 //! operator would use. `dev.json` in the data directory lists these commands. A killed child is not restarted, so that
 //! failures can be tested.
 //!
@@ -37,7 +37,7 @@ use files::{AgentProcess, DataFolder, DevFile, NodeProcess};
 const READY_TIMEOUT: Duration = Duration::from_mins(1);
 /// Interval at which the cluster is polled until it is ready.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// ID of the agent.
+/// ID of the first agent. The others are `dev-2`, `dev-3` and so on.
 const AGENT: &str = "dev";
 
 const HELP: &str = "\
@@ -47,6 +47,7 @@ Ctrl-C stops the cluster and all its sessions.
 
 Examples:
   regent dev                         Three nodes and an agent that runs sessions as processes
+  regent dev --agents 2              Two agents, to see sessions move when one is killed
   regent dev --runtime docker        Run sessions as Docker containers
   regent dev --data ~/regent-dev     Keep the data and resume later";
 
@@ -57,6 +58,9 @@ pub(crate) struct DevArgs {
     /// Number of nodes, 1 to 7.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=7))]
     nodes: u64,
+    /// Number of agents, 1 to 16. Their host timeout is 5s.
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=16))]
+    agents: u64,
     /// Data directory, reused by later starts [default: a temporary directory].
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
@@ -110,6 +114,11 @@ pub(crate) async fn run(args: DevArgs) -> anyhow::Result<ExitCode> {
     match result {
         Ok(file) => {
             let printed = print_ready(&file);
+            if args.agents > 1 {
+                for AgentProcess { id, pid, .. } in &file.agents {
+                    output::note(&format!("agent {id} has pid {pid}"));
+                }
+            }
             if args.runtime == RuntimeKind::Process {
                 output::note("sessions run as your Unix user, without isolation (--isolation none)");
             }
@@ -122,8 +131,9 @@ pub(crate) async fn run(args: DevArgs) -> anyhow::Result<ExitCode> {
             printed?;
             #[cfg(feature = "docker")]
             if args.runtime == RuntimeKind::Docker {
-                let agent = AgentId::new(AGENT)?;
-                runtimes::docker::end_sessions(&agent, &folder.agent_data(&agent)).await?;
+                for AgentProcess { id, .. } in &file.agents {
+                    runtimes::docker::end_sessions(id, &folder.agent_data(id)).await?;
+                }
             }
             // Home folders may be too deep or too restricted for the removal of `TempDir`.
             if let Some(Err(error)) = temporary
@@ -167,50 +177,53 @@ async fn start(args: &DevArgs, folder: &mut DataFolder, children: &mut Children)
     })
     .await?;
 
-    let agent = AgentId::new(AGENT)?;
-    let token_file = folder.agent_token(AGENT);
-    if !token_file.exists() {
-        let register = RegisterAgent {
-            agent_id: agent.clone(),
-            platform: args.runtime.as_str().to_owned(),
-            region: String::new(),
-            capacity: Capacity::default(),
-            labels: BTreeMap::new(),
-            metadata: serde_json::Value::Null,
+    for number in 1..=args.agents {
+        let agent = match number {
+            1 => AgentId::new(AGENT)?,
+            _ => AgentId::new(format!("{AGENT}-{number}"))?,
         };
-        client
-            .register_agent(&register)
-            .await
-            .context("cannot register the agent")?;
-        let token = client
-            .create_agent_token(&agent)
-            .await
-            .context("cannot create an API token for the agent")?;
-        let token = token.token.context("the response contains no token")?;
-        secrets::write(&token_file, &token)?;
+        let token_file = folder.agent_token(agent.as_str());
+        if !token_file.exists() {
+            let register = RegisterAgent {
+                agent_id: agent.clone(),
+                platform: args.runtime.as_str().to_owned(),
+                region: String::new(),
+                capacity: Capacity::default(),
+                labels: BTreeMap::new(),
+                metadata: serde_json::Value::Null,
+            };
+            client
+                .register_agent(&register)
+                .await
+                .context("cannot register the agent")?;
+            let token = client
+                .create_agent_token(&agent)
+                .await
+                .context("cannot create an API token for the agent")?;
+            let token = token.token.context("the response contains no token")?;
+            secrets::write(&token_file, &token)?;
+        }
+        let otlp = args.otlp_endpoint.as_ref();
+        let command = folder.agent_command(&agent, &servers, &token_file, args.runtime, otlp, &lifeline)?;
+        let log = folder.log(&format!("agent-{agent}"));
+        let pid = children.spawn(&format!("agent {agent}"), &command, &log)?;
+        file.agents.push(AgentProcess {
+            id: agent,
+            pid,
+            command,
+        });
+        folder.write(&file)?;
     }
-    let mut process = AgentProcess {
-        id: agent.clone(),
-        pid: 0,
-        command: folder.agent_command(
-            &agent,
-            &servers,
-            &token_file,
-            args.runtime,
-            args.otlp_endpoint.as_ref(),
-            &lifeline,
-        )?,
-    };
-    process.pid = children.spawn("the agent", &process.command, &folder.log("agent-dev"))?;
-    file.agents.push(process);
-    folder.write(&file)?;
-    wait_until(deadline, children, "the agent is online", || async {
-        client
-            .agent(&agent)
-            .await
-            .is_ok_and(|a| a.status == AgentStatus::Online)
-    })
-    .await?;
+    for AgentProcess { id, .. } in &file.agents {
+        let condition = format!("agent {id} is online");
+        wait_until(deadline, children, &condition, || async {
+            client
+                .agent(id)
+                .await
+                .is_ok_and(|a| a.status == AgentStatus::Online)
+        })
+        .await?;
+    }
     for server in &servers {
         let node = Client::new(vec![server.clone()], Some(file.admin_token.clone()))?;
         let condition = format!("the node at {server} is ready");

@@ -107,8 +107,17 @@ impl Client {
             .await
     }
 
-    /// Stops placing new sessions on an agent, and stops its sessions at the deadline, if there is one. Returns
-    /// immediately.
+    /// Moves the sessions of an offline agent that have `onHostLost: replace`, and ends the others as lost.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for callers other than operators; [`Code::AgentNotFound`]; [`Code::WrongState`] if it is online.
+    pub async fn declare_agent_lost(&self, id: &AgentId) -> Result<Agent, Error> {
+        self.fetch(ApiRequest::post(["agents", id.as_str(), "lost"]))
+            .await
+    }
+
+    /// Stops placing new sessions on an agent, moves those with `onHostLost: replace`, and stops the others at the deadline,
+    /// if there is one. Returns immediately.
     ///
     /// # Errors
     /// [`Code::Forbidden`] for callers other than operators; [`Code::AgentNotFound`].

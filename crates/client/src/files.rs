@@ -15,7 +15,7 @@ impl Client {
     /// Downloads a file or folder of a session as a tar archive.
     ///
     /// # Errors
-    /// [`Code::SessionNotFound`]; [`Code::Forbidden`] for another user's session; [`Code::WrongState`] unless it runs;
+    /// [`Code::SessionNotFound`]; [`Code::Forbidden`] for another user's session; [`Code::WrongState`] if it has ended;
     /// [`Code::FileNotFound`].
     pub async fn download_files(
         &self,
@@ -29,7 +29,7 @@ impl Client {
     /// archive is read only once.
     ///
     /// # Errors
-    /// [`Code::SessionNotFound`]; [`Code::Forbidden`] for another user's session; [`Code::WrongState`] unless it runs.
+    /// [`Code::SessionNotFound`]; [`Code::Forbidden`] for another user's session; [`Code::WrongState`] if it has ended.
     pub async fn upload_files(
         &self,
         session: &SessionName,

@@ -33,11 +33,11 @@ impl Client {
         }
     }
 
-    /// Starts a program in a running session, through any node. The program ends when both halves are dropped, unless it is
-    /// detached. [`Client::run`] is simpler if the program needs no input.
+    /// Starts a program in a session, through any node. Wakes a hibernated session first. The program ends when both halves
+    /// are dropped, unless it is detached. [`Client::run`] is simpler if the program needs no input.
     ///
     /// # Errors
-    /// [`Code::SessionNotFound`]; [`Code::Forbidden`] for another user's session; [`Code::WrongState`] unless it runs;
+    /// [`Code::SessionNotFound`]; [`Code::Forbidden`] for another user's session; [`Code::WrongState`] if it has ended;
     /// [`Code::OutcomeUnknown`] if the program may have been started.
     pub async fn exec(
         &self,
@@ -69,7 +69,7 @@ impl Client {
         }
     }
 
-    /// Runs a program without input in a running session, and returns its exit code and output.
+    /// Runs a program without input in a session, and returns its exit code and output.
     ///
     /// ```no_run
     /// # async fn example(client: regent_client::Client, name: regent_client::types::SessionName) -> Result<(), regent_client::Error> {

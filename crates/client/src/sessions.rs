@@ -85,9 +85,9 @@ impl Client {
         loop {
             let session = self.session(name).await?;
             match has_started(session.state, session.generation) {
-                Some(true) => return Ok(session),
+                Some(true) if !session.agent_offline => return Ok(session),
                 Some(false) => return Err(Error::SessionEnded(Box::new(session))),
-                None => tokio::time::sleep(interval).await,
+                Some(true) | None => tokio::time::sleep(interval).await,
             }
             interval = (interval * 2).min(MAX_POLL_INTERVAL);
         }
@@ -157,12 +157,24 @@ impl Client {
         .await
     }
 
-    /// Stops a session. Returns before it has ended. Further calls return the same command.
+    /// Stops a session and deletes its files, except for a persistent home. Returns before it has ended.
+    /// Further calls return the same command.
     ///
     /// # Errors
     /// [`Code::SessionNotFound`]; [`Code::Forbidden`] for another user's session.
     pub async fn stop_session(&self, name: &SessionName) -> Result<SessionAction, Error> {
         self.fetch(ApiRequest::delete(["sessions", name.as_str()])).await
+    }
+
+    /// Starts the program of a session again, with the same home. Also for sessions that failed or exited. Returns before it
+    /// runs; see [`Client::wait_until_started`].
+    ///
+    /// # Errors
+    /// [`Code::SessionNotFound`]; [`Code::Forbidden`] for another user's session; [`Code::WrongState`] if it was stopped or
+    /// is changing its state; [`Code::QuotaExceeded`] and [`Code::NoAgentsAvailable`] if it had ended.
+    pub async fn restart_session(&self, name: &SessionName) -> Result<SessionAction, Error> {
+        self.fetch(ApiRequest::post(["sessions", name.as_str(), "restart"]))
+            .await
     }
 
     /// Hibernates a running session. Returns before it is hibernated.
@@ -223,6 +235,7 @@ fn has_started(state: SessionState, generation: u64) -> Option<bool> {
         | SessionState::Hibernating
         | SessionState::Hibernated
         | SessionState::Waking
+        | SessionState::Restarting
         | SessionState::Unknown => None,
     }
 }

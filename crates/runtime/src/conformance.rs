@@ -6,6 +6,7 @@
 
 mod isolation;
 mod programs;
+mod restarts;
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -49,7 +50,7 @@ pub trait Target: Sync {
     /// Opens the runtime again for the same backend, like a restarted agent.
     fn open(&self) -> Box<dyn Runtime>;
 
-    /// Returns a session that runs until it is stopped.
+    /// Returns a session that runs until it is stopped. `HOME` must name its home folder.
     fn sleeper(&self, session: SessionName) -> StartSpec;
 
     /// Returns a session that prints the line `one`, then the line `two` to standard error, and runs until it is stopped.
@@ -97,6 +98,8 @@ pub async fn check(target: &dyn Target) -> Result<(), Violation> {
     programs::logs(target).await?;
     programs::programs(target).await?;
     exits(target).await?;
+    restarts::homes(target).await?;
+    restarts::halts(target).await?;
     adoption(target).await?;
     interruptions(target).await?;
     take_over(target).await?;
@@ -159,6 +162,11 @@ async fn generations(target: &dyn Target) -> Result<(), Violation> {
         stale,
     )?;
     rule.refused(
+        "halt of the older generation",
+        runtime.halt(&old.session_ref(), GRACE).await,
+        stale,
+    )?;
+    rule.refused(
         "wake of the older generation",
         runtime.wake(&old.session_ref()).await,
         stale,
@@ -200,6 +208,7 @@ async fn fencing(target: &dyn Target) -> Result<(), Violation> {
     )?;
     rule.refused("hibernate", runtime.hibernate(&spec.session_ref()).await, fenced)?;
     rule.refused("wake", runtime.wake(&spec.session_ref()).await, fenced)?;
+    rule.refused("halt", runtime.halt(&spec.session_ref(), GRACE).await, fenced)?;
     rule.equal("sessions", rule.ok(runtime.list().await)?.len(), 2)?;
     for session in [&spec, &raised] {
         let mut session = session.session_ref();

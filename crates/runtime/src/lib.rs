@@ -5,7 +5,10 @@
 //!
 //! - Starting the current generation again returns its state, running or exited, and starts nothing.
 //! - Starting a newer generation stops the older one first. Actions on an older generation are rejected.
-//! - A failed start leaves nothing behind.
+//! - A newer generation takes over the home of the older one if both have the same owner. Otherwise its home is empty.
+//! - A failed start leaves nothing behind, except a home that it took over. A later start or a stop finds that home.
+//! - A halt ends the program and keeps the home. A stop removes both.
+//! - A session that ended with its machine is listed with [`Exit::Unknown`], so that it starts again.
 //! - An incomplete stop or removal returns an error.
 //! - Actions with a fencing token older than the highest seen are rejected.
 //! - `list` finds every running session, even if its start was never recorded.
@@ -14,6 +17,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
@@ -150,7 +154,7 @@ pub struct Observed {
 /// Event that no command has caused.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RuntimeEvent {
-    /// A session's program exited or was killed outside of Regent. Not sent for stop and hibernate commands.
+    /// A session's program exited or was killed outside of Regent. Not sent for a stop, halt or hibernation.
     Exited {
         /// Name of the session.
         session: SessionName,
@@ -233,12 +237,21 @@ pub trait Runtime: Send + Sync + 'static {
     /// Raises the backend's fence to this token. Actions with older tokens are rejected from then on.
     fn take_over(&self, token: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>>;
 
-    /// Starts a session. Returns the existing session if this generation was already started.
+    /// Starts a session. Returns the existing session if this generation was already started. Returns the session as exited
+    /// if its program exits before its port accepts connections.
     fn start<'a>(&'a self, spec: &'a StartSpec) -> BoxFuture<'a, Result<Observed, RuntimeError>>;
 
     /// Stops a session and removes everything that belongs to it. Deletes a persistent home folder only on
     /// request. Succeeds if the session does not exist.
     fn stop<'a>(&'a self, session: &'a SessionRef, how: Stop) -> BoxFuture<'a, Result<(), RuntimeError>>;
+
+    /// Ends the program of a running or hibernated session, but keeps its home and, where possible, its log. The session
+    /// is then listed as exited, never with [`Exit::Unknown`]. Succeeds if the session has exited or does not exist.
+    fn halt<'a>(
+        &'a self,
+        session: &'a SessionRef,
+        grace: Duration,
+    ) -> BoxFuture<'a, Result<(), RuntimeError>>;
 
     /// Hibernates a running session, which then uses no CPU time.
     fn hibernate<'a>(&'a self, session: &'a SessionRef) -> BoxFuture<'a, Result<Observed, RuntimeError>>;

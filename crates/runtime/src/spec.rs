@@ -121,6 +121,9 @@ pub struct StartSpec {
 }
 
 impl StartSpec {
+    /// Key of [`StartSpec::metadata`] for the template's health check, as JSON.
+    pub const HEALTH_CHECK: &str = "healthCheck";
+
     /// Converts the payload of a start command. The error is a message for users.
     pub fn of(agent: &AgentId, payload: StartSession, token: FencingToken) -> Result<Self, String> {
         let Manifest { spec, .. } = serde_json::from_value(payload.template_manifest)
@@ -133,6 +136,12 @@ impl StartSpec {
                 payload.template
             ));
         }
+        let health_check = spec.health_check.map(|check| {
+            (
+                Self::HEALTH_CHECK.to_owned(),
+                serde_json::json!(check).to_string(),
+            )
+        });
         Ok(Self {
             session: payload.target.session_id,
             generation: payload.target.generation,
@@ -165,7 +174,7 @@ impl StartSpec {
                 tolerations: spec.tolerations,
                 image_pull_secrets: spec.image_pull_secrets,
             },
-            metadata: BTreeMap::new(),
+            metadata: health_check.into_iter().collect(),
         })
     }
 

@@ -5,7 +5,8 @@
 //! 3. The agent connects to the program and then to this node (`agent`). If it reaches only another node, that one relays.
 //! 4. Both connections are joined. The agent's control connection and the Raft leader can fail without any effect.
 //!
-//! `clients` registers and limits the clients. `client_checks` ends the streams of revoked tokens and reports activity.
+//! `clients` registers and limits the clients. `client_checks` reports their activity, and ends their streams if a
+//! token is revoked or a session hibernates.
 
 pub(crate) mod agent;
 pub(crate) mod browser;
@@ -18,7 +19,12 @@ pub(crate) mod program;
 mod upgrade;
 pub(crate) mod wake;
 
+use std::time::Duration;
+
 use regent_panics::contain;
+
+/// Time for a client to receive the reason why the node ends its stream.
+const REASON_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs a stream in the background. If a client or a program causes a panic, only its stream ends. Otherwise it could stop
 /// one node after another.

@@ -1,7 +1,7 @@
 //! Proposes operations that become due with time, without a request.
 //!
-//! These are the ends of overdue commands, drained, idle or overlong sessions, the placement of queued sessions, and the
-//! removal of old records. Only the leader proposes them. Each operation is checked again when it is applied, so it is safe
+//! These are the ends of overdue commands, drained, idle or overlong sessions, restarts, moves from lost machines,
+//! the placement of queued sessions, and the removal of old records. Only the leader proposes them. Each operation is checked again when it is applied, so it is safe
 //! to derive them from a slightly older state.
 
 mod placement;
@@ -39,12 +39,13 @@ pub(crate) async fn run(cluster: ClusterHandle, leader: Arc<LeaderService>, stop
     let mut leadership = cluster.node().leadership();
     let mut applied = cluster.node().applied();
     let mut attempts = RecentAttempts::default();
+    let mut outages = Outages::default();
     loop {
         applied.mark_unchanged();
         let own = leadership.borrow_and_update().own;
         let mut sleep = MAX_INTERVAL;
         if let Some(own) = own {
-            let pass = reconcile(&cluster, &leader, own, &mut attempts).await;
+            let pass = reconcile(&cluster, &leader, own, &mut attempts, &mut outages).await;
             sleep = pass.next_in.saturating_sub(pass.pause);
             tokio::select! {
                 () = stop.cancelled() => return,
@@ -74,20 +75,29 @@ async fn reconcile(
     leader: &LeaderService,
     leadership: Leadership,
     attempts: &mut RecentAttempts,
+    outages: &mut Outages,
 ) -> Pass {
     let started = Instant::now();
     let node = cluster.node();
     let view = node.view();
     let now = view.state.cluster_time(node.log_now());
     // `None` if a newer leadership has started.
-    let Some(activity) = leader.session_activity(leadership) else {
+    let Some((activity, quorum_age)) = leader.observations(leadership) else {
         return Pass {
             pause: MIN_INTERVAL,
             next_in: MAX_INTERVAL,
         };
     };
     let idle_since = |session: &_| view.state.cluster_time(activity.idle_since(session));
-    let due = view.state.due(now, MAX_DUE, &idle_since, &mut ids::command_id);
+    let is_outage = view.state.replacement_is_paused() || view.state.leases_frozen(now).is_some();
+    let reachable_for = outages.time_since(is_outage, started).min(quorum_age);
+    let due = view.state.due(
+        now,
+        MAX_DUE,
+        now.saturating_sub(reachable_for),
+        &idle_since,
+        &mut ids::command_id,
+    );
     let next = due.next_at.map_or(MAX_INTERVAL, |at| {
         Duration::from_millis(at.saturating_sub(now) + 1)
     });
@@ -132,6 +142,25 @@ async fn propose(cluster: &ClusterHandle, due: DueOperation) {
     }
 }
 
+/// Times in which agents cannot be expected to connect, although there is a quorum. They return one after another
+/// afterwards, so host timeouts start again.
+#[derive(Default)]
+struct Outages {
+    is_ongoing: bool,
+    ended_at: Option<Instant>,
+}
+
+impl Outages {
+    /// Records whether there is an outage. Returns the milliseconds since the end of the last one.
+    fn time_since(&mut self, is_outage: bool, now: Instant) -> u64 {
+        if std::mem::replace(&mut self.is_ongoing, is_outage) || is_outage {
+            self.ended_at = Some(now);
+        }
+        let elapsed = self.ended_at.map(|at| now.duration_since(at).as_millis());
+        elapsed.and_then(|ms| ms.try_into().ok()).unwrap_or(u64::MAX)
+    }
+}
+
 /// Recently proposed operations. Prevents an operation that changes nothing from being written repeatedly.
 #[derive(Default)]
 struct RecentAttempts {
@@ -156,5 +185,20 @@ impl RecentAttempts {
                 true
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn outage_lasts_until_its_end_is_seen() {
+        let (mut outages, start) = (Outages::default(), Instant::now());
+        let mut at = |seconds, is_outage| outages.time_since(is_outage, start + Duration::from_secs(seconds));
+        assert_eq!(
+            [at(0, false), at(1, true), at(9, false), at(10, false)],
+            [u64::MAX, 0, 0, 1_000]
+        );
     }
 }

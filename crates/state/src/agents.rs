@@ -21,7 +21,7 @@ use crate::record::{
     SetByOperator, Subject, Usage, WaiterLocation,
 };
 use crate::sessions::reported::ReportedSession;
-use crate::sessions::sync;
+use crate::sessions::{hosts, sync};
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
 use crate::{leases, tokens};
@@ -110,6 +110,7 @@ fn new_agent(txn: &Txn<'_>, op: &RegisterAgent) -> Agent {
         runtime_id: String::new(),
         offline_reason: "has never connected".to_owned(),
         offline_since: txn.now(),
+        is_lost: true,
         created_at: txn.now(),
         updated_at: txn.now(),
         changed: txn.revision(),
@@ -147,7 +148,7 @@ fn describe(mut agent: Agent, op: &RegisterAgent, by_operator: bool) -> Agent {
     agent
 }
 
-/// Deletes an agent with its connections and tokens. With `force`, its live sessions become lost.
+/// Deletes an agent with its connections and tokens. With `force`, its live sessions move or become lost.
 pub(crate) fn delete(txn: &mut Txn<'_>, id: &AgentId, force: bool) -> Applied {
     txn.authorize(Permission::DeleteAgent)?;
     let agent = find(txn, id)?;
@@ -157,7 +158,23 @@ pub(crate) fn delete(txn: &mut Txn<'_>, id: &AgentId, force: bool) -> Applied {
             "agent {id} has {live} live sessions; drain it first, or use force to lose them"
         )));
     }
-    sync::agent_removed(txn, id);
+    if live > 0
+        && agent.scheduling == Scheduling::Eligible
+        && txn
+            .state()
+            .sessions_of_agent(id)
+            .any(|session| session.options.is_movable())
+    {
+        // Its sessions must not be placed on it again.
+        txn.put(
+            EventKind::AgentScheduling,
+            Agent {
+                scheduling: Scheduling::Cordoned,
+                ..agent
+            },
+        );
+    }
+    hosts::give_up(txn, id, "was deleted", false);
     leases::end_with_agent(txn, id);
     leases::remove_owner(txn, &Principal::Agent(id.clone()), "its agent was deleted");
     let agent = find(txn, id)?;
@@ -224,6 +241,7 @@ pub(crate) fn connected(txn: &mut Txn<'_>, op: &AgentConnected) -> Applied {
         token: op.token.clone(),
     };
     let was_online = agent.is_online();
+    agent.is_lost = false;
     let superseded = agent.connections.insert(op.replica.clone(), connection).is_some();
     let lease_name = LeaseName::of_agent(&op.agent);
     let by_gateway = op.replica.as_str().is_empty() && can_take_lease(txn, &lease_name, &op.replica);

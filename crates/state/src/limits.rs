@@ -25,6 +25,17 @@ pub const CUSTOM_ACTION_TIMEOUT_MS: u64 = 300_000;
 /// Time by which a session's deadline is later than that of its command.
 pub const SESSION_MARGIN_MS: u64 = 5_000;
 
+/// Number of restarts in a row after which a failure ends a session, unless its template sets another.
+pub const DEFAULT_MAX_RESTARTS: u32 = 10;
+/// Running time after which earlier restarts no longer count.
+pub const RESTART_RESET_MS: u64 = 600_000;
+/// Maximum delay of a restart.
+const RESTART_BACKOFF_MAX_MS: u64 = 60_000;
+/// Time offline after which the machine of an agent counts as lost, unless the agent reports another.
+pub const DEFAULT_HOST_TIMEOUT_MS: u64 = 60_000;
+/// Minimum of that time. An agent needs a few seconds to find another node.
+pub const MIN_HOST_TIMEOUT_MS: u64 = 5_000;
+
 /// Acknowledgement timeout. Agents acknowledge a command before they execute it.
 pub const ACK_TIMEOUT_MS: u64 = 10_000;
 /// Acknowledgement timeout of `StreamSpace` agents, which do not read while they start a session (up to 120 s).
@@ -113,6 +124,15 @@ pub(crate) fn backoff(n: u32) -> u64 {
 /// Returns the delay before retry `n` of a stop, from 1.
 pub(crate) fn stop_backoff(n: u32) -> u64 {
     exponential(STOP_BACKOFF_BASE_MS, 4, STOP_BACKOFF_MAX_MS, n)
+}
+
+/// Returns the delay of a restart that follows `n` others.
+pub(crate) fn restart_backoff(n: u32) -> u64 {
+    if n == 0 {
+        0
+    } else {
+        exponential(BACKOFF_BASE_MS, 2, RESTART_BACKOFF_MAX_MS, n)
+    }
 }
 
 fn exponential(base: u64, factor: u64, max: u64, n: u32) -> u64 {

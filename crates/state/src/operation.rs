@@ -112,7 +112,7 @@ pub enum Operation {
     /// Deletes an agent and its tokens.
     DeleteAgent {
         id: AgentId,
-        /// Delete it although it has live sessions. They become lost.
+        /// Delete it although it has live sessions. They move or become lost.
         force: bool,
     },
     /// Cordons, uncordons or drains an agent.
@@ -274,6 +274,18 @@ pub enum Operation {
     },
     /// Refuses further renewals of a lease. It ends when its TTL is over, so that its holder has stopped by then.
     RevokeLease { name: LeaseName, reason: String },
+    /// Starts the next generation of a session, with the same files.
+    RestartSession(SessionOperation),
+    /// Ends the program of a session on an agent that is being drained, and then starts it on another one.
+    MoveSession(SessionOperation),
+    /// Moves the sessions of an agent whose host timeout is over, unless they wait for it.
+    HostTimedOut {
+        id: AgentId,
+        /// Revision of the agent that the leader saw. Ignored if the agent has changed since.
+        changed: Revision,
+    },
+    /// Moves or ends all sessions of an offline agent.
+    DeclareAgentLost { id: AgentId },
 }
 
 impl Operation {
@@ -287,6 +299,10 @@ impl Operation {
             Self::StopSession(op) => sessions::requests::stop(txn, op),
             Self::HibernateSession(op) => sessions::requests::hibernate(txn, op),
             Self::WakeSession(op) => sessions::requests::wake(txn, op),
+            Self::RestartSession(op) => sessions::requests::restart(txn, op),
+            Self::MoveSession(op) => sessions::hosts::begin_move(txn, op),
+            Self::HostTimedOut { id, changed } => sessions::hosts::timed_out(txn, id, *changed),
+            Self::DeclareAgentLost { id } => sessions::hosts::declare_lost(txn, id),
             Self::PlaceQueued(waiting) => sessions::create::place_queued(txn, waiting),
             Self::SessionOverdue {
                 name,
@@ -415,6 +431,10 @@ impl Operation {
             | Self::StopSession(_)
             | Self::HibernateSession(_)
             | Self::WakeSession(_)
+            | Self::RestartSession(_)
+            | Self::MoveSession(_)
+            | Self::HostTimedOut { .. }
+            | Self::DeclareAgentLost { .. }
             | Self::PlaceQueued(_)
             | Self::SessionOverdue { .. }
             | Self::DeleteTemplate { .. }

@@ -29,6 +29,7 @@ pub enum Permission<'a> {
     UseSession(&'a Session),
     ChangeSession(&'a Session),
     StopSession(&'a Session),
+    RestartSession(&'a Session),
     HibernateSession(&'a Session),
     WakeSession(&'a Session),
 
@@ -39,6 +40,7 @@ pub enum Permission<'a> {
     PinAgentProperties,
     ConnectAgent(&'a AgentId),
     ScheduleAgent,
+    DeclareAgentLost,
     DeleteAgent,
 
     ReadCommand(&'a Command),
@@ -194,6 +196,7 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
         P::UseSession(session) => operator(owns(session), "use sessions of other users"),
         P::ChangeSession(session) => operator(owns(session), "change sessions of other users"),
         P::StopSession(session) => operator(owns(session), "stop sessions of other users"),
+        P::RestartSession(session) => operator(owns(session), "restart sessions of other users"),
         P::HibernateSession(session) => operator(owns(session), "hibernate sessions of other users"),
         P::WakeSession(session) => operator(owns(session), "wake sessions of other users"),
 
@@ -205,6 +208,7 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
             format!("the token of {who} cannot be used to connect agent {id}")
         }),
         P::ScheduleAgent => operator(false, "cordon or drain agents"),
+        P::DeclareAgentLost => operator(false, "declare agents lost"),
         P::DeleteAgent => operator(false, "delete agents"),
 
         P::ReadCommand(command) => {

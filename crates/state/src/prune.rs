@@ -8,6 +8,7 @@ use regent_types::{CommandId, SessionName, TokenId};
 use crate::outcome::{Applied, Outcome};
 use crate::policy::Permission;
 use crate::record::{Command, Session, Timestamp};
+use crate::sessions::create::release_files;
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
@@ -67,7 +68,10 @@ pub(crate) fn prune(txn: &mut Txn<'_>) -> Applied {
     {
         match expired {
             Expired::Command(id) => txn.remove::<Command>(EventKind::CommandDeleted, &id, ""),
-            Expired::Session(name) => txn.remove::<Session>(EventKind::SessionDeleted, &name, ""),
+            Expired::Session(name) => {
+                release_files(txn, &name, None);
+                txn.remove::<Session>(EventKind::SessionDeleted, &name, "");
+            }
             Expired::IdempotencyKey(key) => txn.delete_recorded(key),
             Expired::Token(id) => tokens::revoke(txn, &id, "its token has expired"),
             Expired::OldestEvent => txn.drop_event(),

@@ -2,14 +2,15 @@
 //!
 //! A request (`create`, `requests`) changes the session's state and queues a command in the same step. The outcome of the
 //! command changes the state again (`commands`), and so do the agent's own reports (`reports`) and its connections (`sync`).
-//! Each transitional state has a deadline (`overdue`), which does not run while the agent is offline. All of them call
-//! `lifecycle`, the only module that sets the state of a session.
+//! Each transitional state has a deadline (`overdue`), which does not run while the agent is offline. `hosts` moves
+//! sessions between agents. All of them call `lifecycle`, the only module that sets the state of a session.
 //!
-//! Invariant: a transitional session either has the open command that it waits for, or waits for capacity.
+//! Invariant: a transitional session either has the open command that it waits for, or waits for capacity or a backoff.
 
 pub(crate) mod commands;
 pub(crate) mod create;
 pub(crate) mod find;
+pub(crate) mod hosts;
 mod lifecycle;
 pub(crate) mod overdue;
 mod placement;
@@ -18,6 +19,7 @@ pub(crate) mod record;
 pub(crate) mod reported;
 pub(crate) mod reports;
 pub(crate) mod requests;
+mod restart;
 pub(crate) mod sync;
 pub(crate) mod tags;
 mod validate;

@@ -122,3 +122,4 @@ impl Correct for ArcStr {}
 impl Correct for String {}
 impl Correct for bool {}
 impl Correct for u32 {}
+impl Correct for u64 {}

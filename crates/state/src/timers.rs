@@ -5,12 +5,12 @@
 //! the operation is applied, so a late or duplicate proposal is harmless.
 
 use regent_types::duration::HumanDuration;
-use regent_types::{CommandId, Revision, SessionName};
+use regent_types::{AgentId, CommandId, Revision, SessionName};
 
 use crate::commands::delivery;
 use crate::operation::{Operation, SessionOperation};
-use crate::record::{Session, SessionTimer, Timestamp};
-use crate::sessions::overdue;
+use crate::record::{Session, SessionState, SessionTimer, Timestamp};
+use crate::sessions::{hosts, overdue};
 use crate::state::State;
 use crate::store::index::Timer;
 
@@ -38,11 +38,13 @@ pub struct DueOperation {
 
 impl State {
     /// Returns up to `limit` operations that are due at `now`, in cluster time. `idle_since` returns the time of the last
-    /// use of a session, which is not part of the state. `new_command` creates a command id.
+    /// use of a session, and `reachable_since` is the time since which agents could connect; neither is part of
+    /// the state. `new_command` creates a command id.
     pub fn due(
         &self,
         now: u64,
         limit: usize,
+        reachable_since: u64,
         idle_since: &dyn Fn(&SessionName) -> u64,
         new_command: &mut dyn FnMut() -> CommandId,
     ) -> Due {
@@ -50,6 +52,7 @@ impl State {
             state: self,
             now,
             limit,
+            reachable_since,
             idle_since,
             new_command,
             due: Due::default(),
@@ -83,6 +86,7 @@ struct Search<'a> {
     state: &'a State,
     now: u64,
     limit: usize,
+    reachable_since: u64,
     idle_since: &'a dyn Fn(&SessionName) -> u64,
     new_command: &'a mut dyn FnMut() -> CommandId,
     due: Due,
@@ -101,14 +105,48 @@ impl Search<'_> {
             Timer::Drain(agent) => {
                 let live = state
                     .sessions_of_agent(agent)
-                    .filter(|session| !session.state.is_ending());
+                    .filter(|session| !session.state.is_ending())
+                    .filter(|session| !session.options.is_movable() || hosts::can_begin_move(session));
                 for session in live.take(self.limit) {
-                    let stop = self.request(session, format!("agent {agent} is being drained"));
-                    let subject = format!("drain {}", session.name);
-                    self.push(subject, at, session.changed, Operation::StopSession(stop));
+                    self.drain(at, agent, session);
+                }
+            }
+            Timer::Move(agent) => {
+                // One at a time, so that the capacity which was found is still free when the program has ended.
+                let mut sessions = state.sessions_of_agent(agent);
+                if sessions.any(|session| matches!(session.state, SessionState::Moving { .. })) {
+                    return;
+                }
+                let next = (state.sessions_of_agent(agent)).find(|session| {
+                    hosts::can_begin_move(session) && hosts::has_room_elsewhere(state, session)
+                });
+                if let Some(session) = next {
+                    self.drain(at, agent, session);
+                }
+            }
+            Timer::HostLost(id) => {
+                let Some(agent) = state.agent(id) else { return };
+                if self.continues_at(self.reachable_since.saturating_add(agent.host_timeout())) {
+                    let (id, changed) = (id.clone(), agent.changed);
+                    self.push(
+                        format!("host {id}"),
+                        at,
+                        changed,
+                        Operation::HostTimedOut { id, changed },
+                    );
                 }
             }
         }
+    }
+
+    fn drain(&mut self, at: u64, agent: &AgentId, session: &Session) {
+        let request = self.request(session, format!("agent {agent} is being drained"));
+        let operation = if session.options.is_movable() {
+            Operation::MoveSession(request)
+        } else {
+            Operation::StopSession(request)
+        };
+        self.push(format!("drain {}", session.name), at, session.changed, operation);
     }
 
     fn session(&mut self, at: u64, timer: SessionTimer, session: &Session) {
@@ -120,6 +158,9 @@ impl Search<'_> {
                 changed,
                 command: (self.new_command)(),
             },
+            SessionTimer::Restart => {
+                Operation::RestartSession(self.request(session, format!("restarted: {}", session.reason)))
+            }
             SessionTimer::MaxDuration => {
                 let limit = HumanDuration(options.max_duration.unwrap_or_default());
                 Operation::StopSession(

@@ -21,6 +21,10 @@ use crate::frame::{self, Frame, Payload};
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(25);
 /// Buffer for headers and for bytes that arrive together with them. The rest of a frame needs no buffer.
 const HEADER_BUFFER_BYTES: usize = 2 << 10;
+/// Status code of a close frame that ends a stream with an error.
+const ABORTED: [u8; 2] = 1011_u16.to_be_bytes();
+/// Maximum size of the reason in a close frame.
+const MAX_REASON_BYTES: usize = 123;
 
 /// A byte stream in the binary messages of a WebSocket.
 ///
@@ -92,16 +96,25 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ByteStream<S> {
 
     /// Closes the WebSocket in both directions.
     pub async fn close(&mut self) -> io::Result<()> {
-        self.end_with_close();
+        self.end_with_close(&[]);
+        self.flush().await
+    }
+
+    /// Closes the WebSocket with an error. The reads of the other side fail with the start of `reason`.
+    pub async fn abort(&mut self, reason: &str) -> io::Result<()> {
+        if !self.is_closed {
+            let reason = &reason.as_bytes()[..reason.floor_char_boundary(MAX_REASON_BYTES)];
+            self.end_with_close(&[&ABORTED, reason].concat());
+        }
         self.flush().await
     }
 
     /// Ends both directions. The next write or flush sends the close frame.
-    fn end_with_close(&mut self) {
+    fn end_with_close(&mut self, content: &[u8]) {
         self.is_closed = true;
         self.is_write_ended = true;
         let close = OpCode::Control(Control::Close);
-        frame::append(&mut self.control, close, &[], self.role);
+        frame::append(&mut self.control, close, content, self.role);
     }
 
     /// Waits for bytes of the stream. Returns false at its end.
@@ -124,8 +137,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ByteStream<S> {
                 }
                 Frame::Ping(content) => self.send_pong(cx, &content)?,
                 Frame::Pong => {}
-                Frame::Close => {
-                    self.end_with_close();
+                Frame::Close(content) => {
+                    self.end_with_close(&[]);
+                    if let Some(reason) = content.strip_prefix(&ABORTED) {
+                        let reason = String::from_utf8_lossy(reason);
+                        return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, reason)));
+                    }
                     if !std::mem::replace(&mut self.is_read_ended, true) {
                         return Poll::Ready(Ok(false));
                     }
@@ -399,6 +416,14 @@ mod tests {
         ];
         assert_eq!(seen, expected);
         assert!(server.write_all(b"late").await.is_err());
+    }
+
+    #[tokio::test]
+    async fn abort_fails_the_reader_with_its_reason() {
+        let (mut client, mut server) = pair();
+        server.abort(&"ä".repeat(100)).await.unwrap();
+        let error = client.read_u8().await.unwrap_err();
+        assert_eq!(error.to_string(), "ä".repeat(61));
     }
 
     #[tokio::test]

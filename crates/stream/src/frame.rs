@@ -23,7 +23,8 @@ pub(crate) enum Frame {
     Text(Bytes),
     Ping(Bytes),
     Pong,
-    Close,
+    /// Status code and reason, if any.
+    Close(Bytes),
 }
 
 /// Bytes of a frame that were not received yet.
@@ -67,7 +68,7 @@ impl Frame {
             OpCode::Data(Data::Text) => Ok(Some(Self::Text(content))),
             OpCode::Control(Control::Ping) => Ok(Some(Self::Ping(content))),
             OpCode::Control(Control::Pong) => Ok(Some(Self::Pong)),
-            OpCode::Control(Control::Close) => Ok(Some(Self::Close)),
+            OpCode::Control(Control::Close) => Ok(Some(Self::Close(content))),
             OpCode::Data(Data::Binary | Data::Continue | Data::Reserved(_))
             | OpCode::Control(Control::Reserved(_)) => Err(invalid("received a frame of an unknown kind")),
         }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::duration::HumanDuration;
 use crate::lenient::{self, Fallback};
 use crate::{AgentId, Cpu, Epoch, FencingToken, Memory, NodeId, ReplicaName, Time};
 
@@ -35,8 +36,8 @@ pub enum SchedulingState {
     Eligible,
     /// Accepts no new sessions. Running sessions continue.
     Cordoned,
-    /// Accepts no new sessions. Running sessions continue until they end or until the drain deadline, when they are
-    /// stopped.
+    /// Accepts no new sessions. Sessions with `onHostLost: replace` move to other agents. The others continue until they
+    /// end or until the drain deadline, when they are stopped.
     Draining,
     /// A state of a newer version. Servers never send this value.
     #[serde(skip_deserializing)]
@@ -93,11 +94,17 @@ pub enum TemplateKind {
 
 /// Fields in the `metadata` of a registration on which placement depends.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
 pub struct Capabilities {
     /// Separation of the agent's sessions.
     pub isolation: Option<Isolation>,
     /// Kinds of templates that the agent can start.
     pub runs: Option<Vec<TemplateKind>>,
+    /// Time after which the agent's machine counts as lost if the agent is offline.
+    pub host_timeout: Option<HumanDuration>,
+    /// Name of the storage of its persistent homes. Agents with the same name see the same homes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub home_storage: Option<String>,
 }
 
 impl Capabilities {
@@ -107,6 +114,8 @@ impl Capabilities {
         Self {
             isolation: Isolation::deserialize(&metadata["isolation"]).ok(),
             runs: metadata["runs"].as_array().map(known),
+            host_timeout: HumanDuration::deserialize(&metadata["hostTimeout"]).ok(),
+            home_storage: metadata["homeStorage"].as_str().map(str::to_owned),
         }
     }
 }
@@ -161,8 +170,9 @@ pub struct RegisterAgent {
     /// Labels that sessions can request: up to 64, with keys and values of up to 256 bytes.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
-    /// Custom JSON of up to 64 KiB. Placement reads two fields: `runs`, an array of the kinds of templates that the
-    /// agent supports (`command`, `image`, `regent`), and `isolation` (`none`, `sandbox`, `container`).
+    /// Custom JSON of up to 64 KiB. Placement reads `runs`, an array of the kinds of templates that the agent supports
+    /// (`command`, `image`, `regent`), `isolation` (`none`, `sandbox`, `container`), `hostTimeout` (a duration, by default
+    /// `60s`) and `homeStorage` (a name).
     #[serde(default)]
     pub metadata: serde_json::Value,
 }
@@ -174,7 +184,7 @@ pub struct RegisterAgent {
 pub struct DrainAgent {
     /// Stop the remaining sessions after this time, up to 366 days [default: wait until they end].
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub deadline: Option<crate::duration::HumanDuration>,
+    pub deadline: Option<HumanDuration>,
 }
 
 /// An agent: the program that runs sessions on a machine, a Docker engine or a Kubernetes cluster.

@@ -27,13 +27,15 @@ pub enum SessionState {
     Hibernated,
     /// The agent wakes the session.
     Waking,
+    /// Its program has exited, and starts again after a backoff.
+    Restarting,
     /// The agent stops the session.
     Terminating,
-    /// Stopped, or exited with code 0. Final.
+    /// Stopped, or exited with code 0. Final, but a session that exited can be restarted.
     Terminated,
-    /// Failed to start, or exited with an error. Final.
+    /// Failed to start, or exited with an error. Final until it is restarted.
     Failed,
-    /// Its agent was removed before the session ended. Final.
+    /// Its agent was deleted or declared lost before the session ended. Final.
     Lost,
     /// A state of a newer version. Servers never send this value.
     #[serde(skip_deserializing)]
@@ -46,13 +48,14 @@ impl Fallback for SessionState {
 
 impl SessionState {
     /// All states, in the order of the life cycle.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::Pending,
         Self::Starting,
         Self::Running,
         Self::Hibernating,
         Self::Hibernated,
         Self::Waking,
+        Self::Restarting,
         Self::Terminating,
         Self::Terminated,
         Self::Failed,
@@ -68,7 +71,12 @@ impl SessionState {
     pub fn is_transitional(self) -> bool {
         matches!(
             self,
-            Self::Pending | Self::Starting | Self::Hibernating | Self::Waking | Self::Terminating
+            Self::Pending
+                | Self::Starting
+                | Self::Hibernating
+                | Self::Waking
+                | Self::Restarting
+                | Self::Terminating
         )
     }
 
@@ -81,6 +89,7 @@ impl SessionState {
             Self::Hibernating => "hibernating",
             Self::Hibernated => "hibernated",
             Self::Waking => "waking",
+            Self::Restarting => "restarting",
             Self::Terminating => "terminating",
             Self::Terminated => "terminated",
             Self::Failed => "failed",
@@ -98,6 +107,7 @@ impl SessionState {
             Self::Hibernating => "Hibernating",
             Self::Hibernated => "Hibernated",
             Self::Waking => "Waking",
+            Self::Restarting => "Restarting",
             Self::Terminating => "Terminating",
             Self::Terminated => "Terminated",
             Self::Failed => "Failed",
@@ -148,6 +158,69 @@ pub enum WhenFull {
     Queue,
 }
 
+/// Exits after which the program of a session starts again: at once the first time, then after 1, 2, 4 and up to 60 s.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "kebab-case")]
+pub enum RestartPolicy {
+    /// The session ends with its program.
+    #[default]
+    Never,
+    /// After every exit except that with code 0, and after a failed health check.
+    OnFailure,
+    /// After every exit.
+    Always,
+    /// A policy of a newer version. Servers never send this value.
+    #[serde(skip_deserializing)]
+    Unknown,
+}
+
+impl Fallback for RestartPolicy {
+    const UNKNOWN: Self = Self::Unknown;
+}
+
+impl RestartPolicy {
+    /// Returns the JSON value of the policy.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Never => "never",
+            Self::OnFailure => "on-failure",
+            Self::Always => "always",
+            Self::Unknown => "unknown",
+        }
+    }
+}
+
+/// Behavior of a session whose agent has been offline for its host timeout.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "lowercase")]
+pub enum HostLostPolicy {
+    /// Waits for the agent.
+    #[default]
+    Wait,
+    /// Starts on another agent. If the old machine is only cut off, both copies run until its agent returns.
+    Replace,
+    /// A policy of a newer version. Servers never send this value.
+    #[serde(skip_deserializing)]
+    Unknown,
+}
+
+impl Fallback for HostLostPolicy {
+    const UNKNOWN: Self = Self::Unknown;
+}
+
+impl HostLostPolicy {
+    /// Returns the JSON value of the policy.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Wait => "wait",
+            Self::Replace => "replace",
+            Self::Unknown => "unknown",
+        }
+    }
+}
+
 /// Body of `POST /sessions`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -155,7 +228,7 @@ pub enum WhenFull {
 #[non_exhaustive]
 pub struct CreateSession {
     /// Name of the session [default: generated], up to 56 characters. It replaces an ended session of the same owner and
-    /// name. Answers 409 `session_exists` if another session has the name.
+    /// name, and takes over the files that it left. Answers 409 `session_exists` if another session has the name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<SessionName>,
     /// Owner of the session [default: the caller]. Only operators can create sessions for other users.
@@ -176,10 +249,17 @@ pub struct CreateSession {
     /// CPU and memory.
     #[serde(default)]
     pub resources: Resources,
-    /// Keep the home directory when the session ends. The next session of the same user and template reuses it.
-    #[serde(default)]
-    pub persistent_home: bool,
-    /// Hibernate the session after this time without user activity, up to 366 days [default: never].
+    /// Keep the home directory when the session ends. The next session of the same user and template reuses it
+    /// [default: from the template, or `false`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub persistent_home: Option<bool>,
+    /// Exits after which the program starts again [default: from the template, or `never`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restart: Option<RestartPolicy>,
+    /// Behavior if the machine of the session is lost [default: from the template, or `wait`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub on_host_lost: Option<HostLostPolicy>,
+    /// Hibernate the session after this time without user activity, up to 366 days [default: from the template, or never].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idle_timeout: Option<HumanDuration>,
     /// Stop the session after this time, whatever its state, up to 366 days [default: never].
@@ -207,7 +287,9 @@ impl CreateSession {
             args: None,
             env: BTreeMap::new(),
             resources: Resources::default(),
-            persistent_home: false,
+            persistent_home: None,
+            restart: None,
+            on_host_lost: None,
             idle_timeout: None,
             max_session_duration: None,
             tags: Vec::new(),
@@ -261,7 +343,21 @@ impl CreateSession {
     /// Keeps the home directory when the session ends.
     #[must_use]
     pub fn persistent_home(mut self) -> Self {
-        self.persistent_home = true;
+        self.persistent_home = Some(true);
+        self
+    }
+
+    /// Sets the restart policy.
+    #[must_use]
+    pub fn restart(mut self, policy: RestartPolicy) -> Self {
+        self.restart = Some(policy);
+        self
+    }
+
+    /// Sets the behavior if the machine of the session is lost.
+    #[must_use]
+    pub fn on_host_lost(mut self, policy: HostLostPolicy) -> Self {
+        self.on_host_lost = Some(policy);
         self
     }
 
@@ -326,6 +422,9 @@ pub struct Session {
     pub reason: String,
     /// Agent that runs the session; `null` while the session waits for an agent.
     pub agent_id: Option<AgentId>,
+    /// `true` if the session has not ended and its agent is offline. `state` is then the last known state.
+    #[serde(default)]
+    pub agent_offline: bool,
     /// Reserved CPU and memory.
     #[serde(deserialize_with = "lenient::resources")]
     pub resources: Resources,
@@ -347,10 +446,23 @@ pub struct Session {
     pub metadata: serde_json::Value,
     /// Number of times that the session was started. Agents use it to ignore commands for earlier starts.
     pub generation: u64,
-    /// End of its program; `null` unless the program exited by itself and its agent reported how.
+    /// Exits after which the program starts again.
+    #[serde(default, deserialize_with = "lenient::or_unknown")]
+    pub restart: RestartPolicy,
+    /// Number of restarts, by policy or by request.
+    #[serde(default)]
+    pub restarts: u32,
+    /// Behavior if its machine is lost.
+    #[serde(default, deserialize_with = "lenient::or_unknown")]
+    pub on_host_lost: HostLostPolicy,
+    /// Time at which the files of a session that ended by itself are deleted, unless it is restarted or stopped before;
+    /// `null` for all other sessions.
+    #[serde(default)]
+    pub files_kept_until: Option<Time>,
+    /// Last end of its program; `null` unless the program exited by itself and its agent reported how.
     #[serde(default)]
     pub exit: Option<SessionExit>,
-    /// Last lines of the output of a failed session, up to 4 KiB; `null` for others and in events.
+    /// Last lines of the output before the last failure, up to 4 KiB; `null` without a failure and in events.
     #[serde(default)]
     pub last_output: Option<String>,
     /// Program of the session. Only in the response to `GET /sessions/{name}`.
@@ -369,6 +481,9 @@ pub struct SessionExit {
     pub signal: Option<i32>,
     /// `true` if it was killed because it exceeded its memory limit.
     pub out_of_memory: bool,
+    /// `true` if it was stopped because its health check failed.
+    #[serde(default)]
+    pub unhealthy: bool,
 }
 
 /// Program of a session: the settings of its template with the changes of the request that created the session.
@@ -436,7 +551,7 @@ pub struct SessionList {
     pub next_cursor: Option<String>,
 }
 
-/// Response to requests that stop, hibernate or wake a session. The agent executes the action after the response.
+/// Response to requests that stop, restart, hibernate or wake a session. The agent executes the action after the response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "camelCase")]

@@ -192,6 +192,36 @@ async fn sessions_recover_after_an_engine_restart() {
     }
 }
 
+/// The agent restarts together with the engine, so it has seen none of the exits.
+#[tokio::test(flavor = "multi_thread")]
+async fn sessions_are_missing_after_a_restart_of_the_machine() {
+    let Some(engine) = Engine::own("sessions_are_missing_after_a_restart_of_the_machine") else {
+        return;
+    };
+    let agent = TestAgent::new(&engine, "reboots");
+    let runtime = agent.open().await;
+    let [mut running, halted] = ["reboots-1", "reboots-2"].map(|name| spec(&agent.id, name, SLEEP));
+    for spec in [&running, &halted] {
+        runtime.start(spec).await.unwrap();
+    }
+    engine.docker(&["exec", &agent.container("reboots-1"), "touch", "/config/kept"]);
+    runtime.halt(&halted.session_ref(), GRACE).await.unwrap();
+    drop(runtime);
+    engine.control("stop TERM");
+    engine.control("start");
+
+    let runtime = agent.open().await;
+    let listed = runtime.list().await.unwrap();
+    assert_eq!(listed[0].state, ObservedState::Exited(Exit::Unknown));
+    assert!(matches!(listed[1].state, ObservedState::Exited(exit) if exit != Exit::Unknown));
+    running.generation += 1;
+    runtime.start(&running).await.unwrap();
+    engine.docker(&["exec", &agent.container("reboots-1"), "ls", "/config/kept"]);
+    for spec in [&running, &halted] {
+        stop(&runtime, spec).await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn unreachable_engine_is_reported_with_a_hint() {
     let engine = engine!("unreachable_engine_is_reported_with_a_hint");

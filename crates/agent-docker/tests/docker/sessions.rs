@@ -221,7 +221,7 @@ async fn persistent_home_survives_sessions_until_it_is_deleted() {
         assert_eq!(lines(&format!("home-{n}")), expected, "{user}");
         end(&spec, false).await;
     }
-    // Without a persistent home, every generation starts with an empty one.
+    // Without a persistent home, a stop deletes the files.
     for _ in 0..2 {
         let spec = home("home-4", "alice", false);
         runtime.start(&spec).await.unwrap();
@@ -285,6 +285,40 @@ async fn hibernation_keeps_files_and_pause_keeps_memory() {
         stop(&runtime, &spec).await;
         assert_eq!(agent.leftovers("sleeps-1"), Vec::<String>::new());
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pruned_session_wakes_with_its_home() {
+    let engine = engine!("pruned_session_wakes_with_its_home");
+    let agent = TestAgent::new(engine, "pruned");
+    let runtime = agent.open().await;
+    let mut events = runtime.watch();
+    let counts = "echo run >> /config/runs; cp /config/runs /tmp/index.html; exec httpd -f -p 8080 -h /tmp";
+    let spec = with_port(spec(&agent.id, "pruned-1", counts), 8080);
+    let hibernate_and_prune = async || {
+        runtime.hibernate(&spec.session_ref()).await.unwrap();
+        engine.docker(&["rm", &agent.container("pruned-1")]);
+        engine.docker(&["network", "rm", &agent.networks()[0]]);
+        assert_eq!(runtime.list().await.unwrap()[0].state, ObservedState::Hibernated);
+    };
+    runtime.start(&spec).await.unwrap();
+    hibernate_and_prune().await;
+    let awake = runtime.wake(&spec.session_ref()).await.unwrap();
+    assert_eq!(awake.state, ObservedState::Running);
+    assert_eq!(page(&runtime, &spec).await.lines().count(), 2);
+    hibernate_and_prune().await;
+    runtime.wake(&spec.session_ref()).await.unwrap();
+
+    // The removals were not reported, and the new container is watched.
+    engine.docker(&["kill", &agent.container("pruned-1")]);
+    assert_eq!(next_exit(&mut events).await.1, Exit::Signal(9));
+    stop(&runtime, &spec).await;
+    assert_eq!(agent.leftovers("pruned-1"), Vec::<String>::new());
+
+    runtime.start(&spec).await.unwrap();
+    hibernate_and_prune().await;
+    stop(&runtime, &spec).await;
+    assert_eq!(agent.leftovers("pruned-1"), Vec::<String>::new());
 }
 
 #[tokio::test(flavor = "multi_thread")]

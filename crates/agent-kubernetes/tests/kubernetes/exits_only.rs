@@ -1,5 +1,7 @@
 //! A Kubernetes runtime without progress and status events.
 
+use std::time::Duration;
+
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
@@ -53,6 +55,14 @@ impl Runtime for ExitsOnly {
 
     fn stop<'a>(&'a self, session: &'a SessionRef, how: Stop) -> BoxFuture<'a, Result<(), RuntimeError>> {
         self.0.stop(session, how)
+    }
+
+    fn halt<'a>(
+        &'a self,
+        session: &'a SessionRef,
+        grace: Duration,
+    ) -> BoxFuture<'a, Result<(), RuntimeError>> {
+        self.0.halt(session, grace)
     }
 
     fn hibernate<'a>(&'a self, session: &'a SessionRef) -> BoxFuture<'a, Result<Observed, RuntimeError>> {

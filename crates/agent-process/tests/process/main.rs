@@ -396,6 +396,20 @@ async fn adopted_session_is_watched_for_its_exit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn start_returns_an_exit_before_the_port_is_open() {
+    let data = Data::new();
+    let spec = StartSpec {
+        port: Some(PortSpec {
+            container_port: None,
+            ready_timeout: TIMEOUT,
+        }),
+        ..spec("early-1", "exit 3")
+    };
+    let started = data.open().start(&spec).await.unwrap();
+    assert_eq!(started.state, ObservedState::Exited(Exit::Code(3)));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn damaged_record_does_not_lose_the_session() {
     let data = Data::new();
     let spec = spec("torn-1", SLEEP);

@@ -13,9 +13,9 @@ use regent_runtime::{Exit, Generation};
 
 /// Maximum number of tracked sessions. The next `hello` reports the others.
 const MAX_TRACKED: usize = 4096;
-/// Time between the exit report of a session and the removal of its remains. Gives users time to read its
-/// log.
-pub const EXITED_SESSION_RETENTION: Millis = 3_600_000;
+/// Time between the exit report of a session and the removal of its remains. Gives users time to restart
+/// it. The control plane shows the same time to users.
+pub const EXITED_SESSION_RETENTION: Millis = 24 * 3_600_000;
 
 #[derive(Debug)]
 struct ExitedSession {

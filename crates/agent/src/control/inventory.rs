@@ -6,7 +6,8 @@
 use std::collections::BTreeMap;
 
 use regent_types::SessionName;
-use regent_types::frame::{CommandFrame, SessionReport, SessionTarget};
+use regent_types::frame::{CommandFrame, SessionReport, SessionTarget, StopSession};
+use regent_types::session::SessionState;
 use serde::Deserialize as _;
 
 use super::exited::ExitedSessions;
@@ -16,6 +17,9 @@ use crate::execute::action::ActionKind;
 use crate::logs::LAST_OUTPUT;
 use regent_runtime::{Exit, Generation, Observed, ObservedState};
 
+/// Exit that is tracked for a session after a stop that keeps its files: SIGTERM.
+const HALTED: Exit = Exit::Signal(15);
+
 /// Sessions of this agent.
 #[derive(Debug, Default)]
 pub(crate) struct SessionInventory {
@@ -23,6 +27,9 @@ pub(crate) struct SessionInventory {
     live: BTreeMap<SessionName, Generation>,
     /// Exited sessions whose folders or containers still exist.
     pub(crate) exited: ExitedSessions,
+    /// Sessions that are halted because of their health check, with the error of the last check. The runtime knows only
+    /// how their programs reacted to the signal.
+    pub(crate) unhealthy: BTreeMap<SessionName, (Generation, String)>,
 }
 
 impl SessionInventory {
@@ -62,9 +69,21 @@ impl SessionInventory {
             }
             let mut session = report::session(one);
             session.last_output = self.exited.last_output(&one.session).cloned();
-            sessions.push(session);
+            sessions.push(self.with_health(session));
         }
         sessions
+    }
+
+    /// Replaces the exit in a report if the session was halted because of its health check.
+    pub(crate) fn with_health(&self, mut report: SessionReport) -> SessionReport {
+        if let Some((generation, error)) = self.unhealthy.get(&report.session_id)
+            && report.generation == Some(*generation)
+            && report.exit.is_some()
+        {
+            (report.state, report.exit) = (SessionState::Failed, Some(Exit::Unhealthy));
+            report.reason = format!("{}: {error}", Exit::Unhealthy);
+        }
+        report
     }
 
     /// Records the exit of a session, with its last output.
@@ -75,16 +94,18 @@ impl SessionInventory {
         (exit, last_output): (Exit, Option<String>),
         track_exit: bool,
     ) {
-        if self.live.get(session).is_some_and(|&live| live <= generation) {
-            self.live.remove(session);
+        // A restart has replaced this generation.
+        if self.live.get(session).is_some_and(|&live| live > generation) {
+            return;
         }
+        self.live.remove(session);
         if track_exit {
             self.exited.record(session, generation, exit, last_output);
         }
     }
 
     /// Records a completed command.
-    pub(crate) fn record_completed(&mut self, command: &CommandFrame) {
+    pub(crate) fn record_completed(&mut self, now: Millis, command: &CommandFrame) {
         let Ok(SessionTarget {
             session_id: session,
             generation,
@@ -92,8 +113,17 @@ impl SessionInventory {
         else {
             return;
         };
+        let keeps_files = || StopSession::deserialize(&command.payload).is_ok_and(|stop| stop.keep_files);
         match ActionKind::from_name(&command.action) {
+            Some(ActionKind::Stop) if keeps_files() => {
+                if let Some(&live) = self.live.get(&session).filter(|&&live| live <= generation) {
+                    self.record_exit(&session, live, (HALTED, None), true);
+                    // The outcome of the command is the report.
+                    self.exited.mark_reported(&session, now);
+                }
+            }
             Some(ActionKind::Stop) => {
+                self.unhealthy.remove(&session);
                 self.live.remove(&session);
                 self.exited.forget(&session);
             }
@@ -101,6 +131,7 @@ impl SessionInventory {
             Some(ActionKind::Start | ActionKind::Wake | ActionKind::Hibernate)
                 if !self.exited.has_exited(&session, generation) =>
             {
+                self.unhealthy.remove(&session);
                 self.exited.forget(&session);
                 self.live.insert(session, generation);
             }
@@ -111,5 +142,6 @@ impl SessionInventory {
     /// Drops all tracked exits after this replica lost its leadership. The new leader reports them.
     pub(crate) fn stop_tracking_exits(&mut self) {
         self.exited = ExitedSessions::default();
+        self.unhealthy.clear();
     }
 }

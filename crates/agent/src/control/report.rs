@@ -28,17 +28,17 @@ pub(crate) fn outcome(key: RunKey, outcome: Outcome) -> AgentFrame {
     }
 }
 
-/// Returns the frame that reports the exit of a session's program.
+/// Returns the report about the exit of a session's program.
 pub(crate) fn exit(
     session_id: SessionName,
     generation: Generation,
     exit: Exit,
     last_output: Option<String>,
-) -> AgentFrame {
-    AgentFrame::Status(SessionReport {
+) -> SessionReport {
+    SessionReport {
         last_output,
         ..in_state(session_id, generation, ObservedState::Exited(exit))
-    })
+    }
 }
 
 /// Returns the frame that reports a change of a running session.

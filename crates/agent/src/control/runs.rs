@@ -73,6 +73,8 @@ pub(crate) struct RunTable {
     /// Finished runs with a deferred report. Bounded by the number of running commands, because no command
     /// starts while reports are deferred.
     unreported: BTreeSet<RunKey>,
+    /// Sessions that the agent is halting by itself. Their commands wait.
+    pub(crate) halting: BTreeSet<SessionName>,
 }
 
 impl RunTable {
@@ -85,6 +87,7 @@ impl RunTable {
             queue: VecDeque::new(),
             running: BTreeMap::new(),
             unreported: BTreeSet::new(),
+            halting: BTreeSet::new(),
         }
     }
 
@@ -138,6 +141,7 @@ impl RunTable {
         let has_slot = self.running.len() < self.parallel;
         let mut busy: BTreeSet<CommandScope> =
             self.running.values().map(|(scope, _)| scope.clone()).collect();
+        busy.extend(self.halting.iter().cloned().map(CommandScope::Session));
         let at = self.queue.iter().position(|command| {
             let is_alone = || self.running.values().all(|(_, lane)| *lane != lane_of(command));
             // Also keeps later commands of this scope waiting.
@@ -224,7 +228,7 @@ impl RunTable {
 
     /// Returns whether no command is running.
     pub(crate) fn is_idle(&self) -> bool {
-        self.running.is_empty()
+        self.running.is_empty() && self.halting.is_empty()
     }
 }
 

@@ -4,14 +4,14 @@
 
 use std::time::Duration;
 
-use regent_runtime::{Observed, SessionRef, StartSpec, Stop};
+use regent_runtime::{Exit, Generation, Observed, ObservedState, SessionRef, StartSpec, Stop};
 use regent_types::frame::{CommandFrame, SessionTarget, StopSession};
 use regent_types::{AgentId, SessionName};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 /// Default grace period of a stop.
-const STOP_GRACE: Duration = Duration::from_secs(10);
+pub(crate) const STOP_GRACE: Duration = Duration::from_secs(10);
 /// Maximum grace period that a payload can request.
 const MAX_STOP_GRACE: Duration = Duration::from_mins(1);
 
@@ -69,6 +69,8 @@ pub enum Action {
     Start(Box<StartSpec>),
     /// Stops a session.
     Stop(SessionRef, Stop),
+    /// Ends the program of a session within a grace period, and keeps its files.
+    Halt(SessionRef, Duration),
     /// Hibernates a session.
     Hibernate(SessionRef),
     /// Wakes a hibernated session.
@@ -100,6 +102,9 @@ impl Action {
                     grace: grace.min(MAX_STOP_GRACE),
                     delete_home: stop.delete_home,
                 };
+                if stop.keep_files {
+                    return Ok(Self::Halt(target(stop.target), how.grace));
+                }
                 Ok(Self::Stop(target(stop.target), how))
             }
             ActionKind::Hibernate => Ok(Self::Hibernate(target(read(command)?))),
@@ -111,7 +116,9 @@ impl Action {
     pub fn target(&self) -> SessionRef {
         match self {
             Self::Start(spec) => spec.session_ref(),
-            Self::Stop(target, _) | Self::Hibernate(target) | Self::Wake(target) => target.clone(),
+            Self::Stop(target, _) | Self::Halt(target, _) | Self::Hibernate(target) | Self::Wake(target) => {
+                target.clone()
+            }
         }
     }
 }
@@ -121,6 +128,8 @@ pub fn result_of(observed: &Observed) -> Value {
     let mut metadata: serde_json::Map<String, Value> = observed
         .metadata
         .iter()
+        // The arguments of a check may contain secrets.
+        .filter(|(name, _)| *name != StartSpec::HEALTH_CHECK)
         .map(|(name, value)| (name.clone(), Value::from(value.as_str())))
         .collect();
     metadata.insert("generation".to_owned(), observed.generation.into());
@@ -130,7 +139,18 @@ pub fn result_of(observed: &Observed) -> Value {
     if let Some(port) = observed.port {
         metadata.insert("port".to_owned(), port.into());
     }
-    json!({ "url": observed.url, "metadata": metadata })
+    let mut result = json!({ "url": observed.url, "metadata": metadata });
+    if let ObservedState::Exited(exit) = observed.state {
+        result["exit"] = json!(exit);
+    }
+    result
+}
+
+/// Returns the session, its generation and its exit if the program exited before the command completed.
+pub(crate) fn early_exit(command: &CommandFrame, result: &Value) -> Option<(SessionName, Generation, Exit)> {
+    let exit = Exit::deserialize(&result["exit"]).ok()?;
+    let target: SessionTarget = read(command).ok()?;
+    Some((target.session_id, target.generation, exit))
 }
 
 fn read<'a, T: Deserialize<'a>>(command: &'a CommandFrame) -> Result<T, String> {

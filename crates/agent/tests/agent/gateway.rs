@@ -1,7 +1,7 @@
 //! Scripted gateway and fake runtime for tests of the whole agent.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -11,20 +11,23 @@ use axum::extract::{RawQuery, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, FutureExt as _};
 use futures::stream::{self, BoxStream, StreamExt};
-use regent_runtime::exec::{LogStream, StartedProgram};
+use regent_runtime::exec::{LogStream, ProgramControl, StartedProgram};
 use regent_runtime::{
-    Generation, Observed, ObservedState, Runtime, RuntimeError, RuntimeEvent, RuntimeKind, SessionRef,
+    Exit, Generation, Observed, ObservedState, Runtime, RuntimeError, RuntimeEvent, RuntimeKind, SessionRef,
     StartSpec, Stop, TemplateKind,
 };
 use regent_stream::BoxedDuplex;
 use regent_types::agent::Isolation;
+use regent_types::exec::TerminalSize;
 use regent_types::frame::{AgentFrame, CommandFrame, Hello, ServerFrame};
 use regent_types::stream::{ExecRequest, LogRequest, PortTarget};
 use regent_types::{CommandId, FencingToken, SessionName};
 use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::{Semaphore, broadcast, mpsc};
+use tokio_util::sync::CancellationToken;
 
 /// Timeout of every wait. Only reached by failing tests.
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -277,12 +280,37 @@ pub(crate) async fn with_timeout<T>(what: &str, future: impl Future<Output = T>)
 }
 
 /// Runtime that keeps sessions in memory. A start waits for a permit if the session's name begins with
-/// `slow`, fails if it contains `fail`, and panics if it begins with `panic`.
+/// `slow`, fails if it contains `fail`, and panics if it begins with `panic`. Session `brief` exits during its start.
 pub(crate) struct FakeRuntime {
     pub(crate) sessions: Mutex<BTreeMap<SessionName, Observed>>,
     pub(crate) starts: AtomicUsize,
     pub(crate) permits: Semaphore,
     pub(crate) events: broadcast::Sender<RuntimeEvent>,
+    /// Bytes that every port sends. `None` refuses connections.
+    pub(crate) response: Mutex<Option<&'static str>>,
+    /// Makes `list` fail.
+    pub(crate) engine_down: AtomicBool,
+    /// Number of calls of `open`.
+    pub(crate) probes: AtomicUsize,
+    /// Number of programs that received SIGHUP.
+    pub(crate) hangups: Arc<AtomicUsize>,
+}
+
+/// Program that exits with its name as the code. If that is no number, it runs until SIGHUP.
+struct FakeProgram(CancellationToken, Arc<AtomicUsize>);
+
+impl ProgramControl for FakeProgram {
+    fn resize(&self, _: TerminalSize) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
+
+    fn signal(&self, signal: &'static str) -> BoxFuture<'_, ()> {
+        if signal == "HUP" {
+            self.1.fetch_add(1, Ordering::SeqCst);
+            self.0.cancel();
+        }
+        Box::pin(async {})
+    }
 }
 
 impl FakeRuntime {
@@ -292,6 +320,10 @@ impl FakeRuntime {
             starts: AtomicUsize::new(0),
             permits: Semaphore::new(0),
             events: broadcast::channel(16).0,
+            response: Mutex::default(),
+            engine_down: AtomicBool::new(false),
+            probes: AtomicUsize::new(0),
+            hangups: Arc::default(),
         })
     }
 
@@ -369,7 +401,13 @@ impl Runtime for FakeRuntime {
                 std::panic::resume_unwind(Box::new("requested by the test"));
             }
             self.put(spec.session.as_str(), ObservedState::Running);
-            Ok(self.sessions.lock().unwrap()[&spec.session].clone())
+            let mut sessions = self.sessions.lock().unwrap();
+            let started = sessions.get_mut(&spec.session).unwrap();
+            (started.generation, started.metadata) = (spec.generation, spec.metadata.clone());
+            if spec.session.as_str() == "brief" {
+                started.state = ObservedState::Exited(Exit::Code(3));
+            }
+            Ok(started.clone())
         })
     }
 
@@ -377,6 +415,13 @@ impl Runtime for FakeRuntime {
         Box::pin(async move {
             self.sessions.lock().unwrap().remove(&session.session);
             Ok(())
+        })
+    }
+
+    fn halt<'a>(&'a self, session: &'a SessionRef, _: Duration) -> BoxFuture<'a, Result<(), RuntimeError>> {
+        Box::pin(async move {
+            self.change(session, ObservedState::Exited(Exit::Code(0)))
+                .map(drop)
         })
     }
 
@@ -389,7 +434,16 @@ impl Runtime for FakeRuntime {
     }
 
     fn list(&self) -> BoxFuture<'_, Result<Vec<Observed>, RuntimeError>> {
-        Box::pin(async move { Ok(self.sessions.lock().unwrap().values().cloned().collect()) })
+        Box::pin(async move {
+            if self.engine_down.load(Ordering::SeqCst) {
+                return Err(RuntimeError::Engine {
+                    what: "cannot list sessions".to_owned(),
+                    retryable: true,
+                    source: "requested by the test".into(),
+                });
+            }
+            Ok(self.sessions.lock().unwrap().values().cloned().collect())
+        })
     }
 
     fn open<'a>(
@@ -399,6 +453,16 @@ impl Runtime for FakeRuntime {
         target: PortTarget,
     ) -> BoxFuture<'a, Result<BoxedDuplex, RuntimeError>> {
         Box::pin(async move {
+            self.probes.fetch_add(1, Ordering::SeqCst);
+            if let Some(response) = *self.response.lock().unwrap() {
+                let (client, mut server) = tokio::io::duplex(4096);
+                tokio::spawn(async move {
+                    let _ = server.read_u8().await;
+                    let _ = server.write_all(response.as_bytes()).await;
+                    let _ = server.read_to_end(&mut Vec::new()).await;
+                });
+                return Ok(Box::new(client) as BoxedDuplex);
+            }
             Err(RuntimeError::PortUnreachable {
                 session: session.clone(),
                 target,
@@ -419,12 +483,21 @@ impl Runtime for FakeRuntime {
 
     fn exec<'a>(
         &'a self,
-        session: &'a SessionName,
+        _: &'a SessionName,
         _: Generation,
-        _: &'a ExecRequest,
+        request: &'a ExecRequest,
     ) -> BoxFuture<'a, Result<StartedProgram, RuntimeError>> {
-        let session = session.clone();
-        Box::pin(async { Err(RuntimeError::NotFound { session }) })
+        let hangup = CancellationToken::new();
+        let exit = match request.program().parse() {
+            Ok(code) => std::future::ready(Ok(code)).boxed(),
+            Err(_) => hangup.clone().cancelled_owned().map(|()| Ok(129)).boxed(),
+        };
+        Box::pin(std::future::ready(Ok(StartedProgram {
+            stdin: None,
+            output: stream::pending().boxed(),
+            exit: exit.shared(),
+            control: Box::new(FakeProgram(hangup, self.hangups.clone())),
+        })))
     }
 
     fn watch(&self) -> BoxStream<'static, RuntimeEvent> {

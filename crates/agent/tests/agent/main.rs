@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)] // clippy.toml allows it only in test functions
 
 mod gateway;
+mod survival;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

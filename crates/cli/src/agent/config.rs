@@ -176,6 +176,18 @@ pub(crate) struct AgentConfig {
     #[arg(long, value_name = "SIZE", value_parser = memory_size::parse, help_heading = "Placement of sessions")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) memory: Option<Memory>,
+    /// Time offline after which this machine counts as lost, at least 5s [default: 60s].
+    ///
+    /// Sessions with `onHostLost: replace` then start on another agent.
+    #[arg(long, value_name = "DURATION", help_heading = "Placement of sessions")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) host_timeout: Option<HumanDuration>,
+    /// Name of the shared storage that holds the persistent homes [default: none].
+    ///
+    /// Agents with the same name must see the same homes. Regent does not copy them.
+    #[arg(long, value_name = "NAME", help_heading = "Placement of sessions")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) home_storage: Option<String>,
     /// Name of this replica, if several processes run the same agent.
     ///
     /// The replicas elect a leader, which runs the commands. All of them need a name.

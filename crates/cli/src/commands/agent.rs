@@ -55,19 +55,29 @@ pub(crate) enum Command {
         /// ID of the agent.
         id: AgentId,
     },
-    /// Cordon an agent and let its sessions end, or stop them after a deadline. Returns immediately.
+    /// Cordon an agent and move its sessions away, or let them end. Returns immediately.
+    ///
+    /// Sessions with `--on-host-lost replace` move one after another, as other agents have room.
     Drain {
         /// ID of the agent.
         id: AgentId,
-        /// Stop the remaining sessions after this time, such as 10m [default: never].
+        /// Stop the remaining sessions and delete their files after this time, such as 10m [default: never].
         #[arg(long, value_name = "DURATION")]
         deadline: Option<HumanDuration>,
+    },
+    /// Give up the machine of an offline agent.
+    ///
+    /// Sessions with `--on-host-lost replace` start on other agents at once; the others become lost, and can be restarted
+    /// elsewhere. If the machine is only cut off, the old programs run until its agent returns.
+    Lost {
+        /// ID of the agent.
+        id: AgentId,
     },
     /// Remove an agent from the cluster.
     Delete {
         /// ID of the agent.
         id: AgentId,
-        /// Remove it even if it has sessions, which are then marked as lost.
+        /// Remove it even if it has sessions, which then move or are marked as lost.
         #[arg(long)]
         force: bool,
     },
@@ -170,6 +180,7 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
         Command::Cordon { id } => one(client.cordon_agent(&id).await?),
         Command::Uncordon { id } => one(client.uncordon_agent(&id).await?),
         Command::Drain { id, deadline } => one(client.drain_agent(&id, &DrainAgent { deadline }).await?),
+        Command::Lost { id } => one(client.declare_agent_lost(&id).await?),
         Command::Delete { id, force } => {
             client.delete_agent(&id, force).await?;
             Ok(())

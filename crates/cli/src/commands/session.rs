@@ -9,7 +9,8 @@ use futures::{StreamExt as _, future};
 use regent_client::{Client, Error, EventFilter, SessionFilter};
 use regent_types::duration::HumanDuration;
 use regent_types::session::{
-    CreateSession, OpenSession, PatchSession, Placement, Resources, Session, SessionAction, SessionState,
+    CreateSession, HostLostPolicy, OpenSession, PatchSession, Placement, Resources, RestartPolicy, Session,
+    SessionAction, SessionState,
 };
 use regent_types::{AgentId, Code, Cpu, Memory, SessionName, TemplateName, UserName};
 
@@ -52,7 +53,15 @@ pub(crate) enum Command {
         /// Name of the session.
         name: SessionName,
     },
-    /// Stop a session permanently.
+    /// Start the program of a session again, with the same name, address and files.
+    Restart {
+        /// Name of the session. It may have failed or exited.
+        name: SessionName,
+        /// Wait until the session runs or has completed; fail if it cannot run.
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Stop a session permanently and delete its files, except for a persistent home.
     #[command(alias = "delete")]
     Stop {
         /// Name of the session.
@@ -138,9 +147,16 @@ pub(crate) struct CreateArgs {
     /// Tag for finding the session; repeatable.
     #[arg(long = "tag", value_name = "TAG")]
     tags: Vec<String>,
-    /// Keep the home directory after the session ends.
-    #[arg(long)]
-    persistent_home: bool,
+    /// Keep the home directory after the session ends [default: from the template].
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    persistent_home: Option<bool>,
+    /// Exits after which the program starts again: never, on-failure or always [default: from the template, or never].
+    #[arg(long, value_name = "POLICY", value_parser = named::<RestartPolicy>)]
+    restart: Option<RestartPolicy>,
+    /// Behavior if its machine is lost: wait for it, or replace the session on another agent [default: from the template,
+    /// or wait].
+    #[arg(long, value_name = "POLICY", value_parser = named::<HostLostPolicy>)]
+    on_host_lost: Option<HostLostPolicy>,
     /// Hibernate the session after this time without user activity.
     #[arg(long, value_name = "DURATION")]
     idle_timeout: Option<HumanDuration>,
@@ -162,6 +178,9 @@ pub(crate) struct CreateArgs {
     /// Wait until the session runs or has completed; fail if it cannot run.
     #[arg(long)]
     wait: bool,
+    /// Print only the name of the session.
+    #[arg(short, long)]
+    quiet: bool,
     /// Arguments of the program instead of those of the template.
     #[arg(last = true)]
     args: Vec<String>,
@@ -177,6 +196,11 @@ fn state(text: &str) -> Result<SessionState, String> {
         })
 }
 
+/// Parses a value of an enum by its name in the API.
+fn named<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, serde_json::Error> {
+    serde_json::from_value(text.into())
+}
+
 /// Parses two texts that are separated by `=`.
 fn pair(text: &str) -> Result<(String, String), String> {
     text.split_once('=')
@@ -187,11 +211,16 @@ fn pair(text: &str) -> Result<(String, String), String> {
 const COLUMNS: [&str; 7] = ["NAME", "USER", "TEMPLATE", "STATE", "AGENT", "URL", "REASON"];
 
 fn row(s: &Session) -> Vec<String> {
+    let state = if s.agent_offline && s.state == SessionState::Running {
+        "unreachable"
+    } else {
+        s.state.as_str()
+    };
     vec![
         s.name.to_string(),
         s.user.to_string(),
         s.template.to_string(),
-        s.state.as_str().to_owned(),
+        state.to_owned(),
         or_dash(s.agent_id.as_ref()),
         or_dash(s.status.url.as_ref()),
         s.reason.clone(),
@@ -202,36 +231,28 @@ fn row(s: &Session) -> Vec<String> {
 pub(crate) async fn run(client: &Client, command: Command, format: Format) -> anyhow::Result<()> {
     match command {
         Command::Create(create) => {
-            let (wait, requested) = (create.wait, Instant::now());
-            let mut session = create_or_find(client, &body(*create)).await?;
-            let started = if wait {
-                wait_until_started(client, &mut session).await
-            } else {
-                Ok(())
+            let (wait, quiet, requested) = (create.wait, create.quiet, Instant::now());
+            let session = create_or_find(client, &body(*create)).await?;
+            let print = |session: &Session| {
+                if quiet {
+                    return Ok(output::line(session.name.as_str())?);
+                }
+                output::record(format, session, &COLUMNS, row)
             };
-            // Print the session even if it failed: a script needs its name.
-            output::record(format, &session, &COLUMNS, row)?;
-            if wait && started.is_ok() {
-                let state = if session.state.is_final() {
-                    "completed"
-                } else {
-                    "running"
-                };
-                let url = session
-                    .status
-                    .url
-                    .as_ref()
-                    .map(|url| format!(" at {url}"))
-                    .unwrap_or_default();
-                output::note(&format!(
-                    "{state} after {:.1} s{url}",
-                    requested.elapsed().as_secs_f32()
-                ));
+            if wait {
+                follow_start(client, session, requested, print).await
+            } else {
+                print(&session)
             }
-            if let Some(output) = &session.last_output {
-                output::note(&format!("last output of the session:\n{output}"));
+        }
+        Command::Restart { name, wait } => {
+            let requested = Instant::now();
+            let restarted = client.restart_session(&name).await?;
+            if !wait {
+                return action(format, &restarted);
             }
-            started
+            let print = |session: &Session| output::record(format, session, &COLUMNS, row);
+            follow_start(client, client.session(&name).await?, requested, print).await
         }
         Command::List {
             user,
@@ -250,9 +271,11 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
         Command::Get { name } => {
             let session = client.session(&name).await?;
             output::record(format, &session, &COLUMNS, row)?;
+            note_kept_files(&session);
             match &session.last_output {
                 Some(text) if format == Format::Table => {
-                    output::line("\nLast output:")?;
+                    output::line("")?;
+                    output::line("Last output:")?;
                     Ok(text.lines().try_for_each(output::line)?)
                 }
                 _ => Ok(()),
@@ -295,6 +318,45 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
     }
 }
 
+/// Waits until a session has started, and prints it. Also prints one that failed, because a script needs its name.
+async fn follow_start(
+    client: &Client,
+    mut session: Session,
+    requested: Instant,
+    print: impl FnOnce(&Session) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    if session.agent_offline {
+        output::note(&format!("waiting: {}", session.reason));
+    }
+    let started = wait_until_started(client, &mut session).await;
+    print(&session)?;
+    if started.is_ok() {
+        let state = if session.state.is_final() {
+            "completed"
+        } else {
+            "running"
+        };
+        let url = session.status.url.as_ref().map(|url| format!(" at {url}"));
+        let seconds = requested.elapsed().as_secs_f32();
+        output::note(&format!(
+            "{state} after {seconds:.1} s{}",
+            url.unwrap_or_default()
+        ));
+    } else if let Some(output) = &session.last_output {
+        output::note(&format!("last output of the session:\n{output}"));
+    }
+    started
+}
+
+fn note_kept_files(session: &Session) {
+    if let Some(until) = session.files_kept_until {
+        let name = &session.name;
+        output::note(&format!(
+            "its files are kept until {until}; `regent session restart {name}` starts it again"
+        ));
+    }
+}
+
 /// Creates a session. A repeated request with the same name returns the session that the first one has created.
 async fn create_or_find(client: &Client, request: &CreateSession) -> anyhow::Result<Session> {
     let error = match client.create_session(request).await {
@@ -323,6 +385,8 @@ fn body(create: CreateArgs) -> CreateSession {
         cpu: create.cpu,
     };
     body.persistent_home = create.persistent_home;
+    body.restart = create.restart;
+    body.on_host_lost = create.on_host_lost;
     body.idle_timeout = create.idle_timeout;
     body.max_session_duration = create.max_duration;
     body.tags = create.tags;

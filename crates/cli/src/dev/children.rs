@@ -17,7 +17,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 use tokio::time::Instant;
 
-/// Time between SIGTERM and SIGKILL for nodes and the agent. A node shuts down within 5 s.
+/// Time between SIGTERM and SIGKILL for nodes and agents. A node shuts down within 5 s.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);
 /// Time for session processes to end after the keeper. Their shims kill them after 2 s.
 const SESSIONS_END_TIMEOUT: Duration = Duration::from_secs(6);
@@ -156,7 +156,7 @@ impl Children {
         }
     }
 
-    /// Ends all processes: first the agent, so that it can disconnect from the nodes, then the nodes, then the keeper and
+    /// Ends all processes: first the agents, so that they can disconnect from the nodes, then the nodes, then the keeper and
     /// with it the session processes, which are found by their directory `folder`.
     pub(super) async fn end(&mut self, folder: &Path) {
         let deadline = Instant::now() + SHUTDOWN_TIMEOUT;

@@ -9,6 +9,7 @@ use regent_types::{AgentId, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::ports::{self, ReservedPorts};
+use crate::agent::MIN_HOST_TIMEOUT;
 use crate::agent::config::RuntimeKind;
 use crate::otlp_endpoint::OtlpEndpoint;
 use crate::secrets;
@@ -244,6 +245,8 @@ impl DataFolder {
             runtime.as_str(),
             "--data",
             &self.agent_data(id).display().to_string(),
+            "--host-timeout",
+            &MIN_HOST_TIMEOUT.to_string(),
             "--lifeline",
             lifeline,
         ]

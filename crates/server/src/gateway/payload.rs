@@ -24,11 +24,16 @@ pub(super) fn of(state: &State, command: &Command) -> Value {
         (Action::StartSession, Some(session)) => json!(start(target, session)),
         // The home is deleted with its session, unless it is persistent; otherwise volumes leak. If the session's record no
         // longer exists, its home may have been persistent, so it is kept.
-        (Action::StopSession, session) => json!(StopSession {
-            target,
-            delete_home: session.is_some_and(|session| !session.options.persistent_home),
-            grace_ms: None,
-        }),
+        (Action::StopSession, session) => {
+            let keep_files = state.stop_keeps_files(command);
+            json!(StopSession {
+                target,
+                delete_home: !keep_files
+                    && session.is_some_and(|session| !session.options.has_persistent_home()),
+                keep_files,
+                grace_ms: None,
+            })
+        }
         (Action::StartSession | Action::HibernateSession | Action::WakeSession, _) => json!(target),
         (Action::Custom(_), _) => custom(&command.payload, Some(&target)),
     }
@@ -47,7 +52,7 @@ fn start(target: SessionTarget, session: &Session) -> StartSession {
         template_manifest: manifest.into(),
         memory,
         cpu,
-        persistent_home: session.options.persistent_home,
+        persistent_home: session.options.has_persistent_home(),
         resources: Resources { memory, cpu },
         idle_timeout: span(session.options.idle_timeout),
         max_session_duration: span(session.options.max_duration),

@@ -16,6 +16,7 @@ use regent_state::{Caller, Operation, Permission, Request as Proposal};
 use regent_types::agent as api;
 use regent_types::auth::ApiToken;
 use regent_types::command::{Command, CreateCommand as CreateCommandBody};
+use regent_types::duration::HumanDuration;
 use regent_types::{AgentId, Cpu, Memory, Time};
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -115,7 +116,7 @@ pub(super) async fn register(Query(NoQuery {}): Query<NoQuery>, request: WriteRe
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(super) struct DeleteAgent {
-    /// Remove the agent even if it has sessions; they become `lost`.
+    /// Remove the agent even if it has sessions; they become `lost`, or move if they have `onHostLost: replace`.
     #[serde(default)]
     force: bool,
 }
@@ -173,8 +174,8 @@ pub(super) async fn uncordon(
 
 /// Drain an agent
 ///
-/// Assigns no new sessions to the agent and waits for its existing sessions to end. With a deadline, terminates
-/// the remaining sessions then. Requires the role operator.
+/// Assigns no new sessions to the agent. Sessions with `onHostLost: replace` move to other agents, one after another. The
+/// others may end by themselves; with a deadline, they are terminated then. Requires the role operator.
 #[utoipa::path(post, path = "/api/v1/agents/{id}/drain", tag = "agents",
     request_body(content = Option<api::DrainAgent>, description = "Optional"),
     params(("id" = String, Path, description = "Agent id"),
@@ -192,6 +193,24 @@ pub(super) async fn drain(
         span => validate::span("deadline", span)?,
     };
     schedule(id, &request, Scheduling::Draining { deadline: None }, deadline).await
+}
+
+/// Declare an agent lost
+///
+/// Sessions with `onHostLost: replace` start on other agents at once; the others become `lost`. The agent keeps its
+/// registration and its tokens, so that it ends the old programs if it returns. Answers 409 if it is online. Requires the
+/// role operator.
+#[utoipa::path(post, path = "/api/v1/agents/{id}/lost", tag = "agents",
+    params(("id" = String, Path, description = "Agent id"),
+        ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
+    responses((status = 200, description = "The agent", body = api::Agent), WriteProblems))]
+pub(super) async fn lost(
+    Name(id): Name<AgentId>,
+    Query(NoQuery {}): Query<NoQuery>,
+    request: WriteRequest,
+) -> Result<Response> {
+    let done = request.propose(Operation::DeclareAgentLost { id }).await?;
+    agent_reply(&request, &done)
 }
 
 async fn schedule(
@@ -400,5 +419,7 @@ fn capabilities(reported: api::Capabilities) -> record::AgentFields {
             api::Isolation::Unknown => None,
         }),
         runs: reported.runs.map(|kinds| kinds.into_iter().map(kind).collect()),
+        host_timeout: reported.host_timeout.map(HumanDuration::millis),
+        home_storage: reported.home_storage,
     }
 }

@@ -36,7 +36,7 @@ const MAX_NAMED_AGENTS: usize = 5;
 /// Get the cluster status
 ///
 /// Returns the members, the leader, the replication progress of each member, and detected problems. This is the
-/// view of the node that answers; it works without a quorum.
+/// view of the node that answers; it works without a quorum. Operators also see the sessions of offline agents.
 #[utoipa::path(get, path = "/api/v1/cluster", tag = "cluster", params(Read),
     responses((status = 200, description = "The cluster as this node sees it", body = Cluster), ReadProblems))]
 pub(super) async fn get(request: ReadRequest, Query(read): Query<Read>) -> Result<Response> {
@@ -47,7 +47,10 @@ pub(super) async fn get(request: ReadRequest, Query(read): Query<Read>) -> Resul
             ..read
         })
         .await?;
-    let body = cluster_status(request.app(), &snapshot.view);
+    let mut body = cluster_status(request.app(), &snapshot.view);
+    if snapshot.may(Permission::ListSessions(None)) {
+        body.findings.extend(findings::lost_machines(snapshot.state()));
+    }
     Ok(response::json(StatusCode::OK, snapshot.revision(), &body))
 }
 

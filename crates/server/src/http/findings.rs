@@ -2,12 +2,51 @@
 
 use regent_raft::{ClusterStatus, Health, MemberStatus};
 use regent_state::State;
-use regent_types::NodeId;
+use regent_types::{NodeId, Time};
 
 use crate::leader::node_info::NodeInfo;
 
 /// Free disk space, in percent, below which a problem is reported. A node stops when its disk is full.
 const LOW_DISK_PERCENT: u64 = 10;
+
+/// Offline agents, and sessions of each, that are named.
+const MAX_NAMED: usize = 10;
+
+/// Returns the problems of sessions whose agent is offline.
+pub(super) fn lost_machines(state: &State) -> Vec<String> {
+    let offline = state.agents().values().filter(|agent| !agent.is_online());
+    let mut affected = offline.filter(|agent| agent.allocated.sessions > 0);
+    let mut found: Vec<_> = (affected.by_ref().take(MAX_NAMED))
+        .map(|agent| {
+            let live = state.sessions_of_agent(&agent.id).filter(|session| !session.state.is_final());
+            let names: Vec<_> = live.take(MAX_NAMED).map(|session| session.name.as_str()).collect();
+            let more = match (agent.allocated.sessions as usize).saturating_sub(names.len()) {
+                0 => String::new(),
+                more => format!(" and {more} more"),
+            };
+            format!(
+                "agent {} has been offline since {}, so its sessions cannot be reached: {}{more}. Start the agent or repair \
+                 its network; if its machine is lost, run `regent agent lost {0}`",
+                agent.id,
+                Time::from(agent.offline_since),
+                names.join(", ")
+            )
+        })
+        .collect();
+    if let more @ 1.. = affected.count() {
+        found.push(format!(
+            "{more} more agents with sessions are offline; `regent agent list` shows all"
+        ));
+    }
+    if !found.is_empty() && state.replacement_is_paused() {
+        found.push(
+            "more than half of the agents are offline, so no session is replaced automatically: check the network between \
+             agents and nodes, and delete agents that no longer exist (`regent agent delete`)"
+                .to_owned(),
+        );
+    }
+    found
+}
 
 /// Returns all detected problems, beginning with those of the queried node and of the quorum.
 pub(super) fn find(

@@ -1,15 +1,18 @@
-//! Serves `/sessions`: create, read, update, delete, hibernate and wake.
+//! Serves `/sessions`: create, read, update, delete, restart, hibernate and wake.
 //!
 //! A user can access only their own sessions: the response is 403 for another user's session and 404 for a
 //! missing one.
 
 use std::collections::HashMap;
+use std::time::Duration;
 
 use axum::http::StatusCode;
 use axum::response::Response;
 use regent_state::operation::{CreateSession, PatchFields, PatchSession, SessionOperation};
 use regent_state::record::{self, OptionFields, Placement, SessionOptions};
-use regent_state::{Operation, Outcome, Permission, RecordKind, Rejection, SessionFilter, State};
+use regent_state::{
+    ENDED_RETENTION_MS, Operation, Outcome, Permission, RecordKind, Rejection, SessionFilter, State,
+};
 use regent_types::duration::HumanDuration;
 use regent_types::session::{self as api, SessionState, WhenFull};
 use regent_types::template::Manifest;
@@ -20,6 +23,7 @@ use utoipa::IntoParams;
 
 use super::custom_session::Customization;
 use super::stored_json;
+use super::templates::{stored_on_host_lost, stored_restart};
 use crate::api::error::{ApiError, Result, find};
 use crate::api::openapi::{ReadProblems, WriteProblems};
 use crate::api::paging::Page;
@@ -34,6 +38,19 @@ use crate::streams::wake::{ended, session_of};
 
 /// Attempts to create a session with a generated name and an unchanged template. One almost always suffices.
 const ATTEMPTS: u32 = 4;
+
+/// Maximum of `wait` in `POST /sessions`.
+const MAX_WAIT: HumanDuration = HumanDuration(300_000);
+
+/// Query of `POST /sessions`.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct CreateQuery {
+    /// Answer when the session runs or has ended, but after this time at the latest: up to `5m` [default: at once].
+    #[param(value_type = Option<String>, example = "30s")]
+    wait: Option<HumanDuration>,
+}
 
 /// Query of `GET /sessions`.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -141,12 +158,15 @@ pub(super) async fn get(
 
 /// Create a session
 ///
-/// Assigns the session to an agent and queues its start. The response does not wait until the session runs. If
+/// Assigns the session to an agent and queues its start. Without `wait`, the response precedes the start. If
 /// no agent has room, answers 503, or queues the session with `"whenFull": "queue"`.
 #[utoipa::path(post, path = "/api/v1/sessions", tag = "sessions", request_body = api::CreateSession,
-    params(("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
-    responses((status = 202, description = "The new session, in state `pending`", body = api::Session), WriteProblems))]
-pub(super) async fn create(Query(NoQuery {}): Query<NoQuery>, request: WriteRequest) -> Result<Response> {
+    params(CreateQuery, ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
+    responses((status = 202, description = "The new session: `pending`, or its state after `wait`", body = api::Session), WriteProblems))]
+pub(super) async fn create(Query(query): Query<CreateQuery>, request: WriteRequest) -> Result<Response> {
+    if query.wait.is_some_and(|wait| wait.millis() > MAX_WAIT.millis()) {
+        return Err(ApiError::field("wait", format!("must be at most {MAX_WAIT}")));
+    }
     let mut body: api::CreateSession = request.json()?;
     let custom = Customization::take(&mut body)?;
     let user = match body.user {
@@ -186,7 +206,11 @@ pub(super) async fn create(Query(NoQuery {}): Query<NoQuery>, request: WriteRequ
                 region: body.placement.region,
                 labels: body.placement.labels,
             },
-            optional: OptionFields {},
+            optional: OptionFields {
+                restart: body.restart.map(stored_restart),
+                on_host_lost: body.on_host_lost.map(stored_on_host_lost),
+                ..OptionFields::default()
+            },
         },
         queue: body.when_full == WhenFull::Queue,
     };
@@ -212,13 +236,49 @@ pub(super) async fn create(Query(NoQuery {}): Query<NoQuery>, request: WriteRequ
                 return Err(ApiError::new(Code::SessionExists, detail).at(revision));
             }
             Err((rejection, revision)) => return Err(ApiError::from(rejection).at(revision)),
-            Ok(done) => return session_reply(&request.app, StatusCode::ACCEPTED, &done),
+            Ok(done) => return created_reply(&request.app, &done, query.wait).await,
         }
     }
     Err(ApiError::new(
         Code::WrongState,
         "the template was changed several times, or no free name was found; try again",
     ))
+}
+
+/// Returns the new session, once it runs or has ended or `wait` is over.
+async fn created_reply(app: &AppState, done: &Committed, wait: Option<HumanDuration>) -> Result<Response> {
+    let created = done.record::<record::Session>()?;
+    let mut applied = app.node().applied();
+    let started = async {
+        loop {
+            applied.mark_unchanged();
+            let view = app.node().view();
+            let has_started = view
+                .state
+                .session(&created.name)
+                .is_none_or(|session| !session.state.is_transitional() || session.user_id != created.user_id);
+            if (view.revision >= done.revision && has_started) || applied.changed().await.is_err() {
+                return;
+            }
+        }
+    };
+    if let Some(wait) = wait {
+        let _ = tokio::time::timeout(Duration::from_millis(wait.millis()), started).await;
+        let view = app.node().view();
+        let latest = view.state.session(&created.name);
+        if let Some(latest) =
+            latest.filter(|latest| latest.changed >= created.changed && latest.user_id == created.user_id)
+        {
+            let body = with_url(app, latest, view_in(&view.state, latest, None));
+            return Ok(response::record(
+                StatusCode::ACCEPTED,
+                view.revision,
+                latest.changed,
+                &body,
+            ));
+        }
+    }
+    session_reply(app, StatusCode::ACCEPTED, done)
 }
 
 /// Update a session
@@ -260,7 +320,8 @@ pub(super) async fn patch(
 
 /// Terminate a session
 ///
-/// The agent stops the session asynchronously. Repeating the request returns the command of the first one.
+/// The agent stops the session asynchronously and deletes its files, except for a persistent home. That includes the files
+/// of a session that has ended by itself. Repeating the request for a stopped session returns the command of the first one.
 #[utoipa::path(delete, path = "/api/v1/sessions/{name}", tag = "sessions",
     params(("name" = String, Path, description = "Session name")),
     responses((status = 202, description = "The session is terminating", body = api::SessionAction), WriteProblems))]
@@ -270,6 +331,22 @@ pub(super) async fn delete(
     request: WriteRequest,
 ) -> Result<Response> {
     propose_action(name, query, request, Operation::StopSession).await
+}
+
+/// Restart a session
+///
+/// Starts the program again, with the same name, address, settings and home. Also for sessions that failed, exited or were
+/// lost. Answers 409 if the session was stopped or is changing its state, or if the agent with its files cannot run it.
+#[utoipa::path(post, path = "/api/v1/sessions/{name}/restart", tag = "sessions",
+    params(("name" = String, Path, description = "Session name"),
+        ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
+    responses((status = 202, description = "The session is starting", body = api::SessionAction), WriteProblems))]
+pub(super) async fn restart(
+    name: Name<SessionName>,
+    query: Query<NoQuery>,
+    request: WriteRequest,
+) -> Result<Response> {
+    propose_action(name, query, request, Operation::RestartSession).await
 }
 
 /// Hibernate a session
@@ -454,7 +531,8 @@ fn session_reply(app: &AppState, status: StatusCode, done: &Committed) -> Result
 
 /// Converts a session, without its address for browsers. `last_activity` is in Unix milliseconds.
 pub(super) fn view(record: &record::Session, last_activity: Option<u64>) -> api::Session {
-    let state = record.state.kind();
+    let (state, history) = (record.state.kind(), record.history());
+    let files_left_at = record.state.ended_at().filter(|_| record.has_files());
     api::Session {
         name: record.name.clone(),
         user: record.user.clone(),
@@ -462,11 +540,12 @@ pub(super) fn view(record: &record::Session, last_activity: Option<u64>) -> api:
         state,
         reason: record.message().into_owned(),
         agent_id: record.agent.clone(),
+        agent_offline: false,
         resources: api::Resources {
             memory: Some(Memory(record.memory)),
             cpu: Some(Cpu(record.cpu)),
         },
-        persistent_home: record.options.persistent_home,
+        persistent_home: record.options.has_persistent_home(),
         idle_timeout: record.options.idle_timeout.map(HumanDuration),
         max_session_duration: record.options.max_duration.map(HumanDuration),
         tags: record.tags.to_vec(),
@@ -480,7 +559,19 @@ pub(super) fn view(record: &record::Session, last_activity: Option<u64>) -> api:
         },
         metadata: session_metadata(record),
         generation: record.generation,
-        exit: record.optional.exit.map(exit),
+        restart: match record.options.optional.restart {
+            None | Some(record::RestartPolicy::Never) => api::RestartPolicy::Never,
+            Some(record::RestartPolicy::OnFailure) => api::RestartPolicy::OnFailure,
+            Some(record::RestartPolicy::Always) => api::RestartPolicy::Always,
+        },
+        restarts: history.restarts,
+        on_host_lost: if record.options.is_movable() {
+            api::HostLostPolicy::Replace
+        } else {
+            api::HostLostPolicy::Wait
+        },
+        files_kept_until: files_left_at.map(|at| Time(at.0.saturating_add(ENDED_RETENTION_MS))),
+        exit: history.exit.map(exit),
         last_output: None,
         program: None,
     }
@@ -489,8 +580,9 @@ pub(super) fn view(record: &record::Session, last_activity: Option<u64>) -> api:
 /// Converts a session and notes in its reason if the agent is offline, because the state may then be outdated.
 fn view_in(state: &State, record: &record::Session, last_activity: Option<u64>) -> api::Session {
     let mut shown = view(record, last_activity);
-    shown.last_output = record.optional.last_output.as_ref().map(ToString::to_string);
+    shown.last_output = record.history().last_output.map(|text| text.to_string());
     let agent = record.agent.as_ref().and_then(|id| state.agent(id));
+    shown.agent_offline = !record.state.is_final() && agent.is_some_and(|agent| !agent.is_online());
     // The reason of a session in another state already mentions the agent.
     let is_settled = matches!(
         record.state,
@@ -517,6 +609,7 @@ fn exit(exit: record::Exit) -> api::SessionExit {
         record::Exit::Code(code) => shown.code = Some(code),
         record::Exit::Signal(signal) => shown.signal = Some(signal),
         record::Exit::OutOfMemory => shown.out_of_memory = true,
+        record::Exit::Unhealthy => shown.unhealthy = true,
         record::Exit::Removed | record::Exit::Unknown => {}
     }
     shown

@@ -10,6 +10,8 @@ use axum::response::Response;
 use regent_state::operation::PutTemplate;
 use regent_state::{Operation, Permission, record};
 use regent_types::image::ImageReference;
+use regent_types::session::{HostLostPolicy, RestartPolicy};
+use regent_types::template::HealthCheck;
 use regent_types::template::{self as api, Manifest};
 use regent_types::{Revision, TemplateName};
 
@@ -26,6 +28,9 @@ const KIND: &str = "Template";
 const MAX_ITEMS: usize = 128;
 /// Length of one entry in bytes: an argument, a variable's value, a mount path.
 const MAX_ITEM_BYTES: usize = 8 << 10;
+/// Limits of the durations in a health check, in milliseconds.
+const MIN_CHECK_MS: u64 = 100;
+const MAX_CHECK_MS: u64 = 24 * 3_600_000;
 /// Length of a manifest in bytes. Every session stores a copy.
 const MAX_MANIFEST_BYTES: usize = 64 << 10;
 /// Length of the name of a container runtime, as for names of Kubernetes objects.
@@ -127,7 +132,8 @@ async fn put_manifest(
 ) -> Result<Response> {
     request.authorize(Permission::ChangeTemplate)?;
     let stored = stored(manifest)?;
-    let (cpu, memory) = validate::resources("spec.defaultResources", &manifest.spec.default_resources)?;
+    let spec = &manifest.spec;
+    let (cpu, memory) = validate::resources("spec.defaultResources", &spec.default_resources)?;
     let operation = PutTemplate {
         name: manifest.metadata.name.clone(),
         manifest: stored,
@@ -135,7 +141,13 @@ async fn put_manifest(
         memory: memory.unwrap_or(DEFAULT_MEMORY),
         create_only,
         if_match,
-        optional: record::TemplateFields {},
+        optional: record::TemplateFields {
+            persistent_home: spec.persistent_home,
+            idle_timeout: validate::span("spec.idleTimeout", spec.idle_timeout)?,
+            restart: spec.restart.map(stored_restart),
+            max_restarts: spec.max_restarts,
+            on_host_lost: spec.on_host_lost.map(stored_on_host_lost),
+        },
     };
     let done = request.propose(Operation::PutTemplate(operation)).await?;
     let template = done.record::<record::Template>()?;
@@ -254,7 +266,74 @@ fn check(manifest: &Manifest) -> Result<()> {
         }
         check_text(&format!("spec.volumeMounts[{n}].mountPath"), &mount.mount_path)?;
     }
+    match &spec.health_check {
+        Some(check) => check_health_check(check, !spec.ports.is_empty()),
+        None => Ok(()),
+    }
+}
+
+fn check_health_check(check: &HealthCheck, has_ports: bool) -> Result<()> {
+    let invalid =
+        |field: &str, message: &str| Err(ApiError::field(format!("spec.healthCheck{field}"), message));
+    let port = match (&check.http, &check.tcp, &*check.command) {
+        (Some(http), None, []) => Some((".http.port", http.port)),
+        (None, Some(tcp), []) => Some((".tcp.port", tcp.port)),
+        (None, None, [program, ..]) if !program.is_empty() => None,
+        _ => return invalid("", "requires exactly one of `http`, `tcp` and `command`"),
+    };
+    match port {
+        Some((field, Some(0))) => return invalid(field, "must be from 1 to 65535"),
+        Some((field, None)) if !has_ports => {
+            return invalid(field, "is required, because the template has no ports");
+        }
+        _ => {}
+    }
+    let is_path = |path: &str| {
+        path.starts_with('/') && path.len() <= MAX_ITEM_BYTES && path.bytes().all(|b| b.is_ascii_graphic())
+    };
+    if !check
+        .http
+        .iter()
+        .flat_map(|http| &http.path)
+        .all(|path| is_path(path))
+    {
+        return invalid(
+            ".http.path",
+            "must start with `/`; encode spaces and other special characters with `%`",
+        );
+    }
+    check_count("spec.healthCheck.command", check.command.len())?;
+    for (n, word) in check.command.iter().enumerate() {
+        check_text(&format!("spec.healthCheck.command[{n}]"), word)?;
+    }
+    for (field, span, min) in [
+        (".interval", check.interval, MIN_CHECK_MS),
+        (".timeout", check.timeout, MIN_CHECK_MS),
+        (".startPeriod", check.start_period, 0),
+    ] {
+        if span.is_some_and(|span| !(min..=MAX_CHECK_MS).contains(&span.millis())) {
+            return invalid(field, &format!("must be from {min}ms to 24h"));
+        }
+    }
+    if check.failures == Some(0) {
+        return invalid(".failures", "must be at least 1");
+    }
     Ok(())
+}
+
+pub(super) fn stored_restart(policy: RestartPolicy) -> record::RestartPolicy {
+    match policy {
+        RestartPolicy::Never | RestartPolicy::Unknown => record::RestartPolicy::Never,
+        RestartPolicy::OnFailure => record::RestartPolicy::OnFailure,
+        RestartPolicy::Always => record::RestartPolicy::Always,
+    }
+}
+
+pub(super) fn stored_on_host_lost(policy: HostLostPolicy) -> record::HostLostPolicy {
+    match policy {
+        HostLostPolicy::Wait | HostLostPolicy::Unknown => record::HostLostPolicy::Wait,
+        HostLostPolicy::Replace => record::HostLostPolicy::Replace,
+    }
 }
 
 pub(super) fn check_image(field: &str, image: &str) -> Result<()> {
@@ -344,6 +423,17 @@ mod tests {
         assert!(rejection_of(&spec(path)).contains("spec.security.runtime"));
         let twice = r#"{"command":["a"],"ports":[{"containerPort":1},{"containerPort":1}]}"#;
         assert!(rejection_of(&spec(twice)).contains("spec.ports[1]"));
+        for (check, field) in [
+            ("{}", "exactly one"),
+            (r#"{"tcp":{"port":1},"command":["a"]}"#, "exactly one"),
+            (r#"{"tcp":{}}"#, "tcp.port"),
+            (r#"{"http":{"port":1,"path":"/a b"}}"#, "http.path"),
+            (r#"{"command":["a"],"interval":"1ms"}"#, "interval"),
+            (r#"{"command":["a"],"failures":0}"#, "failures"),
+        ] {
+            let manifest = spec(&format!(r#"{{"command":["a"],"healthCheck":{check}}}"#));
+            assert!(rejection_of(&manifest).contains(field), "{check}");
+        }
         assert!(
             rejection_of(r#"{"kind":"Pod","metadata":{"name":"t"},"spec":{"command":["a"]}}"#)
                 .contains("kind")

@@ -160,10 +160,11 @@ impl LeaderService {
         }
     }
 
-    /// Returns the session activity recorded under `leadership`, or `None` if a newer leadership has started.
-    pub(crate) fn session_activity(&self, leadership: Leadership) -> Option<SessionActivity> {
+    /// Returns the session activity recorded under `leadership`, and for how many milliseconds it has had a quorum without a
+    /// gap. Returns `None` if a newer leadership has started.
+    pub(crate) fn observations(&self, leadership: Leadership) -> Option<(SessionActivity, u64)> {
         let (state, _) = self.lock_state(leadership).ok()?;
-        Some(state.activity.clone())
+        Some((state.activity.clone(), state.quorum_age()))
     }
 
     fn node(&self) -> Result<&Node, ReadError> {

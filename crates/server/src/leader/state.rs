@@ -31,6 +31,8 @@ pub(super) struct LeaderState {
     pub(super) waiters: WaiterLiveness,
     /// Last time at which the leader was seen with a quorum. `None` if it has been seen without one since.
     quorum_seen_at: Option<u64>,
+    /// Start of the leadership, or end of the last gap in the quorum.
+    quorum_since: u64,
 }
 
 /// Leases and candidates that have expired.
@@ -55,6 +57,7 @@ impl LeaderState {
             last_contact: BTreeMap::new(),
             waiters: WaiterLiveness::default(),
             quorum_seen_at: Some(now),
+            quorum_since: now,
         };
         new.expect_waiters(state, now);
         new
@@ -70,8 +73,15 @@ impl LeaderState {
             tracing::info!("the quorum is back; restarted the TTLs of all leases");
             self.clock.restart(now);
             self.waiters.restart(now);
+            self.quorum_since = now;
         }
         self.quorum_seen_at = has_quorum.then_some(now);
+    }
+
+    /// Returns for how long the leader has had a quorum without a gap.
+    pub(super) fn quorum_age(&self) -> u64 {
+        self.quorum_seen_at
+            .map_or(0, |at| at.saturating_sub(self.quorum_since))
     }
 
     /// Returns false during a gap in the quorum. Nothing expires then.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use regent_state::record::{Agent, Connection};
+use regent_state::record::{Agent, Connection, RestartPolicy, Session};
 use regent_stream::{BoxedDuplex, ByteStream};
 use regent_types::frame::StreamOpenFrame;
 use regent_types::session::SessionState;
@@ -11,6 +11,7 @@ use regent_types::stream::{StreamId, StreamReply, StreamTarget};
 use regent_types::{Code, Problem, SessionName};
 use tokio::time::{Instant, timeout_at};
 
+use super::reasons::{RECONNECT_TIMEOUT, agent_offline, describe};
 use crate::agents::waiting_streams::WaitingStreams;
 use crate::leader::client::{LeaderClient, StreamRequestError};
 
@@ -18,6 +19,10 @@ use crate::leader::client::{LeaderClient, StreamRequestError};
 const OPEN_TIMEOUT: Duration = Duration::from_secs(15);
 /// Delay before another attempt while the agent reconnects.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// Time for an agent to report the exit of a program that refused a connection.
+const EXIT_REPORT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time for which a refused connection waits for the restart of the program.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A stream to a program in a session.
 pub(crate) type SessionStream = ByteStream<BoxedDuplex>;
@@ -52,23 +57,11 @@ impl StreamBroker {
         &self.waiting
     }
 
-    /// Opens a stream. Waits for an agent that is reconnecting.
+    /// Opens a stream. Waits for an agent that is reconnecting, and for the restart of a program that has just exited.
     pub(crate) async fn open(&self, target: &SessionTarget) -> Result<SessionStream, Problem> {
-        let deadline = Instant::now() + OPEN_TIMEOUT;
-        let opened = loop {
-            match self.try_open(target, deadline).await {
-                Err(problem)
-                    if problem.code == Code::AgentUnreachable && Instant::now() + RETRY_DELAY < deadline =>
-                {
-                    tokio::time::sleep(RETRY_DELAY).await;
-                }
-                opened => break opened,
-            }
-        };
-        let opened = match opened {
-            // Each replica of an agent saves the logs of the sessions that it has stopped.
-            Err(problem) if problem.code == Code::LogNotFound => {
-                self.try_standbys(target, deadline, problem).await
+        let opened = match self.open_generation(target).await {
+            Err(problem) if matches!(problem.code, Code::WrongState | Code::PortUnreachable) => {
+                self.open_after_restart(target, problem).await
             }
             opened => opened,
         };
@@ -78,6 +71,80 @@ impl StreamBroker {
         };
         metrics::counter!("regent_streams_total", "outcome" => outcome).increment(1);
         opened
+    }
+
+    /// Opens a stream to the generation that the target names.
+    async fn open_generation(&self, target: &SessionTarget) -> Result<SessionStream, Problem> {
+        let deadline = Instant::now() + OPEN_TIMEOUT;
+        loop {
+            let problem = match self.try_open(target, deadline).await {
+                Ok(stream) => return Ok(stream),
+                Err(problem) => problem,
+            };
+            // Each replica of an agent saves the logs of the sessions that it has stopped.
+            if problem.code == Code::LogNotFound {
+                return self.try_standbys(target, deadline, problem).await;
+            }
+            if problem.code != Code::AgentUnreachable {
+                return Err(problem);
+            }
+            let node = self.leader.node();
+            let offline = self.session_of(target).and_then(|session| {
+                agent_offline(
+                    &node.view().state,
+                    &session,
+                    node.cluster_now(),
+                    RECONNECT_TIMEOUT,
+                )
+            });
+            if offline.is_some() || Instant::now() + RETRY_DELAY >= deadline {
+                return Err(offline.unwrap_or(problem));
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Opens a stream to the next generation of the session. Returns `refused` if the session does not restart.
+    async fn open_after_restart(
+        &self,
+        target: &SessionTarget,
+        refused: Problem,
+    ) -> Result<SessionStream, Problem> {
+        let started = Instant::now();
+        let mut applied = self.leader.node().applied();
+        loop {
+            applied.mark_unchanged();
+            let Some(session) = self.session_of(target) else {
+                return Err(refused);
+            };
+            let state = session.state.kind();
+            let is_restarting = matches!(
+                state,
+                SessionState::Restarting | SessionState::Pending | SessionState::Starting
+            );
+            let timeout = if is_restarting {
+                RESTART_TIMEOUT
+            } else if state != SessionState::Running {
+                return Err(refused);
+            } else if session.generation != target.generation {
+                let mut next = target.clone();
+                next.generation = session.generation;
+                return self.open_generation(&next).await;
+            } else if session
+                .options
+                .optional
+                .restart
+                .is_some_and(|policy| policy != RestartPolicy::Never)
+            {
+                EXIT_REPORT_TIMEOUT
+            } else {
+                return Err(refused);
+            };
+            if !matches!(timeout_at(started + timeout, applied.changed()).await, Ok(Ok(()))) {
+                let late = Problem::new(Code::AgentUnreachable, describe(&session));
+                return Err(if is_restarting { late } else { refused });
+            }
+        }
     }
 
     /// Opens a stream through the replica that leads the agent.
@@ -113,13 +180,19 @@ impl StreamBroker {
         Err(problem)
     }
 
+    /// Returns the session of the target, in any generation.
+    fn session_of(&self, target: &SessionTarget) -> Option<Arc<Session>> {
+        let view = self.leader.node().view();
+        let session = view.state.session(&target.session)?;
+        (session.created_at.0 == target.created_at).then(|| session.clone())
+    }
+
     /// Returns the agent of the session. Fails if the session does not run, unless the target is its log.
     fn agent_of(&self, target: &SessionTarget) -> Result<Arc<Agent>, Box<Problem>> {
         let view = self.leader.node().view();
         let needs_program = !matches!(target.target, StreamTarget::Log(_));
-        let session = view.state.session(&target.session).filter(|session| {
-            session.created_at.0 == target.created_at
-                && session.generation == target.generation
+        let session = self.session_of(target).filter(|session| {
+            session.generation == target.generation
                 && (session.state.kind() == SessionState::Running || !needs_program)
         });
         let session = session.ok_or_else(|| {

@@ -1,27 +1,27 @@
 //! Tracks the clients that are connected to sessions through this node.
 //!
 //! - Limits them per user, per session and in total.
-//! - Ends their connections if their token is revoked or they lose access to the session.
-//! - Reports transferred bytes as activity of the session, which restarts its idle timeout.
-//! - Wakes a session that hibernated while it was idle, as soon as a connected client sends something. Other hibernated
-//!   sessions stay so: open pages send heartbeats.
+//! - Ends their connections with a reason if they lose access, or if the session hibernates or loses its machine.
+//! - Finds the sessions that are in use, which restarts their idle timeout: bytes flow, or a client waits for the program.
+//!
+//! Invariant: no client stays connected to a frozen program.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use metrics::{Counter, Gauge};
 use parking_lot::Mutex;
 use regent_raft::ConnectionLimits;
 use regent_state::record::Session;
 use regent_state::{Permission, State};
-use regent_stream::Sender;
 use regent_types::session::SessionState;
-use regent_types::{Code, Principal, SessionName};
+use regent_types::{AgentId, Code, Principal, Problem, Revision, SessionName};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use super::reasons::{agent_offline, describe};
 use crate::api::error::{ApiError, Result, not_serving};
 use crate::auth::caller::AuthenticatedCaller;
 
@@ -40,6 +40,18 @@ const SESSION_SHARE: usize = 2;
 const RETRY_AFTER: u64 = 5;
 /// Time for which requests continue on a node that is stopping. It waits longer for them before it closes its store.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time after which connections through an offline agent end. They do not need its control connection, but a machine that
+/// lost its power never closes them.
+const OFFLINE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Counterpart of a client in its session.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ClientKind {
+    /// Talks to a program. It uses the session even without traffic, until [`StreamClient::stop_waiting`].
+    Program,
+    /// Reads the log. It does not use the session, and continues during hibernation.
+    Log,
+}
 
 /// The clients of this node. Cheap to clone.
 #[derive(Clone)]
@@ -68,27 +80,22 @@ struct Client {
     caller: AuthenticatedCaller,
     session: SessionName,
     created_at: u64,
-    /// `last_input_ms` at the last check while the session was not hibernated.
-    input_before_hibernation_ms: u64,
+    /// Revision of the session when the client connected.
+    revision: Revision,
+    agent: Option<AgentId>,
+    kind: ClientKind,
     usage: Arc<Usage>,
 }
 
-/// Shared between the connection of a client and the periodic check.
-struct Usage {
-    is_active: AtomicBool,
-    connected_at: Instant,
-    /// Time at which the client last sent bytes over an open stream, in milliseconds after `connected_at`.
-    last_input_ms: AtomicU64,
-    revoked: CancellationToken,
-}
-
-/// Result of a periodic check.
+/// Shared between the connection of a client and the checks.
 #[derive(Default)]
-pub(crate) struct Checked {
-    /// Sessions that were used since the last check.
-    pub(crate) active: Vec<SessionName>,
-    /// Hibernated sessions to which a client has sent bytes, each with this client.
-    pub(crate) visited: Vec<(AuthenticatedCaller, Arc<Session>)>,
+struct Usage {
+    /// True if bytes were transferred since the last check.
+    is_active: AtomicBool,
+    is_waiting: AtomicBool,
+    /// Set before `ended` is cancelled.
+    reason: OnceLock<Box<Problem>>,
+    ended: CancellationToken,
 }
 
 /// A client that is connected to a session. Dropping it ends the connection's registration.
@@ -113,7 +120,12 @@ impl StreamClients {
     }
 
     /// Registers a client, or answers 429.
-    pub(crate) fn register(&self, caller: &AuthenticatedCaller, session: &Session) -> Result<StreamClient> {
+    pub(crate) fn register(
+        &self,
+        caller: &AuthenticatedCaller,
+        session: &Session,
+        kind: ClientKind,
+    ) -> Result<StreamClient> {
         let mut clients = self.inner.lock();
         let all = clients.by_id.len();
         let own = count(&clients.by_principal, &caller.principal);
@@ -131,10 +143,8 @@ impl StreamClients {
         let id = clients.next_id;
         clients.next_id += 1;
         let usage = Arc::new(Usage {
-            is_active: AtomicBool::new(false),
-            connected_at: Instant::now(),
-            last_input_ms: AtomicU64::new(0),
-            revoked: CancellationToken::new(),
+            is_waiting: AtomicBool::new(kind == ClientKind::Program),
+            ..Usage::default()
         });
         clients.by_principal.insert(caller.principal.clone(), own + 1);
         clients.by_session.insert(session.name.clone(), of_session + 1);
@@ -144,7 +154,9 @@ impl StreamClients {
                 caller: caller.clone(),
                 session: session.name.clone(),
                 created_at: session.created_at.0,
-                input_before_hibernation_ms: 0,
+                revision: session.changed,
+                agent: session.agent.clone(),
+                kind,
                 usage: usage.clone(),
             },
         );
@@ -156,76 +168,91 @@ impl StreamClients {
         })
     }
 
-    /// Ends the connections of clients that lost their access.
-    pub(crate) fn check(&self, state: &State, now: u64) -> Checked {
-        let mut checked = Checked::default();
+    /// Ends the connections that cannot continue. Returns the sessions that were used since the last check.
+    pub(crate) fn check(&self, state: &State, now: u64) -> Vec<SessionName> {
         let mut clients = self.inner.lock();
-        checked.active.extend(std::mem::take(&mut clients.used));
-        for client in clients.by_id.values_mut() {
+        let mut used = std::mem::take(&mut clients.used);
+        for client in clients.by_id.values() {
             let session = state.session(&client.session);
             let session = session.filter(|session| session.created_at.0 == client.created_at);
             let caller = client.caller.revalidate(state, now);
             let allowed = session
                 .zip(caller.ok())
                 .filter(|(session, caller)| caller.may(state, Permission::UseSession(session)));
-            let is_active = client.usage.is_active.swap(false, Ordering::Relaxed);
-            let Some((session, caller)) = allowed else {
-                client.usage.revoked.cancel();
-                continue;
+            let reason = match allowed {
+                Some((session, _)) => client
+                    .interruption(session)
+                    .or_else(|| agent_offline(state, session, now, OFFLINE_TIMEOUT)),
+                None => Some(Problem::new(
+                    Code::Unauthenticated,
+                    "the access to the session was revoked",
+                )),
             };
-            if !is_active {
-                continue;
-            }
-            checked.active.push(client.session.clone());
-            let input_ms = client.usage.last_input_ms.load(Ordering::Relaxed);
-            if session.state.kind() != SessionState::Hibernated {
-                client.input_before_hibernation_ms = input_ms;
-                continue;
-            }
-            let hibernated_for_ms = now.saturating_sub(session.updated_at.0);
-            let hibernated_at_ms = client.usage.age_ms().saturating_sub(hibernated_for_ms);
-            let before_ms = client.input_before_hibernation_ms;
-            if is_visit(
-                before_ms,
-                hibernated_at_ms,
-                input_ms,
-                session.options.idle_timeout,
-            ) {
-                checked.visited.push((caller, session.clone()));
+            if let Some(reason) = reason {
+                client.usage.end(reason);
+            } else if client.usage.take_use() {
+                used.insert(client.session.clone());
             }
         }
-        drop(clients);
-        checked.active.sort_unstable();
-        checked.active.dedup();
-        checked
-            .visited
-            .sort_unstable_by(|(_, a), (_, b)| a.name.cmp(&b.name));
-        checked.visited.dedup_by(|(_, a), (_, b)| a.name == b.name);
-        checked
+        used.into_iter().collect()
+    }
+
+    /// Ends the connections that a change of their session interrupts, without waiting for the next check.
+    pub(crate) fn session_changed(&self, session: &Session) {
+        let clients = self.inner.lock();
+        if !clients.by_session.contains_key(&session.name) {
+            return;
+        }
+        for client in clients
+            .by_id
+            .values()
+            .filter(|client| client.session == session.name)
+        {
+            if let Some(reason) = client.interruption(session) {
+                client.usage.end(reason);
+            }
+        }
     }
 }
 
-/// Returns whether the last input of a client wakes its hibernated session. All times are on the same clock.
-fn is_visit(input_before: u64, hibernated_at: u64, last_input: u64, idle_timeout: Option<u64>) -> bool {
-    let silence = hibernated_at.saturating_sub(input_before);
-    last_input > hibernated_at && idle_timeout.is_some_and(|timeout| silence >= timeout)
+impl Client {
+    /// Returns why the client would wait in vain for this version of its session. A program that exits closes its
+    /// connections by itself, after its last bytes.
+    fn interruption(&self, session: &Session) -> Option<Problem> {
+        if session.changed <= self.revision {
+            return None;
+        }
+        let is_silent = matches!(
+            session.state.kind(),
+            SessionState::Hibernating | SessionState::Hibernated | SessionState::Lost
+        );
+        if is_silent && self.kind == ClientKind::Program {
+            return Some(Problem::new(Code::WrongState, describe(session)));
+        }
+        (session.agent != self.agent).then(|| {
+            let detail = format!("session {} has left its agent; connect again", session.name);
+            Problem::new(Code::AgentUnreachable, detail)
+        })
+    }
 }
 
 impl Usage {
-    fn age_ms(&self) -> u64 {
-        u64::try_from(self.connected_at.elapsed().as_millis()).unwrap_or(u64::MAX)
+    /// Returns whether the client has used its session since the last call.
+    fn take_use(&self) -> bool {
+        self.is_active.swap(false, Ordering::Relaxed) || self.is_waiting.load(Ordering::Relaxed)
+    }
+
+    fn end(&self, reason: Problem) {
+        self.reason.get_or_init(|| Box::new(reason));
+        self.ended.cancel();
     }
 }
 
 impl StreamClient {
-    /// Records bytes of an open stream. Its first side is the client.
-    pub(crate) fn record_copied(&self, sender: Sender, count: usize) {
-        if sender == Sender::A {
-            self.usage
-                .last_input_ms
-                .store(self.usage.age_ms(), Ordering::Relaxed);
-        }
-        self.record_bytes(count);
+    /// Counts only the traffic of this client as use from now on.
+    pub(crate) fn stop_waiting(&self) {
+        self.usage.is_active.store(true, Ordering::Relaxed);
+        self.usage.is_waiting.store(false, Ordering::Relaxed);
     }
 
     /// Records that the client transferred bytes.
@@ -241,8 +268,9 @@ impl StreamClient {
             sleep(DRAIN_TIMEOUT).await;
         };
         tokio::select! {
-            () = self.usage.revoked.cancelled() => {
-                ApiError::new(Code::Unauthenticated, "the access to the session was revoked")
+            () = self.usage.ended.cancelled() => {
+                let reason = self.usage.reason.get().expect("the reason is set before the end");
+                Problem::clone(reason).into()
             }
             () = stopped => not_serving("this node is stopping; use another node"),
         }
@@ -257,7 +285,7 @@ impl Drop for StreamClient {
         };
         decrement(&mut clients.by_principal, &client.caller.principal);
         decrement(&mut clients.by_session, &client.session);
-        if self.usage.is_active.load(Ordering::Relaxed) {
+        if self.usage.take_use() {
             clients.used.insert(client.session);
         }
         self.clients.connected.decrement(1.0);
@@ -275,18 +303,5 @@ fn decrement<K: Ord>(counts: &mut BTreeMap<K, usize>, key: &K) {
         if *count == 0 {
             counts.remove(key);
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::is_visit;
-
-    #[test]
-    fn only_input_after_a_long_silence_wakes_a_session() {
-        assert!(is_visit(10, 80, 90, Some(60)));
-        assert!(!is_visit(10, 80, 10, Some(60)), "no input since");
-        assert!(!is_visit(70, 80, 90, Some(60)), "heartbeats of an open page");
-        assert!(!is_visit(10, 80, 90, None), "hibernated by a person");
     }
 }

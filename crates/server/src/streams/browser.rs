@@ -26,12 +26,13 @@ use regent_types::{Code, SessionName};
 use self::forward::Forwarder;
 use self::grant::{Grant, GrantKey, GrantKind};
 use self::origin::Sender;
-use super::wake::{session_of, wait_until_running, wake};
+use super::wake::{IfHibernated, session_of, wait_until_running, wake};
 use crate::api::error::{ApiError, Result, Unrendered};
 use crate::app::AppState;
 use crate::auth::caller::{AuthenticatedCaller, bearer_token};
 use crate::ids;
 use crate::relay::broker::SessionTarget;
+use crate::relay::clients::ClientKind;
 pub(crate) use crate::session_domain::SessionDomain;
 
 /// Path of entry links. Requests to it never reach the session.
@@ -120,6 +121,7 @@ impl BrowserAccess {
         if request.uri().path() == ENTRY_PATH {
             return self.enter(&host, request.uri());
         }
+        let if_hibernated = if_hibernated(&request); // before `authenticate` removes the token
         let (caller, created_at) = self.authenticate(&host, &mut request).await?;
         let mut session = session_of(&self.app, &caller, &host.session).await?;
         if created_at.is_some_and(|created_at| created_at > session.created_at.0) {
@@ -138,19 +140,12 @@ impl BrowserAccess {
                 wake(&self.app, &caller, &session).await?;
                 return Ok(page::starting(&session));
             }
-            // Open pages connect again by themselves, which must not keep an unused session awake.
-            if is_background(&request) && session.state.kind() == SessionState::Hibernated {
-                return Err(ApiError::new(
-                    Code::WrongState,
-                    format!(
-                        "session {} is hibernated; load the page again to wake it",
-                        session.name
-                    ),
-                ));
-            }
-            session = wait_until_running(&self.app, &caller, &host.session).await?;
+            session = wait_until_running(&self.app, &caller, &host.session, if_hibernated).await?;
         }
-        let client = self.app.stream_clients().register(&caller, &session)?;
+        let client = self
+            .app
+            .stream_clients()
+            .register(&caller, &session, ClientKind::Program)?;
         let target = SessionTarget {
             session: session.name.clone(),
             created_at: session.created_at.0,
@@ -330,13 +325,19 @@ fn has_api_token(headers: &HeaderMap) -> bool {
         && bearer_token(headers).is_ok_and(|token| token.starts_with(API_TOKEN_PREFIX))
 }
 
-/// Returns whether a page that is already open sends this request.
-fn is_background(request: &Request) -> bool {
+/// Decides whether a request wakes its session. Only navigations and requests with an API token do.
+fn if_hibernated(request: &Request) -> IfHibernated {
     let mode = request.headers().get("sec-fetch-mode");
-    mode.is_some_and(|mode| mode != "navigate")
+    let submits_form = request.method() == Method::POST && mode.is_some_and(|mode| mode == "navigate");
+    if is_navigation(request) || submits_form || has_api_token(request.headers()) {
+        IfHibernated::Wake
+    } else {
+        IfHibernated::Refuse
+    }
 }
 
-/// Returns whether a browser requests a page for a person.
+/// Returns whether a browser requests a page for a person. Browsers omit `Sec-Fetch-Mode` over plain HTTP outside of
+/// `localhost`, and Chromium omits it in WebSocket handshakes.
 fn is_navigation(request: &Request) -> bool {
     let header = |name: &str| request.headers().get(name).and_then(|value| value.to_str().ok());
     let accepts_page = header("accept").is_some_and(|accept| accept.contains("text/html"));

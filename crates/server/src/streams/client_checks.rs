@@ -1,24 +1,24 @@
-//! Checks the clients of sessions periodically: ends those without access, reports activity and wakes sessions.
+//! Checks the clients of sessions: ends the connections that cannot continue, and reports activity.
 
 use std::time::Duration;
 
-use futures::future::join_all;
+use regent_state::{AnyRecord, EventKind};
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
-use super::wake::wake;
 use crate::app::AppState;
-use crate::relay::clients::Checked;
+use crate::event_cursor::{EventCursor, NewEvents};
 
 /// Interval at which the access of all clients is checked again and their activity is reported.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Sessions in one activity report. Limits the size of its message.
 const MAX_REPORTED: usize = 1_000;
 
-/// Checks the clients periodically until `stop` is cancelled.
+/// Checks the clients until `stop` is cancelled.
 pub(crate) async fn run(app: AppState, stop: CancellationToken) {
     tokio::select! {
         () = check_periodically(&app) => {}
+        () = follow_sessions(&app) => {}
         () = stop.cancelled() => {}
     }
 }
@@ -28,7 +28,7 @@ async fn check_periodically(app: &AppState) {
     checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         checks.tick().await;
-        let Checked { active, visited } = app
+        let active = app
             .stream_clients()
             .check(&app.node().view().state, app.node().cluster_now());
         for sessions in active.chunks(MAX_REPORTED) {
@@ -36,10 +36,21 @@ async fn check_periodically(app: &AppState) {
                 tracing::debug!(%error, "failed to report session activity; continuing");
             }
         }
-        let wakes = visited.iter().map(|(caller, session)| wake(app, caller, session));
-        for result in join_all(wakes).await {
-            if let Err(error) = result {
-                tracing::debug!(error = ?error.problem(), "failed to wake a session; trying again at its next input");
+    }
+}
+
+/// Ends connections as soon as their session starts to hibernate, so that clients learn the reason before a runtime kills
+/// the program. The periodic check covers missed events.
+async fn follow_sessions(app: &AppState) {
+    let mut applied = app.node().applied();
+    let mut cursor = EventCursor::at_end_of(&app.node().view().state);
+    while applied.changed().await.is_ok() {
+        let NewEvents::Events(events) = cursor.advance(&app.node().view().state) else {
+            continue;
+        };
+        for (_, event) in events {
+            if let (EventKind::SessionState, AnyRecord::Session(session)) = (event.kind, &event.record) {
+                app.stream_clients().session_changed(session);
             }
         }
     }

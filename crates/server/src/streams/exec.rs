@@ -7,9 +7,8 @@ use axum::response::Response;
 use futures::{SinkExt as _, StreamExt as _};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use regent_stream::Sender;
 use regent_types::SessionName;
-use regent_types::exec::Channel;
+use regent_types::exec::{Channel, ExecStatus};
 use regent_types::stream::ExecRequest;
 use tokio::time::timeout;
 use tokio_tungstenite::WebSocketStream;
@@ -18,8 +17,8 @@ use tokio_tungstenite::tungstenite::{Error, Message};
 use tracing::Instrument as _;
 
 use super::program::{RunningProgram, start};
-use super::spawn;
 use super::upgrade::upgrade;
+use super::{REASON_TIMEOUT, spawn};
 use crate::api::error::{ApiError, Result};
 use crate::api::openapi::WriteProblems;
 use crate::api::query::Name;
@@ -34,13 +33,15 @@ const PING_INTERVAL: Duration = Duration::from_secs(25);
 const CLOSE_TIMEOUT: Duration = Duration::from_mins(10);
 /// Maximum size of the command in bytes. The kernel accepts 2 MiB.
 const MAX_COMMAND_BYTES: usize = 128 << 10;
+/// Exit code of a program whose connection the node ends.
+const INTERRUPTED: i32 = 125;
 
 /// Run a program in a session
 ///
 /// Upgrades the request to a WebSocket. The first byte of each binary message is its channel: 0 standard input, 1 standard
 /// output, 2 standard error, 3 the end of the program as JSON with its `exitCode`, 4 the size of the terminal as JSON with
 /// `width` and `height`, 5 a signal such as `INT`, 255 the number of a channel that ends. The program ends if the connection
-/// is lost. The session must be running.
+/// is lost. Wakes a hibernated session and waits up to 30 s until it runs.
 #[utoipa::path(get, path = "/api/v1/sessions/{name}/exec", tag = "sessions",
     params(("name" = String, Path, description = "Session name"),
         ("command" = Vec<String>, Query, description = "Program and arguments, one parameter each"),
@@ -128,7 +129,7 @@ async fn serve(upgraded: OnUpgrade, program: RunningProgram) -> std::result::Res
                     let Some((channel, content)) = message.split_first() else {
                         continue;
                     };
-                    client.record_copied(Sender::A, content.len());
+                    client.record_bytes(content.len());
                     // After an error, output and exit code may still wait to be read.
                     let _ = input.send(*channel, content).await;
                 }
@@ -156,12 +157,13 @@ async fn serve(upgraded: OnUpgrade, program: RunningProgram) -> std::result::Res
                 sink.send(Message::Ping(content)).await?;
                 continue;
             }
-            client.record_copied(Sender::B, content.len());
+            client.record_bytes(content.len());
             let mut message = Vec::with_capacity(content.len() + 1);
             message.push(channel);
             message.extend_from_slice(&content);
             sink.send(Message::binary(message)).await?;
             if channel == Channel::Status.number() {
+                client.stop_waiting();
                 sink.close().await?;
                 // `receive` ends first when the client closes. Closing with unread input would reset the connection, which
                 // discards output that is not sent yet.
@@ -170,11 +172,25 @@ async fn serve(upgraded: OnUpgrade, program: RunningProgram) -> std::result::Res
             }
         }
     };
-    tokio::select! {
-        received = receive => received,
-        sent = send => sent,
-        error = client.ended() => Err(std::io::Error::other(error.problem().detail.clone()).into()),
-    }
+    let error = tokio::select! {
+        received = receive => return received,
+        sent = send => return sent,
+        error = client.ended() => error,
+    };
+    drop((input, output));
+    let status = serde_json::json!(ExecStatus {
+        exit_code: INTERRUPTED,
+        error: Some(error.problem().detail.clone()),
+    });
+    let message = [&[Channel::Status.number()], status.to_string().as_bytes()].concat();
+    let explain = async {
+        sink.send(Message::binary(message)).await?;
+        sink.close().await?;
+        // Unread input would reset the connection.
+        while let Some(Ok(_)) = messages.next().await {}
+        Ok(())
+    };
+    timeout(REASON_TIMEOUT, explain).await.unwrap_or(Ok(()))
 }
 
 #[cfg(test)]

@@ -46,7 +46,7 @@ pub(crate) struct FilePath {
 /// Download files of a session
 ///
 /// Returns a tar archive with the file or folder under its last name. The connection breaks if a file cannot be read
-/// completely. The session must be running and contain the program `tar`.
+/// completely. Wakes a hibernated session. The session must contain the program `tar`.
 #[utoipa::path(get, path = "/api/v1/sessions/{name}/files", tag = "sessions",
     params(("name" = String, Path, description = "Session name"), FilePath),
     responses((status = 200, description = "The archive", body = Vec<u8>, content_type = "application/x-tar"), ReadProblems))]
@@ -87,8 +87,8 @@ pub(crate) async fn download(
 
 /// Upload files to a session
 ///
-/// Extracts the tar archive in the body into a folder, which is created if it is missing. The session must be running and
-/// contain the program `tar`.
+/// Extracts the tar archive in the body into a folder, which is created if it is missing. Wakes a hibernated session.
+/// The session must contain the program `tar`.
 #[utoipa::path(put, path = "/api/v1/sessions/{name}/files", tag = "sessions",
     params(("name" = String, Path, description = "Session name"), FilePath),
     request_body(content = Vec<u8>, content_type = "application/x-tar"),

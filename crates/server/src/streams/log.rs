@@ -22,7 +22,7 @@ use crate::api::slow_reader::SlowReader;
 use crate::app::AppState;
 use crate::auth::caller::AuthenticatedCaller;
 use crate::relay::broker::{SessionStream, SessionTarget};
-use crate::relay::clients::StreamClient;
+use crate::relay::clients::{ClientKind, StreamClient};
 
 /// Size of the pieces in which a log is sent.
 const PIECE_BYTES: usize = 64 << 10;
@@ -77,7 +77,9 @@ pub(crate) async fn read(
             format!("session {name} has not started yet"),
         ));
     }
-    let client = app.stream_clients().register(&caller, &session)?;
+    let client = app
+        .stream_clients()
+        .register(&caller, &session, ClientKind::Log)?;
     let target = SessionTarget {
         session: name,
         created_at: session.created_at.0,

@@ -6,23 +6,26 @@ use hyper_util::rt::TokioIo;
 use regent_stream::ByteStream;
 use regent_types::SessionName;
 use regent_types::stream::{PortTarget, StreamTarget};
+use tokio::time::timeout;
 use tracing::Instrument as _;
 
-use super::spawn;
 use super::upgrade::upgrade;
-use super::wake::wait_until_running;
+use super::wake::{IfHibernated, wait_until_running};
+use super::{REASON_TIMEOUT, spawn};
 use crate::api::error::{ApiError, Result};
 use crate::api::openapi::ReadProblems;
 use crate::api::query::{NoQuery, PathParams, Query};
 use crate::app::AppState;
 use crate::auth::caller::AuthenticatedCaller;
 use crate::relay::broker::SessionTarget;
+use crate::relay::clients::ClientKind;
 
 /// Connect to a port of a session
 ///
 /// Upgrades the request to a WebSocket. Its binary messages are the bytes of a TCP connection to that port. The text
 /// message `end` ends one direction. Wakes a hibernated session and waits up to 30 s until it runs. Port 0 is the main port
-/// of the template. Answers 502 if no program listens on the port.
+/// of the template. Answers 502 if no program listens on the port. If the node ends the connection, for example because
+/// the session hibernates, its close frame has the code 1011 and the reason.
 #[utoipa::path(get, path = "/api/v1/sessions/{name}/ports/{port}", tag = "sessions",
     params(("name" = String, Path, description = "Session name"),
         ("port" = u16, Path, description = "TCP port inside the session")),
@@ -41,8 +44,10 @@ pub(crate) async fn connect(
         .parse()
         .map_err(|_| ApiError::field("port", "must be a port: 0 to 65535"))?;
     let (response, upgraded) = upgrade(request)?;
-    let session = wait_until_running(&app, &caller, &name).await?;
-    let client = app.stream_clients().register(&caller, &session)?;
+    let session = wait_until_running(&app, &caller, &name, IfHibernated::Wake).await?;
+    let client = app
+        .stream_clients()
+        .register(&caller, &session, ClientKind::Program)?;
     let target = SessionTarget {
         session: name.clone(),
         created_at: session.created_at.0,
@@ -52,14 +57,18 @@ pub(crate) async fn connect(
     let stream = app.streams().open(&target).await?;
     let serve = async move {
         let Ok(connection) = upgraded.await else { return };
-        let connection = ByteStream::server(TokioIo::new(connection));
-        let copied = regent_stream::copy(connection, stream, |sender, count| {
-            client.record_copied(sender, count);
-        });
-        tokio::select! {
-            copied = copied => tracing::debug!(error = copied.err().map(tracing::field::display), "stream ended"),
-            error = client.ended() => tracing::debug!(error = error.problem().detail, "stream ended"),
-        }
+        let mut connection = ByteStream::server(TokioIo::new(connection));
+        let copied = regent_stream::copy(&mut connection, stream, |_, count| client.record_bytes(count));
+        let error = tokio::select! {
+            copied = copied => {
+                tracing::debug!(error = copied.err().map(tracing::field::display), "stream ended");
+                return;
+            }
+            error = client.ended() => error,
+        };
+        let reason = &error.problem().detail;
+        tracing::debug!(error = reason, "stream ended");
+        let _ = timeout(REASON_TIMEOUT, connection.abort(reason)).await;
     };
     spawn(serve.instrument(tracing::debug_span!("port", session = %name, port)));
     Ok(response)

@@ -2,17 +2,16 @@
 
 use regent_state::{Caller, Operation, Request};
 use regent_stream::channels::{FrameReader, FrameWriter};
-use regent_types::session::SessionState;
+use regent_types::SessionName;
 use regent_types::stream::{ExecRequest, StreamTarget};
-use regent_types::{Code, SessionName};
 use tokio::io::{ReadHalf, WriteHalf};
 
-use super::wake::describe;
+use super::wake::{IfHibernated, wait_until_running};
 use crate::api::error::{ApiError, Result};
 use crate::app::AppState;
 use crate::auth::caller::AuthenticatedCaller;
 use crate::relay::broker::{SessionStream, SessionTarget};
-use crate::relay::clients::StreamClient;
+use crate::relay::clients::{ClientKind, StreamClient};
 
 /// A program that runs in a session.
 pub(super) struct RunningProgram {
@@ -21,7 +20,7 @@ pub(super) struct RunningProgram {
     pub(super) client: StreamClient,
 }
 
-/// Starts a program in a running session. `purpose` appears in the event about it.
+/// Starts a program in a session, which is woken if necessary. `purpose` appears in the event about it.
 pub(super) async fn start(
     app: &AppState,
     caller: &AuthenticatedCaller,
@@ -30,19 +29,12 @@ pub(super) async fn start(
     purpose: String,
 ) -> Result<RunningProgram> {
     // Linearizable, because the local state may be stale right after `session create --wait`.
-    let session = caller.session(&app.read().await?.state, name)?.clone();
-    if session.state.kind() != SessionState::Running {
-        let hint = match session.state.kind() {
-            SessionState::Hibernated => "; wake it first",
-            _ => "",
-        };
-        return Err(ApiError::new(
-            Code::WrongState,
-            format!("{}{hint}", describe(&session)),
-        ));
-    }
+    app.read().await?;
+    let session = wait_until_running(app, caller, name, IfHibernated::Wake).await?;
     record_access(app, caller, name, purpose).await?;
-    let client = app.stream_clients().register(caller, &session)?;
+    let client = app
+        .stream_clients()
+        .register(caller, &session, ClientKind::Program)?;
     let target = SessionTarget {
         session: name.clone(),
         created_at: session.created_at.0,

@@ -8,18 +8,30 @@ use regent_state::record::{Action, CommandState, Session};
 use regent_state::{Caller, Operation, Request, State};
 use regent_types::session::SessionState;
 use regent_types::{Code, SessionName};
+use tokio::time::{Instant, timeout};
 
-use crate::api::error::{ApiError, Result};
+use crate::api::error::{ApiError, Result, not_serving};
 use crate::app::AppState;
 use crate::auth::caller::AuthenticatedCaller;
 use crate::ids;
+use crate::relay::reasons::{RECONNECT_TIMEOUT, agent_offline, describe};
 
 /// Maximum time that a client waits for its session. After that it can repeat the request.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// Interval at which a waiting client checks its timeouts.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// `Retry-After` if the session does not run in time, in seconds.
 const RETRY_AFTER: u64 = 5;
 /// Time after a failure for which visits do not wake the session again. An open page repeats its request each second.
 const WAKE_RETRY_DELAY_MS: u64 = 20_000;
+
+/// Effect of a request on a session that hibernates.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum IfHibernated {
+    Wake,
+    /// For requests that an open page sends by itself. They would undo every hibernation.
+    Refuse,
+}
 
 /// Returns the session of a caller. Looks it up in the cluster if this node does not know it yet.
 pub(crate) async fn session_of(
@@ -79,52 +91,51 @@ fn failed_wake(state: &State, session: &SessionName) -> Option<u64> {
     }
 }
 
-/// Returns the session once it runs. Wakes it first if it is hibernated.
-pub(crate) async fn wait_until_running(
+/// Returns the session once it runs. Fails if it has ended or its agent is offline.
+pub(super) async fn wait_until_running(
     app: &AppState,
     caller: &AuthenticatedCaller,
     name: &SessionName,
+    if_hibernated: IfHibernated,
 ) -> Result<Arc<Session>> {
-    let running = async {
-        let mut applied = app.node().applied();
-        loop {
-            applied.mark_unchanged();
-            let session = session_of(app, caller, name).await?;
-            match session.state.kind() {
-                SessionState::Running => return Ok(session),
-                _ if session.state.is_final() => return Err(ended(&session)),
-                _ => wake(app, caller, &session).await?,
+    let deadline = Instant::now() + START_TIMEOUT;
+    let mut applied = app.node().applied();
+    loop {
+        applied.mark_unchanged();
+        let session = session_of(app, caller, name).await?;
+        match session.state.kind() {
+            SessionState::Running => return Ok(session),
+            SessionState::Hibernating | SessionState::Hibernated if if_hibernated == IfHibernated::Refuse => {
+                let detail = format!("{}; load the page again to wake it", describe(&session));
+                return Err(ApiError::new(Code::WrongState, detail));
             }
-            // An error means that the node is stopping.
-            if applied.changed().await.is_err() {
-                return Err(crate::api::error::not_serving(
-                    "this node is stopping; use another node",
-                ));
-            }
+            _ if session.state.is_final() => return Err(ended(&session)),
+            _ if Instant::now() >= deadline => return Err(not_running(&session)),
+            _ => {}
         }
-    };
-    if let Ok(session) = tokio::time::timeout(START_TIMEOUT, running).await {
-        return session;
+        let now = app.node().cluster_now();
+        if let Some(offline) = agent_offline(&app.node().view().state, &session, now, RECONNECT_TIMEOUT) {
+            return Err(offline.into());
+        }
+        wake(app, caller, &session).await?;
+        if let Ok(Err(_)) = timeout(CHECK_INTERVAL, applied.changed()).await {
+            return Err(not_serving("this node is stopping; use another node"));
+        }
     }
-    let session = session_of(app, caller, name).await?;
-    Err(not_running(&session))
 }
 
 /// Returns the error for a session that has ended.
 pub(crate) fn ended(session: &Session) -> ApiError {
-    ApiError::new(Code::WrongState, describe(session))
+    let (state, name) = (describe(session), &session.name);
+    let detail = if session.has_files() {
+        format!("{state}; `regent session restart {name}` starts it again with its files")
+    } else {
+        state
+    };
+    ApiError::new(Code::WrongState, detail)
 }
 
 /// Returns the error for a session that does not run yet.
 fn not_running(session: &Session) -> ApiError {
     ApiError::new(Code::AgentUnreachable, describe(session)).retry_after(RETRY_AFTER)
-}
-
-/// Returns the state of a session with its reason, for errors.
-pub(super) fn describe(session: &Session) -> String {
-    let (name, state) = (&session.name, session.state.as_str());
-    match &*session.message() {
-        "" => format!("session {name} is {state}"),
-        message => format!("session {name} is {state}: {message}"),
-    }
 }

@@ -156,7 +156,7 @@ mod tests {
         idle_since: impl Fn(&SessionName) -> u64,
         mut ids: impl FnMut() -> CommandId,
     ) -> Due {
-        state.due(now, usize::MAX, &idle_since, &mut ids)
+        state.due(now, usize::MAX, 0, &idle_since, &mut ids)
     }
 
     fn subjects(due: &Due) -> Vec<&str> {

@@ -1,4 +1,5 @@
 //! Tests streams to sessions with real nodes, and with agents and programs that are part of the test.
 
 mod browser;
+mod hibernation;
 mod support;

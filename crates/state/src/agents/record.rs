@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use regent_types::{AgentId, Epoch, FencingToken, NodeId, ReplicaName, Revision, TokenId};
 
 use crate::level::FIRST_LEVEL;
+use crate::limits::{DEFAULT_HOST_TIMEOUT_MS, MIN_HOST_TIMEOUT_MS};
 use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Deadline, Timestamp};
@@ -48,6 +49,9 @@ pub struct Agent {
     pub offline_reason: String,
     /// Time at which its last connection closed; before the first one, the time of the registration.
     pub offline_since: Timestamp,
+    /// True if its sessions do not have to be moved: it has not connected since its registration, since its host timeout
+    /// ended or since it was declared lost.
+    pub is_lost: bool,
     /// Time of the first registration.
     pub created_at: Timestamp,
     /// Time of the last change.
@@ -69,6 +73,17 @@ impl Agent {
         self.leader
             .as_ref()
             .and_then(|(replica, _)| self.connections.get(replica))
+    }
+
+    /// Returns the time offline, in milliseconds, after which its machine counts as lost.
+    pub fn host_timeout(&self) -> u64 {
+        let reported = self.optional.host_timeout;
+        reported.map_or(DEFAULT_HOST_TIMEOUT_MS, |ms| ms.max(MIN_HOST_TIMEOUT_MS))
+    }
+
+    /// Returns the earliest time at which its movable sessions are replaced.
+    pub(crate) fn host_lost_at(&self) -> Option<Timestamp> {
+        (!self.is_online() && !self.is_lost).then(|| self.offline_since.plus(self.host_timeout()))
     }
 
     /// Returns the time at which a drain stops the remaining sessions.
@@ -120,6 +135,10 @@ optional_fields! {
         isolation: Isolation = FIRST_LEVEL,
         /// Kinds of templates that it can start. An agent without them is assumed to start all.
         runs: Vec<TemplateKind> = FIRST_LEVEL,
+        /// See [`Agent::host_timeout`].
+        host_timeout: u64 = FIRST_LEVEL,
+        /// Name of the storage of its persistent homes. Agents with the same name see the same homes.
+        home_storage: String = FIRST_LEVEL,
     }
 }
 
@@ -222,7 +241,7 @@ pub enum Scheduling {
     Eligible,
     /// No new sessions are placed on it. Existing sessions stay.
     Cordoned,
-    /// No new sessions are placed on it. Existing sessions may end by themselves until the deadline.
+    /// No new sessions are placed on it. Movable sessions move; the others may end by themselves until the deadline.
     Draining {
         /// Time at which the remaining sessions are stopped. `None` means never.
         deadline: Option<Deadline>,

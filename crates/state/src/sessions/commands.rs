@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use regent_types::session::SessionState as StateKind;
 
+use super::create::move_away;
 use super::lifecycle::{self, EndCause, update};
 use super::requests::wrong_state;
 use crate::commands::{self, NewCommand, derived_id, was_sent};
@@ -30,7 +31,10 @@ pub(crate) fn waiting_session(state: &State, command: &Command) -> Option<Arc<Se
         )
         | (Action::HibernateSession, SessionState::Hibernating { .. })
         | (Action::WakeSession, SessionState::Waking { .. }) => is_current,
-        (Action::StopSession, SessionState::Terminating { command: stop, .. }) => *stop == command.id,
+        (
+            Action::StopSession,
+            SessionState::Terminating { command: stop, .. } | SessionState::Moving { command: stop, .. },
+        ) => *stop == command.id,
         (
             Action::StartSession
             | Action::HibernateSession
@@ -78,6 +82,9 @@ pub(crate) fn completed(txn: &mut Txn<'_>, command: &Command, url: Option<&str>,
         }
         Action::HibernateSession => {
             lifecycle::hibernated(txn, session.with_details(url, metadata), &session.reason);
+        }
+        Action::StopSession if matches!(session.state, SessionState::Moving { .. }) => {
+            move_away(txn, &session, &session.reason);
         }
         Action::StopSession => {
             let cause = EndCause::Stopped(Some(&command.id));
@@ -130,8 +137,10 @@ pub(crate) fn failed(txn: &mut Txn<'_>, command: &Command, error: &str) {
         Action::StopSession | Action::Custom(_) => return,
     };
     lifecycle::revert(txn, &session, &format!("{what} failed: {error}"));
-    if command.action == Action::StartSession && was_sent(command) {
-        // Removes what may remain on the agent. The session does not wait for it.
+    let is_replaced =
+        (txn.state().session(&session.name)).is_some_and(|now| now.generation > command.generation);
+    if command.action == Action::StartSession && was_sent(command) && !is_replaced {
+        // Ends what may still run on the agent. The session does not wait for it.
         let (id, agent) = (derived_id(txn), command.agent.clone());
         commands::queue(
             txn,
@@ -151,6 +160,13 @@ pub(crate) fn may_cancel(state: &State, command: &Command) -> Result<(), Rejecti
     {
         return Err(Rejection::WrongState(format!(
             "command {id} cannot be cancelled: session {name} is already being stopped"
+        )));
+    }
+    if session.has_files()
+        && (is_plain_start(command, &session) || session.state.kind() == StateKind::Restarting)
+    {
+        return Err(Rejection::WrongState(format!(
+            "command {id} cannot be cancelled: session {name} is restarting; stop the session instead"
         )));
     }
     if was_sent(command) && !is_plain_start(command, &session) {
@@ -212,7 +228,7 @@ pub(crate) fn may_retry(state: &State, command: &Command) -> Result<(), Rejectio
         }
         (Action::StartSession, _) => Err(wrong_state(
             session,
-            "a start cannot be retried; create another session",
+            "a start cannot be retried; restart the session instead",
         )),
         (Action::HibernateSession | Action::WakeSession, _) => {
             Err(wrong_state(session, "the command no longer applies"))
@@ -256,5 +272,19 @@ fn cleanup_failed(txn: &mut Txn<'_>, command: &Command, error: &str) {
         update(txn, &session, |session| {
             session.note = Some(note);
         });
+    }
+}
+
+impl State {
+    /// Returns true if a stop command only ends the program and leaves the files: the session can be restarted, or lives on
+    /// elsewhere.
+    pub fn stop_keeps_files(&self, command: &Command) -> bool {
+        let Some(session) = command.session.as_ref().and_then(|name| self.session(name)) else {
+            return false;
+        };
+        let is_old_copy =
+            session.agent.as_ref() != Some(&command.agent) || session.generation > command.generation;
+        let lives_on = is_old_copy && !session.state.is_ending();
+        session.state.stop_command() != Some(&command.id) && (session.has_files() || lives_on)
     }
 }

@@ -6,15 +6,18 @@ use regent_types::{AgentId, CommandId, Revision, SessionName, TemplateName, User
 use serde::{Deserialize, Serialize};
 
 use super::lifecycle::{self, StartCause};
+use super::placement::Demand;
 use super::validate::{check_span, check_tags};
 use super::{placement, quota};
+use crate::commands::{self, NewCommand};
 use crate::limits::{
     MAX_PLACED_AT_ONCE, MAX_SESSIONS, MAX_SESSIONS_EACH, MAX_WAITING, MAX_WAITING_EACH, cut,
 };
 use crate::outcome::{Applied, Outcome, Rejection, check_revision};
 use crate::policy::{Permission, has_limits};
 use crate::record::{
-    Command, Manifest, Session, SessionFields, SessionOptions, SessionState, Tags, Template, User,
+    Action, Command, Manifest, Session, SessionFields, SessionOptions, SessionState, Tags, Template,
+    TemplateFields, User,
 };
 use crate::state::State;
 use crate::store::tables::{EventKind, RecordKind};
@@ -25,7 +28,8 @@ use crate::store::txn::Txn;
 #[allow(missing_docs, reason = "the names and types of most fields say everything")]
 pub struct CreateSession {
     pub name: SessionName,
-    /// The caller chose the name, not the proposing node. An ended session of the same owner and name is replaced.
+    /// The caller chose the name, not the proposing node. It replaces an ended session of the same owner
+    /// and name, and takes over its files.
     pub is_named: bool,
     /// Id for the start command.
     pub command: CommandId,
@@ -49,7 +53,11 @@ pub struct CreateSession {
 /// or is rejected, as requested.
 pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
     txn.authorize(Permission::CreateSession(&op.user))?;
-    let (tags, options) = (txn.share_tags(&op.tags), txn.share_options(&op.options));
+    let options = match txn.state().template(&op.template) {
+        Some(template) => with_defaults(op.options.clone(), &template.optional),
+        None => op.options.clone(),
+    };
+    let (tags, options) = (txn.share_tags(&op.tags), txn.share_options(&options));
     if txn.actor.client().is_none() {
         return Err(Rejection::Forbidden("only users can create sessions".to_owned()));
     }
@@ -59,7 +67,7 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
     let replaced = match state.session(&op.name) {
         Some(existing) if op.is_named => {
             require_replaceable(state, existing, user)?;
-            Some(existing.generation)
+            Some(existing.clone())
         }
         Some(_) => return Err(Rejection::NameTaken(op.name.clone())),
         None => None,
@@ -74,7 +82,18 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
     let cpu = op.cpu.unwrap_or(template.cpu);
     let memory = op.memory.unwrap_or(template.memory);
     quota::check(state, user, cpu, memory)?;
-    let agent = match placement::choose(state, cpu, memory, &options.placement, manifest.needs) {
+    let demand = Demand {
+        cpu,
+        memory,
+        options: &options,
+        needs: manifest.needs,
+    };
+    let with_files = match &replaced {
+        Some(ended) => placement::agent_with_files(state, ended, &demand)?,
+        None => None,
+    };
+    let has_files = with_files.is_some().then_some(true);
+    let agent = match with_files.map_or_else(|| placement::choose(state, &demand), Ok) {
         Ok(agent) => Ok(agent),
         Err(reasons) if op.queue => {
             check_waiting_limits(state, user)?;
@@ -83,7 +102,7 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
         Err(reasons) => return Err(Rejection::NoAgents(reasons)),
     };
     let evicted = match replaced {
-        Some(_) => Some(op.name.clone()),
+        Some(_) => None,
         None => session_to_evict(state, user)?,
     };
     let now = txn.now();
@@ -99,7 +118,7 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
         restarted: false,
         agent: None,
         // Agents ignore commands for generations that they have seen.
-        generation: replaced.unwrap_or(0),
+        generation: replaced.as_ref().map_or(0, |ended| ended.generation),
         cpu,
         memory,
         tags,
@@ -109,10 +128,16 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
         created_at: now,
         updated_at: now,
         changed: Revision(0),
-        optional: SessionFields::default(),
+        optional: SessionFields {
+            has_files,
+            ..SessionFields::default()
+        },
     };
     if let Some(name) = evicted {
+        release_files(txn, &name, None);
         evict(txn, &name);
+    } else if replaced.is_some() {
+        evict(txn, &op.name);
     }
     let session = match agent {
         Ok(agent) => {
@@ -124,6 +149,40 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
         }
     };
     Ok(session.into())
+}
+
+/// Returns the options with the defaults of a template.
+fn with_defaults(mut options: SessionOptions, template: &TemplateFields) -> SessionOptions {
+    options.persistent_home = options.persistent_home.or(template.persistent_home);
+    options.idle_timeout = options.idle_timeout.or(template.idle_timeout);
+    let own = &mut options.optional;
+    own.restart = own.restart.or(template.restart);
+    own.max_restarts = own.max_restarts.or(template.max_restarts);
+    own.on_host_lost = own.on_host_lost.or(template.on_host_lost);
+    options
+}
+
+/// Lets the agent delete the files of an ended session. Returns the stop command, with the given or a derived id. An agent
+/// that is offline gets its command when it reports the session.
+pub(crate) fn release_files(
+    txn: &mut Txn<'_>,
+    name: &SessionName,
+    id: Option<&CommandId>,
+) -> Option<CommandId> {
+    let session = txn
+        .state()
+        .session(name)
+        .filter(|session| session.has_files())?
+        .clone();
+    lifecycle::update(txn, &session, |session| session.optional.has_files = None);
+    let agent = txn.state().agent(session.agent.as_ref()?)?;
+    let agent = agent.is_online().then(|| agent.id.clone())?;
+    let id = id.cloned().unwrap_or_else(|| commands::derived_id(txn));
+    commands::queue(
+        txn,
+        NewCommand::for_session(id.clone(), agent, &session, Action::StopSession),
+    );
+    Some(id)
 }
 
 /// Rejects a new session unless it may replace the existing one of the same name.
@@ -204,22 +263,33 @@ pub(crate) fn place_queued(txn: &mut Txn<'_>, waiting: &[(SessionName, CommandId
         let Some(session) = session.filter(|_| state.command(command).is_none()).cloned() else {
             continue;
         };
-        let (wanted, needs) = (&session.options.placement, session.manifest.needs);
-        match placement::choose(state, session.cpu, session.memory, wanted, needs) {
-            Ok(agent) => {
-                let session = Session::clone(&session);
-                lifecycle::start_generation(txn, session, agent, command.clone(), StartCause::Placed);
-                placed += 1;
-            }
-            Err(reasons) => {
-                let reason = no_capacity_reason(&reasons);
-                if session.reason != reason {
-                    lifecycle::update(txn, &session, |session| session.reason = reason.into());
-                }
-            }
-        }
+        placed += u64::from(place(txn, &session, command.clone()));
     }
     Ok(Outcome::Count(placed))
+}
+
+/// Takes a session from its agent and starts it on another one. It waits if none has capacity.
+pub(super) fn move_away(txn: &mut Txn<'_>, session: &Session, reason: &str) {
+    let session = lifecycle::unassign(txn, session.clone(), reason);
+    let command = commands::derived_id(txn);
+    place(txn, &session, command);
+}
+
+/// Starts a waiting session. Returns false, and notes the reason, if no agent has capacity.
+fn place(txn: &mut Txn<'_>, session: &Session, command: CommandId) -> bool {
+    match placement::choose(txn.state(), &session.into()) {
+        Ok(agent) => {
+            lifecycle::start_generation(txn, session.clone(), agent, command, StartCause::Placed);
+            true
+        }
+        Err(reasons) => {
+            let reason = no_capacity_reason(&reasons);
+            if session.reason != reason {
+                lifecycle::update(txn, session, |session| session.reason = reason.into());
+            }
+            false
+        }
+    }
 }
 
 fn no_capacity_reason(reasons: &[(AgentId, String)]) -> String {

@@ -1,16 +1,21 @@
 //! All transitions of a session. No other module sets its state.
 //!
 //! A generation begins in [`start_generation`]. Every final state is set by [`end`], and every transition that does not
-//! complete is undone by [`revert`]. The other functions are the steps between them.
+//! complete is undone by [`revert`]. [`exited`] applies the restart policy. The other functions are the steps between them.
 
 use std::sync::Arc;
 
+use arcstr::ArcStr;
+use regent_types::duration::HumanDuration;
 use regent_types::{AgentId, CommandId};
 
 use super::reported::ReportFields;
+use super::restart;
 use crate::commands::{self, NewCommand};
 use crate::limits::{HIBERNATE_TIMEOUT_MS, MAX_JSON, SEND_TIMEOUT_MS, STOP_TIMEOUT_MS, WAKE_TIMEOUT_MS, cut};
-use crate::record::{Action, Deadline, Note, PreviousState, Session, SessionState, Timestamp};
+use crate::record::{
+    Action, Deadline, History, Note, PreviousState, Session, SessionOptions, SessionState, Timestamp,
+};
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
@@ -19,8 +24,10 @@ use crate::store::txn::Txn;
 #[derive(Debug, Clone, Copy)]
 pub(super) enum StartCause<'a> {
     Created,
-    /// The session has waited for capacity.
+    /// The session had no agent: it has waited for capacity, or has left its previous agent.
     Placed,
+    /// A restart on the agent that has its files, by policy or by request. Contains the reason for users.
+    Restarted(&'a str),
     /// The agent no longer has the running session.
     Missing,
     /// The agent no longer has the session that it should wake.
@@ -32,14 +39,10 @@ pub(super) enum StartCause<'a> {
 /// Reason why a session ends.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum EndCause<'a> {
-    /// Its program exited by itself.
-    Exited {
-        failed: bool,
-        report: &'a ReportFields,
-    },
-    StartFailed,
-    /// Its agent was deleted.
-    AgentLost,
+    /// Its program exited by itself, or could not be started.
+    Exited { failed: bool },
+    /// Its agent was deleted or declared lost. An agent that `may_return` still has its files.
+    AgentLost { may_return: bool },
     /// It was stopped, by this command if one was needed.
     Stopped(Option<&'a CommandId>),
 }
@@ -62,21 +65,102 @@ pub(super) fn start_generation(
     let again = |verb| format!("started again: agent {agent} no longer {verb} it");
     let (kind, state, reason) = match cause {
         StartCause::Created => (EventKind::SessionCreated, pending, String::new()),
+        StartCause::Placed if session.restarted => {
+            let home = match &session.options.optional.home_storage {
+                Some(storage) => format!("with its home on storage {storage}"),
+                None => "without the files of its previous agent".to_owned(),
+            };
+            (
+                EventKind::SessionUpdated,
+                pending,
+                format!("moved to agent {agent}, {home}"),
+            )
+        }
+        StartCause::Restarted(reason) => (EventKind::SessionState, pending, reason.to_owned()),
         StartCause::Placed => (EventKind::SessionUpdated, pending, String::new()),
         StartCause::Missing => (EventKind::SessionState, pending, again("ran")),
         StartCause::MissingAtWake => (EventKind::SessionState, waking, again("had")),
         StartCause::Woken(reason) => (EventKind::SessionState, waking, reason.to_owned()),
     };
+    if !matches!(cause, StartCause::Created | StartCause::Placed) {
+        session.optional.has_files = Some(true);
+    }
+    pin_home_storage(txn, &mut session, &agent);
     session.agent = Some(agent.clone());
     session.generation = session.generation.saturating_add(1);
     session.url = None;
     set_state(txn, &mut session, state, &reason);
-    session.restarted = matches!(cause, StartCause::Missing | StartCause::MissingAtWake);
+    session.restarted = !reason.is_empty() && !matches!(cause, StartCause::Woken(_));
     commands::queue(
         txn,
         NewCommand::for_session(command, agent, &session, Action::StartSession),
     );
     txn.put(kind, session)
+}
+
+/// Lets a movable session with a persistent home stay with the storage of its first agent.
+fn pin_home_storage(txn: &mut Txn<'_>, session: &mut Session, agent: &AgentId) {
+    if session.options.is_movable() && session.options.has_persistent_home() {
+        let mut options = SessionOptions::clone(&session.options);
+        let agent = txn.state().agent(agent);
+        options.optional.home_storage = agent.and_then(|agent| agent.optional.home_storage.clone());
+        session.options = txn.share_options(&options);
+    }
+}
+
+/// Handles the exit of a session's program, or a failed start, which has no `report`. The session starts again or ends, by
+/// its restart policy.
+pub(super) fn exited(
+    txn: &mut Txn<'_>,
+    mut session: Session,
+    failed: bool,
+    report: Option<&ReportFields>,
+    reason: &str,
+) {
+    let mut history = session.history();
+    if let Some(report) = report {
+        session.optional.has_files = Some(true);
+        history.exit = report.exit;
+        history.last_output = report
+            .last_output
+            .clone()
+            .filter(|text| failed && text.len() <= MAX_JSON);
+    }
+    if restart::has_run_long(&session.state, txn.now()) {
+        history.restarts_in_a_row = 0;
+    }
+    let decision = restart::decide(&session.options.optional, failed, history.restarts_in_a_row);
+    if matches!(decision, restart::Decision::After(_)) {
+        history.restarts = history.restarts.saturating_add(1);
+        history.restarts_in_a_row = history.restarts_in_a_row.saturating_add(1);
+    }
+    let in_a_row = history.restarts_in_a_row;
+    session.optional.history = (history != History::default()).then(|| Arc::new(history));
+    match (decision, session.agent.clone()) {
+        (restart::Decision::After(0), Some(agent)) => {
+            let (command, reason) = (commands::derived_id(txn), format!("restarted: {reason}"));
+            start_generation(txn, session, agent, command, StartCause::Restarted(&reason));
+        }
+        (restart::Decision::After(ms), Some(_)) => {
+            let state = SessionState::Restarting {
+                at: txn.now().after(ms),
+            };
+            session.url = None;
+            enter(
+                txn,
+                session,
+                state,
+                &format!("{reason}; backoff of {}", HumanDuration(ms)),
+            );
+        }
+        (restart::Decision::GiveUp, _) => {
+            let reason = format!("{reason}; gave up after {in_a_row} restarts in a row");
+            end(txn, session, EndCause::Exited { failed }, &reason);
+        }
+        (restart::Decision::End | restart::Decision::After(_), _) => {
+            end(txn, session, EndCause::Exited { failed }, reason);
+        }
+    }
 }
 
 /// Ends a session.
@@ -88,37 +172,70 @@ pub(super) fn end(
 ) -> Arc<Session> {
     let at = txn.now();
     let state = match cause {
-        EndCause::Exited { failed, report } => {
-            session.optional.exit = report.exit;
-            if failed {
-                session.optional.last_output =
-                    report.last_output.clone().filter(|text| text.len() <= MAX_JSON);
-                SessionState::Failed { at }
-            } else {
-                SessionState::Terminated { at, command: None }
+        EndCause::Exited { failed: true } => SessionState::Failed { at },
+        EndCause::Exited { failed: false } => SessionState::Terminated { at, command: None },
+        EndCause::AgentLost { may_return } => {
+            session.optional.has_files = (may_return && !session.state.is_ending()).then_some(true);
+            SessionState::Lost {
+                at,
+                command: session.state.stop_command().cloned(),
             }
         }
-        EndCause::StartFailed => SessionState::Failed { at },
-        EndCause::AgentLost => SessionState::Lost {
-            at,
-            command: session.state.stop_command().cloned(),
-        },
-        EndCause::Stopped(command) => SessionState::Terminated {
-            at,
-            command: command.cloned(),
-        },
+        EndCause::Stopped(command) => {
+            session.optional.has_files = None;
+            SessionState::Terminated {
+                at,
+                command: command.cloned(),
+            }
+        }
     };
     session.url = None;
     enter(txn, session, state, reason)
 }
 
-/// Undoes a transition that failed or was cancelled. A start has no state to return to, so its session ends. Changes nothing
-/// if there is no transition, or if it is a stop that cannot be cancelled.
+/// Takes a session from its agent. It then waits for capacity.
+pub(super) fn unassign(txn: &mut Txn<'_>, mut session: Session, reason: &str) -> Arc<Session> {
+    session.agent = None;
+    session.url = None;
+    session.metadata = ArcStr::new();
+    session.optional.has_files = None;
+    set_state(
+        txn,
+        &mut session,
+        SessionState::Pending { deadline: None },
+        reason,
+    );
+    session.restarted = true;
+    txn.put(EventKind::SessionState, session)
+}
+
+/// Queues the command that ends the program of a session before it moves.
+pub(super) fn moving(
+    txn: &mut Txn<'_>,
+    session: &Session,
+    agent: AgentId,
+    command: CommandId,
+    reason: &str,
+) -> Arc<Session> {
+    let state = SessionState::Moving {
+        deadline: deadline(txn, Some(&agent), STOP_TIMEOUT_MS),
+        command: command.clone(),
+    };
+    commands::queue(
+        txn,
+        NewCommand::for_session(command, agent, session, Action::StopSession),
+    );
+    let mut session = session.clone();
+    session.optional.has_files = Some(true);
+    enter(txn, session, state, reason)
+}
+
+/// Undoes a transition that failed or was cancelled. A start has no state to return to, so it counts as an exit.
+/// Changes nothing if there is no transition, or if it is a stop that cannot be cancelled.
 pub(super) fn revert(txn: &mut Txn<'_>, session: &Session, reason: &str) {
     let previous = match session.state {
         SessionState::Pending { .. } | SessionState::Starting { .. } => {
-            end(txn, session.clone(), EndCause::StartFailed, reason);
-            return;
+            return exited(txn, session.clone(), true, None, reason);
         }
         SessionState::Hibernating { running_since, .. } => SessionState::Running { since: running_since },
         SessionState::Waking { needs_restart, .. } => SessionState::Hibernated { needs_restart },
@@ -131,6 +248,8 @@ pub(super) fn revert(txn: &mut Txn<'_>, session: &Session, reason: &str) {
         | SessionState::Hibernated { .. }
         | SessionState::Terminated { .. }
         | SessionState::Failed { .. }
+        | SessionState::Restarting { .. }
+        | SessionState::Moving { .. }
         | SessionState::Lost { .. } => return,
     };
     enter(txn, session.clone(), previous, reason);
@@ -215,6 +334,8 @@ pub(super) fn terminate(
         | SessionState::Terminating { .. }
         | SessionState::Terminated { .. }
         | SessionState::Failed { .. }
+        | SessionState::Restarting { .. }
+        | SessionState::Moving { .. }
         | SessionState::Lost { .. } => None,
     };
     let terminating = SessionState::Terminating {

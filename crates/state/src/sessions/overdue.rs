@@ -8,7 +8,7 @@ use std::sync::Arc;
 use regent_types::{CommandId, Revision, SessionName};
 
 use super::commands::{failed, waiting_session};
-use super::lifecycle::{deadline, revert, terminate, update};
+use super::lifecycle::{deadline, moving, revert, terminate, update};
 use crate::commands;
 use crate::limits::STOP_TIMEOUT_MS;
 use crate::outcome::{Applied, Outcome};
@@ -37,11 +37,18 @@ pub(crate) fn overdue(
     txn.state().require_absent::<Command>(command)?;
     let open = awaited_command(txn.state(), &session);
     match (&session.state, open) {
-        (SessionState::Terminating { .. }, Some(stop)) => extend_stop(txn, &session, &stop),
+        (SessionState::Terminating { .. } | SessionState::Moving { .. }, Some(stop)) => {
+            extend_stop(txn, &session, &stop)
+        }
         (SessionState::Terminating { .. }, None) => {
             // The stop command failed without the session, for example in a restore: queue another one.
             if let Some(agent) = session.agent.clone() {
                 terminate(txn, &session, agent, command.clone(), &session.reason);
+            }
+        }
+        (SessionState::Moving { .. }, None) => {
+            if let Some(agent) = session.agent.clone() {
+                moving(txn, &session, agent, command.clone(), &session.reason);
             }
         }
         (SessionState::Pending { .. } | SessionState::Starting { .. }, open) => {
@@ -53,6 +60,7 @@ pub(crate) fn overdue(
         (
             SessionState::Running { .. }
             | SessionState::Hibernated { .. }
+            | SessionState::Restarting { .. }
             | SessionState::Terminated { .. }
             | SessionState::Failed { .. }
             | SessionState::Lost { .. },

@@ -10,24 +10,37 @@ use regent_types::AgentId;
 
 use crate::agents::load::Load;
 use crate::limits::MAX_PLACEMENT_REASONS;
-use crate::record::{Agent, Capacity, Isolation, Needs, Placement, Scheduling, TemplateKind, Usage};
+use crate::outcome::Rejection;
+use crate::record::{
+    Agent, Capacity, Isolation, Needs, Placement, Scheduling, Session, SessionOptions, SessionState,
+    TemplateKind, Usage,
+};
 use crate::state::State;
 
+/// Everything that a session needs from its agent.
+pub(super) struct Demand<'a> {
+    pub(super) cpu: u64,
+    pub(super) memory: u64,
+    pub(super) options: &'a SessionOptions,
+    pub(super) needs: Needs,
+}
+
+impl<'a> From<&'a Session> for Demand<'a> {
+    fn from(session: &'a Session) -> Self {
+        Self {
+            cpu: session.cpu,
+            memory: session.memory,
+            options: &session.options,
+            needs: session.manifest.needs,
+        }
+    }
+}
+
 /// Returns the agent for a session, or the reason for each agent why it is unsuitable (at most [`MAX_PLACEMENT_REASONS`]).
-pub(crate) fn choose(
-    state: &State,
-    cpu: u64,
-    memory: u64,
-    wanted: &Placement,
-    needs: Needs,
-) -> Result<AgentId, Vec<(AgentId, String)>> {
+pub(super) fn choose(state: &State, demand: &Demand<'_>) -> Result<AgentId, Vec<(AgentId, String)>> {
     let mut by_load = state.index.by_load.iter();
     let best = by_load.find(|Load { agent, .. }| {
-        state.agent(agent).is_some_and(|agent| {
-            unsuitability(state, agent, wanted).is_none()
-                && missing_capacity(agent, cpu, memory).is_none()
-                && incompatibility(agent, needs).is_none()
-        })
+        (state.agent(agent)).is_some_and(|agent| obstacle(state, agent, demand).is_none())
     });
     match best {
         Some(Load { agent, .. }) => Ok(agent.clone()),
@@ -36,16 +49,52 @@ pub(crate) fn choose(
             .values()
             .take(MAX_PLACEMENT_REASONS)
             .map(|agent| {
-                let why = unsuitability(state, agent, wanted)
-                    .or_else(|| incompatibility(agent, needs))
-                    .or_else(|| missing_capacity(agent, cpu, memory));
-                (
-                    agent.id.clone(),
-                    why.map(|why| why.to_string()).unwrap_or_default(),
-                )
+                let why = obstacle(state, agent, demand).map(|why| why.to_string());
+                (agent.id.clone(), why.unwrap_or_default())
             })
             .collect()),
     }
+}
+
+/// Returns the agent that has the files of an ended session, for the next one of that name. Returns `None` if any agent
+/// will do. Rejects the request if the files would be left behind unexpectedly.
+pub(super) fn agent_with_files(
+    state: &State,
+    ended: &Session,
+    demand: &Demand<'_>,
+) -> Result<Option<AgentId>, Rejection> {
+    let agent = ended.agent.as_ref().and_then(|id| state.agent(id));
+    let Some(agent) = agent.filter(|_| ended.has_files()) else {
+        return Ok(None);
+    };
+    let may_leave = ended.options.is_movable() || matches!(ended.state, SessionState::Lost { .. });
+    match obstacle(state, agent, demand) {
+        None => Ok(Some(agent.id.clone())),
+        Some(_) if may_leave => Ok(None),
+        Some(why) => Err(Rejection::WrongState(format!(
+            "the files of session {} are on agent {}, which cannot run it: {why}; try again later, or stop the session \
+             first, which deletes them",
+            ended.name, agent.id
+        ))),
+    }
+}
+
+/// Returns the most fundamental reason why the agent cannot run the session.
+fn obstacle<'a>(state: &State, agent: &'a Agent, demand: &Demand<'a>) -> Option<Obstacle<'a>> {
+    unsuitability(state, agent, &demand.options.placement)
+        .or_else(|| incompatibility(agent, demand.needs))
+        .or_else(|| missing_storage(agent, demand.options))
+        .or_else(|| missing_capacity(agent, demand.cpu, demand.memory))
+}
+
+/// A persistent home can move only among agents with the same storage.
+fn missing_storage<'a>(agent: &Agent, options: &'a SessionOptions) -> Option<Obstacle<'a>> {
+    if !options.is_movable() || !options.has_persistent_home() {
+        return None;
+    }
+    let wanted = options.optional.home_storage.as_deref();
+    let has = agent.optional.home_storage.as_deref();
+    (has.is_none() || wanted.is_some() && wanted != has).then_some(Obstacle::HomeStorage(wanted))
 }
 
 /// Returns the reasons in one line.
@@ -85,6 +134,8 @@ enum Obstacle<'a> {
     NeedsCommand,
     /// Contains the setting of the template.
     CannotEnforce(&'static str),
+    /// Contains the name of the storage, if the session has one already.
+    HomeStorage(Option<&'a str>),
     Sessions {
         max: u32,
     },
@@ -124,6 +175,10 @@ impl fmt::Display for Obstacle<'_> {
             Self::NeedsCommand => f.write_str("it runs commands, but the template has only an image"),
             Self::CannotEnforce(setting) => {
                 write!(f, "its isolation cannot enforce `{setting}` of the template")
+            }
+            Self::HomeStorage(Some(name)) => write!(f, "its home storage is not {name:?}"),
+            Self::HomeStorage(None) => {
+                f.write_str("`persistentHome` with `onHostLost: replace` needs an agent with --home-storage")
             }
             Self::Sessions { max } => write!(f, "it has its maximum of {max} sessions"),
             Self::Cpu { wanted, free, max } => {

@@ -41,8 +41,7 @@ pub struct Session {
     pub reason: ArcStr,
     /// Why the session makes no progress, or what went wrong in the background.
     pub note: Option<Box<Note>>,
-    /// True if `reason` says that the agent had lost the session, so that it was started again. Users still see that
-    /// reason when the session runs.
+    /// True if `reason` says why the session was started again or moved. Users still see that reason when it runs.
     pub restarted: bool,
     /// Agent on which it is placed, also after its end. `None` while it waits for capacity.
     pub agent: Option<AgentId>,
@@ -94,6 +93,16 @@ impl Session {
                 memory: self.memory,
             }
         }
+    }
+
+    /// Returns the exits and restarts of its program.
+    pub fn history(&self) -> History {
+        self.optional.history.as_deref().cloned().unwrap_or_default()
+    }
+
+    /// Returns true if its agent has files of an earlier generation, or of a program that has exited.
+    pub fn has_files(&self) -> bool {
+        self.optional.has_files == Some(true)
     }
 
     /// Returns true if the session waits for an agent with capacity.
@@ -152,12 +161,27 @@ impl Correct for Session {
 optional_fields! {
     /// Optional fields of a session that the cluster sets.
     SessionFields {
-        /// End of its program.
-        exit: Exit = FIRST_LEVEL,
-        /// Last lines of the output of a program that failed.
-        last_output: ArcStr = FIRST_LEVEL,
+        /// Exits and restarts of its program.
+        history: Arc<History> = FIRST_LEVEL,
+        /// See [`Session::has_files`].
+        has_files: bool = FIRST_LEVEL,
     }
 }
+
+/// Exits and restarts of a session's program.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
+pub struct History {
+    /// The last exit, if the agent has reported how it happened.
+    pub exit: Option<Exit>,
+    /// Last lines of the output, if the last exit was a failure.
+    pub last_output: Option<ArcStr>,
+    /// Number of restarts.
+    pub restarts: u32,
+    /// Number of restarts by policy since the program last ran for long.
+    pub restarts_in_a_row: u32,
+}
+
+impl Correct for Arc<History> {}
 
 /// End of a session's program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -172,6 +196,8 @@ pub enum Exit {
     Removed,
     /// The agent did not observe the exit.
     Unknown,
+    /// Stopped because its health check failed.
+    Unhealthy,
 }
 
 impl Correct for Exit {}
@@ -179,8 +205,8 @@ impl Correct for Exit {}
 /// Settings of a session that its creator chooses.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct SessionOptions {
-    /// Keep the home directory when the session ends.
-    pub persistent_home: bool,
+    /// Keep the home directory when the session ends [default: false].
+    pub persistent_home: Option<bool>,
     /// Hibernate after this many milliseconds without activity.
     pub idle_timeout: Option<u64>,
     /// Stop this many milliseconds after creation.
@@ -191,10 +217,53 @@ pub struct SessionOptions {
     pub optional: OptionFields,
 }
 
+impl SessionOptions {
+    /// Returns true if the home directory outlives the session.
+    pub fn has_persistent_home(&self) -> bool {
+        self.persistent_home == Some(true)
+    }
+
+    /// Returns true if the session moves to another agent when its own is lost or drained.
+    pub fn is_movable(&self) -> bool {
+        self.optional.on_host_lost == Some(HostLostPolicy::Replace)
+    }
+}
+
 optional_fields! {
     /// Optional settings of a session. They must not contain times, because sessions share them.
-    OptionFields {}
+    OptionFields {
+        /// Exits after which the program starts again [default: none].
+        restart: RestartPolicy = FIRST_LEVEL,
+        /// Number of restarts in a row after which a failure ends the session.
+        max_restarts: u32 = FIRST_LEVEL,
+        /// Behavior if its machine is lost [default: wait].
+        on_host_lost: HostLostPolicy = FIRST_LEVEL,
+        /// Storage that has the persistent home of a movable session. Set when the session is first placed.
+        home_storage: String = FIRST_LEVEL,
+    }
 }
+
+/// Exits after which a session's program starts again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the names say everything")]
+pub enum RestartPolicy {
+    Never,
+    OnFailure,
+    Always,
+}
+
+impl Correct for RestartPolicy {}
+
+/// Behavior of a session whose machine is lost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum HostLostPolicy {
+    /// Waits for its agent.
+    Wait,
+    /// Starts on another agent.
+    Replace,
+}
+
+impl Correct for HostLostPolicy {}
 
 /// A rule of sessions that becomes due with time. `crate::timers` returns the operation for each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -204,10 +273,12 @@ pub(crate) enum SessionTimer {
     MaxDuration,
     /// The idle timeout ends, unless the session was used. Only the leader knows that.
     Idle,
+    /// The backoff before a restart ends.
+    Restart,
 }
 
 impl SessionTimer {
-    pub(crate) const ALL: &[Self] = &[Self::Overdue, Self::MaxDuration, Self::Idle];
+    pub(crate) const ALL: &[Self] = &[Self::Overdue, Self::MaxDuration, Self::Idle, Self::Restart];
 
     /// Returns the cluster time at which the rule is due, or `None` if it does not apply to the session.
     pub(crate) fn due_at(self, session: &Session) -> Option<u64> {
@@ -225,6 +296,12 @@ impl SessionTimer {
                     return None;
                 };
                 Some(since.plus(session.options.idle_timeout?).0)
+            }
+            Self::Restart => {
+                let SessionState::Restarting { at } = session.state else {
+                    return None;
+                };
+                Some(at.0)
             }
         }
     }
@@ -303,12 +380,24 @@ pub enum SessionState {
         /// Time of the end.
         at: Timestamp,
     },
-    /// Lost with its agent, which was removed. Final.
+    /// Lost with its agent, which was deleted or declared lost. Final.
     Lost {
-        /// Time of the removal.
+        /// Time of the loss.
         at: Timestamp,
         /// The stop command, if the session was being stopped.
         command: Option<CommandId>,
+    },
+    /// Waiting for the end of the backoff after an exit.
+    Restarting {
+        /// Time of the next start.
+        at: Deadline,
+    },
+    /// Waiting for its agent to end its program, so that it can start on another agent.
+    Moving {
+        /// Time at which the state is overdue.
+        deadline: Option<Deadline>,
+        /// The stop command.
+        command: CommandId,
     },
 }
 
@@ -326,10 +415,12 @@ impl Correct for SessionState {
             | Self::Terminated { at, .. }
             | Self::Failed { at }
             | Self::Lost { at, .. } => at.correct(correction),
+            Self::Restarting { at } => at.correct(correction),
             Self::Pending { .. }
             | Self::Starting { .. }
             | Self::Hibernated { .. }
             | Self::Waking { .. }
+            | Self::Moving { .. }
             | Self::Terminating { .. } => {}
         }
         let mut deadline = self.deadline();
@@ -372,6 +463,7 @@ impl SessionState {
             Self::Hibernating { .. } => StateKind::Hibernating,
             Self::Hibernated { .. } => StateKind::Hibernated,
             Self::Waking { .. } => StateKind::Waking,
+            Self::Restarting { .. } | Self::Moving { .. } => StateKind::Restarting,
             Self::Terminating { .. } => StateKind::Terminating,
             Self::Terminated { .. } => StateKind::Terminated,
             Self::Failed { .. } => StateKind::Failed,
@@ -409,6 +501,8 @@ impl SessionState {
             | Self::Hibernating { .. }
             | Self::Hibernated { .. }
             | Self::Waking { .. }
+            | Self::Restarting { .. }
+            | Self::Moving { .. }
             | Self::Terminating { .. } => None,
         }
     }
@@ -424,6 +518,8 @@ impl SessionState {
             | Self::Hibernating { .. }
             | Self::Hibernated { .. }
             | Self::Waking { .. }
+            | Self::Restarting { .. }
+            | Self::Moving { .. }
             | Self::Failed { .. } => None,
         }
     }
@@ -435,11 +531,13 @@ impl SessionState {
             | Self::Starting { deadline }
             | Self::Hibernating { deadline, .. }
             | Self::Waking { deadline, .. }
+            | Self::Moving { deadline, .. }
             | Self::Terminating { deadline, .. } => *deadline,
             Self::Running { .. }
             | Self::Hibernated { .. }
             | Self::Terminated { .. }
             | Self::Failed { .. }
+            | Self::Restarting { .. }
             | Self::Lost { .. } => None,
         }
     }
@@ -451,11 +549,13 @@ impl SessionState {
             | Self::Starting { deadline }
             | Self::Hibernating { deadline, .. }
             | Self::Waking { deadline, .. }
+            | Self::Moving { deadline, .. }
             | Self::Terminating { deadline, .. } => *deadline = at,
             Self::Running { .. }
             | Self::Hibernated { .. }
             | Self::Terminated { .. }
             | Self::Failed { .. }
+            | Self::Restarting { .. }
             | Self::Lost { .. } => {}
         }
     }

@@ -6,7 +6,7 @@
 use regent_types::{AgentId, Epoch};
 use serde::{Deserialize, Serialize};
 
-use super::lifecycle::{self, EndCause};
+use super::lifecycle;
 use super::reported::{ReportedSession, ReportedState};
 use crate::limits::cut;
 use crate::outcome::{Applied, Outcome, Rejection};
@@ -60,13 +60,15 @@ pub(crate) fn apply_report(txn: &mut Txn<'_>, session: &Session, report: &Report
     }
     let with_details = || session.with_details(report.url.as_deref(), Some(&report.metadata));
     match (report.state, &session.state) {
-        // Ended, or decided by the stop command, or not sent to the agent yet.
+        // Ended, or decided by a stop command, or about to start.
         (
             _,
             SessionState::Terminated { .. }
             | SessionState::Failed { .. }
             | SessionState::Lost { .. }
             | SessionState::Terminating { .. }
+            | SessionState::Moving { .. }
+            | SessionState::Restarting { .. }
             | SessionState::Pending { .. },
         ) => false,
         (ReportedState::Exited | ReportedState::Failed, _) => {
@@ -81,8 +83,7 @@ pub(crate) fn apply_report(txn: &mut Txn<'_>, session: &Session, report: &Report
             } else {
                 &report.reason
             };
-            let report = &report.optional;
-            lifecycle::end(txn, session, EndCause::Exited { failed, report }, reason);
+            lifecycle::exited(txn, session, failed, Some(&report.optional), reason);
             true
         }
         (ReportedState::Running, SessionState::Hibernated { .. }) => {

@@ -1,4 +1,4 @@
-//! Requests about an existing session: use, change, stop, hibernate and wake.
+//! Requests about an existing session: use, change, stop, restart, hibernate and wake.
 //!
 //! A hibernated session keeps its agent, its resources and its home.
 
@@ -7,8 +7,10 @@ use std::sync::Arc;
 use regent_types::{AgentId, CommandId, Revision, SessionName};
 use serde::{Deserialize, Serialize};
 
+use super::create::release_files;
 use super::lifecycle::{self, EndCause, StartCause};
 use super::validate::{check_span, check_tags};
+use super::{placement, quota};
 use crate::commands::{self, NewCommand};
 use crate::limits::cut;
 use crate::outcome::{Applied, Outcome, Rejection, check_revision};
@@ -40,7 +42,7 @@ optional_fields! {
     PatchFields {}
 }
 
-/// Arguments of the operations that stop, hibernate or wake a session.
+/// Arguments of the operations that stop, restart, move, hibernate or wake a session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the names and types of most fields say everything")]
 pub struct SessionOperation {
@@ -136,7 +138,72 @@ pub(crate) fn wake(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
     })
 }
 
-/// Stops a session. Idempotent: later calls return the stop command of the first one.
+/// Starts the next generation of a session, with the same files. The cluster does that at the end of a backoff.
+pub(crate) fn restart(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
+    let session = find(
+        txn,
+        &op.name,
+        |session| Permission::RestartSession(session),
+        op.if_match,
+    )?;
+    txn.state().require_absent::<Command>(&op.command)?;
+    let (agent, mut session) = (agent_for_restart(txn, &session)?, Session::clone(&session));
+    if !txn.may(Permission::ActAsCluster) {
+        let mut history = session.history();
+        // A session in its backoff has counted this restart already.
+        let is_counted = matches!(session.state, SessionState::Restarting { .. });
+        history.restarts = history.restarts.saturating_add((!is_counted).into());
+        history.restarts_in_a_row = 0;
+        session.optional.history = Some(Arc::new(history));
+    }
+    let leaves_files = session.has_files() && session.agent.as_ref() != Some(&agent);
+    let cause = if leaves_files {
+        session = Session::clone(&lifecycle::unassign(txn, session, "its agent cannot run it"));
+        StartCause::Placed
+    } else {
+        StartCause::Restarted(&op.reason)
+    };
+    Ok(Outcome::SessionAction {
+        session: lifecycle::start_generation(txn, session, agent, op.command.clone(), cause),
+        command: Some(op.command.clone()),
+    })
+}
+
+/// Returns the agent on which a session can restart now. An ended session needs quota and capacity again.
+fn agent_for_restart(txn: &Txn<'_>, session: &Session) -> Result<AgentId, Rejection> {
+    let state = txn.state();
+    let was_stopped = session.state.stop_command().is_some()
+        || (matches!(session.state, SessionState::Terminated { .. }) && !session.has_files());
+    if was_stopped {
+        return Err(wrong_state(session, "it was stopped; create a new session"));
+    }
+    if !session.state.is_final() {
+        let can_restart = matches!(
+            session.state,
+            SessionState::Running { .. } | SessionState::Hibernated { .. } | SessionState::Restarting { .. }
+        );
+        let agent = session.agent.clone().filter(|_| can_restart);
+        return agent.ok_or_else(|| wrong_state(session, "wait until that has finished"));
+    }
+    let limit = session.options.max_duration;
+    if limit.is_some_and(|limit| session.created_at.plus(limit) <= txn.now()) {
+        return Err(wrong_state(
+            session,
+            "its maximum duration is over; create a session of the same name, which takes over its files",
+        ));
+    }
+    let owner = state.owner_of(session);
+    let owner = owner.ok_or_else(|| wrong_state(session, "its user was deleted"))?;
+    quota::check(state, owner, session.cpu, session.memory)?;
+    let demand = session.into();
+    let with_files = placement::agent_with_files(state, session, &demand)?;
+    with_files.map_or_else(
+        || placement::choose(state, &demand).map_err(Rejection::NoAgents),
+        Ok,
+    )
+}
+
+/// Stops a session and deletes its files. Idempotent: later calls return the stop command of the first one.
 ///
 /// A start command that the agent has not acknowledged is cancelled. If the agent is already starting the session, the
 /// stop command waits for that, because only then is it known what must be removed. If the start command was never
@@ -148,6 +215,12 @@ pub(crate) fn stop(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
         |session| Permission::StopSession(session),
         op.if_match,
     )?;
+    if session.state.is_final() && session.has_files() {
+        txn.state().require_absent::<Command>(&op.command)?;
+        let command = release_files(txn, &op.name, Some(&op.command));
+        let session = txn.state().require::<Session>(&op.name)?.clone();
+        return Ok(Outcome::SessionAction { session, command });
+    }
     let session = if session.state.is_ending() {
         session
     } else {

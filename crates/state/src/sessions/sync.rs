@@ -1,4 +1,4 @@
-//! Synchronizes sessions with their agent when it connects, disconnects or is deleted.
+//! Synchronizes sessions with their agent when it connects or disconnects.
 //!
 //! Commands need no reconciliation: those of an earlier connection are sent again (`State::deliverable`), and the agent
 //! recognizes duplicates. Sessions that both sides know are adopted. Sessions that the agent has lost are started
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use regent_types::session::SessionState as StateKind;
 use regent_types::{AgentId, CommandId, SessionName};
 
-use super::lifecycle::{self, EndCause, StartCause, update};
+use super::lifecycle::{self, StartCause, update};
 use super::reported::{ReportedSession, ReportedState};
 use super::reports::apply_report;
 use crate::commands::{self, NewCommand};
@@ -96,19 +96,6 @@ pub(crate) fn agent_offline(txn: &mut Txn<'_>, agent: &AgentId) {
     }
 }
 
-/// Called before an agent is deleted. Its open commands fail, and its sessions become lost.
-pub(crate) fn agent_removed(txn: &mut Txn<'_>, agent: &AgentId) {
-    let open: Vec<_> = txn.state().queue(agent).cloned().collect();
-    for command in open {
-        let failure = commands::failure(txn, "the agent was deleted");
-        commands::finish(txn, &command, failure);
-    }
-    for session in sessions_in(txn, agent, |state| !state.is_final()) {
-        let reason = format!("agent {agent} was deleted");
-        lifecycle::end(txn, Session::clone(&session), EndCause::AgentLost, &reason);
-    }
-}
-
 /// Generates ids for commands that reconciliation creates: the seed with a number. Falls back to a derived id if that
 /// is too long or in use.
 #[derive(Debug)]
@@ -127,7 +114,11 @@ impl Ids {
 }
 
 /// Returns the sessions of an agent whose state satisfies `is_wanted`.
-fn sessions_in(txn: &Txn<'_>, agent: &AgentId, is_wanted: fn(StateKind) -> bool) -> Vec<Arc<Session>> {
+pub(super) fn sessions_in(
+    txn: &Txn<'_>,
+    agent: &AgentId,
+    is_wanted: fn(StateKind) -> bool,
+) -> Vec<Arc<Session>> {
     let state = txn.state();
     state
         .summaries_of_agent(agent)
@@ -185,6 +176,8 @@ fn recover(txn: &mut Txn<'_>, session: &Session, agent: &AgentId, ids: &mut Ids)
         SessionState::Pending { .. }
         | SessionState::Starting { .. }
         | SessionState::Terminating { .. }
+        | SessionState::Restarting { .. }
+        | SessionState::Moving { .. }
         | SessionState::Hibernated { .. }
         | SessionState::Terminated { .. }
         | SessionState::Failed { .. }
@@ -204,7 +197,7 @@ fn fail_command(txn: &mut Txn<'_>, session: &Session, action: &Action) -> bool {
 }
 
 /// Stops a session that the agent reports but should not have: it has ended, is unknown, or belongs to another agent.
-/// Does nothing if a stop command is already queued.
+/// Does nothing if a stop command is already queued, or if only files remain that are still wanted.
 fn stop_stray(txn: &mut Txn<'_>, agent: &AgentId, report: &ReportedSession, ids: &mut Ids) {
     let runs = match report.state {
         ReportedState::Starting | ReportedState::Running | ReportedState::Hibernated => true,
@@ -212,7 +205,9 @@ fn stop_stray(txn: &mut Txn<'_>, agent: &AgentId, report: &ReportedSession, ids:
     };
     // If the queue is full, the session is stopped after a later connect.
     let is_full = txn.state().queued(agent) >= MAX_QUEUE;
-    if !runs || is_full || stop_is_queued(txn, agent, &report.name) {
+    let session = txn.state().session(&report.name);
+    let files_are_wanted = session.is_some_and(|session| session.has_files() || !session.state.is_ending());
+    if (!runs && files_are_wanted) || is_full || stop_is_queued(txn, agent, &report.name) {
         return;
     }
     let id = ids.next(txn);
@@ -243,11 +238,12 @@ fn restart_deadline(txn: &mut Txn<'_>, session: &Session) {
         SessionState::Starting { .. } => START_TIMEOUT_MS,
         SessionState::Hibernating { .. } => HIBERNATE_TIMEOUT_MS,
         SessionState::Waking { .. } => WAKE_TIMEOUT_MS,
-        SessionState::Terminating { .. } => STOP_TIMEOUT_MS,
+        SessionState::Terminating { .. } | SessionState::Moving { .. } => STOP_TIMEOUT_MS,
         SessionState::Running { .. }
         | SessionState::Hibernated { .. }
         | SessionState::Terminated { .. }
         | SessionState::Failed { .. }
+        | SessionState::Restarting { .. }
         | SessionState::Lost { .. } => return,
     };
     let deadline = lifecycle::deadline(txn, session.agent.as_ref(), ms);

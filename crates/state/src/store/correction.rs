@@ -55,6 +55,8 @@ fn sessions_with_deadline(tables: &Tables, index: &Indexes) -> impl Iterator<Ite
     let names = index.timers.iter().filter_map(|(_, timer)| match timer {
         Timer::Session(SessionTimer::MaxDuration | SessionTimer::Idle, _)
         | Timer::CommandExpiry(_)
+        | Timer::Move(_)
+        | Timer::HostLost(_)
         | Timer::Drain(_) => None,
         Timer::Session(_, name) => Some(name),
     });

@@ -12,7 +12,8 @@ use regent_types::{
 
 use crate::agents::load::Load;
 use crate::record::{
-    Agent, ApiToken, Candidate, Command, CommandState, Lease, Session, SessionTimer, Subject, Timestamp,
+    Agent, ApiToken, Candidate, Command, CommandState, Lease, Scheduling, Session, SessionTimer, Subject,
+    Timestamp,
 };
 use crate::sessions::reported::SessionSummary;
 
@@ -21,9 +22,15 @@ use crate::sessions::reported::SessionSummary;
 pub(crate) enum Timer {
     CommandExpiry(CommandId),
     Session(SessionTimer, SessionName),
+    /// The deadline of a drain.
     Drain(AgentId),
+    /// Due for as long as the agent is being drained.
+    Move(AgentId),
+    HostLost(AgentId),
 }
 
+/// Returns a timer of an agent, with its time.
+type AgentTimer = fn(&Agent) -> Option<(u64, Timer)>;
 /// Position of a command in its queue.
 pub(crate) type QueuePosition = (Revision, u32);
 /// Key of a line: the commands of one session, or those without a session. Commands of a line run one after another.
@@ -176,8 +183,17 @@ impl Indexes {
 
     pub(super) fn change_agent(&mut self, old: Option<&Agent>, new: Option<&Agent>) {
         self.change_load(old.and_then(Load::of), new.and_then(Load::of));
-        let drain = |agent: &Agent| Some((agent.drain_deadline()?.0, Timer::Drain(agent.id.clone())));
-        change_in_set(&mut self.timers, old.and_then(drain), new.and_then(drain));
+        let timers: [AgentTimer; 3] = [
+            |agent| Some((agent.drain_deadline()?.0, Timer::Drain(agent.id.clone()))),
+            |agent| {
+                matches!(agent.scheduling, Scheduling::Draining { .. })
+                    .then(|| (0, Timer::Move(agent.id.clone())))
+            },
+            |agent| Some((agent.host_lost_at()?.0, Timer::HostLost(agent.id.clone()))),
+        ];
+        for timer in timers {
+            change_in_set(&mut self.timers, old.and_then(timer), new.and_then(timer));
+        }
     }
 
     pub(crate) fn change_load(&mut self, old: Option<Load>, new: Option<Load>) {

@@ -5,6 +5,8 @@ use regent_types::template::{ManifestSpec, Network};
 use regent_types::{Revision, TemplateName};
 use serde::{Deserialize, Serialize};
 
+use crate::level::FIRST_LEVEL;
+use crate::record::{HostLostPolicy, RestartPolicy};
 use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Timestamp};
@@ -58,8 +60,19 @@ impl Correct for Template {
 }
 
 optional_fields! {
-    /// Optional fields of a template.
-    TemplateFields {}
+    /// Optional fields of a template: the defaults for the options of its sessions.
+    TemplateFields {
+        /// See [`SessionOptions`](crate::record::SessionOptions).
+        persistent_home: bool = FIRST_LEVEL,
+        /// In milliseconds.
+        idle_timeout: u64 = FIRST_LEVEL,
+        /// See [`OptionFields`](crate::record::OptionFields).
+        restart: RestartPolicy = FIRST_LEVEL,
+        /// See [`OptionFields`](crate::record::OptionFields).
+        max_restarts: u32 = FIRST_LEVEL,
+        /// See [`OptionFields`](crate::record::OptionFields).
+        on_host_lost: HostLostPolicy = FIRST_LEVEL,
+    }
 }
 
 /// Manifest of a template or session.

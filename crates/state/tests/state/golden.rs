@@ -22,10 +22,10 @@ token t1 user=alice ttl=1h
 token t2 user=alice login=hash-2 ttl=1h
 template mine manifest={} create-only
 delete-template mine
-agent dev sessions=5 platform=process region=eu labels=gpu:yes,disk:fast cpu=4000 memory=8Gi
+agent dev sessions=5 platform=process region=eu labels=gpu:yes,disk:fast cpu=4000 memory=8Gi host-timeout=9s storage=nfs
 connect dev node=2 runtime=r1 sessions=s1:running:1,s2:exited seed=r
 capacity dev sessions=6
-create s1 command=c1 user=alice tags=a,b idle=30m max=8h platform=process labels=gpu:yes queue cpu=100 memory=64Mi
+create s1 command=c1 user=alice tags=a,b idle=30m max=8h platform=process labels=gpu:yes queue cpu=100 memory=64Mi restart=always max-restarts=3 replace persistent
 patch s1 tags=c idle=none max=1h if-match=3 key=k1
 sent c1
 ack c1
@@ -73,6 +73,10 @@ connect dev2
 create web command=w1 named manifest={}
 access web purpose=exec
 revoke-lease jobs reason=why
+restart web command=w2
+move web command=w3
+host-timeout dev2
+lost dev2
 prune
 ";
 
@@ -130,11 +134,15 @@ fn name(request: &Request) -> &'static str {
         Op::DeleteLeasePrefix { .. } => "DeleteLeasePrefix",
         Op::AccessSession { .. } => "AccessSession",
         Op::RevokeLease { .. } => "RevokeLease",
+        Op::RestartSession(_) => "RestartSession",
+        Op::MoveSession(_) => "MoveSession",
+        Op::HostTimedOut { .. } => "HostTimedOut",
+        Op::DeclareAgentLost { .. } => "DeclareAgentLost",
     }
 }
 
 /// Number of operations in [`name`].
-const VARIANTS: usize = 50;
+const VARIANTS: usize = 54;
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {

@@ -61,7 +61,7 @@ fn line(world: &World, at: usize, (kind, a, b): Choice) -> String {
     let deliverable = world
         .state
         .deliverable(&agent.parse().unwrap(), world.cluster_now());
-    match kind % 46 {
+    match kind % 52 {
         0..=4 => {
             let wish = pick(
                 &[
@@ -70,6 +70,9 @@ fn line(world: &World, at: usize, (kind, a, b): Choice) -> String {
                     "queue labels=gpu:yes",
                     "memory=700Mi",
                     "queue memory=900Mi",
+                    "restart=always replace",
+                    "queue restart=on-failure max-restarts=1",
+                    "queue replace",
                 ],
                 b,
             );
@@ -212,6 +215,10 @@ fn line(world: &World, at: usize, (kind, a, b): Choice) -> String {
             let lapsed = lapsed.map(|one| format!("lapsed={one}")).unwrap_or_default();
             format!("end {lease} {lapsed}")
         }
+        46 => format!("restart {session} command=c{at} as={caller}"),
+        47..=48 => "timers".to_owned(),
+        49 => format!("{} {agent}", pick(&["lost", "host-timeout"], b)),
+        50 => format!("create {session} command=c{at} named user={user}"),
         _ if b % 8 == 7 => format!("correct-time {}", pick(&["5s", "9h", "5s back", "9h back"], a)),
         _ => format!("advance {}", pick(&["1s", "11s", "3m", "25h"], b)),
     }

@@ -86,6 +86,9 @@ pub struct StopSession {
     /// Delete the home directory, also a persistent one.
     #[serde(default, rename = "deletePVC")]
     pub delete_home: bool,
+    /// Only end the program, because the session has moved to another agent. Its files stay for the retention time.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keep_files: bool,
     /// Time between SIGTERM and SIGKILL in milliseconds [default: the agent's].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grace_ms: Option<u64>,

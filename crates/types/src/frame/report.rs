@@ -113,6 +113,8 @@ pub enum Exit {
     OutOfMemory,
     /// Its container was removed outside of Regent.
     Removed,
+    /// Stopped because its health check failed.
+    Unhealthy,
     /// The exit was not observed, for example because the machine went down.
     Unknown,
 }
@@ -128,6 +130,7 @@ impl fmt::Display for Exit {
             Self::Signal(signal) => write!(f, "ended by signal {signal}"),
             Self::OutOfMemory => f.write_str("ran out of memory: it exceeded its limit"),
             Self::Removed => f.write_str("was removed outside of Regent"),
+            Self::Unhealthy => f.write_str("failed its health check"),
             Self::Unknown => f.write_str("exited with unknown status"),
         }
     }

@@ -27,6 +27,7 @@ impl Scenarios {
         pass_through(self.command(2, &["exec", "-i", SESSION, "--", "cat"]), 1 << 30);
         self.unread_input_does_not_cut_the_output();
         self.refusals_exit_with_125().await;
+        self.program_wakes_its_session().await;
     }
 
     fn outputs_and_exit_codes_arrive(&self) {
@@ -157,9 +158,19 @@ impl Scenarios {
         refused("none", admin, "session_not_found");
         let other = self.dev.api(1).user("bob", "user").await;
         refused(SESSION, other.token(), "forbidden");
+    }
+
+    async fn program_wakes_its_session(&self) {
         self.succeed(0, &["hibernate", SESSION]);
         self.state(1, SESSION, SessionState::Hibernated).await;
-        refused(SESSION, admin, "hibernated");
+        // A pod may take longer to start than a node waits.
+        let runs = || self.exec(1, SESSION, &["true"]).0 == 0;
+        eventually("a program in the woken session", || async {
+            runs().then_some(())
+        })
+        .await;
+        self.succeed(1, &["stop", SESSION]);
+        self.state(1, SESSION, SessionState::Terminated).await;
     }
 }
 

@@ -23,7 +23,7 @@ use regent_agent::execute::recovery;
 use regent_history::effects;
 use regent_raft::time::system::wall_ms;
 use regent_raft::{Sockets, Stream};
-use regent_runtime::{Observed, ObservedState, SessionRef};
+use regent_runtime::{Exit, Observed, ObservedState, SessionRef};
 use regent_types::frame::{CLOSE_SUPERSEDED, CommandFrame, PROTOCOL, Reason, ServerFrame};
 use regent_types::{AgentId, FencingToken, LeaseName, ReplicaName, SessionName, Time};
 use serde_json::json;
@@ -150,6 +150,12 @@ impl TargetState {
             }
             Action::Stop(..) => {
                 self.sessions.remove(&target.session);
+                return Ok(serde_json::Value::Null);
+            }
+            Action::Halt(..) => {
+                if let Some(here) = self.sessions.get_mut(&target.session) {
+                    here.state = ObservedState::Exited(Exit::Signal(15));
+                }
                 return Ok(serde_json::Value::Null);
             }
             Action::Hibernate(_) => ObservedState::Hibernated,

@@ -246,9 +246,11 @@ pub(super) fn in_hello(mut report: SessionReport) -> ReportedSession {
 fn reported(report: SessionReport) -> ReportedSession {
     let state = match report.state {
         // These say only that the agent has the session.
-        SessionState::Pending | SessionState::Starting | SessionState::Waking | SessionState::Unknown => {
-            ReportedState::Starting
-        }
+        SessionState::Pending
+        | SessionState::Starting
+        | SessionState::Waking
+        | SessionState::Restarting
+        | SessionState::Unknown => ReportedState::Starting,
         SessionState::Running | SessionState::Hibernating | SessionState::Terminating => {
             ReportedState::Running
         }
@@ -261,6 +263,7 @@ fn reported(report: SessionReport) -> ReportedSession {
         Exit::Signal(signal) => record::Exit::Signal(signal),
         Exit::OutOfMemory => record::Exit::OutOfMemory,
         Exit::Removed => record::Exit::Removed,
+        Exit::Unhealthy => record::Exit::Unhealthy,
         Exit::Unknown => record::Exit::Unknown,
     });
     let metadata = Some(&report.metadata).filter(|metadata| !metadata.is_null());

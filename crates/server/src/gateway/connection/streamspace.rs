@@ -137,6 +137,7 @@ impl Connection {
                 generation: start.generation,
             },
             delete_home: false,
+            keep_files: false,
             grace_ms: None,
         };
         self.effects

@@ -72,7 +72,7 @@ impl Forwarder {
         Self { client }
     }
 
-    /// Forwards a request and returns the response. Ends both when the client loses its access.
+    /// Forwards a request and returns the response. Ends both when the client must end.
     pub(super) async fn forward(
         &self,
         mut request: Request,
@@ -80,7 +80,6 @@ impl Forwarder {
         origin: &Origin<'_>,
         client: StreamClient,
     ) -> Result<Response> {
-        client.record_bytes(0);
         if let Some(slow_reader) = request.extensions().get::<SlowReader>() {
             slow_reader.allow();
         }
@@ -122,6 +121,9 @@ impl Forwarder {
             error = client.ended() => return Err(error),
         };
 
+        if is_endless(&response) {
+            client.stop_waiting();
+        }
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             let Some((protocol, near)) = upgraded else {
                 return Err(ApiError::new(
@@ -144,13 +146,20 @@ impl Forwarder {
     }
 }
 
+/// Returns whether a response opens a WebSocket or an event stream. Pages keep those open while nobody uses them.
+fn is_endless(response: &Response<Incoming>) -> bool {
+    let kind = response.headers().get(header::CONTENT_TYPE);
+    response.status() == StatusCode::SWITCHING_PROTOCOLS
+        || kind.is_some_and(|kind| kind.as_bytes().starts_with(b"text/event-stream"))
+}
+
 /// Copies bytes between both sides of an upgraded connection, such as a WebSocket.
 async fn join(near: OnUpgrade, far: OnUpgrade, client: Arc<StreamClient>) {
     let Ok((near, far)) = tokio::try_join!(near, far) else {
         return;
     };
-    let copied = regent_stream::copy(TokioIo::new(near), TokioIo::new(far), |sender, count| {
-        client.record_copied(sender, count);
+    let copied = regent_stream::copy(TokioIo::new(near), TokioIo::new(far), |_, count| {
+        client.record_bytes(count);
     });
     tokio::select! {
         copied = copied => if let Err(error) = copied {

@@ -37,6 +37,7 @@ POST /sessions | | {"template":"sleep","user":"$user","whenFull":"queue"}
 GET /sessions/$session
 PATCH /sessions/$session | | {"tags":["a"]}
 DELETE /sessions/$session
+POST /sessions/$session/restart
 PUT /sessions/$session/hibernate
 PUT /sessions/$session/wake
 POST /sessions/$session/heartbeat
@@ -54,6 +55,7 @@ GET /agents/$agent
 POST /agents/$agent/cordon
 POST /agents/$agent/drain
 POST /agents/$agent/uncordon
+POST /agents/$agent/lost
 POST /agents/$agent/token
 POST /agents/$agent/commands | | {"action":"ping"}
 DELETE /agents/$agent?force=true | | | ends

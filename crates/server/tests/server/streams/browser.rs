@@ -149,16 +149,11 @@ async fn revoked_token_ends_a_request_without_an_answer() {
 async fn failed_wake_is_reported_and_not_repeated_at_once() {
     let site = Site::start().await;
     site.hibernate().await;
-    site.fails_to_wake.store(true, Ordering::Relaxed);
+    site.faults.fails_to_wake.store(true, Ordering::Relaxed);
     let commands = format!("/commands?session={}", site.session);
     let before = site.node.get(&commands).await["total"].as_u64().unwrap();
-    let mut client = site.request("GET /", "").await;
-    let head = client.head().await;
-    assert!(head.starts_with("HTTP/1.1 503"), "{head}");
-    let length = head
-        .lines()
-        .find_map(|line| line.strip_prefix("content-length: "));
-    let problem = client.body(length.unwrap().parse().unwrap()).await;
+    let token = format!("Authorization: Bearer {TOKEN}\r\n");
+    let problem = site.request("GET /", &token).await.problem(503).await;
     assert!(problem.contains("no memory"), "{problem}");
     for _ in 0..3 {
         let page = site.request("GET /", "Accept: text/html\r\n").await.head().await;
@@ -167,29 +162,16 @@ async fn failed_wake_is_reported_and_not_repeated_at_once() {
     assert_eq!(site.node.get(&commands).await["total"], before + 1);
 }
 
-/// Pages connect again when their session hibernates. They used to wake it, so it never hibernated while a page was open.
 #[tokio::test]
-async fn only_a_new_page_wakes_a_session() {
-    let site = Site::start().await;
-    site.hibernate().await;
-    for mode in ["cors", "websocket"] {
-        let answer = site
-            .request("GET /", &format!("Sec-Fetch-Mode: {mode}\r\n"))
-            .await
-            .head()
-            .await;
-        assert!(answer.starts_with("HTTP/1.1 409"), "{answer}");
-    }
-    let page = site
-        .request("GET /", "Sec-Fetch-Mode: navigate\r\n")
-        .await
-        .head()
-        .await;
-    assert!(page.starts_with("HTTP/1.1 503"), "{page}");
-    let path = format!("/sessions/{}", site.session);
-    site.node
-        .until(&path, "it runs", |s| s["state"] == "running")
-        .await;
+async fn request_waits_for_the_restart_of_its_program() {
+    let site = Site::start_with(json!({"restart": "on-failure"})).await;
+    site.faults.exits.store(true, Ordering::Relaxed);
+    let mut client = site.request("POST /", "Content-Length: 0\r\n").await;
+    let mut program = site.accept().await;
+    program.head().await;
+    program.send(EMPTY).await;
+    assert!(client.head().await.starts_with("HTTP/1.1 200"));
+    assert_eq!(site.node.get(&site.path()).await["generation"], 2);
 }
 
 #[tokio::test]

@@ -7,13 +7,15 @@ use std::time::Duration;
 use bytes::BytesMut;
 use regent_harness::WAIT_TIMEOUT;
 use regent_stream::ByteStream;
+use regent_types::Code;
 use regent_types::stream::StreamReply;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinHandle;
 use tokio::time::timeout;
-use tokio_tungstenite::connect_async_with_config;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest as _;
+use tokio_tungstenite::{MaybeTlsStream, connect_async_with_config};
 
 use crate::harness::{Agent, Node, NodeSettings, TOKEN};
 
@@ -25,12 +27,26 @@ pub(crate) struct Site {
     program: TcpListener,
     /// `NAME=VALUE` of the cookie that gives access to the session.
     pub(crate) cookie: String,
-    /// The agent refuses to wake the session.
-    pub(crate) fails_to_wake: Arc<AtomicBool>,
+    pub(crate) faults: Arc<Faults>,
+    pub(crate) agent: JoinHandle<()>,
+}
+
+/// Faults that the agent simulates.
+#[derive(Default)]
+pub(crate) struct Faults {
+    pub(crate) fails_to_wake: AtomicBool,
+    pub(crate) hangs_in_hibernation: AtomicBool,
+    /// The program exits while the next stream is opened.
+    pub(crate) exits: AtomicBool,
 }
 
 impl Site {
     pub(crate) async fn start() -> Self {
+        Self::start_with(json!({})).await
+    }
+
+    /// Starts a session with further fields in its request.
+    pub(crate) async fn start_with(fields: Value) -> Self {
         let settings = NodeSettings {
             stale_after: Duration::from_mins(10),
             ..NodeSettings::default()
@@ -42,10 +58,10 @@ impl Site {
         let hello = json!({"protocol": 3, "features": ["streams"], "runtimeId": "r", "sessions": []});
         agent.send("hello", hello).await;
         agent.expect("welcome").await;
-        let fails_to_wake = Arc::new(AtomicBool::new(false));
+        let faults = Arc::new(Faults::default());
         let port = program.local_addr().unwrap().port();
-        tokio::spawn(serve_agent(agent, port, fails_to_wake.clone()));
-        let session = node.create_session().await;
+        let agent = tokio::spawn(serve_agent(agent, port, faults.clone()));
+        let session = node.create_session_with(fields).await;
         node.until(&format!("/sessions/{session}"), "it runs", |s| {
             s["state"] == "running"
         })
@@ -55,22 +71,29 @@ impl Site {
             session,
             program,
             cookie: String::new(),
-            fails_to_wake,
+            faults,
+            agent,
         };
         site.cookie = site.enter(TOKEN).await;
         site
     }
 
-    pub(crate) async fn hibernate(&self) {
-        let path = format!("/sessions/{}", self.session);
-        let (status, answer) = self
-            .node
-            .call("PUT", &format!("{path}/hibernate"), json!(null))
-            .await;
-        assert_eq!(status, 202, "{answer}");
+    /// Returns the path of the session in the API.
+    pub(crate) fn path(&self) -> String {
+        format!("/sessions/{}", self.session)
+    }
+
+    pub(crate) async fn reaches(&self, state: &str) {
         self.node
-            .until(&path, "it is hibernated", |s| s["state"] == "hibernated")
+            .until(&self.path(), state, |s| s["state"] == state)
             .await;
+    }
+
+    pub(crate) async fn hibernate(&self) {
+        let path = format!("{}/hibernate", self.path());
+        let (status, answer) = self.node.call("PUT", &path, json!(null)).await;
+        assert_eq!(status, 202, "{answer}");
+        self.reaches("hibernated").await;
     }
 
     /// Exchanges an entry link for a cookie.
@@ -151,6 +174,16 @@ impl Wire {
         String::from_utf8(body).unwrap()
     }
 
+    /// Reads a response that must have this status, and returns its body.
+    pub(crate) async fn problem(&mut self, status: u16) -> String {
+        let head = self.head().await;
+        assert!(head.starts_with(&format!("HTTP/1.1 {status}")), "{head}");
+        let length = head
+            .lines()
+            .find_map(|line| line.strip_prefix("content-length: "));
+        self.body(length.unwrap().parse().unwrap()).await
+    }
+
     /// Reads until the other side closes the connection.
     pub(crate) async fn rest(&mut self) -> String {
         let mut rest = Vec::new();
@@ -167,20 +200,35 @@ impl Wire {
 }
 
 /// Serves commands and streams as an agent does. All streams lead to the same port.
-async fn serve_agent(mut agent: Agent, port: u16, fails_to_wake: Arc<AtomicBool>) {
+async fn serve_agent(mut agent: Agent, port: u16, faults: Arc<Faults>) {
+    let mut refused = None;
     while let Ok(frame) = agent.next().await {
         let payload = &frame["payload"];
         match frame["type"].as_str().unwrap() {
             "command" => {
+                if let Some(request) = refused.take() {
+                    tokio::spawn(refuse_stream(request));
+                }
                 let mut done = json!({"commandId": payload["commandId"], "run": payload["run"]});
                 agent.send("ack", done.clone()).await;
-                if payload["action"] == "wake_session" && fails_to_wake.load(Ordering::Relaxed) {
+                if payload["action"] == "hibernate_session"
+                    && faults.hangs_in_hibernation.load(Ordering::Relaxed)
+                {
+                    continue;
+                }
+                if payload["action"] == "wake_session" && faults.fails_to_wake.load(Ordering::Relaxed) {
                     done["error"] = json!("no memory");
                     agent.send("failed", done).await;
                     continue;
                 }
                 done["result"] = json!({"url": format!("http://127.0.0.1:{port}/")});
                 agent.send("complete", done).await;
+            }
+            "stream_open" if faults.exits.swap(false, Ordering::Relaxed) => {
+                let status = json!({"sessionId": payload["sessionId"], "generation": payload["generation"],
+                    "state": "failed", "exit": {"how": "code", "value": 1}});
+                agent.send("status", status).await;
+                refused = Some(payload.clone());
             }
             "stream_open" => {
                 tokio::spawn(open_stream(payload.clone(), port));
@@ -191,6 +239,17 @@ async fn serve_agent(mut agent: Agent, port: u16, fails_to_wake: Arc<AtomicBool>
 }
 
 async fn open_stream(request: Value, port: u16) {
+    let target = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
+    let stream = reply(&request, &StreamReply::Opened).await;
+    let _ = regent_stream::copy(stream, target, |_, _| {}).await;
+}
+
+async fn refuse_stream(request: Value) {
+    let (code, detail) = (Code::WrongState, "the program has exited".to_owned());
+    reply(&request, &StreamReply::Failed { code, detail }).await;
+}
+
+async fn reply(request: &Value, reply: &StreamReply) -> ByteStream<MaybeTlsStream<TcpStream>> {
     let url = request["url"].as_str().unwrap().replace("http", "ws");
     let id = request["streamId"].as_str().unwrap();
     let mut dial = format!("{url}/api/v1/agents/streams/{id}?agent_id=a")
@@ -198,10 +257,9 @@ async fn open_stream(request: Value, port: u16) {
         .unwrap();
     let token = format!("Bearer {TOKEN}").parse().unwrap();
     dial.headers_mut().insert("authorization", token);
-    let target = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
     let (socket, _) = connect_async_with_config(dial, None, true).await.unwrap();
     // The node sends nothing before the reply, so no bytes are lost here.
     let mut stream = ByteStream::client(socket.into_inner(), BytesMut::new());
-    stream.send_reply(&StreamReply::Opened).await.unwrap();
-    let _ = regent_stream::copy(stream, target, |_, _| {}).await;
+    stream.send_reply(reply).await.unwrap();
+    stream
 }

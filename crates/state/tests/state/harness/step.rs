@@ -16,8 +16,9 @@ use regent_state::operation::{
     ReportFields, ReportSession, ReportedSession, ReportedState, SessionOperation,
 };
 use regent_state::record::{
-    AgentFields, Capacity, JoinScope, Labels, Manifest, Needs, Placement, Quota, Role, Scheduling,
-    SessionOptions, Subject, TemplateFields, TemplateKind, TokenFields, UserFields, WaiterLocation,
+    Action, AgentFields, Capacity, HostLostPolicy, JoinScope, Labels, Manifest, Needs, OptionFields,
+    Placement, Quota, RestartPolicy, Role, Scheduling, SessionOptions, Subject, TemplateFields, TemplateKind,
+    TokenFields, UserFields, WaiterLocation,
 };
 use regent_state::{Caller, Idempotency, Leadership, Operation};
 use regent_types::{
@@ -275,6 +276,8 @@ fn control(world: &mut World, step: &Step<'_>) -> Option<String> {
             }
         }
         "due" => text = due(world),
+        "timers" => text = run_timers(world, step),
+        "obey" => text = obey(world, &agent(step.arg(0))),
         "kept" => {
             let s = &world.state;
             writeln!(
@@ -295,12 +298,57 @@ fn control(world: &mut World, step: &Step<'_>) -> Option<String> {
     Some(text)
 }
 
+/// Applies the operations that are due, like a leader that has had a quorum for the time `quorum=` [default: always].
+fn run_timers(world: &mut World, step: &Step<'_>) -> String {
+    let now = world.cluster_now();
+    let quorum_since = step.number("quorum").map_or(0, |age| now - age);
+    let (revision, mut n) = (world.state.revision(), 0);
+    let mut new_command = || {
+        n += 1;
+        command(&format!("t{revision}-{n}"))
+    };
+    let due = world
+        .state
+        .due(now, usize::MAX, quorum_since, &|_| 0, &mut new_command);
+    world.caller = Caller::Node(NodeId(1));
+    if due.operations.is_empty() {
+        return "nothing is due\n".to_owned();
+    }
+    (due.operations.into_iter())
+        .map(|due| world.apply(due.operation))
+        .collect()
+}
+
+/// Sends and completes all deliverable commands of an agent. Returns one line for each.
+fn obey(world: &mut World, id: &AgentId) -> String {
+    let mut text = String::new();
+    for command in world.state.deliverable(id, world.cluster_now()) {
+        let files = match command.action {
+            Action::StopSession if world.state.stop_keeps_files(&command) => ", keeps the files",
+            Action::StopSession => ", deletes the files",
+            _ => "",
+        };
+        let session = command.session.as_ref().map_or("-", |name| name.as_str());
+        writeln!(
+            text,
+            "{id}: {} {session} generation {}{files}",
+            command.action, command.generation
+        )
+        .unwrap();
+        run(world, &format!("sent {}", command.id));
+        if world.state.command(&command.id).is_some() {
+            run(world, &format!("complete {}", command.id));
+        }
+    }
+    text
+}
+
 /// Returns the operations that are due, the sessions that may become idle, and the next deadline apart from idle timeouts.
 fn due(world: &World) -> String {
     let now = world.cluster_now();
     let all = world
         .state
-        .due(u64::MAX, usize::MAX, &|_| 0, &mut || command("due"));
+        .due(u64::MAX, usize::MAX, 0, &|_| 0, &mut || command("due"));
     let (mut lines, mut deadlines) = (Vec::new(), Vec::new());
     for due in all.operations {
         let line = match &due.operation {
@@ -334,6 +382,20 @@ fn manifest(text: &str) -> Manifest {
     Manifest {
         text: text.into(),
         needs: parsed.map(|parsed| Needs::from(&parsed.spec)).unwrap_or_default(),
+    }
+}
+
+fn options(step: &Step<'_>) -> OptionFields {
+    OptionFields {
+        restart: step.raw("restart").map(|policy| match policy {
+            "never" => RestartPolicy::Never,
+            "on-failure" => RestartPolicy::OnFailure,
+            "always" => RestartPolicy::Always,
+            other => panic!("unknown policy {other:?}"),
+        }),
+        max_restarts: step.number("max-restarts").map(|n| u32::try_from(n).unwrap()),
+        on_host_lost: step.flag("replace").then_some(HostLostPolicy::Replace),
+        home_storage: None,
     }
 }
 
@@ -513,7 +575,11 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 memory: step.number("memory").unwrap_or(1 << 20),
                 create_only: step.flag("create-only"),
                 if_match: step.number("if-match").map(Revision),
-                optional: TemplateFields::default(),
+                optional: TemplateFields {
+                    idle_timeout: step.number("idle"),
+                    restart: options(step).restart,
+                    ..TemplateFields::default()
+                },
             });
             (op, false)
         }
@@ -536,6 +602,8 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                     runs: step
                         .raw("runs")
                         .map(|runs| runs.split(',').map(template_kind).collect()),
+                    host_timeout: step.number("host-timeout"),
+                    home_storage: step.raw("storage").map(str::to_owned),
                 },
             };
             (Operation::RegisterAgent(op), false)
@@ -645,7 +713,8 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                         region: step.raw("region").map(str::to_owned),
                         labels: labels(step.raw("labels")),
                     },
-                    ..SessionOptions::default()
+                    persistent_home: step.flag("persistent").then_some(true),
+                    optional: options(step),
                 },
             };
             let current = state
@@ -681,6 +750,19 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
             (Operation::PatchSession(op), false)
         }
         "stop" => (Operation::StopSession(action()), false),
+        "restart" => (Operation::RestartSession(action()), false),
+        "move" => (Operation::MoveSession(action()), true),
+        "lost" => (
+            Operation::DeclareAgentLost {
+                id: agent(step.arg(0)),
+            },
+            false,
+        ),
+        "host-timeout" => {
+            let id = agent(step.arg(0));
+            let changed = state.agent(&id).map(|agent| agent.changed).unwrap_or_default();
+            (Operation::HostTimedOut { id, changed }, true)
+        }
         "hibernate" => (Operation::HibernateSession(action()), false),
         "wake" => (Operation::WakeSession(action()), false),
         "place" => {

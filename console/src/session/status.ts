@@ -1,0 +1,27 @@
+// Describes the state of a session. A running session whose agent is offline is `unreachable`.
+import type { Session } from '../api/types';
+import { offlineAgents } from '../state/offline';
+
+export function stateOf(session: Session, offline = offlineAgents.value): Session['state'] | 'unreachable' {
+  const isOffline = offline.get(session.agentId ?? '') ?? session.agentOffline;
+  return session.state === 'running' && isOffline ? 'unreachable' : session.state;
+}
+
+/** Returns the reason for the state, or the remedy if the session is unreachable. */
+export function reasonOf(session: Session, offline = offlineAgents.value): string {
+  const state = stateOf(session, offline);
+  if (state === 'unreachable') {
+    const next = session.onHostLost === 'replace' ? 'moves to another agent after the host timeout' : 'waits for it';
+    return `Agent ${session.agentId} is offline, and the session ${next}. An operator can start the agent or declare it lost.`;
+  }
+  // The agent has returned since the session was read, so the reason is stale.
+  return state === 'running' && session.agentOffline ? '' : session.reason;
+}
+
+export function exitText(exit: Session['exit']): string {
+  if (!exit) return '';
+  if (exit.unhealthy) return 'failed its health check';
+  if (exit.outOfMemory) return 'out of memory';
+  if (exit.signal != null) return `signal ${exit.signal}`;
+  return exit.code != null ? `code ${exit.code}` : 'unknown';
+}

@@ -1,0 +1,62 @@
+//! Finds hibernated sessions whose containers were removed, for example by `docker container prune`.
+//!
+//! Such a session still has its home, its hibernation marker and the volume with its start request. It stays hibernated, and
+//! a wake creates its container again.
+
+use bollard::models::Volume;
+use regent_runtime::{Generation, Observed, ObservedState, RuntimeError, SessionRef, StartSpec};
+use regent_types::SessionName;
+
+use crate::backend::Backend;
+use crate::names::{self, Scope, VolumePurpose};
+
+impl Backend {
+    /// Returns the start request of a hibernated session. The caller must know that it has no container.
+    pub(crate) async fn pruned_session(
+        &self,
+        scope: &Scope,
+        session: &SessionRef,
+    ) -> Result<Option<StartSpec>, RuntimeError> {
+        let volumes = self.list_volumes(&scope.filter(Some(&session.session))).await?;
+        Ok(hibernated(&volumes).find(|spec| spec.generation == session.generation))
+    }
+
+    /// Returns whether a generation has a hibernation marker, whether or not its container exists.
+    pub(crate) async fn is_marked_hibernated(
+        &self,
+        scope: &Scope,
+        session: &SessionName,
+        generation: Generation,
+    ) -> Result<bool, RuntimeError> {
+        let markers = self.hibernation_markers(scope, Some(session)).await?;
+        Ok(markers
+            .iter()
+            .any(|marker| names::generation_of(&marker.labels) == Some(generation)))
+    }
+}
+
+/// Returns the start requests of all generations that have a hibernation marker.
+pub(crate) fn hibernated(volumes: &[Volume]) -> impl Iterator<Item = StartSpec> {
+    let specs = volumes.iter().filter_map(|volume| names::spec_of(&volume.labels));
+    specs.filter(|spec| {
+        let purpose = VolumePurpose::HibernationMarker;
+        volumes
+            .iter()
+            .any(|volume| names::is_volume_of(&volume.labels, &spec.session, spec.generation, purpose))
+    })
+}
+
+/// Describes a hibernated session without a container to the agent.
+pub(crate) fn to_observed(spec: StartSpec) -> Observed {
+    Observed {
+        session: spec.session,
+        generation: spec.generation,
+        token: spec.token,
+        state: ObservedState::Hibernated,
+        pid: None,
+        port: spec.port.and_then(|port| port.container_port),
+        url: None,
+        started_at_ms: None,
+        metadata: spec.metadata,
+    }
+}

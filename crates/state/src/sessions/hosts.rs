@@ -1,0 +1,136 @@
+//! Sessions whose machine is lost or drained.
+//!
+//! A session leaves a lost agent without a stop command. If the agent returns, it reports the old copy, which is then
+//! stopped like any other session that it should not have (`sync`).
+
+use std::sync::Arc;
+
+use regent_types::{AgentId, Revision};
+
+use super::create::move_away;
+use super::lifecycle::{self, EndCause};
+use super::placement;
+use super::requests::{SessionOperation, wrong_state};
+use super::sync::sessions_in;
+use crate::commands;
+use crate::outcome::{Applied, Outcome, Rejection, check_revision};
+use crate::policy::Permission;
+use crate::record::{Action, Agent, Command, CommandState, Session, SessionState};
+use crate::state::State;
+use crate::store::tables::EventKind;
+use crate::store::txn::Txn;
+
+/// Number of agents from which a majority of offline ones pauses replacements.
+const MIN_AGENTS_FOR_PAUSE: usize = 3;
+
+impl State {
+    /// Returns true if more than half of at least three agents are offline. The control plane or its network is then the
+    /// likelier fault, so no session is replaced automatically.
+    pub fn replacement_is_paused(&self) -> bool {
+        let all = self.agents().len();
+        let offline = self.agents().values().filter(|agent| !agent.is_online());
+        all >= MIN_AGENTS_FOR_PAUSE && offline.count() * 2 > all
+    }
+}
+
+/// Moves the sessions of an agent whose host timeout is over, unless they wait for it. Stale if the agent has changed since
+/// `changed`.
+pub(crate) fn timed_out(txn: &mut Txn<'_>, id: &AgentId, changed: Revision) -> Applied {
+    txn.authorize(Permission::ActAsCluster)?;
+    let agent = txn.state().require::<Agent>(id)?;
+    let is_due = agent.host_lost_at().is_some_and(|at| at <= txn.now());
+    if agent.changed != changed || !is_due || txn.state().replacement_is_paused() {
+        return Ok(Outcome::Stale);
+    }
+    let reason = format!("agent {id} has been offline for its host timeout");
+    for session in sessions_in(txn, id, |state| !state.is_final()) {
+        let state = txn.state();
+        let is_new = never_started(state, &session) && has_room_elsewhere(state, &session);
+        if (session.options.is_movable() && !session.state.is_ending()) || is_new {
+            let open = state.session_commands(&session.name);
+            let open = open.filter(|command| command.agent == *id && !command.state.is_final());
+            let open = open.cloned().collect();
+            fail_commands(txn, open, &reason);
+            move_away(txn, &session, &reason);
+        }
+    }
+    mark_lost(txn, id)
+}
+
+/// Gives up an offline agent's sessions at the request of an operator. The agent stays registered.
+pub(crate) fn declare_lost(txn: &mut Txn<'_>, id: &AgentId) -> Applied {
+    txn.authorize(Permission::DeclareAgentLost)?;
+    if txn.state().require::<Agent>(id)?.is_online() {
+        return Err(Rejection::WrongState(format!(
+            "agent {id} is online; drain it to move its sessions, or wait until it is offline"
+        )));
+    }
+    give_up(txn, id, "was declared lost", true);
+    mark_lost(txn, id)
+}
+
+/// Fails the open commands of an agent, moves its movable sessions and ends the others as lost. The agent must not be
+/// eligible for new sessions.
+pub(crate) fn give_up(txn: &mut Txn<'_>, id: &AgentId, why: &str, may_return: bool) {
+    let open = txn.state().queue(id).cloned().collect();
+    fail_commands(txn, open, &format!("the agent {why}"));
+    let reason = format!("agent {id} {why}");
+    for session in sessions_in(txn, id, |state| !state.is_final()) {
+        if session.options.is_movable() && !session.state.is_ending() {
+            move_away(txn, &session, &reason);
+        } else {
+            let cause = EndCause::AgentLost { may_return };
+            lifecycle::end(txn, Session::clone(&session), cause, &reason);
+        }
+    }
+}
+
+/// Begins to move a session from an agent that is being drained: its program ends, then it starts elsewhere.
+pub(crate) fn begin_move(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
+    txn.authorize(Permission::ActAsCluster)?;
+    let session = txn.state().require::<Session>(&op.name)?.clone();
+    check_revision(session.changed, op.if_match)?;
+    txn.state().require_absent::<Command>(&op.command)?;
+    let Some(agent) = session.agent.clone().filter(|_| can_begin_move(&session)) else {
+        return Err(wrong_state(&session, "it cannot move now"));
+    };
+    Ok(lifecycle::moving(txn, &session, agent, op.command.clone(), &op.reason).into())
+}
+
+/// Returns true if the session is movable and waits for no command.
+pub(crate) fn can_begin_move(session: &Session) -> bool {
+    let is_settled = matches!(
+        session.state,
+        SessionState::Running { .. } | SessionState::Hibernated { .. } | SessionState::Restarting { .. }
+    );
+    session.options.is_movable() && is_settled
+}
+
+/// Returns true if an agent could take the session now. Its own must not be eligible.
+pub(crate) fn has_room_elsewhere(state: &State, session: &Session) -> bool {
+    placement::choose(state, &session.into()).is_ok()
+}
+
+/// Returns true if the agent has not acknowledged the first start of the session on it.
+fn never_started(state: &State, session: &Session) -> bool {
+    let start = commands::open_command(state, &session.name, &Action::StartSession);
+    let is_unanswered = |start: Arc<Command>| {
+        start.run == 1
+            && start.acknowledged_at.is_none()
+            && !matches!(start.state, CommandState::Acknowledged { .. })
+    };
+    !session.has_files() && !session.state.is_ending() && start.is_some_and(is_unanswered)
+}
+
+fn fail_commands(txn: &mut Txn<'_>, open: Vec<Arc<Command>>, error: &str) {
+    for command in open {
+        let failure = commands::failure(txn, error);
+        commands::finish(txn, &command, failure);
+    }
+}
+
+fn mark_lost(txn: &mut Txn<'_>, id: &AgentId) -> Applied {
+    let mut agent = Agent::clone(txn.state().require(id)?);
+    agent.is_lost = true;
+    Ok(txn.put(EventKind::AgentUpdated, agent).into())
+}

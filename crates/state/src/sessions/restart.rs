@@ -1,0 +1,68 @@
+//! The restart policy: whether and when a program starts again after an exit.
+
+use crate::limits::{DEFAULT_MAX_RESTARTS, RESTART_RESET_MS, restart_backoff};
+use crate::record::{OptionFields, RestartPolicy, SessionState, Timestamp};
+
+/// Consequence of an exit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Decision {
+    /// Start again after this many milliseconds.
+    After(u64),
+    /// The policy does not cover the exit.
+    End,
+    /// The program has failed too often.
+    GiveUp,
+}
+
+/// Decides about an exit that follows `in_a_row` restarts.
+pub(super) fn decide(options: &OptionFields, failed: bool, in_a_row: u32) -> Decision {
+    let is_covered = match options.restart.unwrap_or(RestartPolicy::Never) {
+        RestartPolicy::Never => false,
+        RestartPolicy::OnFailure => failed,
+        RestartPolicy::Always => true,
+    };
+    if !is_covered {
+        Decision::End
+    } else if failed && in_a_row >= options.max_restarts.unwrap_or(DEFAULT_MAX_RESTARTS) {
+        Decision::GiveUp
+    } else {
+        Decision::After(restart_backoff(in_a_row))
+    }
+}
+
+/// Returns true if the program has run for so long that earlier restarts no longer count.
+pub(super) fn has_run_long(state: &SessionState, now: Timestamp) -> bool {
+    matches!(state, SessionState::Running { since } if since.plus(RESTART_RESET_MS) <= now)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn with(policy: RestartPolicy) -> OptionFields {
+        OptionFields {
+            restart: Some(policy),
+            ..OptionFields::default()
+        }
+    }
+
+    #[test]
+    fn backoff_doubles_up_to_a_minute_and_ends_after_ten_restarts() {
+        let decide = |in_a_row| decide(&with(RestartPolicy::OnFailure), true, in_a_row);
+        let seconds = [0, 1, 2, 4, 8, 16, 32, 60, 60, 60];
+        for (in_a_row, seconds) in (0..).zip(seconds) {
+            assert_eq!(decide(in_a_row), Decision::After(seconds * 1_000));
+        }
+        assert_eq!(decide(10), Decision::GiveUp);
+    }
+
+    #[test]
+    fn only_always_restarts_after_success_and_never_gives_up_on_it() {
+        assert_eq!(decide(&OptionFields::default(), true, 0), Decision::End);
+        assert_eq!(decide(&with(RestartPolicy::OnFailure), false, 0), Decision::End);
+        assert_eq!(
+            decide(&with(RestartPolicy::Always), false, 99),
+            Decision::After(60_000)
+        );
+    }
+}
