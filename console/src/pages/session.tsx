@@ -60,7 +60,12 @@ export function SessionPage({ name }: { name: string }) {
       {tab === 'log' && <Log session={name} />}
       {tab === 'terminal' && isLive && <Terminal session={session} />}
       {tab === 'files' && isLive && <Files session={session} />}
-      {tab === 'desktop' && isLive && vnc !== null && <Desktop session={name} port={vnc} />}
+      {/* The desktop reconnects by itself, which would wake the session. */}
+      {tab === 'desktop' && isLive && vnc !== null && (
+        session.state === 'hibernating' || session.state === 'hibernated'
+          ? <p>Wake the session to see its desktop.</p>
+          : <Desktop session={name} port={vnc} />
+      )}
       {tab === 'details' && <Details session={session} more={details} />}
     </>
   );

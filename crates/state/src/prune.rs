@@ -8,7 +8,7 @@ use regent_types::{CommandId, SessionName, TokenId};
 use crate::outcome::{Applied, Outcome};
 use crate::policy::Permission;
 use crate::record::{Command, Session, Timestamp};
-use crate::sessions::create::release_files;
+use crate::sessions::requests::release_files;
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;

@@ -3,6 +3,7 @@
 mod files;
 mod logs;
 mod programs;
+mod restart;
 mod terminal;
 
 use std::process::Command;

@@ -114,7 +114,7 @@ async fn accept(client: &Client, session: &SessionName, listener: TcpListener, p
         let (client, session) = (client.clone(), session.clone());
         tokio::spawn(async move {
             if let Err(error) = forward(&client, &session, port, stream).await {
-                tracing::warn!(%from, error = format!("{error:#}"), "connection to port {port} failed");
+                output::error(&error.context(format!("connection from {from} to port {port} failed")));
             }
         });
     }

@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use regent_types::session::SessionState as StateKind;
 
-use super::create::move_away;
 use super::lifecycle::{self, EndCause, update};
 use super::requests::wrong_state;
 use crate::commands::{self, NewCommand, derived_id, was_sent};
@@ -84,7 +83,7 @@ pub(crate) fn completed(txn: &mut Txn<'_>, command: &Command, url: Option<&str>,
             lifecycle::hibernated(txn, session.with_details(url, metadata), &session.reason);
         }
         Action::StopSession if matches!(session.state, SessionState::Moving { .. }) => {
-            move_away(txn, &session, &session.reason);
+            lifecycle::move_away(txn, &session, &session.reason);
         }
         Action::StopSession => {
             let cause = EndCause::Stopped(Some(&command.id));

@@ -2,22 +2,20 @@
 
 use arcstr::ArcStr;
 use imbl::OrdSet;
-use regent_types::{AgentId, CommandId, Revision, SessionName, TemplateName, UserName};
+use regent_types::{CommandId, Revision, SessionName, TemplateName, UserName};
 use serde::{Deserialize, Serialize};
 
 use super::lifecycle::{self, StartCause};
 use super::placement::Demand;
+use super::requests::release_files;
 use super::validate::{check_span, check_tags};
 use super::{placement, quota};
-use crate::commands::{self, NewCommand};
-use crate::limits::{
-    MAX_PLACED_AT_ONCE, MAX_SESSIONS, MAX_SESSIONS_EACH, MAX_WAITING, MAX_WAITING_EACH, cut,
-};
+use crate::limits::{MAX_PLACED_AT_ONCE, MAX_SESSIONS, MAX_SESSIONS_EACH, MAX_WAITING, MAX_WAITING_EACH};
 use crate::outcome::{Applied, Outcome, Rejection, check_revision};
 use crate::policy::{Permission, has_limits};
 use crate::record::{
-    Action, Command, Manifest, Session, SessionFields, SessionOptions, SessionState, Tags, Template,
-    TemplateFields, User,
+    Command, Manifest, Session, SessionFields, SessionOptions, SessionState, Tags, Template, TemplateFields,
+    User,
 };
 use crate::state::State;
 use crate::store::tables::{EventKind, RecordKind};
@@ -97,7 +95,7 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
         Ok(agent) => Ok(agent),
         Err(reasons) if op.queue => {
             check_waiting_limits(state, user)?;
-            Err(no_capacity_reason(&reasons))
+            Err(placement::no_capacity_reason(&reasons))
         }
         Err(reasons) => return Err(Rejection::NoAgents(reasons)),
     };
@@ -160,29 +158,6 @@ fn with_defaults(mut options: SessionOptions, template: &TemplateFields) -> Sess
     own.max_restarts = own.max_restarts.or(template.max_restarts);
     own.on_host_lost = own.on_host_lost.or(template.on_host_lost);
     options
-}
-
-/// Lets the agent delete the files of an ended session. Returns the stop command, with the given or a derived id. An agent
-/// that is offline gets its command when it reports the session.
-pub(crate) fn release_files(
-    txn: &mut Txn<'_>,
-    name: &SessionName,
-    id: Option<&CommandId>,
-) -> Option<CommandId> {
-    let session = txn
-        .state()
-        .session(name)
-        .filter(|session| session.has_files())?
-        .clone();
-    lifecycle::update(txn, &session, |session| session.optional.has_files = None);
-    let agent = txn.state().agent(session.agent.as_ref()?)?;
-    let agent = agent.is_online().then(|| agent.id.clone())?;
-    let id = id.cloned().unwrap_or_else(|| commands::derived_id(txn));
-    commands::queue(
-        txn,
-        NewCommand::for_session(id.clone(), agent, &session, Action::StopSession),
-    );
-    Some(id)
 }
 
 /// Rejects a new session unless it may replace the existing one of the same name.
@@ -263,35 +238,7 @@ pub(crate) fn place_queued(txn: &mut Txn<'_>, waiting: &[(SessionName, CommandId
         let Some(session) = session.filter(|_| state.command(command).is_none()).cloned() else {
             continue;
         };
-        placed += u64::from(place(txn, &session, command.clone()));
+        placed += u64::from(lifecycle::place(txn, &session, command.clone()));
     }
     Ok(Outcome::Count(placed))
-}
-
-/// Takes a session from its agent and starts it on another one. It waits if none has capacity.
-pub(super) fn move_away(txn: &mut Txn<'_>, session: &Session, reason: &str) {
-    let session = lifecycle::unassign(txn, session.clone(), reason);
-    let command = commands::derived_id(txn);
-    place(txn, &session, command);
-}
-
-/// Starts a waiting session. Returns false, and notes the reason, if no agent has capacity.
-fn place(txn: &mut Txn<'_>, session: &Session, command: CommandId) -> bool {
-    match placement::choose(txn.state(), &session.into()) {
-        Ok(agent) => {
-            lifecycle::start_generation(txn, session.clone(), agent, command, StartCause::Placed);
-            true
-        }
-        Err(reasons) => {
-            let reason = no_capacity_reason(&reasons);
-            if session.reason != reason {
-                lifecycle::update(txn, session, |session| session.reason = reason.into());
-            }
-            false
-        }
-    }
-}
-
-fn no_capacity_reason(reasons: &[(AgentId, String)]) -> String {
-    cut(format!("waiting for capacity: {}", placement::describe(reasons)))
 }

@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use regent_types::{AgentId, Revision};
 
-use super::create::move_away;
 use super::lifecycle::{self, EndCause};
 use super::placement;
 use super::requests::{SessionOperation, wrong_state};
@@ -51,7 +50,7 @@ pub(crate) fn timed_out(txn: &mut Txn<'_>, id: &AgentId, changed: Revision) -> A
             let open = open.filter(|command| command.agent == *id && !command.state.is_final());
             let open = open.cloned().collect();
             fail_commands(txn, open, &reason);
-            move_away(txn, &session, &reason);
+            lifecycle::move_away(txn, &session, &reason);
         }
     }
     mark_lost(txn, id)
@@ -77,7 +76,7 @@ pub(crate) fn give_up(txn: &mut Txn<'_>, id: &AgentId, why: &str, may_return: bo
     let reason = format!("agent {id} {why}");
     for session in sessions_in(txn, id, |state| !state.is_final()) {
         if session.options.is_movable() && !session.state.is_ending() {
-            move_away(txn, &session, &reason);
+            lifecycle::move_away(txn, &session, &reason);
         } else {
             let cause = EndCause::AgentLost { may_return };
             lifecycle::end(txn, Session::clone(&session), cause, &reason);

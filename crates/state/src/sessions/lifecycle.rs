@@ -10,7 +10,7 @@ use regent_types::duration::HumanDuration;
 use regent_types::{AgentId, CommandId};
 
 use super::reported::ReportFields;
-use super::restart;
+use super::{placement, restart};
 use crate::commands::{self, NewCommand};
 use crate::limits::{HIBERNATE_TIMEOUT_MS, MAX_JSON, SEND_TIMEOUT_MS, STOP_TIMEOUT_MS, WAKE_TIMEOUT_MS, cut};
 use crate::record::{
@@ -207,6 +207,30 @@ pub(super) fn unassign(txn: &mut Txn<'_>, mut session: Session, reason: &str) ->
     );
     session.restarted = true;
     txn.put(EventKind::SessionState, session)
+}
+
+/// Takes a session from its agent and starts it on another one. It waits if none has capacity.
+pub(super) fn move_away(txn: &mut Txn<'_>, session: &Session, reason: &str) {
+    let session = unassign(txn, session.clone(), reason);
+    let command = commands::derived_id(txn);
+    place(txn, &session, command);
+}
+
+/// Starts a waiting session. Returns false, and notes the reason, if no agent has capacity.
+pub(super) fn place(txn: &mut Txn<'_>, session: &Session, command: CommandId) -> bool {
+    match placement::choose(txn.state(), &session.into()) {
+        Ok(agent) => {
+            start_generation(txn, session.clone(), agent, command, StartCause::Placed);
+            true
+        }
+        Err(reasons) => {
+            let reason = placement::no_capacity_reason(&reasons);
+            if session.reason != reason {
+                update(txn, session, |session| session.reason = reason.into());
+            }
+            false
+        }
+    }
 }
 
 /// Queues the command that ends the program of a session before it moves.

@@ -9,7 +9,7 @@ use std::fmt;
 use regent_types::AgentId;
 
 use crate::agents::load::Load;
-use crate::limits::MAX_PLACEMENT_REASONS;
+use crate::limits::{MAX_PLACEMENT_REASONS, cut};
 use crate::outcome::Rejection;
 use crate::record::{
     Agent, Capacity, Isolation, Needs, Placement, Scheduling, Session, SessionOptions, SessionState,
@@ -95,6 +95,11 @@ fn missing_storage<'a>(agent: &Agent, options: &'a SessionOptions) -> Option<Obs
     let wanted = options.optional.home_storage.as_deref();
     let has = agent.optional.home_storage.as_deref();
     (has.is_none() || wanted.is_some() && wanted != has).then_some(Obstacle::HomeStorage(wanted))
+}
+
+/// Returns the reason of a session that waits for capacity.
+pub(super) fn no_capacity_reason(reasons: &[(AgentId, String)]) -> String {
+    cut(format!("waiting for capacity: {}", describe(reasons)))
 }
 
 /// Returns the reasons in one line.

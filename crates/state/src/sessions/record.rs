@@ -16,7 +16,7 @@ use regent_types::{AgentId, CommandId, Revision, SessionName, TemplateName, User
 use super::tags::Tags;
 use crate::level::FIRST_LEVEL;
 use crate::limits::{MAX_JSON, cut};
-use crate::record::{Action, Labels, Manifest};
+use crate::record::{Action, HostLostPolicy, Labels, Manifest, RestartPolicy};
 use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Deadline, Timestamp};
@@ -242,28 +242,6 @@ optional_fields! {
         home_storage: String = FIRST_LEVEL,
     }
 }
-
-/// Exits after which a session's program starts again.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "the names say everything")]
-pub enum RestartPolicy {
-    Never,
-    OnFailure,
-    Always,
-}
-
-impl Correct for RestartPolicy {}
-
-/// Behavior of a session whose machine is lost.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum HostLostPolicy {
-    /// Waits for its agent.
-    Wait,
-    /// Starts on another agent.
-    Replace,
-}
-
-impl Correct for HostLostPolicy {}
 
 /// A rule of sessions that becomes due with time. `crate::timers` returns the operation for each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use regent_types::{AgentId, CommandId, Revision, SessionName};
 use serde::{Deserialize, Serialize};
 
-use super::create::release_files;
 use super::lifecycle::{self, EndCause, StartCause};
 use super::validate::{check_span, check_tags};
 use super::{placement, quota};
@@ -231,6 +230,29 @@ pub(crate) fn stop(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
         command: session.state.stop_command().cloned(),
         session,
     })
+}
+
+/// Lets the agent delete the files of an ended session. Returns the stop command, with the given or a derived id. An agent
+/// that is offline gets its command when it reports the session.
+pub(crate) fn release_files(
+    txn: &mut Txn<'_>,
+    name: &SessionName,
+    id: Option<&CommandId>,
+) -> Option<CommandId> {
+    let session = txn
+        .state()
+        .session(name)
+        .filter(|session| session.has_files())?
+        .clone();
+    lifecycle::update(txn, &session, |session| session.optional.has_files = None);
+    let agent = txn.state().agent(session.agent.as_ref()?)?;
+    let agent = agent.is_online().then(|| agent.id.clone())?;
+    let id = id.cloned().unwrap_or_else(|| commands::derived_id(txn));
+    commands::queue(
+        txn,
+        NewCommand::for_session(id.clone(), agent, &session, Action::StopSession),
+    );
+    Some(id)
 }
 
 /// Stops a live session that is not being stopped yet.

@@ -6,7 +6,6 @@ use regent_types::{Revision, TemplateName};
 use serde::{Deserialize, Serialize};
 
 use crate::level::FIRST_LEVEL;
-use crate::record::{HostLostPolicy, RestartPolicy};
 use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Timestamp};
@@ -74,6 +73,28 @@ optional_fields! {
         on_host_lost: HostLostPolicy = FIRST_LEVEL,
     }
 }
+
+/// Exits after which a session's program starts again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the names say everything")]
+pub enum RestartPolicy {
+    Never,
+    OnFailure,
+    Always,
+}
+
+impl Correct for RestartPolicy {}
+
+/// Behavior of a session whose machine is lost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum HostLostPolicy {
+    /// Waits for its agent.
+    Wait,
+    /// Starts on another agent.
+    Replace,
+}
+
+impl Correct for HostLostPolicy {}
 
 /// Manifest of a template or session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
