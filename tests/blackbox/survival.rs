@@ -154,10 +154,11 @@ async fn sessions_of_a_lost_machine_move_or_wait_and_say_so() {
     has_starts(&dev, "waits", "1\n").await;
 
     // Back on its first agent, the session finds the home that it left there.
+    let drained_copy = process_of(&moved);
     dev.cli_output(&["agent", "drain", spare.as_str()]);
     let moved_back = running_in(&dev, "moves", 3).await;
     assert_eq!(moved_back.agent_id.as_ref(), Some(&id));
-    assert!(!process_of(&moved).is_alive());
+    assert!(!drained_copy.is_alive());
     has_starts(&dev, "moves", "1\n3\n").await;
 
     dev.kill_agent(agent);

@@ -206,9 +206,10 @@ pub(crate) async fn programs_run_in_sessions(target: &impl Target) {
     scenarios.shell_works_in_a_terminal().await;
 }
 
-/// Users read the logs of failed sessions, and follow those of running ones.
+/// Users restart sessions, read the logs of failed ones, and follow those of running ones.
 pub(crate) async fn logs_survive_failures(target: &impl Target) {
     let mut scenarios = session_scenarios(target).await;
+    scenarios.restarts_keep_the_home("/config").await;
     scenarios.failed_session_shows_its_last_output().await;
     scenarios.followed_log_survives_wake_and_failures(2).await;
 }

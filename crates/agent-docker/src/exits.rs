@@ -144,7 +144,7 @@ impl Backend {
             let container = containers.iter().find(|container| container.id == id);
             match container.map(|container| (container, container.phase())) {
                 None | Some((_, ContainerPhase::Removing)) => {
-                    self.report_removal(&scope, &id, &identity).await?
+                    self.report_removal(&scope, &id, &identity).await?;
                 }
                 Some((container, ContainerPhase::Exited(_))) if engine_was_unavailable => {
                     lost.push(container.clone());

@@ -426,15 +426,12 @@ impl Controller {
         let heartbeat = self.connection.welcomed(now, welcome.heartbeat_ms);
         tracing::info!(node = %welcome.node, epoch = %welcome.epoch, heartbeat, "connected");
         self.heartbeat();
-        match &mut self.leadership {
-            Some(leadership) => {
-                leadership.welcomed(now, welcome.token);
-                self.apply_leadership(now);
-            }
-            None => {
-                self.granted = welcome.token;
-                self.report_exits(now);
-            }
+        if let Some(leadership) = &mut self.leadership {
+            leadership.welcomed(now, welcome.token);
+            self.apply_leadership(now);
+        } else {
+            self.granted = welcome.token;
+            self.report_exits(now);
         }
     }
 

@@ -96,7 +96,7 @@ impl HealthChecks {
                 self.resume(session);
             }
             Some(Action::Stop(target, _) | Action::Halt(target, _)) => {
-                self.remove(session, target.generation)
+                self.remove(session, target.generation);
             }
             Some(Action::Hibernate(_)) => {}
             Some(Action::Wake(_)) | None => self.resume(session),

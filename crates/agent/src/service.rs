@@ -430,7 +430,7 @@ impl AgentService {
                 match result {
                     Ok(output) => self.record_exit(session, generation, Exit::Unhealthy, output),
                     Err(error) => {
-                        tracing::warn!(%session, error, "failed to halt unhealthy session; retrying")
+                        tracing::warn!(%session, error, "failed to halt unhealthy session; retrying");
                     }
                 }
                 self.session.halt_finished(boot_ms(), &halted);

@@ -280,7 +280,7 @@ fn next_step(
     if let Some(level) = common_level.filter(|level| *level > state.feature_level()) {
         return Some(Step::RaiseFeatureLevel(level));
     }
-    if let Some(id) = nodes.iter().find(|id| state.member(&**id).is_none()) {
+    if let Some(id) = nodes.iter().find(|id| state.member(id).is_none()) {
         return Some(Step::RecordMember(*id));
     }
     let is_live = |id: &NodeId| state.member(id).is_some_and(|member| member.is_live());

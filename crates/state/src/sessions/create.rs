@@ -87,7 +87,7 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
         needs: manifest.needs,
     };
     let with_files = match &replaced {
-        Some(ended) => placement::agent_with_files(state, ended, &demand)?,
+        Some(ended) => placement::agent_with_files(state, ended, &demand, false)?,
         None => None,
     };
     let has_files = with_files.is_some().then_some(true);

@@ -198,7 +198,8 @@ pub(super) fn unassign(txn: &mut Txn<'_>, mut session: Session, reason: &str) ->
     session.agent = None;
     session.url = None;
     session.metadata = ArcStr::new();
-    session.optional.has_files = None;
+    // They stay on the old agent, also if the next start fails.
+    session.optional.has_files = Some(true);
     set_state(
         txn,
         &mut session,

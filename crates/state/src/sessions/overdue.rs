@@ -38,7 +38,7 @@ pub(crate) fn overdue(
     let open = awaited_command(txn.state(), &session);
     match (&session.state, open) {
         (SessionState::Terminating { .. } | SessionState::Moving { .. }, Some(stop)) => {
-            extend_stop(txn, &session, &stop)
+            extend_stop(txn, &session, &stop);
         }
         (SessionState::Terminating { .. }, None) => {
             // The stop command failed without the session, for example in a restore: queue another one.

@@ -57,17 +57,25 @@ pub(super) fn choose(state: &State, demand: &Demand<'_>) -> Result<AgentId, Vec<
 }
 
 /// Returns the agent that has the files of an ended session, for the next one of that name. Returns `None` if any agent
-/// will do. Rejects the request if the files would be left behind unexpectedly.
+/// will do. Rejects the request if the files would be left behind, unless the session was lost or `may_move`.
 pub(super) fn agent_with_files(
     state: &State,
     ended: &Session,
     demand: &Demand<'_>,
+    may_move: bool,
 ) -> Result<Option<AgentId>, Rejection> {
     let agent = ended.agent.as_ref().and_then(|id| state.agent(id));
     let Some(agent) = agent.filter(|_| ended.has_files()) else {
         return Ok(None);
     };
-    let may_leave = ended.options.is_movable() || matches!(ended.state, SessionState::Lost { .. });
+    if demand.options.has_persistent_home() && !ended.options.has_persistent_home() {
+        return Err(Rejection::WrongState(format!(
+            "a persistent home cannot take over the files of session {}; restart it to copy them, or stop it first, which \
+             deletes them",
+            ended.name
+        )));
+    }
+    let may_leave = may_move || matches!(ended.state, SessionState::Lost { .. });
     match obstacle(state, agent, demand) {
         None => Ok(Some(agent.id.clone())),
         Some(_) if may_leave => Ok(None),

@@ -100,7 +100,7 @@ impl Session {
         self.optional.history.as_deref().cloned().unwrap_or_default()
     }
 
-    /// Returns true if its agent has files of an earlier generation, or of a program that has exited.
+    /// Returns true if an agent may have files of an earlier generation, or of a program that has exited.
     pub fn has_files(&self) -> bool {
         self.optional.has_files == Some(true)
     }

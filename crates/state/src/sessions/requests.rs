@@ -195,7 +195,7 @@ fn agent_for_restart(txn: &Txn<'_>, session: &Session) -> Result<AgentId, Reject
     let owner = owner.ok_or_else(|| wrong_state(session, "its user was deleted"))?;
     quota::check(state, owner, session.cpu, session.memory)?;
     let demand = session.into();
-    let with_files = placement::agent_with_files(state, session, &demand)?;
+    let with_files = placement::agent_with_files(state, session, &demand, session.options.is_movable())?;
     with_files.map_or_else(
         || placement::choose(state, &demand).map_err(Rejection::NoAgents),
         Ok,
