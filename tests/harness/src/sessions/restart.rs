@@ -1,10 +1,10 @@
 //! Scenario for restarts.
 
 use super::Scenarios;
-use crate::eventually;
+use crate::eventually_matches;
 
-/// Script that appends its generation to a file in the home, and fails when the file `crash` appears there.
-const WORK: &str = "trap 'exit 0' TERM; cd $0 || exit 9; echo $REGENT_GENERATION >> starts
+/// Script that creates a file for its generation in the home, and fails when the file `crash` appears there.
+const WORK: &str = "trap 'exit 0' TERM; cd $0 || exit 9; : > g$REGENT_GENERATION
     until rm crash 2> /dev/null; do sleep 0.1 & wait; done; exit 3";
 
 impl Scenarios {
@@ -16,16 +16,14 @@ impl Scenarios {
             &[&["create", self.template], &flags[..], &["--", WORK, home]].concat(),
         );
         let has_starts = async |starts: &str| {
-            eventually(&format!("the starts {starts:?}"), async || {
-                (self.exec(1, "work", &["cat", &format!("{home}/starts")]).1 == starts).then_some(())
-            })
-            .await;
+            let list = async || self.exec(1, "work", &["sh", "-c", "cd $0 && echo g?", home]);
+            eventually_matches(starts, list, |(_, stdout, _)| stdout.trim_end() == starts).await;
         };
-        has_starts("1\n").await;
+        has_starts("g1").await;
         self.exec(1, "work", &["touch", &format!("{home}/crash")]);
-        has_starts("1\n2\n").await;
+        has_starts("g1 g2").await;
         self.succeed(2, &["restart", "work", "--wait"]);
-        has_starts("1\n2\n3\n").await;
+        has_starts("g1 g2 g3").await;
         self.succeed(2, &["stop", "work"]);
     }
 }
