@@ -35,22 +35,24 @@ impl Backend {
             tail: Some(MAX_SAVED_LINES),
             ..LogRequest::default()
         };
-        // If Kubernetes has already restarted the container, the log of the program is the previous one.
-        let log = match self.pod_log(pod, &request, true).await {
-            Err(_) => self.pod_log(pod, &request, false).await,
-            log => log,
-        };
-        match log {
-            Ok(mut lines) => {
-                let mut log = Vec::new();
-                while let Some(Ok(line)) = lines.next().await {
-                    log.extend_from_slice(&line);
+        // If Kubernetes has already restarted the container, the log of the program is the previous one. The kubelet may have
+        // removed that, which looks like an empty log.
+        for previous in [true, false] {
+            let mut log = Vec::new();
+            match self.pod_log(pod, &request, previous).await {
+                Ok(mut lines) => {
+                    while let Some(Ok(line)) = lines.next().await {
+                        log.extend_from_slice(&line);
+                    }
                 }
-                SavedLogs::new(&self.options.data)
+                Err(_) if previous => {}
+                Err(error) => tracing::warn!(%session, %error, "failed to save the log of a session"),
+            }
+            if !log.is_empty() {
+                return SavedLogs::new(&self.options.data)
                     .save(session, generation, log)
                     .await;
             }
-            Err(error) => tracing::warn!(%session, %error, "failed to save the log of a session"),
         }
     }
 
