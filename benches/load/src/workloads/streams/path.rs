@@ -15,7 +15,7 @@ use crate::process::{self, Process, Usage};
 
 /// A way to reach the program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::works) enum Path {
+pub(in crate::workloads) enum Path {
     Direct,
     Socat,
     Nginx,
@@ -29,7 +29,7 @@ impl Path {
     const ALL: [Self; 5] = [Self::Direct, Self::Socat, Self::Nginx, Self::Page, Self::Port];
 
     /// Returns all paths whose programs are installed.
-    pub(in crate::works) fn available() -> Vec<Self> {
+    pub(in crate::workloads) fn available() -> Vec<Self> {
         let is_available = |path: &Self| {
             path.program()
                 .is_none_or(|program| process::find(program).is_some())
@@ -46,7 +46,7 @@ impl Path {
         }
     }
 
-    pub(in crate::works) fn title(self) -> &'static str {
+    pub(in crate::workloads) fn title(self) -> &'static str {
         match self {
             Self::Direct => "stream, direct",
             Self::Socat => "stream, socat",
@@ -57,7 +57,7 @@ impl Path {
     }
 
     /// Returns whether the path leads through Regent.
-    pub(in crate::works) fn is_regent(self) -> bool {
+    pub(in crate::workloads) fn is_regent(self) -> bool {
         matches!(self, Self::Page | Self::Port)
     }
 
