@@ -12,6 +12,7 @@ use regent_types::{LogTime, SessionName};
 use crate::api::ApiError;
 use crate::backend::Backend;
 use crate::names::CONTAINER;
+use crate::record::SessionPhase;
 
 impl Backend {
     /// Reads the log of the pod of a session.
@@ -22,9 +23,14 @@ impl Backend {
         request: &LogRequest,
     ) -> Result<LogStream, RuntimeError> {
         let workload = self.existing_workload(session, generation).await?;
-        let pod = workload.current_pod().ok_or_else(|| RuntimeError::NotFound {
-            session: session.clone(),
-        })?;
+        // The log of an exited program is saved. Its pod is being removed, and would repeat those lines.
+        let has_exited = matches!(workload.record.phase, SessionPhase::Exited(_));
+        let pod = workload
+            .current_pod()
+            .filter(|_| !has_exited)
+            .ok_or_else(|| RuntimeError::NotFound {
+                session: session.clone(),
+            })?;
         let log = self.pod_log(&pod.name, request, false).await;
         log.map_err(|error| error.with_context(format!("cannot read the log of pod {}", pod.name)))
     }

@@ -22,7 +22,11 @@ impl Scenarios {
             assert_eq!(self.succeed(node, &["logs", "--tail", "2", "bad"]), "99\n100\n");
         }
         let since = self.succeed(1, &["logs", "--since", "1h", "-t", "bad"]);
-        assert!(since.lines().count() == 100 && since.contains("Z 100"), "{since}");
+        // The kubelet may run the program once more before the agent has seen its exit.
+        assert!(
+            since.lines().count().is_multiple_of(100) && since.contains("Z 100"),
+            "{since}"
+        );
         self.kill_agent().await;
         for node in 0..3 {
             let shown = self.succeed(node, &["get", "bad"]);
