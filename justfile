@@ -52,6 +52,11 @@ bench-elections *ARGS:
     cargo build --release --locked
     benches/elections --regent target/release/regent {{ARGS}}
 
+# Measure how fast sessions recover from the loss of their program or machine; needs bubblewrap and slirp4netns.
+bench-failover:
+    cargo build --release --locked
+    benches/failover --regent target/release/regent
+
 # Measure single steps of a write: apply, encode, decode, log.
 bench-micro *ARGS:
     cargo bench --locked -p regent-micro --features jemalloc {{ARGS}}

@@ -130,6 +130,14 @@ groups:
         annotations:
           summary: "{{ $value }} agents are offline"
           runbook: docs/operations/alerts.md#regentagentsoffline
+      - alert: RegentReplacementsPaused
+        expr: max(regent_agents{status="offline"}) > max(regent_agents{status="online"}) and sum(max by (status) (regent_agents)) >= 3
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "most agents are offline, so no session is replaced automatically"
+          runbook: docs/operations/alerts.md#regentreplacementspaused
       - alert: RegentAgentsDisconnected
         expr: increase(regent_agent_connections_drained_total[15m]) > 0
         for: 0s

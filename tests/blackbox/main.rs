@@ -11,6 +11,7 @@ mod cli;
 mod connections;
 mod data_directory;
 mod dev_cleanup;
+mod exclusive;
 mod getting_started;
 mod hold_process;
 mod http_certificate;

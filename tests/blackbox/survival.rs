@@ -170,3 +170,29 @@ async fn sessions_of_a_lost_machine_move_or_wait_and_say_so() {
     assert_eq!(dev.cli(&["session", "restart", "waits", "--wait"]).0, 0);
     has_starts(&dev, "waits", "2\n").await;
 }
+
+/// Regression: the programs of a deleted agent ran on beside their replacements.
+#[tokio::test]
+async fn deleted_agent_ends_its_programs() {
+    let mut dev = Dev::start();
+    apply_template(&dev, &json!({ "command": ["sh", "-c", WORK] }));
+    dev.cli_output(&["agent", "cordon", dev.agent_id().as_str()]);
+    for (id, is_away) in [("near", false), ("far", true)] {
+        let agent = dev.add_agent(id, &[]).await;
+        dev.agent_online(&id.parse().unwrap()).await;
+        create(&dev, &["work", "--name", id]);
+        let program = process_of(&running_in(&dev, id, 1).await);
+        if is_away {
+            dev.kill_agent(agent);
+        }
+        dev.cli_output(&["agent", "delete", "--force", id]);
+        if is_away {
+            dev.restart_agent(agent);
+        }
+        eventually("the end of the program and of its agent", async || {
+            (!program.is_alive() && dev.agent_log(agent).contains("was deleted from the cluster"))
+                .then_some(())
+        })
+        .await;
+    }
+}

@@ -325,6 +325,28 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: 'regent_agents{instance="a:8000",status="offline"}'
+        values: '2+0x3 2+0x3 2+0x3'
+      - series: 'regent_agents{instance="a:8000",status="online"}'
+        values: '0+0x3 2+0x3 1+0x3'
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: RegentReplacementsPaused
+        exp_alerts: []
+      - eval_time: 7m
+        alertname: RegentReplacementsPaused
+        exp_alerts: []
+      - eval_time: 11m
+        alertname: RegentReplacementsPaused
+        exp_alerts:
+          - exp_labels:
+              severity: critical
+            exp_annotations:
+              summary: "most agents are offline, so no session is replaced automatically"
+              runbook: docs/operations/alerts.md#regentreplacementspaused
+
+  - interval: 1m
+    input_series:
       - series: 'regent_agent_connections_drained_total{instance="a:8000"}'
         values: '0 0 0 1 1'
     alert_rule_test:

@@ -117,6 +117,7 @@ fn connect_agent(world: &mut BenchState, number: usize) -> (AgentId, Epoch) {
         protocol: 3,
         stale_ms: 60_000,
         runtime_id: String::new(),
+        boot_id: String::new(),
         holds: None,
         at: WaiterLocation {
             node: NodeId(1),

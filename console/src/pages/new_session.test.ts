@@ -20,4 +20,5 @@ test('only an explicit choice overrides the template', () => {
   expect(bodyOf('demo', { restart: '', onHostLost: '', persistentHome: '' })).toEqual({ template: 'demo', resources: {} });
   const chosen = bodyOf('demo', { restart: 'never', onHostLost: 'replace', persistentHome: 'no' });
   expect(chosen).toMatchObject({ restart: 'never', onHostLost: 'replace', persistentHome: false });
+  expect(bodyOf('demo', { onHostLost: 'exclusive' })).toEqual({ template: 'demo', resources: {}, exclusive: true });
 });

@@ -87,7 +87,7 @@ function SessionForm({ template }: { template: Template }) {
           </div>
           <div class="columns">
             <Field label="Restart policy" name="restart" placeholder={FROM_TEMPLATE} options={['never', 'on-failure', 'always']} />
-            <Field label="If its machine is lost" name="onHostLost" placeholder={FROM_TEMPLATE} options={['wait', 'replace']} />
+            <Field label="If its machine is lost" name="onHostLost" placeholder={FROM_TEMPLATE} options={['wait', 'replace', 'exclusive']} />
             <Field label="Keep the home directory" name="persistentHome" placeholder={FROM_TEMPLATE} options={['yes', 'no']} />
           </div>
           <label class="check">
@@ -111,7 +111,8 @@ export function bodyOf(template: string, values: Record<string, string>): Record
   return {
     template,
     resources: given('cpu', 'memory'),
-    ...given('name', 'idleTimeout', 'maxSessionDuration', 'image', 'user', 'restart', 'onHostLost'),
+    ...given('name', 'idleTimeout', 'maxSessionDuration', 'image', 'user', 'restart'),
+    ...(values.onHostLost === 'exclusive' ? { exclusive: true } : given('onHostLost')),
     ...(Object.keys(env).length && { env }),
     ...(tags.length && { tags }),
     ...(values.persistentHome && { persistentHome: values.persistentHome === 'yes' }),

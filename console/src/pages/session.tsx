@@ -102,7 +102,7 @@ function Details({ session, more }: { session: Session; more: FullSession | null
             ['Stops after', session.maxSessionDuration ?? 'never'],
             ['Home directory', session.persistentHome ? 'kept' : 'deleted with the session'],
             ['Restart policy', session.restart],
-            ['If its machine is lost', session.onHostLost],
+            ['If its machine is lost', session.exclusive ? 'replace, and never run twice (exclusive)' : session.onHostLost],
             ['Tags', session.tags.join(', ')],
             ['Image', more?.image],
             ['Command', command && <code>{command}</code>],

@@ -21,6 +21,7 @@ export function reasonOf(session: Session, offline = offlineAgents.value): strin
 export function exitText(exit: Session['exit']): string {
   if (!exit) return '';
   if (exit.unhealthy) return 'failed its health check';
+  if (exit.fenced) return 'stopped by its watchdog';
   if (exit.outOfMemory) return 'out of memory';
   if (exit.signal != null) return `signal ${exit.signal}`;
   return exit.code != null ? `code ${exit.code}` : 'unknown';

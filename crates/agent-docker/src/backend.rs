@@ -11,6 +11,7 @@ use bytes::Bytes;
 use http_body_util::Empty;
 use hyper::client::conn::http2;
 use parking_lot::Mutex;
+use regent_runtime::deadlines::Deadlines;
 use regent_runtime::fence::{Fence, FenceError};
 use regent_runtime::{RuntimeError, RuntimeEvent};
 use regent_types::image::ImageReference;
@@ -107,6 +108,16 @@ pub(crate) struct EngineInfo {
     pub(crate) logs_to_json_files: bool,
     /// Whether the engine has an init process that it can run in containers.
     pub(crate) has_init: bool,
+    /// `None` if the engine cannot run exclusive sessions.
+    pub(crate) deadlines: Option<SharedDeadlines>,
+}
+
+/// Deadlines of exclusive sessions, in a folder that the engine can mount.
+#[derive(Debug, Clone)]
+pub(crate) struct SharedDeadlines {
+    pub(crate) deadlines: Deadlines,
+    /// Path of the folder as the engine sees it.
+    pub(crate) source: String,
 }
 
 /// Objects of the engine that contain the agent's executable.
@@ -116,7 +127,16 @@ pub(crate) struct RegentImage {
     pub(crate) name: ImageReference,
     /// Name of the container whose volume is [`RELAY_FOLDER`](crate::names::RELAY_FOLDER).
     pub(crate) holder: String,
-    pub(crate) relay_command: Vec<String>,
+    /// Command that runs the executable in any container.
+    pub(crate) command: Vec<String>,
+}
+
+impl RegentImage {
+    /// Returns the command that runs `regent internal` with these arguments in any container.
+    pub(crate) fn internal(&self, arguments: &[&str]) -> Vec<String> {
+        let words = ["internal"].iter().chain(arguments).map(|&word| word.to_owned());
+        self.command.iter().cloned().chain(words).collect()
+    }
 }
 
 /// Connection to the relay of one container, once it was started.

@@ -12,6 +12,7 @@ use bollard::query_parameters::{
     ListContainersOptionsBuilder, RemoveContainerOptionsBuilder, StopContainerOptionsBuilder,
 };
 use futures::{StreamExt as _, TryStreamExt as _};
+use regent_runtime::watchdog::{CHILD_KILLED, FENCED};
 use regent_runtime::{Exit, Generation, Observed, ObservedState, RuntimeError, SessionRef};
 use regent_types::{FencingToken, SessionName, Time};
 use tokio::time::Instant;
@@ -64,6 +65,9 @@ impl SessionContainer {
                 ContainerPhase::Removing
             }
             _ if self.is_hibernated => ContainerPhase::Hibernated,
+            _ if names::record(&self.inspected).is_some_and(|record| record.is_exclusive) => {
+                ContainerPhase::Exited(exit_of_watchdog(state))
+            }
             _ => ContainerPhase::Exited(exit_of(&state)),
         }
     }
@@ -162,6 +166,18 @@ fn stop_incomplete(session: &SessionName) -> impl Fn(bollard::errors::Error) -> 
         session: session.clone(),
         left: format!("its container: {}", message(&error)),
     }
+}
+
+/// Decodes the exit code of an exclusive session, as [`regent_runtime::watchdog`] defines it.
+fn exit_of_watchdog(mut state: ContainerState) -> Exit {
+    const KILLED: u8 = 128 + 9;
+    match state.exit_code.and_then(|code| u8::try_from(code).ok()) {
+        Some(FENCED) => return Exit::Fenced,
+        Some(KILLED) if state.oom_killed != Some(true) => return Exit::Fenced,
+        Some(CHILD_KILLED) => state.exit_code = Some(KILLED.into()),
+        _ => {}
+    }
+    exit_of(&state)
 }
 
 fn exit_of(state: &ContainerState) -> Exit {

@@ -7,9 +7,11 @@
 use bollard::models::ContainerCreateBody;
 use bollard::query_parameters::LogsOptionsBuilder;
 use futures::StreamExt as _;
+use regent_runtime::watchdog::START_ERROR;
 use tokio::time::{Duration, Instant};
 
 use crate::backend::{Backend, POLL_INTERVAL};
+use crate::names::RELAY_FOLDER;
 
 /// Path at which the engine mounts its init in a container.
 const ENGINE_INIT: &str = "/sbin/docker-init";
@@ -60,9 +62,11 @@ impl Backend {
                 break;
             };
             // The init forks first. The child shows the init's command line until it executes the program.
+            // The same holds for a watchdog. An exiting process shows its name in brackets.
             let is_program = |row: &Vec<String>| {
+                let others = [ENGINE_INIT, RELAY_FOLDER, "["];
                 row.last()
-                    .is_some_and(|command| !command.starts_with(ENGINE_INIT))
+                    .is_some_and(|command| !others.iter().any(|other| command.starts_with(other)))
             };
             if top.processes.is_some_and(|rows| rows.iter().any(is_program)) {
                 return None;
@@ -85,11 +89,11 @@ fn is_init(command: &[String]) -> bool {
     program.is_some_and(|program| KNOWN_INITS.contains(&program))
 }
 
-/// Extracts the message from a log line such as
+/// Extracts the message from an error of the watchdog, or from a log line such as
 /// `[FATAL tini (7)] exec /no/such/program failed: No such file or directory`.
 fn fatal_error(line: &str) -> Option<&str> {
-    let (_, message) = line.strip_prefix("[FATAL tini (")?.split_once(")] ")?;
-    Some(message.trim_end())
+    let of_init = || Some(line.strip_prefix("[FATAL tini (")?.split_once(")] ")?.1);
+    line.strip_prefix(START_ERROR).or_else(of_init).map(str::trim_end)
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@
 //! | `names` | names and labels of containers, volumes and networks |
 //! | `containers`, `volumes`, `network`, `readiness`, `init` | calls to the engine |
 //! | `images`, `regent_image` | pull images; build an image and a volume from the agent's own executable |
+//! | `exclusive` | puts the watchdog between the init and the program of an exclusive session |
 //! | `relay` | program inside each container that connects the agent to its ports |
 //! | `cleaner` | program that empties a volume which the engine cannot remove |
 //! | `events`, `exits`, `exit_tracker` | follow engine events and report the exit of each session once |
@@ -41,6 +42,7 @@ pub mod cleaner;
 mod containers;
 mod error;
 mod events;
+mod exclusive;
 mod exec;
 mod exit_tracker;
 mod exits;

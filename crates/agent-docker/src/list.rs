@@ -38,8 +38,8 @@ impl Backend {
         let engine_start = self.engine_start().await;
         for (session, container) in &newest {
             let mut observed = self.observe(container);
+            let (generation, purpose) = (observed.generation, VolumePurpose::HaltMarker);
             let is_halted = || {
-                let (generation, purpose) = (observed.generation, VolumePurpose::HaltMarker);
                 volumes
                     .iter()
                     .any(|volume| names::is_volume_of(&volume.labels, session, generation, purpose))
@@ -50,6 +50,10 @@ impl Backend {
                 .is_some_and(|started| Some(started) < engine_start);
             if matches!(observed.state, ObservedState::Exited(_)) && is_of_earlier_engine && !is_halted() {
                 observed.state = ObservedState::Exited(Exit::Unknown);
+            }
+            // The SIGKILL after the grace period of a halt also hits the watchdog.
+            if observed.state == ObservedState::Exited(Exit::Fenced) && is_halted() {
+                observed.state = ObservedState::Exited(Exit::Signal(9));
             }
             sessions.push(observed);
         }

@@ -42,6 +42,9 @@ pub(crate) struct ContainerRecord {
     /// Volume of the persistent home.
     pub(crate) home: Option<String>,
     pub(crate) metadata: std::collections::BTreeMap<String, String>,
+    /// Whether the exit code of the container is that of a watchdog.
+    #[serde(default)]
+    pub(crate) is_exclusive: bool,
 }
 
 /// Session and generation of a container, and the fencing token of its start. Read from its labels.

@@ -116,17 +116,13 @@ fn describe(scope: &Scope, files: &Files) -> std::io::Result<RegentImage> {
     let linker = paths.find(|path| path.starts_with(&format!("{RELAY_FOLDER}/ld-")));
     // The image of a session may have another dynamic linker, or none. A static executable needs none.
     let linker = linker.map(|linker| [linker, "--library-path".to_owned(), RELAY_FOLDER.to_owned()]);
-    let relay = [
-        in_relay_folder(Path::new(REGENT_PATH)),
-        "internal".to_owned(),
-        "relay".to_owned(),
-    ];
+    let regent = in_relay_folder(Path::new(REGENT_PATH));
     Ok(RegentImage {
         name: format!("{REPOSITORY}:{tag}")
             .parse()
             .expect("a hash is a valid tag"),
         holder: scope.relay_holder(&tag),
-        relay_command: linker.into_iter().flatten().chain(relay).collect(),
+        command: linker.into_iter().flatten().chain([regent]).collect(),
     })
 }
 

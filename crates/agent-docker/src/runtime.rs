@@ -7,6 +7,7 @@ use std::time::Duration;
 use bollard::{API_DEFAULT_VERSION, Docker};
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
+use regent_runtime::deadlines::Deadlines;
 use regent_runtime::exec::{LogStream, StartedProgram};
 use regent_runtime::fence::Fence;
 use regent_runtime::{
@@ -22,8 +23,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::backend::EngineInfo;
 use crate::backend::{Backend, CALL_TIMEOUT};
 use crate::error::engine_error;
-use crate::events;
 use crate::options::DockerOptions;
+use crate::{events, exclusive};
 
 /// Runs sessions as containers. Must be used within a tokio runtime.
 pub struct DockerRuntime {
@@ -66,14 +67,19 @@ impl DockerRuntime {
             what: "cannot open the fence file".to_owned(),
             source: std::io::Error::other(error),
         })??;
-        let engine_info = EngineInfo {
+        let mut engine_info = EngineInfo {
             socket: options.host.strip_prefix("unix://").map(PathBuf::from),
             logs_to_json_files: info.logging_driver.as_deref() == Some("json-file"),
             // The engine reports the commit "N/A" if it cannot run its init.
             has_init: info
                 .init_commit
                 .is_none_or(|commit| commit.id.as_deref() != Some("N/A")),
+            deadlines: None,
         };
+        match exclusive::share_deadlines(&docker, &options.data, &engine_info, info.name.as_deref()).await {
+            Ok(deadlines) => engine_info.deadlines = Some(deadlines),
+            Err(reason) => tracing::info!(%reason, "this agent cannot run exclusive sessions"),
+        }
         if !engine_info.has_init {
             tracing::warn!(
                 binary = info.init_binary,
@@ -160,6 +166,10 @@ impl Runtime for DockerRuntime {
 
     fn is_shared(&self) -> bool {
         true
+    }
+
+    fn deadlines(&self) -> Option<&Deadlines> {
+        Some(&self.backend.engine_info.deadlines.as_ref()?.deadlines)
     }
 
     fn set_cluster(&self, cluster: &ClusterId) {

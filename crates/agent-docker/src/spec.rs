@@ -43,6 +43,7 @@ pub(crate) fn plan(
     kept_home: Option<&str>,
 ) -> Result<ContainerPlan, String> {
     spec.check_env()?;
+    spec.check_exclusive()?;
     let mut env: Vec<String> = Vec::new();
     let regent_env = spec.regent_env();
     for (name, value) in &spec.env {
@@ -58,9 +59,10 @@ pub(crate) fn plan(
     let record = ContainerRecord {
         hibernate: spec.hibernate.unwrap_or(HibernateMode::Restart),
         port: spec.container.ports.first().map(port_name).transpose()?,
-        relay: Some(regent.relay_command.clone()),
+        relay: Some(regent.internal(&["relay"])),
         home: spec.persistent_home.then(|| scope.home(spec)),
         metadata: spec.metadata.clone(),
+        is_exclusive: spec.exclusive.is_some(),
     };
     let command = command(spec);
     let (network, aliases) = match spec.network {
@@ -234,6 +236,7 @@ mod tests {
             cpu_milli: Some(250),
             memory_bytes: Some(64 << 20),
             persistent_home: false,
+            exclusive: None,
             port: Some(PortSpec {
                 container_port: Some(3000),
                 ready_timeout: Duration::ZERO,
@@ -260,6 +263,7 @@ mod tests {
             socket: Some("/run/docker.sock".into()),
             logs_to_json_files: true,
             has_init: true,
+            deadlines: None,
         };
         let scope = Scope {
             agent: options.agent.clone(),
@@ -268,7 +272,7 @@ mod tests {
         let regent = RegentImage {
             name: "regent-own:1".parse().unwrap(),
             holder: "holder".to_owned(),
-            relay_command: Vec::new(),
+            command: Vec::new(),
         };
         plan(
             options,

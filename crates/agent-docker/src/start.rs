@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use crate::backend::{Backend, POLL_INTERVAL};
 use crate::containers::ContainerPhase;
 use crate::error::{engine_error, is_conflict, is_missing, message, status};
+use crate::exclusive::add_watchdog;
 use crate::images::{self, ImageError};
 use crate::names::{self, ContainerIdentity, Scope, VolumePurpose};
 use crate::readiness::HEALTH_CHECK_TIMEOUT;
@@ -152,6 +153,19 @@ impl Backend {
         }
         if let Some(host) = &mut plan.container.host_config {
             host.init = Some(init);
+        }
+        if let Some(exclusive) = spec.exclusive {
+            let inspected = self.docker.inspect_image(image.as_str()).await;
+            let inspected = inspected.map_err(|error| start_failed(spec, message(&error)))?;
+            let defaults = inspected.config.unwrap_or_default();
+            add_watchdog(
+                &mut plan.container,
+                exclusive,
+                defaults,
+                &self.engine_info,
+                &regent,
+            )
+            .map_err(bad_spec)?;
         }
         // Another leader may have taken over during the pull. It uses the same volume names, so `roll_back` also checks
         // the fence before it removes anything.

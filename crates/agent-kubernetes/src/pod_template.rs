@@ -86,6 +86,11 @@ pub(crate) fn pod(
     ports: &[Port],
     claim: &str,
 ) -> Result<Value, String> {
+    if spec.exclusive.is_some() {
+        return Err(
+            "Kubernetes cannot run exclusive sessions: use an agent for processes or Docker".to_owned(),
+        );
+    }
     let image = spec.image.as_deref().filter(|image| !image.is_empty());
     let image = image.ok_or("the template has no image")?;
     let contexts = security::contexts(options, &spec.container.security)?;

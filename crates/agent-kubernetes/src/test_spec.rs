@@ -30,6 +30,7 @@ pub(crate) fn spec() -> StartSpec {
         cpu_milli: Some(250),
         memory_bytes: Some(64 << 20),
         persistent_home: false,
+        exclusive: None,
         port: None,
         network: regent_types::template::Network::Outbound,
         hibernate: None,

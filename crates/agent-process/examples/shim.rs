@@ -72,6 +72,7 @@ async fn lifeline(data: &str, session: &str, script: &str) -> anyhow::Result<Exi
         cpu_milli: None,
         memory_bytes: None,
         persistent_home: false,
+        exclusive: None,
         port: None,
         network: regent_types::template::Network::Outbound,
         hibernate: None,

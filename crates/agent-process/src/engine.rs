@@ -167,7 +167,9 @@ impl Engine {
         self.terminate(&folder, &launch, grace)
             .map_err(stop_incomplete(session))?;
         let ended = folder.ended().map_err(io_error("cannot read the exit status"))?;
-        let ended = ended.filter(|ended| ended.shim == launch.shim && ended.exit != Exit::Unknown);
+        // The SIGKILL after the grace period also hits the watchdog.
+        let ended = ended
+            .filter(|ended| ended.shim == launch.shim && !matches!(ended.exit, Exit::Unknown | Exit::Fenced));
         let record = ExitRecord {
             shim: launch.shim,
             exit: ended.map_or(Exit::Signal(Signal::KILL.as_raw()), |ended| ended.exit),

@@ -1,12 +1,12 @@
 //! Small programs that the process runtime starts as `regent internal NAME`.
 //!
-//! They run before the command line is parsed and without a tokio runtime, because each session has up to two of them.
+//! They run before the command line is parsed and without a tokio runtime, because each session has up to three of them.
 
 use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
-use crate::{demo, enter, probe, sandbox, shim, trash};
+use crate::{demo, enter, guard, probe, sandbox, shim, trash};
 
 /// Runs the program that the arguments of this process name. Returns `None` if they name none of this crate.
 ///
@@ -20,6 +20,13 @@ pub fn run_internal() -> Option<ExitCode> {
         ("internal", "shim", [folder]) => shim::main(Path::new(folder)),
         ("internal", "init", []) => sandbox::init::main(),
         ("internal", "enter", [mode, program, arguments @ ..]) => enter::main(mode, program, arguments),
+        ("internal", "guard", [place, folder, token, program, arguments @ ..]) => guard::main(
+            place.to_str()?,
+            Path::new(folder),
+            token.to_str()?,
+            program,
+            arguments,
+        ),
         ("internal", "empty", [folder]) => trash::main(Path::new(folder)),
         ("internal", "demo", []) => demo::demo_main(),
         ("internal", "probe", []) => probe::main(),

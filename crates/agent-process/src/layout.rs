@@ -12,6 +12,7 @@
 //! DATA/homes/USER.ID/TEMPLATE/        persistent home folder, shared by a user's sessions of a template
 //! DATA/locks/NAME.lock                locked during each action on the session, across processes
 //! DATA/trash/, DATA/homes/.trash/     folders that are being deleted
+//! DATA/deadlines/                     deadlines of exclusive sessions
 //! DATA/probe/                         session with which the agent tests its sandbox
 //! ```
 //!
@@ -52,7 +53,10 @@ pub(crate) struct LaunchRecord {
 
 impl LaunchRecord {
     pub(crate) fn hibernate_mode(&self) -> HibernateMode {
-        self.spec.hibernate.unwrap_or(HibernateMode::Pause)
+        self.spec.hibernate.unwrap_or(match self.spec.exclusive {
+            Some(_) => HibernateMode::Restart,
+            None => HibernateMode::Pause,
+        })
     }
 }
 

@@ -8,6 +8,7 @@
 //! | --- | --- |
 //! | the agent | `engine` (the actions, on blocking threads), `inspect`, `launch`, `exec`, `probe`, `users`, `trash` |
 //! | the shim | `shim`, `sandbox`, `log`, `memory` |
+//! | the watchdog of an exclusive session, also in a container | `guard` |
 //! | the parent of a session's programs | `parent`, `enter`, and `sandbox::init` in a sandbox |
 //!
 //! This module implements the [`Runtime`] trait, waits for ports and watches for exits.
@@ -31,6 +32,7 @@ use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, broadcast};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use regent_runtime::deadlines::Deadlines;
 use regent_runtime::exec::{LogStream, StartedProgram};
 use regent_runtime::lifeline::{self, ProcessId};
 use regent_runtime::{
@@ -45,6 +47,7 @@ mod engine;
 mod enter;
 mod exec;
 mod family;
+mod guard;
 mod internal;
 mod layout;
 mod log;
@@ -182,6 +185,14 @@ impl Runtime for ProcessRuntime {
 
     fn template_kinds(&self) -> &'static [TemplateKind] {
         &[TemplateKind::Command]
+    }
+
+    fn deadlines(&self) -> Option<&Deadlines> {
+        self.state
+            .engine
+            .sandboxes
+            .as_ref()
+            .map(|sandboxes| &sandboxes.deadlines)
     }
 
     fn take_over(&self, token: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>> {
@@ -349,10 +360,11 @@ impl ProcessRuntimeState {
             watched.insert(session.clone(), process);
         }
         let (weak, stopped) = (Arc::downgrade(self), self.stopped.clone());
-        let session = session.clone();
+        let (folder, session) = (self.engine.layout.session(session), session.clone());
         tokio::spawn(async move {
             let waited = tokio::select! {
                 waited = wait_for_end(process, child) => waited,
+                never = resume_after_program(folder, process) => match never {},
                 () = stopped.cancelled() => return,
             };
             if let Err(error) = waited {
@@ -398,6 +410,27 @@ async fn wait_for_end(process: ProcessId, child: Option<Child>) -> io::Result<()
             .map_err(io::Error::other)??;
     }
     Ok(())
+}
+
+/// Sends SIGCONT to the shim of an exclusive session when its program has ended. Never returns.
+///
+/// A frozen shim would not record the exit. The session would then count as running for as long as the agent renews its lease.
+async fn resume_after_program(folder: layout::SessionFolder, shim: ProcessId) -> std::convert::Infallible {
+    let resume = async {
+        let running = tokio::task::spawn_blocking(move || folder.running()).await??;
+        let Some(running) = running.filter(|running| running.launch.spec.exclusive.is_some()) else {
+            return Ok(());
+        };
+        if let Some(program) = running.program.open()? {
+            lifeline::ended(program).await?;
+        }
+        shim.open()?
+            .map_or(Ok(()), |shim| shim.signal(rustix::process::Signal::CONT))
+    };
+    if let Err(error) = resume.await {
+        tracing::warn!(%shim, %error, "failed to watch the program; only its shim reports the exit");
+    }
+    std::future::pending().await
 }
 
 /// Returns an id that distinguishes this machine from others with the same data folder path.

@@ -89,6 +89,11 @@ impl<'a> Parent<'a> {
         Ok(*self.main.insert(Pid::from_child(&child)))
     }
 
+    /// Treats a child that the caller has started as the main program.
+    pub(crate) fn adopt_main(&mut self, child: Pid) {
+        self.main = Some(child);
+    }
+
     /// Waits for an event or the timeout, and handles requests and exits. Returns which of `others` are readable.
     pub(crate) fn wait<const N: usize>(
         &mut self,

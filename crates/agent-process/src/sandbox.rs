@@ -7,6 +7,9 @@
 //!     regent internal init      process 1: drops all privileges, then is the parent of the session's programs
 //! ```
 //!
+//! An exclusive session has its watchdog (`guard`) between the shim and bwrap, where its programs cannot see it. When the
+//! watchdog ends, parent-death signals kill bwrap and process 1, even if they are frozen.
+//!
 //! This module is the shim's side. Invariant: the program starts only after every step has succeeded, and the sandbox ends
 //! with its shim.
 
@@ -23,15 +26,17 @@ use std::net::Ipv4Addr;
 use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::ExitStatusExt as _;
-use std::process::{Command, ExitStatus};
+use std::process::{Child, Command, ExitStatus};
 use std::time::Duration;
 
 use self::plan::{Plan, User};
 use regent_runtime::lifeline::ProcessId;
+use regent_runtime::watchdog::ABOVE_SANDBOX;
 use regent_types::template::Network;
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, prlimit};
 
 use crate::channel::{self, Failure, Message, Reply, failed};
+use crate::family::Family;
 use crate::layout::{LaunchRecord, SessionFolder};
 
 /// Address of every sandbox in its own network. slirp4netns chooses it.
@@ -53,6 +58,8 @@ const MAX_MESSAGE_BYTES: u64 = 4096;
 pub(crate) struct Sandbox {
     /// First process of the sandbox.
     pub(crate) init: ProcessId,
+    /// Watchdog of an exclusive session, a child of the shim.
+    pub(crate) watchdog: Option<Pid>,
     /// Exit status of the program, after it has ended.
     pub(crate) status: Option<ExitStatus>,
     /// Channel to the first process. `None` after that has ended.
@@ -70,13 +77,13 @@ impl Sandbox {
         writer: PipeWriter,
         output: &mut PipeReader,
     ) -> Result<Self, Failure> {
-        let spawned = (|| -> io::Result<OwnedFd> {
+        let spawned = (|| -> io::Result<(OwnedFd, Child)> {
             let (channel, other) = channel::pair(STEP_TIMEOUT)?;
             rustix::net::sockopt::set_socket_passcred(&channel, true)?;
             let record = File::open(folder.launch_file())?;
             channel::send(&channel, &Reply::Done, &[record.as_fd(), listener.as_fd()])?;
             drop(listener);
-            let mut bwrap = Command::new(&plan.bwrap);
+            let mut bwrap = bwrap_command(launch, plan);
             bwrap.args([
                 "--unshare-pid",
                 "--unshare-ipc",
@@ -100,23 +107,28 @@ impl Sandbox {
             }
             view::mount(&mut bwrap, launch, plan, folder);
             bwrap.args(["--", view::REGENT, "internal", "init"]);
-            bwrap
+            let child = bwrap
                 .stdin(other)
                 .stdout(writer.try_clone()?)
                 .stderr(writer)
                 .spawn()?;
-            Ok(channel)
+            Ok((channel, child))
         })();
-        let channel = spawned.map_err(failed("cannot start bwrap"))?;
+        let (channel, child) = spawned.map_err(failed("cannot start bwrap"))?;
         let created = channel::receive::<Reply>(&channel).map_err(|error| with_messages(&error, output));
         let sender = created
             .map_err(failed("cannot create the sandbox"))?
             .done()?
             .sender;
         let init = ProcessId::of(sender.unwrap_or_default()).map_err(failed("cannot find the sandbox"))?;
+        let watchdog = launch.spec.exclusive.map(|_| Pid::from_child(&child));
+        if watchdog.is_some() {
+            require_descendant(init, &child).map_err(failed("the watchdog has ended"))?;
+        }
         let slirp = (launch.spec.network == Network::Outbound).then(|| Slirp::start(plan, init));
         Ok(Self {
             init,
+            watchdog,
             status: None,
             channel: Some(channel),
             slirp: slirp.transpose().map_err(failed("cannot start slirp4netns"))?,
@@ -167,6 +179,35 @@ impl Sandbox {
     }
 }
 
+/// Returns the command that runs bwrap, below a watchdog if the session is exclusive.
+fn bwrap_command(launch: &LaunchRecord, plan: &Plan) -> Command {
+    let Some(exclusive) = launch.spec.exclusive else {
+        return Command::new(&plan.bwrap);
+    };
+    let mut command = Command::new(&plan.regent);
+    command
+        .args(["internal", "guard", ABOVE_SANDBOX])
+        .arg(&plan.deadlines);
+    command.arg(exclusive.host_token.to_string()).arg(&plan.bwrap);
+    if let User::Assigned(_) = plan.user {
+        // bwrap drops its capabilities, so the kernel denies its parent-death signal to a process of another user. As
+        // process 1 of an outer PID namespace, it needs no permission to end the sandbox.
+        command.args(["--unshare-pid", "--as-pid-1", "--die-with-parent"]);
+        command
+            .args(["--dev-bind", "/", "/", "--proc", "/proc", "--"])
+            .arg(&plan.bwrap);
+    }
+    command
+}
+
+/// Fails if a process between the watchdog and the sandbox has ended. It may have ended before its child asked for the
+/// parent-death signal.
+fn require_descendant(init: ProcessId, watchdog: &Child) -> io::Result<()> {
+    let members = Family::of(ProcessId::of(watchdog.id())?).members()?;
+    let found = members.iter().any(|member| member.process == init);
+    found.then_some(()).ok_or_else(|| io::ErrorKind::NotFound.into())
+}
+
 /// Returns the process of the pidfd in a message, with the pid that it has outside of the sandbox.
 fn process_of(message: &Message<Reply>) -> Option<ProcessId> {
     let info = fs::read_to_string(format!(
@@ -192,7 +233,16 @@ impl Slirp {
         let ((ready, stdin), (messages, output)) = (UnixStream::pair()?, UnixStream::pair()?);
         ready.set_read_timeout(Some(STEP_TIMEOUT))?;
         messages.set_nonblocking(true)?;
-        let mut slirp = Command::new(&plan.slirp);
+        let mut slirp = match plan.user {
+            User::Mapped(_) => Command::new(&plan.slirp),
+            // With `--enable-sandbox`, slirp4netns 1.2 unmounts its copies of all mounts. As root, that would propagate to
+            // the shared mounts of the machine. `unshare` keeps the pid.
+            User::Assigned(_) => {
+                let mut unshare = Command::new("unshare");
+                unshare.args(["--mount", "--propagation=slave"]).arg(&plan.slirp);
+                unshare
+            }
+        };
         slirp.args([
             "--configure",
             "--mtu=65520",

@@ -19,6 +19,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use nix::sys::signal::SigSet;
 use regent_runtime::lifeline::{Lifeline, ProcessHandle, ProcessId, stat};
+use regent_runtime::watchdog::FENCED;
 use regent_runtime::{Exit, files};
 use rustix::process::{Resource, Rlimit, Signal};
 
@@ -171,6 +172,9 @@ impl<'a> Supervisor<'a> {
         if let Some(plan) = &launch.sandbox {
             parent = new_parent(None)?;
             let mut created = Sandbox::create(launch, plan, folder, listener, writer, &mut output)?;
+            if let Some(watchdog) = created.watchdog {
+                parent.adopt_main(watchdog);
+            }
             cgroups = enter_cgroups(&created.processes())?;
             program = created.start()?;
             sandbox = Some(created);
@@ -253,6 +257,11 @@ impl<'a> Supervisor<'a> {
         self.copy_output(MAX_PIPE_BYTES);
         if let Some(sandbox) = &mut self.sandbox {
             sandbox.receive();
+        }
+        // With a sandbox, the shim's own main program is the watchdog, if there is one.
+        let watchdog = self.parent.status.filter(|_| self.sandbox.is_some());
+        if watchdog.is_some_and(|status| status.code().is_none_or(|code| code == i32::from(FENCED))) {
+            return Ok(Exit::Fenced);
         }
         is_out_of_memory |= self.running.cgroups.iter().any(Cgroup::ran_out_of_memory);
         Ok(

@@ -2,7 +2,7 @@
 
 use futures::future::BoxFuture;
 use regent_client::{Error as ClientError, WebSocketError};
-use regent_types::ClusterId;
+use regent_types::{ClusterId, Code, Problem};
 
 use crate::connection::Connection;
 use regent_runtime::{Observed, RuntimeError};
@@ -40,6 +40,12 @@ impl ConnectError {
     /// Returns whether the node does not know the agent.
     pub(crate) fn is_unknown_agent(&self) -> bool {
         matches!(self, Self::Dial(WebSocketError::Refused { status, .. }) if status.as_u16() == 404)
+    }
+
+    /// Returns whether the agent's cluster has deleted it.
+    pub(crate) fn is_deleted(&self) -> bool {
+        matches!(self, Self::Dial(WebSocketError::Refused { status, body }) if status.as_u16() == 410
+            && serde_json::from_str::<Problem>(body).is_ok_and(|problem| problem.code == Code::Gone))
     }
 
     /// Returns whether the control plane rejected the agent's token.

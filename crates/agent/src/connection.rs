@@ -10,7 +10,7 @@ use futures::stream::{SplitSink, SplitStream};
 use futures::{SinkExt, StreamExt};
 use regent_client::{Client, WebSocket, WebSocketError};
 use regent_types::frame::{AgentFrame, CLOSE_SUPERSEDED, MAX_FRAME, PROTOCOL, ServerFrame};
-use regent_types::{AgentId, ReplicaName, Time};
+use regent_types::{AgentId, ClusterId, ReplicaName, Time};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
@@ -37,6 +37,8 @@ pub(crate) struct NodeAddress {
     pub(crate) client: Client,
     pub(crate) agent: AgentId,
     pub(crate) replica: Option<ReplicaName>,
+    /// Cluster that has welcomed the agent before.
+    pub(crate) cluster: Option<ClusterId>,
 }
 
 /// Event of a connection.
@@ -79,8 +81,13 @@ impl Connection {
             Some(name) => format!("&replica={name}"),
             None => String::new(),
         };
+        let cluster = address
+            .cluster
+            .as_ref()
+            .map(|id| format!("&cluster={id}"))
+            .unwrap_or_default();
         let path = format!(
-            "/api/v1/agents/connect?agent_id={}{replica}&protocol={PROTOCOL}",
+            "/api/v1/agents/connect?agent_id={}{replica}{cluster}&protocol={PROTOCOL}",
             address.agent
         );
         let config = WebSocketConfig::default()

@@ -54,6 +54,8 @@ pub struct InitialState {
     pub replica: Option<Candidacy>,
     /// Identifies the backend that runs the sessions.
     pub runtime_id: String,
+    /// Boot id of this machine, or an empty text if the runtime cannot run exclusive sessions.
+    pub boot_id: String,
     /// Cluster that the data folder belongs to, if it is known.
     pub membership: Option<ClusterIdentity>,
     /// Highest fencing token seen.
@@ -69,6 +71,7 @@ pub struct InitialState {
 pub struct Controller {
     leadership: Option<Leadership>,
     runtime_id: String,
+    boot_id: String,
     membership: Option<ClusterIdentity>,
     highest: FencingToken,
     /// Token of the last `welcome`. Newer than `highest` until the first command arrives.
@@ -90,6 +93,7 @@ impl Controller {
         let mut session = Self {
             leadership: known.replica.map(Leadership::new),
             runtime_id: known.runtime_id,
+            boot_id: known.boot_id,
             membership: known.membership,
             highest: known.highest,
             granted: None,
@@ -447,6 +451,7 @@ impl Controller {
             features: vec![stream::FEATURE.to_owned()],
             replica,
             runtime_id: self.runtime_id.clone(),
+            boot_id: self.boot_id.clone(),
             sessions,
             leases,
         }));

@@ -17,6 +17,11 @@ pub enum Error {
     /// The control plane rejected the agent's token.
     #[error("the control plane rejected the agent's token: {0}")]
     Refused(String),
+    /// The cluster has deleted the agent.
+    #[error(
+        "the agent was deleted from the cluster, so it has ended its programs and kept their files; to use this machine again, create a new token"
+    )]
+    Deleted,
     /// The server URLs or the token are invalid.
     #[error(transparent)]
     Configuration(#[from] ClientError),

@@ -32,6 +32,7 @@ use self::journal::{Intent, Journal, Outcome, RunKey};
 use self::permit::{NotPermitted, Permit};
 use crate::clock::unix_ms;
 use crate::control::runs::key_of;
+use crate::host_lease::HostLease;
 use crate::logs::SessionLogs;
 use regent_runtime::fence::{Fence, FenceError};
 use regent_runtime::saved_logs::SavedLogs;
@@ -87,6 +88,8 @@ pub struct Executor {
     journal: Journal,
     permit: Permit,
     logs: SessionLogs,
+    /// `None` if the runtime rejects exclusive sessions.
+    pub(crate) host_lease: Option<HostLease>,
 }
 
 /// Records found in the data folder.
@@ -115,6 +118,7 @@ impl Executor {
             fence,
             journal,
             permit,
+            host_lease: None,
         })
     }
 
@@ -326,6 +330,14 @@ impl Executor {
     async fn act(&self, action: &Action) -> Result<serde_json::Value, RuntimeError> {
         match action {
             Action::Start(spec) => {
+                if let Some((lease, exclusive)) = self.host_lease.as_ref().zip(spec.exclusive) {
+                    let confirmed = lease.confirm(exclusive.host_token).await;
+                    // The replica may have lost its own lease during the wait.
+                    let permitted = confirmed
+                        .and_then(|()| self.permit.check(spec.token).map_err(|error| error.to_string()));
+                    let session = spec.session.clone();
+                    permitted.map_err(|reason| RuntimeError::StartFailed { session, reason })?;
+                }
                 let start = self.runtime.start(spec);
                 // Removes the previous generation if it still exists.
                 let started = match spec.generation {

@@ -36,9 +36,11 @@ use crate::execute::journal::Outcome;
 use crate::execute::permit::Permit;
 use crate::execute::{Executor, Recovered, Takeover, error_chain};
 use crate::health::{HealthChecks, Unhealthy};
+use crate::host_lease::HostLease;
 use crate::options::Options;
-use crate::shutdown;
+use crate::shutdown::{self, Files};
 use crate::streams::SessionStreams;
+use regent_runtime::deadlines::Deadlines;
 use regent_runtime::files;
 use regent_runtime::run_blocking;
 use regent_runtime::{Exit, Generation, Observed, ObservedState, Runtime, RuntimeEvent, SessionRef};
@@ -69,7 +71,9 @@ pub async fn run(
     runtime: Arc<dyn Runtime>,
     shutdown: CancellationToken,
 ) -> Result<(), Error> {
-    let mut service = AgentService::start(options, runtime).await?;
+    let ended = CancellationToken::new();
+    let _renewals = ended.clone().drop_guard();
+    let mut service = AgentService::start(options, runtime, ended).await?;
     let ended = service.serve(&shutdown).await;
     // A superseded replica or a standby must not stop the leader's sessions.
     let with_sessions = service.options.stop_sessions_on_exit
@@ -80,6 +84,10 @@ pub async fn run(
         service.release().await;
     }
     service.end(with_sessions).await;
+    if matches!(ended, Err(Error::Deleted)) {
+        // Their replacements may run elsewhere.
+        shutdown::end_programs(&*service.runtime, service.session.highest_token(), Files::Keep).await;
+    }
     ended
 }
 
@@ -123,9 +131,22 @@ struct AgentService {
 }
 
 impl AgentService {
-    async fn start(options: Options, runtime: Arc<dyn Runtime>) -> Result<Self, Error> {
+    async fn start(
+        options: Options,
+        runtime: Arc<dyn Runtime>,
+        ended: CancellationToken,
+    ) -> Result<Self, Error> {
         let client = Client::with_trust(&options.servers, Some(options.token.clone()), &options.trust)?
             .with_timeout(REGISTER_TIMEOUT);
+        let host_lease = (runtime.deadlines().cloned()).map(|deadlines| {
+            HostLease::spawn(
+                client.clone(),
+                &options.agent_id,
+                options.host_timeout,
+                deadlines,
+                ended,
+            )
+        });
         let path = cluster_file(&options.data);
         let membership = {
             let path = path.clone();
@@ -149,7 +170,8 @@ impl AgentService {
             &options.data,
             permit.clone(),
         );
-        let executor = opened?;
+        let mut executor = opened?;
+        executor.host_lease = host_lease;
         let recovered = {
             let executor = executor.clone();
             let alone = replica.is_none();
@@ -170,6 +192,7 @@ impl AgentService {
         let session = Controller::new(InitialState {
             replica,
             runtime_id: runtime.runtime_id().to_owned(),
+            boot_id: runtime.deadlines().map_or("", Deadlines::boot_id).to_owned(),
             membership,
             highest: recovered.highest,
             outcomes: recovered.outcomes,
@@ -299,11 +322,19 @@ impl AgentService {
         let logs = (!self.session.was_welcomed()).then(|| self.executor.logs().clone());
         async move {
             tokio::time::sleep(wait).await;
-            if let Some((client, registration)) = register {
-                client
-                    .register_agent(&registration)
-                    .await
-                    .map_err(ConnectError::Register)?;
+            if let Some((client, registration)) = register
+                && let Err(error) = client.register_agent(&registration).await
+            {
+                let error = ConnectError::Register(error);
+                // Only a connection tells a deleted agent from a revoked token.
+                if error.is_refusal()
+                    && address.cluster.is_some()
+                    && let Err(deleted) = Connection::dial(&address).await.map_err(ConnectError::Dial)
+                    && deleted.is_deleted()
+                {
+                    return Err(deleted);
+                }
+                return Err(error);
             }
             let mut cluster = None;
             if let Some(client) = ask {
@@ -335,6 +366,7 @@ impl AgentService {
             client: self.client.clone(),
             agent: self.options.agent_id.clone(),
             replica: self.options.replica.clone(),
+            cluster: self.session.cluster().cloned(),
         }
     }
 
@@ -381,6 +413,7 @@ impl AgentService {
                 }
                 self.session.connected(boot_ms(), &found);
             }
+            Err(error) if error.is_deleted() => return Err(Error::Deleted),
             Err(error) => {
                 if matches!(error, ConnectError::Dial(_)) {
                     self.registered = !error.is_unknown_agent();
@@ -402,7 +435,12 @@ impl AgentService {
     fn handle_connection_event(&mut self, event: ConnectionEvent) {
         let now = boot_ms();
         match event {
-            ConnectionEvent::Frame(frame) => self.session.frame(now, frame),
+            ConnectionEvent::Frame(frame) => {
+                if let (ServerFrame::Command(command), Some(lease)) = (&frame, &self.executor.host_lease) {
+                    lease.observe(command);
+                }
+                self.session.frame(now, frame);
+            }
             ConnectionEvent::Traffic => self.session.record_traffic(now),
             ConnectionEvent::Closed { superseded, reason } => {
                 self.connection = None;

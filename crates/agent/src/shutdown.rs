@@ -1,4 +1,4 @@
-//! Stops all sessions when `regent dev` exits. In production, sessions outlive the agent.
+//! Stops all sessions when `regent dev` exits or the agent was deleted. Otherwise, sessions outlive the agent.
 
 use std::time::Duration;
 
@@ -16,6 +16,18 @@ const MAX_PARALLEL_STOPS: usize = 64;
 
 /// Stops all sessions of a runtime.
 pub async fn stop_sessions(runtime: &dyn Runtime, token: FencingToken) {
+    end_programs(runtime, token, Files::Delete).await;
+}
+
+/// Treatment of the files of an ended program.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Files {
+    Keep,
+    Delete,
+}
+
+/// Ends the programs of all sessions.
+pub(crate) async fn end_programs(runtime: &dyn Runtime, token: FencingToken, files: Files) {
     let found = match runtime.list().await {
         Ok(found) => found,
         Err(error) => {
@@ -30,7 +42,11 @@ pub async fn stop_sessions(runtime: &dyn Runtime, token: FencingToken) {
                 session: one.session,
                 generation: one.generation,
             };
-            if let Err(error) = runtime.stop(&session, Stop::with_grace(STOP_GRACE)).await {
+            let ended = match files {
+                Files::Keep => runtime.halt(&session, STOP_GRACE),
+                Files::Delete => runtime.stop(&session, Stop::with_grace(STOP_GRACE)),
+            };
+            if let Err(error) = ended.await {
                 tracing::warn!(session = %session.session, %error, "failed to stop session");
             }
         })

@@ -135,9 +135,10 @@ async fn options(config: &AgentConfig) -> anyhow::Result<Options> {
 /// Returns the host timeout and the name of the home storage.
 fn host_settings(config: &AgentConfig) -> Result<(Duration, Option<String>), UsageError> {
     let timeout = config.host_timeout.map_or(HOST_TIMEOUT, HumanDuration::duration);
-    if timeout < MIN_HOST_TIMEOUT.duration() {
+    if timeout < MIN_HOST_TIMEOUT.duration() || timeout > Duration::from_millis(MAX_TTL_MS) {
         return Err(UsageError(format!(
-            "host-timeout must be at least {MIN_HOST_TIMEOUT}"
+            "host-timeout must be at least {MIN_HOST_TIMEOUT} and at most {}",
+            HumanDuration(MAX_TTL_MS)
         )));
     }
     let storage = config.home_storage.clone();

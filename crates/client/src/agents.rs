@@ -107,13 +107,17 @@ impl Client {
             .await
     }
 
-    /// Moves the sessions of an offline agent that have `onHostLost: replace`, and ends the others as lost.
+    /// Moves the sessions of an offline agent that have `onHostLost: replace`, and ends the others as lost. Exclusive
+    /// sessions wait for the expiry of the host lease, unless the caller confirms that the machine is `powered_off`.
     ///
     /// # Errors
     /// [`Code::Forbidden`] for callers other than operators; [`Code::AgentNotFound`]; [`Code::WrongState`] if it is online.
-    pub async fn declare_agent_lost(&self, id: &AgentId) -> Result<Agent, Error> {
-        self.fetch(ApiRequest::post(["agents", id.as_str(), "lost"]))
-            .await
+    pub async fn declare_agent_lost(&self, id: &AgentId, powered_off: bool) -> Result<Agent, Error> {
+        self.fetch(
+            ApiRequest::post(["agents", id.as_str(), "lost"])
+                .query([("poweredOff", powered_off.to_string())]),
+        )
+        .await
     }
 
     /// Stops placing new sessions on an agent, moves those with `onHostLost: replace`, and stops the others at the deadline,

@@ -36,6 +36,7 @@ pub fn validity_ms(ttl_ms: u64) -> u64 {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeaseGuard {
     ttl_ms: u64,
+    keepalives_per_ttl: u64,
     /// End of the validity; 0 before the first acknowledgement.
     valid_until: u64,
     next_keepalive: u64,
@@ -51,11 +52,19 @@ impl LeaseGuard {
     pub fn new(ttl_ms: u64) -> Self {
         Self {
             ttl_ms: ttl_ms.min(MAX_TTL_MS),
+            keepalives_per_ttl: KEEPALIVES_PER_TTL,
             valid_until: 0,
             next_keepalive: 0,
             next_seq: 1,
             unacknowledged: BTreeMap::new(),
         }
+    }
+
+    /// Returns the guard with another number of keepalives per TTL than [`KEEPALIVES_PER_TTL`].
+    #[must_use]
+    pub fn with_keepalives_per_ttl(mut self, count: u64) -> Self {
+        self.keepalives_per_ttl = count.max(1);
+        self
     }
 
     /// Records a keepalive, or the request that acquires the lease. Call this **before** you send it. Returns its
@@ -111,9 +120,9 @@ impl LeaseGuard {
         self.ttl_ms
     }
 
-    /// Returns the interval between keepalives in milliseconds: a fifth of the TTL.
+    /// Returns the interval between keepalives in milliseconds: by default a fifth of the TTL.
     pub fn interval(&self) -> u64 {
-        (self.ttl_ms / KEEPALIVES_PER_TTL).max(1)
+        (self.ttl_ms / self.keepalives_per_ttl).max(1)
     }
 }
 

@@ -4,6 +4,7 @@
 //! sessions, and then call [`check`]. All runtimes share this suite, so that all keep the same rules. It uses
 //! sessions named `conformance-*`, removes them afterwards, and needs a backend without sessions.
 
+mod exclusive;
 mod isolation;
 mod programs;
 mod restarts;
@@ -23,6 +24,7 @@ use super::{
     Exit, Generation, HibernateMode, ObservedState, Runtime, RuntimeError, RuntimeEvent, StartSpec, Stop,
 };
 use crate::fence::FenceError;
+pub use exclusive::check_exclusive;
 pub use isolation::{Address, Surroundings, check_containment, check_isolation};
 
 /// Timeout for an event. Only a runtime that fails the test waits this long.
@@ -100,6 +102,7 @@ pub async fn check(target: &dyn Target) -> Result<(), Violation> {
     exits(target).await?;
     restarts::homes(target).await?;
     restarts::halts(target).await?;
+    exclusive::needs_deadlines(target).await?;
     adoption(target).await?;
     interruptions(target).await?;
     take_over(target).await?;

@@ -184,7 +184,7 @@ pub fn folder_name(text: &str) -> String {
     name
 }
 
-fn temporary_path(path: &Path) -> io::Result<PathBuf> {
+pub(crate) fn temporary_path(path: &Path) -> io::Result<PathBuf> {
     use std::sync::atomic::{AtomicU64, Ordering};
     // Threads and processes of several replicas share the folder and must use different temporary files.
     static NEXT: AtomicU64 = AtomicU64::new(0);

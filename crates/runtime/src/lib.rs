@@ -29,11 +29,13 @@ use regent_types::{ClusterId, FencingToken, SessionName};
 use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast;
 
+use crate::deadlines::Deadlines;
 use crate::exec::{LogStream, StartedProgram};
 
 mod blocking;
 #[cfg(feature = "testing")]
 pub mod conformance;
+pub mod deadlines;
 mod error;
 pub mod exec;
 pub mod fence;
@@ -42,11 +44,12 @@ pub mod lifeline;
 pub mod names;
 pub mod saved_logs;
 mod spec;
+pub mod watchdog;
 
 pub use blocking::run_blocking;
 pub use error::RuntimeError;
 pub use regent_types::agent::TemplateKind;
-pub use regent_types::frame::Exit;
+pub use regent_types::frame::{Exclusive, Exit};
 pub use spec::{
     ContainerSpec, ENV_GENERATION, ENV_SESSION, ENV_TOKEN, Generation, HibernateMode, PortSpec, SessionRef,
     StartSpec, Stop,
@@ -226,6 +229,11 @@ pub trait Runtime: Send + Sync + 'static {
     /// sessions until [`Runtime::set_cluster`] is called.
     fn is_shared(&self) -> bool {
         false
+    }
+
+    /// Returns the deadlines that the watchdogs of exclusive sessions read, or `None` if this runtime cannot run such sessions.
+    fn deadlines(&self) -> Option<&Deadlines> {
+        None
     }
 
     /// Sets the cluster of this agent. The runtime manages only sessions of that cluster. Called before any

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use regent_types::frame::StartSession;
+use regent_types::frame::{Exclusive, StartSession};
 use regent_types::template::{
     self, Manifest, ManifestMount, ManifestPort, ManifestSecurity, ManifestToleration, Network,
 };
@@ -106,6 +106,9 @@ pub struct StartSpec {
     pub memory_bytes: Option<u64>,
     /// Keeps the home folder after the session is removed.
     pub persistent_home: bool,
+    /// Set for an exclusive session. A runtime without a [`Runtime::deadlines`](crate::Runtime::deadlines) must reject the start.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exclusive: Option<Exclusive>,
     /// Port that the session serves, if any.
     pub port: Option<PortSpec>,
     /// Connections that the session may open. A runtime that cannot enforce this must reject the start.
@@ -157,14 +160,16 @@ impl StartSpec {
             cpu_milli: payload.cpu.map(|cpu| cpu.0).filter(|&milli| milli > 0),
             memory_bytes: payload.memory.map(|memory| memory.0).filter(|&bytes| bytes > 0),
             persistent_home: payload.persistent_home,
+            exclusive: payload.exclusive,
             port: spec.ports.first().map(|port| PortSpec {
                 container_port: Some(port.container_port).filter(|&port| port > 0),
                 ready_timeout: READY_TIMEOUT,
             }),
             network: spec.network,
             hibernate: spec.hibernate.map(|mode| match mode {
-                template::HibernateMode::Pause => HibernateMode::Pause,
-                template::HibernateMode::Restart => HibernateMode::Restart,
+                // A paused program would outlive the lease of an exclusive session.
+                template::HibernateMode::Pause if payload.exclusive.is_none() => HibernateMode::Pause,
+                template::HibernateMode::Pause | template::HibernateMode::Restart => HibernateMode::Restart,
             }),
             container: ContainerSpec {
                 ports: spec.ports,
@@ -198,13 +203,28 @@ impl StartSpec {
 
     /// Returns the environment variables that Regent sets in every runtime. Templates cannot override them.
     pub fn regent_env(&self) -> [(&'static str, String); 5] {
+        let token = self
+            .exclusive
+            .map_or(self.token, |exclusive| exclusive.fencing_token);
         [
             (ENV_SESSION, self.session.to_string()),
             (ENV_GENERATION, self.generation.to_string()),
-            (ENV_TOKEN, self.token.to_string()),
+            (ENV_TOKEN, token.to_string()),
             ("REGENT_AGENT", self.agent.to_string()),
             ("REGENT_USER", self.user.to_string()),
         ]
+    }
+
+    /// Rejects settings with which the kernel cannot end an exclusive session.
+    pub fn check_exclusive(&self) -> Result<(), String> {
+        let setting = match self.exclusive {
+            Some(_) if self.hibernate == Some(HibernateMode::Pause) => "hibernate: stop",
+            Some(_) if self.container.security.runtime.is_some() => "security.runtime",
+            _ => return Ok(()),
+        };
+        Err(format!(
+            "an exclusive session cannot have `{setting}`: remove it from the template"
+        ))
     }
 
     /// Rejects invalid names of environment variables. A name that contains `=` could override a variable of

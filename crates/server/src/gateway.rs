@@ -49,6 +49,9 @@ pub(crate) struct ConnectQuery {
     replica: String,
     #[serde(default)]
     protocol: Option<String>,
+    /// Cluster that has welcomed the agent before.
+    #[serde(default)]
+    cluster: String,
 }
 
 /// Connect an agent
@@ -58,6 +61,7 @@ pub(crate) struct ConnectQuery {
 #[utoipa::path(get, path = "/api/v1/agents/connect", tag = "agents", security(("token" = []), ("agent" = [])),
     params(("agent_id" = String, Query, description = "Agent id"),
         ("replica" = Option<String>, Query, description = "Replica name; empty for an agent without replicas"),
+        ("cluster" = Option<String>, Query, description = "Id of the cluster that has welcomed the agent before. That cluster answers 410 instead of 401 if it has deleted the agent"),
         ("protocol" = Option<u32>, Query, description = "Protocol version, currently 3. Without it, an agent that does not send `hello` within 2 s is treated as a StreamSpace v2 agent")),
     responses((status = 101, description = "Switched to WebSocket"), ReadProblems))]
 pub(crate) async fn connect(
@@ -81,7 +85,15 @@ pub(crate) async fn connect(
             ));
         }
     };
-    let (token, opened_at) = authenticate(&app, &agent, &headers).await?;
+    let (token, opened_at) = match authenticate(&app, &agent, &headers).await {
+        Err(error)
+            if error.code() == Code::Unauthenticated && was_deleted(&app, &agent, &query.cluster).await =>
+        {
+            let detail = format!("agent {agent} was deleted; end its programs");
+            return Err(ApiError::new(Code::Gone, detail));
+        }
+        authenticated => authenticated?,
+    };
     let upgrade = upgrade.map_err(|error| ApiError::new(Code::InvalidRequest, error.body_text()))?;
     if app.readiness().is_draining() {
         return Err(ApiError::new(
@@ -138,4 +150,12 @@ async fn authenticate(
         ));
     }
     Ok((caller.0.token, view.state.revision()))
+}
+
+/// Returns true if this is the cluster that the agent knows, and it no longer has the agent. A restored cluster has another id.
+async fn was_deleted(app: &AppState, agent: &AgentId, cluster: &str) -> bool {
+    let is_missing = |state: &regent_state::State| {
+        state.cluster_id().is_some_and(|id| id.as_str() == cluster) && state.agent(agent).is_none()
+    };
+    is_missing(&app.node().view().state) && app.read().await.is_ok_and(|view| is_missing(&view.state))
 }

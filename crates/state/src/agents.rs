@@ -65,6 +65,8 @@ pub struct AgentConnected {
     pub stale_ms: u64,
     /// Identifies the engine that runs the agent's sessions. Empty if unknown.
     pub runtime_id: String,
+    /// See [`Agent::boot_id`].
+    pub boot_id: String,
     /// Token of the lease `agent/{id}` that the replica believes to hold.
     pub holds: Option<FencingToken>,
     /// Process through which the replica waits for the lease from now on.
@@ -108,9 +110,11 @@ fn new_agent(txn: &Txn<'_>, op: &RegisterAgent) -> Agent {
         // Connections of an earlier agent with the same id must not count.
         newest_ended: Epoch(txn.revision().0),
         runtime_id: String::new(),
+        boot_id: String::new(),
         offline_reason: "has never connected".to_owned(),
         offline_since: txn.now(),
         is_lost: true,
+        is_silent: false,
         created_at: txn.now(),
         updated_at: txn.now(),
         changed: txn.revision(),
@@ -250,7 +254,10 @@ pub(crate) fn connected(txn: &mut Txn<'_>, op: &AgentConnected) -> Applied {
     } else {
         token_of_replica(txn, &lease_name, &op.replica).filter(|token| op.holds == Some(*token))
     };
+    let is_other_boot = token.is_some() && agent.boot_id != op.boot_id;
     if let Some(token) = token {
+        agent.boot_id.clone_from(&op.boot_id);
+        agent.is_silent = false;
         agent.leader = Some((op.replica.clone(), token));
         agent.offline_reason.clear();
     }
@@ -279,6 +286,21 @@ pub(crate) fn connected(txn: &mut Txn<'_>, op: &AgentConnected) -> Applied {
         leases::grant_to_connection(txn, &agent, &op.replica);
     } else {
         queue::connection_replaced(txn, &lease_name, &op.replica, epoch, op.at);
+    }
+    if is_other_boot {
+        // A restarted machine cannot be told from a copy of one that still runs.
+        hosts::revoke_lease(
+            txn,
+            &op.agent,
+            &format!("the machine of agent {} has restarted", op.agent),
+        );
+    } else if runtime_changed {
+        // The new runtime cannot stop, and does not report, a program that the old one still runs.
+        hosts::revoke_lease(
+            txn,
+            &op.agent,
+            &format!("the runtime of agent {} has changed", op.agent),
+        );
     }
     if token.is_some() {
         sync::agent_connected(txn, &op.agent, op.sessions.as_deref(), &op.command_seed);
@@ -452,6 +474,25 @@ pub(crate) fn drop_connection(
     true
 }
 
+/// Starts the exclusive sessions of expired leases `host/{id}` again. `has_failed` is false for a lease that was revoked.
+pub(crate) fn host_leases_expired(txn: &mut Txn<'_>, expired: &[(AgentId, bool)]) {
+    for (id, has_failed) in expired {
+        let reason = format!("agent {id} did not renew its host lease in time");
+        // A dead machine would count as online until its heartbeat timeout, and get its sessions back.
+        if hosts::unassign_exclusive(txn, id, &reason) && *has_failed {
+            let connections = txn.state().agent(id).map(|agent| agent.connections.clone());
+            for (replica, connection) in connections.unwrap_or_default() {
+                let why = "its host lease expired";
+                drop_connection(txn, id, &replica, connection.epoch, EventKind::LeaseReleased, why);
+            }
+        }
+    }
+    for (id, has_failed) in expired {
+        let may_leave = *has_failed && !txn.state().replacement_is_paused();
+        hosts::place_exclusive(txn, id, may_leave);
+    }
+}
+
 /// Handles the release of `agent/{id}` by the leading replica. The agent has no leader until the next replica takes
 /// over.
 pub(crate) fn leader_released(txn: &mut Txn<'_>, id: &AgentId) {
@@ -466,17 +507,35 @@ pub(crate) fn leader_released(txn: &mut Txn<'_>, id: &AgentId) {
 
 /// Updates the capacity that the leading connection reports. It cannot exceed the operator's limit.
 pub(crate) fn capacity(txn: &mut Txn<'_>, id: &AgentId, epoch: Epoch, capacity: Capacity) -> Applied {
-    txn.authorize(Permission::ActAsCluster)?;
-    let mut agent = find(txn, id)?;
-    if agent.leading().is_none_or(|connection| connection.epoch != epoch) {
-        return Err(Rejection::Superseded);
-    }
+    let mut agent = find_led_by(txn, id, epoch)?;
     let capacity = capacity.at_most(agent.set_by_operator.capacity);
     if agent.capacity != capacity {
         agent.capacity = capacity;
         txn.put(EventKind::AgentUpdated, agent);
     }
     Ok(Outcome::Done)
+}
+
+/// Records whether the leading connection has missed a heartbeat.
+pub(crate) fn silent(txn: &mut Txn<'_>, id: &AgentId, epoch: Epoch, is_silent: bool) -> Applied {
+    let agent = find_led_by(txn, id, epoch)?;
+    let reason = if is_silent {
+        "it has missed a heartbeat"
+    } else {
+        "it responds again"
+    };
+    txn.put_with_reason(EventKind::AgentUpdated, Agent { is_silent, ..agent }, reason);
+    Ok(Outcome::Done)
+}
+
+/// Returns an agent for a report of its gateway, unless another connection leads it.
+fn find_led_by(txn: &Txn<'_>, id: &AgentId, epoch: Epoch) -> Result<Agent, Rejection> {
+    txn.authorize(Permission::ActAsCluster)?;
+    let agent = find(txn, id)?;
+    if agent.leading().is_none_or(|connection| connection.epoch != epoch) {
+        return Err(Rejection::Superseded);
+    }
+    Ok(agent)
 }
 
 fn find(txn: &Txn<'_>, id: &AgentId) -> Result<Agent, Rejection> {

@@ -31,11 +31,13 @@ pub enum Fault {
     RetryAppliedTwice,
     /// Snapshots do not contain leases.
     SnapshotDropsTable,
+    /// An exclusive session moves without waiting for the lease of its old machine.
+    HostLeaseIgnored,
 }
 
 impl Fault {
     /// All faults.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::AcknowledgedBeforeSynced,
         Self::VoteNotPersisted,
         Self::StaleRead,
@@ -45,6 +47,7 @@ impl Fault {
         Self::EpochUnchecked,
         Self::RetryAppliedTwice,
         Self::SnapshotDropsTable,
+        Self::HostLeaseIgnored,
     ];
 
     /// Returns the fault's name in environment variables.
@@ -59,6 +62,7 @@ impl Fault {
             Self::EpochUnchecked => "epoch-unchecked",
             Self::RetryAppliedTwice => "retry-applied-twice",
             Self::SnapshotDropsTable => "snapshot-drops-table",
+            Self::HostLeaseIgnored => "host-lease-ignored",
         }
     }
 }

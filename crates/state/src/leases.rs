@@ -19,6 +19,7 @@ use crate::meta::Leadership;
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
 use crate::record::{Agent, Lease, RenewedBy, WaiterLocation};
+use crate::sessions::hosts;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
 
@@ -133,6 +134,7 @@ pub(crate) fn release(txn: &mut Txn<'_>, name: &LeaseName, token: FencingToken) 
     if !lease.is_held_under(token) {
         return Err(Rejection::LeaseLost);
     }
+    require_no_host(name)?;
     end(txn, &lease, EventKind::LeaseReleased, "");
     Ok(lease.into())
 }
@@ -140,14 +142,29 @@ pub(crate) fn release(txn: &mut Txn<'_>, name: &LeaseName, token: FencingToken) 
 /// Revokes a lease. The next candidate gets it once its TTL is over.
 pub(crate) fn revoke(txn: &mut Txn<'_>, name: &LeaseName, reason: &str) -> Applied {
     let lease = find_as_operator(txn, name)?;
+    if let Some(agent) = name.host() {
+        hosts::revoke_lease(txn, &agent, &format!("lease {name} was revoked by an operator"));
+        return Ok(Arc::new(lease.revoked()).into());
+    }
     Ok(stop_renewals(txn, lease, reason).into())
 }
 
 /// Ends a lease immediately, although its holder may still act.
 pub(crate) fn force_release(txn: &mut Txn<'_>, name: &LeaseName, reason: &str) -> Applied {
     let lease = find_as_operator(txn, name)?;
+    require_no_host(name)?;
     end(txn, &lease, EventKind::LeaseForceReleased, reason);
     Ok(lease.into())
+}
+
+/// Rejects the early end of `host/{id}`, which would count as proof that its sessions have ended.
+fn require_no_host(name: &LeaseName) -> Result<(), Rejection> {
+    name.host().map_or(Ok(()), |agent| {
+        Err(Rejection::WrongState(format!(
+            "exclusive sessions may still run under lease {name}; revoke it and let it expire, or switch its machine off and \
+             run `regent agent lost {agent} --powered-off`"
+        )))
+    })
 }
 
 fn find_as_operator(txn: &Txn<'_>, name: &LeaseName) -> Result<Arc<Lease>, Rejection> {
@@ -166,17 +183,10 @@ fn stop_renewals(txn: &mut Txn<'_>, lease: Arc<Lease>, why: &str) -> Arc<Lease> 
             lease
         }
         RenewedBy::Holder | RenewedBy::Candidacy(..) | RenewedBy::Replica(_) => {
-            let revoked = txn.put_with_reason(kind, lease_as_revoked(&lease), why);
+            let revoked = txn.put_with_reason(kind, lease.revoked(), why);
             depose_replica(txn, &lease, kind, why);
             revoked
         }
-    }
-}
-
-fn lease_as_revoked(lease: &Lease) -> Lease {
-    Lease {
-        renewed_by: RenewedBy::Revoked,
-        ..lease.clone()
     }
 }
 
@@ -192,7 +202,7 @@ pub(crate) fn expire(
     if decided != txn.meta.leadership && !faults::seeded(Fault::ForeignExpiry) {
         return Err(Rejection::WrongLeadership);
     }
-    let mut ended = 0;
+    let (mut ended, mut expired_hosts) = (0, Vec::new());
     for (name, place, at) in lapsed {
         ended += u64::from(queue::remove_lapsed(txn, name, *place, *at));
     }
@@ -215,7 +225,9 @@ pub(crate) fn expire(
         };
         end(txn, &lease, EventKind::LeaseExpired, &reason);
         ended += 1;
+        expired_hosts.extend(name.host().map(|agent| (agent, !lease.is_revoked())));
     }
+    agents::host_leases_expired(txn, &expired_hosts);
     Ok(Outcome::Count(ended))
 }
 
@@ -344,7 +356,7 @@ pub(crate) fn end_with_agent(txn: &mut Txn<'_>, agent: &AgentId) {
     match lease.renewed_by {
         RenewedBy::Revoked => {}
         RenewedBy::Replica(_) => {
-            txn.put_with_reason(EventKind::LeaseForceReleased, lease_as_revoked(&lease), why);
+            txn.put_with_reason(EventKind::LeaseForceReleased, lease.revoked(), why);
         }
         RenewedBy::Holder | RenewedBy::Gateway(..) | RenewedBy::Candidacy(..) => {
             txn.remove::<Lease>(EventKind::LeaseReleased, &name, why);

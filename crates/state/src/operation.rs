@@ -285,7 +285,18 @@ pub enum Operation {
         changed: Revision,
     },
     /// Moves or ends all sessions of an offline agent.
-    DeclareAgentLost { id: AgentId },
+    DeclareAgentLost {
+        id: AgentId,
+        /// The operator confirms that no program runs on its machine.
+        powered_off: bool,
+    },
+    /// Records that an agent has missed a heartbeat, or responds again.
+    AgentSilent {
+        agent: AgentId,
+        /// Epoch of its leading connection.
+        epoch: Epoch,
+        is_silent: bool,
+    },
 }
 
 impl Operation {
@@ -302,7 +313,9 @@ impl Operation {
             Self::RestartSession(op) => sessions::requests::restart(txn, op),
             Self::MoveSession(op) => sessions::hosts::begin_move(txn, op),
             Self::HostTimedOut { id, changed } => sessions::hosts::timed_out(txn, id, *changed),
-            Self::DeclareAgentLost { id } => sessions::hosts::declare_lost(txn, id),
+            Self::DeclareAgentLost { id, powered_off } => {
+                sessions::hosts::declare_lost(txn, id, *powered_off)
+            }
             Self::PlaceQueued(waiting) => sessions::create::place_queued(txn, waiting),
             Self::SessionOverdue {
                 name,
@@ -336,6 +349,11 @@ impl Operation {
                 epoch,
                 reason,
             } => agents::disconnected(txn, agent, replica, *epoch, reason),
+            Self::AgentSilent {
+                agent,
+                epoch,
+                is_silent,
+            } => agents::silent(txn, agent, *epoch, *is_silent),
             Self::AgentCapacity {
                 agent,
                 epoch,
@@ -435,6 +453,7 @@ impl Operation {
             | Self::MoveSession(_)
             | Self::HostTimedOut { .. }
             | Self::DeclareAgentLost { .. }
+            | Self::AgentSilent { .. }
             | Self::PlaceQueued(_)
             | Self::SessionOverdue { .. }
             | Self::DeleteTemplate { .. }

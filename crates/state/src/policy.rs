@@ -224,6 +224,9 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
         P::HoldLease(name) if name.as_str().starts_with("agent/") => Err(Denial::Other(format!(
             "{name} is reserved for the connections of that agent"
         ))),
+        P::HoldLease(name) if name.as_str().starts_with("host/") => Err(Denial::Other(format!(
+            "{name} is reserved for the exclusive sessions of that agent"
+        ))),
         P::HoldLease(name) => match (name.user(), state.prefix_of(name)) {
             (Some(user), _) => only(is_reserved(name), &|| {
                 format!("lease {name} is reserved for user {user}")
@@ -245,7 +248,7 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
             "read leases of others",
         ),
         P::WatchLease(name) => operator(
-            name.agent().as_ref().is_none_or(is_agent),
+            name.agent().or_else(|| name.host()).as_ref().is_none_or(is_agent),
             "watch leases of other agents",
         ),
         P::RevokeLease => operator(false, "revoke leases"),

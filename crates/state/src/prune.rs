@@ -44,7 +44,11 @@ impl State {
     fn next_expired(&self, now: Timestamp) -> Option<Expired> {
         let index = &self.index;
         let command = index.ended_commands.get_min().cloned();
-        let session = index.ended_sessions.get_min().cloned();
+        let session = index
+            .ended_sessions
+            .iter()
+            .find(|(_, name)| !self.copy_may_run(name))
+            .cloned();
         let token = index.token_expiry.get_min().cloned();
         let (key, event) = (self.recorded.oldest(), self.events.first());
         let oldest = [

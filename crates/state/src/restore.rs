@@ -7,6 +7,7 @@
 //!   ids are higher than those of every earlier cluster, also of those that the restored state does not know.
 //! - All leases end. No new ones are granted until the longest possible lease of the old cluster has expired, unless
 //!   the operator confirms that the old cluster is dead ([`LEASE_FREEZE_MS`]).
+//! - Exclusive sessions also wait for the longest host timeout.
 //! - All connections are closed. Agents cannot connect until leases are granted again, because a connection can lead.
 //! - Open commands fail, because they may be outdated.
 //! - API tokens are revoked unless the operator keeps them. Otherwise tokens that were revoked after the backup would
@@ -15,6 +16,7 @@
 //! The changes use a `Txn` like an operation, so indexes, usage, events and digest are updated. But there is no log
 //! entry: the new cluster starts from a snapshot of the result.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use regent_types::lease::MAX_TTL_MS;
@@ -25,6 +27,7 @@ use crate::leases::queue;
 use crate::meta::{Leadership, Meta};
 use crate::outcome::Outcome;
 use crate::record::{Cluster, Lease, Member, Restored, Role, Subject, User};
+use crate::sessions::{exclusive, hosts};
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
@@ -133,6 +136,7 @@ impl State {
         set_identity(&mut txn, identity, plan, self.revision);
         end_leases(&mut txn);
         end_connections(&mut txn);
+        revoke_host_leases(&mut txn);
         fail_commands(&mut txn);
         replace_tokens(&mut txn, plan, admin);
         state.digest = state.contribution.finish(&Ok(Outcome::Done));
@@ -204,15 +208,46 @@ fn set_identity(txn: &mut Txn<'_>, old: &Cluster, plan: &RestorePlan, state_revi
     txn.put_with_reason(EventKind::MemberAdded, member, REASON);
 }
 
-/// Ends all leases. Candidates first, so that they are not promoted.
+/// Ends all leases but those of hosts. Candidates first, so that they are not promoted.
 fn end_leases(txn: &mut Txn<'_>) {
     let queues: Vec<LeaseName> = txn.state().index.queue_lengths.keys().cloned().collect();
     for name in queues {
         queue::remove_all(txn, &name, REASON);
     }
-    let names: Vec<LeaseName> = txn.state().leases().keys().cloned().collect();
-    for name in names {
+    let names = txn.state().leases().keys().filter(|name| name.host().is_none());
+    for name in names.cloned().collect::<Vec<_>>() {
         txn.remove::<Lease>(EventKind::LeaseForceReleased, &name, REASON);
+    }
+}
+
+/// Gives each agent that can run exclusive sessions a revoked lease `host/{id}` with the longest TTL. The old cluster may have
+/// started such a session anywhere, and its program outlives the agent by up to that time.
+fn revoke_host_leases(txn: &mut Txn<'_>) {
+    let state = txn.state();
+    let capable = state.agents().values().filter(|agent| !agent.boot_id.is_empty());
+    let possible = capable.map(|agent| exclusive::new_lease(txn, &agent.id, agent.host_timeout()));
+    let held = state
+        .leases()
+        .values()
+        .filter(|lease| lease.name.host().is_some());
+    // An existing grant comes later and wins, because sessions refer to its token.
+    let all: Vec<Lease> = possible.chain(held.map(|lease| Lease::clone(lease))).collect();
+    let ttl_ms = all.iter().map(|lease| lease.ttl_ms).max().unwrap_or_default();
+    let by_agent: BTreeMap<_, _> = all
+        .iter()
+        .filter_map(|lease| Some((lease.name.host()?, lease)))
+        .collect();
+    for (agent, lease) in by_agent {
+        txn.put_with_reason(
+            EventKind::LeaseForceReleased,
+            Lease {
+                ttl_ms,
+                ..lease.revoked()
+            },
+            REASON,
+        );
+        hosts::unassign_exclusive(txn, &agent, REASON);
+        hosts::place_exclusive(txn, &agent, false);
     }
 }
 

@@ -9,6 +9,7 @@
 
 pub(crate) mod commands;
 pub(crate) mod create;
+pub(crate) mod exclusive;
 pub(crate) mod find;
 pub(crate) mod hosts;
 mod lifecycle;

@@ -14,7 +14,7 @@ use crate::lenient;
 use crate::stream::{StreamId, StreamTarget};
 use crate::{ClusterId, Epoch, FencingToken, LeaseName, NodeId, ReplicaName, SessionName};
 
-pub use command::{CommandFrame, SessionTarget, StartSession, StopSession};
+pub use command::{CommandFrame, Exclusive, SessionTarget, StartSession, StopSession};
 pub use parse::{Envelope, FrameError};
 pub use report::{Ack, Complete, Exit, FailedFrame, Progress, SessionReport};
 
@@ -140,6 +140,9 @@ pub struct Hello {
     /// must share the same runtime.
     #[serde(default)]
     pub runtime_id: String,
+    /// Boot id of the kernel that ends the agent's exclusive sessions. Empty if the agent cannot run such sessions.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub boot_id: String,
     /// All sessions of the agent. The control plane starts missing sessions again and stops unknown ones.
     #[serde(default)]
     pub sessions: Vec<SessionReport>,

@@ -271,6 +271,16 @@ impl LeaseName {
         Self(ArcStr::from(format!("agent/{agent}")))
     }
 
+    /// Returns the lease `host/{id}`, under which the exclusive sessions of an agent run.
+    pub fn of_host(agent: &AgentId) -> Self {
+        Self(ArcStr::from(format!("host/{agent}")))
+    }
+
+    /// Returns ID if this is the lease `host/ID`.
+    pub fn host(&self) -> Option<AgentId> {
+        self.0.strip_prefix("host/").and_then(|id| AgentId::new(id).ok())
+    }
+
     /// Returns NAME if this is a lease `user/NAME/...`. Only that user can hold these leases.
     pub fn user(&self) -> Option<&str> {
         Some(self.0.strip_prefix("user/")?.split_once('/')?.0)

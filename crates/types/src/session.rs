@@ -259,6 +259,10 @@ pub struct CreateSession {
     /// Behavior if the machine of the session is lost [default: from the template, or `wait`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on_host_lost: Option<HostLostPolicy>,
+    /// Never run two copies: like `onHostLost: replace`, but the old machine stops the program first, also when the cluster
+    /// has no quorum [default: from the template, or `false`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exclusive: Option<bool>,
     /// Hibernate the session after this time without user activity, up to 366 days [default: from the template, or never].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idle_timeout: Option<HumanDuration>,
@@ -290,6 +294,7 @@ impl CreateSession {
             persistent_home: None,
             restart: None,
             on_host_lost: None,
+            exclusive: None,
             idle_timeout: None,
             max_session_duration: None,
             tags: Vec::new(),
@@ -358,6 +363,13 @@ impl CreateSession {
     #[must_use]
     pub fn on_host_lost(mut self, policy: HostLostPolicy) -> Self {
         self.on_host_lost = Some(policy);
+        self
+    }
+
+    /// Sets whether at most one copy of the session may run.
+    #[must_use]
+    pub fn exclusive(mut self, exclusive: bool) -> Self {
+        self.exclusive = Some(exclusive);
         self
     }
 
@@ -455,6 +467,9 @@ pub struct Session {
     /// Behavior if its machine is lost.
     #[serde(default, deserialize_with = "lenient::or_unknown")]
     pub on_host_lost: HostLostPolicy,
+    /// `true` if at most one copy of it runs.
+    #[serde(default)]
+    pub exclusive: bool,
     /// Time at which the files of a session that ended by itself are deleted, unless it is restarted or stopped before;
     /// `null` for all other sessions.
     #[serde(default)]
@@ -484,6 +499,9 @@ pub struct SessionExit {
     /// `true` if it was stopped because its health check failed.
     #[serde(default)]
     pub unhealthy: bool,
+    /// `true` if it ended by or with the watchdog of an exclusive session.
+    #[serde(default)]
+    pub fenced: bool,
 }
 
 /// Program of a session: the settings of its template with the changes of the request that created the session.

@@ -105,6 +105,9 @@ pub struct ManifestSpec {
     /// Default of `onHostLost` for its sessions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on_host_lost: Option<HostLostPolicy>,
+    /// Default of `exclusive` for its sessions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exclusive: Option<bool>,
     /// Check that the program still works [default: none].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health_check: Option<HealthCheck>,

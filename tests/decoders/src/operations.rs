@@ -146,6 +146,7 @@ fn requests() -> Vec<Request> {
         protocol: 3,
         stale_ms: 4_000,
         runtime_id: "r".to_owned(),
+        boot_id: "b".to_owned(),
         holds: None,
         at: WaiterLocation { node: NODE, start: 1 },
         sessions: Some(Vec::new()),

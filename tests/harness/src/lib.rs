@@ -4,6 +4,7 @@
 //! - [`tls::Cluster`] runs each node by a command of its own, with certificates.
 //! - [`network`] connects hosts by links that can be cut, [`strace`] observes and fails system calls, [`docker`] starts
 //!   a Docker engine, [`writers`] writes continuously, [`wire`] sends requests and frames without the client.
+//! - [`disk`] makes writes hang, and [`copies`] records when each copy of a session runs.
 //! - [`content`] is for large transfers, and [`sessions`] has scenarios for all runtimes.
 //! - Tests wait for a condition with [`eventually`].
 //!
@@ -17,7 +18,9 @@
 )]
 
 pub mod content;
+pub mod copies;
 mod dev;
+pub mod disk;
 pub mod docker;
 pub mod network;
 mod process;

@@ -2,11 +2,14 @@
 
 pub mod agents;
 pub mod context;
+pub mod exclusive;
 pub mod history;
+mod host_lease;
 pub mod http;
 pub mod leases;
 pub mod registers;
 pub mod sessions;
+pub mod watchdog;
 pub mod watches;
 
 /// Number of machines for clients.

@@ -19,6 +19,8 @@ const DURATION_MS: std::ops::Range<u64> = 100..9_000;
 pub struct FaultInjector {
     rng: StdRng,
     next: u64,
+    /// Factor on the pause between two faults.
+    calm: u64,
     /// Active faults, with the time at which each one ends.
     active: Vec<(u64, ActiveFault)>,
     /// Machines of agents to switch on again, with the time of each.
@@ -43,10 +45,17 @@ impl FaultInjector {
         Self {
             rng,
             next: from,
+            calm: 1,
             active: Vec::new(),
             agent_starts: Vec::new(),
             injected: std::collections::BTreeMap::new(),
         }
+    }
+
+    /// Returns the injector with pauses that are `factor` times as long.
+    #[must_use]
+    pub fn calmer(self, factor: u64) -> Self {
+        Self { calm: factor, ..self }
     }
 
     /// Injects the next fault if it is time, and ends faults that have expired.
@@ -76,7 +85,7 @@ impl FaultInjector {
         if self.next > now {
             return;
         }
-        self.next = now + self.rng.random_range(PAUSE_MS);
+        self.next = now + self.calm * self.rng.random_range(PAUSE_MS);
         let what = self.inject(cluster, clients, network, now);
         *self.injected.entry(what).or_default() += 1;
         trace.note(now, format_args!("fault: {what}"));
@@ -228,8 +237,7 @@ impl FaultInjector {
                 if clients[client].is_frozen() {
                     return "nothing";
                 }
-                clients[client].freeze();
-                self.active.push((until, ActiveFault::FrozenClient(client)));
+                self.freeze_client(clients, client, until);
                 "a client is frozen"
             }
             85..93 => {
@@ -263,7 +271,14 @@ impl FaultInjector {
         cluster.members[host].start_at = Some(now + self.rng.random_range(DURATION_MS));
     }
 
-    fn cut(&mut self, network: &Network, links: Vec<(Host, Host)>, until: u64) {
+    /// Suspends the machine of a client or an agent until the given time.
+    pub fn freeze_client(&mut self, clients: &mut [Machine], client: usize, until: u64) {
+        clients[client].freeze();
+        self.active.push((until, ActiveFault::FrozenClient(client)));
+    }
+
+    /// Cuts links, each in one direction, until the given time.
+    pub fn cut(&mut self, network: &Network, links: Vec<(Host, Host)>, until: u64) {
         for (from, to) in &links {
             network.set(*from, *to, |link| link.cut = true);
         }

@@ -10,7 +10,7 @@
 //! - [`fault_injector`]: random faults.
 //! - [`clients`]: clients and agents, which use HTTP and WebSocket and record a history.
 //! - [`observer`]: checks the state of all nodes after every millisecond.
-//! - [`run`]: runs one seed from start to end, with random faults or as a check of availability.
+//! - [`run`]: runs one seed from start to end, with random faults or as a check of availability or of exclusive sessions.
 //! - [`verdict`]: checks the history with `regent_history`.
 //!
 //! Each seed runs in its own process. Global state, such as the sequence of random numbers, is therefore the same

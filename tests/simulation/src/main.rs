@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use anyhow::Context;
 use clap::Parser;
-use regent_simulation::run::{Environment, Plan, run};
+use regent_simulation::run::{Environment, Plan, Scenario, run};
 use regent_simulation::trace::Trace;
 
 /// Environment variable that `random.c` reads.
@@ -32,6 +32,9 @@ struct Args {
     /// Check availability instead: cause each tolerable fault once, with syncs and round trips of this many milliseconds
     #[arg(long, value_name = "SYNC:ROUND_TRIP")]
     availability: Option<Environment>,
+    /// Check exclusive sessions instead, with more faults of agents and their machines
+    #[arg(long, conflicts_with = "availability")]
+    exclusive: bool,
     /// Number of seeds to run in parallel [default: number of processors]
     #[arg(long)]
     jobs: Option<usize>,
@@ -118,6 +121,9 @@ fn run_in_subprocess(args: &Args, seed: u64) -> anyhow::Result<(bool, u64)> {
     if let Some(environment) = &args.availability {
         command.args(["--availability", &environment.to_string()]);
     }
+    if args.exclusive {
+        command.arg("--exclusive");
+    }
     if let Some(trace) = &args.trace {
         command.arg("--trace").arg(trace);
     }
@@ -157,7 +163,11 @@ fn run_seed(args: &Args) -> anyhow::Result<ExitCode> {
     let plan = Plan {
         seed: args.seed,
         faults_ms: args.seconds * 1_000,
-        availability: args.availability,
+        scenario: match args.availability {
+            Some(environment) => Scenario::Availability(environment),
+            None if args.exclusive => Scenario::Exclusive,
+            None => Scenario::RandomFaults,
+        },
     };
     let report = run(&plan, &Trace::kept(kept))?;
     println!("simulated_ms {}\n{report}", report.simulated_ms);

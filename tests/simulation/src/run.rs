@@ -1,6 +1,7 @@
 //! Runs one seed: starts a cluster, injects faults while clients use it, heals it, and checks the result.
 
 mod availability;
+mod exclusive;
 
 use std::fmt;
 use std::sync::Arc;
@@ -47,8 +48,19 @@ pub struct Plan {
     pub seed: u64,
     /// Duration of the phase with faults, in milliseconds.
     pub faults_ms: u64,
-    /// Replaces random faults with a check of availability in this environment.
-    pub availability: Option<Environment>,
+    /// Workload and faults.
+    pub scenario: Scenario,
+}
+
+/// Workload and faults of a run.
+#[derive(Debug, Clone, Copy)]
+pub enum Scenario {
+    /// Registers, leases, sessions and watches under random faults.
+    RandomFaults,
+    /// Exclusive sessions under random faults.
+    Exclusive,
+    /// Each tolerable fault once, in this environment.
+    Availability(Environment),
 }
 
 /// Result of a run.
@@ -135,9 +147,10 @@ pub fn run(plan: &Plan, trace: &Trace) -> std::io::Result<Report> {
         recovered_ms: None,
         injector: None,
     };
-    let verdict = match plan.availability {
-        Some(environment) => simulation.check_availability(environment),
-        None => simulation.run(plan),
+    let verdict = match plan.scenario {
+        Scenario::RandomFaults => simulation.run(plan),
+        Scenario::Exclusive => simulation.check_exclusive(plan),
+        Scenario::Availability(environment) => simulation.check_availability(environment),
     };
     // A panic is the most likely cause of other violations.
     let panicked = std::mem::take(&mut *PANICKED.lock());
@@ -154,7 +167,7 @@ pub fn run(plan: &Plan, trace: &Trace) -> std::io::Result<Report> {
         simulated_ms: simulation.now,
         trace: sum,
         lines,
-        summary: simulation.summary(),
+        summary: simulation.summary() + &simulation.exclusive_summary(),
     })
 }
 
@@ -167,11 +180,13 @@ fn agents(rng: &mut StdRng) -> Vec<(AgentConfig, Target)> {
         agent: id("pair"),
         replica: Some(ReplicaName::new(name).expect("the name is valid")),
         ttl_ms,
+        host_timeout_ms: None,
     };
     let alone = AgentConfig {
         agent: id("alone"),
         replica: None,
         ttl_ms,
+        host_timeout_ms: None,
     };
     vec![
         (alone, Target::default()),
@@ -208,45 +223,14 @@ struct Simulation {
 
 impl Simulation {
     fn run(&mut self, plan: &Plan) -> Result<(), Violation> {
-        for host in 0..self.cluster.len() {
-            self.cluster.switch_on(host, self.now);
-        }
-        for client in &mut self.clients[..CLIENT_MACHINES] {
-            client.switch_on(self.now, async {});
-        }
-        self.run_until_all_serve("the first start", START_TIMEOUT_MS)?;
+        self.start_cluster()?;
         let count = self.start_clients();
         for agent in 0..AGENT_MACHINES {
             self.start_agent(agent);
         }
 
-        let mut injector = FaultInjector::new(StdRng::seed_from_u64(self.rng.random()), self.now);
-        let end = self.now + plan.faults_ms;
-        while self.now < end {
-            injector.step(
-                &mut self.cluster,
-                &mut self.clients,
-                &self.network,
-                &self.trace,
-                self.now,
-            );
-            self.record_stopped_agents();
-            let now = self.now;
-            for (_, machine) in injector.agent_starts.extract_if(.., |(at, _)| *at <= now) {
-                self.start_agent(machine - CLIENT_MACHINES);
-            }
-            self.step()?;
-        }
-        injector.end(&mut self.cluster, &mut self.clients, &self.network, self.now);
-        for agent in 0..AGENT_MACHINES {
-            self.start_agent(agent);
-        }
-        self.injector = Some(injector);
-        self.trace.note(self.now, format_args!("healed"));
-
-        let healed = self.now;
-        self.run_until_all_serve("healing", RECOVERY_TIMEOUT_MS)?;
-        self.recovered_ms = Some(self.now - healed);
+        let injector = FaultInjector::new(StdRng::seed_from_u64(self.rng.random()), self.now);
+        self.run_with_faults(injector, plan.faults_ms, |_, _| Ok(()))?;
         let last = self.cluster.node(0).and_then(|node| last_event(&node.view()));
         self.run_until(
             "all watchers have received the last event",
@@ -283,11 +267,63 @@ impl Simulation {
         verdict::check_history(&self.context.history(), &self.agents, self.cluster.node(0))
     }
 
+    /// Switches on the machines of nodes and clients, and runs until the cluster serves.
+    fn start_cluster(&mut self) -> Result<(), Violation> {
+        for host in 0..self.cluster.len() {
+            self.cluster.switch_on(host, self.now);
+        }
+        for client in &mut self.clients[..CLIENT_MACHINES] {
+            client.switch_on(self.now, async {});
+        }
+        self.run_until_all_serve("the first start", START_TIMEOUT_MS)
+    }
+
+    /// Injects faults for `faults_ms`, heals them, and runs until the cluster serves.
+    /// `each_step` can add faults and checks.
+    fn run_with_faults(
+        &mut self,
+        mut injector: FaultInjector,
+        faults_ms: u64,
+        mut each_step: impl FnMut(&mut Self, &mut FaultInjector) -> Result<(), Violation>,
+    ) -> Result<(), Violation> {
+        let end = self.now + faults_ms;
+        while self.now < end {
+            injector.step(
+                &mut self.cluster,
+                &mut self.clients,
+                &self.network,
+                &self.trace,
+                self.now,
+            );
+            each_step(self, &mut injector)?;
+            self.record_stopped_agents();
+            let now = self.now;
+            for (_, machine) in injector.agent_starts.extract_if(.., |(at, _)| *at <= now) {
+                self.start_agent(machine - CLIENT_MACHINES);
+            }
+            self.step()?;
+        }
+        injector.end(&mut self.cluster, &mut self.clients, &self.network, self.now);
+        for agent in 0..AGENT_MACHINES {
+            self.start_agent(agent);
+        }
+        self.injector = Some(injector);
+        self.trace.note(self.now, format_args!("healed"));
+
+        let healed = self.now;
+        self.run_until_all_serve("healing", RECOVERY_TIMEOUT_MS)?;
+        self.recovered_ms = Some(self.now - healed);
+        Ok(())
+    }
+
     /// Advances everything by one step.
     fn step(&mut self) -> Result<(), Violation> {
         self.now += TICK_MS;
         self.network.advance(self.now);
         self.cluster.supervise(self.now);
+        for (_, target) in &self.agents {
+            target.lock().watch(self.now);
+        }
         for member in &self.cluster.members {
             member.machine.run(self.now);
         }
@@ -477,7 +513,10 @@ impl Simulation {
             let here = self.agents.iter().find_map(|(config, target)| {
                 let host = target.lock();
                 let found = host.sessions.get(&session.name)?;
-                Some((config.agent.clone(), found.generation, found.state))
+                // A program that exited, or was halted for a move, leaves its files.
+                let has_exited = matches!(found.state, ObservedState::Exited(_));
+                (!has_exited || !session.options.is_exclusive())
+                    .then(|| (config.agent.clone(), found.generation, found.state))
             });
             let wanted = match session.state {
                 SessionState::Running { .. } => Some(ObservedState::Running),
@@ -488,7 +527,12 @@ impl Simulation {
                     None
                 }
                 _ => {
-                    let what = format!("{} is still {}", session.name, session.state.as_str());
+                    let what = format!(
+                        "{} is still {}: {}",
+                        session.name,
+                        session.state.as_str(),
+                        session.reason
+                    );
                     return Err(Violation::new(SESSION_RECORDS, what));
                 }
             };

@@ -19,6 +19,8 @@ pub const API_RESPONSES: &str = "responses follow the API";
 pub const SESSION_RECORDS: &str = "session records match the targets";
 /// Name of the checker for repeated requests.
 pub const ONE_EFFECT: &str = "repeated requests have one effect";
+/// Name of the checker for the tokens that exclusive sessions get.
+pub const FENCING_TOKENS: &str = "fencing tokens of sessions grow";
 /// Name of the checker for panics.
 pub const PANICS: &str = "no code panics";
 

@@ -9,11 +9,15 @@
 
 use std::process::Command;
 
-use regent_history::{digest, lease, monotonic, register};
+use regent_history::{digest, effects, lease, monotonic, register};
 use regent_simulation::observer::UNEXPECTED_EXIT;
 use regent_simulation::verdict::{ONE_EFFECT, PANICS};
 
 fn assert_detected(fault: &str, seeds: u64, seconds: u64, by: &[&str]) {
+    assert_detected_with(&[], fault, seeds, seconds, by);
+}
+
+fn assert_detected_with(flags: &[&str], fault: &str, seeds: u64, seconds: u64, by: &[&str]) {
     let (seeds, seconds) = (seeds.to_string(), seconds.to_string());
     let run = Command::new(env!("CARGO_BIN_EXE_simulate"))
         .args([
@@ -27,6 +31,7 @@ fn assert_detected(fault: &str, seeds: u64, seconds: u64, by: &[&str]) {
             "--fault",
             fault,
         ])
+        .args(flags)
         .env("RUST_LOG", "off")
         .output()
         .unwrap();
@@ -71,6 +76,17 @@ fn stale_read_is_detected() {
 #[test]
 fn retry_that_is_applied_twice_is_detected() {
     assert_detected("retry-applied-twice", 60, 20, &[ONE_EFFECT]);
+}
+
+#[test]
+fn second_copy_of_an_exclusive_session_is_detected() {
+    assert_detected_with(
+        &["--exclusive"],
+        "host-lease-ignored",
+        20,
+        20,
+        &[effects::ONE_PROCESS],
+    );
 }
 
 #[test]

@@ -31,6 +31,18 @@ fn five_seeds_pass() {
     );
 }
 
+/// Runs seeds until a session has moved to another agent, which happens in most of them.
+#[test]
+fn exclusive_sessions_move_and_never_run_twice() {
+    let has_moved = (1..=10).any(|seed: u64| {
+        let run = simulate(&["--exclusive", "--seed", &seed.to_string(), "--seconds", "20"]);
+        let output = text(&run);
+        assert!(run.status.success(), "{output}");
+        output.contains(" moves, ") && !output.contains(" 0 moves, ")
+    });
+    assert!(has_moved, "no session moved to another agent");
+}
+
 /// Guarantees that a failed seed can be reproduced: all machines receive the same bytes again.
 #[test]
 fn same_seed_gives_the_same_run() {

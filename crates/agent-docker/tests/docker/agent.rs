@@ -126,6 +126,7 @@ pub(crate) fn spec(agent: &AgentId, session: &str, script: &str) -> StartSpec {
         cpu_milli: None,
         memory_bytes: None,
         persistent_home: false,
+        exclusive: None,
         port: None,
         network: regent_types::template::Network::Outbound,
         hibernate: None,

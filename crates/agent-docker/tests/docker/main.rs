@@ -74,6 +74,13 @@ impl conformance::Target for Target<'_> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn exclusive_sessions_end_before_their_deadline() {
+    let engine = engine!("exclusive_sessions_end_before_their_deadline");
+    let agent = TestAgent::new(engine, "exclusive");
+    conformance::check_exclusive(&Target(&agent)).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn docker_runtime_passes_the_conformance_suite() {
     let engine = engine!("docker_runtime_passes_the_conformance_suite");
     let agent = TestAgent::new(engine, "conforms");

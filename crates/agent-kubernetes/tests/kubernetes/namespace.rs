@@ -282,6 +282,7 @@ pub(crate) fn shell(name: SessionName, line: &str) -> StartSpec {
         cpu_milli: None,
         memory_bytes: Some(32 << 20),
         persistent_home: false,
+        exclusive: None,
         port: None,
         network: regent_types::template::Network::Outbound,
         hibernate: None,

@@ -52,7 +52,9 @@ impl Engine {
                 if let Some(Err(error)) = running.as_ref().map(signals::kill_without_shim) {
                     tracing::warn!(session = %launch.spec.session, %error, "failed to end a session without a shim");
                 }
-                ObservedState::Exited(Exit::Unknown)
+                // A watchdog ends with its shim.
+                let is_fenced = launch.spec.exclusive.is_some() && launch.boot == self.boot;
+                ObservedState::Exited(if is_fenced { Exit::Fenced } else { Exit::Unknown })
             }
         };
         Ok(Some(Inspection {

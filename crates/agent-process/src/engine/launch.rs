@@ -76,6 +76,10 @@ impl Engine {
         if spec.network == Network::None && self.sandboxes.is_none() {
             return Err("`network: none` needs an agent with --isolation sandbox".to_owned());
         }
+        if spec.exclusive.is_some() && self.sandboxes.is_none() {
+            return Err("an exclusive session needs an agent with --isolation sandbox".to_owned());
+        }
+        spec.check_exclusive()?;
         if spec.container.security.runtime.is_some() {
             return Err("`security.runtime` needs an agent that runs containers".to_owned());
         }

@@ -4,6 +4,8 @@ use std::fs::OpenOptions;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use regent_runtime::deadlines::Deadlines;
+
 use super::plan::View;
 use super::plan::{Plan, User};
 use crate::layout::Layout;
@@ -19,6 +21,7 @@ pub(crate) struct Sandboxes {
     bwrap: PathBuf,
     slirp: PathBuf,
     view: View,
+    pub(crate) deadlines: Deadlines,
     /// `None` if the agent does not run as root.
     users: Option<UserIds>,
     pids_limit: u64,
@@ -42,6 +45,7 @@ impl Sandboxes {
             bwrap,
             slirp,
             view: View::new(&options.shared, &secrets)?,
+            deadlines: Deadlines::create(layout.data().join("deadlines"))?,
             users,
             pids_limit: options.pids_limit,
         })
@@ -69,6 +73,7 @@ impl Sandboxes {
             slirp: self.slirp.clone(),
             regent: regent.to_owned(),
             home,
+            deadlines: self.deadlines.folder().to_owned(),
             view: self.view.clone(),
             user,
             pids_limit: self.pids_limit,

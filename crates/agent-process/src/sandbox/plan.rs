@@ -13,6 +13,9 @@ pub(crate) struct Plan {
     pub(crate) regent: PathBuf,
     /// Home folder on the machine.
     pub(crate) home: PathBuf,
+    /// Folder with the deadlines of exclusive sessions.
+    #[serde(default)]
+    pub(crate) deadlines: PathBuf,
     pub(crate) view: View,
     pub(crate) user: User,
     /// Maximum number of processes and threads.

@@ -33,6 +33,8 @@ ip link set lo up; ip address add 198.51.100.1/32 dev lo
 mount -t tmpfs -o mode=755 tmpfs /dev/net; mknod -m 666 /dev/net/tun c 10 200
 echo nameserver 127.0.0.53 >"$0/resolv.conf"; mount --bind "$0/resolv.conf" /etc/resolv.conf
 echo 0 >/proc/sys/net/ipv4/ip_unprivileged_port_start
+mkdir -p "$0/mounts"; mount -t tmpfs --make-shared tmpfs "$0/mounts"
+mkdir -p "$0/mounts/inner"; mount -t tmpfs tmpfs "$0/mounts/inner"; touch "$0/mounts/inner/file"
 user=$1; shift; cd "$0"; exec setpriv --reuid "$user" --regid "$user" --clear-groups "$@""#;
 
 #[test]
@@ -40,12 +42,26 @@ fn sandbox_of_an_agent_with_root_isolates() {
     on_test_machine(0, async || {
         check_all().await;
         users_differ_across_agents().await;
+        // Regression: slirp4netns unmounted everything below the shared mounts of the machine.
+        assert!(fs::exists("mounts/inner/file").unwrap());
     });
 }
 
 #[test]
 fn sandbox_of_an_agent_without_root_isolates() {
     on_test_machine(4242, check_all);
+}
+
+#[test]
+fn exclusive_sessions_end_in_time_with_root() {
+    on_test_machine(0, async || conformance::check_exclusive(&data()).await.unwrap());
+}
+
+#[test]
+fn exclusive_sessions_end_in_time_without_root() {
+    on_test_machine(4242, async || {
+        conformance::check_exclusive(&data()).await.unwrap();
+    });
 }
 
 async fn check_all() {

@@ -176,9 +176,10 @@ pub(crate) struct AgentConfig {
     #[arg(long, value_name = "SIZE", value_parser = memory_size::parse, help_heading = "Placement of sessions")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) memory: Option<Memory>,
-    /// Time offline after which this machine counts as lost, at least 5s [default: 60s].
+    /// Time offline after which this machine counts as lost, from 5s to 1h [default: 60s].
     ///
-    /// Sessions with `onHostLost: replace` then start on another agent.
+    /// Sessions with `onHostLost: replace` then start on another agent. Exclusive sessions stop if the agent cannot reach a
+    /// quorum for about 70 % of this time.
     #[arg(long, value_name = "DURATION", help_heading = "Placement of sessions")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) host_timeout: Option<HumanDuration>,

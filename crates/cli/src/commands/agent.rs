@@ -68,10 +68,14 @@ pub(crate) enum Command {
     /// Give up the machine of an offline agent.
     ///
     /// Sessions with `--on-host-lost replace` start on other agents at once; the others become lost, and can be restarted
-    /// elsewhere. If the machine is only cut off, the old programs run until its agent returns.
+    /// elsewhere. If the machine is only cut off, the old programs run until its agent returns. Exclusive sessions wait
+    /// until the machine has stopped them, which takes up to its host timeout.
     Lost {
         /// ID of the agent.
         id: AgentId,
+        /// Confirm that the machine is switched off, and start exclusive sessions at once. They run twice if it is not.
+        #[arg(long)]
+        powered_off: bool,
     },
     /// Remove an agent from the cluster.
     Delete {
@@ -180,7 +184,7 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
         Command::Cordon { id } => one(client.cordon_agent(&id).await?),
         Command::Uncordon { id } => one(client.uncordon_agent(&id).await?),
         Command::Drain { id, deadline } => one(client.drain_agent(&id, &DrainAgent { deadline }).await?),
-        Command::Lost { id } => one(client.declare_agent_lost(&id).await?),
+        Command::Lost { id, powered_off } => one(client.declare_agent_lost(&id, powered_off).await?),
         Command::Delete { id, force } => {
             client.delete_agent(&id, force).await?;
             Ok(())

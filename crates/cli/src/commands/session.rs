@@ -157,6 +157,10 @@ pub(crate) struct CreateArgs {
     /// or wait].
     #[arg(long, value_name = "POLICY", value_parser = named::<HostLostPolicy>)]
     on_host_lost: Option<HostLostPolicy>,
+    /// Replace the session if its machine is lost, but never run two copies. It stops while its machine cannot reach a
+    /// quorum [default: from the template].
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    exclusive: Option<bool>,
     /// Hibernate the session after this time without user activity.
     #[arg(long, value_name = "DURATION")]
     idle_timeout: Option<HumanDuration>,
@@ -387,6 +391,7 @@ fn body(create: CreateArgs) -> CreateSession {
     body.persistent_home = create.persistent_home;
     body.restart = create.restart;
     body.on_host_lost = create.on_host_lost;
+    body.exclusive = create.exclusive;
     body.idle_timeout = create.idle_timeout;
     body.max_session_duration = create.max_duration;
     body.tags = create.tags;

@@ -1,39 +1,14 @@
 //! Stops the program if the watchdog cannot, because it is frozen or was killed.
 //!
-//! - [`KillTimer`] makes the kernel kill a frozen watchdog before the lease is no longer valid.
+//! - [`KillTimer`](regent_runtime::watchdog::KillTimer) makes the kernel kill a frozen watchdog before the lease is no longer valid.
 //! - The kernel then kills the program, by its parent-death signal (`launcher`).
 //! - That signal reaches only one process, so a [`GroupKiller`] kills the rest of the process group.
 
 use std::io::{self, Write as _};
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
-
-use nix::sys::signal::{SigEvent, SigevNotify, Signal};
-use nix::sys::timer::{Expiration, Timer, TimerSetTimeFlags};
-use nix::time::ClockId;
 
 use super::group::ProcessGroup;
-
-/// Kernel timer that sends SIGKILL to this process, even while it is stopped. Dropping it cancels it.
-pub(super) struct KillTimer(Timer);
-
-impl KillTimer {
-    pub(super) fn new() -> io::Result<Self> {
-        let kill = SigEvent::new(SigevNotify::SigevSignal {
-            signal: Signal::SIGKILL,
-            si_value: 0,
-        });
-        Ok(Self(Timer::new(ClockId::CLOCK_BOOTTIME, kill)?))
-    }
-
-    /// Sets the deadline, in milliseconds of `clock::boot_ms`.
-    pub(super) fn set(&mut self, deadline: u64) -> io::Result<()> {
-        // 0 would disable the timer.
-        let at = Expiration::OneShot(Duration::from_millis(deadline.max(1)).into());
-        Ok(self.0.set(at, TimerSetTimeFlags::TFD_TIMER_ABSTIME)?)
-    }
-}
 
 /// Shell that kills a process group when this process ends. It is not a `regent` process, so `pkill regent` spares it.
 /// Dropping it cancels it.

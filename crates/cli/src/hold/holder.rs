@@ -19,6 +19,7 @@ use regent_client::clock::boot_ms;
 use regent_client::guard::validity_ms;
 use regent_client::{Leadership, LeadershipStatus};
 use regent_runtime::lifeline::ProcessId;
+use regent_runtime::watchdog::KillSchedule;
 use regent_types::duration::HumanDuration;
 use rustix::process::Signal;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
@@ -29,7 +30,6 @@ use tokio::signal::unix::{Signal as Stream, signal};
 use super::exit_code::{HOLD_FAILED, LEASE_LOST, NOT_EXECUTABLE, NOT_FOUND};
 use super::group::ProcessGroup;
 use super::messages::{WatchdogCommand, WatchdogEvent};
-use super::plan::KillSchedule;
 use super::{HoldArgs, signals, terminal};
 use crate::{output, secrets};
 

@@ -21,12 +21,12 @@ use anyhow::Context as _;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{SIGKILL, SIGTERM, kill};
+use regent_runtime::watchdog::LEFTOVER_GRACE_MS;
 use rustix::process::{
     Pid, Signal, WaitOptions, getegid, geteuid, getpid, set_parent_process_death_signal, wait,
 };
 use rustix::thread::{CapabilitySet, capabilities, configure_capability_in_ambient_set, set_capabilities};
 
-use super::plan::LEFTOVER_GRACE_MS;
 use super::{exit_code, signals};
 use crate::output;
 

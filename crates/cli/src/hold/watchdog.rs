@@ -18,6 +18,7 @@ use std::process::{Child, Command, ExitCode};
 use std::time::Duration;
 
 use regent_client::clock::boot_ms;
+use regent_runtime::watchdog::{Action, Event, KillSchedule, KillTimer, Plan};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::sockopt::socket_peercred;
 use rustix::process::{Pid, PidfdFlags, Signal, WaitId, WaitIdOptions, getpgid, pidfd_open, waitid};
@@ -25,11 +26,10 @@ use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, timerfd_create, timerfd_settime,
 };
 
-use super::backstop::{GroupKiller, KillTimer};
+use super::backstop::GroupKiller;
 use super::group::ProcessGroup;
 use super::launcher::{LaunchArgs, Stage};
 use super::messages::{MAX_LINE, WatchdogCommand, WatchdogEvent};
-use super::plan::{Action, Event, KillSchedule, Plan};
 use super::{exit_code, signals};
 use crate::secrets;
 

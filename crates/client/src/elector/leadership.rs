@@ -52,7 +52,6 @@ pub struct Leadership {
     client: Client,
     lease: LeaseName,
     token: FencingToken,
-    ttl: Duration,
     status: Arc<StatusCell>,
     status_changes: watch::Receiver<LeadershipStatus>,
     renewer: JoinHandle<()>,
@@ -70,26 +69,32 @@ impl Leadership {
             let seq = guard.record_sent(acquired.sent_at);
             guard.record_ack(seq, grant.ttl_ms);
         }
+        Self::with_guard(client, &grant.name, grant.token, guard)
+    }
+
+    /// Starts to renew a lease that the caller's user or agent already holds, and never releases it. The leadership becomes
+    /// valid with the first renewal, which also corrects the TTL of the guard.
+    pub fn renew_only(client: &Client, lease: &LeaseName, token: FencingToken, guard: LeaseGuard) -> Self {
+        let mut leadership = Self::with_guard(client, lease, token, guard);
+        leadership.is_released = true;
+        leadership
+    }
+
+    fn with_guard(client: &Client, lease: &LeaseName, token: FencingToken, guard: LeaseGuard) -> Self {
         let (sender, status_changes) = watch::channel(LeadershipStatus::Lapsed);
         let status = Arc::new(StatusCell {
             valid_until: AtomicU64::new(0),
+            ttl_ms: AtomicU64::new(guard.ttl_ms()),
             changes: sender,
         });
         if guard.is_valid(clock::boot_ms()) {
             status.set_valid(guard.valid_until());
         }
-        let renewer = Renewer::new(
-            client.clone(),
-            grant.name.clone(),
-            grant.token,
-            guard,
-            status.clone(),
-        );
+        let renewer = Renewer::new(client.clone(), lease.clone(), token, guard, status.clone());
         Self {
             client: client.clone(),
-            lease: grant.name.clone(),
-            token: grant.token,
-            ttl: Duration::from_millis(grant.ttl_ms),
+            lease: lease.clone(),
+            token,
             status,
             status_changes,
             renewer: tokio::spawn(renewer.run()),
@@ -121,6 +126,11 @@ impl Leadership {
     /// Returns the fencing token. Send it with every action, so that the target can reject actions of former leaders.
     pub fn token(&self) -> FencingToken {
         self.token
+    }
+
+    /// Returns the TTL of the lease in milliseconds.
+    pub fn ttl_ms(&self) -> u64 {
+        self.status.ttl_ms.load(Ordering::SeqCst)
     }
 
     /// Returns whether this program is the leader and can act now. Reads an atomic and the clock, so it is cheap.
@@ -188,7 +198,8 @@ impl Leadership {
         self.status.set_lost(LossReason::Resigned);
         self.renewer.abort();
         let is_first = !std::mem::replace(&mut self.is_released, true);
-        let release = release(self.client.clone(), self.lease.clone(), self.token, self.ttl);
+        let ttl = Duration::from_millis(self.ttl_ms());
+        let release = release(self.client.clone(), self.lease.clone(), self.token, ttl);
         (is_held && is_first).then_some(release)
     }
 }

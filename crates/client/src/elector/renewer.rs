@@ -4,6 +4,7 @@
 //! its renewal. Late, duplicate and reordered responses therefore never extend the guard too far.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -128,6 +129,7 @@ impl Renewer {
                 if self.guard.record_ack(seq, confirmed.ttl_ms) {
                     self.schedule.record_success(server, seq);
                     self.client.prefer(server);
+                    self.status.ttl_ms.store(self.guard.ttl_ms(), Ordering::SeqCst);
                     self.status.set_valid(self.guard.valid_until());
                 }
                 return None;

@@ -36,6 +36,8 @@ pub enum LossReason {
 pub(super) struct StatusCell {
     /// End of the validity; 0 if the leadership is lost.
     pub(super) valid_until: AtomicU64,
+    /// TTL according to the last response.
+    pub(super) ttl_ms: AtomicU64,
     pub(super) changes: watch::Sender<LeadershipStatus>,
 }
 

@@ -89,6 +89,8 @@ pub(super) struct Connection {
     dispatches: BTreeMap<CommandId, DispatchState>,
     next_dispatch_at: Option<u64>,
     received_at: u64,
+    /// True if the connection has reported a missed heartbeat.
+    is_silent: bool,
     next_ping_at: u64,
     renewal_in_flight: bool,
     renewed_at: Option<u64>,
@@ -131,6 +133,7 @@ impl Connection {
             dispatches: BTreeMap::new(),
             next_dispatch_at: None,
             received_at: now,
+            is_silent: false,
             next_ping_at,
             renewal_in_flight: false,
             renewed_at: None,
@@ -169,6 +172,7 @@ impl Connection {
                 let stale = self.received_at + self.stale_ms();
                 [
                     Some(stale),
+                    self.silent_at(),
                     Some(self.next_ping_at),
                     self.next_dispatch_at,
                     self.next_campaign_retry(),
@@ -198,12 +202,12 @@ impl Connection {
 
     /// Handles a WebSocket ping or pong.
     pub(super) fn on_activity(&mut self, now: u64) {
-        self.received_at = now;
+        self.received(now);
     }
 
     /// Handles a text frame.
     pub(super) fn on_text(&mut self, text: &str, now: u64, wall: Time, state: &State) {
-        self.received_at = now;
+        self.received(now);
         let frame = match self.parse(text) {
             Ok(frame) => frame,
             Err(error) => return self.on_malformed(&error),
@@ -276,7 +280,7 @@ impl Connection {
 
     /// Ignores a binary frame. The protocol has none.
     pub(super) fn on_binary(&mut self, now: u64) {
-        self.received_at = now;
+        self.received(now);
         metrics::counter!("regent_agent_frames_ignored_total", "reason" => "binary").increment(1);
     }
 
@@ -323,6 +327,7 @@ impl Connection {
             protocol: PROTOCOL,
             stale_ms: self.params.stale_ms,
             runtime_id: hello.runtime_id,
+            boot_id: hello.boot_id.chars().take(MAX_RUNTIME_ID).collect(),
             holds: holds.map(|lease| lease.token),
             sessions: Some(hello.sessions.into_iter().map(reports::in_hello).collect()),
             since: self.since(),
@@ -339,6 +344,7 @@ impl Connection {
             protocol: V2,
             stale_ms: self.params.stale_ms.max(V2_STALE_MS),
             runtime_id: String::new(),
+            boot_id: String::new(),
             sessions: None,
             holds: None,
             since: self.since(),
@@ -370,7 +376,7 @@ impl Connection {
                 if let (Some(token), true) = (token, self.is_replica()) {
                     self.resume_own_lease(token);
                 }
-                self.received_at = now;
+                (self.received_at, self.is_silent) = (now, false);
                 self.next_ping_at = now + self.params.heartbeat_ms;
                 // The grant counts as the first renewal.
                 self.renewed_at = Some(now);
@@ -526,6 +532,9 @@ impl Connection {
                 let stale_ms = self.stale_ms();
                 if now >= self.received_at + stale_ms {
                     return self.close(CLOSE_TRY_LATER, format!("no frame within {stale_ms} ms"));
+                }
+                if self.silent_at().is_some_and(|at| now >= at) {
+                    self.set_silent(true);
                 }
                 self.retry_renewal(token, now);
                 if now >= self.next_ping_at {

@@ -125,6 +125,7 @@ mod tests {
                 protocol: 3,
                 stale_ms: 4_000,
                 runtime_id: String::new(),
+                boot_id: String::new(),
                 holds: None,
                 at: WaiterLocation {
                     node: NodeId(node),

@@ -21,7 +21,7 @@ pub(super) fn of(state: &State, command: &Command) -> Value {
         generation: command.generation,
     };
     match (&command.action, state.session(name)) {
-        (Action::StartSession, Some(session)) => json!(start(target, session)),
+        (Action::StartSession, Some(session)) => json!(start(state, command, target, session)),
         // The home is deleted with its session, unless it is persistent; otherwise volumes leak. If the session's record no
         // longer exists, its home may have been persistent, so it is kept.
         (Action::StopSession, session) => {
@@ -39,7 +39,7 @@ pub(super) fn of(state: &State, command: &Command) -> Value {
     }
 }
 
-fn start(target: SessionTarget, session: &Session) -> StartSession {
+fn start(state: &State, command: &Command, target: SessionTarget, session: &Session) -> StartSession {
     let span = |ms: Option<u64>| ms.map(|ms| HumanDuration(ms).to_string()).unwrap_or_default();
     let (memory, cpu) = (Some(Memory(session.memory)), Some(Cpu(session.cpu)));
     // `http/templates.rs` has validated the manifest. Agents require an object here.
@@ -53,6 +53,7 @@ fn start(target: SessionTarget, session: &Session) -> StartSession {
         memory,
         cpu,
         persistent_home: session.options.has_persistent_home(),
+        exclusive: (session.options.is_exclusive()).then(|| state.exclusive_start(command)),
         resources: Resources { memory, cpu },
         idle_timeout: span(session.options.idle_timeout),
         max_session_duration: span(session.options.max_duration),

@@ -16,8 +16,8 @@ const MAX_REPORTS: usize = 256;
 /// The subject of a report.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ReportSubject {
-    /// The capacity of the agent.
-    Capacity,
+    /// The agent itself.
+    Agent,
     /// A command that belongs to no session.
     Command(CommandId),
     /// A session, including its commands.

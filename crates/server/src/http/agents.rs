@@ -195,21 +195,34 @@ pub(super) async fn drain(
     schedule(id, &request, Scheduling::Draining { deadline: None }, deadline).await
 }
 
+/// Query of [`lost`].
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct LostQuery {
+    /// Confirm that the machine is switched off, so that exclusive sessions start elsewhere at once. They run twice if it is
+    /// not.
+    #[serde(default)]
+    powered_off: bool,
+}
+
 /// Declare an agent lost
 ///
-/// Sessions with `onHostLost: replace` start on other agents at once; the others become `lost`. The agent keeps its
-/// registration and its tokens, so that it ends the old programs if it returns. Answers 409 if it is online. Requires the
-/// role operator.
+/// Sessions with `onHostLost: replace` start on other agents at once, exclusive ones after the lease `host/{id}` has expired;
+/// the others become `lost`. The agent keeps its registration and its tokens, so that it ends the old programs if it
+/// returns. Answers 409 if it is online. Requires the role operator.
 #[utoipa::path(post, path = "/api/v1/agents/{id}/lost", tag = "agents",
-    params(("id" = String, Path, description = "Agent id"),
+    params(("id" = String, Path, description = "Agent id"), LostQuery,
         ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 200, description = "The agent", body = api::Agent), WriteProblems))]
 pub(super) async fn lost(
     Name(id): Name<AgentId>,
-    Query(NoQuery {}): Query<NoQuery>,
+    Query(LostQuery { powered_off }): Query<LostQuery>,
     request: WriteRequest,
 ) -> Result<Response> {
-    let done = request.propose(Operation::DeclareAgentLost { id }).await?;
+    let done = request
+        .propose(Operation::DeclareAgentLost { id, powered_off })
+        .await?;
     agent_reply(&request, &done)
 }
 

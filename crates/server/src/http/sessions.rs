@@ -209,6 +209,7 @@ pub(super) async fn create(Query(query): Query<CreateQuery>, request: WriteReque
             optional: OptionFields {
                 restart: body.restart.map(stored_restart),
                 on_host_lost: body.on_host_lost.map(stored_on_host_lost),
+                exclusive: body.exclusive,
                 ..OptionFields::default()
             },
         },
@@ -570,6 +571,7 @@ pub(super) fn view(record: &record::Session, last_activity: Option<u64>) -> api:
         } else {
             api::HostLostPolicy::Wait
         },
+        exclusive: record.options.is_exclusive(),
         files_kept_until: files_left_at.map(|at| Time(at.0.saturating_add(ENDED_RETENTION_MS))),
         exit: history.exit.map(exit),
         last_output: None,
@@ -610,6 +612,7 @@ fn exit(exit: record::Exit) -> api::SessionExit {
         record::Exit::Signal(signal) => shown.signal = Some(signal),
         record::Exit::OutOfMemory => shown.out_of_memory = true,
         record::Exit::Unhealthy => shown.unhealthy = true,
+        record::Exit::Fenced => shown.fenced = true,
         record::Exit::Removed | record::Exit::Unknown => {}
     }
     shown

@@ -147,6 +147,7 @@ async fn put_manifest(
             restart: spec.restart.map(stored_restart),
             max_restarts: spec.max_restarts,
             on_host_lost: spec.on_host_lost.map(stored_on_host_lost),
+            exclusive: spec.exclusive,
         },
     };
     let done = request.propose(Operation::PutTemplate(operation)).await?;

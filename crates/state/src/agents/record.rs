@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use regent_types::lease::MAX_TTL_MS;
 use regent_types::{AgentId, Epoch, FencingToken, NodeId, ReplicaName, Revision, TokenId};
 
 use crate::level::FIRST_LEVEL;
@@ -45,6 +46,8 @@ pub struct Agent {
     pub newest_ended: Epoch,
     /// Identifies the engine that runs its sessions. A replica that uses another engine cannot lead.
     pub runtime_id: String,
+    /// Boot id of the machine on which it last led. Empty if it cannot run exclusive sessions.
+    pub boot_id: String,
     /// Why it is offline, for users.
     pub offline_reason: String,
     /// Time at which its last connection closed; before the first one, the time of the registration.
@@ -52,6 +55,8 @@ pub struct Agent {
     /// True if its sessions do not have to be moved: it has not connected since its registration, since its host timeout
     /// ended or since it was declared lost.
     pub is_lost: bool,
+    /// True if its leading connection has missed a heartbeat. It then gets only sessions that no other agent can run.
+    pub is_silent: bool,
     /// Time of the first registration.
     pub created_at: Timestamp,
     /// Time of the last change.
@@ -78,7 +83,9 @@ impl Agent {
     /// Returns the time offline, in milliseconds, after which its machine counts as lost.
     pub fn host_timeout(&self) -> u64 {
         let reported = self.optional.host_timeout;
-        reported.map_or(DEFAULT_HOST_TIMEOUT_MS, |ms| ms.max(MIN_HOST_TIMEOUT_MS))
+        reported.map_or(DEFAULT_HOST_TIMEOUT_MS, |ms| {
+            ms.clamp(MIN_HOST_TIMEOUT_MS, MAX_TTL_MS)
+        })
     }
 
     /// Returns the earliest time at which its movable sessions are replaced.

@@ -31,7 +31,20 @@ pub struct Lease {
 impl Lease {
     /// Returns true if `token` is the token of this grant, and the lease was not revoked.
     pub fn is_held_under(&self, token: FencingToken) -> bool {
-        self.token == token && self.renewed_by != RenewedBy::Revoked
+        self.token == token && !self.is_revoked()
+    }
+
+    /// Returns true if the lease only waits for its expiry.
+    pub fn is_revoked(&self) -> bool {
+        self.renewed_by == RenewedBy::Revoked
+    }
+
+    /// Returns the lease as revoked.
+    pub(crate) fn revoked(&self) -> Self {
+        Self {
+            renewed_by: RenewedBy::Revoked,
+            ..self.clone()
+        }
     }
 }
 

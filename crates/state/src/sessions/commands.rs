@@ -5,8 +5,10 @@
 
 use std::sync::Arc;
 
+use regent_types::frame::Exclusive;
 use regent_types::session::SessionState as StateKind;
 
+use super::exclusive;
 use super::lifecycle::{self, EndCause, update};
 use super::requests::wrong_state;
 use crate::commands::{self, NewCommand, derived_id, was_sent};
@@ -71,6 +73,37 @@ pub(crate) fn sent(txn: &mut Txn<'_>, command: &Command, ms: u64) {
 
 /// Handles the success of a command. `url` and `metadata` are those that the agent reported with it.
 pub(crate) fn completed(txn: &mut Txn<'_>, command: &Command, url: Option<&str>, metadata: Option<&str>) {
+    let has_ended_copy = command.action == Action::StopSession && confirm_stop(txn, command);
+    advance(txn, command, url, metadata);
+    if has_ended_copy {
+        exclusive::release_if_unused(txn, &command.agent);
+    }
+}
+
+/// Records the end of an exclusive session's program after a stop command. Returns false if the command does not prove it.
+fn confirm_stop(txn: &mut Txn<'_>, command: &Command) -> bool {
+    let session = command
+        .session
+        .as_ref()
+        .and_then(|name| txn.state().session(name));
+    let Some(session) = session.filter(|session| {
+        session.generation <= command.generation
+            && session.host_grant().is_some_and(|grant| grant.agent == command.agent)
+            // The stop of a stray copy can have a higher generation than a start that is queued behind it.
+            && commands::open_command(txn.state(), &session.name, &Action::StartSession)
+                .is_none_or(|start| start.agent != command.agent)
+    }) else {
+        return false;
+    };
+    let mut session = Session::clone(session);
+    let is_confirmed = exclusive::confirm_end(txn.state(), &mut session);
+    if is_confirmed {
+        update(txn, &session, |_| {});
+    }
+    is_confirmed
+}
+
+fn advance(txn: &mut Txn<'_>, command: &Command, url: Option<&str>, metadata: Option<&str>) {
     let Some(session) = waiting_session(txn.state(), command) else {
         return;
     };
@@ -138,7 +171,8 @@ pub(crate) fn failed(txn: &mut Txn<'_>, command: &Command, error: &str) {
     lifecycle::revert(txn, &session, &format!("{what} failed: {error}"));
     let is_replaced =
         (txn.state().session(&session.name)).is_some_and(|now| now.generation > command.generation);
-    if command.action == Action::StartSession && was_sent(command) && !is_replaced {
+    let may_run = was_sent(command) || session.options.is_exclusive();
+    if command.action == Action::StartSession && may_run && !is_replaced {
         // Ends what may still run on the agent. The session does not wait for it.
         let (id, agent) = (derived_id(txn), command.agent.clone());
         commands::queue(
@@ -275,6 +309,20 @@ fn cleanup_failed(txn: &mut Txn<'_>, command: &Command, error: &str) {
 }
 
 impl State {
+    /// Returns the tokens for the start command of an exclusive session. An outdated command gets a token of no lease.
+    pub fn exclusive_start(&self, command: &Command) -> Exclusive {
+        let (session, lease) = (waiting_session(self, command), self.host_lease(&command.agent));
+        let grant = session.as_ref().and_then(|session| session.host_grant());
+        let grant = grant.filter(|grant| lease.is_some_and(|lease| lease.is_held_under(grant.token)));
+        let (host_token, fencing_token) = grant
+            .map(|grant| (grant.token, grant.started))
+            .unwrap_or_default();
+        Exclusive {
+            host_token,
+            fencing_token,
+        }
+    }
+
     /// Returns true if a stop command only ends the program and leaves the files: the session can be restarted, or lives on
     /// elsewhere.
     pub fn stop_keeps_files(&self, command: &Command) -> bool {

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use super::lifecycle::{self, StartCause};
 use super::placement::Demand;
 use super::requests::release_files;
-use super::validate::{check_span, check_tags};
-use super::{placement, quota};
+use super::validate::{check_exclusive, check_span, check_tags};
+use super::{exclusive, placement, quota};
 use crate::limits::{MAX_PLACED_AT_ONCE, MAX_SESSIONS, MAX_SESSIONS_EACH, MAX_WAITING, MAX_WAITING_EACH};
 use crate::outcome::{Applied, Outcome, Rejection, check_revision};
 use crate::policy::{Permission, has_limits};
@@ -75,6 +75,9 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
     let manifest = manifest.unwrap_or_else(|| template.manifest.clone());
     state.require_absent::<Command>(&op.command)?;
     check_tags(&tags)?;
+    if options.is_exclusive() {
+        check_exclusive(op.options.optional.on_host_lost, manifest.needs)?;
+    }
     check_span("idleTimeout", options.idle_timeout)?;
     check_span("maxSessionDuration", options.max_duration)?;
     let cpu = op.cpu.unwrap_or(template.cpu);
@@ -157,6 +160,7 @@ fn with_defaults(mut options: SessionOptions, template: &TemplateFields) -> Sess
     own.restart = own.restart.or(template.restart);
     own.max_restarts = own.max_restarts.or(template.max_restarts);
     own.on_host_lost = own.on_host_lost.or(template.on_host_lost);
+    own.exclusive = own.exclusive.or(template.exclusive);
     options
 }
 
@@ -168,6 +172,7 @@ fn require_replaceable(state: &State, existing: &Session, user: &User) -> Result
             name: existing.name.to_string(),
         });
     }
+    exclusive::require_ended(state, existing)?;
     let is_cleaned_up = state
         .session_commands(&existing.name)
         .all(|command| command.state.is_final());
@@ -207,7 +212,7 @@ fn session_to_evict(state: &State, user: &User) -> Result<Option<SessionName>, R
         None if state.sessions().len() >= MAX_SESSIONS => &state.index.ended_sessions,
         None => return Ok(None),
     };
-    match ended.get_min() {
+    match ended.iter().find(|(_, name)| !state.copy_may_run(name)) {
         Some((_, name)) => Ok(Some(name.clone())),
         None => Err(Rejection::Busy(format!(
             "there are {MAX_SESSIONS} live sessions, which is the maximum of the cluster; stop some, or try again later"
@@ -238,7 +243,7 @@ pub(crate) fn place_queued(txn: &mut Txn<'_>, waiting: &[(SessionName, CommandId
         let Some(session) = session.filter(|_| state.command(command).is_none()).cloned() else {
             continue;
         };
-        placed += u64::from(lifecycle::place(txn, &session, command.clone()));
+        placed += u64::from(lifecycle::place(txn, &session, command.clone(), false));
     }
     Ok(Outcome::Count(placed))
 }

@@ -1,7 +1,8 @@
 //! Sessions whose machine is lost or drained.
 //!
 //! A session leaves a lost agent without a stop command. If the agent returns, it reports the old copy, which is then
-//! stopped like any other session that it should not have (`sync`).
+//! stopped like any other session that it should not have (`sync`). An exclusive session first waits for the end of that
+//! copy (`exclusive`).
 
 use std::sync::Arc;
 
@@ -14,7 +15,7 @@ use super::sync::sessions_in;
 use crate::commands;
 use crate::outcome::{Applied, Outcome, Rejection, check_revision};
 use crate::policy::Permission;
-use crate::record::{Action, Agent, Command, CommandState, Session, SessionState};
+use crate::record::{Action, Agent, Command, CommandState, Lease, Session, SessionState};
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
@@ -45,19 +46,21 @@ pub(crate) fn timed_out(txn: &mut Txn<'_>, id: &AgentId, changed: Revision) -> A
     for session in sessions_in(txn, id, |state| !state.is_final()) {
         let state = txn.state();
         let is_new = never_started(state, &session) && has_room_elsewhere(state, &session);
-        if (session.options.is_movable() && !session.state.is_ending()) || is_new {
-            let open = state.session_commands(&session.name);
-            let open = open.filter(|command| command.agent == *id && !command.state.is_final());
-            let open = open.cloned().collect();
-            fail_commands(txn, open, &reason);
+        let moves = (session.options.is_movable() && !session.state.is_ending()) || is_new;
+        // A machine that still renews its lease is not lost.
+        if moves && state.lease_of_copy(&session).is_none() {
+            fail_commands_of(txn, &session, &reason);
             lifecycle::move_away(txn, &session, &reason);
         }
     }
-    mark_lost(txn, id)
+    let agent = mark_lost(txn, id);
+    place_exclusive(txn, id, true);
+    agent
 }
 
-/// Gives up an offline agent's sessions at the request of an operator. The agent stays registered.
-pub(crate) fn declare_lost(txn: &mut Txn<'_>, id: &AgentId) -> Applied {
+/// Gives up an offline agent's sessions at the request of an operator. The agent stays registered. If its machine is
+/// `powered_off`, exclusive sessions do not wait for the expiry of its lease.
+pub(crate) fn declare_lost(txn: &mut Txn<'_>, id: &AgentId, powered_off: bool) -> Applied {
     txn.authorize(Permission::DeclareAgentLost)?;
     if txn.state().require::<Agent>(id)?.is_online() {
         return Err(Rejection::WrongState(format!(
@@ -65,7 +68,54 @@ pub(crate) fn declare_lost(txn: &mut Txn<'_>, id: &AgentId) -> Applied {
         )));
     }
     give_up(txn, id, "was declared lost", true);
-    mark_lost(txn, id)
+    if let Some(lease) = txn.state().host_lease(id).filter(|_| powered_off).cloned() {
+        let why = "its machine was declared powered off";
+        txn.remove::<Lease>(EventKind::LeaseForceReleased, &lease.name, why);
+    }
+    let agent = mark_lost(txn, id);
+    place_exclusive(txn, id, true);
+    agent
+}
+
+/// Revokes the lease `host/{id}`. Its sessions wait until it has expired.
+pub(crate) fn revoke_lease(txn: &mut Txn<'_>, id: &AgentId, reason: &str) {
+    if let Some(lease) = txn
+        .state()
+        .host_lease(id)
+        .filter(|lease| !lease.is_revoked())
+        .cloned()
+    {
+        txn.put_with_reason(EventKind::LeaseForceReleased, lease.revoked(), reason);
+        unassign_exclusive(txn, id, reason);
+        place_exclusive(txn, id, false);
+    }
+}
+
+/// Takes the exclusive sessions from an agent, except those that are being stopped. Returns false if it has none.
+pub(crate) fn unassign_exclusive(txn: &mut Txn<'_>, id: &AgentId, reason: &str) -> bool {
+    let mut sessions = sessions_in(txn, id, |state| !state.is_final());
+    sessions.retain(|session| session.options.is_exclusive() && !session.state.is_ending());
+    for session in &sessions {
+        fail_commands_of(txn, session, reason);
+        lifecycle::unassign(txn, Session::clone(session), reason);
+    }
+    !sessions.is_empty()
+}
+
+/// Tries to place the waiting exclusive sessions that last ran on an agent. Unless they `may_leave`, they wait for that agent
+/// until its host timeout.
+pub(crate) fn place_exclusive(txn: &mut Txn<'_>, id: &AgentId, may_leave: bool) {
+    let ran_there = |session: &&Arc<Session>| session.host_grant().is_some_and(|grant| grant.agent == *id);
+    let waiting: Vec<_> = txn
+        .state()
+        .waiting_sessions()
+        .filter(ran_there)
+        .cloned()
+        .collect();
+    for session in waiting {
+        let command = commands::derived_id(txn);
+        lifecycle::place(txn, &session, command, may_leave);
+    }
 }
 
 /// Fails the open commands of an agent, moves its movable sessions and ends the others as lost. The agent must not be
@@ -74,6 +124,7 @@ pub(crate) fn give_up(txn: &mut Txn<'_>, id: &AgentId, why: &str, may_return: bo
     let open = txn.state().queue(id).cloned().collect();
     fail_commands(txn, open, &format!("the agent {why}"));
     let reason = format!("agent {id} {why}");
+    revoke_lease(txn, id, &reason);
     for session in sessions_in(txn, id, |state| !state.is_final()) {
         if session.options.is_movable() && !session.state.is_ending() {
             lifecycle::move_away(txn, &session, &reason);
@@ -119,6 +170,14 @@ fn never_started(state: &State, session: &Session) -> bool {
             && !matches!(start.state, CommandState::Acknowledged { .. })
     };
     !session.has_files() && !session.state.is_ending() && start.is_some_and(is_unanswered)
+}
+
+/// Fails the open commands that a session has on its agent.
+fn fail_commands_of(txn: &mut Txn<'_>, session: &Session, error: &str) {
+    let open = txn.state().session_commands(&session.name);
+    let open =
+        open.filter(|command| Some(&command.agent) == session.agent.as_ref() && !command.state.is_final());
+    fail_commands(txn, open.cloned().collect(), error);
 }
 
 fn fail_commands(txn: &mut Txn<'_>, open: Vec<Arc<Command>>, error: &str) {

@@ -10,11 +10,13 @@ use regent_types::duration::HumanDuration;
 use regent_types::{AgentId, CommandId};
 
 use super::reported::ReportFields;
-use super::{placement, restart};
+use super::{exclusive, placement, restart};
 use crate::commands::{self, NewCommand};
-use crate::limits::{HIBERNATE_TIMEOUT_MS, MAX_JSON, SEND_TIMEOUT_MS, STOP_TIMEOUT_MS, WAKE_TIMEOUT_MS, cut};
+use crate::limits::{
+    HIBERNATE_TIMEOUT_MS, MAX_JSON, SEND_TIMEOUT_MS, STOP_TIMEOUT_MS, WAKE_TIMEOUT_MS, cut, restart_backoff,
+};
 use crate::record::{
-    Action, Deadline, History, Note, PreviousState, Session, SessionOptions, SessionState, Timestamp,
+    Action, Deadline, Exit, History, Note, PreviousState, Session, SessionOptions, SessionState, Timestamp,
 };
 use crate::state::State;
 use crate::store::tables::EventKind;
@@ -65,6 +67,11 @@ pub(super) fn start_generation(
     let again = |verb| format!("started again: agent {agent} no longer {verb} it");
     let (kind, state, reason) = match cause {
         StartCause::Created => (EventKind::SessionCreated, pending, String::new()),
+        StartCause::Placed if session.host_grant().is_some_and(|grant| grant.agent == agent) => (
+            EventKind::SessionUpdated,
+            pending,
+            format!("started again on agent {agent}"),
+        ),
         StartCause::Placed if session.restarted => {
             let home = match &session.options.optional.home_storage {
                 Some(storage) => format!("with its home on storage {storage}"),
@@ -86,6 +93,9 @@ pub(super) fn start_generation(
         session.optional.has_files = Some(true);
     }
     pin_home_storage(txn, &mut session, &agent);
+    if session.options.is_exclusive() {
+        exclusive::bind(txn, &mut session, &agent);
+    }
     session.agent = Some(agent.clone());
     session.generation = session.generation.saturating_add(1);
     session.url = None;
@@ -109,7 +119,7 @@ fn pin_home_storage(txn: &mut Txn<'_>, session: &mut Session, agent: &AgentId) {
 }
 
 /// Handles the exit of a session's program, or a failed start, which has no `report`. The session starts again or ends, by
-/// its restart policy.
+/// its restart policy. An exclusive session that ended with its watchdog or its shim always starts again.
 pub(super) fn exited(
     txn: &mut Txn<'_>,
     mut session: Session,
@@ -117,6 +127,10 @@ pub(super) fn exited(
     report: Option<&ReportFields>,
     reason: &str,
 ) {
+    let exit = report.and_then(|report| report.exit);
+    if exit.is_some_and(|exit| exit != Exit::Unknown) {
+        exclusive::confirm_end(txn.state(), &mut session);
+    }
     let mut history = session.history();
     if let Some(report) = report {
         session.optional.has_files = Some(true);
@@ -129,7 +143,11 @@ pub(super) fn exited(
     if restart::has_run_long(&session.state, txn.now()) {
         history.restarts_in_a_row = 0;
     }
-    let decision = restart::decide(&session.options.optional, failed, history.restarts_in_a_row);
+    let decision = if session.options.is_exclusive() && matches!(exit, Some(Exit::Fenced | Exit::Unknown)) {
+        restart::Decision::After(restart_backoff(history.restarts_in_a_row))
+    } else {
+        restart::decide(&session.options.optional, failed, history.restarts_in_a_row)
+    };
     if matches!(decision, restart::Decision::After(_)) {
         history.restarts = history.restarts.saturating_add(1);
         history.restarts_in_a_row = history.restarts_in_a_row.saturating_add(1);
@@ -183,6 +201,7 @@ pub(super) fn end(
         }
         EndCause::Stopped(command) => {
             session.optional.has_files = None;
+            exclusive::confirm_end(txn.state(), &mut session);
             SessionState::Terminated {
                 at,
                 command: command.cloned(),
@@ -190,7 +209,11 @@ pub(super) fn end(
         }
     };
     session.url = None;
-    enter(txn, session, state, reason)
+    let session = enter(txn, session, state, reason);
+    if let Some(grant) = session.host_grant() {
+        exclusive::release_if_unused(txn, &grant.agent);
+    }
+    session
 }
 
 /// Takes a session from its agent. It then waits for capacity.
@@ -214,18 +237,18 @@ pub(super) fn unassign(txn: &mut Txn<'_>, mut session: Session, reason: &str) ->
 pub(super) fn move_away(txn: &mut Txn<'_>, session: &Session, reason: &str) {
     let session = unassign(txn, session.clone(), reason);
     let command = commands::derived_id(txn);
-    place(txn, &session, command);
+    place(txn, &session, command, true);
 }
 
-/// Starts a waiting session. Returns false, and notes the reason, if no agent has capacity.
-pub(super) fn place(txn: &mut Txn<'_>, session: &Session, command: CommandId) -> bool {
-    match placement::choose(txn.state(), &session.into()) {
+/// Starts a waiting session. Returns false, and notes the reason, if it must wait on. See [`placement::choose_again`] for
+/// `may_leave`.
+pub(super) fn place(txn: &mut Txn<'_>, session: &Session, command: CommandId, may_leave: bool) -> bool {
+    match placement::choose_again(txn.state(), session, may_leave) {
         Ok(agent) => {
             start_generation(txn, session.clone(), agent, command, StartCause::Placed);
             true
         }
-        Err(reasons) => {
-            let reason = placement::no_capacity_reason(&reasons);
+        Err(reason) => {
             if session.reason != reason {
                 update(txn, session, |session| session.reason = reason.into());
             }
@@ -366,7 +389,8 @@ pub(super) fn terminate(
     let terminating = SessionState::Terminating {
         deadline: deadline(txn, session.agent.as_ref(), STOP_TIMEOUT_MS),
         command,
-        previous,
+        // The host lease may expire during the stop, and then nothing would start the session again.
+        previous: previous.filter(|_| !session.options.is_exclusive()),
     };
     enter(txn, session.clone(), terminating, reason)
 }

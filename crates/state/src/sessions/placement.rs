@@ -2,7 +2,7 @@
 //!
 //! This happens when the operation is applied, so capacity cannot be assigned twice. A suitable agent is eligible,
 //! online, matches the constraints (platform, region, labels), can run the template, and has enough capacity. Of those,
-//! the least loaded one is selected.
+//! the least loaded one is selected that has not missed a heartbeat.
 
 use std::fmt;
 
@@ -38,12 +38,17 @@ impl<'a> From<&'a Session> for Demand<'a> {
 
 /// Returns the agent for a session, or the reason for each agent why it is unsuitable (at most [`MAX_PLACEMENT_REASONS`]).
 pub(super) fn choose(state: &State, demand: &Demand<'_>) -> Result<AgentId, Vec<(AgentId, String)>> {
-    let mut by_load = state.index.by_load.iter();
-    let best = by_load.find(|Load { agent, .. }| {
-        (state.agent(agent)).is_some_and(|agent| obstacle(state, agent, demand).is_none())
-    });
-    match best {
-        Some(Load { agent, .. }) => Ok(agent.clone()),
+    let by_load = state
+        .index
+        .by_load
+        .iter()
+        .filter_map(|Load { agent, .. }| state.agent(agent));
+    let mut suitable = by_load
+        .filter(|agent| obstacle(state, agent, demand).is_none())
+        .peekable();
+    let first = suitable.peek().copied();
+    match suitable.find(|agent| !agent.is_silent).or(first) {
+        Some(agent) => Ok(agent.id.clone()),
         None => Err(state
             .agents()
             .values()
@@ -54,6 +59,35 @@ pub(super) fn choose(state: &State, demand: &Demand<'_>) -> Result<AgentId, Vec<
             })
             .collect()),
     }
+}
+
+/// Returns the agent for a waiting session, or the reason why it waits on.
+///
+/// An exclusive session waits for the end of its previous copy, and then prefers the agent that has its files. Unless it
+/// `may_leave`, it also waits for that agent while its lease is revoked, or while it is offline and not lost.
+pub(super) fn choose_again(state: &State, session: &Session, may_leave: bool) -> Result<AgentId, String> {
+    if let Some(lease) = state.lease_of_copy(session) {
+        return Err(format!(
+            "waiting for the expiry of lease {}, because the previous copy may still run",
+            lease.name
+        ));
+    }
+    let demand = session.into();
+    if let Some(previous) = session.host_grant().and_then(|grant| state.agent(&grant.agent)) {
+        if obstacle(state, previous, &demand).is_none() {
+            return Ok(previous.id.clone());
+        }
+        let is_revoked = state
+            .host_lease(&previous.id)
+            .is_some_and(|lease| lease.is_revoked());
+        if !may_leave && (is_revoked || previous.host_lost_at().is_some()) {
+            return Err(format!(
+                "waiting for agent {}, or for its host timeout",
+                previous.id
+            ));
+        }
+    }
+    choose(state, &demand).map_err(|reasons| no_capacity_reason(&reasons))
 }
 
 /// Returns the agent that has the files of an ended session, for the next one of that name. Returns `None` if any agent
@@ -91,8 +125,23 @@ pub(super) fn agent_with_files(
 fn obstacle<'a>(state: &State, agent: &'a Agent, demand: &Demand<'a>) -> Option<Obstacle<'a>> {
     unsuitability(state, agent, &demand.options.placement)
         .or_else(|| incompatibility(agent, demand.needs))
+        .or_else(|| missing_watchdog(state, agent, demand.options))
         .or_else(|| missing_storage(agent, demand.options))
         .or_else(|| missing_capacity(agent, demand.cpu, demand.memory))
+}
+
+/// An exclusive session needs a watchdog, and a lease that can be renewed.
+fn missing_watchdog(state: &State, agent: &Agent, options: &SessionOptions) -> Option<Obstacle<'static>> {
+    if !options.is_exclusive() {
+        None
+    } else if agent.boot_id.is_empty() {
+        Some(Obstacle::NoWatchdog)
+    } else {
+        state
+            .host_lease(&agent.id)?
+            .is_revoked()
+            .then_some(Obstacle::HostLeaseRevoked)
+    }
 }
 
 /// A persistent home can move only among agents with the same storage.
@@ -147,6 +196,8 @@ enum Obstacle<'a> {
     NeedsCommand,
     /// Contains the setting of the template.
     CannotEnforce(&'static str),
+    NoWatchdog,
+    HostLeaseRevoked,
     /// Contains the name of the storage, if the session has one already.
     HomeStorage(Option<&'a str>),
     Sessions {
@@ -189,9 +240,13 @@ impl fmt::Display for Obstacle<'_> {
             Self::CannotEnforce(setting) => {
                 write!(f, "its isolation cannot enforce `{setting}` of the template")
             }
+            Self::NoWatchdog => {
+                f.write_str("`exclusive` needs --isolation sandbox, or a Docker engine on the agent's machine")
+            }
+            Self::HostLeaseRevoked => f.write_str("its host lease was revoked and has not expired yet"),
             Self::HomeStorage(Some(name)) => write!(f, "its home storage is not {name:?}"),
             Self::HomeStorage(None) => {
-                f.write_str("`persistentHome` with `onHostLost: replace` needs an agent with --home-storage")
+                f.write_str("`persistentHome` with `onHostLost: replace` or `exclusive` needs an agent with --home-storage")
             }
             Self::Sessions { max } => write!(f, "it has its maximum of {max} sessions"),
             Self::Cpu { wanted, free, max } => {

@@ -11,7 +11,7 @@ use arcstr::ArcStr;
 use serde::{Deserialize, Serialize};
 
 use regent_types::session::SessionState as StateKind;
-use regent_types::{AgentId, CommandId, Revision, SessionName, TemplateName, UserId, UserName};
+use regent_types::{AgentId, CommandId, FencingToken, Revision, SessionName, TemplateName, UserId, UserName};
 
 use super::tags::Tags;
 use crate::level::FIRST_LEVEL;
@@ -100,6 +100,11 @@ impl Session {
         self.optional.history.as_deref().cloned().unwrap_or_default()
     }
 
+    /// Returns the lease under which an exclusive session was last started.
+    pub fn host_grant(&self) -> Option<&HostGrant> {
+        self.optional.history.as_ref()?.host.as_ref()
+    }
+
     /// Returns true if an agent may have files of an earlier generation, or of a program that has exited.
     pub fn has_files(&self) -> bool {
         self.optional.has_files == Some(true)
@@ -179,6 +184,21 @@ pub struct History {
     pub restarts: u32,
     /// Number of restarts by policy since the program last ran for long.
     pub restarts_in_a_row: u32,
+    /// See [`Session::host_grant`].
+    pub host: Option<HostGrant>,
+}
+
+/// Grant of `host/{id}` under which an exclusive session was started.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct HostGrant {
+    /// Agent that started it.
+    pub agent: AgentId,
+    /// Token of the lease.
+    pub token: FencingToken,
+    /// Revision of the start. The program gets it as its fencing token.
+    pub started: FencingToken,
+    /// True if the agent has confirmed the end of the program.
+    pub has_ended: bool,
 }
 
 impl Correct for Arc<History> {}
@@ -198,6 +218,8 @@ pub enum Exit {
     Unknown,
     /// Stopped because its health check failed.
     Unhealthy,
+    /// Ended by or with the watchdog of an exclusive session.
+    Fenced,
 }
 
 impl Correct for Exit {}
@@ -225,7 +247,12 @@ impl SessionOptions {
 
     /// Returns true if the session moves to another agent when its own is lost or drained.
     pub fn is_movable(&self) -> bool {
-        self.optional.on_host_lost == Some(HostLostPolicy::Replace)
+        self.optional.on_host_lost == Some(HostLostPolicy::Replace) || self.is_exclusive()
+    }
+
+    /// Returns true if at most one copy of the session may run.
+    pub fn is_exclusive(&self) -> bool {
+        self.optional.exclusive == Some(true)
     }
 }
 
@@ -240,6 +267,8 @@ optional_fields! {
         on_host_lost: HostLostPolicy = FIRST_LEVEL,
         /// Storage that has the persistent home of a movable session. Set when the session is first placed.
         home_storage: String = FIRST_LEVEL,
+        /// See [`SessionOptions::is_exclusive`].
+        exclusive: bool = FIRST_LEVEL,
     }
 }
 

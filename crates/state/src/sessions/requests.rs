@@ -9,12 +9,13 @@ use serde::{Deserialize, Serialize};
 
 use super::lifecycle::{self, EndCause, StartCause};
 use super::validate::{check_span, check_tags};
-use super::{placement, quota};
+use super::{exclusive, placement, quota};
 use crate::commands::{self, NewCommand};
 use crate::limits::cut;
 use crate::outcome::{Applied, Outcome, Rejection, check_revision};
 use crate::policy::Permission;
 use crate::record::{Action, Command, CommandState, Session, SessionOptions, SessionState, Tags};
+use crate::state::State;
 use crate::store::optional::optional_fields;
 use crate::store::tables::{AnyRecord, EventKind};
 use crate::store::txn::Txn;
@@ -184,6 +185,7 @@ fn agent_for_restart(txn: &Txn<'_>, session: &Session) -> Result<AgentId, Reject
         let agent = session.agent.clone().filter(|_| can_restart);
         return agent.ok_or_else(|| wrong_state(session, "wait until that has finished"));
     }
+    exclusive::require_ended(state, session)?;
     let limit = session.options.max_duration;
     if limit.is_some_and(|limit| session.created_at.plus(limit) <= txn.now()) {
         return Err(wrong_state(
@@ -214,7 +216,7 @@ pub(crate) fn stop(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
         |session| Permission::StopSession(session),
         op.if_match,
     )?;
-    if session.state.is_final() && session.has_files() {
+    if session.state.is_final() && has_remains(txn.state(), &session) {
         txn.state().require_absent::<Command>(&op.command)?;
         let command = release_files(txn, &op.name, Some(&op.command));
         let session = txn.state().require::<Session>(&op.name)?.clone();
@@ -232,6 +234,14 @@ pub(crate) fn stop(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
     })
 }
 
+/// Returns true if an agent may have files of an ended session, or may still run its program.
+fn has_remains(state: &State, session: &Session) -> bool {
+    session.has_files()
+        || state
+            .lease_of_copy(session)
+            .is_some_and(|lease| !lease.is_revoked())
+}
+
 /// Lets the agent delete the files of an ended session. Returns the stop command, with the given or a derived id. An agent
 /// that is offline gets its command when it reports the session.
 pub(crate) fn release_files(
@@ -242,7 +252,7 @@ pub(crate) fn release_files(
     let session = txn
         .state()
         .session(name)
-        .filter(|session| session.has_files())?
+        .filter(|session| has_remains(txn.state(), session))?
         .clone();
     lifecycle::update(txn, &session, |session| session.optional.has_files = None);
     let agent = txn.state().agent(session.agent.as_ref()?)?;

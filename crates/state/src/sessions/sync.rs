@@ -203,6 +203,18 @@ fn stop_stray(txn: &mut Txn<'_>, agent: &AgentId, report: &ReportedSession, ids:
         ReportedState::Starting | ReportedState::Running | ReportedState::Hibernated => true,
         ReportedState::Exited | ReportedState::Failed => false,
     };
+    // After a restore, a session that waits for its agent must start above the generation that this agent has.
+    let waiting = txn
+        .state()
+        .session(&report.name)
+        .filter(|session| session.is_queued())
+        .cloned();
+    if let Some((session, generation)) = waiting.zip(report.generation)
+        && generation > session.generation
+        && session.host_grant().is_some_and(|grant| grant.agent == *agent)
+    {
+        update(txn, &session, |session| session.generation = generation);
+    }
     // If the queue is full, the session is stopped after a later connect.
     let is_full = txn.state().queued(agent) >= MAX_QUEUE;
     let session = txn.state().session(&report.name);

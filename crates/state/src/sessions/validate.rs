@@ -3,6 +3,7 @@
 use crate::limits::{MAX_SPAN_MS, MAX_TAG, MAX_TAGS};
 use crate::outcome::Rejection;
 use crate::record::Tags;
+use crate::record::{HostLostPolicy, Needs};
 
 pub(super) fn check_tags(tags: &Tags) -> Result<(), Rejection> {
     let count = tags.iter().count();
@@ -29,4 +30,19 @@ pub(super) fn check_span(field: &str, span: Option<u64>) -> Result<(), Rejection
         )),
         _ => Ok(()),
     }
+}
+
+/// Rejects settings with which no watchdog can keep a session exclusive.
+pub(crate) fn check_exclusive(on_host_lost: Option<HostLostPolicy>, needs: Needs) -> Result<(), Rejection> {
+    let conflict = if on_host_lost == Some(HostLostPolicy::Wait) {
+        "`onHostLost: wait`, because such a session moves"
+    } else if needs.container_runtime {
+        "`security.runtime`, because the machine's kernel must run the watchdog"
+    } else {
+        return Ok(());
+    };
+    Err(Rejection::invalid(
+        "exclusive",
+        format!("cannot be combined with {conflict}"),
+    ))
 }

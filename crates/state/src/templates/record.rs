@@ -71,6 +71,8 @@ optional_fields! {
         max_restarts: u32 = FIRST_LEVEL,
         /// See [`OptionFields`](crate::record::OptionFields).
         on_host_lost: HostLostPolicy = FIRST_LEVEL,
+        /// See [`OptionFields`](crate::record::OptionFields).
+        exclusive: bool = FIRST_LEVEL,
     }
 }
 

@@ -25,6 +25,7 @@ delete-template mine
 agent dev sessions=5 platform=process region=eu labels=gpu:yes,disk:fast cpu=4000 memory=8Gi host-timeout=9s storage=nfs
 connect dev node=2 runtime=r1 sessions=s1:running:1,s2:exited seed=r
 capacity dev sessions=6
+silent dev over
 create s1 command=c1 user=alice tags=a,b idle=30m max=8h platform=process labels=gpu:yes queue cpu=100 memory=64Mi restart=always max-restarts=3 replace persistent
 patch s1 tags=c idle=none max=1h if-match=3 key=k1
 sent c1
@@ -138,11 +139,12 @@ fn name(request: &Request) -> &'static str {
         Op::MoveSession(_) => "MoveSession",
         Op::HostTimedOut { .. } => "HostTimedOut",
         Op::DeclareAgentLost { .. } => "DeclareAgentLost",
+        Op::AgentSilent { .. } => "AgentSilent",
     }
 }
 
 /// Number of operations in [`name`].
-const VARIANTS: usize = 54;
+const VARIANTS: usize = 55;
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {

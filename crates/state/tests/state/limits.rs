@@ -174,6 +174,7 @@ fn connect(state: &mut State, sessions: impl Iterator<Item = String>) {
         protocol: 3,
         stale_ms: 4_000,
         runtime_id: String::new(),
+        boot_id: String::new(),
         holds: None,
         at: AT,
         sessions: Some(sessions.collect()),

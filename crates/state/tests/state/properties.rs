@@ -38,7 +38,7 @@ fn begin(world: &mut World) {
         "user bob role=operator",
         "agent dev sessions=3",
         "agent east memory=1Gi labels=gpu:yes",
-        "connect dev sessions=",
+        "connect dev sessions= boot=one",
     ] {
         world.step(line);
     }
@@ -73,6 +73,7 @@ fn line(world: &World, at: usize, (kind, a, b): Choice) -> String {
                     "restart=always replace",
                     "queue restart=on-failure max-restarts=1",
                     "queue replace",
+                    "queue exclusive",
                 ],
                 b,
             );
@@ -125,7 +126,8 @@ fn line(world: &World, at: usize, (kind, a, b): Choice) -> String {
                 "unknown".to_owned()
             };
             format!(
-                "connect {agent} sessions={sessions} {}",
+                "connect {agent} sessions={sessions} boot={} {}",
+                pick(&["one", "one", "one", "two"], b / 8),
                 pick(
                     &[
                         "",
@@ -157,6 +159,7 @@ fn line(world: &World, at: usize, (kind, a, b): Choice) -> String {
             "release {lease} as={}",
             pick(&["alice", "bob", "agent-dev", "node"], b)
         ),
+        33 if b >= 192 => format!("expire host/{agent}"),
         33 => format!(
             "expire {lease} {}",
             pick(&["", "", "leadership=9/9", "token=2"], b)

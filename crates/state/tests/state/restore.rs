@@ -57,6 +57,7 @@ fn connect(state: &mut State, at: u64, replica: &str) -> Applied {
         stale_ms: 30_000,
         token: TokenId::new("fresh").unwrap(),
         runtime_id: String::new(),
+        boot_id: String::new(),
         holds: None,
         at: WaiterLocation {
             node: NodeId(7),
@@ -280,4 +281,33 @@ fn only_restored_clusters_record_a_restore() {
     assert!(bytes(&new).len() > 100);
     assert_ne!(new.content_digest(), world.state.content_digest());
     assert_eq!(new.cluster_id(), Some(&ClusterId::new("new").unwrap()));
+}
+
+/// The old cluster may have moved the session after the backup, to any agent, and its program outlives that agent.
+#[test]
+fn exclusive_sessions_wait_for_the_longest_host_timeout() {
+    let world = told(&[
+        "agent near host-timeout=5s",
+        "connect near boot=one sessions=",
+        "create x command=c1 exclusive",
+        "obey near",
+        "agent far host-timeout=10m",
+        "connect far boot=two sessions=",
+    ]);
+    let confirmed = RestorePlan {
+        old_cluster_is_dead: true,
+        ..plan(&world.state, world.now)
+    };
+    let new = world.state.restored_as(&confirmed).unwrap();
+    new.check().unwrap();
+    let leases = new.leases().values();
+    let leases: Vec<_> = leases
+        .map(|lease| (lease.name.as_str(), lease.ttl_ms, lease.is_revoked()))
+        .collect();
+    assert_eq!(
+        leases,
+        [("host/far", 600_000, true), ("host/near", 600_000, true)]
+    );
+    let session = new.waiting_sessions().next().unwrap();
+    assert_eq!(new.lease_of_copy(session).unwrap().name.as_str(), "host/near");
 }

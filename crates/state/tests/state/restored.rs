@@ -48,7 +48,8 @@ pub(crate) fn check(old: &State, at: u64, keep_tokens: bool) {
     );
     let restored = new.restored().unwrap();
     assert_eq!(restored.from.first(), old.cluster_id());
-    assert_eq!(new.leases().len() + new.candidates().len(), 0);
+    assert!(new.candidates().is_empty());
+    assert!((new.leases().values()).all(|lease| lease.name.host().is_some() && lease.is_revoked()));
     for agent in new.agents().values() {
         assert!(!agent.is_online() && agent.leader.is_none(), "{agent:?}");
     }

@@ -62,6 +62,9 @@ pub struct StartSession {
     /// Keep the home directory when the session is removed.
     #[serde(default)]
     pub persistent_home: bool,
+    /// Present if the session is exclusive. Sent only to agents whose `hello` has a boot id.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exclusive: Option<Exclusive>,
     /// `memory` and `cpu` again, for the Docker agent of StreamSpace.
     #[serde(skip_deserializing)]
     pub resources: Resources,
@@ -74,6 +77,16 @@ pub struct StartSession {
     /// Tags, for StreamSpace agents.
     #[serde(skip_deserializing)]
     pub tags: Vec<String>,
+}
+
+/// Condition under which an exclusive session runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Exclusive {
+    /// Token of the lease `host/{id}`. The program must end before this grant does.
+    pub host_token: FencingToken,
+    /// Token for the program. Higher than that of every earlier start of the session.
+    pub fencing_token: FencingToken,
 }
 
 /// Payload of `stop_session`.

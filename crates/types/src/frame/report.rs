@@ -115,6 +115,8 @@ pub enum Exit {
     Removed,
     /// Stopped because its health check failed.
     Unhealthy,
+    /// Ended by or with the watchdog of an exclusive session, which is not a failure of the program.
+    Fenced,
     /// The exit was not observed, for example because the machine went down.
     Unknown,
 }
@@ -131,6 +133,7 @@ impl fmt::Display for Exit {
             Self::OutOfMemory => f.write_str("ran out of memory: it exceeded its limit"),
             Self::Removed => f.write_str("was removed outside of Regent"),
             Self::Unhealthy => f.write_str("failed its health check"),
+            Self::Fenced => f.write_str("was stopped by its watchdog"),
             Self::Unknown => f.write_str("exited with unknown status"),
         }
     }

@@ -23,7 +23,8 @@ use regent_agent::execute::recovery;
 use regent_history::effects;
 use regent_raft::time::system::wall_ms;
 use regent_raft::{Sockets, Stream};
-use regent_runtime::{Exit, Observed, ObservedState, SessionRef};
+use regent_runtime::{Exit, Generation, Observed, ObservedState, SessionRef};
+use regent_types::duration::HumanDuration;
 use regent_types::frame::{CLOSE_SUPERSEDED, CommandFrame, PROTOCOL, Reason, ServerFrame};
 use regent_types::{AgentId, FencingToken, LeaseName, ReplicaName, SessionName, Time};
 use serde_json::json;
@@ -35,7 +36,9 @@ use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 
 use super::context::{ClientContext, Location};
+use super::host_lease::{self, POLL_INTERVAL};
 use super::http::{ApiRequest, Client};
+use super::watchdog::Watchdogs;
 use crate::cluster::{HTTP, TOKEN};
 use crate::machine::boot_ms;
 use crate::network::address;
@@ -54,6 +57,8 @@ pub struct AgentConfig {
     pub replica: Option<ReplicaName>,
     /// TTL of the agent's lease in milliseconds.
     pub ttl_ms: u64,
+    /// Host timeout in milliseconds. Only an agent that has one can run exclusive sessions.
+    pub host_timeout_ms: Option<u64>,
 }
 
 impl AgentConfig {
@@ -77,6 +82,10 @@ pub struct TargetState {
     pub sessions: BTreeMap<SessionName, Observed>,
     /// All session starts in their order.
     pub started: Vec<effects::SessionStart>,
+    /// Watchdogs of the exclusive sessions.
+    pub watchdogs: Watchdogs,
+    /// API token with which the agent renews its host lease.
+    pub(super) secret: Option<String>,
     fence: FencingToken,
     journal: BTreeMap<RunKey, (Intent, Option<Outcome>)>,
     membership: Option<ClusterIdentity>,
@@ -90,6 +99,11 @@ impl Target {
 }
 
 impl TargetState {
+    /// Runs the watchdogs. See [`Watchdogs::watch`].
+    pub fn watch(&mut self, now: u64) {
+        self.watchdogs.watch(&mut self.sessions, now);
+    }
+
     fn admit(&mut self, token: FencingToken) -> Result<(), Outcome> {
         if token < self.fence {
             return Err(failed(
@@ -114,7 +128,7 @@ impl TargetState {
         outcomes
     }
 
-    fn act(&mut self, action: &Action) -> Result<serde_json::Value, Outcome> {
+    fn act(&mut self, action: &Action, now: u64) -> Result<serde_json::Value, Outcome> {
         let target = action.target();
         self.admit(target.token)?;
         let here = self.sessions.get(&target.session);
@@ -127,6 +141,18 @@ impl TargetState {
             ));
         }
         let same = here.is_some_and(|here| here.generation == target.generation);
+        let has_exited = here.is_some_and(|here| matches!(here.state, ObservedState::Exited(_)));
+        let is_admitted = match action {
+            Action::Start(spec) => same || self.watchdogs.admit(&target.session, spec.exclusive, now),
+            Action::Hibernate(_) | Action::Wake(_) if has_exited => {
+                return Err(failed("the program has exited".to_owned(), false));
+            }
+            Action::Wake(_) => self.watchdogs.admit(&target.session, None, now),
+            Action::Stop(..) | Action::Halt(..) | Action::Hibernate(_) => true,
+        };
+        if !is_admitted {
+            return Err(failed("the host lease has no valid deadline".to_owned(), true));
+        }
         let state = match action {
             Action::Start(_) if same => ObservedState::Running,
             Action::Start(_) => {
@@ -190,6 +216,7 @@ type Takeover = (Vec<Observed>, Vec<(RunKey, Outcome)>);
 enum TaskEvent {
     Connected(Option<Box<Socket>>, Vec<Observed>),
     Finished(Box<CommandFrame>, Outcome),
+    Exited(SessionName, Generation, Exit),
     TookOver(FencingToken, Result<Takeover, String>),
 }
 
@@ -224,7 +251,11 @@ pub async fn run(
 ) {
     loop {
         let process = StdRng::seed_from_u64(rng.random());
-        let ended = run_process(&context, location, &config, &target, process).await;
+        let ended = tokio::select! {
+            biased;
+            ended = run_process(&context, location, &config, &target, process) => ended,
+            never = host_lease::keep(&context, location, &config, &target) => match never {},
+        };
         let now = context.now();
         context
             .trace
@@ -254,6 +285,10 @@ async fn run_process(
                 release_on_disconnect: None,
             }),
             runtime_id: format!("the target of {}", config.agent),
+            boot_id: match config.host_timeout_ms {
+                Some(_) => format!("boot {} of {}", host.watchdogs.boot, config.agent),
+                None => String::new(),
+            },
             membership: host.membership.clone(),
             highest: host.fence,
             // A replica reads the outcomes when it takes over.
@@ -266,6 +301,9 @@ async fn run_process(
         }
     };
     let (events, mut received) = mpsc::channel(QUEUE_LENGTH);
+    if config.host_timeout_ms.is_some() {
+        tokio::spawn(forward_exits(target.clone(), events.clone()));
+    }
     let mut agent = Agent {
         context: context.clone(),
         location,
@@ -300,6 +338,19 @@ async fn run_process(
     }
 }
 
+/// Passes new exits of programs to the main loop until the process ends.
+async fn forward_exits(target: Target, events: mpsc::Sender<TaskEvent>) {
+    let mut seen = target.lock().watchdogs.exits.len();
+    while !events.is_closed() {
+        sleep(POLL_INTERVAL).await;
+        let exits = target.lock().watchdogs.exits[seen..].to_vec();
+        seen += exits.len();
+        for (session, generation, exit) in exits {
+            let _ = events.send(TaskEvent::Exited(session, generation, exit)).await;
+        }
+    }
+}
+
 async fn until(at: Option<Instant>) {
     match at {
         Some(at) => sleep_until(at).await,
@@ -323,7 +374,9 @@ impl Agent {
         self.dialing = true;
         self.attempts += 1;
         self.node = (self.node + 1) % self.context.nodes;
-        let (node, registers) = (self.node, !self.session.was_welcomed());
+        // Operators delete agents in runs with exclusive sessions.
+        let registers = !self.session.was_welcomed() || self.config.host_timeout_ms.is_some();
+        let node = self.node;
         let (context, location, config) = (self.context.clone(), self.location, self.config.clone());
         let (target, events) = (self.target.clone(), self.events.clone());
         tokio::spawn(async move {
@@ -361,6 +414,9 @@ impl Agent {
                 self.schedule_dial();
             }
             TaskEvent::Finished(command, outcome) => self.session.finished(boot_ms(), &command, outcome),
+            TaskEvent::Exited(session, generation, exit) => {
+                self.session.exited(boot_ms(), &session, generation, exit, None);
+            }
             TaskEvent::TookOver(token, Ok((found, outcomes))) => {
                 self.session.taken_over(boot_ms(), token, &found, outcomes);
             }
@@ -549,12 +605,20 @@ async fn execute(
             return outcome.clone();
         }
     }
+    if let Action::Start(spec) = &action
+        && let Some((exclusive, ttl_ms)) = spec.exclusive.zip(config.host_timeout_ms)
+        && !host_lease::confirm(context, target, exclusive.host_token, ttl_ms).await
+    {
+        return failed("the host lease is lost".to_owned(), true);
+    }
     sleep(Duration::from_millis(act_ms)).await;
     if !permitted(command.token) {
         return not_permitted();
     }
     let mut host = target.lock();
-    let outcome = match host.act(&action) {
+    let result = host.act(&action, context.now());
+    host.watch(context.now());
+    let outcome = match result {
         Ok(result) => {
             let lease = LeaseName::of_agent(&config.agent).to_string();
             let by = format!("{}: {} at the target", config.name(), command.action);
@@ -583,10 +647,13 @@ async fn connect(
     registers: bool,
 ) -> Option<Socket> {
     let mut client = Client::new(context.clone(), location.host, config.name());
-    let body = json!({
+    let mut body = json!({
         "agentId": config.agent, "platform": "process",
         "capacity": {"maxSessions": 1_000, "cpu": "1000 cores", "memory": "4Ti"},
     });
+    if let Some(ms) = config.host_timeout_ms {
+        body["metadata"] = json!({"hostTimeout": HumanDuration(ms)});
+    }
     if registers {
         client
             .call(node, ApiRequest::new(Method::POST, "/agents/register", body))

@@ -60,7 +60,7 @@ pub struct ApiRequest {
     pub method: Method,
     /// Path and query, relative to `/api/v1`.
     pub path: String,
-    /// Additional headers.
+    /// Additional headers. Without `authorization`, the request has the token of the administrator.
     pub headers: Vec<(&'static str, String)>,
     /// Body; null for an empty one.
     pub body: Value,
@@ -224,8 +224,10 @@ fn build_request(node: Host, call: ApiRequest) -> Request<Full<Bytes>> {
     let mut request = Request::builder()
         .method(call.method)
         .uri(format!("/api/v1{}", call.path))
-        .header("host", address(node, HTTP).to_string())
-        .header("authorization", format!("Bearer {TOKEN}"));
+        .header("host", address(node, HTTP).to_string());
+    if call.headers.iter().all(|(name, _)| *name != "authorization") {
+        request = request.header("authorization", format!("Bearer {TOKEN}"));
+    }
     for (name, value) in call.headers {
         request = request.header(name, value);
     }

@@ -80,6 +80,7 @@ pub(in crate::gateway) struct JoinRequest {
     pub(in crate::gateway) protocol: u32,
     pub(in crate::gateway) stale_ms: u64,
     pub(in crate::gateway) runtime_id: String,
+    pub(in crate::gateway) boot_id: String,
     /// Sessions on the agent, or `None` if its protocol does not report them.
     pub(in crate::gateway) sessions: Option<Vec<ReportedSession>>,
     /// Token of the agent's own lease, if the replica claims to hold it.
@@ -106,6 +107,7 @@ impl JoinRequest {
             protocol: self.protocol,
             stale_ms: self.stale_ms,
             runtime_id: self.runtime_id,
+            boot_id: self.boot_id,
             holds: self.holds,
             at,
             sessions: self.sessions,

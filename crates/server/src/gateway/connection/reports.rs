@@ -17,6 +17,8 @@ use crate::gateway::report_queues::ReportSubject;
 
 /// Maximum stored length of a progress message, in characters.
 const MAX_PROGRESS: usize = 500;
+/// Delay after which a heartbeat counts as missed. That is written to the log, which a busy agent alone should not cause.
+const HEARTBEAT_GRACE_MS: u64 = 5_000;
 
 impl Connection {
     pub(super) fn on_frame(
@@ -171,11 +173,40 @@ impl Connection {
         if capacity != agent.capacity {
             let agent = self.params.agent.clone();
             self.report(
-                ReportSubject::Capacity,
+                ReportSubject::Agent,
                 Operation::AgentCapacity {
                     agent,
                     epoch,
                     capacity,
+                },
+            );
+        }
+    }
+
+    /// Records a sign of life.
+    pub(super) fn received(&mut self, now: u64) {
+        self.received_at = now;
+        if self.is_silent {
+            self.set_silent(false);
+        }
+    }
+
+    /// Returns the time at which a leading agent has missed a heartbeat.
+    pub(super) fn silent_at(&self) -> Option<u64> {
+        let leads = matches!(self.phase, ConnectionPhase::Joined { token: Some(_), .. });
+        (leads && !self.is_silent).then(|| self.received_at + self.params.heartbeat_ms + HEARTBEAT_GRACE_MS)
+    }
+
+    pub(super) fn set_silent(&mut self, is_silent: bool) {
+        if let ConnectionPhase::Joined { epoch, .. } = self.phase {
+            self.is_silent = is_silent;
+            let agent = self.params.agent.clone();
+            self.report(
+                ReportSubject::Agent,
+                Operation::AgentSilent {
+                    agent,
+                    epoch,
+                    is_silent,
                 },
             );
         }
@@ -264,6 +295,7 @@ fn reported(report: SessionReport) -> ReportedSession {
         Exit::OutOfMemory => record::Exit::OutOfMemory,
         Exit::Removed => record::Exit::Removed,
         Exit::Unhealthy => record::Exit::Unhealthy,
+        Exit::Fenced => record::Exit::Fenced,
         Exit::Unknown => record::Exit::Unknown,
     });
     let metadata = Some(&report.metadata).filter(|metadata| !metadata.is_null());

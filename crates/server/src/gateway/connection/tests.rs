@@ -523,6 +523,21 @@ fn silent_agent_is_disconnected_after_the_stale_time() {
 }
 
 #[test]
+fn missed_heartbeat_is_recorded_until_the_agent_responds() {
+    let mut world = World::new();
+    let mut connection = world.joined();
+    let is_silent = |world: &World| world.state.agent(&agent()).unwrap().is_silent;
+    connection.params.stale_ms = 30_000;
+    world.advance(&mut connection, HEARTBEAT + 4_999);
+    assert!(!is_silent(&world));
+    world.advance(&mut connection, 1);
+    assert!(is_silent(&world));
+    connection.on_activity(world.now);
+    world.settle(&mut connection);
+    assert!(!is_silent(&world));
+}
+
+#[test]
 fn too_many_consecutive_malformed_frames_close() {
     let mut world = World::new();
     let mut connection = world.joined();

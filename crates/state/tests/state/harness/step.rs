@@ -395,6 +395,7 @@ fn options(step: &Step<'_>) -> OptionFields {
         }),
         max_restarts: step.number("max-restarts").map(|n| u32::try_from(n).unwrap()),
         on_host_lost: step.flag("replace").then_some(HostLostPolicy::Replace),
+        exclusive: step.flag("exclusive").then_some(true),
         home_storage: None,
     }
 }
@@ -653,6 +654,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 protocol: step.number("protocol").map_or(3, |p| u32::try_from(p).unwrap()),
                 stale_ms: step.number("stale").unwrap_or(4_000),
                 runtime_id: step.raw("runtime").unwrap_or_default().to_owned(),
+                boot_id: step.raw("boot").unwrap_or_default().to_owned(),
                 holds: match step.raw("holds") {
                     Some("current") => held(),
                     token => token.map(number).map(FencingToken),
@@ -666,6 +668,15 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 ),
             };
             (Operation::AgentConnected(op), true)
+        }
+        "silent" => {
+            let id = agent(step.arg(0));
+            let op = Operation::AgentSilent {
+                epoch: leading(&id),
+                agent: id,
+                is_silent: !step.flag("over"),
+            };
+            (op, true)
         }
         "disconnect" => {
             let id = agent(step.arg(0));
@@ -755,6 +766,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
         "lost" => (
             Operation::DeclareAgentLost {
                 id: agent(step.arg(0)),
+                powered_off: step.flag("powered-off"),
             },
             false,
         ),
@@ -800,7 +812,13 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                     reason: step.text("reason", ""),
                     url: step.raw("url").map(str::to_owned),
                     metadata: step.text("metadata", ""),
-                    optional: ReportFields::default(),
+                    optional: ReportFields {
+                        exit: step.raw("exit").map(|exit| match exit {
+                            "fenced" => regent_state::record::Exit::Fenced,
+                            code => regent_state::record::Exit::Code(code.parse().unwrap()),
+                        }),
+                        last_output: None,
+                    },
                 },
             };
             (Operation::ReportSession(op), true)

@@ -15,18 +15,20 @@ const MAX_KILL_LEAD_MS: u64 = 2_000;
 /// holder may already be active.
 const LOST_FRACTION: u64 = 2;
 /// Time for remaining processes of the group to stop after the program has ended.
-pub(super) const LEFTOVER_GRACE_MS: u64 = 500;
+pub const LEFTOVER_GRACE_MS: u64 = 500;
 
 /// Times of the signals, in milliseconds before the end of the validity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct KillSchedule {
-    pub(super) term_ms: u64,
-    pub(super) kill_ms: u64,
+pub struct KillSchedule {
+    /// Time of SIGTERM.
+    pub term_ms: u64,
+    /// Time of SIGKILL.
+    pub kill_ms: u64,
 }
 
 impl KillSchedule {
     /// Returns the schedule for leases that are valid for `validity_ms` after each renewal.
-    pub(super) fn new(validity_ms: u64) -> Self {
+    pub fn new(validity_ms: u64) -> Self {
         Self {
             term_ms: (validity_ms / TERM_FRACTION).min(MAX_TERM_LEAD_MS),
             kill_ms: (validity_ms / KILL_FRACTION).min(MAX_KILL_LEAD_MS),
@@ -36,9 +38,10 @@ impl KillSchedule {
 
 /// Event that affects the plan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Event {
+pub enum Event {
     /// The lease was renewed and is valid until this time.
     Renewed(u64),
+    /// The lease has ended early.
     LeaseLost,
     /// The `hold` process that renews the lease has ended.
     HoldEnded,
@@ -46,10 +49,12 @@ pub(super) enum Event {
     ProgramEnded,
 }
 
-/// Signal to send to the program's process group.
+/// Signal to send to the program and its other processes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Action {
+pub enum Action {
+    /// SIGTERM.
     Terminate,
+    /// SIGKILL.
     Kill,
 }
 
@@ -69,7 +74,7 @@ enum Stage {
 
 /// Plan for stopping one program.
 #[derive(Debug)]
-pub(super) struct Plan {
+pub struct Plan {
     schedule: KillSchedule,
     valid_until: u64,
     stage: Stage,
@@ -77,7 +82,8 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    pub(super) fn new(schedule: KillSchedule, valid_until: u64) -> Self {
+    /// Returns the plan for a program that may run until `valid_until`.
+    pub fn new(schedule: KillSchedule, valid_until: u64) -> Self {
         Self {
             schedule,
             valid_until,
@@ -87,18 +93,18 @@ impl Plan {
     }
 
     /// Returns whether the program was or will be stopped because of the lease.
-    pub(super) fn lease_ended(&self) -> bool {
+    pub fn lease_ended(&self) -> bool {
         self.lease_ended
     }
 
     /// Returns the time at which the kernel kills the watchdog, and so the program: after the latest SIGKILL of this plan,
     /// and before the validity ends.
-    pub(super) fn last_resort(&self) -> u64 {
+    pub fn last_resort(&self) -> u64 {
         self.valid_until.saturating_sub(self.schedule.kill_ms / 2)
     }
 
     /// Updates the plan after an event.
-    pub(super) fn handle(&mut self, now: u64, event: Event) {
+    pub fn handle(&mut self, now: u64, event: Event) {
         let grace = match event {
             Event::Renewed(until) => {
                 self.valid_until = self.valid_until.max(until);
@@ -124,7 +130,7 @@ impl Plan {
     }
 
     /// Returns the next action that is due, once. Call it until it returns `None`.
-    pub(super) fn next_action(&mut self, now: u64) -> Option<Action> {
+    pub fn next_action(&mut self, now: u64) -> Option<Action> {
         if self.stage == Stage::Running && now >= self.valid_until.saturating_sub(self.schedule.term_ms) {
             self.lease_ended = true;
             self.stage = Stage::TerminateDue {
@@ -145,7 +151,7 @@ impl Plan {
     }
 
     /// Returns when the next action is due if no event arrives before.
-    pub(super) fn next_deadline(&self) -> Option<u64> {
+    pub fn next_deadline(&self) -> Option<u64> {
         match self.stage {
             Stage::Running => Some(self.valid_until.saturating_sub(self.schedule.term_ms)),
             Stage::TerminateDue { .. } => Some(0),

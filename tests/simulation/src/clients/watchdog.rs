@@ -1,0 +1,125 @@
+//! Model of the watchdogs that end exclusive sessions, and the record of when their programs really ran.
+//!
+//! Watchdogs belong to the target, so they also work while the agent is dead or frozen. They are as late as the real ones may
+//! be: a program runs until its deadline, also if the agent knows that the lease is lost. All times are simulated time.
+
+use std::collections::BTreeMap;
+
+use regent_runtime::{Exclusive, Exit, Generation, Observed, ObservedState};
+use regent_types::{FencingToken, SessionName};
+
+/// Uninterrupted run of an exclusive session's program.
+#[derive(Debug, Clone)]
+pub struct Run {
+    /// Name of the session.
+    pub session: SessionName,
+    /// Generation of the session. A wake begins another run of the same generation.
+    pub generation: Generation,
+    /// Tokens of the start command.
+    pub tokens: Exclusive,
+    /// Time of the start.
+    pub from: u64,
+    /// First time at which it no longer ran.
+    pub ended: Option<u64>,
+    /// Whether it ran until its deadline.
+    pub was_fenced: bool,
+}
+
+/// Grant of `host/{id}` as a machine knows it.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Grant {
+    /// First time at which no program may run; 0 before the first renewal.
+    pub deadline: u64,
+    /// Whether a node has answered that the grant has ended.
+    pub is_lost: bool,
+}
+
+/// Watchdogs of one target.
+#[derive(Default)]
+pub struct Watchdogs {
+    /// Number of boots before the current one.
+    pub boot: u64,
+    /// Grants of this boot by their tokens.
+    pub grants: BTreeMap<FencingToken, Grant>,
+    /// All runs in the order of their starts.
+    pub runs: Vec<Run>,
+    /// Exits that no command caused, in their order.
+    pub exits: Vec<(SessionName, Generation, Exit)>,
+    /// Tokens of the latest start of each session.
+    tokens: BTreeMap<SessionName, Exclusive>,
+}
+
+impl Watchdogs {
+    /// Accepts the start of a program if its grant has a valid deadline. Without `tokens`, those of the last start count.
+    pub fn admit(&mut self, session: &SessionName, tokens: Option<Exclusive>, now: u64) -> bool {
+        let Some(tokens) = tokens.or_else(|| self.tokens.get(session).copied()) else {
+            return true;
+        };
+        let is_valid = now < deadline(&self.grants, tokens);
+        if is_valid {
+            self.tokens.insert(session.clone(), tokens);
+        }
+        is_valid
+    }
+
+    /// Ends the programs whose deadline has come, and records which runs have begun or ended. Must be called in every step,
+    /// and after every change of `sessions`.
+    pub fn watch(&mut self, sessions: &mut BTreeMap<SessionName, Observed>, now: u64) {
+        for run in self.runs.iter_mut().filter(|run| run.ended.is_none()) {
+            let here = sessions.get_mut(&run.session);
+            match here
+                .filter(|here| here.generation == run.generation && here.state == ObservedState::Running)
+            {
+                Some(_) if now < deadline(&self.grants, run.tokens) => continue,
+                Some(here) => {
+                    here.state = ObservedState::Exited(Exit::Fenced);
+                    self.exits
+                        .push((run.session.clone(), run.generation, Exit::Fenced));
+                    run.was_fenced = true;
+                }
+                None => {}
+            }
+            run.ended = Some(now);
+        }
+        for (session, tokens) in &self.tokens {
+            let running = sessions
+                .get(session)
+                .filter(|here| here.state == ObservedState::Running);
+            let is_recorded = || {
+                self.runs
+                    .iter()
+                    .any(|run| run.ended.is_none() && run.session == *session)
+            };
+            if let Some(here) = running.filter(|_| !is_recorded()) {
+                self.runs.push(Run {
+                    session: session.clone(),
+                    generation: here.generation,
+                    tokens: *tokens,
+                    from: now,
+                    ended: None,
+                    was_fenced: false,
+                });
+            }
+        }
+    }
+
+    /// Begins a new boot. If the old machine `lives_on`, as after a virtual machine was copied, its programs run until their
+    /// deadlines. The caller must remove the sessions.
+    pub fn reboot(&mut self, lives_on: bool, now: u64) {
+        for run in self.runs.iter_mut().filter(|run| run.ended.is_none()) {
+            run.ended = Some(if lives_on {
+                deadline(&self.grants, run.tokens)
+            } else {
+                now
+            });
+            run.was_fenced = lives_on;
+        }
+        self.boot += 1;
+        self.grants.clear();
+        self.tokens.clear();
+    }
+}
+
+fn deadline(grants: &BTreeMap<FencingToken, Grant>, tokens: Exclusive) -> u64 {
+    grants.get(&tokens.host_token).map_or(0, |grant| grant.deadline)
+}
