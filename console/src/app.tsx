@@ -10,6 +10,7 @@ import { Events } from './pages/events';
 import { Leases } from './pages/leases';
 import { Login } from './pages/login';
 import { NewSession } from './pages/new_session';
+import { Open } from './pages/open';
 import { Overview } from './pages/overview';
 import { SessionPage } from './pages/session';
 import { Sessions } from './pages/sessions';
@@ -102,6 +103,7 @@ function Page({ current, pages }: { current: string; pages: readonly PageInfo[] 
   const found = pages.find((page) => page.name === current);
   const [, name] = place.value.path;
   if (current === 'new') return <NewSession />;
+  if (current === 'open') return <Open />;
   if (!found) {
     return (
       <>

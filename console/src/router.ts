@@ -10,6 +10,8 @@ export interface Place {
 }
 
 export const place = signal<Place>(read());
+/** True if a click in the console led to this page. Other sites can choose the address and move through the history. */
+export const isChosen = signal(false);
 
 /** Returns the address of a page. */
 export function to(path: string[], query: Record<string, string> = {}): string {
@@ -21,6 +23,7 @@ export function go(address: string, replace = false): void {
   if (replace) history.replaceState(null, '', address);
   else history.pushState(null, '', address);
   place.value = read();
+  if (!replace) isChosen.value = true;
   if (!replace) scrollTo(0, 0);
 }
 
@@ -34,7 +37,10 @@ export function setQuery(name: string, value: string): void {
 
 /** Follows links to other pages without loading the console again. */
 export function start(): void {
-  addEventListener('popstate', () => (place.value = read()));
+  addEventListener('popstate', () => {
+    isChosen.value = false;
+    place.value = read();
+  });
   addEventListener('click', (event) => {
     const link = event.target instanceof Element ? event.target.closest('a') : null;
     const isPlain = event.button === 0 && !event.metaKey && !event.ctrlKey && !event.shiftKey && !event.altKey;

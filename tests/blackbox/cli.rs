@@ -2,22 +2,16 @@
 //! for wrong usage.
 
 use std::io::{BufRead as _, BufReader};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
-use regent_harness::{Dev, eventually, regent};
+use regent_harness::{Dev, eventually, regent_command};
 use serde_json::{Value, json};
 
 use crate::session_programs;
 
 /// Runs `regent` with these `REGENT_*` variables only. Returns its exit code, stdout and stderr.
 fn run(args: &[&str], variables: &[(&str, &str)]) -> (i32, String, String) {
-    let mut command = Command::new(regent());
-    for (name, _) in std::env::vars_os() {
-        if name.to_string_lossy().starts_with("REGENT_") {
-            command.env_remove(name);
-        }
-    }
-    let output = command
+    let output = regent_command()
         .args(args)
         .envs(variables.iter().copied())
         .stdin(Stdio::null())
@@ -45,6 +39,7 @@ async fn client_commands_manage_all_resources() {
     event_streams(&dev).await;
     agents_leases_templates_and_cluster(&dev).await;
     users_tokens_and_logins(&dev);
+    identity_providers(&dev);
 }
 
 /// Prevents StreamSpace's fault 9: stopping a session never completed, and hibernating had no effect.
@@ -124,7 +119,7 @@ async fn sessions_and_commands(dev: &Dev) {
 async fn event_streams(dev: &Dev) {
     let watch = |args: &[&str]| {
         let urls: Vec<&str> = dev.file.nodes.iter().map(|n| n.http.as_str()).collect();
-        let mut child = Command::new(regent())
+        let mut child = regent_command()
             .args(args)
             .env("REGENT_URL", urls.join(","))
             .env("REGENT_TOKEN", &dev.file.admin_token)
@@ -313,7 +308,7 @@ fn users_tokens_and_logins(dev: &Dev) {
         json!({ "sessions": 1 }),
         "options that are not set remove the limit"
     );
-    let line = dev.cli_output(&["login", "anna", "--password-file", &old]);
+    let line = dev.cli_output(&["login", "anna", "--password-file", &old, "--print"]);
     let token = line
         .trim()
         .strip_prefix("export REGENT_TOKEN=")
@@ -334,7 +329,7 @@ fn users_tokens_and_logins(dev: &Dev) {
         dev.cli_error(&["login", "anna", "--password-file", &old])
             .contains("unauthenticated")
     );
-    assert!(dev.json(&["login", "anna", "--password-file", &new])["token"].is_string());
+    assert!(dev.json(&["login", "anna", "--password-file", &new, "--print"])["token"].is_string());
 
     let secret = dev.cli_output(&[
         "token",
@@ -364,10 +359,36 @@ fn users_tokens_and_logins(dev: &Dev) {
         dev.cli_error(&["token", "revoke", made["id"].as_str().unwrap()])
             .contains("token_not_found")
     );
+    assert_eq!(
+        dev.json(&["user", "role", "anna", "operator"])["role"],
+        "operator"
+    );
+    assert_eq!(
+        dev.json(&["user", "groups", "anna", "staff"])["groups"][0],
+        "staff"
+    );
     dev.cli_output(&["user", "delete", "anna"]);
     assert!(
         dev.cli_error(&["user", "delete", "anna"])
             .contains("user_not_found")
+    );
+}
+
+fn identity_providers(dev: &Dev) {
+    let provider = "name: company\nissuer: https://login.example.org\nclientId: regent\nclientSecret: hidden\n\
+                    userClaim: email\nrules: [{claims: {groups: staff}, role: user}]\n";
+    let file = dev.write_secret("provider.yaml", provider).display().to_string();
+    dev.assert_table(&["provider", "apply", "-f", &file], &["NAME"], &["company"]);
+    dev.assert_table(&["provider", "list"], &["ISSUER"], &["login.example.org"]);
+    let printed = dev.cli_output(&["provider", "get", "company"]);
+    assert!(
+        printed.contains("staff") && !printed.contains("hidden"),
+        "{printed}"
+    );
+    dev.cli_output(&["provider", "delete", "company"]);
+    assert!(
+        dev.cli_error(&["provider", "get", "company"])
+            .contains("provider_not_found")
     );
 }
 
@@ -385,6 +406,8 @@ fn exit_code_is_2_for_wrong_usage_and_1_for_failed_requests() {
         &["lease", "acquire", "x", "--holder", "h", "--ttl", "soon"],
         &["command", "list", "--status", "lost"],
         &["template", "apply", "--file", "/nowhere"],
+        &["login", "anna", "--provider", "company"],
+        &["login", "--jwt-file", "-", "--password-file", "-"],
         &["server"],
         &["agent", "run", "--runtime", "abacus"],
         &["dev", "--nodes", "0"],
@@ -422,6 +445,8 @@ fn help_shows_only_options_with_an_effect() {
         (&["session", "create"][..], "--url", "--config"),
         (&["session", "create"], "--output", "--log-format"),
         (&["agent", "run"], "--ca-file", "--url"),
+        (&["agent", "run"], "--ca-file", "--context"),
+        (&["logout"], "--context", "--output"),
         (&["server"], "--config", "--ca-file"),
         (&["cluster", "restore"], "--output", "--url"),
         (&["lease", "hold"], "--url", "--output"),
@@ -439,7 +464,7 @@ fn help_shows_only_options_with_an_effect() {
 #[test]
 fn failed_write_to_stdout_is_an_error() {
     let version = |out: Stdio| {
-        let mut command = Command::new(regent());
+        let mut command = regent_command();
         command.arg("version").stdout(out).output().unwrap()
     };
     let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
@@ -457,7 +482,7 @@ fn failed_write_to_stdout_is_an_error() {
 #[test]
 fn waiting_commands_report_unreachable_nodes() {
     for command in [&["events"][..], &["lease", "hold", "x", "--", "true"]] {
-        let mut child = Command::new(regent())
+        let mut child = regent_command()
             .args(command)
             .env("REGENT_URL", "http://127.0.0.1:9")
             .stderr(Stdio::piped())
@@ -494,7 +519,7 @@ fn agent_flag_token_file_overrides_regent_token() {
     let folder = tempfile::tempdir().unwrap();
     let missing = folder.path().join("missing.token").display().to_string();
     let data = folder.path().join("data").display().to_string();
-    let output = std::process::Command::new(regent())
+    let output = regent_command()
         .args([
             "agent",
             "run",

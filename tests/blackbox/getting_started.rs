@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-use regent_harness::{WAIT_TIMEOUT, lacks, regent};
+use regent_harness::{NO_LOGINS, WAIT_TIMEOUT, lacks, regent};
 
 const HEADING: &str = "# First cluster with TLS\n";
 
@@ -37,6 +37,7 @@ fn documented_script_starts_a_session_over_tls() {
     let output = unshare("bash")
         .args(["-c", &steps])
         .current_dir(folder.path())
+        .env("XDG_CONFIG_HOME", NO_LOGINS)
         .env("PATH", path_with(Path::new(regent()).parent().unwrap()))
         .output()
         .unwrap();

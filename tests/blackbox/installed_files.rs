@@ -10,7 +10,7 @@ use regent_harness::lacks;
 const UNITS: [(&str, u32); 2] = [("regent.service", 15), ("regent-agent@.service", 40)];
 
 fn regent(args: &[&str]) -> (Option<i32>, String, String) {
-    let output = Command::new(regent_harness::regent())
+    let output = regent_harness::regent_command()
         .args(args)
         .stdin(Stdio::null())
         .output()
@@ -24,7 +24,7 @@ fn each_shell_has_a_completion_script() {
     for shell in ["bash", "zsh", "fish"] {
         let (code, script, error) = regent(&["completion", shell]);
         assert_eq!((code, error.as_str()), (Some(0), ""));
-        for word in ["force-release", "bootstrap-token-file"] {
+        for word in ["force-release", "bootstrap-token-file", "whoami", "jwt-file"] {
             assert!(script.contains(word), "{shell}: no {word}");
         }
     }
@@ -57,7 +57,15 @@ fn each_command_has_a_man_page() {
     let out = folder.path().join("man1");
     let (code, _, error) = regent(&["man", "--out", out.to_str().unwrap()]);
     assert_eq!((code, error.as_str()), (Some(0), ""));
-    for page in ["regent", "regent-server", "regent-agent-run", "regent-lease-hold"] {
+    for page in [
+        "regent",
+        "regent-server",
+        "regent-agent-run",
+        "regent-lease-hold",
+        "regent-login",
+        "regent-context-use",
+        "regent-provider-apply",
+    ] {
         let text = std::fs::read_to_string(out.join(format!("{page}.1"))).unwrap();
         assert!(text.contains(".SH OPTIONS"), "{page}");
     }

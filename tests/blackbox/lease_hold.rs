@@ -244,7 +244,7 @@ async fn runs_one_program_at_a_time(dev: &Dev) {
         "the programs ran at the same time"
     );
 
-    let mut unreachable = Command::new(regent())
+    let mut unreachable = regent_harness::regent_command()
         .args(["lease", "hold", "l", "--wait", "0", "--", "true"])
         .env("REGENT_URL", "http://127.0.0.1:1")
         .stderr(Stdio::null())

@@ -19,6 +19,7 @@ mod installed_files;
 mod isolation;
 mod keepalives;
 mod lease_hold;
+mod login;
 mod membership;
 mod node_loss;
 mod openapi;

@@ -86,6 +86,15 @@ async fn sessions_have_names_and_parameters() {
     };
     let taken = api.post("sessions", request(json!({ "name": "web" }))).await;
     taken.problem(409, "session_exists");
+    // Regression: an operator's `create --name` returned the session of another user.
+    let user = json!({ "username": "mal", "password": "a good password" });
+    api.post("users", user).await.ok(201);
+    create(&dev, &["sleep", "--name", "nightly", "--user", "mal"]);
+    create(&dev, &["sleep", "--name", "nightly", "--user", "mal"]);
+    let foreign = dev.cli_error(&["session", "create", "sleep", "--name", "nightly"]);
+    assert!(foreign.contains("session_exists"), "{foreign}");
+    let shared = dev.cli_output(&["session", "share", "web", "--user", "mal"]);
+    assert!(shared.contains("user:mal"), "{shared}");
     let image = api.post("sessions", request(json!({ "image": "other:1" }))).await;
     assert!(
         image.problem(400, "invalid_request")["detail"]

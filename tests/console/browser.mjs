@@ -35,8 +35,8 @@ export async function must(method, address, body, token) {
   return answer.body;
 }
 
-/** Runs a test with a new browser. Stores a screenshot if it fails. */
-export async function test(name, steps) {
+/** Runs a test with a new browser. Stores a screenshot if it fails. Pages may use the nodes and `otherHosts`. */
+export async function test(name, steps, otherHosts = []) {
   const timeout = setTimeout(() => {
     console.error(`${name} took longer than ${TEST_TIMEOUT_MS} ms`);
     process.exit(1);
@@ -55,7 +55,7 @@ export async function test(name, steps) {
   });
   context.setDefaultTimeout(STEP_TIMEOUT_MS);
   const problems = [];
-  const hosts = new Set(dev.nodes.map((node) => new URL(node.http).host));
+  const hosts = new Set([...dev.nodes.map((node) => new URL(node.http).host), ...otherHosts]);
   context.on('request', (request) => {
     const url = new URL(request.url());
     const isKnown = hosts.has(url.host) || url.hostname.endsWith('.localhost') || !url.protocol.startsWith('http');
@@ -63,7 +63,8 @@ export async function test(name, steps) {
   });
   context.on('weberror', (error) => problems.push(error.error().stack));
   context.on('console', (message) => {
-    if (message.type() === 'error' && !FAILED_REQUEST.test(message.text())) problems.push(message.text());
+    const isExpected = FAILED_REQUEST.test(message.text()) || context.expectedError?.test(message.text());
+    if (message.type() === 'error' && !isExpected) problems.push(message.text());
   });
   const page = await context.newPage();
   try {

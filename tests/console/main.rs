@@ -8,10 +8,10 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use regent_harness::{Dev, lacks, on_path};
+use regent_harness::{Dev, free_address, lacks, on_path, regent};
 
 /// Programs that the scripts need.
-const PROGRAMS: [&str; 4] = ["node", "chromium", "Xtigervnc", "xterm"];
+const PROGRAMS: [&str; 5] = ["node", "python3", "chromium", "Xtigervnc", "xterm"];
 
 #[test]
 #[ignore = "needs a browser: tests/suite console"]
@@ -31,16 +31,55 @@ fn ten_thousand_sessions_are_listed() {
     run("many.mjs", &["--nodes", "1"]);
 }
 
-/// Runs a script with a new cluster. Panics with its output if it fails.
-fn run(script: &str, flags: &[&str]) {
-    if PROGRAMS.iter().any(|program| lacks(program, on_path(program))) {
+#[test]
+#[ignore = "needs a browser: tests/suite console"]
+fn bookmarks_work_and_pages_gain_nothing_from_visitors() {
+    run("visitor.mjs", &["--nodes", "1"]);
+}
+
+#[tokio::test]
+#[ignore = "needs a browser: tests/suite console"]
+async fn sign_in_through_a_provider_survives_its_node() {
+    if lacks_programs() {
         return;
     }
-    let dev = Dev::start_with(flags);
+    // The script serves a load balancer at this address.
+    let (mut dev, url) = (Dev::start(), format!("http://{}", free_address()));
+    for node in 0..dev.file.nodes.len() {
+        dev.kill_node(node);
+        dev.file.nodes[node].command.push(format!("--console-url={url}"));
+        dev.restart_node(node);
+    }
+    for node in 0..dev.file.nodes.len() {
+        dev.client_of(node).me().await.unwrap();
+    }
+    let pid = dev.file.nodes[0].pid.to_string();
+    let env = [
+        ("CONSOLE_URL", &*url),
+        ("FIRST_NODE_PID", &pid),
+        ("PROGRAM", regent()),
+    ];
+    run_on(&dev, "sign_in.mjs", &env);
+}
+
+fn lacks_programs() -> bool {
+    PROGRAMS.iter().any(|program| lacks(program, on_path(program)))
+}
+
+/// Runs a script with a new cluster.
+fn run(script: &str, flags: &[&str]) {
+    if !lacks_programs() {
+        run_on(&Dev::start_with(flags), script, &[]);
+    }
+}
+
+/// Runs a script. Panics with its output if it fails.
+fn run_on(dev: &Dev, script: &str, env: &[(&str, &str)]) {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let output = Command::new("node")
         .arg(root.join("tests/console").join(script))
         .env("REGENT_DEV", dev.path())
+        .envs(env.iter().copied())
         .env("REGENT_TEST_SCREENSHOTS", env!("CARGO_TARGET_TMPDIR"))
         .stdin(Stdio::null())
         .output()

@@ -85,6 +85,7 @@ await test('operator', async (page) => {
 
   // A desktop in the page.
   await page.goto(`${home}sessions/${desktop.name}/desktop`);
+  await page.getByRole('button', { name: 'Connect' }).click();
   await page.waitForFunction(() => {
     const canvas = document.querySelector('.screen canvas');
     if (!canvas?.width) return false;

@@ -41,6 +41,7 @@ impl Project<'_> {
             .env("DOCKER_GROUP", group_of(socket))
             .env("REGENT_CLUSTER", &self.cluster)
             .env("REGENT_PORT", "0")
+            .env("XDG_CONFIG_HOME", regent_harness::NO_LOGINS)
             .stdin(Stdio::null());
         command
     }

@@ -186,3 +186,40 @@ async fn kubernetes_slow_start_does_not_delay_others() {
     };
     scenarios::slow_start_does_not_delay_others(&namespace).await;
 }
+
+#[tokio::test]
+async fn kubernetes_service_account_token_logs_in() {
+    let Some(namespace) = Namespace::new("jwt") else {
+        return;
+    };
+    let raw = |path| serde_json::from_str::<Value>(&namespace.kubectl(&["get", "--raw", path])).unwrap();
+    let spec = json!({
+        "issuer": raw("/.well-known/openid-configuration")["issuer"], "keys": raw("/openid/v1/jwks"),
+        "audiences": ["regent"], "userClaim": "sub",
+        "rules": [{
+            "claims": { "/kubernetes.io/namespace": namespace.name, "/kubernetes.io/serviceaccount/name": "nightly" },
+            "role": "user",
+        }],
+    });
+    let dev = regent_harness::Dev::start_with(&["--nodes", "1"]);
+    let (client, spec) = (dev.client(), serde_json::from_value(spec).unwrap());
+    client
+        .apply_provider(&"pods".parse().unwrap(), &spec)
+        .await
+        .unwrap();
+    for account in ["nightly", "other"] {
+        namespace.kubectl(&["create", "serviceaccount", account]);
+    }
+    let jwt = |account, audience| namespace.kubectl(&["create", "token", account, "--audience", audience]);
+
+    let login = client.login_with_jwt(&jwt("nightly", "regent")).await.unwrap();
+    let user = client.with_token(&login.token).unwrap().me().await.unwrap();
+    assert_eq!(
+        user.username.as_str(),
+        format!("system-serviceaccount-{}-nightly", namespace.name)
+    );
+    for refused in [jwt("other", "regent"), jwt("nightly", "vault")] {
+        let error = client.login_with_jwt(&refused).await.unwrap_err();
+        assert_eq!(error.code(), Some(regent_types::Code::Unauthenticated), "{error}");
+    }
+}

@@ -12,7 +12,7 @@ use crate::deployment::{deploy, manual_commands};
 /// Environment of the manual's commands. `editor` does nothing, because the shipped files already contain the addresses
 /// of this machine.
 const PRELUDE: &str = "cd /tmp
-export PATH=$PATH:/usr/local/bin HOME=/tmp REGENT_URL=https://10.0.0.1:8000 REGENT_CA_FILE=/tmp/cluster/ca/ca.pem
+export PATH=$PATH:/usr/local/bin HOME=/tmp XDG_CONFIG_HOME=/dev/null REGENT_URL=https://10.0.0.1:8000 REGENT_CA_FILE=/tmp/cluster/ca/ca.pem
 [ ! -e cluster ] || export REGENT_TOKEN=$(cat cluster/admin.token)
 editor() { test -f $1; }
 ";

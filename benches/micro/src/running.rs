@@ -96,6 +96,8 @@ fn connect_agent(world: &mut BenchState, number: usize) -> (AgentId, Epoch) {
         region: String::new(),
         capacity: Capacity::default(),
         labels: Labels::new(),
+        allowed_users: None,
+        allowed_groups: None,
         metadata: String::new(),
         optional: AgentFields::default(),
     })));

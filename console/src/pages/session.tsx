@@ -2,7 +2,7 @@
 import { useEffect, useState } from 'preact/hooks';
 import { ApiProblem, read } from '../api/client';
 import type { Session } from '../api/types';
-import { place, to } from '../router';
+import { isChosen, place, to } from '../router';
 import { SessionButtons, desktopPort, hasEnded } from '../session/actions';
 import { Desktop } from '../session/desktop';
 import { Files } from '../session/files';
@@ -41,6 +41,9 @@ export function SessionPage({ name }: { name: string }) {
   const tab = place.value.path[2] ?? 'details';
   const vnc = desktopPort(session);
   const isLive = !hasEnded(session);
+  // These tabs start programs or take the keyboard, so a link from another site must not open them.
+  const needsClick = isLive && ['terminal', 'files', 'desktop'].includes(tab) && !isChosen.value;
+  const isActive = isLive && !needsClick;
   const tabs = [
     ['details', 'Details'],
     ['log', 'Log'],
@@ -58,10 +61,16 @@ export function SessionPage({ name }: { name: string }) {
         ))}
       </nav>
       {tab === 'log' && <Log session={name} />}
-      {tab === 'terminal' && isLive && <Terminal session={session} />}
-      {tab === 'files' && isLive && <Files session={session} />}
+      {needsClick && (
+        <p class="empty">
+          This session belongs to {session.user}.{' '}
+          <button type="button" onClick={() => (isChosen.value = true)}>Connect</button>
+        </p>
+      )}
+      {tab === 'terminal' && isActive && <Terminal session={session} />}
+      {tab === 'files' && isActive && <Files session={session} />}
       {/* The desktop reconnects by itself, which would wake the session. */}
-      {tab === 'desktop' && isLive && vnc !== null && (
+      {tab === 'desktop' && isActive && vnc !== null && (
         session.state === 'hibernating' || session.state === 'hibernated'
           ? <p>Wake the session to see its desktop.</p>
           : <Desktop session={name} port={vnc} />

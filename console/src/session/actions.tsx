@@ -43,14 +43,20 @@ export async function open(session: Session): Promise<void> {
   // Browsers allow a new tab only during the click.
   const tab = window.open('about:blank');
   const isOpen = await attempt(async () => {
-    const link = await send<{ url: string }>('POST', path(session, 'open'), {});
-    if (!/^https?:\/\//.test(link.url)) throw new Error('The node returned an address that is not a web page.');
+    const link = await linkTo(session.name);
     if (!tab) throw new Error('The browser blocked the new tab. Allow pop-ups for this page.');
     // Programs in sessions are not trusted.
     tab.opener = null;
-    tab.location.href = link.url;
+    tab.location.href = link;
   });
   if (!isOpen) tab?.close();
+}
+
+/** Returns a link that gives this browser access to a port of a session. */
+export async function linkTo(name: string, port?: number): Promise<string> {
+  const { url } = await send<{ url: string }>('POST', `/sessions/${encodeURIComponent(name)}/open`, { port });
+  if (!/^https?:\/\//.test(url)) throw new Error('The node returned an address that is not a web page.');
+  return url;
 }
 
 export async function hibernate(session: Session): Promise<void> {

@@ -1,10 +1,12 @@
-// The API token of this tab and its user. `sessionStorage` belongs to one tab and ends with it.
+// The API token and its user. All tabs share it through `localStorage`, which browsers never copy to another origin.
 import { computed, signal } from '@preact/signals';
 import { ApiProblem, read, refusal, send, token } from '../api/client';
 import type { User } from '../api/types';
+import { place } from '../router';
+import { ask, attempt } from '../ui/dialog';
 
 const TOKEN = 'regent.token';
-/** Marks a token that a login in this tab created. Logging out revokes only such a token. */
+/** Marks a token that a login in this browser created. Logging out revokes only such a token. */
 const OWN = 'regent.own-token';
 
 /** The user, or null before the login. */
@@ -14,15 +16,26 @@ export const isAdmin = computed(() => user.value?.role === 'admin');
 /** Reason why the login page is shown. */
 export const notice = signal('');
 
-/** Takes the token from a link such as that of `regent dev`, or from this tab. */
+/** Takes the token from an earlier login, or from a link such as that of `regent dev`. */
 export async function resume(): Promise<void> {
   refusal.handle = () => leave('Your login has ended. Log in again.');
-  const fragment = new URLSearchParams(location.hash.slice(1));
-  const given = fragment.get('token');
+  addEventListener('storage', (event) => event.key === TOKEN && void useStored());
+  // On the way to a session, the fragment belongs to that session.
+  const given = place.value.path[0] === 'open' ? null : new URLSearchParams(location.hash.slice(1)).get('token');
   // The token must not stay in the address and the history.
   if (given) history.replaceState(null, '', location.pathname + location.search);
-  const known = given ?? sessionStorage.getItem(TOKEN);
-  if (known) await useToken(known, !given && sessionStorage.getItem(OWN) !== null).catch(report);
+  await useStored();
+  if (!given || given === token.value) return;
+  if (!localStorage.getItem(TOKEN)) return useToken(given).catch(report);
+  // Any page can send its visitor to such a link.
+  const text = 'This link contains the token of another login. Continue only if you know where the link came from.';
+  void ask('Replace your login?', text, 'Replace login').then((yes) => yes && attempt(() => useToken(given)));
+}
+
+async function useStored(): Promise<void> {
+  const stored = localStorage.getItem(TOKEN);
+  if (stored) await useToken(stored, localStorage.getItem(OWN) !== null).catch(report);
+  else token.value = user.value = null;
 }
 
 /** Logs in with an existing token. */
@@ -32,7 +45,7 @@ export async function useToken(secret: string, isOwn = false): Promise<void> {
     const found = await read<User>('/auth/me');
     enter(secret, found, isOwn);
   } catch (error) {
-    token.value = null;
+    token.value = user.value = null;
     throw error;
   }
 }
@@ -44,22 +57,24 @@ export async function logIn(username: string, password: string): Promise<void> {
 }
 
 export async function logOut(): Promise<void> {
-  if (sessionStorage.getItem(OWN)) await send('POST', '/auth/logout').catch(() => {});
+  if (localStorage.getItem(OWN)) await send('POST', '/auth/logout').catch(() => {});
   leave('');
 }
 
-function enter(secret: string, found: User, isOwn: boolean): void {
-  sessionStorage.setItem(TOKEN, secret);
-  if (isOwn) sessionStorage.setItem(OWN, 'yes');
-  else sessionStorage.removeItem(OWN);
+/** Stores a login. */
+export function enter(secret: string, found: User, isOwn: boolean): void {
+  if (isOwn) localStorage.setItem(OWN, 'yes');
+  else localStorage.removeItem(OWN);
+  // Last, because other tabs react to it.
+  localStorage.setItem(TOKEN, secret);
   token.value = secret;
   notice.value = '';
   user.value = found;
 }
 
 function leave(reason: string): void {
-  sessionStorage.removeItem(TOKEN);
-  sessionStorage.removeItem(OWN);
+  localStorage.removeItem(TOKEN);
+  localStorage.removeItem(OWN);
   notice.value = reason;
   token.value = null;
   user.value = null;

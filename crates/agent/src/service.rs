@@ -392,6 +392,8 @@ impl AgentService {
             region: self.options.region.clone(),
             capacity: self.options.capacity,
             labels: self.options.labels.clone(),
+            allowed_users: None,
+            allowed_groups: None,
             metadata,
         }
     }

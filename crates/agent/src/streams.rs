@@ -174,7 +174,7 @@ async fn open_target(
 async fn serve(mut stream: NodeStream, opened: Result<OpenTarget, (Code, String)>) {
     let result = match opened {
         Ok(target) => match (stream.send_reply(&StreamReply::Opened).await, target) {
-            (Ok(()), OpenTarget::Port(port)) => regent_stream::copy(stream, port, |_, _| {}).await,
+            (Ok(()), OpenTarget::Port(port)) => regent_stream::copy_to_program(stream, port).await,
             (Ok(()), OpenTarget::Log(log)) => send_log(stream, log).await,
             (Ok(()), OpenTarget::Program(program)) => programs::connect(stream, program).await,
             (Err(error), OpenTarget::Program(program)) => {

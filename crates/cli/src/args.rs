@@ -12,7 +12,7 @@ use crate::{certificates, commands, debug, dev, internal, manual};
 
 const HELP: &str = "\
 Environment variables:
-  REGENT_TOKEN  API token for commands that connect to a cluster; `regent login` prints one
+  REGENT_TOKEN  API token for commands that connect to a cluster, in place of the stored login
 
 Examples:
   regent dev                          Start a cluster on this machine to try Regent
@@ -76,8 +76,18 @@ pub(crate) enum Command {
     /// Manage API tokens and join tokens.
     #[command(subcommand, alias = "tokens")]
     Token(commands::token::Command),
-    /// Log in with a password and print an API token.
+    /// Manage identity providers, through which users and jobs log in.
+    #[command(subcommand, alias = "providers")]
+    Provider(commands::provider::Command),
+    /// Log in to a cluster, and store the login for later commands.
     Login(commands::login::LoginArgs),
+    /// Remove the stored login and revoke its API token.
+    Logout,
+    /// Show the user that commands act as.
+    Whoami,
+    /// List stored logins, or switch to another cluster.
+    #[command(subcommand, alias = "contexts")]
+    Context(commands::context::Command),
     /// Create a certificate authority (CA) for a cluster.
     Ca(certificates::CaArgs),
     /// Issue TLS certificates for nodes, agents and clients.

@@ -1,39 +1,116 @@
 //! Connects commands to the cluster: API client, passwords, and hints for common connection errors.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use regent_client::Client;
 
-use crate::global_options::GlobalOptions;
-use crate::secrets;
+use crate::contexts::{Context, Contexts};
+use crate::global_options::{GlobalOptions, parse_urls, trust};
+use crate::usage_error::UsageError;
+use crate::{output, secrets};
 
-/// Returns a client for the cluster at `--url`, authenticated by `REGENT_TOKEN`.
+const DEFAULT_URL: &str = "http://127.0.0.1:8000";
+
+/// Returns a client for the cluster. Flags and variables override the stored context.
 pub(crate) fn connect(global: &GlobalOptions) -> anyhow::Result<Client> {
-    let servers = global.url.split(',').map(str::trim).filter(|s| !s.is_empty());
-    Ok(Client::with_trust(servers, api_token(), &global.trust()?)?)
+    let context = resolve(global)?;
+    client(&context, api_token().or_else(|| stored_token(&context)))
 }
 
-/// Returns a client for a single node.
+/// Returns a client for a single node. A node that is not in the context gets no stored token.
 pub(crate) fn connect_to(url: &str, global: &GlobalOptions) -> anyhow::Result<Client> {
-    Ok(Client::with_trust([url], api_token(), &global.trust()?)?)
+    let (mut context, urls) = (resolve(global)?, parse_urls(url)?);
+    let stored = stored_token(&context).filter(|_| context.has_all(&urls));
+    context.urls = urls;
+    client(&context, api_token().or(stored))
 }
 
-fn api_token() -> Option<String> {
+fn resolve(global: &GlobalOptions) -> anyhow::Result<Context> {
+    // A script that sets both must not depend on the file of the user who runs it.
+    if global.url.is_some() && api_token().is_some() && global.context.is_none() {
+        return with_options(Context::default(), global);
+    }
+    let context = selected(&mut Contexts::load()?, global)?.cloned();
+    with_options(context.unwrap_or_default(), global)
+}
+
+/// Returns the stored context that matches `--context` and `--url`. Fails if `--context` matches none.
+pub(crate) fn selected<'a>(
+    stored: &'a mut Contexts,
+    global: &GlobalOptions,
+) -> anyhow::Result<Option<&'a mut Context>> {
+    let (name, urls) = (global.context.as_deref(), global.urls()?);
+    match (stored.select(name, urls.as_deref()), name) {
+        (None, Some(name)) if urls.is_some() => {
+            Err(unknown_context(&format!("{name} with the nodes in --url (REGENT_URL)")).into())
+        }
+        (None, Some(name)) => Err(unknown_context(name).into()),
+        (found, _) => Ok(found.map(|(_, context)| context)),
+    }
+}
+
+pub(crate) fn unknown_context(name: &str) -> UsageError {
+    UsageError(format!("there is no context {name}: see `regent context list`"))
+}
+
+/// Overrides a context with flags and variables. It must be empty or selected for the same options.
+pub(crate) fn with_options(mut context: Context, global: &GlobalOptions) -> anyhow::Result<Context> {
+    let absolute = |file: &Option<PathBuf>| file.as_ref().map(std::path::absolute).transpose();
+    context.urls = global.urls()?.unwrap_or(context.urls);
+    if context.urls.is_empty() {
+        (context.urls, context.login) = (vec![DEFAULT_URL.to_owned()], None);
+    }
+    context.ca_file = absolute(&global.ca_file)?.or(context.ca_file);
+    context.cert_file = absolute(&global.cert_file)?.or(context.cert_file);
+    context.key_file = absolute(&global.key_file)?.or(context.key_file);
+    Ok(context)
+}
+
+/// Returns a client with the URLs and TLS settings of a context.
+pub(crate) fn client(context: &Context, token: Option<String>) -> anyhow::Result<Client> {
+    let (cert, key) = (context.cert_file.as_ref(), context.key_file.as_ref());
+    let trust = trust(context.ca_file.as_ref(), cert, key)?;
+    Ok(Client::with_trust(&context.urls, token, &trust)?)
+}
+
+fn stored_token(context: &Context) -> Option<String> {
+    context.login.as_ref().map(|login| login.token.clone())
+}
+
+/// Returns the token in `REGENT_TOKEN`.
+pub(crate) fn api_token() -> Option<String> {
     std::env::var("REGENT_TOKEN")
         .ok()
         .filter(|token| !token.is_empty())
 }
 
-/// Adds the way to fix a missing API token, an untrusted certificate or a wrong URL to an error.
+/// Warns about variables that keep later commands from using a context.
+pub(crate) fn note_overrides(context: &Context) {
+    let is_foreign = |urls: String| !parse_urls(&urls).is_ok_and(|urls| context.has_all(&urls));
+    if std::env::var("REGENT_URL").is_ok_and(is_foreign) {
+        output::note("REGENT_URL names other nodes and overrides this context: run `unset REGENT_URL`");
+    }
+    if api_token().is_some() {
+        output::note("REGENT_TOKEN overrides the stored login: run `unset REGENT_TOKEN`");
+    }
+}
+
+/// Adds the way to fix a missing or expired API token, an untrusted certificate or a wrong URL to an error.
 pub(crate) fn with_hint(error: anyhow::Error) -> anyhow::Error {
     let cause = error.downcast_ref::<regent_client::Error>();
     let unauthenticated =
         cause.is_some_and(|cause| cause.code() == Some(regent_types::Code::Unauthenticated));
-    if unauthenticated && api_token().is_none() {
-        return error.context("REGENT_TOKEN is not set: set it to an API token");
+    match api_token() {
+        _ if !unauthenticated => with_connection_hint(error),
+        None => error.context("no valid login for this cluster: run `regent login`, or set REGENT_TOKEN"),
+        Some(_) => error.context("REGENT_TOKEN is not valid: replace it, or unset it and run `regent login`"),
     }
-    let unreachable = cause.is_some_and(|cause| {
+}
+
+/// Adds the way to fix an untrusted certificate or a wrong URL to an error.
+pub(crate) fn with_connection_hint(error: anyhow::Error) -> anyhow::Error {
+    let unreachable = error.downcast_ref::<regent_client::Error>().is_some_and(|cause| {
         matches!(cause, regent_client::Error::Unreachable { .. }) && cause.tls_failure().is_none()
     });
     if unreachable {

@@ -3,6 +3,7 @@
 pub(crate) mod agent;
 pub(crate) mod cluster;
 pub(crate) mod command;
+pub(crate) mod context;
 mod copy;
 pub(crate) mod events;
 pub(crate) mod exec;
@@ -10,6 +11,7 @@ pub(crate) mod lease;
 pub(crate) mod login;
 mod logs;
 mod port_forward;
+pub(crate) mod provider;
 pub(crate) mod session;
 pub(crate) mod template;
 pub(crate) mod token;

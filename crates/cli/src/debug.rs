@@ -66,6 +66,7 @@ pub(crate) async fn run(args: DebugArgs, global: &GlobalOptions) -> anyhow::Resu
     let out = args
         .out
         .unwrap_or_else(|| PathBuf::from(format!("regent-debug-{now}.tar.gz")));
+    let client = cluster_client::connect(global)?;
     let configuration = configuration(global.config.as_deref())?;
     let logs = args
         .logs
@@ -90,14 +91,14 @@ pub(crate) async fn run(args: DebugArgs, global: &GlobalOptions) -> anyhow::Resu
     };
     bundle.json(
         "version.json",
-        &json!({ "version": env!("CARGO_PKG_VERSION"), "url": global.url }),
+        &json!({ "version": env!("CARGO_PKG_VERSION"), "url": client.servers().join(",") }),
     )?;
     bundle.json("configuration.json", &configuration)?;
     for (number, (path, text)) in args.logs.iter().zip(&logs).enumerate() {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         bundle.text(&format!("logs/{number}-{name}"), text)?;
     }
-    add_cluster(&mut bundle, global).await?;
+    add_cluster(&mut bundle, &client, global).await?;
     bundle.tar.into_inner()?.finish()?.flush()?;
     let warning = "it contains names of users, sessions and hosts: review it before you send it";
     if input::is_standard(&out) {
@@ -109,8 +110,8 @@ pub(crate) async fn run(args: DebugArgs, global: &GlobalOptions) -> anyhow::Resu
 }
 
 /// Adds everything that the cluster and its nodes report.
-async fn add_cluster(bundle: &mut Bundle, global: &GlobalOptions) -> anyhow::Result<()> {
-    let client = cluster_client::connect(global)?
+async fn add_cluster(bundle: &mut Bundle, client: &Client, global: &GlobalOptions) -> anyhow::Result<()> {
+    let client = client
         .with_timeout(REQUEST_TIMEOUT)
         .with_consistency(Consistency::Stale);
     let cluster = client.cluster().await;

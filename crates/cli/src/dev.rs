@@ -190,6 +190,8 @@ async fn start(args: &DevArgs, folder: &mut DataFolder, children: &mut Children)
                 region: String::new(),
                 capacity: Capacity::default(),
                 labels: BTreeMap::new(),
+                allowed_users: None,
+                allowed_groups: None,
                 metadata: serde_json::Value::Null,
             };
             client

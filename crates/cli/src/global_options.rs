@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 
 use clap::Arg;
-use regent_client::{ClientCertificate, Trust};
+use regent_client::{ClientCertificate, Trust, parse_server};
 
 use crate::usage_error::UsageError;
 use crate::{logging, output};
@@ -16,17 +16,19 @@ const HEADING: &str = "Global options";
 /// Options that every command accepts.
 #[derive(Debug, clap::Args)]
 pub(crate) struct GlobalOptions {
-    /// URLs of cluster nodes, tried in turn.
+    /// URLs of cluster nodes, tried in turn [default: those of the context, or 127.0.0.1:8000].
     #[arg(
         long,
         global = true,
         env = "REGENT_URL",
         hide_env_values = true,
         value_name = "URL,...",
-        default_value = "http://127.0.0.1:8000",
         help_heading = HEADING
     )]
-    pub(crate) url: String,
+    pub(crate) url: Option<String>,
+    /// Name of a stored login [default: the current one].
+    #[arg(long, global = true, value_name = "NAME", help_heading = HEADING)]
+    pub(crate) context: Option<String>,
     /// Output format.
     #[arg(
         long,
@@ -95,14 +97,22 @@ pub(crate) struct GlobalOptions {
 }
 
 impl GlobalOptions {
-    /// Returns the TLS settings for connections to the cluster.
-    pub(crate) fn trust(&self) -> Result<Trust, UsageError> {
-        trust(
-            self.ca_file.as_ref(),
-            self.cert_file.as_ref(),
-            self.key_file.as_ref(),
-        )
+    /// Returns the URLs in `--url`, if it is set.
+    pub(crate) fn urls(&self) -> anyhow::Result<Option<Vec<String>>> {
+        self.url.as_deref().map(parse_urls).transpose()
     }
+}
+
+/// Parses a list of at least one URL, and normalises them so that they can be compared.
+pub(crate) fn parse_urls(list: &str) -> anyhow::Result<Vec<String>> {
+    let urls = list.split(',').map(str::trim).filter(|url| !url.is_empty());
+    let urls = urls.map(|url| Ok(parse_server(url)?.as_str().trim_end_matches('/').to_owned()));
+    let urls = urls.collect::<anyhow::Result<Vec<_>>>()?;
+    anyhow::ensure!(
+        !urls.is_empty(),
+        "--url (REGENT_URL) is empty: set it to the URL of a node"
+    );
+    Ok(urls)
 }
 
 /// Returns TLS settings with this CA and this client certificate. Rejects a certificate without its key.
@@ -163,17 +173,20 @@ fn is_used(path: &[&str], option: &str) -> bool {
     let connects = !matches!(
         path,
         [
-            "dev" | "server" | "ca" | "cert" | "completion" | "man" | "version" | "internal",
+            "dev" | "server" | "ca" | "cert" | "context" | "completion" | "man" | "version" | "internal",
             ..
         ] | ["cluster", "restore" | "recover"]
     );
     let prints_records = !matches!(
         path,
-        ["dev" | "server" | "completion" | "man" | "debug" | "internal", ..]
+        [
+            "dev" | "server" | "completion" | "man" | "debug" | "logout" | "internal",
+            ..
+        ] | ["context", "use"]
             | ["agent", "run" | "delete"]
             | ["lease", "hold" | "release" | "force-release"]
             | ["lease", "prefix", "delete"]
-            | ["template", "get" | "delete"]
+            | ["template" | "provider", "get" | "delete"]
             | ["token", "revoke"]
             | ["user", "delete" | "passwd" | "quota"]
     );
@@ -181,7 +194,7 @@ fn is_used(path: &[&str], option: &str) -> bool {
         "config" => runs_service || path == ["debug"],
         "log_format" => runs_service,
         "output" => prints_records,
-        "url" => connects && !runs_service,
+        "url" | "context" => connects && !runs_service,
         _ => connects,
     }
 }

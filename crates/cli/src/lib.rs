@@ -12,6 +12,7 @@ mod certificates;
 mod client_warnings;
 mod cluster_client;
 mod commands;
+mod contexts;
 mod debug;
 mod dev;
 mod global_options;
@@ -122,6 +123,11 @@ fn run(args: Args) -> anyhow::Result<ExitCode> {
         Command::Cert(command) => certificates::issue(command, global.output)?,
         Command::Completion(flags) => manual::completion(&flags, args::command())?,
         Command::Man(flags) => manual::pages(&flags, args::command())?,
+        Command::Context(command) => commands::context::run(command, global.output)?,
+        Command::Login(args) => tokio_runtime::single_threaded()?
+            .block_on(commands::login::login(args, &global))
+            .map_err(cluster_client::with_connection_hint)?,
+        Command::Logout => tokio_runtime::single_threaded()?.block_on(commands::login::logout(&global))?,
         Command::Version => output::version(global.output)?,
         Command::Debug(flags) => tokio_runtime::single_threaded()?.block_on(debug::run(flags, &global))?,
         command => {
@@ -153,11 +159,15 @@ async fn send_request(command: Command, global: &GlobalOptions) -> anyhow::Resul
         Command::Cluster(command) => cluster::run(&client, command, format).await,
         Command::User(command) => commands::user::run(&client, command, format).await,
         Command::Token(command) => commands::token::run(&client, command, format).await,
-        Command::Login(args) => commands::login::run(&client, args, format).await,
+        Command::Provider(command) => commands::provider::run(&client, command, format).await,
+        Command::Whoami => commands::login::whoami(&client, format).await,
         Command::Events(args) => commands::events::run(&client, args, format).await,
         Command::Agent(AgentCommand::Run(_))
         | Command::Dev(_)
         | Command::Debug(_)
+        | Command::Login(_)
+        | Command::Logout
+        | Command::Context(_)
         | Command::Ca(_)
         | Command::Cert(_)
         | Command::Server(_)

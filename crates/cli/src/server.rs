@@ -225,6 +225,7 @@ fn options(config: &ServerConfig, joined: Option<PathBuf>) -> anyhow::Result<Opt
         },
         trusted_proxies: trusted_proxies(config)?,
         session_domain: session_domain(config)?,
+        console_url: config.console_url.clone(),
         console: regent_console::FILES,
         memory: None,
         sockets: None,

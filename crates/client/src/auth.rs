@@ -2,7 +2,7 @@
 
 #[cfg(doc)]
 use regent_types::Code;
-use regent_types::auth::{Login, LoginResponse};
+use regent_types::auth::{Login, LoginResponse, User};
 
 use crate::request::{ApiRequest, RetryPolicy};
 use crate::{Client, Error};
@@ -32,6 +32,14 @@ impl Client {
                 .retry_policy(RetryPolicy::Idempotent),
         )
         .await
+    }
+
+    /// Returns the user that owns the token of this client.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for the token of an agent.
+    pub async fn me(&self) -> Result<User, Error> {
+        self.fetch(ApiRequest::get(["auth", "me"])).await
     }
 
     /// Revokes the token of this client.

@@ -23,7 +23,10 @@ pub fn proxy_settings(proxies: Proxies) -> reqwest::Proxy {
 }
 
 /// Parses the URL of a server. The default scheme is `http`.
-pub(crate) fn parse_server(text: &str) -> Result<Url, Error> {
+///
+/// # Errors
+/// [`Error::Configuration`] if the text is no `http` or `https` URL.
+pub fn parse_server(text: &str) -> Result<Url, Error> {
     let with_scheme = if text.contains("://") {
         text.to_owned()
     } else {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use regent_types::Code;
 use regent_types::session::{
     CreateSession, OpenSession, PatchSession, Session, SessionAction, SessionLink, SessionList, SessionState,
+    ShareSession,
 };
 use regent_types::{AgentId, SessionName, UserName};
 use reqwest::Method;
@@ -193,6 +194,24 @@ impl Client {
     /// hibernated.
     pub async fn wake_session(&self, name: &SessionName) -> Result<SessionAction, Error> {
         self.fetch(ApiRequest::put(["sessions", name.as_str(), "wake"]))
+            .await
+    }
+
+    /// Lets a user or a group open the pages of a session.
+    ///
+    /// # Errors
+    /// [`Code::SessionNotFound`]; [`Code::UserNotFound`]; [`Code::Forbidden`] for another user's session.
+    pub async fn share_session(&self, name: &SessionName, with: &ShareSession) -> Result<Session, Error> {
+        self.fetch(ApiRequest::post(["sessions", name.as_str(), "share"]).body(with))
+            .await
+    }
+
+    /// Reverts [`Client::share_session`].
+    ///
+    /// # Errors
+    /// [`Code::SessionNotFound`]; [`Code::Forbidden`] for another user's session.
+    pub async fn unshare_session(&self, name: &SessionName, with: &ShareSession) -> Result<Session, Error> {
+        self.fetch(ApiRequest::post(["sessions", name.as_str(), "unshare"]).body(with))
             .await
     }
 

@@ -3,7 +3,7 @@
 #[cfg(doc)]
 use regent_types::Code;
 use regent_types::UserName;
-use regent_types::auth::{CreateUser, Quota, SetPassword, User, UserList};
+use regent_types::auth::{CreateUser, Quota, Role, SetGroups, SetPassword, SetRole, User, UserList};
 
 use crate::page::{Page, fetch_all};
 use crate::request::ApiRequest;
@@ -58,6 +58,24 @@ impl Client {
         self.send(ApiRequest::put(["users", name.as_str(), "password"]).body(password))
             .await
             .map(drop)
+    }
+
+    /// Changes the role of a user, also for their existing tokens.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for callers other than admins; [`Code::UserNotFound`]; [`Code::WrongState`] for the last admin.
+    pub async fn set_role(&self, name: &UserName, role: Role) -> Result<User, Error> {
+        self.fetch(ApiRequest::put(["users", name.as_str(), "role"]).body(&SetRole { role }))
+            .await
+    }
+
+    /// Replaces the groups of a user.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for callers other than admins; [`Code::UserNotFound`].
+    pub async fn set_groups(&self, name: &UserName, groups: Vec<String>) -> Result<User, Error> {
+        self.fetch(ApiRequest::put(["users", name.as_str(), "groups"]).body(&SetGroups { groups }))
+            .await
     }
 
     /// Changes the limits for the sum over all sessions of a user.

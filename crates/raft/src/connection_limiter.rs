@@ -65,7 +65,7 @@ impl Drop for ConnectionPermit {
 }
 
 /// Returns the address that a client is counted under: the /64 network for IPv6.
-fn counted_address(address: IpAddr) -> IpAddr {
+pub fn counted_address(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & IPV6_NETWORK).into(),
         v4 @ IpAddr::V4(_) => v4,

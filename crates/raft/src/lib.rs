@@ -55,7 +55,7 @@ pub mod workbench;
 
 pub use backup::{Backup, BackupInfo};
 pub use config::{MAX_PROPOSAL, SnapshotPolicy};
-pub use connection_limiter::{ConnectionLimiter, ConnectionPermit};
+pub use connection_limiter::{ConnectionLimiter, ConnectionPermit, counted_address};
 pub use context::LeadershipView;
 pub use descriptors::ConnectionLimits;
 pub use error::{CallError, ChangeError, ProposeError, ReadError, StartError, TransferError};

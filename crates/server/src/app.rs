@@ -19,6 +19,7 @@ use crate::options::Options;
 use crate::readiness::Readiness;
 use crate::relay::broker::StreamBroker;
 use crate::relay::clients::StreamClients;
+use crate::sign_in::Providers;
 
 /// Shared state of the handlers. Cheap to clone.
 #[derive(Clone)]
@@ -40,6 +41,7 @@ pub(crate) struct AppParts {
     pub(crate) streams: StreamBroker,
     pub(crate) stream_clients: StreamClients,
     pub(crate) rates: RequestLimiter,
+    pub(crate) providers: Providers,
     /// Cancelled when the HTTP server stops.
     pub(crate) http_stop: CancellationToken,
 }
@@ -124,6 +126,11 @@ impl AppState {
     /// Returns the clients that are connected to sessions.
     pub(crate) fn stream_clients(&self) -> &StreamClients {
         &self.parts.stream_clients
+    }
+
+    /// Returns the identity providers with their caches.
+    pub(crate) fn providers(&self) -> &Providers {
+        &self.parts.providers
     }
 
     pub(crate) fn request_limiter(&self) -> &RequestLimiter {

@@ -27,8 +27,11 @@ mod login;
 mod members;
 pub(crate) mod metrics;
 mod observe;
+mod providers;
 mod router;
 mod sessions;
+mod sharing;
+mod sign_in;
 mod stored_json;
 mod templates;
 mod tokens;
@@ -52,6 +55,14 @@ fn routes() -> OpenApiRouter<AppState> {
         .routes(routes!(login::login))
         .routes(routes!(login::logout))
         .routes(routes!(login::me))
+        .routes(routes!(sign_in::providers))
+        .routes(routes!(sign_in::jwt))
+        .routes(routes!(sign_in::begin))
+        .routes(routes!(sign_in::finish))
+        .routes(routes!(sign_in::begin_device))
+        .routes(routes!(sign_in::poll_device))
+        .routes(routes!(providers::list))
+        .routes(routes!(providers::get, providers::put, providers::delete))
         .routes(routes!(sessions::list, sessions::create))
         .routes(routes!(sessions::get, sessions::patch, sessions::delete))
         .routes(routes!(sessions::restart))
@@ -59,6 +70,8 @@ fn routes() -> OpenApiRouter<AppState> {
         .routes(routes!(sessions::wake))
         .routes(routes!(sessions::heartbeat))
         .routes(routes!(sessions::open))
+        .routes(routes!(sharing::share))
+        .routes(routes!(sharing::unshare))
         .routes(routes!(streams::port::connect))
         .routes(routes!(streams::log::read))
         .routes(routes!(streams::exec::connect))
@@ -93,6 +106,8 @@ fn routes() -> OpenApiRouter<AppState> {
         .routes(routes!(users::delete))
         .routes(routes!(users::set_password))
         .routes(routes!(users::set_quota))
+        .routes(routes!(users::set_role))
+        .routes(routes!(users::set_groups))
         .routes(routes!(tokens::list, tokens::create))
         .routes(routes!(tokens::delete))
         .routes(routes!(events::watch))
@@ -126,6 +141,7 @@ fn view_in_event(record: &AnyRecord, state: &State) -> Value {
         AnyRecord::Token(record) => without("role", json!(tokens::view(record, state))),
         AnyRecord::Member(record) => members::view(record),
         AnyRecord::LeasePrefix(record) => json!(lease_prefixes::view(record)),
+        AnyRecord::Provider(record) => json!(providers::view(record).ok()),
         AnyRecord::Restored(record) => cluster::view_restored(record),
         AnyRecord::Cluster(record) => json!({ "clusterId": record.id }),
     }

@@ -31,6 +31,7 @@ mod relay;
 mod request;
 mod server;
 mod session_domain;
+mod sign_in;
 mod streams;
 mod timers;
 mod traces;

@@ -38,6 +38,8 @@ use crate::streams::browser::SessionsOnly;
 
 /// Delay after a failed accept. Usually the process has no free file descriptors, which only time resolves.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Buffer of a connection in each direction. Limits an unfinished request head, of which the address can take half.
+const MAX_BUFFER_BYTES: usize = 128 << 10;
 
 /// Serves connections until `stop` is cancelled, then finishes the requests in flight. The caller limits how long that may
 /// take.
@@ -119,6 +121,7 @@ async fn serve_connection(
     let (client, descriptor) = slot.split();
     let (stream, timer) = StreamWithTimeouts::new(accepted.stream, descriptor, head_timeout, slow_reader);
     let connection = Builder::new()
+        .max_buf_size(MAX_BUFFER_BYTES)
         .timer(timer)
         .header_read_timeout(timeouts::IDLE_TIMEOUT)
         .serve_connection(TokioIo::new(stream), service)

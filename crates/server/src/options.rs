@@ -74,6 +74,8 @@ pub struct Options {
     pub trusted_proxies: TrustedProxies,
     /// Domain under which browsers open sessions [default: disabled].
     pub session_domain: Option<SessionDomain>,
+    /// URL under which browsers reach the nodes, for the login of a session's visitors [default: `advertise_http`].
+    pub console_url: Option<String>,
     /// Files of the web console: path below `/console/`, and content compressed with gzip [default: no console].
     pub console: &'static [(&'static str, &'static [u8])],
     /// Simulated network [default: TCP].
@@ -147,6 +149,7 @@ impl Options {
             limits: Limits::default(),
             trusted_proxies: TrustedProxies::default(),
             session_domain: None,
+            console_url: None,
             console: &[],
             sockets: None,
             tls: None,
@@ -197,6 +200,20 @@ impl Options {
                 self.advertise_http,
                 domain.wildcard()
             ));
+        }
+        if let Some(url) = &self.console_url {
+            let host = url.strip_prefix("https://").or(url.strip_prefix("http://"));
+            let host = host.unwrap_or_default().trim_end_matches('/');
+            let is_session = self
+                .session_domain
+                .as_ref()
+                .is_some_and(|domain| domain.contains(host));
+            if is_session || host.parse::<axum::http::uri::Authority>().is_err() {
+                let example = "such as https://regent.example.org";
+                return Err(format!(
+                    "console-url must have no path and be outside of the session domain, {example}"
+                ));
+            }
         }
         if let Some(backups) = &self.backups
             && (backups.keep == 0 || backups.every < MIN_BACKUP_INTERVAL)

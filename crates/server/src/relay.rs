@@ -3,3 +3,4 @@
 pub(crate) mod broker;
 pub(crate) mod clients;
 pub(crate) mod reasons;
+mod recent_accesses;

@@ -166,7 +166,7 @@ impl FromRequest<AppState> for WriteRequest {
             },
             body,
         ) = request.into_parts();
-        let body = body::read(&headers, body).await?;
+        let body = body::read(&headers, body, &caller.principal).await?;
         let idempotency = if method == Method::POST {
             idempotency::of(&headers, &caller.principal, &uri, &body)?
         } else {

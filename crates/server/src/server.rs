@@ -29,6 +29,7 @@ use crate::options::{Limits, Options};
 use crate::readiness::Readiness;
 use crate::relay::broker::StreamBroker;
 use crate::relay::clients::StreamClients;
+use crate::sign_in::Providers;
 use crate::streams::client_checks;
 use crate::{backups, gateway, http, listener, timers};
 
@@ -130,6 +131,7 @@ impl Server {
             streams: StreamBroker::new(leader.clone(), waiting_streams, options.advertise_http.clone()),
             stream_clients: StreamClients::new(http_stop.clone()),
             rates: RequestLimiter::new(options.limits.requests_per_second),
+            providers: Providers::default(),
             http_stop: http_stop.clone(),
         });
 

@@ -83,6 +83,15 @@ impl SessionDomain {
         self.label(host).is_some()
     }
 
+    /// Returns whether a page with this scheme and host came from Regent, by its scheme and port. `requested` is the host of
+    /// the current request, because each node may have a port of its own.
+    pub(crate) fn serves(&self, scheme: &str, host: &str, requested: &str) -> bool {
+        let default = if self.scheme() == "https" { 443 } else { 80 };
+        let port_of = |host: &str| host.split_once(':').map_or(Ok(default), |(_, port)| port.parse());
+        let is_own = |port| port == self.port.unwrap_or(default) || Ok(port) == port_of(requested);
+        scheme == self.scheme() && port_of(host).is_ok_and(is_own)
+    }
+
     /// Returns the label of a host name under this domain, in lower case. Ignores the port, which a proxy may change.
     pub(crate) fn label(&self, host: &str) -> Option<String> {
         let host = host.split(':').next()?.to_ascii_lowercase();

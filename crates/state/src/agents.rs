@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use regent_types::{
     AgentId, CommandId, Epoch, FencingToken, LeaseName, NodeId, Principal, ReplicaName, Revision, TokenId,
+    UserName,
 };
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +18,7 @@ use crate::limits::MAX_AGENTS;
 use crate::outcome::{Applied, Outcome, Rejection, check_limit};
 use crate::policy::{self, Permission};
 use crate::record::{
-    Agent, AgentFields, Capacity, Connection, Labels, Lease, RenewedBy, Scheduling, SessionState,
+    Agent, AgentFields, Audience, Capacity, Connection, Labels, Lease, RenewedBy, Scheduling, SessionState,
     SetByOperator, Subject, Usage, WaiterLocation,
 };
 use crate::sessions::reported::ReportedSession;
@@ -41,6 +42,10 @@ pub struct RegisterAgent {
     pub region: String,
     pub capacity: Capacity,
     pub labels: Labels,
+    /// Replaces the users in [`Agent::allowed`].
+    pub allowed_users: Option<Vec<UserName>>,
+    /// Replaces the groups in [`Agent::allowed`].
+    pub allowed_groups: Option<Vec<String>>,
     /// JSON text.
     pub metadata: String,
     pub optional: AgentFields,
@@ -82,16 +87,51 @@ pub struct AgentConnected {
 pub(crate) fn register(txn: &mut Txn<'_>, op: &RegisterAgent) -> Applied {
     txn.authorize(Permission::RegisterAgent(&op.id))?;
     let by_operator = txn.may(Permission::PinAgentProperties);
+    let allowed = allowed_after(txn, op)?;
     let Some(old) = txn.state().agent(&op.id).cloned() else {
         check_limit(txn.state().agents().len(), MAX_AGENTS, "agents")?;
-        let new = describe(new_agent(txn, op), op, by_operator);
+        let new = describe(
+            Agent {
+                allowed,
+                ..new_agent(txn, op)
+            },
+            op,
+            by_operator,
+        );
         return Ok(Outcome::upserted(txn.put(EventKind::AgentRegistered, new), true));
     };
-    let agent = describe(Agent::clone(&old), op, by_operator);
+    let agent = describe(
+        Agent {
+            allowed,
+            ..Agent::clone(&old)
+        },
+        op,
+        by_operator,
+    );
     if agent == *old {
         return Ok(old.into());
     }
     Ok(txn.put(EventKind::AgentUpdated, agent).into())
+}
+
+/// Returns the users and groups that an agent is reserved for after a registration.
+fn allowed_after(txn: &Txn<'_>, op: &RegisterAgent) -> Result<Option<Arc<Audience>>, Rejection> {
+    let old = txn.state().agent(&op.id).and_then(|agent| agent.allowed.clone());
+    if op.allowed_users.is_none() && op.allowed_groups.is_none() {
+        return Ok(old);
+    }
+    txn.authorize(Permission::PinAgentProperties)?;
+    let mut allowed = old.as_deref().cloned().unwrap_or_default();
+    if let Some(users) = &op.allowed_users {
+        allowed.users = Audience::new(users.clone(), [])
+            .with_ids(txn.state(), old.as_deref())
+            .users;
+    }
+    if let Some(groups) = &op.allowed_groups {
+        allowed.groups = groups.iter().cloned().collect();
+    }
+    allowed.check("allowedUsers", "allowedGroups")?;
+    Ok(allowed.non_empty().map(Arc::new))
 }
 
 fn new_agent(txn: &Txn<'_>, op: &RegisterAgent) -> Agent {
@@ -103,6 +143,7 @@ fn new_agent(txn: &Txn<'_>, op: &RegisterAgent) -> Agent {
         allocated: Usage::default(),
         labels: Labels::new(),
         set_by_operator: SetByOperator::default(),
+        allowed: None,
         metadata: String::new(),
         scheduling: Scheduling::Eligible,
         connections: BTreeMap::new(),

@@ -32,6 +32,7 @@ mod meta;
 pub mod operation;
 pub mod outcome;
 pub mod policy;
+mod providers;
 mod prune;
 mod restore;
 mod sessions;
@@ -54,6 +55,7 @@ pub mod record {
     pub use crate::commands::record::*;
     pub use crate::leases::record::*;
     pub use crate::members::record::*;
+    pub use crate::providers::record::*;
     pub use crate::sessions::record::*;
     pub use crate::sessions::tags::Tags;
     pub use crate::templates::record::*;

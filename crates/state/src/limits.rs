@@ -67,6 +67,10 @@ pub const MAX_QUEUE: usize = 10_000;
 pub const MAX_PLACED_AT_ONCE: usize = 256;
 /// Maximum number of tags per session.
 pub const MAX_TAGS: usize = 64;
+/// Maximum number of users, and of groups, in a list that grants access. Also the maximum number of groups of a local user.
+pub const MAX_AUDIENCE: usize = 128;
+/// Maximum size of the name of a group in bytes, including the name of its identity provider.
+pub const MAX_GROUP_NAME: usize = 320;
 /// Maximum size of a tag in bytes.
 pub const MAX_TAG: usize = 256;
 /// Maximum size of reasons and errors in bytes. They are part of every listing and event.
@@ -103,6 +107,14 @@ pub const MAX_LIVE_EACH: u32 = 1_000;
 pub const MAX_WAITING_EACH: usize = 500;
 /// Maximum number of sessions per user. Beyond it, the session that ended first is deleted.
 pub const MAX_SESSIONS_EACH: usize = 2_000;
+/// Maximum of [`Session::bytes`](crate::record::Session::bytes) over all sessions: 2 KiB for each.
+pub const MAX_SESSION_BYTES: u64 = 4 << 30;
+/// Maximum of these bytes per user. Beyond it, the sessions that ended first are deleted.
+pub const MAX_SESSION_BYTES_EACH: u64 = 8 << 20;
+/// Bytes for each session of a quota. They raise the maximum of a user with a quota above a thousand sessions.
+pub const SESSION_BYTES_PER_QUOTA: u64 = 8 << 10;
+/// Maximum number of ended sessions that are deleted for one limit in one operation, which bounds the time to apply it.
+pub const MAX_EVICTED: usize = 1_000;
 /// Maximum number of commands. Beyond it, the command that ended first is deleted.
 pub const MAX_COMMANDS: usize = 4_000_000;
 /// Maximum number of commands per session.
@@ -111,6 +123,8 @@ pub const MAX_COMMANDS_EACH: usize = 32;
 pub const MAX_TEMPLATES: usize = 1_000;
 /// Maximum number of users.
 pub const MAX_USERS: usize = 100_000;
+/// Maximum number of identity providers. One response lists them all.
+pub const MAX_PROVIDERS: usize = 32;
 /// Maximum number of agents.
 pub const MAX_AGENTS: usize = 200_000;
 /// Maximum number of API tokens.

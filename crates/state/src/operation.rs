@@ -10,17 +10,19 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use regent_types::{
-    AgentId, CandidateId, CommandId, Epoch, FencingToken, LeaseName, NodeId, Principal, ReplicaName,
-    Revision, SessionName, TemplateName, TokenId, UserName,
+    AgentId, CandidateId, CommandId, Epoch, FencingToken, LeaseName, NodeId, Principal, ProviderName,
+    ReplicaName, Revision, SessionName, TemplateName, TokenId, UserName,
 };
 
 use crate::level::{FIRST_LEVEL, LATEST_LEVEL, UnsupportedLevel, check_level};
 use crate::meta::{Caller, Idempotency, Leadership};
 use crate::outcome::Applied;
-use crate::record::{Capacity, Quota, Scheduling, WaiterLocation};
+use crate::record::{Audience, Capacity, IdentityProvider, Quota, Role, Scheduling, WaiterLocation};
 use crate::store::codec::{self, CodecError};
 use crate::store::txn::Txn;
-use crate::{agents, cluster, commands, faults, leases, members, prune, sessions, templates, tokens, users};
+use crate::{
+    agents, cluster, commands, faults, leases, members, providers, prune, sessions, templates, tokens, users,
+};
 
 pub use crate::agents::{AgentConnected, RegisterAgent};
 pub use crate::cluster::{AuditedRequest, InitCluster};
@@ -28,6 +30,8 @@ pub use crate::commands::CreateCommand;
 pub use crate::commands::delivery::CommandReport;
 pub use crate::leases::queue::Campaign;
 pub use crate::members::AdmitMember;
+pub use crate::providers::SignIn;
+pub use crate::sessions::access::SessionAccess;
 pub use crate::sessions::create::CreateSession;
 pub use crate::sessions::reported::{ReportFields, ReportedSession, ReportedState};
 pub use crate::sessions::reports::ReportSession;
@@ -269,8 +273,7 @@ pub enum Operation {
     /// Records that the caller uses a session, as an event. Appended before the access is granted.
     AccessSession {
         name: SessionName,
-        /// Kind of the access, for users. Must not contain secrets.
-        purpose: String,
+        access: SessionAccess,
     },
     /// Refuses further renewals of a lease. It ends when its TTL is over, so that its holder has stopped by then.
     RevokeLease { name: LeaseName, reason: String },
@@ -297,6 +300,25 @@ pub enum Operation {
         epoch: Epoch,
         is_silent: bool,
     },
+    /// Creates or replaces an identity provider.
+    PutProvider(IdentityProvider),
+    /// Deletes an identity provider and revokes the tokens of its users.
+    DeleteProvider { name: ProviderName },
+    /// Creates a login token for an account that a node has verified, and creates or updates its user.
+    SignIn(SignIn),
+    /// Lets users and groups open the pages of a session, or takes that back.
+    ShareSession {
+        name: SessionName,
+        with: Audience,
+        is_shared: bool,
+    },
+    /// Changes the role of a user.
+    SetRole { name: UserName, role: Role },
+    /// Replaces the groups of a user.
+    SetGroups {
+        name: UserName,
+        groups: BTreeSet<String>,
+    },
 }
 
 impl Operation {
@@ -305,8 +327,13 @@ impl Operation {
         match self {
             Self::InitCluster(op) => cluster::init(txn, op),
             Self::CreateSession(op) => sessions::create::create(txn, op),
-            Self::AccessSession { name, purpose } => sessions::requests::access(txn, name, purpose),
+            Self::AccessSession { name, access } => sessions::access::record(txn, name, access),
             Self::PatchSession(op) => sessions::requests::patch(txn, op),
+            Self::ShareSession {
+                name,
+                with,
+                is_shared,
+            } => sessions::requests::share(txn, name, with, *is_shared),
             Self::StopSession(op) => sessions::requests::stop(txn, op),
             Self::HibernateSession(op) => sessions::requests::hibernate(txn, op),
             Self::WakeSession(op) => sessions::requests::wake(txn, op),
@@ -333,6 +360,8 @@ impl Operation {
                 revoke_tokens,
             } => users::set_password(txn, name, password_hash, *revoke_tokens),
             Self::SetQuota { name, quota } => users::set_quota(txn, name, *quota),
+            Self::SetRole { name, role } => users::set_role(txn, name, *role),
+            Self::SetGroups { name, groups } => users::set_groups(txn, name, groups),
             Self::CreateToken(op) => tokens::create(txn, op),
             Self::DeleteToken { id } => tokens::delete(txn, id),
             Self::RegisterAgent(op) => agents::register(txn, op),
@@ -409,6 +438,9 @@ impl Operation {
             Self::CorrectTime { offset_ms } => cluster::correct_time(txn, *offset_ms),
             Self::SetLeasePrefix { prefix, holders } => leases::prefixes::set(txn, prefix, holders),
             Self::DeleteLeasePrefix { prefix } => leases::prefixes::delete(txn, prefix),
+            Self::PutProvider(provider) => providers::put(txn, provider),
+            Self::DeleteProvider { name } => providers::delete(txn, name),
+            Self::SignIn(op) => providers::sign_in(txn, op),
         }
     }
 
@@ -459,6 +491,9 @@ impl Operation {
             | Self::DeleteTemplate { .. }
             | Self::SetPassword { .. }
             | Self::SetQuota { .. }
+            | Self::SetRole { .. }
+            | Self::SetGroups { .. }
+            | Self::ShareSession { .. }
             | Self::DeleteToken { .. }
             | Self::SetScheduling { .. }
             | Self::AgentDisconnected { .. }
@@ -484,6 +519,9 @@ impl Operation {
             | Self::RemoveMember { .. }
             | Self::AuditedRequest(_)
             | Self::CorrectTime { .. }
+            | Self::PutProvider(_)
+            | Self::DeleteProvider { .. }
+            | Self::SignIn(_)
             | Self::SetLeasePrefix { .. }
             | Self::DeleteLeasePrefix { .. } => FIRST_LEVEL,
         }

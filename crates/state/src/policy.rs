@@ -7,7 +7,7 @@ use regent_types::{AgentId, LeaseName, Principal, Revision, UserName};
 
 use crate::actor::Identity;
 use crate::outcome::Rejection;
-use crate::record::{Command, JoinScope, Lease, Role, Session, Subject};
+use crate::record::{Agent, Command, JoinScope, Lease, Role, Session, Subject, Template, User};
 use crate::state::State;
 use crate::store::tables::AnyRecord;
 
@@ -25,8 +25,13 @@ pub enum Permission<'a> {
     /// Listing the sessions of this user, or of all.
     ListSessions(Option<&'a UserName>),
     ReadSession(&'a Session),
-    /// Ports, pages, logs, programs and files.
+    /// Pages in a browser. Also for the users and groups with which the session is shared.
+    OpenSessionPage(&'a Session),
+    /// Ports and logs.
     UseSession(&'a Session),
+    /// Programs and files. Includes [`Permission::UseSession`].
+    ExecInSession(&'a Session),
+    ShareSession(&'a Session),
     ChangeSession(&'a Session),
     StopSession(&'a Session),
     RestartSession(&'a Session),
@@ -62,6 +67,8 @@ pub enum Permission<'a> {
     ListLeasePrefixes,
     ReserveLeaseNames,
 
+    /// Seeing a template, and owning sessions of it.
+    UseTemplate(&'a Template),
     ReadTemplateSecrets,
     ChangeTemplate,
     DeleteTemplate,
@@ -71,12 +78,18 @@ pub enum Permission<'a> {
     DeleteUser,
     SetPassword(&'a UserName),
     SetQuota,
+    SetRoleOrGroups,
 
     /// Listing the tokens of this user, or all tokens.
     ListTokens(Option<&'a UserName>),
     CreateToken(&'a Subject),
+    /// Creating a token that outlives the caller's.
+    CreatePermanentToken,
     /// `None` is a token that does not exist, so that callers cannot find out which ids do.
     RevokeToken(Option<&'a Subject>),
+
+    /// Reading and changing identity providers.
+    ManageProviders,
 
     ReadMetricHistory,
     TransferLeadership,
@@ -111,9 +124,44 @@ pub(crate) fn owner_may(state: &State, owner: &Principal, permission: Permission
     role.is_some_and(|role| decide(state, owner, role, permission).is_ok())
 }
 
+/// Returns why a session must neither start nor be used: its owner has lost access to its template, or to this agent.
+pub(crate) fn exclusion(state: &State, session: &Session, agent: Option<&AgentId>) -> Option<String> {
+    let (name, template) = (&session.user, &session.template);
+    let Some(owner) = state.owner_of(session) else {
+        return Some(format!("user {name} was deleted"));
+    };
+    let may_use_template = match state.template(template) {
+        Some(template) => owner_may(
+            state,
+            &Principal::User(name.clone()),
+            Permission::UseTemplate(template),
+        ),
+        None => session.options.optional.is_restricted != Some(true) || owner.role >= Role::Operator,
+    };
+    if !may_use_template {
+        return Some(format!("user {name} may no longer use template {template}"));
+    }
+    let agent = state.agent(agent?)?;
+    (!may_run_on(owner, agent)).then(|| format!("user {name} may no longer use agent {}", agent.id))
+}
+
+/// Returns true if the agent may run sessions of this user. No role is exempt, because placement would otherwise put the
+/// sessions of operators on reserved machines.
+pub(crate) fn may_run_on(owner: &User, agent: &Agent) -> bool {
+    agent
+        .allowed
+        .as_ref()
+        .is_none_or(|allowed| allowed.contains(owner))
+}
+
 /// Returns true if the limits per user or agent apply to this role. They protect users from each other.
 pub fn has_limits(role: Role) -> bool {
     role < Role::Operator
+}
+
+/// Returns true if a role has all rights of another.
+pub(crate) fn includes(role: Role, other: Role) -> bool {
+    role >= other
 }
 
 /// Returns true if the rate limit of requests applies to this role.
@@ -151,6 +199,14 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
     let is_user = |name: &UserName| matches!(who, Principal::User(own) if own == name);
     let is_agent = |id: &AgentId| matches!(who, Principal::Agent(own) if own == id);
     let owns = |session: &Session| is_user(&session.user) && state.owner_of(session).is_some();
+    let user = || match who {
+        Principal::User(name) => state.user(name).map(AsRef::as_ref),
+        Principal::Agent(_) => None,
+    };
+    let while_admitted = |session: &Session| match exclusion(state, session, session.agent.as_ref()) {
+        Some(why) if role < Role::Operator => Err(Denial::Other(why)),
+        _ => Ok(()),
+    };
     let is_reserved = |name: &LeaseName| match name.user() {
         Some(user) => matches!(who, Principal::User(own) if own.as_str() == user),
         None => state
@@ -160,12 +216,7 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
     match permission {
         P::ActAsCluster => Err(Denial::Other("only the cluster itself may do this".to_owned())),
         P::WatchEvent(revision, record) => {
-            let user = if let Principal::User(name) = who {
-                state.user(name)
-            } else {
-                None
-            };
-            let is_of_former_user = user.is_some_and(|user| revision.0 < user.id.0);
+            let is_of_former_user = user().is_some_and(|user| revision.0 < user.id.0);
             if is_of_former_user && !matches!(record, AnyRecord::Template(_)) {
                 operator(false, "watch events from before its creation")?;
             }
@@ -177,7 +228,12 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
                 AnyRecord::Lease(lease) => same_as(P::ListLeases(&lease.owner)),
                 AnyRecord::Candidate(candidate) => same_as(P::ListLeases(&candidate.owner)),
                 AnyRecord::LeasePrefix(_) => same_as(P::ListLeasePrefixes),
-                AnyRecord::Template(_) => Ok(()),
+                AnyRecord::Template(template) => {
+                    // Earlier versions are hidden once the template is restricted.
+                    same_as(P::UseTemplate(state.template(&template.name).unwrap_or(template)))?;
+                    same_as(P::UseTemplate(template))
+                }
+                AnyRecord::Provider(_) => same_as(P::ManageProviders),
                 AnyRecord::User(user) => same_as(P::ReadUser(&user.name)),
                 AnyRecord::Token(token) => match &token.subject {
                     Subject::User(name) => same_as(P::ListTokens(Some(name))),
@@ -193,7 +249,29 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
         P::CreateSession(owner) => operator(is_user(owner), "create sessions for other users"),
         P::ListSessions(owner) => operator(owner.is_some_and(is_user), "list sessions of other users"),
         P::ReadSession(session) => operator(owns(session), "read sessions of other users"),
-        P::UseSession(session) => operator(owns(session), "use sessions of other users"),
+        P::OpenSessionPage(session) => {
+            let shared_with = session.options.optional.shared_with.as_ref();
+            let is_guest = shared_with
+                .zip(user())
+                .is_some_and(|(guests, user)| guests.contains(user));
+            operator(
+                owns(session) || is_guest,
+                "open sessions that are not shared with it",
+            )?;
+            while_admitted(session)
+        }
+        P::UseSession(session) => {
+            operator(owns(session), "use sessions of other users")?;
+            while_admitted(session)
+        }
+        P::ExecInSession(session) => {
+            same_as(P::UseSession(session))?;
+            operator(
+                state.allows_exec(session),
+                "start programs or copy files if the template sets `allowExec: false`",
+            )
+        }
+        P::ShareSession(session) => operator(owns(session), "share sessions of other users"),
         P::ChangeSession(session) => operator(owns(session), "change sessions of other users"),
         P::StopSession(session) => operator(owns(session), "stop sessions of other users"),
         P::RestartSession(session) => operator(owns(session), "restart sessions of other users"),
@@ -255,6 +333,11 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
         P::ListLeasePrefixes => operator(false, "list lease prefixes"),
         P::ReserveLeaseNames => operator(false, "reserve lease names"),
 
+        P::UseTemplate(template) => {
+            let allowed = template.optional.allowed.as_ref();
+            let is_listed = allowed.is_none_or(|allowed| user().is_some_and(|user| allowed.contains(user)));
+            operator(is_listed, "use templates that are reserved for others")
+        }
         P::ReadTemplateSecrets => operator(false, "read variables of templates"),
         P::ChangeTemplate => operator(false, "change templates"),
         P::DeleteTemplate => operator(false, "delete templates"),
@@ -262,8 +345,16 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
         P::ReadUser(name) => admin(is_user(name), "read other users"),
         P::CreateUser => admin(false, "create users"),
         P::DeleteUser => admin(false, "delete users"),
-        P::SetPassword(name) => admin(is_user(name), "change another user's password"),
+        P::SetPassword(name) => {
+            admin(is_user(name), "change another user's password")?;
+            // A token would otherwise outlive itself through the logins with that password.
+            admin(
+                user().is_some_and(|user| user.password_hash.is_some()),
+                "set its first password",
+            )
+        }
         P::SetQuota => admin(false, "change quotas"),
+        P::SetRoleOrGroups => admin(false, "change roles or groups"),
 
         P::ListTokens(owner) => admin(owner.is_some_and(is_user), "list tokens of other users"),
         P::CreateToken(subject) => match subject {
@@ -272,6 +363,7 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
             Subject::Join(JoinScope::Agent(_)) => operator(false, "create join tokens for agents"),
             Subject::Join(JoinScope::Node) => admin(false, "create join tokens for nodes"),
         },
+        P::CreatePermanentToken => operator(false, "create tokens that outlive its own"),
         P::RevokeToken(subject) => {
             let is_own = match subject {
                 Some(Subject::User(name)) => is_user(name),
@@ -280,6 +372,8 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
             };
             admin(is_own, "revoke tokens of other users")
         }
+
+        P::ManageProviders => admin(false, "manage identity providers"),
 
         P::ReadMetricHistory => operator(false, "read the metrics of the cluster"),
         P::TransferLeadership => operator(false, "transfer the leadership"),

@@ -7,8 +7,10 @@
 //!
 //! Invariant: a transitional session either has the open command that it waits for, or waits for capacity or a backoff.
 
+pub(crate) mod access;
 pub(crate) mod commands;
 pub(crate) mod create;
+mod eviction;
 pub(crate) mod exclusive;
 pub(crate) mod find;
 pub(crate) mod hosts;

@@ -161,6 +161,14 @@ impl State {
         self.user(&session.user).filter(|user| user.id == session.user_id)
     }
 
+    /// Returns false if the template of a session forbids programs and file copies, or did so when the session was created.
+    pub fn allows_exec(&self, session: &Session) -> bool {
+        let current = self
+            .template(&session.template)
+            .and_then(|template| template.optional.allow_exec);
+        current != Some(false) && session.options.optional.allow_exec != Some(false)
+    }
+
     /// Returns the names of a user's sessions, including ended ones.
     pub(crate) fn names_of_user(&self, user: &UserName) -> Option<&OrdSet<SessionName>> {
         self.index.by_user.get(&self.user(user)?.id)

@@ -46,6 +46,14 @@ pub(crate) fn put(txn: &mut Txn<'_>, op: &PutTemplate) -> Applied {
         let message = format!("must have at most {MAX_MANIFEST} bytes, not {bytes}");
         return Err(Rejection::invalid("manifest", message));
     }
+    let mut optional = op.optional.clone();
+    if let Some(allowed) = optional.allowed.take() {
+        allowed.check("spec.allowedUsers", "spec.allowedGroups")?;
+        let old = state
+            .template(&op.name)
+            .and_then(|old| old.optional.allowed.as_ref());
+        optional.allowed = Some(allowed.with_ids(state, old));
+    }
     let created_at = state.template(&op.name).map(|old| old.created_at);
     if created_at.is_none() {
         check_limit(state.templates().len(), MAX_TEMPLATES, "templates")?;
@@ -59,13 +67,13 @@ pub(crate) fn put(txn: &mut Txn<'_>, op: &PutTemplate) -> Applied {
         created_at: created_at.unwrap_or(txn.now()),
         updated_at: txn.now(),
         changed: Revision(0),
-        optional: op.optional.clone(),
+        optional,
     };
     let template = txn.put(EventKind::TemplateApplied, template);
     Ok(Outcome::upserted(template, created_at.is_none()))
 }
 
-/// Deletes a template. Its sessions are not affected.
+/// Deletes a template. Its sessions continue, but are closed to their owners if it was for certain users only.
 pub(crate) fn delete(txn: &mut Txn<'_>, name: &TemplateName) -> Applied {
     txn.authorize(Permission::DeleteTemplate)?;
     txn.state().require::<Template>(name)?;

@@ -1,9 +1,10 @@
 //! API tokens. Only the hash of the secret is stored.
 //!
-//! Revoking a token closes the agent connections that were authenticated with it. Revoking a login token also revokes
-//! the tokens that were created with it. Logins end after a day or when the password changes, and a token created with
-//! one must not outlive it.
+//! Invariant: a token of a user expires and is revoked with the token that created it, unless an operator has made it
+//! permanent. Logins have no creator; they end after their lifetime or when the password changes. Revoking a token closes
+//! the agent connections that were authenticated with it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use regent_types::{AgentId, TokenId, UserName};
@@ -109,35 +110,30 @@ pub(crate) fn insert(txn: &mut Txn<'_>, op: &CreateToken) -> Applied {
         revoke(txn, &id, "its token was replaced by that of a newer login");
     }
     let now = txn.now();
-    let login = login_of(txn, op);
+    let parent = parent_of(txn, op);
     let own_end = op.ttl_ms.map(|ttl| now.plus(ttl));
-    let login_end = login.as_ref().and_then(|login| login.expires_at);
+    let parent_end = parent.as_ref().and_then(|parent| parent.expires_at);
     let token = ApiToken {
         id: op.id.clone(),
         hash: op.hash,
         subject: op.subject.clone(),
         description: op.description.clone(),
         login: op.login.is_some(),
-        made_by: login.map(|login| login.id.clone()),
+        made_by: parent.map(|parent| parent.id.clone()),
         created_at: now,
-        expires_at: own_end.into_iter().chain(login_end).min(),
+        expires_at: own_end.into_iter().chain(parent_end).min(),
         optional: op.optional.clone(),
     };
     Ok(txn.put(EventKind::TokenCreated, token).into())
 }
 
-/// Returns the login token that limits the lifetime of a new token: the caller's token, or the one with which that was
-/// created. Tokens of agents are exempt, because agents outlive the login of the operator who sets them up.
-fn login_of(txn: &Txn<'_>, op: &CreateToken) -> Option<Arc<ApiToken>> {
-    if matches!(op.subject, Subject::Agent(_)) {
+/// Returns the token that limits the lifetime of a new one. Tokens of agents and join tokens have none, because machines
+/// outlive the login of the operator who sets them up.
+fn parent_of(txn: &Txn<'_>, op: &CreateToken) -> Option<Arc<ApiToken>> {
+    if !matches!(op.subject, Subject::User(_)) || op.optional.is_permanent == Some(true) {
         return None;
     }
-    let maker = txn.state().token(&txn.actor.client()?.token)?;
-    let login = match &maker.made_by {
-        Some(login) => txn.state().token(login)?,
-        None => maker,
-    };
-    login.login.then(|| login.clone())
+    txn.state().token(&txn.actor.client()?.token).cloned()
 }
 
 fn may_create(txn: &Txn<'_>, op: &CreateToken) -> Result<(), Rejection> {
@@ -158,6 +154,9 @@ fn may_create(txn: &Txn<'_>, op: &CreateToken) -> Result<(), Rejection> {
         ));
     }
     txn.authorize(Permission::CreateToken(&op.subject))?;
+    if op.optional.is_permanent == Some(true) {
+        txn.authorize(Permission::CreatePermanentToken)?;
+    }
     match &op.subject {
         Subject::User(name) => txn.state().require::<User>(name).map(drop),
         Subject::Agent(_) => Ok(()),
@@ -194,11 +193,22 @@ pub(crate) fn delete(txn: &mut Txn<'_>, id: &TokenId) -> Applied {
 
 /// Revokes a token, the tokens created with it, and the connections authenticated with any of them.
 pub(crate) fn revoke(txn: &mut Txn<'_>, id: &TokenId, reason: &str) {
-    // Recurses only once: tokens created with a login do not have tokens of their own.
-    let made = txn.state().index.made_by.get(id).cloned();
-    for made in made.unwrap_or_default() {
-        revoke(txn, &made, "the login with which its token was created has ended");
+    // Not recursive, because a chain of tokens can be as long as their table.
+    let mut family = vec![id.clone()];
+    let mut visited = 0;
+    while let Some(parent) = family.get(visited) {
+        let made = txn.state().index.made_by.get(parent);
+        family.extend(made.into_iter().flatten().cloned());
+        visited += 1;
     }
+    for id in family.iter().rev() {
+        txn.remove::<ApiToken>(EventKind::TokenDeleted, id, "");
+    }
+    close_connections(txn, &family.into_iter().collect(), reason);
+}
+
+/// Closes the agent connections that were authenticated with these tokens.
+pub(crate) fn close_connections(txn: &mut Txn<'_>, tokens: &BTreeSet<TokenId>, reason: &str) {
     let connections: Vec<_> = txn
         .state()
         .agents()
@@ -209,10 +219,9 @@ pub(crate) fn revoke(txn: &mut Txn<'_>, id: &TokenId, reason: &str) {
                 .iter()
                 .map(move |(replica, c)| (agent, replica, c))
         })
-        .filter(|(_, _, connection)| connection.token == *id)
+        .filter(|(_, _, connection)| tokens.contains(&connection.token))
         .map(|(agent, replica, connection)| (agent.id.clone(), replica.clone(), connection.epoch))
         .collect();
-    txn.remove::<ApiToken>(EventKind::TokenDeleted, id, "");
     for (agent, replica, epoch) in connections {
         agents::drop_connection(txn, &agent, &replica, epoch, EventKind::LeaseReleased, reason);
     }

@@ -1,4 +1,7 @@
-//! Users, their passwords and quotas.
+//! Users, their passwords, roles, groups and quotas.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use regent_types::{Principal, UserId, UserName};
 use serde::{Deserialize, Serialize};
@@ -8,10 +11,12 @@ use crate::outcome::{Applied, Outcome, Rejection, check_limit};
 use crate::policy::Permission;
 use crate::record::{Quota, Role, Subject, Usage, User, UserFields};
 use crate::sessions::requests::stop_live;
+use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
 use crate::{commands, leases, tokens};
 
+mod audience;
 pub(crate) mod record;
 
 /// Arguments of [`Operation::CreateUser`](crate::Operation::CreateUser).
@@ -29,10 +34,7 @@ pub struct CreateUser {
 /// Creates a user.
 pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateUser) -> Applied {
     txn.authorize(Permission::CreateUser)?;
-    if op.role == Role::Agent {
-        let message = "must be user, operator or admin; create tokens for agents instead";
-        return Err(Rejection::invalid("role", message));
-    }
+    check_role(op.role)?;
     txn.state().require_absent::<User>(&op.name)?;
     check_limit(txn.state().users().len(), MAX_USERS, "users")?;
     let user = User {
@@ -40,6 +42,7 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateUser) -> Applied {
         id: UserId(txn.revision().0),
         password_hash: op.password_hash.clone(),
         role: op.role,
+        groups: BTreeSet::new(),
         quota: op.quota,
         used: Usage::default(),
         created_at: txn.now(),
@@ -59,17 +62,7 @@ pub(crate) fn delete(txn: &mut Txn<'_>, name: &UserName) -> Applied {
             "user {name} has {live} live sessions; stop some first, until at most {MAX_LIVE_EACH} are left"
         )));
     }
-    if user.role == Role::Admin
-        && !txn
-            .state()
-            .users()
-            .values()
-            .any(|u| u.role == Role::Admin && u.name != *name)
-    {
-        return Err(Rejection::WrongState(format!(
-            "user {name} is the last admin; create another one first"
-        )));
-    }
+    require_other_admin(txn.state(), &user)?;
     let why = "its user was deleted";
     let live = txn
         .state()
@@ -89,6 +82,13 @@ pub(crate) fn delete(txn: &mut Txn<'_>, name: &UserName) -> Applied {
 pub(crate) fn set_password(txn: &mut Txn<'_>, name: &UserName, hash: &str, revoke_tokens: bool) -> Applied {
     txn.authorize(Permission::SetPassword(name))?;
     let mut user = find(txn, name)?;
+    if let Some(account) = &user.optional.account {
+        let message = format!(
+            "user {name} signs in through {} and has no password",
+            account.provider
+        );
+        return Err(Rejection::WrongState(message));
+    }
     user.password_hash = Some(hash.to_owned());
     tokens::revoke_all(txn, &Subject::User(name.clone()), |token| {
         revoke_tokens || token.login
@@ -102,6 +102,92 @@ pub(crate) fn set_quota(txn: &mut Txn<'_>, name: &UserName, quota: Quota) -> App
     let mut user = find(txn, name)?;
     user.quota = quota;
     Ok(txn.put(EventKind::UserUpdated, user).into())
+}
+
+/// Changes a role. It applies to the existing tokens of the user immediately.
+pub(crate) fn set_role(txn: &mut Txn<'_>, name: &UserName, role: Role) -> Applied {
+    txn.authorize(Permission::SetRoleOrGroups)?;
+    check_role(role)?;
+    let user = find_local(txn, name)?;
+    if role != Role::Admin {
+        require_other_admin(txn.state(), &user)?;
+    }
+    Ok(update(txn, User { role, ..user }).into())
+}
+
+/// Replaces the groups of a user.
+pub(crate) fn set_groups(txn: &mut Txn<'_>, name: &UserName, groups: &BTreeSet<String>) -> Applied {
+    txn.authorize(Permission::SetRoleOrGroups)?;
+    audience::check_groups("groups", groups)?;
+    if groups.iter().any(|group| group.contains(':')) {
+        let message = "must not contain `:`, which marks the groups of identity providers";
+        return Err(Rejection::invalid("groups", message));
+    }
+    let (user, groups) = (find_local(txn, name)?, groups.clone());
+    Ok(update(txn, User { groups, ..user }).into())
+}
+
+/// Stores a user after a change of role or groups. A former admin loses its agent connections, and the tokens that it has created
+/// for other users.
+pub(crate) fn update(txn: &mut Txn<'_>, user: User) -> Arc<User> {
+    let was_admin = txn
+        .state()
+        .user(&user.name)
+        .is_some_and(|old| old.role == Role::Admin);
+    let user = txn.put(EventKind::UserUpdated, user);
+    if was_admin && user.role != Role::Admin {
+        let subject = Subject::User(user.name.clone());
+        let own: BTreeSet<_> = txn
+            .state()
+            .tokens_of(&subject)
+            .map(|token| token.id.clone())
+            .collect();
+        let reason = "the user of its token is no longer an admin";
+        tokens::close_connections(txn, &own, reason);
+        let made = txn.state().tokens().values().filter(|token| {
+            token.subject != subject && token.made_by.as_ref().is_some_and(|parent| own.contains(parent))
+        });
+        for id in made.map(|token| token.id.clone()).collect::<Vec<_>>() {
+            if txn.state().token(&id).is_some() {
+                tokens::revoke(txn, &id, reason);
+            }
+        }
+    }
+    user
+}
+
+fn check_role(role: Role) -> Result<(), Rejection> {
+    if role == Role::Agent {
+        let message = "must be user, operator or admin; create tokens for agents instead";
+        return Err(Rejection::invalid("role", message));
+    }
+    Ok(())
+}
+
+/// Rejects the removal of the last admin. Those of identity providers do not count, because a sign-in can change their role.
+fn require_other_admin(state: &State, user: &User) -> Result<(), Rejection> {
+    let is_other = |other: &Arc<User>| {
+        other.role == Role::Admin && other.name != user.name && other.optional.account.is_none()
+    };
+    if user.role == Role::Admin && !state.users().values().any(is_other) {
+        return Err(Rejection::WrongState(format!(
+            "user {} is the last admin; create another one first",
+            user.name
+        )));
+    }
+    Ok(())
+}
+
+/// Returns a user, unless an identity provider sets its role and groups.
+fn find_local(txn: &Txn<'_>, name: &UserName) -> Result<User, Rejection> {
+    let user = find(txn, name)?;
+    match &user.optional.account {
+        None => Ok(user),
+        Some(account) => Err(Rejection::WrongState(format!(
+            "identity provider {} sets the role and groups of user {name}; change its rules or the account there",
+            account.provider
+        ))),
+    }
 }
 
 fn find(txn: &Txn<'_>, name: &UserName) -> Result<User, Rejection> {

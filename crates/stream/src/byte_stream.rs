@@ -109,6 +109,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ByteStream<S> {
         self.flush().await
     }
 
+    /// Sends a heartbeat without waiting, also after the end of this direction. Fails if the connection is closed.
+    pub(crate) fn send_heartbeat(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        if self.control.is_empty() && !self.is_closed {
+            frame::append(&mut self.control, OpCode::Control(Control::Pong), &[], self.role);
+        }
+        let _ = self.poll_send(cx)?;
+        Ok(())
+    }
+
     /// Ends both directions. The next write or flush sends the close frame.
     fn end_with_close(&mut self, content: &[u8]) {
         self.is_closed = true;

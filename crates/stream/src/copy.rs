@@ -4,17 +4,23 @@ use std::future::{pending, poll_fn};
 use std::io;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Poll, ready};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures::future::{Either, select};
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::time::sleep;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
+use tokio::time::{Instant, sleep, timeout};
 
-use crate::{CHUNK_BYTES, Duplex};
+use crate::{ByteStream, CHUNK_BYTES, Duplex};
 
 /// Time without any byte after which a half-closed stream ends.
 const HALF_CLOSED_TIMEOUT: Duration = Duration::from_mins(10);
+/// Time for which a program may not read before its stream is tested. If the other side has closed, the test discards the
+/// bytes that are still on their way.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval of these tests.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(3);
 /// Buffer for discarded bytes.
 const DISCARD_BYTES: usize = 4 << 10;
 
@@ -33,6 +39,74 @@ pub enum Sender {
 /// A program may answer and close its connection before it has read everything. So a failed write ends only its direction,
 /// and the answer still arrives.
 pub async fn copy(a: impl Duplex, b: impl Duplex, on_bytes: impl Fn(Sender, usize) + Sync) -> io::Result<()> {
+    copy_both(a, b, on_bytes, false).await
+}
+
+/// Like [`copy`], but ends as soon as a write to `node` fails. So the heartbeats of [`copy_to_program`] work through a relay.
+pub async fn relay(node: impl Duplex, agent: impl Duplex) -> io::Result<()> {
+    copy_both(node, agent, |_, _| {}, true).await
+}
+
+/// Like [`copy`], but also ends if the stream is closed while the program does not read. The end of the stream then waits
+/// behind unread bytes, and only a write detects it.
+pub async fn copy_to_program(stream: ByteStream<impl Duplex>, program: impl Duplex) -> io::Result<()> {
+    let shared = Mutex::new((stream, None));
+    let mut copied = pin!(copy(Watched(&shared), program, |_, _| {}));
+    loop {
+        if let Ok(copied) = timeout(HEARTBEAT_INTERVAL, &mut copied).await {
+            return copied;
+        }
+        poll_fn(|cx| {
+            let (stream, unread_since) = &mut *lock(&shared);
+            let is_stalled = unread_since.is_some_and(|since| since.elapsed() >= STALL_TIMEOUT);
+            Poll::Ready(if is_stalled {
+                stream.send_heartbeat(cx)
+            } else {
+                Ok(())
+            })
+        })
+        .await?;
+    }
+}
+
+/// A stream, and the time of its last read unless a read is waiting.
+type Shared<S> = Mutex<(S, Option<Instant>)>;
+
+struct Watched<'a, S>(&'a Shared<S>);
+
+fn lock<S>(shared: &Shared<S>) -> MutexGuard<'_, (S, Option<Instant>)> {
+    shared.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl<S: Duplex> AsyncRead for Watched<'_, S> {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let (stream, unread_since) = &mut *lock(self.0);
+        let read = Pin::new(stream).poll_read(cx, buf);
+        *unread_since = read.is_ready().then(Instant::now);
+        read
+    }
+}
+
+impl<S: Duplex> AsyncWrite for Watched<'_, S> {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut lock(self.0).0).poll_write(cx, buf)
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut lock(self.0).0).poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut lock(self.0).0).poll_shutdown(cx)
+    }
+}
+
+async fn copy_both(
+    a: impl Duplex,
+    b: impl Duplex,
+    on_bytes: impl Fn(Sender, usize) + Sync,
+    needs_a: bool,
+) -> io::Result<()> {
     let (a_reader, a_writer) = tokio::io::split(a);
     let (b_reader, b_writer) = tokio::io::split(b);
     let is_active = AtomicBool::new(false);
@@ -40,11 +114,11 @@ pub async fn copy(a: impl Duplex, b: impl Duplex, on_bytes: impl Fn(Sender, usiz
         is_active.store(true, Ordering::Relaxed);
         on_bytes(sender, count);
     };
-    let there = pin!(copy_direction(a_reader, b_writer, |count| on_bytes(
+    let there = pin!(copy_direction(a_reader, b_writer, false, |count| on_bytes(
         Sender::A,
         count
     )));
-    let back = pin!(copy_direction(b_reader, a_writer, |count| on_bytes(
+    let back = pin!(copy_direction(b_reader, a_writer, needs_a, |count| on_bytes(
         Sender::B,
         count
     )));
@@ -87,10 +161,12 @@ async fn closed(mut reader: impl AsyncRead + Unpin) -> io::Error {
     }
 }
 
-/// Copies bytes until the reader has ended or a write has failed, and returns the reader.
+/// Copies bytes until the reader has ended or a write has failed, and returns the reader. If `needs_writer`, a failed write is
+/// an error.
 async fn copy_direction<R: AsyncRead + Unpin>(
     mut reader: R,
     mut writer: impl AsyncWrite + Unpin,
+    needs_writer: bool,
     on_bytes: impl Fn(usize),
 ) -> io::Result<R> {
     loop {
@@ -105,10 +181,11 @@ async fn copy_direction<R: AsyncRead + Unpin>(
             0 => writer.shutdown().await,
             _ => write(&mut writer, &chunk).await,
         };
-        if chunk.is_empty() || written.is_err() {
-            return Ok(reader);
+        match written {
+            Ok(()) if !chunk.is_empty() => on_bytes(chunk.len()),
+            Err(error) if needs_writer => return Err(error),
+            _ => return Ok(reader),
         }
-        on_bytes(chunk.len());
     }
 }
 
@@ -123,10 +200,8 @@ mod tests {
 
     use bytes::BytesMut;
     use tokio::io::duplex;
-    use tokio::time::timeout;
 
     use super::*;
-    use crate::ByteStream;
 
     #[tokio::test]
     async fn copy_ends_after_both_directions() {
@@ -171,6 +246,28 @@ mod tests {
             near.close().await.unwrap();
             drop(near);
             let copied = timeout(Duration::from_secs(1), copied).await;
+            assert!(copied.expect("the stream ends").unwrap().is_err());
+        }
+    }
+
+    /// Regression: a user filled streams that the program never read, and the agent kept them after the node had closed them.
+    #[tokio::test(start_paused = true)]
+    async fn closed_stream_ends_although_the_program_does_not_read() {
+        for (is_relayed, has_ended_output) in [(false, false), (false, true), (true, false), (true, true)] {
+            let ((near, mut a), (b, mut program)) = (duplex(100), duplex(100));
+            if is_relayed {
+                let (agent, relayed) = duplex(100);
+                tokio::spawn(relay(std::mem::replace(&mut a, agent), relayed));
+            }
+            let copied = tokio::spawn(copy_to_program(ByteStream::client(a, BytesMut::new()), b));
+            let mut node = ByteStream::server(near);
+            if has_ended_output {
+                program.shutdown().await.unwrap();
+            }
+            let filled = timeout(STALL_TIMEOUT * 3, node.write_all(&vec![0; 1 << 20])).await;
+            assert!(filled.is_err() && !copied.is_finished());
+            drop(node);
+            let copied = timeout(STALL_TIMEOUT, copied).await;
             assert!(copied.expect("the stream ends").unwrap().is_err());
         }
     }

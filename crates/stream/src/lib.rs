@@ -15,7 +15,7 @@ mod frame;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 pub use byte_stream::ByteStream;
-pub use copy::{Sender, copy};
+pub use copy::{Sender, copy, copy_to_program, relay};
 
 /// Maximum number of bytes that are copied or sent at a time.
 const CHUNK_BYTES: usize = 64 << 10;

@@ -41,6 +41,11 @@ impl Trust {
         Self::default().with_roots(RootCertStore::empty())
     }
 
+    /// Returns a configuration that trusts only the CA certificates of this PEM text.
+    pub fn from_pem(pem: &str) -> Result<Arc<ClientConfig>, Error> {
+        Self::default().with_roots(files::roots("the text".as_ref(), pem.as_bytes())?)
+    }
+
     fn with_roots(&self, roots: RootCertStore) -> Result<Arc<ClientConfig>, Error> {
         let config = ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()

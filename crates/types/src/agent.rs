@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::duration::HumanDuration;
 use crate::lenient::{self, Fallback};
-use crate::{AgentId, Cpu, Epoch, FencingToken, Memory, NodeId, ReplicaName, Time};
+use crate::{AgentId, Cpu, Epoch, FencingToken, Memory, NodeId, ReplicaName, Time, UserName};
 
 /// Connection status of an agent. `online` if at least one of its replicas is connected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -170,6 +170,13 @@ pub struct RegisterAgent {
     /// Labels that sessions can request: up to 64, with keys and values of up to 256 bytes.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
+    /// Users that may have sessions on the agent, up to 128. Only operators can set them [default: unchanged]. Without
+    /// users and groups, it runs the sessions of all.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub allowed_users: Option<Vec<UserName>>,
+    /// Like `allowedUsers`, for the members of up to 128 groups.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub allowed_groups: Option<Vec<String>>,
     /// Custom JSON of up to 64 KiB. Placement reads `runs`, an array of the kinds of templates that the agent supports
     /// (`command`, `image`, `regent`), `isolation` (`none`, `sandbox`, `container`), `hostTimeout` (a duration, by default
     /// `60s`) and `homeStorage` (a name).
@@ -215,6 +222,12 @@ pub struct Agent {
     pub active_sessions: u32,
     /// Labels that sessions can request.
     pub labels: BTreeMap<String, String>,
+    /// Users that may have sessions on it. Without users and groups, it runs the sessions of all.
+    #[serde(default)]
+    pub allowed_users: Vec<UserName>,
+    /// Groups that may have sessions on it.
+    #[serde(default)]
+    pub allowed_groups: Vec<String>,
     /// Custom JSON that was sent when the agent registered.
     pub metadata: serde_json::Value,
     /// Node that holds the connection of the leading replica; `null` if no replica leads.

@@ -73,6 +73,9 @@ pub struct User {
     /// Role of the user.
     #[serde(deserialize_with = "lenient::or_unknown")]
     pub role: Role,
+    /// Groups, in alphabetical order. Those from an identity provider are named `PROVIDER:GROUP`.
+    #[serde(default)]
+    pub groups: Vec<String>,
     /// Limits for the sessions of the user.
     #[serde(deserialize_with = "lenient::quota")]
     pub quota: Quota,
@@ -115,6 +118,24 @@ pub struct CreateUser {
 
 fn user_role() -> Role {
     Role::User
+}
+
+/// Body of `PUT /users/{name}/role`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct SetRole {
+    /// New role: `user`, `operator` or `admin`.
+    pub role: Role,
+}
+
+/// Body of `PUT /users/{name}/groups`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct SetGroups {
+    /// All groups of the user: up to 128 names without `:`.
+    pub groups: Vec<String>,
 }
 
 /// Body of `PUT /users/{name}/password`.
@@ -172,9 +193,12 @@ pub struct CreateToken {
     #[serde(default)]
     pub description: String,
     /// Lifetime of the token, up to 366 days [default: no expiry]. Required for join tokens, up to 24 hours. A token
-    /// that is created with a token from a login expires no later than that token.
+    /// of a user expires and is revoked with the token of this request, unless it is `permanent`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_in: Option<crate::duration::HumanDuration>,
+    /// Let the token outlive the token of this request, such as for a service. Requires the role operator.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub permanent: bool,
 }
 
 /// An API token. Only the response that creates the token contains its secret.
@@ -230,5 +254,6 @@ macro_rules! redacted_debug {
         }
     )*};
 }
+pub(crate) use redacted_debug;
 
 redacted_debug!(CreateUser, SetPassword, Login, LoginResponse, ApiToken, TokenList);

@@ -186,6 +186,12 @@ text_id!(
     }
 );
 text_id!(
+    /// Name of an identity provider: 1 to 63 lower-case letters, digits or `-` (a DNS-1123 label).
+    ProviderName, "provider name",
+    "1 to 63 lower-case letters, digits or `-`, beginning and ending with a letter or digit",
+    |t| is_dns_label(t, 63)
+);
+text_id!(
     /// Id of an API token; not a secret.
     TokenId, "token id",
     "1 to 64 letters, digits, `.`, `_` or `-`, beginning with a letter or digit",

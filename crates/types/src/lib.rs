@@ -18,6 +18,7 @@ pub mod lease;
 mod lenient;
 mod log_time;
 pub mod problem;
+pub mod provider;
 pub mod quantity;
 pub mod session;
 pub mod stream;
@@ -26,7 +27,7 @@ pub mod time;
 
 pub use id::{
     AgentId, CandidateId, ClusterId, CommandId, Epoch, FencingToken, IdError, LeaseName, NodeId, Principal,
-    ReplicaName, Revision, SessionName, TemplateName, TokenId, UserId, UserName,
+    ProviderName, ReplicaName, Revision, SessionName, TemplateName, TokenId, UserId, UserName,
 };
 pub use log_time::LogTime;
 pub use problem::{Code, FieldError, Problem};

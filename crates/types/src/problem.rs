@@ -33,6 +33,8 @@ pub enum Code {
     TemplateNotFound,
     /// 404: the user does not exist.
     UserNotFound,
+    /// 404: the identity provider does not exist.
+    ProviderNotFound,
     /// 404: the API token does not exist.
     TokenNotFound,
     /// 404: the cluster has no such member.
@@ -71,6 +73,8 @@ pub enum Code {
     Internal,
     /// 502: nothing in the session accepts connections on the port.
     PortUnreachable,
+    /// 502: the identity provider does not answer, or its answer is invalid.
+    ProviderUnreachable,
     /// 503: the node knows no leader. Nothing was changed.
     NoLeader,
     /// 503: the node cannot reach a quorum. Nothing was changed.
@@ -110,6 +114,7 @@ impl Code {
             | Self::LeasePrefixNotFound
             | Self::TemplateNotFound
             | Self::UserNotFound
+            | Self::ProviderNotFound
             | Self::TokenNotFound
             | Self::MemberNotFound
             | Self::StreamNotFound
@@ -128,7 +133,7 @@ impl Code {
             Self::IdempotencyKeyReused => 422,
             Self::Busy => 429,
             Self::Internal | Self::Unknown => 500,
-            Self::PortUnreachable => 502,
+            Self::PortUnreachable | Self::ProviderUnreachable => 502,
             Self::NoLeader
             | Self::NoQuorum
             | Self::NoAgentsAvailable
@@ -154,6 +159,7 @@ impl Code {
             Self::LeasePrefixNotFound => "No such lease prefix",
             Self::TemplateNotFound => "No such template",
             Self::UserNotFound => "No such user",
+            Self::ProviderNotFound => "No such identity provider",
             Self::TokenNotFound => "No such token",
             Self::MemberNotFound => "No such member",
             Self::StreamNotFound => "No such stream",
@@ -173,6 +179,7 @@ impl Code {
             Self::Busy => "Busy",
             Self::Internal => "Internal error",
             Self::PortUnreachable => "Port unreachable",
+            Self::ProviderUnreachable => "Identity provider unreachable",
             Self::NoLeader => "No leader",
             Self::NoQuorum => "No quorum",
             Self::NoAgentsAvailable => "No agents available",

@@ -480,9 +480,35 @@ pub struct Session {
     /// Last lines of the output before the last failure, up to 4 KiB; `null` without a failure and in events.
     #[serde(default)]
     pub last_output: Option<String>,
+    /// Users and groups that may open its pages.
+    #[serde(default)]
+    pub shared_with: SharedWith,
     /// Program of the session. Only in the response to `GET /sessions/{name}`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub program: Option<SessionProgram>,
+}
+
+/// Users and groups with which a session is shared.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct SharedWith {
+    /// Users, in alphabetical order.
+    pub users: Vec<UserName>,
+    /// Groups, in alphabetical order.
+    pub groups: Vec<String>,
+}
+
+/// Body of `POST /sessions/{name}/share` and `/unshare`. Requires at least one field.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct ShareSession {
+    /// Name of a user.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<UserName>,
+    /// Name of a group. Groups of an identity provider are named `PROVIDER:GROUP`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<String>,
 }
 
 /// End of the program of a session. Both numbers are `null` if the agent does not know them.
@@ -514,7 +540,7 @@ pub struct SessionProgram {
     pub command: Vec<String>,
     /// Arguments after `command`.
     pub args: Vec<String>,
-    /// Environment variables.
+    /// Environment variables that the creator of the session has set. Those of the template are not shown.
     pub env: BTreeMap<String, String>,
 }
 

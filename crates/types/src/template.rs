@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::duration::HumanDuration;
 use crate::lenient;
 use crate::session::{HostLostPolicy, Resources, RestartPolicy};
-use crate::{TemplateName, Time};
+use crate::{TemplateName, Time, UserName};
 
 /// Manifest of a template, up to 64 KiB. It defines the program or container image that sessions run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -70,6 +70,21 @@ pub struct ManifestSpec {
     /// Let users choose another image for their sessions.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub allow_image: bool,
+    /// Let users replace `args` for their sessions [default: true].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub allow_args: Option<bool>,
+    /// Let users set environment variables for their sessions [default: true].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub allow_env: Option<bool>,
+    /// Let users start programs in their sessions and copy files. Operators always can [default: true].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub allow_exec: Option<bool>,
+    /// Users who may see and use the template, besides operators. Without users and groups, all may.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub allowed_users: Vec<UserName>,
+    /// Groups that may see and use the template. Groups of an identity provider are named `PROVIDER:GROUP`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub allowed_groups: Vec<String>,
     /// Program and its first arguments. Replaces the entry point of the image. The program `regent` is the executable
     /// of the agent.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -239,7 +254,8 @@ fn tcp() -> String {
 pub struct ManifestEnv {
     /// Name of the variable.
     pub name: String,
-    /// Value of the variable. Only operators can read it; responses to other users contain an empty value.
+    /// Value of the variable. Responses to callers other than operators contain an empty value. Users can read it inside
+    /// their sessions, unless `allowExec`, `allowArgs` and `allowEnv` are false.
     #[serde(default)]
     pub value: String,
 }

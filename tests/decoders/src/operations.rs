@@ -134,6 +134,8 @@ fn requests() -> Vec<Request> {
             memory: None,
         },
         labels: BTreeMap::new(),
+        allowed_users: None,
+        allowed_groups: None,
         metadata: String::new(),
         optional: AgentFields::default(),
     };

@@ -19,7 +19,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::process::{end_processes_mentioning, kill_and_wait};
-use crate::{eventually, eventually_or, is_alive, regent, send};
+use crate::{eventually, eventually_or, is_alive, regent, regent_command, send};
 
 /// Contents of `dev.json`.
 #[derive(Debug, Clone, Deserialize)]
@@ -292,7 +292,7 @@ impl Dev {
 
     /// Returns a client command as admin that uses only one node.
     pub fn command_at(&self, node: usize, args: &[&str]) -> Command {
-        let mut command = Command::new(regent());
+        let mut command = regent_command();
         command
             .args(args)
             .env("REGENT_URL", &self.file.nodes[node].http)
@@ -304,7 +304,7 @@ impl Dev {
     /// Runs a command as admin, and returns its exit code, stdout and stderr.
     pub fn cli(&self, args: &[&str]) -> (i32, String, String) {
         let urls: Vec<&str> = self.file.nodes.iter().map(|n| n.http.as_str()).collect();
-        let output = Command::new(regent())
+        let output = regent_command()
             .args(args)
             .env("REGENT_URL", urls.join(","))
             .env("REGENT_TOKEN", &self.file.admin_token)

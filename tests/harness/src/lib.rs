@@ -33,6 +33,7 @@ pub mod wire;
 pub mod writers;
 
 use std::path::PathBuf;
+use std::process::Command;
 use std::sync::LazyLock;
 
 pub use dev::{
@@ -42,6 +43,22 @@ pub use dev::{
 pub use process::{end_processes_mentioning, is_alive, lifeline, processes_mentioning, send};
 pub use tools::{has_sandbox, lacks, on_path};
 pub use wait::{WAIT_TIMEOUT, eventually, eventually_matches, eventually_or, until};
+
+/// Value of `XDG_CONFIG_HOME` under which no login can be read or stored.
+pub const NO_LOGINS: &str = "/dev/null";
+
+/// Returns a command for `regent` without the developer's `REGENT_*` variables and stored logins. Client commands need it,
+/// unless they set both `REGENT_URL` and `REGENT_TOKEN`.
+pub fn regent_command() -> Command {
+    let mut command = Command::new(regent());
+    for (name, _) in std::env::vars_os() {
+        if name.to_string_lossy().starts_with("REGENT_") {
+            command.env_remove(name);
+        }
+    }
+    command.env("XDG_CONFIG_HOME", NO_LOGINS);
+    command
+}
 
 /// Returns the path of the `regent` binary that Cargo built with the running test.
 ///

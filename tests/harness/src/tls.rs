@@ -11,7 +11,7 @@ use regent_client::{Client, Trust};
 use regent_types::AgentId;
 use rustix::process::Signal;
 
-use crate::{eventually, lifeline, regent, restrict, send};
+use crate::{eventually, lifeline, regent, regent_command, restrict, send};
 
 /// Range of ports, the same as in `regent dev`.
 const PORTS: std::ops::Range<u16> = 10_000..32_768;
@@ -301,7 +301,7 @@ impl Cluster {
 
     /// Runs a client command. It finds the CA only by `env`.
     pub fn cli(&self, args: &[&str], env: &[(&str, &str)]) -> Output {
-        run(Command::new(regent())
+        run(regent_command()
             .args(args)
             .env("REGENT_URL", self.urls().join(","))
             .env("REGENT_TOKEN", self.token())

@@ -4,7 +4,7 @@ use clap::Subcommand;
 use regent_client::Client;
 use regent_types::agent::{Agent, AgentStatus, Capacity, DrainAgent, RegisterAgent, SchedulingState};
 use regent_types::duration::HumanDuration;
-use regent_types::{AgentId, Cpu, Memory, ReplicaName};
+use regent_types::{AgentId, Cpu, Memory, ReplicaName, UserName};
 
 use crate::output::{self, Format, or_dash};
 
@@ -21,7 +21,7 @@ pub(crate) enum Command {
         /// ID of the agent.
         id: AgentId,
     },
-    /// Set the platform, region, labels and capacity of an agent.
+    /// Set the platform, region, labels and capacity of an agent, or reserve it for users.
     #[command(after_help = REGISTER_HELP)]
     Register {
         /// ID of the agent.
@@ -44,6 +44,15 @@ pub(crate) enum Command {
         /// Memory available to sessions, such as 8Gi.
         #[arg(long, value_name = "SIZE")]
         memory: Option<Memory>,
+        /// Run only sessions of the given users and groups; repeatable, replaces all existing users and groups.
+        #[arg(long = "allow-user", value_name = "NAME")]
+        users: Vec<UserName>,
+        /// Like --allow-user, for the members of a group.
+        #[arg(long = "allow-group", value_name = "NAME")]
+        groups: Vec<String>,
+        /// Run sessions of all users again.
+        #[arg(long, conflicts_with_all = ["users", "groups"])]
+        allow_all: bool,
     },
     /// Stop placing new sessions on an agent. Running sessions continue.
     Cordon {
@@ -166,7 +175,11 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
             max_sessions,
             cpu,
             memory,
+            users,
+            groups,
+            allow_all,
         } => {
+            let sets_access = allow_all || !users.is_empty() || !groups.is_empty();
             let agent = RegisterAgent {
                 agent_id: id,
                 platform,
@@ -177,6 +190,8 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
                     memory,
                 },
                 labels: labels.into_iter().collect(),
+                allowed_users: sets_access.then_some(users),
+                allowed_groups: sets_access.then_some(groups),
                 metadata: serde_json::Value::Null,
             };
             one(client.register_agent(&agent).await?)

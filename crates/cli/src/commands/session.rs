@@ -10,7 +10,7 @@ use regent_client::{Client, Error, EventFilter, SessionFilter};
 use regent_types::duration::HumanDuration;
 use regent_types::session::{
     CreateSession, HostLostPolicy, OpenSession, PatchSession, Placement, Resources, RestartPolicy, Session,
-    SessionAction, SessionState,
+    SessionAction, SessionState, ShareSession,
 };
 use regent_types::{AgentId, Code, Cpu, Memory, SessionName, TemplateName, UserName};
 
@@ -93,7 +93,7 @@ pub(crate) enum Command {
     },
     /// Print a link that opens a session in a browser.
     ///
-    /// The link is valid for a minute, and the access as long as the API token in `REGENT_TOKEN`.
+    /// The link is valid for a minute, and the access as long as the login or API token.
     Open {
         /// Name of the session.
         name: SessionName,
@@ -101,6 +101,12 @@ pub(crate) enum Command {
         #[arg(long)]
         port: Option<NonZeroU16>,
     },
+    /// Let a user or a group open the pages of a session.
+    ///
+    /// They can do everything that its pages offer, such as a terminal in an editor.
+    Share(ShareArgs),
+    /// Stop sharing a session with a user or a group.
+    Unshare(ShareArgs),
     /// Print the output of a session, also after its end.
     #[command(alias = "log", after_help = LOGS_HELP)]
     Logs(LogsArgs),
@@ -118,6 +124,19 @@ pub(crate) enum Command {
         /// Name of the session [default: all sessions].
         name: Option<SessionName>,
     },
+}
+
+/// Flags of `regent session share` and `unshare`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct ShareArgs {
+    /// Name of the session.
+    name: SessionName,
+    /// Name of the user.
+    #[arg(long, value_name = "NAME", required_unless_present = "group")]
+    user: Option<UserName>,
+    /// Name of the group; `PROVIDER:GROUP` for one of an identity provider.
+    #[arg(long, value_name = "NAME")]
+    group: Option<String>,
 }
 
 /// Flags of `regent session create`.
@@ -276,6 +295,9 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
             let session = client.session(&name).await?;
             output::record(format, &session, &COLUMNS, row)?;
             note_kept_files(&session);
+            if let Some(guests) = guests(&session) {
+                output::note(&format!("it is shared with {guests}"));
+            }
             match &session.last_output {
                 Some(text) if format == Format::Table => {
                     output::line("")?;
@@ -314,6 +336,16 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
                 Format::Json => output::record(format, &link, &[], |_| Vec::new()),
             }
         }
+        Command::Share(ShareArgs { name, user, group }) => shares(
+            format,
+            &client.share_session(&name, &ShareSession { user, group }).await?,
+        ),
+        Command::Unshare(ShareArgs { name, user, group }) => shares(
+            format,
+            &client
+                .unshare_session(&name, &ShareSession { user, group })
+                .await?,
+        ),
         Command::PortForward(args) => port_forward::run(client, args).await,
         Command::Logs(args) => logs::run(client, args).await,
         Command::Cp(args) => copy::run(client, args).await,
@@ -352,6 +384,31 @@ async fn follow_start(
     started
 }
 
+fn shares(format: Format, session: &Session) -> anyhow::Result<()> {
+    output::record(format, session, &["NAME", "URL", "SHARED WITH"], |s| {
+        vec![
+            s.name.to_string(),
+            or_dash(s.status.url.as_ref()),
+            or_dash(guests(s).as_ref()),
+        ]
+    })
+}
+
+/// Returns the users and groups with which a session is shared, if there are any.
+fn guests(session: &Session) -> Option<String> {
+    let users = session
+        .shared_with
+        .users
+        .iter()
+        .map(|user| format!("user:{user}"));
+    let groups = session
+        .shared_with
+        .groups
+        .iter()
+        .map(|group| format!("group:{group}"));
+    users.chain(groups).reduce(|all, next| format!("{all}, {next}"))
+}
+
 fn note_kept_files(session: &Session) {
     if let Some(until) = session.files_kept_until {
         let name = &session.name;
@@ -371,8 +428,18 @@ async fn create_or_find(client: &Client, request: &CreateSession) -> anyhow::Res
         .name
         .as_ref()
         .context("only named sessions can exist already")?;
+    let owner = match &request.user {
+        Some(user) => user.clone(),
+        None => client.me().await?.username,
+    };
     match client.session(name).await {
-        Ok(existing) if existing.template == request.template => Ok(existing),
+        // Operators can read the sessions of others, and an ending one may belong to a deleted user of the same name.
+        Ok(found)
+            if (&found.user, &found.template) == (&owner, &request.template)
+                && !(found.state.is_final() || found.state == SessionState::Terminating) =>
+        {
+            Ok(found)
+        }
         _ => Err(error.into()),
     }
 }

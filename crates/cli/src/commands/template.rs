@@ -102,7 +102,7 @@ fn parse_manifest(text: &str) -> anyhow::Result<Manifest> {
 }
 
 /// Parses JSON or YAML. Also returns the unknown keys.
-fn parse<T: DeserializeOwned>(text: &str) -> anyhow::Result<(T, Vec<String>)> {
+pub(super) fn parse<T: DeserializeOwned>(text: &str) -> anyhow::Result<(T, Vec<String>)> {
     let mut unknown = Vec::new();
     let on_unknown = |path: serde_ignored::Path<'_>| unknown.push(path.to_string());
     let value = if text.trim_start().starts_with('{') {

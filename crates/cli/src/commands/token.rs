@@ -13,8 +13,8 @@ pub(super) const JOIN_TOKEN_LIFETIME: HumanDuration = HumanDuration(60 * 60 * 1_
 
 const CREATE_HELP: &str = "\
 A join token admits a single node or agent and is valid for 24h at most. The agent ID may end
-with `*` to match several. A token that is created by a login token expires with that login at
-the latest.
+with `*` to match several. An API token expires and is revoked with the token that creates it,
+unless it is permanent.
 
 Examples:
   regent token create --description ci --expires-in 12h   API token for the authenticated user
@@ -31,9 +31,12 @@ pub(crate) enum Command {
         /// Description, shown in `regent token list`.
         #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
         description: String,
-        /// Lifetime of the token, such as 12h [default: unlimited, or 1h for a join token].
+        /// Lifetime of the token, such as 12h [default: that of the current token, or 1h for a join token].
         #[arg(long, value_name = "DURATION")]
         expires_in: Option<HumanDuration>,
+        /// Let the token outlive the one that creates it, such as for a service; requires the role operator.
+        #[arg(long, conflicts_with = "join")]
+        permanent: bool,
         /// Create a join token for a new node (`node`) or agent (`agent:ID`).
         #[arg(long, value_name = "FOR")]
         join: Option<String>,
@@ -69,19 +72,21 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
             user,
             description,
             expires_in,
+            permanent,
             join,
         } => {
             let body = CreateToken {
                 user,
                 description,
                 expires_in: expires_in.or(join.is_some().then_some(JOIN_TOKEN_LIFETIME)),
+                permanent,
                 join,
             };
             let token = client.create_token(&body).await?;
             if let (None, Some(at)) = (body.expires_in, token.expires_at) {
                 output::note(&format!(
-                    "this token expires with the current login, at {at} at the latest; to create a permanent token, \
-                     authenticate with a permanent token"
+                    "this token expires with the one that created it, at {at} at the latest; an operator can \
+                     create one with --permanent"
                 ));
             }
             print_secret(format, &token)

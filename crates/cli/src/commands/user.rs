@@ -1,4 +1,4 @@
-//! `regent user`: users, passwords and quotas.
+//! `regent user`: users, passwords, roles, groups and quotas.
 
 use std::path::PathBuf;
 
@@ -47,6 +47,25 @@ pub(crate) enum Command {
         #[arg(long)]
         revoke_tokens: bool,
     },
+    /// Change the role of a user. It applies to their existing tokens immediately.
+    Role {
+        /// User name.
+        name: UserName,
+        /// Role: `user`, `operator` or `admin`.
+        #[arg(value_parser = role)]
+        role: Role,
+    },
+    /// Replace the groups of a user.
+    Groups {
+        /// User name.
+        name: UserName,
+        /// All groups of the user.
+        #[arg(required_unless_present = "none")]
+        groups: Vec<String>,
+        /// Remove the user from all groups.
+        #[arg(long, conflicts_with = "groups")]
+        none: bool,
+    },
     /// Replace the quota of a user. Options that are not set remove the limit.
     Quota {
         /// User name.
@@ -87,7 +106,7 @@ fn role(text: &str) -> Result<Role, String> {
         .ok_or_else(|| "unknown role: use user, operator or admin".to_owned())
 }
 
-const COLUMNS: [&str; 5] = ["NAME", "ROLE", "SESSIONS", "CPU", "MEMORY"];
+const COLUMNS: [&str; 6] = ["NAME", "ROLE", "SESSIONS", "CPU", "MEMORY", "GROUPS"];
 
 fn row(u: &User) -> Vec<String> {
     vec![
@@ -96,6 +115,7 @@ fn row(u: &User) -> Vec<String> {
         format!("{}/{}", u.used.sessions, or_dash(u.quota.sessions.as_ref())),
         format!("{}/{}", u.used.cpu, or_dash(u.quota.cpu.as_ref())),
         format!("{}/{}", u.used.memory, or_dash(u.quota.memory.as_ref())),
+        u.groups.join(","),
     ]
 }
 
@@ -147,6 +167,12 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
                 ));
             }
             Ok(())
+        }
+        Command::Role { name, role } => {
+            output::record(format, &client.set_role(&name, role).await?, &COLUMNS, row)
+        }
+        Command::Groups { name, groups, .. } => {
+            output::record(format, &client.set_groups(&name, groups).await?, &COLUMNS, row)
         }
         Command::Quota { name, quota } => Ok(client.set_quota(&name, &quota.into()).await?),
     }

@@ -190,6 +190,12 @@ pub(crate) struct ServerConfig {
     #[arg(long, value_name = "DOMAIN", help_heading = "Sessions in browsers")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) session_domain: Option<String>,
+    /// URL at which visitors of a session log in [default: the HTTP URL that this node advertises].
+    ///
+    /// Set it if users connect through a reverse proxy or load balancer, such as `https://regent.example.org`.
+    #[arg(long, value_name = "URL", help_heading = "Sessions in browsers")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) console_url: Option<String>,
 
     /// Certificate of this node, from `regent cert`.
     ///

@@ -1,17 +1,23 @@
 //! Reads and parses JSON request bodies of bounded size. Errors name the path of the invalid field.
 
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::time::Duration;
 
-use axum::body::Body;
-use axum::http::{HeaderMap, header};
+use axum::body::{Body, HttpBody as _};
+use axum::extract::ConnectInfo;
+use axum::http::{HeaderMap, Request, header};
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, LengthLimitError, Limited};
-use regent_types::{Code, Problem};
+use http_body_util::BodyExt as _;
+use parking_lot::Mutex;
+use regent_raft::counted_address;
+use regent_types::{Code, Principal, Problem};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::error::{ApiError, Result};
+use crate::trusted_proxies::TrustedProxies;
 
 /// Maximum body size in bytes. Fits the largest manifest, and keeps an operation small enough for one log
 /// entry.
@@ -23,32 +29,146 @@ const MAX_DRAINED_BYTES: usize = 16 << 20;
 /// Timeout for discarding the rest of an oversized body.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Reads the whole body.
-pub(crate) async fn read(headers: &HeaderMap, mut body: Body) -> Result<Bytes> {
-    let declared = headers.get(header::CONTENT_LENGTH);
-    let declared = declared.and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
-    let expects_continue = headers.contains_key(header::EXPECT);
-    if declared.is_some_and(|bytes| bytes > MAX_BODY_BYTES as u64) {
-        if !expects_continue {
-            drain(&mut body).await;
+/// Bodies of callers without a token. A JWT with many groups has some kilobytes.
+static ANONYMOUS: Budget = Budget::new(64 << 10, 1 << 20, 32 << 20);
+/// Bodies of users and agents.
+static AUTHENTICATED: Budget = Budget::new(MAX_BODY_BYTES, 64 << 20, 512 << 20);
+
+/// Limits the bytes of unfinished bodies. A body that arrives in one piece needs none, so logins work while it is used up.
+struct Budget {
+    per_body: usize,
+    per_sender: usize,
+    total: usize,
+    /// Bytes of all senders, and of each.
+    held: Mutex<(usize, BTreeMap<String, usize>)>,
+}
+
+/// The received part of a body. Counts against a budget until it is dropped.
+struct Unfinished<'a> {
+    budget: &'a Budget,
+    sender: String,
+    bytes: Vec<u8>,
+}
+
+/// Reads the whole body of a user or agent.
+pub(crate) async fn read(headers: &HeaderMap, body: Body, caller: &Principal) -> Result<Bytes> {
+    AUTHENTICATED.read(headers, body, || caller.to_string()).await
+}
+
+/// Reads and parses the body of a caller without a token.
+pub(crate) async fn read_anonymous<T: Serialize + DeserializeOwned>(
+    proxies: &TrustedProxies,
+    request: Request<Body>,
+) -> Result<T> {
+    let (parts, body) = request.into_parts();
+    let peer = parts.extensions.get::<ConnectInfo<SocketAddr>>();
+    let address = peer.map(|peer| counted_address(proxies.client(peer.0.ip(), &parts.headers)));
+    let body = ANONYMOUS.read(&parts.headers, body, || format!("{address:?}"));
+    parse(&parts.headers, &body.await?)
+}
+
+impl Budget {
+    const fn new(per_body: usize, per_sender: usize, total: usize) -> Self {
+        let held = Mutex::new((0, BTreeMap::new()));
+        Self {
+            per_body,
+            per_sender,
+            total,
+            held,
         }
-        return Err(too_large());
     }
-    let collected = Limited::new(&mut body, MAX_BODY_BYTES).collect();
-    match tokio::time::timeout(BODY_TIMEOUT, collected).await {
-        Ok(Ok(collected)) => Ok(collected.to_bytes()),
-        Ok(Err(error)) if error.is::<LengthLimitError>() => {
-            drain(&mut body).await;
-            Err(too_large())
+
+    async fn read(&self, headers: &HeaderMap, mut body: Body, sender: impl Fn() -> String) -> Result<Bytes> {
+        let declared = headers.get(header::CONTENT_LENGTH);
+        let declared = declared.and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
+        if declared.is_some_and(|bytes| bytes > self.per_body as u64) {
+            if !headers.contains_key(header::EXPECT) {
+                drain(&mut body).await;
+            }
+            return Err(self.too_large());
         }
-        Ok(Err(error)) => Err(ApiError::new(
-            Code::InvalidRequest,
-            format!("failed to receive the body: {error}"),
-        )),
-        Err(_) => Err(ApiError::new(
-            Code::InvalidRequest,
-            format!("the body was not received within {} s", BODY_TIMEOUT.as_secs()),
-        )),
+        let Ok(received) = tokio::time::timeout(BODY_TIMEOUT, self.receive(&mut body, sender)).await else {
+            let detail = format!("the body was not received within {} s", BODY_TIMEOUT.as_secs());
+            return Err(ApiError::new(Code::InvalidRequest, detail));
+        };
+        if received
+            .as_ref()
+            .is_err_and(|error| error.code() == Code::TooLarge)
+        {
+            drain(&mut body).await;
+        }
+        received
+    }
+
+    async fn receive(&self, body: &mut Body, sender: impl Fn() -> String) -> Result<Bytes> {
+        let failed = |error| {
+            ApiError::new(
+                Code::InvalidRequest,
+                format!("failed to receive the body: {error}"),
+            )
+        };
+        let mut start = Unfinished {
+            budget: self,
+            sender: String::new(),
+            bytes: Vec::new(),
+        };
+        let mut last = Bytes::new();
+        while let Some(frame) = body.frame().await {
+            let piece = frame.map_err(failed)?.into_data().unwrap_or_default();
+            if start.bytes.len() + piece.len() > self.per_body {
+                return Err(self.too_large());
+            }
+            if body.is_end_stream() {
+                last = piece;
+                break;
+            }
+            start.sender = sender();
+            start.append(&piece)?;
+        }
+        Ok(if start.bytes.is_empty() {
+            last
+        } else {
+            [&start.bytes[..], &last[..]].concat().into()
+        })
+    }
+
+    fn too_large(&self) -> ApiError {
+        ApiError::new(
+            Code::TooLarge,
+            format!("a body may have at most {} bytes", self.per_body),
+        )
+    }
+}
+
+impl Unfinished<'_> {
+    fn append(&mut self, piece: &[u8]) -> Result<()> {
+        let (all, by_sender) = &mut *self.budget.held.lock();
+        let own = by_sender.get(&self.sender).copied().unwrap_or_default() + piece.len();
+        if own > self.budget.per_sender || *all + piece.len() > self.budget.total {
+            return Err(ApiError::busy(
+                "too many request bodies are unfinished; try again",
+                1,
+            ));
+        }
+        if own > 0 {
+            by_sender.insert(self.sender.clone(), own);
+        }
+        *all += piece.len();
+        self.bytes.extend_from_slice(piece);
+        Ok(())
+    }
+}
+
+impl Drop for Unfinished<'_> {
+    fn drop(&mut self) {
+        let size = self.bytes.len();
+        if size > 0 {
+            let (all, by_sender) = &mut *self.budget.held.lock();
+            *all -= size;
+            if let Some(own) = by_sender.remove(&self.sender).filter(|own| *own > size) {
+                by_sender.insert(self.sender.clone(), own - size);
+            }
+        }
     }
 }
 
@@ -65,13 +185,6 @@ async fn drain(body: &mut Body) {
         }
     };
     let _ = tokio::time::timeout(DRAIN_TIMEOUT, rest).await;
-}
-
-fn too_large() -> ApiError {
-    ApiError::new(
-        Code::TooLarge,
-        format!("a body may have at most {MAX_BODY_BYTES} bytes"),
-    )
 }
 
 /// Parses a required body.
@@ -209,6 +322,27 @@ mod tests {
             "{:?}",
             parse::<CreateSession>(&HeaderMap::new(), body.as_bytes()).unwrap_err()
         )
+    }
+
+    /// Regression: 200 unfinished logins held 206 MiB.
+    #[tokio::test]
+    async fn unfinished_bodies_are_limited_per_sender_and_in_total() {
+        use futures::{FutureExt as _, StreamExt as _, stream};
+
+        let (budget, headers) = (Budget::new(10, 20, 30), HeaderMap::new());
+        let mut open = Vec::new();
+        for (sender, is_refused) in [("a", false), ("a", false), ("a", true), ("b", false), ("c", true)] {
+            let pieces = stream::iter([Ok::<_, String>("0123456789")]).chain(stream::pending());
+            let mut read =
+                Box::pin(budget.read(&headers, Body::from_stream(pieces), move || sender.to_owned()));
+            let refusal = (&mut read).now_or_never().map(|read| read.unwrap_err().code());
+            assert_eq!(refusal, is_refused.then_some(Code::Busy), "{sender}");
+            open.push(read);
+        }
+        let complete = budget.read(&headers, Body::from("complete"), String::new);
+        assert_eq!(complete.await.unwrap(), "complete");
+        drop(open);
+        assert_eq!(*budget.held.lock(), (0, BTreeMap::new()));
     }
 
     #[test]

@@ -38,7 +38,7 @@ pub(crate) fn base() -> utoipa::openapi::OpenApi {
     Base::openapi()
 }
 
-const READ: [Code; 20] = [
+const READ: [Code; 21] = [
     Code::InvalidRequest,
     Code::Unauthenticated,
     Code::Forbidden,
@@ -47,6 +47,7 @@ const READ: [Code; 20] = [
     Code::CommandNotFound,
     Code::LeaseNotFound,
     Code::TemplateNotFound,
+    Code::ProviderNotFound,
     Code::StreamNotFound,
     Code::LogNotFound,
     Code::FileNotFound,
@@ -106,10 +107,26 @@ pub(crate) struct LoginProblems;
 
 impl IntoResponses for LoginProblems {
     fn responses() -> BTreeMap<String, RefOr<Response>> {
-        let not_found = |code: &Code| code.status() == 404;
-        let codes = READ.iter().filter(|code| !not_found(code)).copied();
-        problems(codes.chain([Code::TooLarge, Code::UnsupportedMediaType, Code::OutcomeUnknown]))
+        problems(login_codes())
     }
+}
+
+/// Errors of a sign-in through an identity provider.
+pub(crate) struct SignInProblems;
+
+impl IntoResponses for SignInProblems {
+    fn responses() -> BTreeMap<String, RefOr<Response>> {
+        problems(login_codes().chain([
+            Code::QuotaExceeded,
+            Code::ProviderNotFound,
+            Code::ProviderUnreachable,
+        ]))
+    }
+}
+
+fn login_codes() -> impl Iterator<Item = Code> {
+    let codes = READ.into_iter().filter(|code| code.status() != 404);
+    codes.chain([Code::TooLarge, Code::UnsupportedMediaType, Code::OutcomeUnknown])
 }
 
 /// Errors of an event stream.

@@ -11,9 +11,9 @@ use regent_types::{Code, Principal, SessionName, UserName};
 use crate::api::error::{ApiError, Result, find, not_serving};
 
 /// Header in which StreamSpace agents send their token.
-const AGENT_KEY_HEADER: &str = "x-agent-api-key";
+pub(crate) const AGENT_KEY_HEADER: &str = "x-agent-api-key";
 /// Prefix of the WebSocket subprotocol that contains a token. Browsers cannot set other headers.
-const TOKEN_PROTOCOL: &str = "regent.token.";
+pub(crate) const TOKEN_PROTOCOL: &str = "regent.token.";
 /// Maximum length of a token, in bytes.
 const MAX_TOKEN_BYTES: usize = 512;
 

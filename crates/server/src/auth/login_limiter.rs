@@ -19,6 +19,8 @@ use crate::api::error::{ApiError, Result};
 const MAX_FAILURES_PER_USER: u32 = 10;
 /// Failures per window from one address, which many users may share.
 const MAX_FAILURES_PER_ADDRESS: u32 = 60;
+/// Sign-ins per window with one account of an identity provider. Each writes to the log. Many jobs may share an account.
+const MAX_USES: u32 = 120;
 /// Duration of a window.
 const WINDOW: Duration = Duration::from_mins(1);
 /// Maximum number of tracked windows.
@@ -30,6 +32,8 @@ const MAX_NAME_BYTES: usize = 128;
 enum Key {
     User(String, Option<IpAddr>),
     Address(IpAddr),
+    /// Hash of a valid credential. Counts successes too.
+    Credential([u8; 32]),
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -68,18 +72,28 @@ impl LoginLimiter {
         let address = address.map(network);
         let mut keys = vec![user_key(user, address)];
         keys.extend(address.map(Key::Address));
+        self.count(keys, now)
+    }
+
+    /// Counts the use of a valid credential, or answers 429 if it was used too often.
+    pub(crate) fn admit(&self, hash: [u8; 32], now: Instant) -> Result<()> {
+        self.count(vec![Key::Credential(hash)], now).map(drop)
+    }
+
+    fn count(&self, keys: Vec<Key>, now: Instant) -> Result<LoginAttempt<'_>> {
         let mut windows = self.windows.lock();
         for key in &keys {
-            let limit = match key {
-                Key::User(..) => MAX_FAILURES_PER_USER,
-                Key::Address(_) => MAX_FAILURES_PER_ADDRESS,
+            let (limit, what) = match key {
+                Key::User(..) => (MAX_FAILURES_PER_USER, "failed logins"),
+                Key::Address(_) => (MAX_FAILURES_PER_ADDRESS, "failed logins"),
+                Key::Credential(_) => (MAX_USES, "logins with this account"),
             };
             if let Some(window) = windows.get(key) {
                 let left = WINDOW.saturating_sub(now.duration_since(window.began));
                 if window.failures >= limit && !left.is_zero() {
                     metrics::counter!("regent_logins_rate_limited_total").increment(1);
                     return Err(ApiError::busy(
-                        "too many failed logins; try again later",
+                        format!("too many {what}; try again later"),
                         left.as_secs() + 1,
                     ));
                 }

@@ -105,6 +105,8 @@ impl FuzzCluster {
                 memory: None,
             },
             labels: BTreeMap::new(),
+            allowed_users: None,
+            allowed_groups: None,
             metadata: "{}".to_owned(),
             optional: AgentFields::default(),
         };

@@ -22,7 +22,7 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::stored_json;
-use super::users::allocated;
+use super::users::{allocated, names};
 use crate::api::error::{ApiError, Result, find};
 use crate::api::openapi::{ReadProblems, WriteProblems};
 use crate::api::paging::{Keys, PageQuery};
@@ -87,7 +87,8 @@ pub(super) async fn get(
 ///
 /// Creates or updates the description of an agent. The agent is online only while it is connected. Platform,
 /// region, labels and capacity that an operator sets take precedence: the agent cannot change them and can only
-/// report a smaller capacity. Requires the role operator, or the agent's own token.
+/// report a smaller capacity. Requires the role operator, or the agent's own token. Only operators can
+/// reserve the agent for users and groups.
 #[utoipa::path(post, path = "/api/v1/agents/register", tag = "agents", request_body = api::RegisterAgent,
     params(("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 201, description = "The agent was created", body = api::Agent),
@@ -106,6 +107,8 @@ pub(super) async fn register(Query(NoQuery {}): Query<NoQuery>, request: WriteRe
         platform: body.platform,
         region: body.region,
         labels: body.labels,
+        allowed_users: body.allowed_users,
+        allowed_groups: body.allowed_groups,
     };
     let done = request.propose(Operation::RegisterAgent(operation)).await?;
     agent_reply(&request, &done)
@@ -264,7 +267,7 @@ pub(super) async fn token(
         subject: Subject::Agent(id),
         ttl_ms: None,
         login: None,
-        optional: TokenFields {},
+        optional: TokenFields::default(),
     };
     let token_hash = ids::secret_hash(&crate::auth::caller::bearer_token(request.headers())?);
     let is_join_token = |state: &regent_state::State| {
@@ -373,6 +376,7 @@ pub(super) fn view(
 ) -> api::Agent {
     let active = state.active_sessions(&record.id);
     let leading = record.leading();
+    let (allowed_users, allowed_groups) = names(record.allowed.as_deref());
     api::Agent {
         agent_id: record.id.clone(),
         platform: record.platform.clone(),
@@ -400,6 +404,8 @@ pub(super) fn view(
         allocated: allocated(record.allocated),
         active_sessions: u32::try_from(active).unwrap_or(u32::MAX),
         labels: record.labels.clone(),
+        allowed_users,
+        allowed_groups,
         metadata: stored_json::object(&record.metadata),
         node: leading.map(|connection| connection.node),
         epoch: leading.map(|connection| connection.epoch),

@@ -1,6 +1,6 @@
 //! Serves the web console under `/console/`.
 //!
-//! The console is a static page that calls the REST API with an API token, which it keeps in the browser tab. If its node
+//! The console is a static page that calls the REST API with an API token, which it keeps in the browser. If its node
 //! fails, it continues on another member. `policy` restricts the page to the members of the cluster, and `cors` lets
 //! them answer each other's pages.
 
@@ -12,12 +12,12 @@ use std::io::Read as _;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Request, State};
-use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::{any, get};
 use regent_types::Code;
 
-pub(super) use self::cors::allow_other_members;
+pub(super) use self::cors::{allow_other_members, is_member};
 use crate::api::error::no_route;
 use crate::api::error::{ApiError, Result};
 use crate::app::AppState;
@@ -81,6 +81,11 @@ async fn file(State(app): State<AppState>, request: Request) -> Result<Response>
     set(header::CACHE_CONTROL, HeaderValue::from_static(caching));
     set(header::VARY, HeaderValue::from_static("accept-encoding"));
     set(header::REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
+    // Pages of sessions keep no handle on a tab that shows the console.
+    set(
+        HeaderName::from_static("cross-origin-opener-policy"),
+        HeaderValue::from_static("same-origin"),
+    );
     if let Ok(tag) = HeaderValue::from_str(&format!("W/\"{tag}\"")) {
         set(header::ETAG, tag);
     }

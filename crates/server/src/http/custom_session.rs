@@ -7,9 +7,9 @@ use regent_types::session as api;
 use regent_types::template::{Manifest, ManifestEnv};
 use regent_types::{Revision, SessionName, TemplateName};
 
-use super::templates::{check_count, check_image, check_text, stored};
-use crate::api::error::{ApiError, Result, find};
-use crate::app::AppState;
+use super::templates::{check_count, check_image, check_text, find_usable, stored};
+use crate::api::error::{ApiError, Result};
+use crate::request::WriteRequest;
 
 /// Maximum length of a chosen name. Host names append `--65535` to it.
 const MAX_NAME_CHARS: usize = 56;
@@ -59,17 +59,22 @@ impl Customization {
         self.name.as_ref()
     }
 
+    /// Returns the names of the chosen variables, or `None` if there are none.
+    pub(super) fn variable_names(&self) -> Option<Vec<String>> {
+        (!self.env.is_empty()).then(|| self.env.iter().map(|variable| variable.name.clone()).collect())
+    }
+
     /// Returns the changed manifest with the revision of its template, or `None` if the program is not changed.
     pub(super) async fn manifest(
         &self,
-        app: &AppState,
+        request: &WriteRequest,
         name: &TemplateName,
         is_retry: bool,
     ) -> Result<Option<(record::Manifest, Revision)>> {
         if self.image.is_none() && self.args.is_none() && self.env.is_empty() {
             return Ok(None);
         }
-        let template = template(app, name, is_retry).await?;
+        let template = template(request, name, is_retry).await?;
         Ok(Some((self.change(&template)?, template.changed)))
     }
 
@@ -78,14 +83,28 @@ impl Customization {
         let manifest = serde_json::from_str::<Manifest>(&template.manifest.text);
         let mut manifest = manifest.map_err(|error| ApiError::internal(error.to_string()))?;
         let spec = &mut manifest.spec;
-        if let Some(image) = &self.image {
-            if !spec.allow_image {
+        for (field, switch, is_forbidden) in [
+            ("image", "allowImage", self.image.is_some() && !spec.allow_image),
+            (
+                "args",
+                "allowArgs",
+                self.args.is_some() && spec.allow_args == Some(false),
+            ),
+            (
+                "env",
+                "allowEnv",
+                !self.env.is_empty() && spec.allow_env == Some(false),
+            ),
+        ] {
+            if is_forbidden {
                 let message = format!(
-                    "cannot be chosen: template {} does not set `allowImage`",
+                    "cannot be chosen: `{switch}` is false in template {}",
                     template.name
                 );
-                return Err(ApiError::field("image", message));
+                return Err(ApiError::field(field, message));
             }
+        }
+        if let Some(image) = &self.image {
             spec.base_image.clone_from(image);
         }
         if let Some(args) = &self.args {
@@ -108,10 +127,10 @@ fn check_name(name: &SessionName) -> Result<()> {
 }
 
 /// Returns a template from the state of this node, or from the latest state.
-async fn template(app: &AppState, name: &TemplateName, latest: bool) -> Result<Arc<Template>> {
-    let mut view = app.node().view();
-    if latest || view.state.template(name).is_none() {
-        view = app.read().await?;
+async fn template(request: &WriteRequest, name: &TemplateName, latest: bool) -> Result<Arc<Template>> {
+    let mut view = request.app.node().view();
+    if latest || find_usable(&view.state, &request.caller, name).is_err() {
+        view = request.app.read().await?;
     }
-    find(&view.state, name).cloned()
+    find_usable(&view.state, &request.caller, name).cloned()
 }

@@ -133,7 +133,7 @@ async fn stream_after(
     selection.check(&snapshot.caller, snapshot.state())?;
     let (sender, receiver) = mpsc::channel(BATCH);
     let position = match after {
-        None if from_oldest => before(snapshot.state().events_floor()),
+        None if from_oldest => EventId::default(),
         None => {
             let now = EventId(snapshot.revision(), u32::MAX);
             if let Selection::Lease(name) = &selection {
@@ -163,6 +163,11 @@ async fn stream_after(
         caller: snapshot.caller,
         selection,
         position,
+        gaps_until: if from_oldest {
+            EventId(revision, u32::MAX)
+        } else {
+            position
+        },
         sender,
         _permit: permit,
     };
@@ -175,14 +180,6 @@ async fn stream_after(
         .into_response();
     response::stream(&mut response, revision);
     Ok(response)
-}
-
-/// Returns the largest id before this one.
-fn before(id: EventId) -> EventId {
-    match id.1.checked_sub(1) {
-        Some(n) => EventId(id.0, n),
-        None => EventId(Revision(id.0.0.saturating_sub(1)), u32::MAX),
-    }
 }
 
 fn gone(why: &str) -> ApiError {
@@ -243,6 +240,8 @@ struct Watcher {
     selection: Selection,
     /// Last event that was processed.
     position: EventId,
+    /// Events up to this one may be missing, because the client asked for all that are still stored.
+    gaps_until: EventId,
     sender: mpsc::Sender<Result<Event, Infallible>>,
     _permit: Permit<'static>,
 }
@@ -287,7 +286,7 @@ impl Watcher {
                 }
                 Batch::Waiting => tokio::select! {
                     changed = applied.changed() => if changed.is_err() { return },
-                    () = tokio::time::sleep(TOKEN_CHECK_INTERVAL) => {}
+                    () = tokio::time::sleep(TOKEN_CHECK_INTERVAL) => if self.app.stream_clients().is_cut_off() { return },
                     () = self.app.stopping().cancelled() => return,
                     () = self.sender.closed() => return,
                 },
@@ -316,7 +315,7 @@ impl Watcher {
         if self.selection.check(&self.caller, &view.state).is_err() {
             return Batch::Unauthorized;
         }
-        if is_pruned(view.state.events_floor(), self.position) {
+        if is_pruned(view.state.events_floor(), self.position.max(self.gaps_until)) {
             return Batch::Pruned;
         }
         let (mut seen, mut events) = (false, Vec::new());

@@ -27,7 +27,7 @@ use crate::ids;
 use crate::request::{Committed, ReadRequest, WriteRequest};
 
 /// Lifetime of a login token: one day.
-const LOGIN_TTL_MS: u64 = 86_400_000;
+pub(super) const LOGIN_TTL_MS: u64 = 86_400_000;
 /// Maximum length of a password in characters. Longer ones cannot have been set.
 const MAX_PASSWORD_CHARS: usize = 256;
 
@@ -47,8 +47,7 @@ pub(super) async fn login(
             .trusted_proxies
             .client(info.0.ip(), request.headers())
     });
-    let headers = request.headers().clone();
-    let body: api::Login = body::parse(&headers, &body::read(&headers, request.into_body()).await?)?;
+    let body: api::Login = body::read_anonymous(&app.options().trusted_proxies, request).await?;
     let attempt = LOGIN_LIMITER.begin(&body.username, address, Instant::now())?;
     let read = app.read().await.map_err(ApiError::from);
     let view = match read.and_then(|view| require_initialised(&view.state).map(|()| view)) {
@@ -81,7 +80,7 @@ pub(super) async fn login(
         ttl_ms: Some(LOGIN_TTL_MS),
         // Applying the operation fails if the password was changed since it was verified.
         login: Some(hash),
-        optional: TokenFields {},
+        optional: TokenFields::default(),
     };
     let done = match Committed::from_proposal(app.propose_own(Operation::CreateToken(operation)).await?) {
         Ok(done) => done,

@@ -72,8 +72,7 @@ pub(super) async fn join(
         let detail = format!("node {} is not in the member table yet; try again", unknown.id);
         return Err(ApiError::new(Code::NoLeader, detail));
     }
-    let headers = request.headers().clone();
-    let body: Join = body::parse(&headers, &body::read(&headers, request.into_body()).await?)?;
+    let body: Join = body::read_anonymous(&app.options().trusted_proxies, request).await?;
     let operation = Operation::AdmitMember(AdmitMember {
         id: node_id(body.node_id)?,
         incarnation: folder_name::read(&body.incarnation).ok_or_else(|| {

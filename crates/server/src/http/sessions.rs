@@ -24,6 +24,7 @@ use utoipa::IntoParams;
 use super::custom_session::Customization;
 use super::stored_json;
 use super::templates::{stored_on_host_lost, stored_restart};
+use super::users::names;
 use crate::api::error::{ApiError, Result, find};
 use crate::api::openapi::{ReadProblems, WriteProblems};
 use crate::api::paging::Page;
@@ -33,7 +34,6 @@ use crate::app::AppState;
 use crate::ids;
 use crate::request::{Committed, ReadRequest, ReadView, WriteRequest};
 use crate::streams::browser::entry_link;
-use crate::streams::program::record_access;
 use crate::streams::wake::{ended, session_of};
 
 /// Attempts to create a session with a generated name and an unchanged template. One almost always suffices.
@@ -132,7 +132,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListSessions>
 
 /// Get a session
 ///
-/// Requires the session's user or an operator.
+/// Requires the session's user or an operator. Guests of a shared session see its state and address, without details.
 #[utoipa::path(get, path = "/api/v1/sessions/{name}", tag = "sessions",
     params(("name" = String, Path, description = "Session name"), Read),
     responses((status = 200, description = "The session", body = api::Session), ReadProblems))]
@@ -143,11 +143,19 @@ pub(super) async fn get(
 ) -> Result<Response> {
     let snapshot = request.view(read).await?;
     let record = find::<record::Session>(snapshot.state(), &name)?;
-    snapshot.authorize(Permission::ReadSession(record))?;
+    let is_guest =
+        !snapshot.may(Permission::ReadSession(record)) && snapshot.may(Permission::OpenSessionPage(record));
+    if !is_guest {
+        snapshot.authorize(Permission::ReadSession(record))?;
+    }
     let active = last_activity(&request, &snapshot, std::slice::from_ref(&name)).await;
     let shown = view_in(snapshot.state(), record, active.get(&name).copied());
     let mut body = with_url(request.app(), record, shown);
-    body.program = Some(program(record));
+    if is_guest {
+        body = for_guest(body);
+    } else {
+        body.program = Some(program(record));
+    }
     Ok(response::record(
         StatusCode::OK,
         snapshot.revision(),
@@ -210,6 +218,7 @@ pub(super) async fn create(Query(query): Query<CreateQuery>, request: WriteReque
                 restart: body.restart.map(stored_restart),
                 on_host_lost: body.on_host_lost.map(stored_on_host_lost),
                 exclusive: body.exclusive,
+                own_env: custom.variable_names(),
                 ..OptionFields::default()
             },
         },
@@ -217,7 +226,7 @@ pub(super) async fn create(Query(query): Query<CreateQuery>, request: WriteReque
     };
     for attempt in 0..ATTEMPTS {
         operation.manifest = custom
-            .manifest(&request.app, &operation.template, attempt > 0)
+            .manifest(&request, &operation.template, attempt > 0)
             .await?;
         let create = Operation::CreateSession(Box::new(operation.clone()));
         match request.try_propose(create).await? {
@@ -416,8 +425,8 @@ fn action_message(session: &record::Session) -> String {
 
 /// Open a session in a browser
 ///
-/// Returns a link for one browser, valid for a minute. Opening it sets a cookie, which is valid as long as the API token of
-/// this request. Answers 409 if this node has no session domain.
+/// Returns a link to one port, valid once and for a minute. Opening it sets a cookie, which is valid as long as the API token
+/// of this request, and leads to `/`, or to the path that is appended as `&path=`. Answers 409 if this node has no session domain.
 #[utoipa::path(post, path = "/api/v1/sessions/{name}/open", tag = "sessions", request_body = api::OpenSession,
     params(("name" = String, Path, description = "Session name")),
     responses((status = 200, description = "The link", body = api::SessionLink), WriteProblems))]
@@ -427,7 +436,13 @@ pub(super) async fn open(
     request: WriteRequest,
 ) -> Result<Response> {
     let body: api::OpenSession = request.json_or_default()?;
-    let session = session_of(&request.app, &request.caller, &name).await?;
+    let session = session_of(
+        &request.app,
+        &request.caller,
+        &name,
+        &regent_state::operation::SessionAccess::Link,
+    )
+    .await?;
     if session.state.is_final() {
         return Err(ended(&session));
     }
@@ -442,15 +457,6 @@ pub(super) async fn open(
         url,
         expires_at: Time(expires_at),
     };
-    // In the background, because sessions open without a quorum.
-    let (app, caller) = (request.app.clone(), request.caller.clone());
-    tokio::spawn(async move {
-        let recorded = record_access(&app, &caller, &name, "opened in a browser".to_owned()).await;
-        if let Err(error) = recorded {
-            let error = &error.problem().detail;
-            tracing::warn!(session = %name, error, "failed to record that a session was opened");
-        }
-    });
     let revision = request.app.node().view().revision;
     Ok(response::json(StatusCode::OK, revision, &link))
 }
@@ -520,7 +526,7 @@ async fn last_activity(
     }
 }
 
-fn session_reply(app: &AppState, status: StatusCode, done: &Committed) -> Result<Response> {
+pub(super) fn session_reply(app: &AppState, status: StatusCode, done: &Committed) -> Result<Response> {
     let record = done.record::<record::Session>()?;
     Ok(response::record(
         status,
@@ -533,6 +539,7 @@ fn session_reply(app: &AppState, status: StatusCode, done: &Committed) -> Result
 /// Converts a session, without its address for browsers. `last_activity` is in Unix milliseconds.
 pub(super) fn view(record: &record::Session, last_activity: Option<u64>) -> api::Session {
     let (state, history) = (record.state.kind(), record.history());
+    let (users, groups) = names(record.options.optional.shared_with.as_ref());
     let files_left_at = record.state.ended_at().filter(|_| record.has_files());
     api::Session {
         name: record.name.clone(),
@@ -575,7 +582,21 @@ pub(super) fn view(record: &record::Session, last_activity: Option<u64>) -> api:
         files_kept_until: files_left_at.map(|at| Time(at.0.saturating_add(ENDED_RETENTION_MS))),
         exit: history.exit.map(exit),
         last_output: None,
+        shared_with: api::SharedWith { users, groups },
         program: None,
+    }
+}
+
+/// Removes the texts of the owner, the program and the agent, which guests of a shared session do not need.
+fn for_guest(mut shown: api::Session) -> api::Session {
+    shown.status.message.clear();
+    api::Session {
+        reason: String::new(),
+        tags: Vec::new(),
+        metadata: stored_json::object(""),
+        last_output: None,
+        shared_with: api::SharedWith::default(),
+        ..shown
     }
 }
 
@@ -627,11 +648,12 @@ fn session_metadata(record: &record::Session) -> Value {
     metadata
 }
 
-/// Returns the program of a session, with the changes of its creator.
+/// Returns the program of a session, with the changes of its creator and without the variables of its template.
 fn program(record: &record::Session) -> api::SessionProgram {
     // Validated when the template was created.
     let manifest = serde_json::from_str::<Manifest>(&record.manifest.text);
     let spec = manifest.map(|manifest| manifest.spec).unwrap_or_default();
+    let own = record.options.optional.own_env.as_deref().unwrap_or_default();
     api::SessionProgram {
         image: spec.base_image,
         command: spec.command,
@@ -639,6 +661,7 @@ fn program(record: &record::Session) -> api::SessionProgram {
         env: spec
             .env
             .into_iter()
+            .filter(|variable| own.contains(&variable.name))
             .map(|variable| (variable.name, variable.value))
             .collect(),
     }

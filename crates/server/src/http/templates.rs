@@ -4,22 +4,25 @@
 //! that every stored manifest can be parsed.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use axum::http::StatusCode;
 use axum::response::Response;
 use regent_state::operation::PutTemplate;
-use regent_state::{Operation, Permission, record};
+use regent_state::record::Audience;
+use regent_state::{Operation, Permission, RecordKind, Rejection, State, record};
 use regent_types::image::ImageReference;
 use regent_types::session::{HostLostPolicy, RestartPolicy};
 use regent_types::template::HealthCheck;
 use regent_types::template::{self as api, Manifest};
 use regent_types::{Revision, TemplateName};
 
-use crate::api::error::{ApiError, Result, find};
+use crate::api::error::{ApiError, Result};
 use crate::api::openapi::{ReadProblems, WriteProblems};
 use crate::api::paging::{Keys, PageQuery};
 use crate::api::query::{Name, NoQuery, Query, Read};
 use crate::api::{response, validate};
+use crate::auth::caller::AuthenticatedCaller;
 use crate::request::{ReadRequest, WriteRequest};
 
 const API_VERSION: &str = "stream.space/v1alpha1";
@@ -42,14 +45,17 @@ const DEFAULT_MEMORY: u64 = 512 << 20;
 
 /// List templates
 ///
-/// Sorted by template name. Only operators see the values of environment variables.
+/// Sorted by template name. Users see only the templates that they may use. Only operators see the values of environment variables.
 #[utoipa::path(get, path = "/api/v1/templates", tag = "templates", params(PageQuery),
     responses((status = 200, description = "One page", body = api::TemplateList), ReadProblems))]
 pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -> Result<Response> {
     let page = query.page("templates")?;
     let snapshot = request.view(query.read()).await?;
     let templates = snapshot.state().templates();
-    let records = |keys: Keys<'_>| templates.range::<_, str>(keys).map(|(_, template)| template);
+    let records = |keys: Keys<'_>| {
+        let found = templates.range::<_, str>(keys).map(|(_, template)| template);
+        found.filter(|template| snapshot.may(Permission::UseTemplate(template)))
+    };
     let (records, total, next_cursor) = page.take(records, |template| template.name.to_string());
     let templates = records
         .into_iter()
@@ -68,7 +74,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
 
 /// Get a template
 ///
-/// Only operators see the values of environment variables.
+/// Answers 404 if the caller may not use it. Only operators see the values of environment variables.
 #[utoipa::path(get, path = "/api/v1/templates/{name}", tag = "templates",
     params(("name" = String, Path, description = "Template name"), Read),
     responses((status = 200, description = "The template", body = api::Template), ReadProblems))]
@@ -78,7 +84,7 @@ pub(super) async fn get(
     Query(read): Query<Read>,
 ) -> Result<Response> {
     let snapshot = request.view(read).await?;
-    let record = find::<record::Template>(snapshot.state(), &name)?;
+    let record = find_usable(snapshot.state(), &snapshot.caller, &name)?;
     let body = view(record, snapshot.may(Permission::ReadTemplateSecrets))
         .ok_or_else(|| ApiError::internal("the stored manifest cannot be parsed"))?;
     Ok(response::record(
@@ -87,6 +93,21 @@ pub(super) async fn get(
         record.changed,
         &body,
     ))
+}
+
+/// Returns a template. Answers 404 also if the caller may not use it.
+pub(super) fn find_usable<'a>(
+    state: &'a State,
+    caller: &AuthenticatedCaller,
+    name: &TemplateName,
+) -> Result<&'a Arc<record::Template>> {
+    let usable = state
+        .template(name)
+        .filter(|template| caller.may(state, Permission::UseTemplate(template)));
+    usable.ok_or_else(|| {
+        let (noun, name) = (RecordKind::Template, name.to_string());
+        ApiError::from(Rejection::NotFound { noun, name }).at(state.revision())
+    })
 }
 
 /// Create a template
@@ -148,6 +169,8 @@ async fn put_manifest(
             max_restarts: spec.max_restarts,
             on_host_lost: spec.on_host_lost.map(stored_on_host_lost),
             exclusive: spec.exclusive,
+            allowed: Audience::new(spec.allowed_users.clone(), spec.allowed_groups.clone()).non_empty(),
+            allow_exec: spec.allow_exec,
         },
     };
     let done = request.propose(Operation::PutTemplate(operation)).await?;

@@ -97,7 +97,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListTokens>) 
 ///
 /// Creates an API token for the caller or, as an admin, for another user. With `join`, creates a join token for
 /// one node (requires the role admin) or one agent (operator). The response contains the secret, which cannot
-/// be retrieved again.
+/// be retrieved again. An API token ends with the token of this request, unless it is `permanent`.
 #[utoipa::path(post, path = "/api/v1/tokens", tag = "users",
     request_body(content = Option<api::CreateToken>, description = "Optional"),
     params(("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe for 24 h. A retry returns the same token, but without its secret")),
@@ -122,7 +122,9 @@ pub(super) async fn create(Query(NoQuery {}): Query<NoQuery>, request: WriteRequ
         description: body.description,
         ttl_ms,
         login: None,
-        optional: TokenFields {},
+        optional: TokenFields {
+            is_permanent: body.permanent.then_some(true),
+        },
     };
     let done = request.propose(Operation::CreateToken(operation)).await?;
     created_reply(&request.app, &done, secret)
@@ -141,7 +143,8 @@ fn join_scope(text: &str) -> Result<JoinScope> {
 
 /// Revoke a token
 ///
-/// Users can revoke their own tokens. Operators can also revoke tokens of agents, and admins any token.
+/// Users can revoke their own tokens. Operators can also revoke tokens of agents, and admins any token. Also revokes
+/// the tokens that were created with it, except permanent ones.
 #[utoipa::path(delete, path = "/api/v1/tokens/{id}", tag = "users",
     params(("id" = String, Path, description = "Token id")),
     responses((status = 204, description = "The token was revoked"), WriteProblems))]

@@ -1,4 +1,4 @@
-//! Serves `/users`: accounts, passwords and quotas.
+//! Serves `/users`: accounts, passwords, roles, groups and quotas.
 //!
 //! Most operations require the role admin. Users can read their own account and change their own password.
 
@@ -18,7 +18,7 @@ use crate::api::query::{Name, NoQuery, Query};
 use crate::api::{response, validate};
 use crate::auth::login_limiter::LOGIN_LIMITER;
 use crate::auth::passwords;
-use crate::request::{ReadRequest, WriteRequest};
+use crate::request::{Committed, ReadRequest, WriteRequest};
 
 /// Password length in characters. The maximum bounds the work of hashing.
 const PASSWORD_CHARS: std::ops::RangeInclusive<usize> = 8..=256;
@@ -59,14 +59,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
 pub(super) async fn create(Query(NoQuery {}): Query<NoQuery>, request: WriteRequest) -> Result<Response> {
     request.authorize(Permission::CreateUser)?;
     let body: api::CreateUser = request.json()?;
-    let role = match body.role {
-        api::Role::Agent | api::Role::Unknown => {
-            return Err(ApiError::field("role", "must be user, operator or admin"));
-        }
-        api::Role::User => Role::User,
-        api::Role::Operator => Role::Operator,
-        api::Role::Admin => Role::Admin,
-    };
+    let role = stored_role(body.role)?;
     let quota = validate::quota("quota.", &body.quota)?;
     check_password(&body.password)?;
     let password_hash = passwords::hash(body.password).await?;
@@ -75,7 +68,7 @@ pub(super) async fn create(Query(NoQuery {}): Query<NoQuery>, request: WriteRequ
         password_hash: Some(password_hash),
         role,
         quota,
-        optional: UserFields {},
+        optional: UserFields::default(),
     };
     let done = request.propose(Operation::CreateUser(operation)).await?;
     let record = done.record::<record::User>()?;
@@ -161,6 +154,43 @@ pub(super) async fn set_quota(
     let body: api::Quota = request.json()?;
     let quota = validate::quota("", &body)?;
     let done = request.propose(Operation::SetQuota { name, quota }).await?;
+    user_reply(&done)
+}
+
+/// Set a user's role
+///
+/// Applies to the user's existing tokens immediately. Answers 409 for the last local admin and for users of an identity provider.
+/// Requires the role admin.
+#[utoipa::path(put, path = "/api/v1/users/{name}/role", tag = "users", request_body = api::SetRole,
+    params(("name" = String, Path, description = "User name")),
+    responses((status = 200, description = "The user", body = api::User), WriteProblems))]
+pub(super) async fn set_role(
+    Name(name): Name<UserName>,
+    Query(NoQuery {}): Query<NoQuery>,
+    request: WriteRequest,
+) -> Result<Response> {
+    let role = stored_role(request.json::<api::SetRole>()?.role)?;
+    user_reply(&request.propose(Operation::SetRole { name, role }).await?)
+}
+
+/// Set a user's groups
+///
+/// Replaces all groups. Applies to the user's existing tokens immediately. Answers 409 for users of an identity provider.
+/// Requires the role admin.
+#[utoipa::path(put, path = "/api/v1/users/{name}/groups", tag = "users", request_body = api::SetGroups,
+    params(("name" = String, Path, description = "User name")),
+    responses((status = 200, description = "The user", body = api::User), WriteProblems))]
+pub(super) async fn set_groups(
+    Name(name): Name<UserName>,
+    Query(NoQuery {}): Query<NoQuery>,
+    request: WriteRequest,
+) -> Result<Response> {
+    request.authorize(Permission::SetRoleOrGroups)?;
+    let groups = request.json::<api::SetGroups>()?.groups.into_iter().collect();
+    user_reply(&request.propose(Operation::SetGroups { name, groups }).await?)
+}
+
+fn user_reply(done: &Committed) -> Result<Response> {
     let record = done.record::<record::User>()?;
     Ok(response::record(
         StatusCode::OK,
@@ -168,6 +198,17 @@ pub(super) async fn set_quota(
         record.changed,
         &view(record),
     ))
+}
+
+pub(super) fn stored_role(role: api::Role) -> Result<Role> {
+    match role {
+        api::Role::Agent | api::Role::Unknown => {
+            Err(ApiError::field("role", "must be user, operator or admin"))
+        }
+        api::Role::User => Ok(Role::User),
+        api::Role::Operator => Ok(Role::Operator),
+        api::Role::Admin => Ok(Role::Admin),
+    }
 }
 
 fn check_password(password: &str) -> Result<()> {
@@ -184,6 +225,7 @@ pub(super) fn view(record: &record::User) -> api::User {
         username: record.name.clone(),
         id: record.id,
         role: role(record.role),
+        groups: record.groups.iter().cloned().collect(),
         quota: api::Quota {
             sessions: record.quota.sessions,
             cpu: record.quota.cpu.map(Cpu),
@@ -201,6 +243,12 @@ pub(super) fn role(role: Role) -> api::Role {
         Role::Operator => api::Role::Operator,
         Role::Admin => api::Role::Admin,
     }
+}
+
+/// Returns the users and the groups of an audience.
+pub(super) fn names(audience: Option<&record::Audience>) -> (Vec<UserName>, Vec<String>) {
+    let record::Audience { users, groups } = audience.cloned().unwrap_or_default();
+    (users.into_keys().collect(), groups.into_iter().collect())
 }
 
 pub(super) fn allocated(usage: record::Usage) -> AllocatedResources {

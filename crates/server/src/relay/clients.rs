@@ -1,7 +1,7 @@
 //! Tracks the clients that are connected to sessions through this node.
 //!
 //! - Limits them per user, per session and in total.
-//! - Ends their connections with a reason if they lose access, or if the session hibernates or loses its machine.
+//! - Ends their connections with a reason if they lose access, or if the session stops, hibernates or loses its machine.
 //! - Finds the sessions that are in use, which restarts their idle timeout: bytes flow, or a client waits for the program.
 //!
 //! Invariant: no client stays connected to a frozen program.
@@ -14,14 +14,16 @@ use std::time::Duration;
 use metrics::{Counter, Gauge};
 use parking_lot::Mutex;
 use regent_raft::ConnectionLimits;
+use regent_state::State;
+use regent_state::operation::SessionAccess;
 use regent_state::record::Session;
-use regent_state::{Permission, State};
 use regent_types::session::SessionState;
 use regent_types::{AgentId, Code, Principal, Problem, Revision, SessionName};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::reasons::{agent_offline, describe};
+use super::recent_accesses::RecentAccesses;
 use crate::api::error::{ApiError, Result, not_serving};
 use crate::auth::caller::AuthenticatedCaller;
 
@@ -36,6 +38,8 @@ const CLIENT_SHARE: usize = 4;
 const USER_SHARE: usize = 4;
 /// At most one in this many of a user's clients is connected to the same session.
 const SESSION_SHARE: usize = 2;
+/// The same for guests. They get only half, so that they cannot lock out the owner.
+const GUEST_SHARE: usize = 2 * SESSION_SHARE;
 /// `Retry-After` of a rejected client, in seconds.
 const RETRY_AFTER: u64 = 5;
 /// Time for which requests continue on a node that is stopping. It waits longer for them before it closes its store.
@@ -43,20 +47,14 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time after which connections through an offline agent end. They do not need its control connection, but a machine that
 /// lost its power never closes them.
 const OFFLINE_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Counterpart of a client in its session.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ClientKind {
-    /// Talks to a program. It uses the session even without traffic, until [`StreamClient::stop_waiting`].
-    Program,
-    /// Reads the log. It does not use the session, and continues during hibernation.
-    Log,
-}
+/// Time in milliseconds for the last bytes of a session after its program has exited.
+const LAST_BYTES_TIMEOUT_MS: u64 = 10_000;
 
 /// The clients of this node. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct StreamClients {
     inner: Arc<Mutex<Clients>>,
+    recent: Arc<RecentAccesses>,
     max: usize,
     max_per_user: usize,
     stopping: CancellationToken,
@@ -66,6 +64,8 @@ pub(crate) struct StreamClients {
 
 #[derive(Default)]
 struct Clients {
+    /// True while this node has been without a leader for so long that it may have missed a revocation.
+    is_cut_off: bool,
     next_id: u64,
     by_id: BTreeMap<u64, Client>,
     /// Number of clients of each user.
@@ -83,7 +83,7 @@ struct Client {
     /// Revision of the session when the client connected.
     revision: Revision,
     agent: Option<AgentId>,
-    kind: ClientKind,
+    access: SessionAccess,
     usage: Arc<Usage>,
 }
 
@@ -111,6 +111,7 @@ impl StreamClients {
         let max = MAX_CLIENTS.min(ConnectionLimits::current().http / CLIENT_SHARE);
         Self {
             inner: Arc::default(),
+            recent: Arc::default(),
             max,
             max_per_user: (max / USER_SHARE).clamp(1, MAX_CLIENTS_PER_USER),
             stopping,
@@ -119,21 +120,43 @@ impl StreamClients {
         }
     }
 
-    /// Registers a client, or answers 429.
+    pub(crate) fn recent(&self) -> &RecentAccesses {
+        &self.recent
+    }
+
+    /// Returns true while this node is too far from its cluster to know who has access.
+    pub(crate) fn is_cut_off(&self) -> bool {
+        self.inner.lock().is_cut_off
+    }
+
+    /// Ends all connections and refuses new ones, or accepts them again.
+    pub(crate) fn set_cut_off(&self, is_cut_off: bool) {
+        let mut clients = self.inner.lock();
+        clients.is_cut_off = is_cut_off;
+        if is_cut_off {
+            for client in clients.by_id.values() {
+                client.usage.end(cut_off());
+            }
+        }
+    }
+
+    /// Registers a client, or answers 429. Only `streams::access` calls this, because it audits the access.
     pub(crate) fn register(
         &self,
         caller: &AuthenticatedCaller,
         session: &Session,
-        kind: ClientKind,
+        access: SessionAccess,
+        is_guest: bool,
     ) -> Result<StreamClient> {
         let mut clients = self.inner.lock();
+        if clients.is_cut_off {
+            return Err(cut_off().into());
+        }
         let all = clients.by_id.len();
         let own = count(&clients.by_principal, &caller.principal);
         let of_session = count(&clients.by_session, &session.name);
-        if all >= self.max
-            || own >= self.max_per_user
-            || of_session >= self.max_per_user.div_ceil(SESSION_SHARE)
-        {
+        let share = if is_guest { GUEST_SHARE } else { SESSION_SHARE };
+        if all >= self.max || own >= self.max_per_user || of_session >= self.max_per_user.div_ceil(share) {
             let detail = format!(
                 "this node has {all} connections to sessions, {own} of them yours, {of_session} to this session; close some \
                  or use another node"
@@ -143,7 +166,8 @@ impl StreamClients {
         let id = clients.next_id;
         clients.next_id += 1;
         let usage = Arc::new(Usage {
-            is_waiting: AtomicBool::new(kind == ClientKind::Program),
+            // A client uses the session even without traffic, unless it reads the log.
+            is_waiting: AtomicBool::new(access != SessionAccess::Log),
             ..Usage::default()
         });
         clients.by_principal.insert(caller.principal.clone(), own + 1);
@@ -156,7 +180,7 @@ impl StreamClients {
                 created_at: session.created_at.0,
                 revision: session.changed,
                 agent: session.agent.clone(),
-                kind,
+                access,
                 usage: usage.clone(),
             },
         );
@@ -178,10 +202,11 @@ impl StreamClients {
             let caller = client.caller.revalidate(state, now);
             let allowed = session
                 .zip(caller.ok())
-                .filter(|(session, caller)| caller.may(state, Permission::UseSession(session)));
+                .filter(|(session, caller)| caller.may(state, client.access.permission(session)));
             let reason = match allowed {
                 Some((session, _)) => client
-                    .interruption(session)
+                    .interruption(session, now)
+                    .or_else(|| agent_deleted(state, session))
                     .or_else(|| agent_offline(state, session, now, OFFLINE_TIMEOUT)),
                 None => Some(Problem::new(
                     Code::Unauthenticated,
@@ -208,7 +233,7 @@ impl StreamClients {
             .values()
             .filter(|client| client.session == session.name)
         {
-            if let Some(reason) = client.interruption(session) {
+            if let Some(reason) = client.interruption(session, session.updated_at.0) {
                 client.usage.end(reason);
             }
         }
@@ -216,9 +241,8 @@ impl StreamClients {
 }
 
 impl Client {
-    /// Returns why the client would wait in vain for this version of its session. A program that exits closes its
-    /// connections by itself, after its last bytes.
-    fn interruption(&self, session: &Session) -> Option<Problem> {
+    /// Returns why the client cannot continue with this version of its session. A log continues until the agent ends it.
+    fn interruption(&self, session: &Session, now: u64) -> Option<Problem> {
         if session.changed <= self.revision {
             return None;
         }
@@ -226,7 +250,10 @@ impl Client {
             session.state.kind(),
             SessionState::Hibernating | SessionState::Hibernated | SessionState::Lost
         );
-        if is_silent && self.kind == ClientKind::Program {
+        let ended_at = session.state.ended_at();
+        let is_over = session.state.stop_command().is_some()
+            || ended_at.is_some_and(|at| at.0 + LAST_BYTES_TIMEOUT_MS <= now);
+        if (is_silent || is_over) && self.access != SessionAccess::Log {
             return Some(Problem::new(Code::WrongState, describe(session)));
         }
         (session.agent != self.agent).then(|| {
@@ -290,6 +317,18 @@ impl Drop for StreamClient {
         }
         self.clients.connected.decrement(1.0);
     }
+}
+
+fn agent_deleted(state: &State, session: &Session) -> Option<Problem> {
+    let id = session.agent.as_ref().filter(|id| state.agent(id).is_none())?;
+    Some(Problem::new(Code::WrongState, format!("agent {id} was deleted")))
+}
+
+fn cut_off() -> Problem {
+    Problem::new(
+        Code::NoLeader,
+        "this node has no leader and cannot check your access; use another node",
+    )
 }
 
 fn count<K: Ord>(counts: &BTreeMap<K, usize>, key: &K) -> usize {

@@ -78,7 +78,7 @@ pub(crate) async fn connect(
     let relay = async move {
         let Ok(connection) = upgraded.await else { return };
         let peer = tokio::io::join(peer.reader, peer.writer);
-        let copied = regent_stream::copy(TokioIo::new(connection), peer, |_, _| {});
+        let copied = regent_stream::relay(peer, TokioIo::new(connection));
         let result = tokio::select! {
             result = copied => result,
             () = stopping.cancelled() => return,

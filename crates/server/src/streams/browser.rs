@@ -2,21 +2,23 @@
 //!
 //! Programs in sessions are not trusted, so each session needs an origin of its own: `NAME.DOMAIN`, or `NAME--PORT.DOMAIN`
 //! for another port. A user enters with a signed link, which sets a cookie for that origin (`grant`). Every request checks
-//! the user's access again.
+//! the user's access again. A visitor without access is sent to the console, which requests such a link.
 //!
 //! Invariant: neither the cookie nor an API token of Regent reaches a session.
 
 mod forward;
 mod grant;
+mod headers;
 mod origin;
 mod page;
 
 use std::net::SocketAddr;
 
 use axum::extract::{ConnectInfo, Request};
-use axum::http::uri::Authority;
+use axum::http::uri::{Authority, PathAndQuery};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
+use regent_state::operation::SessionAccess;
 use regent_state::record::Session;
 use regent_types::cluster::REQUEST_ID_HEADER;
 use regent_types::session::SessionState;
@@ -26,16 +28,16 @@ use regent_types::{Code, SessionName};
 use self::forward::Forwarder;
 use self::grant::{Grant, GrantKey, GrantKind};
 use self::origin::Sender;
+use super::access::{admit, check_port, record};
 use super::wake::{IfHibernated, session_of, wait_until_running, wake};
 use crate::api::error::{ApiError, Result, Unrendered};
 use crate::app::AppState;
 use crate::auth::caller::{AuthenticatedCaller, bearer_token};
 use crate::ids;
 use crate::relay::broker::SessionTarget;
-use crate::relay::clients::ClientKind;
 pub(crate) use crate::session_domain::SessionDomain;
 
-/// Path of entry links. Requests to it never reach the session.
+/// Path of entry links. Requests to it never reach the session, nor a service worker of the session (`headers`).
 const ENTRY_PATH: &str = "/.regent/enter";
 /// Lifetime of an entry link in milliseconds.
 const ENTRY_LIFETIME_MS: u64 = 60_000;
@@ -90,13 +92,36 @@ impl BrowserAccess {
             return api(request).await;
         };
         let wants_page = is_navigation(&request);
-        let session = host.session.clone();
+        let is_entry = request.uri().path() == ENTRY_PATH;
+        let may_log_in = wants_page && !is_entry && !has_api_token(request.headers());
+        let (session, port, uri) = (host.session.clone(), host.port, request.uri().clone());
         // Boxed, because this large future would be copied for each request to the API.
-        match Box::pin(self.serve(host, request)).await {
+        let mut response = match Box::pin(self.serve(host, request)).await {
             Ok(response) => response,
+            Err(error) if may_log_in && error.code() == Code::Unauthenticated => {
+                self.to_console(&session, port, &uri)
+            }
             Err(error) if wants_page => page::error(&session, &error),
             Err(error) => problem_response(error),
+        };
+        if is_entry {
+            headers::hide_link(response.headers_mut());
         }
+        headers::confine_service_workers(uri.path(), response.headers_mut());
+        response
+    }
+
+    /// Redirects to the console, which logs the visitor in and returns to the same path.
+    fn to_console(&self, session: &SessionName, port: Option<u16>, uri: &Uri) -> Response {
+        let options = self.app.options();
+        let console = options.console_url.as_ref().unwrap_or(&options.advertise_http);
+        let query = form_urlencoded::Serializer::new(String::new())
+            .append_pair("session", session.as_str())
+            .extend_pairs(port.map(|port| ("port", port.to_string())))
+            .append_pair("path", uri.path_and_query().map_or("/", PathAndQuery::as_str))
+            .finish();
+        let location = format!("{}/console/open?{query}", console.trim_end_matches('/'));
+        (StatusCode::SEE_OTHER, [(header::LOCATION, location)]).into_response()
     }
 
     /// Returns the session that the request is for, or `None` for a request to the API.
@@ -119,15 +144,17 @@ impl BrowserAccess {
 
     async fn serve(&self, host: SessionHost, mut request: Request) -> Result<Response> {
         if request.uri().path() == ENTRY_PATH {
-            return self.enter(&host, request.uri());
+            let uri = request.uri().clone();
+            return self.enter(&host, &uri).await;
         }
         let if_hibernated = if_hibernated(&request); // before `authenticate` removes the token
         let (caller, created_at) = self.authenticate(&host, &mut request).await?;
-        let mut session = session_of(&self.app, &caller, &host.session).await?;
+        let access = SessionAccess::Pages;
+        let mut session = session_of(&self.app, &caller, &host.session, &access).await?;
         if created_at.is_some_and(|created_at| created_at > session.created_at.0) {
             // The cookie is for a newer session, which this node has not applied yet.
             self.app.read().await?;
-            session = session_of(&self.app, &caller, &host.session).await?;
+            session = session_of(&self.app, &caller, &host.session, &access).await?;
         }
         if created_at.is_some_and(|created_at| created_at != session.created_at.0) {
             return Err(ApiError::new(
@@ -135,17 +162,17 @@ impl BrowserAccess {
                 "the session was replaced by another one of the same name; open it again",
             ));
         }
+        if let Some(port) = host.port {
+            check_port(&self.app, &caller, &session, port)?;
+        }
         if session.state.kind() != SessionState::Running {
             if is_navigation(&request) && !session.state.is_final() {
                 wake(&self.app, &caller, &session).await?;
                 return Ok(page::starting(&session));
             }
-            session = wait_until_running(&self.app, &caller, &host.session, if_hibernated).await?;
+            session = wait_until_running(&self.app, &caller, &host.session, &access, if_hibernated).await?;
         }
-        let client = self
-            .app
-            .stream_clients()
-            .register(&caller, &session, ClientKind::Program)?;
+        let client = admit(&self.app, &caller, &session, access).await?;
         let target = SessionTarget {
             session: session.name.clone(),
             created_at: session.created_at.0,
@@ -162,26 +189,36 @@ impl BrowserAccess {
             scheme: self.domain.scheme(),
             client: address,
         };
-        self.forwarder.forward(request, &target, &origin, client).await
+        headers::remove_untrusted(request.headers_mut());
+        let mut response = self.forwarder.forward(request, &target, &origin, client).await?;
+        headers::remove_from_response(self.cookie_name(), response.headers_mut());
+        Ok(response)
     }
 
-    /// Exchanges an entry link for a cookie.
-    fn enter(&self, host: &SessionHost, uri: &Uri) -> Result<Response> {
+    /// Exchanges an entry link for a cookie, once.
+    async fn enter(&self, host: &SessionHost, uri: &Uri) -> Result<Response> {
         let invalid = || {
             ApiError::new(
                 Code::Unauthenticated,
-                "the link has expired or is not for this session; open the session again",
+                "the link was used, has expired or is not for this address; open the session again",
             )
         };
-        let text = uri
-            .query()
-            .and_then(|query| query.strip_prefix("grant="))
-            .ok_or_else(invalid)?;
-        let grant = self
-            .key
-            .verify(text, GrantKind::Entry, self.app.node().cluster_now())
-            .filter(|grant| grant.session == host.session)
-            .ok_or_else(invalid)?;
+        let parameter = |wanted: &str| {
+            let mut parameters = form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());
+            parameters
+                .find(|(name, _)| name == wanted)
+                .map(|(_, value)| value.into_owned())
+        };
+        let grant = parameter("grant").and_then(|text| self.verify(&text, host));
+        let grant = grant.ok_or_else(invalid)?;
+        let GrantKind::Entry(key) = grant.kind else {
+            return Err(invalid());
+        };
+        let caller = AuthenticatedCaller::of_token(&self.app, &grant.token).await?;
+        if !record(&self.app, &caller, &grant.session, SessionAccess::Link, Some(key)).await? {
+            return Err(invalid());
+        }
+        let path = parameter("path").filter(|path| is_local_path(path));
         let cookie = self.key.sign(&Grant {
             kind: GrantKind::Cookie,
             expires_at: u64::MAX, // ends with the API token
@@ -192,16 +229,15 @@ impl BrowserAccess {
             "{}={cookie}; Path=/; HttpOnly; SameSite=Lax{secure}",
             self.cookie_name()
         );
-        let mut response = StatusCode::SEE_OTHER.into_response();
-        let headers = response.headers_mut();
-        headers.insert(header::LOCATION, HeaderValue::from_static("/"));
-        headers.insert(header::REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
-        headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-        headers.insert(
-            header::SET_COOKIE,
-            HeaderValue::from_str(&cookie).map_err(|_| invalid())?,
-        );
-        Ok(response)
+        let path = path.unwrap_or_else(|| "/".to_owned());
+        let headers = [(header::LOCATION, path), (header::SET_COOKIE, cookie)];
+        Ok((StatusCode::SEE_OTHER, headers).into_response())
+    }
+
+    /// Returns the grant in a link or cookie if it is valid for this session and port.
+    fn verify(&self, text: &str, host: &SessionHost) -> Option<Grant> {
+        let grant = self.key.verify(text, self.app.node().cluster_now())?;
+        (grant.session == host.session && grant.port == host.port).then_some(grant)
     }
 
     /// Authenticates a request by its cookie or API token, and removes both from it. Also returns the creation time of the
@@ -217,11 +253,10 @@ impl BrowserAccess {
             request.headers_mut().remove(header::AUTHORIZATION);
             return Ok((caller, None));
         }
-        let now = self.app.node().cluster_now();
         let grant = cookies
             .iter()
-            .filter_map(|cookie| self.key.verify(cookie, GrantKind::Cookie, now))
-            .find(|grant| grant.session == host.session);
+            .filter_map(|cookie| self.verify(cookie, host))
+            .find(|grant| grant.kind == GrantKind::Cookie);
         let grant = grant.ok_or_else(|| {
             let port = host
                 .port
@@ -241,12 +276,15 @@ impl BrowserAccess {
     /// Rejects requests that pages of other origins send with the user's cookie.
     fn check_origin(&self, host: &SessionHost, method: &Method, headers: &HeaderMap) -> Result<()> {
         let sender_of = |other: &str| {
-            if other == host.host {
-                return Sender::SameSession;
-            }
+            let (scheme, other) = other.split_once("://").unwrap_or_default();
+            let other = other.split('/').next().unwrap_or(other);
             let Some(label) = self.domain.label(other) else {
                 return Sender::Outside;
             };
+            // Any program can listen on another port of the same host name.
+            if !self.domain.serves(scheme, other, &host.host) {
+                return Sender::OtherSession;
+            }
             // Another session may be named like a port of this one.
             let state = &self.app.node().view().state;
             match crate::session_domain::split_port(&label, |name| state.session(name).is_some()) {
@@ -286,15 +324,24 @@ pub(crate) fn entry_link(
     let domain = app.options().session_domain.as_ref()?;
     let expires_at = app.node().cluster_now() + ENTRY_LIFETIME_MS;
     let grant = GrantKey::new(&app.options().secret).sign(&Grant {
-        kind: GrantKind::Entry,
+        kind: GrantKind::Entry(ids::random()),
         token: caller.token.clone(),
         session: session.name.clone(),
+        port,
         created_at: session.created_at.0,
         expires_at,
     });
     let url = domain.url(&session.name, port);
     let url = format!("{}{ENTRY_PATH}?grant={grant}", url.trim_end_matches('/'));
     Some((url, expires_at))
+}
+
+/// Returns whether a redirect to this path stays on the same host. Browsers read `//` and `/\` as the start of a host name,
+/// and skip tabs and line breaks.
+fn is_local_path(path: &str) -> bool {
+    path.starts_with('/')
+        && !path[1..].starts_with(['/', '\\'])
+        && path.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
 /// Renders a problem document. For the API, the middleware `observe` does this.

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use regent_state::operation::SessionAccess;
 use regent_state::{AnyRecord, EventKind};
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::app::AppState;
@@ -13,12 +14,19 @@ use crate::event_cursor::{EventCursor, NewEvents};
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Sessions in one activity report. Limits the size of its message.
 const MAX_REPORTED: usize = 1_000;
+/// Minimum time without a leader after which streams end. An election must not end them.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same in election timeouts, for clusters with slow elections.
+const ELECTION_TIMEOUTS: u32 = 4;
+/// Age in milliseconds up to which an event of another node covers accesses through this one. A restart replays older ones.
+const MAX_EVENT_DELAY_MS: u64 = 5_000;
 
 /// Checks the clients until `stop` is cancelled.
 pub(crate) async fn run(app: AppState, stop: CancellationToken) {
     tokio::select! {
         () = check_periodically(&app) => {}
         () = follow_sessions(&app) => {}
+        () = watch_leader(&app) => {}
         () = stop.cancelled() => {}
     }
 }
@@ -39,8 +47,26 @@ async fn check_periodically(app: &AppState) {
     }
 }
 
-/// Ends connections as soon as their session starts to hibernate, so that clients learn the reason before a runtime kills
-/// the program. The periodic check covers missed events.
+/// Ends all streams while this node has no leader, because it then learns of no revocation.
+async fn watch_leader(app: &AppState) {
+    let node = app.node();
+    let timeout = LEADER_TIMEOUT.max(node.election_timeout() * ELECTION_TIMEOUTS);
+    let mut lost_at = None;
+    loop {
+        let has_leader = node.check_available().is_ok() && node.leadership().borrow().leader.is_some();
+        lost_at = (!has_leader).then(|| lost_at.unwrap_or_else(Instant::now));
+        let clients = app.stream_clients();
+        // The flag is cleared only with a current state, which contains the revocations that this node has missed.
+        let is_cut_off = lost_at.is_some_and(|at: Instant| at.elapsed() >= timeout)
+            || (clients.is_cut_off() && app.read().await.is_err());
+        clients.set_cut_off(is_cut_off);
+        clients.recent().expire();
+        sleep(CHECK_INTERVAL).await;
+    }
+}
+
+/// Ends connections as soon as their session starts to stop or hibernate, so that clients learn the reason before a runtime
+/// kills the program. The periodic check covers missed events. Also notes the accesses that other nodes have audited.
 async fn follow_sessions(app: &AppState) {
     let mut applied = app.node().applied();
     let mut cursor = EventCursor::at_end_of(&app.node().view().state);
@@ -49,8 +75,22 @@ async fn follow_sessions(app: &AppState) {
             continue;
         };
         for (_, event) in events {
-            if let (EventKind::SessionState, AnyRecord::Session(session)) = (event.kind, &event.record) {
-                app.stream_clients().session_changed(session);
+            let AnyRecord::Session(session) = &event.record else {
+                continue;
+            };
+            let (clients, reason) = (app.stream_clients(), event.reason.as_deref().unwrap_or_default());
+            let shared = [SessionAccess::Pages, SessionAccess::Ports, SessionAccess::Log];
+            if event.kind == EventKind::SessionState {
+                clients.session_changed(session);
+            } else if event.kind == EventKind::SessionAccessed
+                && shared.iter().any(|access| access.describe() == reason)
+                && app.node().cluster_now() <= event.at.0 + MAX_EVENT_DELAY_MS
+            {
+                // Fails if this node has written the event.
+                let _ = clients
+                    .recent()
+                    .entry(event.actor.clone(), session, reason)
+                    .set(());
             }
         }
     }

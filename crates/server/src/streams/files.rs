@@ -186,8 +186,9 @@ impl Output {
     /// Returns the next bytes of the archive, or `None` after the end of the program.
     async fn next(&mut self, program: &mut RunningProgram) -> Result<Option<Bytes>> {
         let received = tokio::select! {
-            received = self.receive(&mut program.output) => received,
+            biased;
             error = program.client.ended() => return Err(error),
+            received = self.receive(&mut program.output) => received,
         };
         let received = received?;
         program

@@ -7,6 +7,7 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderValue, header};
 use axum::response::Response;
 use futures::stream;
+use regent_state::operation::SessionAccess;
 use regent_types::duration::HumanDuration;
 use regent_types::stream::{LogRequest, StreamTarget};
 use regent_types::{Code, LogTime, SessionName};
@@ -14,6 +15,7 @@ use serde::Deserialize;
 use tokio::io::AsyncReadExt as _;
 use utoipa::IntoParams;
 
+use super::access::admit;
 use super::wake::session_of;
 use crate::api::error::{ApiError, Result};
 use crate::api::openapi::ReadProblems;
@@ -22,7 +24,7 @@ use crate::api::slow_reader::SlowReader;
 use crate::app::AppState;
 use crate::auth::caller::AuthenticatedCaller;
 use crate::relay::broker::{SessionStream, SessionTarget};
-use crate::relay::clients::{ClientKind, StreamClient};
+use crate::relay::clients::StreamClient;
 
 /// Size of the pieces in which a log is sent.
 const PIECE_BYTES: usize = 64 << 10;
@@ -63,7 +65,7 @@ pub(crate) async fn read(
     request: Request,
 ) -> Result<Response> {
     let since = query.since.as_deref().map(parse_since).transpose()?;
-    let session = session_of(&app, &caller, &name).await?;
+    let session = session_of(&app, &caller, &name, &SessionAccess::Log).await?;
     let log = LogRequest {
         follow: query.follow,
         tail: query.tail,
@@ -77,9 +79,7 @@ pub(crate) async fn read(
             format!("session {name} has not started yet"),
         ));
     }
-    let client = app
-        .stream_clients()
-        .register(&caller, &session, ClientKind::Log)?;
+    let client = admit(&app, &caller, &session, SessionAccess::Log).await?;
     let target = SessionTarget {
         session: name,
         created_at: session.created_at.0,
@@ -131,8 +131,9 @@ impl LogBody {
         loop {
             let mut piece = Vec::with_capacity(PIECE_BYTES);
             let size = tokio::select! {
-                read = self.stream.read_buf(&mut piece) => read?,
+                biased;
                 error = self.client.ended() => return Err(error.problem().detail.clone().into()),
+                read = self.stream.read_buf(&mut piece) => read?,
             };
             if size == 0 {
                 return Ok(None);

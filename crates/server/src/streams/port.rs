@@ -3,12 +3,14 @@
 use axum::extract::{Request, State};
 use axum::response::Response;
 use hyper_util::rt::TokioIo;
+use regent_state::operation::SessionAccess;
 use regent_stream::ByteStream;
 use regent_types::SessionName;
 use regent_types::stream::{PortTarget, StreamTarget};
 use tokio::time::timeout;
 use tracing::Instrument as _;
 
+use super::access::admit;
 use super::upgrade::upgrade;
 use super::wake::{IfHibernated, wait_until_running};
 use super::{REASON_TIMEOUT, spawn};
@@ -18,7 +20,6 @@ use crate::api::query::{NoQuery, PathParams, Query};
 use crate::app::AppState;
 use crate::auth::caller::AuthenticatedCaller;
 use crate::relay::broker::SessionTarget;
-use crate::relay::clients::ClientKind;
 
 /// Connect to a port of a session
 ///
@@ -44,10 +45,8 @@ pub(crate) async fn connect(
         .parse()
         .map_err(|_| ApiError::field("port", "must be a port: 0 to 65535"))?;
     let (response, upgraded) = upgrade(request)?;
-    let session = wait_until_running(&app, &caller, &name, IfHibernated::Wake).await?;
-    let client = app
-        .stream_clients()
-        .register(&caller, &session, ClientKind::Program)?;
+    let session = wait_until_running(&app, &caller, &name, &SessionAccess::Ports, IfHibernated::Wake).await?;
+    let client = admit(&app, &caller, &session, SessionAccess::Ports).await?;
     let target = SessionTarget {
         session: name.clone(),
         created_at: session.created_at.0,

@@ -1,17 +1,18 @@
 //! Starts programs in sessions, for `exec` and `files`.
 
-use regent_state::{Caller, Operation, Request};
+use regent_state::operation::SessionAccess;
 use regent_stream::channels::{FrameReader, FrameWriter};
 use regent_types::SessionName;
 use regent_types::stream::{ExecRequest, StreamTarget};
 use tokio::io::{ReadHalf, WriteHalf};
 
+use super::access::admit;
 use super::wake::{IfHibernated, wait_until_running};
-use crate::api::error::{ApiError, Result};
+use crate::api::error::Result;
 use crate::app::AppState;
 use crate::auth::caller::AuthenticatedCaller;
 use crate::relay::broker::{SessionStream, SessionTarget};
-use crate::relay::clients::{ClientKind, StreamClient};
+use crate::relay::clients::StreamClient;
 
 /// A program that runs in a session.
 pub(super) struct RunningProgram {
@@ -30,11 +31,9 @@ pub(super) async fn start(
 ) -> Result<RunningProgram> {
     // Linearizable, because the local state may be stale right after `session create --wait`.
     app.read().await?;
-    let session = wait_until_running(app, caller, name, IfHibernated::Wake).await?;
-    record_access(app, caller, name, purpose).await?;
-    let client = app
-        .stream_clients()
-        .register(caller, &session, ClientKind::Program)?;
+    let access = SessionAccess::Program(purpose);
+    let session = wait_until_running(app, caller, name, &access, IfHibernated::Wake).await?;
+    let client = admit(app, caller, &session, access).await?;
     let target = SessionTarget {
         session: name.clone(),
         created_at: session.created_at.0,
@@ -48,27 +47,4 @@ pub(super) async fn start(
         output: FrameReader::new(output),
         client,
     })
-}
-
-/// Writes an event about the use of a session. Also checks the permission of the caller in the latest state.
-pub(crate) async fn record_access(
-    app: &AppState,
-    caller: &AuthenticatedCaller,
-    name: &SessionName,
-    purpose: String,
-) -> Result<()> {
-    let operation = Operation::AccessSession {
-        name: name.clone(),
-        purpose,
-    };
-    let request = Request {
-        caller: Caller::Token(caller.token.clone()),
-        idempotency: None,
-        operation,
-    };
-    let recorded = app.propose(request).await?;
-    match recorded.applied {
-        Ok(_) => Ok(()),
-        Err(rejection) => Err(ApiError::from(rejection).at(recorded.revision)),
-    }
 }

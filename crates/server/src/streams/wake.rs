@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use regent_state::operation::SessionOperation;
+use regent_state::operation::{SessionAccess, SessionOperation};
 use regent_state::record::{Action, CommandState, Session};
-use regent_state::{Caller, Operation, Request, State};
+use regent_state::{Caller, Operation, Permission, Request, State};
 use regent_types::session::SessionState;
 use regent_types::{Code, SessionName};
 use tokio::time::{Instant, timeout};
 
-use crate::api::error::{ApiError, Result, not_serving};
+use crate::api::error::{ApiError, Result, find, not_serving};
 use crate::app::AppState;
 use crate::auth::caller::AuthenticatedCaller;
 use crate::ids;
@@ -33,17 +33,23 @@ pub(super) enum IfHibernated {
     Refuse,
 }
 
-/// Returns the session of a caller. Looks it up in the cluster if this node does not know it yet.
+/// Returns a session to which the caller has this access. Asks the cluster before it refuses, because this node may lag.
 pub(crate) async fn session_of(
     app: &AppState,
     caller: &AuthenticatedCaller,
     name: &SessionName,
+    access: &SessionAccess,
 ) -> Result<Arc<Session>> {
-    let mut view = app.node().view();
-    if view.state.session(name).is_none() {
-        view = app.read().await?;
+    let permitted = |state: &State| -> Result<Arc<Session>> {
+        let session = find::<Session>(state, name)?;
+        let caller = caller.revalidate(state, app.node().cluster_now())?;
+        caller.authorize(state, access.permission(session))?;
+        Ok(session.clone())
+    };
+    if let Ok(session) = permitted(&app.node().view().state) {
+        return Ok(session);
     }
-    caller.session(&view.state, name).cloned()
+    permitted(&app.read().await?.state)
 }
 
 /// Wakes the session if it is hibernated. Returns immediately, or an error if waking has just failed.
@@ -55,14 +61,24 @@ pub(crate) async fn wake(app: &AppState, caller: &AuthenticatedCaller, session: 
     if failed_at.is_some_and(|at| app.node().cluster_now() < at + WAKE_RETRY_DELAY_MS) {
         return Err(not_running(session));
     }
+    // Guests of a shared session may wake it only by a visit.
+    let is_guest = !caller.may(&app.node().view().state, Permission::WakeSession(session));
     let operation = Operation::WakeSession(SessionOperation {
         name: session.name.clone(),
         command: ids::command_id(),
-        reason: "visited".to_owned(),
+        reason: if is_guest {
+            format!("visited by {}", caller.principal)
+        } else {
+            "visited".to_owned()
+        },
         if_match: Some(session.changed),
     });
     let request = Request {
-        caller: Caller::Token(caller.token.clone()),
+        caller: if is_guest {
+            Caller::Node(app.id())
+        } else {
+            Caller::Token(caller.token.clone())
+        },
         idempotency: None,
         operation,
     };
@@ -96,13 +112,14 @@ pub(super) async fn wait_until_running(
     app: &AppState,
     caller: &AuthenticatedCaller,
     name: &SessionName,
+    access: &SessionAccess,
     if_hibernated: IfHibernated,
 ) -> Result<Arc<Session>> {
     let deadline = Instant::now() + START_TIMEOUT;
     let mut applied = app.node().applied();
     loop {
         applied.mark_unchanged();
-        let session = session_of(app, caller, name).await?;
+        let session = session_of(app, caller, name, access).await?;
         match session.state.kind() {
             SessionState::Running => return Ok(session),
             SessionState::Hibernating | SessionState::Hibernated if if_hibernated == IfHibernated::Refuse => {

@@ -118,6 +118,8 @@ mod tests {
             region: String::new(),
             capacity: Capacity::default(),
             labels: std::collections::BTreeMap::new(),
+            allowed_users: None,
+            allowed_groups: None,
             metadata: "{}".to_owned(),
             optional: AgentFields::default(),
         };

@@ -2,13 +2,16 @@
 //!
 //! Each test starts its own node on free ports, so that tests run in parallel and in any order.
 
+mod access;
 mod agents;
 mod console;
 mod events;
+mod issuer;
 mod leases;
 mod limits;
 mod roles;
 mod sessions;
+mod sign_in;
 mod support;
 mod surface;
 mod users;

@@ -1,6 +1,7 @@
 //! Agents, their connections, and their capacity.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
@@ -9,6 +10,7 @@ use regent_types::{AgentId, Epoch, FencingToken, NodeId, ReplicaName, Revision, 
 
 use crate::level::FIRST_LEVEL;
 use crate::limits::{DEFAULT_HOST_TIMEOUT_MS, MIN_HOST_TIMEOUT_MS};
+use crate::record::Audience;
 use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Deadline, Timestamp};
@@ -34,6 +36,8 @@ pub struct Agent {
     pub labels: Labels,
     /// Properties that the agent cannot change.
     pub set_by_operator: SetByOperator,
+    /// Users and groups that may have sessions on it; `None` means all. Only an operator sets them.
+    pub allowed: Option<Arc<Audience>>,
     /// JSON text reported by the agent.
     pub metadata: String,
     /// Controls whether new sessions are placed on it.

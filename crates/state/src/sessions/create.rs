@@ -2,17 +2,17 @@
 
 use arcstr::ArcStr;
 use imbl::OrdSet;
-use regent_types::{CommandId, Revision, SessionName, TemplateName, UserName};
+use regent_types::{CommandId, Principal, Revision, SessionName, TemplateName, UserName};
 use serde::{Deserialize, Serialize};
 
 use super::lifecycle::{self, StartCause};
 use super::placement::Demand;
-use super::requests::release_files;
+use super::requests::{evict, make_room};
 use super::validate::{check_exclusive, check_span, check_tags};
 use super::{exclusive, placement, quota};
-use crate::limits::{MAX_PLACED_AT_ONCE, MAX_SESSIONS, MAX_SESSIONS_EACH, MAX_WAITING, MAX_WAITING_EACH};
+use crate::limits::{MAX_PLACED_AT_ONCE, MAX_WAITING, MAX_WAITING_EACH};
 use crate::outcome::{Applied, Outcome, Rejection, check_revision};
-use crate::policy::{Permission, has_limits};
+use crate::policy::{Permission, exclusion, has_limits, owner_may};
 use crate::record::{
     Command, Manifest, Session, SessionFields, SessionOptions, SessionState, Tags, Template, TemplateFields,
     User,
@@ -61,10 +61,11 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
     }
     let state = txn.state();
     let user = state.require::<User>(&op.user)?;
-    let template = state.require::<Template>(&op.template)?;
+    let template = require_template(txn, &op.template, user)?;
     let replaced = match state.session(&op.name) {
         Some(existing) if op.is_named => {
             require_replaceable(state, existing, user)?;
+            require_files_transferable(state, existing, template)?;
             Some(existing.clone())
         }
         Some(_) => return Err(Rejection::NameTaken(op.name.clone())),
@@ -84,6 +85,7 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
     let memory = op.memory.unwrap_or(template.memory);
     quota::check(state, user, cpu, memory)?;
     let demand = Demand {
+        user: &user.name,
         cpu,
         memory,
         options: &options,
@@ -101,10 +103,6 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
             Err(placement::no_capacity_reason(&reasons))
         }
         Err(reasons) => return Err(Rejection::NoAgents(reasons)),
-    };
-    let evicted = match replaced {
-        Some(_) => None,
-        None => session_to_evict(state, user)?,
     };
     let now = txn.now();
     let session = Session {
@@ -134,10 +132,8 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
             ..SessionFields::default()
         },
     };
-    if let Some(name) = evicted {
-        release_files(txn, &name, None);
-        evict(txn, &name);
-    } else if replaced.is_some() {
+    make_room(txn, &session)?;
+    if replaced.is_some() {
         evict(txn, &op.name);
     }
     let session = match agent {
@@ -152,7 +148,46 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
     Ok(session.into())
 }
 
-/// Returns the options with the defaults of a template.
+/// Returns a template that the owner of a new session may use. It does not exist for a caller who may not use it.
+fn require_template<'a>(
+    txn: &'a Txn<'_>,
+    name: &TemplateName,
+    owner: &User,
+) -> Result<&'a Template, Rejection> {
+    let template = txn.state().require::<Template>(name)?;
+    let (permission, user) = (Permission::UseTemplate(template), &owner.name);
+    if owner_may(txn.state(), &Principal::User(user.clone()), permission) {
+        Ok(template)
+    } else if txn.may(permission) {
+        Err(Rejection::Forbidden(format!(
+            "template {name} is reserved, and not for user {user}"
+        )))
+    } else {
+        Err(Rejection::NotFound {
+            noun: RecordKind::Template,
+            name: name.to_string(),
+        })
+    }
+}
+
+/// Rejects a session that would take over files which its owner may not read, or may not write.
+fn require_files_transferable(state: &State, ended: &Session, template: &Template) -> Result<(), Rejection> {
+    let is_closed = || {
+        !state.allows_exec(ended)
+            || template.optional.allow_exec == Some(false)
+            || exclusion(state, ended, None).is_some()
+    };
+    if ended.has_files() && ended.template != template.name && is_closed() {
+        return Err(Rejection::WrongState(format!(
+            "the files of session {} cannot pass from template {} to {}, because one of them is restricted; stop the \
+             session first, which deletes them",
+            ended.name, ended.template, template.name
+        )));
+    }
+    Ok(())
+}
+
+/// Returns the options with the defaults and the rules of a template.
 fn with_defaults(mut options: SessionOptions, template: &TemplateFields) -> SessionOptions {
     options.persistent_home = options.persistent_home.or(template.persistent_home);
     options.idle_timeout = options.idle_timeout.or(template.idle_timeout);
@@ -161,6 +196,8 @@ fn with_defaults(mut options: SessionOptions, template: &TemplateFields) -> Sess
     own.max_restarts = own.max_restarts.or(template.max_restarts);
     own.on_host_lost = own.on_host_lost.or(template.on_host_lost);
     own.exclusive = own.exclusive.or(template.exclusive);
+    own.allow_exec = template.allow_exec;
+    own.is_restricted = template.allowed.is_some().then_some(true);
     options
 }
 
@@ -200,37 +237,6 @@ fn check_waiting_limits(state: &State, user: &User) -> Result<(), Rejection> {
         )));
     }
     Ok(())
-}
-
-/// Returns the session to delete for a new one: the one that ended first, if the user or the cluster has reached its
-/// maximum.
-fn session_to_evict(state: &State, user: &User) -> Result<Option<SessionName>, Rejection> {
-    let own = state.index.by_user.get(&user.id).map_or(0, OrdSet::len);
-    let is_full = has_limits(user.role) && own >= MAX_SESSIONS_EACH;
-    let ended = match state.index.ended_of_user.get(&user.id).filter(|_| is_full) {
-        Some(ended) => ended,
-        None if state.sessions().len() >= MAX_SESSIONS => &state.index.ended_sessions,
-        None => return Ok(None),
-    };
-    match ended.iter().find(|(_, name)| !state.copy_may_run(name)) {
-        Some((_, name)) => Ok(Some(name.clone())),
-        None => Err(Rejection::Busy(format!(
-            "there are {MAX_SESSIONS} live sessions, which is the maximum of the cluster; stop some, or try again later"
-        ))),
-    }
-}
-
-/// Deletes an ended session and its ended commands.
-fn evict(txn: &mut Txn<'_>, name: &SessionName) {
-    let commands = txn.state().session_commands(name);
-    let ended: Vec<_> = commands
-        .filter(|command| command.state.is_final())
-        .map(|command| command.id.clone())
-        .collect();
-    for id in ended {
-        txn.remove::<Command>(EventKind::CommandDeleted, &id, "");
-    }
-    txn.remove::<Session>(EventKind::SessionDeleted, name, "");
 }
 
 /// Tries to place waiting sessions in the given order.

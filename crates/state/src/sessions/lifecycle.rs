@@ -15,6 +15,7 @@ use crate::commands::{self, NewCommand};
 use crate::limits::{
     HIBERNATE_TIMEOUT_MS, MAX_JSON, SEND_TIMEOUT_MS, STOP_TIMEOUT_MS, WAKE_TIMEOUT_MS, cut, restart_backoff,
 };
+use crate::policy::exclusion;
 use crate::record::{
     Action, Deadline, Exit, History, Note, PreviousState, Session, SessionOptions, SessionState, Timestamp,
 };
@@ -49,7 +50,8 @@ pub(super) enum EndCause<'a> {
     Stopped(Option<&'a CommandId>),
 }
 
-/// Starts the next generation of a session on an agent.
+/// Starts the next generation of a session on an agent. The session fails instead if its owner has lost access to the
+/// template or the agent.
 pub(super) fn start_generation(
     txn: &mut Txn<'_>,
     mut session: Session,
@@ -57,6 +59,12 @@ pub(super) fn start_generation(
     command: CommandId,
     cause: StartCause<'_>,
 ) -> Arc<Session> {
+    if let Some(why) = exclusion(txn.state(), &session, Some(&agent)) {
+        if matches!(cause, StartCause::Restarted(_)) {
+            session.optional.has_files = Some(true);
+        }
+        return end(txn, session, EndCause::Exited { failed: true }, &why);
+    }
     let pending = SessionState::Pending {
         deadline: deadline(txn, Some(&agent), SEND_TIMEOUT_MS),
     };

@@ -1,16 +1,17 @@
 //! Selects the agent for a new session.
 //!
-//! This happens when the operation is applied, so capacity cannot be assigned twice. A suitable agent is eligible,
-//! online, matches the constraints (platform, region, labels), can run the template, and has enough capacity. Of those,
+//! This happens when the operation is applied, so capacity cannot be assigned twice. A suitable agent is open to the
+//! owner, eligible, online, matches the constraints (platform, region, labels), can run the template, and has enough capacity. Of those,
 //! the least loaded one is selected that has not missed a heartbeat.
 
 use std::fmt;
 
-use regent_types::AgentId;
+use regent_types::{AgentId, UserName};
 
 use crate::agents::load::Load;
 use crate::limits::{MAX_PLACEMENT_REASONS, cut};
 use crate::outcome::Rejection;
+use crate::policy::may_run_on;
 use crate::record::{
     Agent, Capacity, Isolation, Needs, Placement, Scheduling, Session, SessionOptions, SessionState,
     TemplateKind, Usage,
@@ -19,6 +20,7 @@ use crate::state::State;
 
 /// Everything that a session needs from its agent.
 pub(super) struct Demand<'a> {
+    pub(super) user: &'a UserName,
     pub(super) cpu: u64,
     pub(super) memory: u64,
     pub(super) options: &'a SessionOptions,
@@ -28,6 +30,7 @@ pub(super) struct Demand<'a> {
 impl<'a> From<&'a Session> for Demand<'a> {
     fn from(session: &'a Session) -> Self {
         Self {
+            user: &session.user,
             cpu: session.cpu,
             memory: session.memory,
             options: &session.options,
@@ -123,6 +126,14 @@ pub(super) fn agent_with_files(
 
 /// Returns the most fundamental reason why the agent cannot run the session.
 fn obstacle<'a>(state: &State, agent: &'a Agent, demand: &Demand<'a>) -> Option<Obstacle<'a>> {
+    // First, so that the reasons reveal nothing else about a reserved agent.
+    if agent.allowed.is_some()
+        && !state
+            .user(demand.user)
+            .is_some_and(|user| may_run_on(user, agent))
+    {
+        return Some(Obstacle::Reserved);
+    }
     unsuitability(state, agent, &demand.options.placement)
         .or_else(|| incompatibility(agent, demand.needs))
         .or_else(|| missing_watchdog(state, agent, demand.options))
@@ -174,6 +185,7 @@ pub(crate) fn describe(reasons: &[(AgentId, String)]) -> String {
 /// Why an agent cannot run a session.
 #[derive(Debug)]
 enum Obstacle<'a> {
+    Reserved,
     /// Contains the reason, which may be empty.
     Offline(&'a str),
     NoLeader,
@@ -218,6 +230,7 @@ enum Obstacle<'a> {
 impl fmt::Display for Obstacle<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::Reserved => f.write_str("reserved for other users"),
             Self::Offline("") => f.write_str("offline"),
             Self::Offline(reason) => write!(f, "offline ({reason})"),
             Self::NoLeader => f.write_str("none of its replicas is leading"),

@@ -16,7 +16,7 @@ use regent_types::{AgentId, CommandId, FencingToken, Revision, SessionName, Temp
 use super::tags::Tags;
 use crate::level::FIRST_LEVEL;
 use crate::limits::{MAX_JSON, cut};
-use crate::record::{Action, HostLostPolicy, Labels, Manifest, RestartPolicy};
+use crate::record::{Action, Audience, HostLostPolicy, Labels, Manifest, RestartPolicy};
 use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Deadline, Timestamp};
@@ -93,6 +93,21 @@ impl Session {
                 memory: self.memory,
             }
         }
+    }
+
+    /// Returns the approximate size of the parts that its owner can enlarge: manifest, tags, placement and lists of names.
+    /// A manifest counts even if it is shared in memory, because snapshots contain a copy for each session.
+    pub fn bytes(&self) -> u64 {
+        let (placement, options) = (&self.options.placement, &self.options.optional);
+        let labels = placement.labels.iter().flat_map(|(key, value)| [key, value]);
+        let guests = options.shared_with.iter();
+        let texts = (labels.chain(&placement.platform).chain(&placement.region))
+            .chain(options.own_env.iter().flatten())
+            .chain(guests.clone().flat_map(|guests| &guests.groups))
+            .map(String::as_str)
+            .chain(guests.flat_map(|guests| guests.users.keys().map(UserName::as_str)));
+        let texts: usize = texts.map(|text| size_of::<[u64; 3]>() + text.len()).sum();
+        (self.manifest.text.len() + self.tags.bytes() + texts) as u64
     }
 
     /// Returns the exits and restarts of its program.
@@ -269,6 +284,14 @@ optional_fields! {
         home_storage: String = FIRST_LEVEL,
         /// See [`SessionOptions::is_exclusive`].
         exclusive: bool = FIRST_LEVEL,
+        /// Users and groups that may open its pages.
+        shared_with: Audience = FIRST_LEVEL,
+        /// Names of the variables that its creator set. The others belong to the template and may be secret.
+        own_env: Vec<String> = FIRST_LEVEL,
+        /// See [`TemplateFields`](crate::record::TemplateFields). Copied, because the session keeps the template's secrets.
+        allow_exec: bool = FIRST_LEVEL,
+        /// True if its template was for certain users only. The session then stays closed if the template is deleted.
+        is_restricted: bool = FIRST_LEVEL,
     }
 }
 

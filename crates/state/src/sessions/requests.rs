@@ -1,4 +1,4 @@
-//! Requests about an existing session: use, change, stop, restart, hibernate and wake.
+//! Requests about an existing session: change, share, stop, restart, hibernate and wake.
 //!
 //! A hibernated session keeps its agent, its resources and its home.
 
@@ -9,15 +9,16 @@ use serde::{Deserialize, Serialize};
 
 use super::lifecycle::{self, EndCause, StartCause};
 use super::validate::{check_span, check_tags};
-use super::{exclusive, placement, quota};
+use super::{eviction, exclusive, placement, quota};
 use crate::commands::{self, NewCommand};
-use crate::limits::cut;
 use crate::outcome::{Applied, Outcome, Rejection, check_revision};
-use crate::policy::Permission;
-use crate::record::{Action, Command, CommandState, Session, SessionOptions, SessionState, Tags};
+use crate::policy::{Permission, exclusion};
+use crate::record::{
+    Action, Audience, Command, CommandState, Session, SessionOptions, SessionState, Tags, User,
+};
 use crate::state::State;
 use crate::store::optional::optional_fields;
-use crate::store::tables::{AnyRecord, EventKind};
+use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
 
 /// Arguments of [`Operation::PatchSession`](crate::Operation::PatchSession). `None` leaves a field unchanged,
@@ -55,14 +56,6 @@ pub struct SessionOperation {
     pub if_match: Option<Revision>,
 }
 
-/// Records that the caller uses a session.
-pub(crate) fn access(txn: &mut Txn<'_>, name: &SessionName, purpose: &str) -> Applied {
-    let session = find(txn, name, |session| Permission::UseSession(session), None)?;
-    let reason = cut(purpose.to_owned());
-    txn.emit(EventKind::SessionAccessed, AnyRecord::Session(session), &reason);
-    Ok(Outcome::Done)
-}
-
 /// Changes the tags and time limits of a session.
 pub(crate) fn patch(txn: &mut Txn<'_>, op: &PatchSession) -> Applied {
     let session = find(
@@ -90,6 +83,36 @@ pub(crate) fn patch(txn: &mut Txn<'_>, op: &PatchSession) -> Applied {
             ..SessionOptions::clone(&session.options)
         });
     }
+    make_room(txn, &session)?;
+    Ok(txn.put(EventKind::SessionUpdated, session).into())
+}
+
+/// Lets users and groups open the pages of a session, or takes that back.
+pub(crate) fn share(txn: &mut Txn<'_>, name: &SessionName, with: &Audience, is_shared: bool) -> Applied {
+    let session = find(txn, name, |session| Permission::ShareSession(session), None)?;
+    let mut options = SessionOptions::clone(&session.options);
+    let mut guests = options.optional.shared_with.take().unwrap_or_default();
+    if is_shared {
+        for user in with.users.keys() {
+            guests
+                .users
+                .insert(user.clone(), Some(txn.state().require::<User>(user)?.id));
+        }
+        guests.groups.extend(with.groups.iter().cloned());
+        guests.check("user", "group")?;
+    } else {
+        guests.users.retain(|user, _| !with.users.contains_key(user));
+        guests.groups.retain(|group| !with.groups.contains(group));
+    }
+    options.optional.shared_with = guests.non_empty();
+    if options == *session.options {
+        return Ok(session.into());
+    }
+    let session = Session {
+        options: txn.share_options(&options),
+        ..Session::clone(&session)
+    };
+    make_room(txn, &session)?;
     Ok(txn.put(EventKind::SessionUpdated, session).into())
 }
 
@@ -125,6 +148,7 @@ pub(crate) fn wake(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
         return Err(wrong_state(&session, "only a hibernated session can wake"));
     };
     txn.state().require_absent::<Command>(&op.command)?;
+    require_admitted(txn.state(), &session, &agent)?;
     let session = if needs_restart {
         let cause = StartCause::Woken(&op.reason);
         lifecycle::start_generation(txn, Session::clone(&session), agent, op.command.clone(), cause)
@@ -149,6 +173,7 @@ pub(crate) fn restart(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
     txn.state().require_absent::<Command>(&op.command)?;
     let (agent, mut session) = (agent_for_restart(txn, &session)?, Session::clone(&session));
     if !txn.may(Permission::ActAsCluster) {
+        require_admitted(txn.state(), &session, &agent)?;
         let mut history = session.history();
         // A session in its backoff has counted this restart already.
         let is_counted = matches!(session.state, SessionState::Restarting { .. });
@@ -167,6 +192,11 @@ pub(crate) fn restart(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
         session: lifecycle::start_generation(txn, session, agent, op.command.clone(), cause),
         command: Some(op.command.clone()),
     })
+}
+
+/// Rejects a request for a start that would end the session, because its owner has lost access.
+fn require_admitted(state: &State, session: &Session, agent: &AgentId) -> Result<(), Rejection> {
+    exclusion(state, session, Some(agent)).map_or(Ok(()), |why| Err(Rejection::Forbidden(why)))
 }
 
 /// Returns the agent on which a session can restart now. An ended session needs quota and capacity again.
@@ -263,6 +293,29 @@ pub(crate) fn release_files(
         NewCommand::for_session(id.clone(), agent, &session, Action::StopSession),
     );
     Some(id)
+}
+
+/// Deletes ended sessions until this one fits, in place of the session of the same name if there is one. Changes nothing if
+/// it rejects the session, so it must be the last check of an operation.
+pub(super) fn make_room(txn: &mut Txn<'_>, session: &Session) -> Result<(), Rejection> {
+    for name in eviction::select(txn.state(), session)? {
+        release_files(txn, &name, None);
+        evict(txn, &name);
+    }
+    Ok(())
+}
+
+/// Deletes an ended session and its ended commands.
+pub(super) fn evict(txn: &mut Txn<'_>, name: &SessionName) {
+    let commands = txn.state().session_commands(name);
+    let ended: Vec<_> = commands
+        .filter(|command| command.state.is_final())
+        .map(|command| command.id.clone())
+        .collect();
+    for id in ended {
+        txn.remove::<Command>(EventKind::CommandDeleted, &id, "");
+    }
+    txn.remove::<Session>(EventKind::SessionDeleted, name, "");
 }
 
 /// Stops a live session that is not being stopped yet.

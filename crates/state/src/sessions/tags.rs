@@ -39,6 +39,11 @@ impl Tags {
         })
     }
 
+    /// Returns their size in memory.
+    pub(crate) fn bytes(&self) -> usize {
+        self.0.len()
+    }
+
     /// Returns true if `tag` is one of the tags.
     pub fn contains(&self, tag: &str) -> bool {
         self.iter().any(|own| own == tag)

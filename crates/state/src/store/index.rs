@@ -58,6 +58,10 @@ pub(crate) struct Indexes {
     pub(crate) ended_sessions: OrdSet<(Timestamp, SessionName)>,
     /// Like `ended_sessions`, per user.
     pub(crate) ended_of_user: OrdMap<UserId, OrdSet<(Timestamp, SessionName)>>,
+    /// Sum of [`Session::bytes`].
+    pub(crate) session_bytes: u64,
+    /// Like `session_bytes`, per user.
+    pub(crate) session_bytes_of_user: OrdMap<UserId, u64>,
     /// Open commands.
     pub(crate) queue: OrdMap<AgentId, OrdMap<QueuePosition, CommandId>>,
     /// Open commands by line and position. One map for all lines, because a map of its own takes 600 bytes.
@@ -78,7 +82,7 @@ pub(crate) struct Indexes {
     pub(crate) token_hashes: OrdMap<[u8; 32], TokenId>,
     pub(crate) tokens_of: OrdMap<Subject, OrdSet<TokenId>>,
     pub(crate) token_expiry: OrdSet<(Timestamp, TokenId)>,
-    /// Tokens that were created with a login token, by that token.
+    /// Tokens by the token with which they were created.
     pub(crate) made_by: OrdMap<TokenId, OrdSet<TokenId>>,
     /// Queue position of each candidate.
     pub(crate) candidacies: OrdMap<(LeaseName, CandidateId), Revision>,
@@ -149,6 +153,10 @@ impl Indexes {
         if before == after {
             return;
         }
+        if (before.user, before.bytes) != (after.user, after.bytes) {
+            self.change_session_bytes(&before, |sum, bytes| sum - bytes);
+            self.change_session_bytes(&after, |sum, bytes| sum + bytes);
+        }
         if let Some(agent) = before.agent.filter(|_| before.agent != after.agent) {
             drop_from_map(&mut self.by_agent, agent, name);
         }
@@ -178,6 +186,16 @@ impl Indexes {
             if let (Some(entry), Some(user)) = (named(new), after.user) {
                 index.entry(user).or_default().insert(entry);
             }
+        }
+    }
+
+    fn change_session_bytes(&mut self, session: &SessionKeys<'_>, change: fn(u64, u64) -> u64) {
+        let Some(user) = session.user else { return };
+        self.session_bytes = change(self.session_bytes, session.bytes);
+        let of_user = self.session_bytes_of_user.entry(user).or_default();
+        *of_user = change(*of_user, session.bytes);
+        if *of_user == 0 {
+            self.session_bytes_of_user.remove(&user);
         }
     }
 
@@ -312,6 +330,7 @@ struct SessionKeys<'a> {
     state: Option<StateKind>,
     waits_since: Option<Timestamp>,
     ended_at: Option<Timestamp>,
+    bytes: u64,
 }
 
 impl<'a> SessionKeys<'a> {
@@ -323,6 +342,7 @@ impl<'a> SessionKeys<'a> {
             state: Some(session.state.kind()).filter(|state| *state != StateKind::Running),
             waits_since: session.is_queued().then_some(session.created_at),
             ended_at: session.state.ended_at(),
+            bytes: session.bytes(),
         }
     }
 }

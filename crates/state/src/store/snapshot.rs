@@ -339,7 +339,12 @@ impl StateBuilder {
             Item::RecordedResult(r) => state.recorded.insert(&r),
             Item::Event(id, mut r) => {
                 share_record(state, &mut Arc::make_mut(&mut r).record);
-                if !state.events.push(id, r) {
+                let is_next = if id < state.events_floor {
+                    state.events.push_archived(id, r)
+                } else {
+                    state.events.push(id, r)
+                };
+                if !is_next {
                     return Err(CodecError::Snapshot(format!("event {id} is out of order")));
                 }
             }
@@ -352,14 +357,10 @@ impl StateBuilder {
 /// Replaces the record of an event by the current one if they are equal, or shares its largest fields.
 fn share_record(state: &State, record: &mut AnyRecord) {
     match record {
-        AnyRecord::Session(old) => match state.session(&old.name) {
-            Some(current) if current == old => *old = current.clone(),
-            Some(current) => {
+        AnyRecord::Session(old) => {
+            if let Some(current) = state.session(&old.name) {
                 let old = Arc::make_mut(old);
                 old.name = current.name.clone();
-                if old.manifest == current.manifest {
-                    old.manifest = current.manifest.clone();
-                }
                 if old.tags == current.tags {
                     old.tags = current.tags.clone();
                 }
@@ -367,8 +368,7 @@ fn share_record(state: &State, record: &mut AnyRecord) {
                     old.options = current.options.clone();
                 }
             }
-            None => {}
-        },
+        }
         AnyRecord::Command(old) => match state.command(&old.id) {
             Some(current) if current == old => *old = current.clone(),
             Some(current) => {

@@ -152,6 +152,7 @@ tables! {
     Lease(record::Lease) in leases, lease: "lease", LeaseNotFound, Indexes::change_lease;
     Candidate(record::Candidate) in candidates: "candidate", LeaseNotFound, Indexes::change_candidate;
     LeasePrefix(record::LeasePrefix) in lease_prefixes: "lease prefix", LeasePrefixNotFound;
+    Provider(record::IdentityProvider) in providers, provider: "identity provider", ProviderNotFound;
 }
 
 /// Declares the kinds of events. Each line is `Kind = "name" [removal],`.
@@ -240,8 +241,11 @@ event_kinds! {
     /// The prefix was reserved, or its holders changed.
     LeasePrefixSet = "lease.prefix_set",
     LeasePrefixDeleted = "lease.prefix_deleted" removal,
-    /// A user opened the session in a browser, started a program in it or copied files. The reason says which.
+    /// A user reached pages, ports, the log, a program or files of the session. The reason says which.
     SessionAccessed = "session.accessed",
+    /// The identity provider was created or replaced.
+    ProviderApplied = "provider.applied",
+    ProviderDeleted = "provider.deleted" removal,
 }
 
 /// A record with a table in the list.

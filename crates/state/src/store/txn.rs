@@ -21,9 +21,9 @@ use crate::policy::{self, Permission};
 use crate::record::{Agent, Charge, SessionOptions, Tags, Timestamp, Usage, User};
 use crate::state::State;
 
-/// Maximum number of events. Covers some minutes of heavy use, so that clients can resume a watch.
+/// Maximum number of events without a gap. Covers some minutes of heavy use, so that clients can resume a watch.
 pub const MAX_EVENTS: usize = 20_000;
-/// Maximum encoded size of all events in bytes. Records can have some hundred kilobytes, and each change of a record is
+/// Maximum encoded size of these events in bytes. Records can have some hundred kilobytes, and each change of a record is
 /// an event.
 pub const MAX_EVENT_BYTES: u64 = 64 << 20;
 
@@ -163,13 +163,17 @@ impl<'a> Txn<'a> {
     /// Deletes the oldest event.
     pub(crate) fn drop_event(&mut self) {
         if let Some((id, _)) = self.state.events.pop_first() {
-            self.state.events_floor = id.next();
+            self.state.events_floor = self.state.events_floor.max(id.next());
             self.state.contribution.add(&Change::EventDropped, &id);
         }
     }
 
     /// Appends an event. The digest need not cover it, because it covers the record.
-    pub(crate) fn emit(&mut self, kind: EventKind, record: AnyRecord, reason: &str) {
+    pub(crate) fn emit(&mut self, kind: EventKind, mut record: AnyRecord, reason: &str) {
+        if let AnyRecord::Session(session) = &mut record {
+            // The manifest is large and contains secrets.
+            Arc::make_mut(session).manifest.text = arcstr::ArcStr::new();
+        }
         let id = EventId(self.meta.revision, self.events);
         self.events += 1;
         let event = Event {
@@ -184,8 +188,9 @@ impl<'a> Txn<'a> {
             is_next,
             "revisions grow, and so do the numbers of one revision's events"
         );
-        while self.state.events.len() > MAX_EVENTS || self.state.events.bytes() > MAX_EVENT_BYTES {
-            self.drop_event();
+        while let Some(id) = self.state.events.archive_beyond(MAX_EVENTS, MAX_EVENT_BYTES) {
+            self.state.events_floor = id.next();
+            self.state.contribution.add(&Change::EventDropped, &id);
         }
     }
 

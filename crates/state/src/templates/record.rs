@@ -6,6 +6,7 @@ use regent_types::{Revision, TemplateName};
 use serde::{Deserialize, Serialize};
 
 use crate::level::FIRST_LEVEL;
+use crate::record::Audience;
 use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Timestamp};
@@ -59,7 +60,7 @@ impl Correct for Template {
 }
 
 optional_fields! {
-    /// Optional fields of a template: the defaults for the options of its sessions.
+    /// Optional fields of a template: its rules of access, and the defaults for the options of its sessions.
     TemplateFields {
         /// See [`SessionOptions`](crate::record::SessionOptions).
         persistent_home: bool = FIRST_LEVEL,
@@ -73,6 +74,10 @@ optional_fields! {
         on_host_lost: HostLostPolicy = FIRST_LEVEL,
         /// See [`OptionFields`](crate::record::OptionFields).
         exclusive: bool = FIRST_LEVEL,
+        /// Users and groups that may use the template, besides operators [default: all].
+        allowed: Audience = FIRST_LEVEL,
+        /// Owners may start programs in their sessions and copy files [default: true].
+        allow_exec: bool = FIRST_LEVEL,
     }
 }
 

@@ -5,6 +5,7 @@ use std::fmt;
 use regent_types::{AgentId, TokenId, UserName};
 use serde::{Deserialize, Serialize};
 
+use crate::level::FIRST_LEVEL;
 use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Timestamp};
@@ -22,7 +23,7 @@ pub struct ApiToken {
     pub description: String,
     /// True if it was created by a login with a password.
     pub login: bool,
-    /// Login token with which it was created. It is revoked together with that token.
+    /// Token with which it was created. It is revoked together with that token.
     pub made_by: Option<TokenId>,
     /// Time of creation.
     pub created_at: Timestamp,
@@ -54,7 +55,10 @@ impl Correct for ApiToken {
 
 optional_fields! {
     /// Optional fields of an API token.
-    TokenFields {}
+    TokenFields {
+        /// True if it outlives the token with which it was created.
+        is_permanent: bool = FIRST_LEVEL,
+    }
 }
 
 /// User or agent that an API token authenticates.

@@ -1,9 +1,13 @@
 //! Users, their roles and quotas.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use serde::{Deserialize, Serialize};
 
 use regent_types::{Revision, UserId, UserName};
 
+use crate::level::FIRST_LEVEL;
+use crate::providers::record::ProviderAccount;
 use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Timestamp};
@@ -20,6 +24,8 @@ pub struct User {
     pub password_hash: Option<String>,
     /// Role.
     pub role: Role,
+    /// Groups. Those from an identity provider are named `PROVIDER:GROUP`; other names contain no colon.
+    pub groups: BTreeSet<String>,
     /// Maximum of the resources that the user's sessions may use.
     pub quota: Quota,
     /// Resources that the user's sessions use.
@@ -58,7 +64,10 @@ impl Correct for User {
 
 optional_fields! {
     /// Optional fields of a user.
-    UserFields {}
+    UserFields {
+        /// Account at an identity provider. Such a user has no password, and each sign-in sets its role and groups.
+        account: ProviderAccount = FIRST_LEVEL,
+    }
 }
 
 /// Role of a caller, in ascending order of rights.
@@ -96,3 +105,35 @@ pub struct Quota {
     /// Memory in bytes.
     pub memory: Option<u64>,
 }
+
+/// Users and groups that have access to a record.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
+pub struct Audience {
+    /// Users, with their ids at the time when they were listed. `None` if there was no such user yet.
+    pub users: BTreeMap<UserName, Option<UserId>>,
+    /// Groups.
+    pub groups: BTreeSet<String>,
+}
+
+impl Audience {
+    /// Returns an audience for the arguments of an operation. Its handler adds the ids.
+    pub fn new(users: impl IntoIterator<Item = UserName>, groups: impl IntoIterator<Item = String>) -> Self {
+        Self {
+            users: users.into_iter().map(|name| (name, None)).collect(),
+            groups: groups.into_iter().collect(),
+        }
+    }
+
+    /// Returns `None` if it lists no user and no group.
+    pub fn non_empty(self) -> Option<Self> {
+        (!self.users.is_empty() || !self.groups.is_empty()).then_some(self)
+    }
+
+    /// Returns true if it lists the user or one of the user's groups.
+    pub(crate) fn contains(&self, user: &User) -> bool {
+        let listed = self.users.get(&user.name);
+        listed.is_some_and(|id| id.is_none_or(|id| id == user.id)) || !self.groups.is_disjoint(&user.groups)
+    }
+}
+
+impl Correct for Audience {}

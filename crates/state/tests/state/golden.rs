@@ -18,6 +18,8 @@ init
 user alice sessions=4 cpu=2000 memory=1Gi
 password alice hash-2
 quota alice sessions=5
+role alice user
+groups alice groups=a,b
 token t1 user=alice ttl=1h
 token t2 user=alice login=hash-2 ttl=1h
 template mine manifest={} create-only
@@ -74,10 +76,14 @@ connect dev2
 create web command=w1 named manifest={}
 access web purpose=exec
 revoke-lease jobs reason=why
+share web users=admin groups=a
 restart web command=w2
 move web command=w3
 host-timeout dev2
 lost dev2
+provider corp issuer=a secret=s
+sign-in corp t9 subject=1 name=carol groups=corp:ops
+delete-provider corp
 prune
 ";
 
@@ -99,6 +105,9 @@ fn name(request: &Request) -> &'static str {
         Op::CreateUser { .. } => "CreateUser",
         Op::DeleteUser { .. } => "DeleteUser",
         Op::SetPassword { .. } => "SetPassword",
+        Op::SetRole { .. } => "SetRole",
+        Op::SetGroups { .. } => "SetGroups",
+        Op::ShareSession { .. } => "ShareSession",
         Op::SetQuota { .. } => "SetQuota",
         Op::CreateToken(_) => "CreateToken",
         Op::DeleteToken { .. } => "DeleteToken",
@@ -131,6 +140,9 @@ fn name(request: &Request) -> &'static str {
         Op::RaiseFeatureLevel { .. } => "RaiseFeatureLevel",
         Op::AuditedRequest(_) => "AuditedRequest",
         Op::CorrectTime { .. } => "CorrectTime",
+        Op::PutProvider(_) => "PutProvider",
+        Op::DeleteProvider { .. } => "DeleteProvider",
+        Op::SignIn(_) => "SignIn",
         Op::SetLeasePrefix { .. } => "SetLeasePrefix",
         Op::DeleteLeasePrefix { .. } => "DeleteLeasePrefix",
         Op::AccessSession { .. } => "AccessSession",
@@ -144,7 +156,7 @@ fn name(request: &Request) -> &'static str {
 }
 
 /// Number of operations in [`name`].
-const VARIANTS: usize = 55;
+const VARIANTS: usize = 61;
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {

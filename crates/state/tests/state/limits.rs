@@ -3,7 +3,7 @@
 
 use regent_state::limits::{
     MAX_CANDIDACIES_EACH, MAX_COMMANDS_EACH, MAX_LEASES, MAX_LEASES_EACH, MAX_LIVE_EACH, MAX_QUEUE,
-    MAX_SESSIONS_EACH, MAX_WAITING_EACH,
+    MAX_SESSION_BYTES_EACH, MAX_SESSIONS_EACH, MAX_WAITING_EACH,
 };
 use regent_state::operation::{
     AgentConnected, Campaign, CommandReport, CreateSession, CreateToken, CreateUser, InitCluster,
@@ -111,7 +111,11 @@ fn acquire(state: &mut State, who: &str, name: &str) -> Applied {
 }
 
 fn create(state: &mut State, who: &str, name: &str) -> Applied {
-    let create = CreateSession {
+    create_with(state, who, name, |_| {})
+}
+
+fn create_with(state: &mut State, who: &str, name: &str, change: impl FnOnce(&mut CreateSession)) -> Applied {
+    let mut create = CreateSession {
         name: SessionName::new(name).unwrap(),
         command: CommandId::new(format!("start-{name}")).unwrap(),
         user: UserName::new(who).unwrap(),
@@ -124,6 +128,7 @@ fn create(state: &mut State, who: &str, name: &str) -> Applied {
         manifest: None,
         options: SessionOptions::default(),
     };
+    change(&mut create);
     apply(state, token(who), Operation::CreateSession(Box::new(create)))
 }
 
@@ -152,6 +157,8 @@ fn connect(state: &mut State, sessions: impl Iterator<Item = String>) {
         region: String::new(),
         capacity: Capacity::default(),
         labels: Labels::new(),
+        allowed_users: None,
+        allowed_groups: None,
         metadata: String::new(),
         optional: AgentFields::default(),
     };
@@ -315,6 +322,51 @@ fn sessions_per_user_are_limited() {
     state.check().unwrap();
 }
 
+/// Regression: a user with a quota of one session could add 200 MB to the state with large ended sessions.
+#[test]
+fn bytes_of_sessions_per_user_are_limited() {
+    let mut state = cluster();
+    let template = state
+        .template(&TemplateName::new("demo").unwrap())
+        .unwrap()
+        .clone();
+    let large = |op: &mut CreateSession| {
+        let mut manifest = template.manifest.clone();
+        manifest.text = "x".repeat(60_000).into();
+        op.manifest = Some((manifest, template.changed));
+        op.options
+            .placement
+            .labels
+            .insert("a".to_owned(), "x".repeat(20_000));
+    };
+    let fitting = MAX_SESSION_BYTES_EACH / 80_100;
+    for n in 0..fitting {
+        create_with(&mut state, "alice", &format!("s{n}"), large).unwrap();
+    }
+    assert!(is_quota(&create_with(&mut state, "alice", "more", large)));
+    create_with(&mut state, "bob", "other", large).unwrap();
+    let mut patches = (0..fitting).map(|n| {
+        let patch = PatchSession {
+            name: SessionName::new(format!("s{n}")).unwrap(),
+            if_match: None,
+            tags: Some((0..64).map(|tag| format!("{tag:0256}")).collect()),
+            idle_timeout: None,
+            max_duration: None,
+            optional: PatchFields::default(),
+        };
+        apply(&mut state, token("alice"), Operation::PatchSession(patch))
+    });
+    assert!(patches.any(|applied| is_quota(&applied)));
+
+    for (who, name) in [("bob", "other"), ("alice", "s0"), ("alice", "s1")] {
+        act(&mut state, who, Operation::StopSession, name, name).unwrap();
+    }
+    create_with(&mut state, "alice", "more", large).unwrap();
+    let is_kept = |name: &str| state.sessions().contains_key(name);
+    assert!(is_kept("other") && !is_kept("s0") && is_kept("s1"));
+    state.check().unwrap();
+}
+
 #[test]
 fn commands_per_session_are_limited() {
     let mut state = cluster();
@@ -354,10 +406,12 @@ fn unknown_sessions_leave_no_commands() {
 
 /// Each change of a large record is an event with a copy of it, and each idempotency key has a recorded result.
 #[test]
-fn events_and_results_have_bounded_size() {
+fn flood_of_events_is_bounded_and_spares_other_users() {
     let mut state = cluster();
+    create(&mut state, "bob", "other").unwrap();
+    let of_others: Vec<_> = state.events().iter().cloned().collect();
     create(&mut state, "alice", "s").unwrap();
-    for n in 0..10_000 {
+    for n in 0..14_000 {
         let patch = PatchSession {
             name: SessionName::new("s").unwrap(),
             if_match: None,
@@ -370,9 +424,18 @@ fn events_and_results_have_bounded_size() {
     }
     let kept = u64::try_from(state.events().len()).unwrap();
     assert!(
-        kept > 1_000 && kept * 6_400 <= MAX_EVENT_BYTES,
+        kept > 1_000 && kept * 6_400 <= MAX_EVENT_BYTES + MAX_EVENT_BYTES / 4,
         "{kept} events are kept"
     );
+    let oldest = state.events().from(regent_state::EventId::default());
+    assert!(oldest.take(of_others.len()).eq(&of_others));
+    for (_, event) in state.events().iter() {
+        if let regent_state::AnyRecord::Session(session) = &event.record {
+            assert_eq!(session.manifest.text, "");
+        }
+    }
+    let copy = crate::harness::world::decode(&state.encode_chunks().collect::<Vec<_>>());
+    assert!(copy.events() == state.events());
     state.check().unwrap();
 }
 

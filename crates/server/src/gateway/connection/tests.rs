@@ -70,6 +70,8 @@ impl World {
                 memory: None,
             },
             labels: std::collections::BTreeMap::new(),
+            allowed_users: None,
+            allowed_groups: None,
             metadata: "{}".to_owned(),
             optional: AgentFields::default(),
         };

@@ -56,9 +56,11 @@ fn member_page(app: &AppState, request: &Request) -> Option<HeaderValue> {
     if !request.uri().path().starts_with("/api/") {
         return None;
     }
+    is_member(app, page.to_str().ok()?).then(|| page.clone())
+}
+
+/// Returns true if this is the origin of a member.
+pub(in crate::http) fn is_member(app: &AppState, page: &str) -> bool {
     let members = app.node().status().members;
-    let is_member = members
-        .iter()
-        .any(|member| origin(&member.http).is_some_and(|member| page.as_bytes() == member.as_bytes()));
-    is_member.then(|| page.clone())
+    members.iter().any(|member| origin(&member.http) == Some(page))
 }

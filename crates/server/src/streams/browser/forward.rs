@@ -201,6 +201,7 @@ fn set_host(headers: &mut HeaderMap, origin: &Origin<'_>) {
     let client = origin.client.map(|client| client.to_string()).unwrap_or_default();
     let values = [
         ("x-forwarded-for", client.as_str()),
+        ("x-real-ip", client.as_str()),
         ("x-forwarded-host", origin.host),
         ("x-forwarded-proto", origin.scheme),
     ];
@@ -210,7 +211,6 @@ fn set_host(headers: &mut HeaderMap, origin: &Origin<'_>) {
             _ => headers.remove(name),
         };
     }
-    headers.remove(header::FORWARDED);
 }
 
 /// Returns the error for a request that the session did not answer.

@@ -21,18 +21,21 @@ const MAC_BYTES: usize = 32;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum GrantKind {
     /// Part of a link. Short-lived, because links end up in histories and logs.
-    Entry,
+    /// The random value makes it valid only once.
+    Entry([u8; 16]),
     /// Cookie of the session's origin.
     Cookie,
 }
 
-/// Access of one user to one session.
+/// Access of one user to one port of one session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Grant {
     pub(super) kind: GrantKind,
     /// API token of the user.
     pub(super) token: TokenId,
     pub(super) session: SessionName,
+    /// `None` is the main port.
+    pub(super) port: Option<u16>,
     /// Creation time of the session, which distinguishes sessions of the same name.
     pub(super) created_at: u64,
     /// Cluster time in milliseconds.
@@ -60,13 +63,13 @@ impl GrantKey {
     }
 
     /// Returns the grant if its signature is valid and it has not expired.
-    pub(super) fn verify(&self, text: &str, kind: GrantKind, now: u64) -> Option<Grant> {
+    pub(super) fn verify(&self, text: &str, now: u64) -> Option<Grant> {
         let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
         let (signed, signature) = bytes.split_at_checked(bytes.len().checked_sub(MAC_BYTES)?)?;
         let mut mac = self.0.clone();
         mac.update(signed);
         mac.verify_slice(signature).ok()?;
-        decode::<Grant>(signed).filter(|grant| grant.kind == kind && grant.expires_at > now)
+        decode::<Grant>(signed).filter(|grant| grant.expires_at > now)
     }
 }
 
@@ -106,27 +109,24 @@ mod tests {
 
     fn grant() -> Grant {
         Grant {
-            kind: GrantKind::Entry,
+            kind: GrantKind::Entry([1; 16]),
             token: TokenId::new("tok-1").unwrap(),
             session: SessionName::new("a-demo-1").unwrap(),
+            port: None,
             created_at: 7,
             expires_at: 1_000,
         }
     }
 
     #[test]
-    fn only_unexpired_grants_of_the_same_key_and_kind_are_valid() {
+    fn only_unexpired_grants_of_the_same_key_are_valid() {
         let key = GrantKey::new(b"0123456789abcdef");
         let text = key.sign(&grant());
-        assert_eq!(key.verify(&text, GrantKind::Entry, 999), Some(grant()));
-        assert_eq!(key.verify(&text, GrantKind::Entry, 1_000), None, "expired");
-        assert_eq!(key.verify(&text, GrantKind::Cookie, 0), None, "another kind");
-        assert_eq!(
-            GrantKey::new(b"another secret..").verify(&text, GrantKind::Entry, 0),
-            None
-        );
+        assert_eq!(key.verify(&text, 999), Some(grant()));
+        assert_eq!(key.verify(&text, 1_000), None, "expired");
+        assert_eq!(GrantKey::new(b"another secret..").verify(&text, 0), None);
         for damaged in ["", "AA", &text[1..], &text.replacen('A', "B", 1)] {
-            assert_eq!(key.verify(damaged, GrantKind::Entry, 0), None, "{damaged:?}");
+            assert_eq!(key.verify(damaged, 0), None, "{damaged:?}");
         }
     }
 

@@ -15,18 +15,13 @@ pub(super) enum Sender {
     Outside,
 }
 
-/// Returns whether the request must be refused. `sender_of` classifies the host of an origin.
+/// Returns whether the request must be refused. `sender_of` classifies an origin or URL.
 ///
 /// Browsers omit `Origin` for links and embedded resources, and describe those in the `Sec-Fetch-*` headers. They send these
 /// headers only over HTTPS and to `localhost`.
 pub(super) fn is_foreign(method: &Method, headers: &HeaderMap, sender_of: impl Fn(&str) -> Sender) -> bool {
     let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
-    let sender = |name: &str| {
-        header(name).map(|origin| {
-            let host = origin.split_once("://").map_or(origin, |(_, host)| host);
-            sender_of(host.split('/').next().unwrap_or(host))
-        })
-    };
+    let sender = |name: &str| header(name).map(&sender_of);
     let is_from_elsewhere = matches!(header("sec-fetch-site"), Some("same-site" | "cross-site"));
     if method == Method::GET && header("sec-fetch-mode") == Some("navigate") {
         let is_frame = matches!(
@@ -50,7 +45,7 @@ mod tests {
     use super::*;
 
     fn sender_of(host: &str) -> Sender {
-        match host {
+        match host.split('/').nth(2).unwrap_or_default() {
             "own" => Sender::SameSession,
             "other" => Sender::OtherSession,
             _ => Sender::Outside,

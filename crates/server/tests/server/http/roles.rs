@@ -9,6 +9,7 @@ use std::path::Path;
 use reqwest::Method;
 use serde_json::{Value, json};
 
+use super::issuer::Key;
 use super::support::{TestAgent, TestNode};
 
 /// Columns of the table. The records in the requests belong to `owner` and are on `its agent`.
@@ -31,10 +32,22 @@ const CASES: &str = r#"
 POST /auth/login | | {"username":"$user","password":"a good password"}
 POST /auth/logout | | | ends
 GET /auth/me
+GET /auth/providers
+POST /auth/jwt | | {"jwt":"$jwt"}
+POST /auth/oidc | | {"provider":"none","origin":""} | 404
+POST /auth/oidc/token | | {"provider":"none","origin":"","verifier":"","state":"","code":""} | 404
+POST /auth/device | | {"provider":"none"} | 404
+POST /auth/device/token | | {"provider":"none","deviceCode":"a"} | 404
+GET /identity-providers
+GET /identity-providers/$provider
+PUT /identity-providers/$provider | | {"issuer":"https://a","audiences":["a"],"userClaim":"sub","rules":[]}
+DELETE /identity-providers/$provider | | | ends
 GET /sessions | | | shows $session
 GET /sessions?user=$user | `?user=` | | shows $session
 POST /sessions | | {"template":"sleep","user":"$user","whenFull":"queue"}
+POST /sessions | template reserved for the owner | {"template":"$reserved","whenFull":"queue"}
 GET /sessions/$session
+GET /sessions/$closed | variables of the template | | shows hunter2
 PATCH /sessions/$session | | {"tags":["a"]}
 DELETE /sessions/$session
 POST /sessions/$session/restart
@@ -47,8 +60,23 @@ GET /sessions/$ended/logs | | | 404
 GET /sessions/$ended/exec?command=true
 GET /sessions/$ended/files?path=a
 PUT /sessions/$ended/files?path=a
+GET /sessions/$closed/exec?command=true | `allowExec: false`
+GET /sessions/$closed/files?path=a | `allowExec: false`
+PUT /sessions/$closed/files?path=a | `allowExec: false`
+POST /sessions/$session/share | | {"group":"a"}
+POST /sessions/$session/unshare | | {"group":"a"}
+GET /sessions/$shared | shared
+POST /sessions/$shared/open | shared
+GET /sessions/$shared/ports/80 | shared
+GET /sessions/$shared/logs | shared | | 404
+GET /sessions/$shared/exec?command=true | shared
+GET /sessions/$shared/files?path=a | shared
+PUT /sessions/$shared/wake | shared
+DELETE /sessions/$shared | shared
+POST /sessions/$shared/share | shared | {"group":"a"}
 GET /agents | | | shows $agent
 POST /agents/register | | {"agentId":"$agent"}
+POST /agents/register | `allowedUsers` | {"agentId":"$agent","allowedUsers":[]}
 GET /agents/connect?agent_id=$agent | | | ends
 GET /agents/streams/1-00000000000000000000000000000000?agent_id=$agent | | | 404
 GET /agents/$agent
@@ -78,7 +106,9 @@ GET /lease-prefixes
 PUT /lease-prefixes/$prefix | | {"users":["$user"]}
 DELETE /lease-prefixes/$prefix | | | ends
 GET /templates | | | shows $template
+GET /templates | reserved for the owner | | shows $reserved
 GET /templates/$template
+GET /templates/$reserved | reserved for the owner
 GET /templates/$template | values of variables | | shows hunter2
 POST /templates | | {"metadata":{"name":"$template"},"spec":{"command":["true"]}}
 PUT /templates/$template | | {"metadata":{"name":"$template"},"spec":{"command":["true"]}}
@@ -86,10 +116,13 @@ DELETE /templates/$template | | | ends
 GET /users | | | shows $user
 POST /users | | {"username":"$user","password":"a good password"}
 PUT /users/$user/quota | | {}
+PUT /users/$user/role | | {"role":"user"}
+PUT /users/$user/groups | | {"groups":["$reserved"]}
 PUT /users/$user/password | | {"password":"a good password","currentPassword":"a good password"}
 DELETE /users/$user | | | ends
 GET /tokens?limit=1000 | | | shows $token
 POST /tokens | | {"user":"$user"}
+POST /tokens | permanent, for the caller | {"permanent":true}
 POST /tokens | join token for agents | {"join":"agent:*","expiresIn":"1h"}
 POST /tokens | join token for nodes | {"join":"node","expiresIn":"1h"}
 DELETE /tokens/$token | | | ends
@@ -101,7 +134,9 @@ GET /events?after=$start&kinds=template,lease | of leases | | shows $lease
 GET /events?after=$start&kinds=template,lease | of lease prefixes | | shows $prefix
 GET /events?after=$start&kinds=template,user | of users | | shows $user
 GET /events?after=$start&kinds=template,token | of tokens | | shows $token
+GET /events?after=$start&kinds=template,provider | of identity providers | | shows $provider
 GET /events?after=$start&kinds=template | of templates | | shows $template
+GET /events?after=$start&kinds=template | of templates reserved for the owner | | shows $reserved
 GET /cluster
 GET /cluster/history
 GET /cluster/backup
@@ -219,7 +254,8 @@ impl Case {
         }
         let mut response = request.body(records.fill(self.body)).send().await.unwrap();
         let status = response.status().as_u16();
-        if matches!(status, 401 | 403) {
+        let is_hidden = status == 404 && [path, self.body].iter().any(|text| text.contains("$reserved"));
+        if matches!(status, 401 | 403) || is_hidden {
             return false;
         }
         if !(status < 300 || status == 409 || status.to_string() == self.option) {
@@ -279,6 +315,16 @@ impl Records {
         let grant = node.call(Method::POST, &acquire, &owner, request).await.is(200);
         let reserve = format!("/api/v1/lease-prefixes/{prefix}");
         node.put(&reserve, json!({ "users": [user] })).await.is(200);
+        let (provider, signer) = (format!("provider{number}"), Key::new("a"));
+        let jwt = signer.sign(&json!({ "iss": provider, "aud": "a", "sub": provider, "exp": u32::MAX }));
+        let settings = json!({
+            "issuer": provider, "audiences": ["a"], "keys": { "keys": [signer.jwk()] }, "userClaim": "sub",
+            "rules": [{ "claims": { "aud": "a" }, "role": "user" }],
+        });
+        node.put(&format!("/api/v1/identity-providers/{provider}"), settings)
+            .await
+            .is(200);
+        let restricted = restricted_records(node, &user, number).await;
         let spec = json!({ "command": ["true"], "env": [{ "name": "A", "value": "hunter2" }] });
         post(
             "/templates",
@@ -308,11 +354,13 @@ impl Records {
             ("$key", text(&key["id"])),
             ("$command", text(&commands.body["commands"][0]["commandId"])),
             ("$fencing", grant.body["token"].to_string()),
+            ("$provider", provider),
+            ("$jwt", jwt),
             ("$start", start),
         ];
         Self {
             number,
-            fields,
+            fields: [fields, restricted].concat(),
             tokens,
             _connection: connection,
         }
@@ -322,4 +370,28 @@ impl Records {
         let fields = self.fields.iter();
         fields.fold(text.to_owned(), |text, (name, value)| text.replace(name, value))
     }
+}
+
+/// Creates a template that is reserved for the owner and forbids `exec`, an ended session of it, and an ended session that is
+/// shared with the other user.
+async fn restricted_records(node: &TestNode, user: &str, number: usize) -> Vec<(&'static str, String)> {
+    let [reserved, closed, shared] = ["reserved", "closed", "shared"].map(|word| format!("{word}{number}"));
+    let groups = json!({ "groups": [reserved] });
+    node.put(&format!("/api/v1/users/{user}/groups"), groups)
+        .await
+        .is(200);
+    let env = json!([{ "name": "A", "value": "hunter2" }]);
+    let spec = json!({ "command": ["true"], "env": env, "allowedGroups": [reserved], "allowExec": false });
+    let template = json!({ "metadata": { "name": reserved }, "spec": spec });
+    node.post("/api/v1/templates", template).await.is(201);
+    for (name, template) in [(&closed, &*reserved), (&shared, "sleep")] {
+        let body = json!({
+            "name": name, "user": user, "template": template, "placement": { "region": "nowhere" }, "whenFull": "queue",
+        });
+        node.post("/api/v1/sessions", body).await.is(202);
+        node.delete(&format!("/api/v1/sessions/{name}")).await.is(202);
+    }
+    let share = format!("/api/v1/sessions/{shared}/share");
+    node.post(&share, json!({ "user": "bob" })).await.is(200);
+    vec![("$reserved", reserved), ("$closed", closed), ("$shared", shared)]
 }

@@ -16,6 +16,10 @@ async fn program_never_sees_credentials_of_regent() {
         String::new(),
         format!("Authorization: Bearer {TOKEN}\r\n"),
         format!("authorization: bearer  {TOKEN}\r\n"),
+        format!("Authorization: Bearer own\r\nAuthorization: Bearer {TOKEN}\r\n"),
+        format!("Sec-WebSocket-Protocol: binary, regent.token.{TOKEN}\r\nX-Other: {TOKEN}\r\n"),
+        "X-Agent-Api-Key: regent\r\nX-Real-IP: regent\r\nX_Real_IP: regent\r\nX-Forwarded-User: regent\r\n"
+            .to_owned(),
     ] {
         let mut client = site
             .request("GET /", &format!("{headers}Cookie: own=1\r\n"))
@@ -24,6 +28,11 @@ async fn program_never_sees_credentials_of_regent() {
         let head = program.head().await;
         assert!(head.contains("own=1"), "{head}");
         assert!(!head.contains("regent"), "{headers}: {head}");
+        assert_eq!(
+            head.contains("protocol: binary\r\n"),
+            headers.contains("binary"),
+            "{head}"
+        );
         program
             .send(&EMPTY.replace("\r\n\r\n", "\r\nConnection: close\r\n\r\n"))
             .await;

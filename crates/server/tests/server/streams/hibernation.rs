@@ -14,13 +14,13 @@ use tokio_tungstenite::{MaybeTlsStream, WebSocketStream, connect_async};
 use super::support::{Site, Wire};
 use crate::harness::TOKEN;
 
-const PORT: &str = "ports/0";
-const EXEC: &str = "exec?command=sleep";
+pub(super) const PORT: &str = "ports/0";
+pub(super) const EXEC: &str = "exec?command=sleep";
 const FILES: &str = "files?path=a";
-const UPGRADE: &str = "Connection: upgrade\r\nUpgrade: websocket\r\n";
-const SWITCHED: &str =
+pub(super) const UPGRADE: &str = "Connection: upgrade\r\nUpgrade: websocket\r\n";
+pub(super) const SWITCHED: &str =
     "HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n";
-const EVENTS: &str = "HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\n";
+pub(super) const EVENTS: &str = "HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\n";
 
 type Socket = WebSocketStream<MaybeTlsStream<TcpStream>>;
 
@@ -163,7 +163,7 @@ async fn stays_in_use(site: &Site) {
 }
 
 /// Sends a request of a page, and the start of an answer. Returns the connections of the client and of the program.
-async fn open_page(site: &Site, headers: &str, answer: &str) -> (Wire, Wire) {
+pub(super) async fn open_page(site: &Site, headers: &str, answer: &str) -> (Wire, Wire) {
     let mut client = site.request("GET /", headers).await;
     let mut program = site.accept().await;
     program.head().await;
@@ -174,7 +174,7 @@ async fn open_page(site: &Site, headers: &str, answer: &str) -> (Wire, Wire) {
     (client, program)
 }
 
-async fn connect(site: &Site, path: &str) -> Socket {
+pub(super) async fn connect(site: &Site, path: &str) -> Socket {
     let url = format!("ws://{}/api/v1{}/{path}", site.node.http, site.path());
     let mut request = url.into_client_request().unwrap();
     request
@@ -183,7 +183,7 @@ async fn connect(site: &Site, path: &str) -> Socket {
     connect_async(request).await.unwrap().0
 }
 
-async fn download(site: &Site) -> Wire {
+pub(super) async fn download(site: &Site) -> Wire {
     let (host, path) = (&site.node.http, site.path());
     site.send(&format!(
         "GET /api/v1{path}/{FILES} HTTP/1.1\r\nHost: {host}\r\nAuthorization: Bearer {TOKEN}\r\n\r\n"
@@ -192,7 +192,7 @@ async fn download(site: &Site) -> Wire {
 }
 
 /// Returns the text of the next binary message or close frame.
-async fn next_text(socket: &mut Socket) -> String {
+pub(super) async fn next_text(socket: &mut Socket) -> String {
     loop {
         let message = timeout(WAIT_TIMEOUT, socket.next()).await.expect("a message");
         let message = message.unwrap().unwrap();

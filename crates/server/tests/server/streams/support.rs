@@ -51,7 +51,10 @@ impl Site {
             stale_after: Duration::from_mins(10),
             ..NodeSettings::default()
         };
-        let node = Node::single(settings).await;
+        Self::start_on(Node::single(settings).await, fields).await
+    }
+
+    pub(crate) async fn start_on(node: Node, fields: Value) -> Self {
         let program = TcpListener::bind("127.0.0.1:0").await.unwrap();
         node.register("a").await;
         let mut agent = node.dial("a", TOKEN).await.unwrap();
@@ -96,21 +99,19 @@ impl Site {
         self.reaches("hibernated").await;
     }
 
-    /// Exchanges an entry link for a cookie.
-    pub(crate) async fn enter(&self, token: &str) -> String {
+    /// Returns the path of a new entry link.
+    pub(crate) async fn link(&self, token: &str) -> String {
         let path = format!("/sessions/{}/open", self.session);
         let (status, link) = self.node.call_as(token, "POST", &path, json!({})).await;
         assert_eq!(status, 200, "{link}");
         let link = link["url"].as_str().unwrap();
-        let (_, path) = link.split_once("/.regent/").unwrap();
-        let answer = self
-            .send(&format!(
-                "GET /.regent/{path} HTTP/1.1\r\nHost: {}\r\n\r\n",
-                self.host()
-            ))
-            .await
-            .head()
-            .await;
+        link[link.find("/.regent/").unwrap()..].to_owned()
+    }
+
+    /// Exchanges an entry link for a cookie.
+    pub(crate) async fn enter(&self, token: &str) -> String {
+        let line = format!("GET {}", self.link(token).await);
+        let answer = self.request(&line, "").await.head().await;
         let (_, cookie) = answer
             .split_once("set-cookie: ")
             .unwrap_or_else(|| panic!("{answer}"));

@@ -79,6 +79,7 @@ fn record(record: &AnyRecord) -> String {
         AnyRecord::Candidate(r) => candidate(r),
         AnyRecord::Member(r) => member(r),
         AnyRecord::LeasePrefix(r) => lease_prefix(r),
+        AnyRecord::Provider(r) => format!("provider {} of {}", r.name, r.issuer),
         AnyRecord::Cluster(r) => format!("cluster {}", r.id),
         AnyRecord::Restored(r) => format!("cluster {} from {:?}", r.cluster, r.from),
     }

@@ -16,11 +16,11 @@ use regent_state::operation::{
     ReportFields, ReportSession, ReportedSession, ReportedState, SessionOperation,
 };
 use regent_state::record::{
-    Action, AgentFields, Capacity, HostLostPolicy, JoinScope, Labels, Manifest, Needs, OptionFields,
-    Placement, Quota, RestartPolicy, Role, Scheduling, SessionOptions, Subject, TemplateFields, TemplateKind,
-    TokenFields, UserFields, WaiterLocation,
+    Action, AgentFields, Audience, Capacity, HostLostPolicy, JoinScope, Labels, Manifest, Needs,
+    OptionFields, Placement, Quota, RestartPolicy, Role, Scheduling, SessionOptions, Subject, TemplateFields,
+    TemplateKind, TokenFields, UserFields, WaiterLocation,
 };
-use regent_state::{Caller, Idempotency, Leadership, Operation};
+use regent_state::{Caller, Idempotency, Leadership, Operation, Permission, policy};
 use regent_types::{
     AgentId, CandidateId, ClusterId, CommandId, Epoch, FencingToken, LeaseName, NodeId, Principal,
     ReplicaName, Revision, SessionName, TemplateName, TokenId, UserName,
@@ -275,6 +275,7 @@ fn control(world: &mut World, step: &Step<'_>) -> Option<String> {
                 writeln!(text, "wake at {}", show::time(at)).unwrap();
             }
         }
+        "rights" => text = rights(world, step.arg(0), step.arg(1)),
         "due" => text = due(world),
         "timers" => text = run_timers(world, step),
         "obey" => text = obey(world, &agent(step.arg(0))),
@@ -396,8 +397,50 @@ fn options(step: &Step<'_>) -> OptionFields {
         max_restarts: step.number("max-restarts").map(|n| u32::try_from(n).unwrap()),
         on_host_lost: step.flag("replace").then_some(HostLostPolicy::Replace),
         exclusive: step.flag("exclusive").then_some(true),
-        home_storage: None,
+        ..OptionFields::default()
     }
+}
+
+/// Parses `users=a,b`.
+fn users(step: &Step<'_>) -> Option<Vec<UserName>> {
+    Some(step.raw("users")?.split_terminator(',').map(user).collect())
+}
+
+/// Parses `groups=a,b`.
+fn groups(step: &Step<'_>) -> Option<Vec<String>> {
+    Some(
+        step.raw("groups")?
+            .split_terminator(',')
+            .map(str::to_owned)
+            .collect(),
+    )
+}
+
+fn audience(step: &Step<'_>) -> Audience {
+    Audience::new(users(step).unwrap_or_default(), groups(step).unwrap_or_default())
+}
+
+fn role(name: &str) -> Role {
+    let roles = [Role::Agent, Role::User, Role::Operator, Role::Admin];
+    roles.into_iter().find(|role| role.as_str() == name).unwrap()
+}
+
+/// Returns the rights that the holder of a token has in a session.
+fn rights(world: &World, caller: &str, name: &str) -> String {
+    let state = &world.state;
+    let caller = state.identity(&token(caller), world.cluster_now()).unwrap();
+    let session = state.session(&session(name)).unwrap();
+    let all = [
+        ("read", Permission::ReadSession(session)),
+        ("open", Permission::OpenSessionPage(session)),
+        ("use", Permission::UseSession(session)),
+        ("exec", Permission::ExecInSession(session)),
+    ];
+    let granted = all
+        .into_iter()
+        .filter(|(_, right)| policy::may(state, &caller, *right));
+    let granted: Vec<_> = granted.map(|(name, _)| name).collect();
+    format!("{} in {name}: [{}]\n", caller.principal, granted.join(", "))
 }
 
 fn template_kind(name: &str) -> TemplateKind {
@@ -448,13 +491,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
             (Operation::InitCluster(op), true)
         }
         "user" => {
-            let role = match step.raw("role").unwrap_or("user") {
-                "user" => Role::User,
-                "operator" => Role::Operator,
-                "admin" => Role::Admin,
-                "agent" => Role::Agent,
-                other => panic!("unknown role {other:?}"),
-            };
+            let role = role(step.raw("role").unwrap_or("user"));
             let op = Operation::CreateUser(CreateUser {
                 name: user(step.arg(0)),
                 password_hash: Some("hash-1".to_owned()),
@@ -463,6 +500,25 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 optional: UserFields::default(),
             });
             (op, false)
+        }
+        "role" => {
+            let (name, role) = (user(step.arg(0)), role(step.arg(1)));
+            (Operation::SetRole { name, role }, false)
+        }
+        "groups" => {
+            let (name, groups) = (user(step.arg(0)), audience(step).groups);
+            (Operation::SetGroups { name, groups }, false)
+        }
+        "share" | "unshare" => {
+            let (name, with, is_shared) = (session(step.arg(0)), audience(step), step.word == "share");
+            (
+                Operation::ShareSession {
+                    name,
+                    with,
+                    is_shared,
+                },
+                false,
+            )
         }
         "delete-user" => (
             Operation::DeleteUser {
@@ -557,7 +613,9 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 description: String::new(),
                 ttl_ms: step.number("ttl"),
                 login: step.raw("login").map(str::to_owned),
-                optional: TokenFields::default(),
+                optional: TokenFields {
+                    is_permanent: step.flag("permanent").then_some(true),
+                },
             };
             let by_node = op.login.is_some();
             (Operation::CreateToken(op), by_node)
@@ -579,6 +637,8 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 optional: TemplateFields {
                     idle_timeout: step.number("idle"),
                     restart: options(step).restart,
+                    allowed: audience(step).non_empty(),
+                    allow_exec: step.flag("no-exec").then_some(false),
                     ..TemplateFields::default()
                 },
             });
@@ -597,6 +657,8 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 region: step.raw("region").unwrap_or_default().to_owned(),
                 capacity: capacity(step),
                 labels: labels(step.raw("labels")),
+                allowed_users: users(step),
+                allowed_groups: groups(step),
                 metadata: "{}".to_owned(),
                 optional: AgentFields {
                     isolation: None,
@@ -738,7 +800,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
         "access" => {
             let op = Operation::AccessSession {
                 name: session(step.arg(0)),
-                purpose: step.text("purpose", "exec"),
+                access: regent_state::operation::SessionAccess::Program(step.text("purpose", "exec")),
             };
             (op, false)
         }
@@ -937,6 +999,49 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 holders: holders.collect(),
             };
             (op, false)
+        }
+        "provider" => {
+            let provider = regent_state::record::IdentityProvider {
+                name: step.arg(0).parse().unwrap(),
+                issuer: step.text("issuer", "a"),
+                settings: "{}".to_owned(),
+                client_secret: step
+                    .raw("secret")
+                    .map(|text| regent_state::record::ClientSecret(text.to_owned())),
+                changed: Revision(0),
+            };
+            (Operation::PutProvider(provider), false)
+        }
+        "delete-provider" => {
+            let name = step.arg(0).parse().unwrap();
+            (Operation::DeleteProvider { name }, false)
+        }
+        "sign-in" => {
+            let provider = step.arg(0).parse().unwrap();
+            let current = world
+                .state
+                .provider(&provider)
+                .map_or(0, |record| record.changed.0);
+            let groups = step
+                .raw("groups")
+                .into_iter()
+                .flat_map(|groups| groups.split(','));
+            let op = regent_state::operation::SignIn {
+                provider,
+                verified_with: Revision(step.number("verified-with").unwrap_or(current)),
+                subject: step.text("subject", "1"),
+                name: user(&step.text("name", "carol")),
+                role: if step.flag("operator") {
+                    Role::Operator
+                } else {
+                    Role::User
+                },
+                groups: groups.map(str::to_owned).collect(),
+                token: token(step.arg(1)),
+                hash: hash(step.arg(1)),
+                ttl_ms: 3_600_000,
+            };
+            (Operation::SignIn(op), true)
         }
         "reserve-no-more" => (Operation::DeleteLeasePrefix { prefix: lease(step) }, false),
         "revoke-lease" => (

@@ -1,0 +1,118 @@
+//! `regent provider`: identity providers, through which users and jobs log in.
+
+use std::path::PathBuf;
+
+use anyhow::Context as _;
+use clap::Subcommand;
+use regent_client::Client;
+use regent_types::ProviderName;
+use regent_types::provider::{IdentityProvider, ProviderSpec};
+use serde_json::{Map, Value};
+
+use super::template::parse;
+use crate::output::{self, Format, or_dash};
+use crate::usage_error::UsageError;
+use crate::{input, secrets};
+
+const APPLY_HELP: &str = "\
+Example of a file:
+  name: company
+  issuer: https://login.example.org
+  clientId: regent
+  userClaim: email
+  groupsClaim: groups
+  rules:
+    - { claims: { groups: staff }, role: user }";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Create or replace an identity provider from a file.
+    #[command(after_help = APPLY_HELP)]
+    Apply {
+        /// YAML or JSON file with the name and settings, or `-` for standard input.
+        #[arg(long, short)]
+        file: PathBuf,
+        /// File with the OIDC client secret, in place of the key `clientSecret`.
+        #[arg(long, value_name = "FILE")]
+        client_secret_file: Option<PathBuf>,
+    },
+    /// List identity providers.
+    List,
+    /// Print an identity provider as JSON, without its client secret. The output can be edited and applied again.
+    Get {
+        /// Name of the provider.
+        name: ProviderName,
+    },
+    /// Delete an identity provider and end the logins of its users.
+    Delete {
+        /// Name of the provider.
+        name: ProviderName,
+    },
+}
+
+const COLUMNS: [&str; 4] = ["NAME", "ISSUER", "CLIENT", "RULES"];
+
+fn row(p: &IdentityProvider) -> Vec<String> {
+    vec![
+        p.name.to_string(),
+        p.spec.issuer.clone(),
+        or_dash(p.spec.client_id.as_ref()),
+        p.spec.rules.len().to_string(),
+    ]
+}
+
+/// Sends the request and prints the response.
+pub(crate) async fn run(client: &Client, command: Command, format: Format) -> anyhow::Result<()> {
+    match command {
+        Command::Apply {
+            file,
+            client_secret_file,
+        } => {
+            let text =
+                input::read(&file).map_err(|e| UsageError(format!("cannot read {}: {e}", file.display())))?;
+            let secret = client_secret_file.as_deref().map(secrets::read).transpose()?;
+            let (name, spec) = parse_provider(&text, secret)
+                .with_context(|| format!("invalid provider in {}", file.display()))?;
+            output::record(format, &client.apply_provider(&name, &spec).await?, &COLUMNS, row)
+        }
+        Command::List => output::records(format, &client.providers().await?.providers, &COLUMNS, row),
+        Command::Get { name } => output::json(&client.provider(&name).await?),
+        Command::Delete { name } => Ok(client.delete_provider(&name).await?),
+    }
+}
+
+/// Parses the name and the settings. Rejects the output of `get` if applying it would remove the client secret.
+fn parse_provider(text: &str, secret: Option<String>) -> anyhow::Result<(ProviderName, ProviderSpec)> {
+    let (mut keys, _) = parse::<Map<String, Value>>(text)?;
+    let name = serde_json::from_value(keys.remove("name").context("missing field `name`")?)?;
+    let needs_secret = keys.remove("hasClientSecret") == Some(Value::Bool(true));
+    let mut spec: ProviderSpec = serde_json::from_value(keys.into())?;
+    spec.client_secret = secret.or(spec.client_secret);
+    anyhow::ensure!(
+        !needs_secret || spec.client_secret.is_some(),
+        "the client secret is missing: use --client-secret-file, or set hasClientSecret to false to remove it"
+    );
+    Ok((name, spec))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn applying_the_output_of_get_needs_the_secret() {
+        let (_, example) = APPLY_HELP.split_once('\n').unwrap();
+        let (name, spec) = parse_provider(example, None).unwrap();
+        assert!(parse_provider(&format!("{example}\n  isuer: x"), None).is_err());
+        let provider = IdentityProvider {
+            name,
+            spec,
+            has_client_secret: true,
+        };
+        let printed = serde_json::to_string(&provider).unwrap();
+        let error = parse_provider(&printed, None).unwrap_err().to_string();
+        assert!(error.contains("--client-secret-file"), "{error}");
+        let (_, spec) = parse_provider(&printed, Some("secret".to_owned())).unwrap();
+        assert_eq!(spec.client_secret.as_deref(), Some("secret"));
+    }
+}

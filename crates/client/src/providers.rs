@@ -1,0 +1,117 @@
+//! Calls for identity providers, and for the sign-in through them.
+
+#[cfg(doc)]
+use regent_types::Code;
+use regent_types::ProviderName;
+use regent_types::auth::LoginResponse;
+use regent_types::provider::{
+    BeginDeviceLogin, DeviceLogin, DeviceLoginPending, IdentityProvider, IdentityProviderList, JwtLogin,
+    PollDeviceLogin, ProviderSpec, SignInProviderList,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::request::{ApiRequest, RetryPolicy};
+use crate::{Client, Error};
+
+/// Result of [`Client::poll_device_login`].
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(untagged)]
+pub enum DevicePoll {
+    /// The user has confirmed the code.
+    Done(Box<LoginResponse>),
+    /// The user has not answered yet.
+    Pending(DeviceLoginPending),
+}
+
+impl Client {
+    /// Exchanges a JWT of an identity provider for an API token that is valid for one hour.
+    ///
+    /// # Errors
+    /// [`Code::Unauthenticated`] if the JWT is invalid or matches no rule; [`Code::ProviderUnreachable`].
+    pub async fn login_with_jwt(&self, jwt: &str) -> Result<LoginResponse, Error> {
+        let body = JwtLogin { jwt: jwt.to_owned() };
+        self.fetch(sign_in(["auth", "jwt"], &body)).await
+    }
+
+    /// Returns the providers through which people can sign in. Needs no token.
+    ///
+    /// # Errors
+    /// Only those of every call; see [`Error`].
+    pub async fn sign_in_providers(&self) -> Result<SignInProviderList, Error> {
+        self.fetch(ApiRequest::get(["auth", "providers"])).await
+    }
+
+    /// Begins a sign-in that the user confirms in a browser. Continue with [`Client::poll_device_login`].
+    ///
+    /// # Errors
+    /// [`Code::ProviderNotFound`]; [`Code::ProviderUnreachable`].
+    pub async fn begin_device_login(&self, provider: &ProviderName) -> Result<DeviceLogin, Error> {
+        let body = BeginDeviceLogin {
+            provider: provider.clone(),
+        };
+        self.fetch(sign_in(["auth", "device"], &body)).await
+    }
+
+    /// Asks once whether the user has confirmed the sign-in.
+    ///
+    /// # Errors
+    /// [`Code::Unauthenticated`] if the sign-in was denied or has expired; [`Code::ProviderUnreachable`].
+    pub async fn poll_device_login(
+        &self,
+        provider: &ProviderName,
+        device_code: &str,
+    ) -> Result<DevicePoll, Error> {
+        let body = PollDeviceLogin {
+            provider: provider.clone(),
+            device_code: device_code.to_owned(),
+        };
+        self.fetch(sign_in(["auth", "device", "token"], &body)).await
+    }
+
+    /// Creates or replaces an identity provider.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for callers other than admins; [`Code::InvalidRequest`] with the invalid field.
+    pub async fn apply_provider(
+        &self,
+        name: &ProviderName,
+        spec: &ProviderSpec,
+    ) -> Result<IdentityProvider, Error> {
+        self.fetch(ApiRequest::put(["identity-providers", name.as_str()]).body(spec))
+            .await
+    }
+
+    /// Returns all identity providers.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for callers other than admins.
+    pub async fn providers(&self) -> Result<IdentityProviderList, Error> {
+        self.fetch(ApiRequest::get(["identity-providers"])).await
+    }
+
+    /// Returns an identity provider.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for callers other than admins; [`Code::ProviderNotFound`].
+    pub async fn provider(&self, name: &ProviderName) -> Result<IdentityProvider, Error> {
+        self.fetch(ApiRequest::get(["identity-providers", name.as_str()]))
+            .await
+    }
+
+    /// Deletes an identity provider and revokes the tokens of its users.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for callers other than admins; [`Code::ProviderNotFound`].
+    pub async fn delete_provider(&self, name: &ProviderName) -> Result<(), Error> {
+        self.send(ApiRequest::delete(["identity-providers", name.as_str()]))
+            .await
+            .map(drop)
+    }
+}
+
+/// Returns a request of a sign-in. A retry may create a second token, which is harmless: it expires like the first.
+fn sign_in<const N: usize>(path: [&str; N], body: &impl Serialize) -> ApiRequest {
+    ApiRequest::post(path)
+        .body(body)
+        .retry_policy(RetryPolicy::Idempotent)
+}

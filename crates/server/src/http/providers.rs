@@ -1,0 +1,176 @@
+//! Serves `/identity-providers`. Requires the role admin.
+
+use axum::http::StatusCode;
+use axum::response::Response;
+use regent_state::record::{self, ClientSecret};
+use regent_state::{Operation, Permission};
+use regent_tls::Trust;
+use regent_types::provider as api;
+use regent_types::{ProviderName, Revision};
+use serde_json::Value;
+
+use super::users;
+use crate::api::error::{ApiError, Result, find};
+use crate::api::openapi::{ReadProblems, WriteProblems};
+use crate::api::query::{Name, NoQuery, Query, Read};
+use crate::api::{response, validate};
+use crate::request::{ReadRequest, WriteRequest};
+use crate::sign_in::jwt::Keys;
+use crate::sign_in::provider::{secure_url, settings};
+
+/// Maximum size of the settings of a provider in bytes, as JSON.
+const MAX_SETTINGS_BYTES: usize = 64 << 10;
+
+/// List identity providers
+///
+/// Requires the role admin.
+#[utoipa::path(get, path = "/api/v1/identity-providers", tag = "auth", params(Read),
+    responses((status = 200, description = "All providers", body = api::IdentityProviderList), ReadProblems))]
+pub(super) async fn list(request: ReadRequest, Query(read): Query<Read>) -> Result<Response> {
+    let snapshot = request.view(read).await?;
+    snapshot.authorize(Permission::ManageProviders)?;
+    let providers = snapshot.state().providers().values().map(|record| view(record));
+    let body = api::IdentityProviderList {
+        providers: providers.collect::<Result<_>>()?,
+    };
+    Ok(response::json(StatusCode::OK, snapshot.revision(), &body))
+}
+
+/// Get an identity provider
+///
+/// Requires the role admin.
+#[utoipa::path(get, path = "/api/v1/identity-providers/{name}", tag = "auth",
+    params(("name" = String, Path, description = "Name of the provider"), Read),
+    responses((status = 200, description = "The provider", body = api::IdentityProvider), ReadProblems))]
+pub(super) async fn get(
+    Name(name): Name<ProviderName>,
+    request: ReadRequest,
+    Query(read): Query<Read>,
+) -> Result<Response> {
+    let snapshot = request.view(read).await?;
+    snapshot.authorize(Permission::ManageProviders)?;
+    let record = find::<record::IdentityProvider>(snapshot.state(), &name)?;
+    Ok(response::json(
+        StatusCode::OK,
+        snapshot.revision(),
+        &view(record)?,
+    ))
+}
+
+/// Create or replace an identity provider
+///
+/// New rules apply from the next sign-in of each user. A new issuer revokes the tokens of the provider's users. Requires
+/// the role admin.
+#[utoipa::path(put, path = "/api/v1/identity-providers/{name}", tag = "auth", request_body = api::ProviderSpec,
+    params(("name" = String, Path, description = "Name of the provider")),
+    responses((status = 200, description = "The provider", body = api::IdentityProvider), WriteProblems))]
+pub(super) async fn put(
+    Name(name): Name<ProviderName>,
+    Query(NoQuery {}): Query<NoQuery>,
+    request: WriteRequest,
+) -> Result<Response> {
+    request.authorize(Permission::ManageProviders)?;
+    let mut spec: api::ProviderSpec = request.json()?;
+    check(&spec)?;
+    let client_secret = spec.client_secret.take().map(ClientSecret);
+    let record = record::IdentityProvider {
+        name,
+        settings: serde_json::json!(spec).to_string(),
+        issuer: spec.issuer,
+        client_secret,
+        changed: Revision(0),
+    };
+    let done = request.propose(Operation::PutProvider(record)).await?;
+    let body = view(done.record::<record::IdentityProvider>()?)?;
+    Ok(response::json(StatusCode::OK, done.revision, &body))
+}
+
+/// Delete an identity provider
+///
+/// Revokes all tokens of its users. The users and their sessions stay. Requires the role admin.
+#[utoipa::path(delete, path = "/api/v1/identity-providers/{name}", tag = "auth",
+    params(("name" = String, Path, description = "Name of the provider")),
+    responses((status = 204, description = "The provider was deleted"), WriteProblems))]
+pub(super) async fn delete(
+    Name(name): Name<ProviderName>,
+    Query(NoQuery {}): Query<NoQuery>,
+    request: WriteRequest,
+) -> Result<Response> {
+    let done = request.propose(Operation::DeleteProvider { name }).await?;
+    Ok(response::no_content(done.revision))
+}
+
+pub(super) fn view(record: &record::IdentityProvider) -> Result<api::IdentityProvider> {
+    Ok(api::IdentityProvider {
+        name: record.name.clone(),
+        spec: settings(record)?,
+        has_client_secret: record.client_secret.is_some(),
+    })
+}
+
+fn check(spec: &api::ProviderSpec) -> Result<()> {
+    let require = |holds: bool, field: &str, message: &str| {
+        holds.then_some(()).ok_or_else(|| ApiError::field(field, message))
+    };
+    let json = serde_json::json!(spec);
+    let fits = json.to_string().len() <= MAX_SETTINGS_BYTES && validate::is_shallow(&json);
+    require(
+        fits,
+        "body",
+        &format!("must have at most {MAX_SETTINGS_BYTES} bytes, and little nesting"),
+    )?;
+    validate::word("issuer", &spec.issuer)?;
+    require(!spec.issuer.is_empty(), "issuer", "must not be empty")?;
+    require(!spec.user_claim.is_empty(), "userClaim", "must not be empty")?;
+    let has_client = spec.client_id.is_some();
+    require(
+        has_client || !spec.audiences.is_empty(),
+        "audiences",
+        "must not be empty without a clientId",
+    )?;
+    require(
+        has_client || spec.client_secret.is_none(),
+        "clientSecret",
+        "needs a clientId",
+    )?;
+    require(
+        spec.keys.is_none() || spec.jwks_url.is_none(),
+        "keys",
+        "cannot be combined with jwksUrl",
+    )?;
+    if has_client || spec.keys.is_none() && spec.jwks_url.is_none() {
+        secure_url(&spec.issuer).map_err(|message| ApiError::field("issuer", message))?;
+    }
+    if let Some(url) = &spec.jwks_url {
+        secure_url(url).map_err(|message| ApiError::field("jwksUrl", message))?;
+    }
+    if let Some(keys) = &spec.keys {
+        Keys::parse(keys).map_err(|message| ApiError::field("keys", message))?;
+        let is_public = |key: &Value| key.get("d").is_none() && key.get("k").is_none();
+        require(
+            keys["keys"].as_array().into_iter().flatten().all(is_public),
+            "keys",
+            "must be public keys",
+        )?;
+    }
+    if let Some(pem) = &spec.ca {
+        Trust::from_pem(pem).map_err(|error| ApiError::field("ca", error.to_string()))?;
+    }
+    for (n, rule) in spec.rules.iter().enumerate() {
+        let field = format!("rules[{n}].claims");
+        require(
+            !rule.claims.is_empty(),
+            &field,
+            "must name a claim, or the rule would admit every account",
+        )?;
+        let is_scalar = |value: &Value| value.is_string() || value.is_number() || value.is_boolean();
+        require(
+            rule.claims.values().all(is_scalar),
+            &field,
+            "must have texts, numbers or booleans as values",
+        )?;
+        users::stored_role(rule.role)
+            .map_err(|_| ApiError::field(format!("rules[{n}].role"), "must be user, operator or admin"))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,309 @@
+//! Serves the sign-in through identity providers under `/auth`: with a JWT, the code flow or the device flow.
+//!
+//! These requests need no token, so all that reach a provider or the log are limited.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Instant;
+
+use axum::extract::{ConnectInfo, FromRequest, Request, State};
+use axum::http::StatusCode;
+use axum::response::Response;
+use regent_state::operation::SignIn;
+use regent_state::record::{self, Subject};
+use regent_state::{Caller, Idempotency, Operation, RecordKind, Rejection};
+use regent_types::auth::LoginResponse;
+use regent_types::{ProviderName, provider as api};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::login::LOGIN_TTL_MS;
+use super::{console, users};
+use crate::api::error::{ApiError, Result, find};
+use crate::api::openapi::SignInProblems;
+use crate::api::query::{NoQuery, Query};
+use crate::api::{body, response};
+use crate::app::AppState;
+use crate::auth::caller::require_initialised;
+use crate::auth::login_limiter::LoginAttempt;
+use crate::ids;
+use crate::request::Committed;
+use crate::sign_in::claims::Account;
+use crate::sign_in::jwt::claimed_issuer;
+use crate::sign_in::oidc::{self, DevicePoll};
+use crate::sign_in::provider::{Provider, refused, settings};
+
+/// Lifetime of a token for a JWT: one hour. A job can exchange a new JWT without a person.
+const JWT_TTL_MS: u64 = 3_600_000;
+
+/// List the providers for a sign-in
+///
+/// Returns the identity providers that have a client id, from the state of this node.
+#[utoipa::path(get, path = "/api/v1/auth/providers", tag = "auth", security(()),
+    responses((status = 200, description = "The providers", body = api::SignInProviderList), SignInProblems))]
+pub(super) async fn providers(Query(NoQuery {}): Query<NoQuery>, State(app): State<AppState>) -> Response {
+    let view = app.node().view();
+    let providers = (view.state.providers().values())
+        .filter(|record| settings(record).is_ok_and(|spec| spec.client_id.is_some()))
+        .map(|record| api::SignInProvider {
+            name: record.name.clone(),
+        })
+        .collect();
+    response::json(
+        StatusCode::OK,
+        view.revision,
+        &api::SignInProviderList { providers },
+    )
+}
+
+/// Log in with a JWT
+///
+/// Returns an API token that is valid for one hour. Answers 401 if no identity provider accepts the JWT, or if none of
+/// its rules matches.
+#[utoipa::path(post, path = "/api/v1/auth/jwt", tag = "auth", request_body = api::JwtLogin, security(()),
+    responses((status = 200, description = "The login succeeded", body = LoginResponse), SignInProblems))]
+pub(super) async fn jwt(
+    Query(NoQuery {}): Query<NoQuery>,
+    request: Anonymous<api::JwtLogin>,
+) -> Result<Response> {
+    let (app, jwt) = (&request.app, request.body.jwt.trim());
+    let work = async {
+        let view = app.read().await?;
+        require_initialised(&view.state)?;
+        let issuer = claimed_issuer(jwt);
+        let mut error = refused("the JWT is malformed, or no identity provider has its issuer");
+        // Providers can share an issuer, for example with different audiences.
+        for record in view.state.providers().values() {
+            if Some(&record.issuer) != issuer.as_ref() {
+                continue;
+            }
+            let provider = app.providers().get(&view.state, record)?;
+            let claims = provider.verify(jwt, &provider.spec.audiences).await;
+            match claims.and_then(|claims| provider.account(claims)) {
+                Ok(account) => return issue(app, &provider, account, JWT_TTL_MS, None).await,
+                Err(refusal) => error = refusal,
+            }
+        }
+        Err(error)
+    };
+    request.limited(jwt, work).await
+}
+
+/// Begin a sign-in in a browser
+///
+/// Returns the login page of the provider, and a secret that the browser needs when it returns.
+#[utoipa::path(post, path = "/api/v1/auth/oidc", tag = "auth", request_body = api::BeginOidcLogin, security(()),
+    responses((status = 200, description = "The sign-in has begun", body = api::OidcLogin), SignInProblems))]
+pub(super) async fn begin(
+    Query(NoQuery {}): Query<NoQuery>,
+    request: Anonymous<api::BeginOidcLogin>,
+) -> Result<Response> {
+    let (app, body) = (&request.app, &request.body);
+    let work = async {
+        let provider = for_console(app, &body.provider, &body.origin).await?;
+        let login = oidc::begin(&provider, &body.origin, app.node().cluster_now()).await?;
+        Ok(response::json(StatusCode::OK, app.node().view().revision, &login))
+    };
+    request.limited(&format!("begin {}", body.provider), work).await
+}
+
+/// Finish a sign-in in a browser
+///
+/// Returns an API token that is valid for one day. Any node accepts the request, once.
+#[utoipa::path(post, path = "/api/v1/auth/oidc/token", tag = "auth", request_body = api::FinishOidcLogin, security(()),
+    responses((status = 200, description = "The login succeeded", body = LoginResponse), SignInProblems))]
+pub(super) async fn finish(
+    Query(NoQuery {}): Query<NoQuery>,
+    request: Anonymous<api::FinishOidcLogin>,
+) -> Result<Response> {
+    let (app, flow) = (&request.app, &request.body);
+    let work = async {
+        let provider = for_console(app, &flow.provider, &flow.origin).await?;
+        let claims = oidc::finish(&provider, flow, app.node().cluster_now()).await?;
+        // The cluster rejects a known key with another body.
+        let hash = ids::secret_hash(&format!("sign-in {}", flow.verifier));
+        let once = Idempotency {
+            key: std::array::from_fn(|n| hash[n]),
+            body: rand::random(),
+        };
+        issue(
+            app,
+            &provider,
+            provider.account(claims)?,
+            LOGIN_TTL_MS,
+            Some(once),
+        )
+        .await
+    };
+    request.limited(&flow.verifier, work).await
+}
+
+/// Begin a sign-in for a device
+///
+/// Returns a code that the user confirms in a browser.
+#[utoipa::path(post, path = "/api/v1/auth/device", tag = "auth", request_body = api::BeginDeviceLogin, security(()),
+    responses((status = 200, description = "The sign-in has begun", body = api::DeviceLogin), SignInProblems))]
+pub(super) async fn begin_device(
+    Query(NoQuery {}): Query<NoQuery>,
+    request: Anonymous<api::BeginDeviceLogin>,
+) -> Result<Response> {
+    let (app, name) = (&request.app, &request.body.provider);
+    let provider = request.limited(name.as_str(), by_name(app, name)).await?;
+    // Counts as a failed login even if it succeeds, because the provider stores the codes.
+    request.attempt(&format!("device {name}"))?;
+    let login = oidc::begin_device(&provider).await?;
+    Ok(response::json(StatusCode::OK, app.node().view().revision, &login))
+}
+
+/// Poll a sign-in for a device
+///
+/// Returns an API token that is valid for one day. Answers 401 if the user has denied the sign-in, or if it has expired.
+#[utoipa::path(post, path = "/api/v1/auth/device/token", tag = "auth", request_body = api::PollDeviceLogin, security(()),
+    responses((status = 200, description = "The login succeeded", body = LoginResponse),
+        (status = 202, description = "The user has not answered yet", body = api::DeviceLoginPending), SignInProblems))]
+pub(super) async fn poll_device(
+    Query(NoQuery {}): Query<NoQuery>,
+    request: Anonymous<api::PollDeviceLogin>,
+) -> Result<Response> {
+    let (app, body) = (&request.app, &request.body);
+    let work = async {
+        let provider = by_name(app, &body.provider).await?;
+        app.providers()
+            .limiter
+            .admit(ids::secret_hash(&body.device_code), Instant::now())?;
+        match oidc::poll_device(&provider, &body.device_code).await? {
+            DevicePoll::Confirmed(claims) => {
+                issue(app, &provider, provider.account(claims)?, LOGIN_TTL_MS, None).await
+            }
+            DevicePoll::Pending(pending) => Ok(response::json(
+                StatusCode::ACCEPTED,
+                app.node().view().revision,
+                &pending,
+            )),
+        }
+    };
+    request.limited(&body.device_code, work).await
+}
+
+async fn by_name(app: &AppState, name: &ProviderName) -> Result<Arc<Provider>> {
+    let view = app.read().await?;
+    require_initialised(&view.state)?;
+    let record = find::<record::IdentityProvider>(&view.state, name)?;
+    app.providers().get(&view.state, record)
+}
+
+/// Returns the provider if it may return browsers to this origin.
+async fn for_console(app: &AppState, name: &ProviderName, origin: &str) -> Result<Arc<Provider>> {
+    let provider = by_name(app, name).await?;
+    let public = app
+        .options()
+        .console_url
+        .as_deref()
+        .map(|url| url.trim_end_matches('/'));
+    if public == Some(origin) || console::is_member(app, origin) {
+        return Ok(provider);
+    }
+    let message = "must be the URL of a member or --console-url; open the console there";
+    Err(ApiError::field("origin", message))
+}
+
+/// Creates or updates the user of a verified account, and returns its new token.
+async fn issue(
+    app: &AppState,
+    provider: &Provider,
+    account: Account,
+    ttl_ms: u64,
+    idempotency: Option<Idempotency>,
+) -> Result<Response> {
+    let identity = ids::secret_hash(&format!("{} {}", provider.name, account.subject));
+    app.providers().limiter.admit(identity, Instant::now())?;
+    let (secret, hash) = ids::secret();
+    let operation = Operation::SignIn(SignIn {
+        provider: provider.name.clone(),
+        verified_with: provider.changed,
+        subject: account.subject,
+        name: account.name,
+        role: users::stored_role(account.role)?,
+        groups: account.groups,
+        token: ids::token_id(),
+        hash,
+        ttl_ms,
+    });
+    let caller = Caller::Node(app.id());
+    let proposed = app
+        .propose(regent_state::Request {
+            caller,
+            idempotency,
+            operation,
+        })
+        .await?;
+    let done = Committed::from_proposal(proposed).map_err(|(rejection, _)| match rejection {
+        Rejection::AlreadyExists {
+            noun: RecordKind::User,
+            name,
+        } => refused(format!(
+            "the user name {name} belongs to another account; ask an admin"
+        )),
+        Rejection::IdempotencyKeyReused => refused("this sign-in was finished already; sign in again"),
+        other => other.into(),
+    })?;
+    let token = done.record::<record::ApiToken>()?;
+    let (Subject::User(name), Some(expires_at)) = (&token.subject, token.expires_at) else {
+        return Err(done.unexpected());
+    };
+    // A follower may not have applied the new user yet.
+    let seen = app.read().await?;
+    let body = LoginResponse {
+        token: secret,
+        expires_at: expires_at.into(),
+        user: users::view(find::<record::User>(&seen.state, name)?),
+    };
+    Ok(response::json(StatusCode::OK, done.revision, &body))
+}
+
+/// A request without a token, with its parsed body.
+pub(super) struct Anonymous<T> {
+    app: AppState,
+    address: Option<IpAddr>,
+    body: T,
+}
+
+impl<T: Serialize + DeserializeOwned> FromRequest<AppState> for Anonymous<T> {
+    type Rejection = ApiError;
+
+    async fn from_request(request: Request, app: &AppState) -> Result<Self> {
+        let proxies = &app.options().trusted_proxies;
+        let peer = request.extensions().get::<ConnectInfo<SocketAddr>>();
+        Ok(Self {
+            app: app.clone(),
+            address: peer.map(|peer| proxies.client(peer.0.ip(), request.headers())),
+            body: body::read_anonymous(proxies, request).await?,
+        })
+    }
+}
+
+impl<T> Anonymous<T> {
+    /// Starts an attempt with a credential, which counts like a user name. Answers 429 after too many failures.
+    fn attempt(&self, credential: &str) -> Result<LoginAttempt<'_>> {
+        // JWTs of one provider begin with the same text, and the limiter truncates names.
+        let hash = ids::secret_hash(credential).escape_ascii().to_string();
+        self.app
+            .providers()
+            .limiter
+            .begin(&hash, self.address, Instant::now())
+    }
+
+    /// Runs an attempt. An unavailable cluster does not count as a failure.
+    async fn limited<R>(&self, credential: &str, work: impl Future<Output = Result<R>>) -> Result<R> {
+        let attempt = self.attempt(credential)?;
+        let result = work.await;
+        if result
+            .as_ref()
+            .err()
+            .is_none_or(|error| error.code().status() == 503)
+        {
+            attempt.discard();
+        }
+        result
+    }
+}

@@ -1,0 +1,102 @@
+//! Turns the verified claims of a JWT into a user: name, role and groups.
+
+use std::collections::BTreeSet;
+
+use regent_state::limits::MAX_GROUP_NAME;
+use regent_types::auth::Role;
+use regent_types::provider::{ProviderSpec, RoleRule};
+use regent_types::{ProviderName, UserName};
+use serde_json::Value;
+
+/// Maximum size of a subject in bytes. OIDC allows 255; some CI systems send longer ones.
+const MAX_SUBJECT_BYTES: usize = 1_024;
+/// Maximum length of a user name.
+const MAX_NAME_CHARS: usize = 128;
+/// Maximum number of groups of a user. Microsoft Entra ID sends up to 200.
+const MAX_GROUPS: usize = 256;
+
+/// A user as a provider describes it.
+pub(crate) struct Account {
+    pub(crate) subject: String,
+    pub(crate) name: UserName,
+    pub(crate) role: Role,
+    pub(crate) groups: BTreeSet<String>,
+}
+
+/// Returns the account, or the reason why it must not sign in.
+pub(super) fn account(
+    provider: &ProviderName,
+    spec: &ProviderSpec,
+    mut claims: Value,
+) -> Result<Account, String> {
+    // Anyone can enter any address at some providers.
+    if claims["email_verified"] != true && claims["email_verified"] != "true" {
+        claims["email"] = Value::Null;
+    }
+    let matches = |rule: &&RoleRule| {
+        let mut wanted = rule.claims.iter();
+        wanted.all(|(name, value)| values(&claims, name).contains(value))
+    };
+    let rule = spec.rules.iter().find(matches);
+    let rule =
+        rule.ok_or_else(|| format!("no rule of provider {provider} matches the claims; ask an admin"))?;
+    let subject = claims["sub"].as_str();
+    let subject = subject.filter(|subject| (1..=MAX_SUBJECT_BYTES).contains(&subject.len()));
+    let subject = subject.ok_or("the claim sub is empty or too long")?.to_owned();
+    let name = claim(&claims, &spec.user_claim)
+        .and_then(Value::as_str)
+        .and_then(user_name);
+    let name = name.ok_or_else(|| {
+        format!(
+            "the claim {} is missing, unverified or not a name",
+            spec.user_claim
+        )
+    })?;
+    let groups: BTreeSet<_> = (spec.groups_claim.iter())
+        .flat_map(|name| values(&claims, name))
+        .filter_map(|group| Some(format!("{provider}:{}", group.as_str()?)))
+        // Groups only grant access, so omitting one is safe.
+        .filter(|group| group.len() <= MAX_GROUP_NAME && !group.contains(char::is_control))
+        .collect();
+    if groups.len() > MAX_GROUPS {
+        return Err(format!(
+            "the user has more than {MAX_GROUPS} groups; filter them at the provider"
+        ));
+    }
+    Ok(Account {
+        subject,
+        name,
+        role: rule.role,
+        groups,
+    })
+}
+
+/// Returns a claim by its name or JSON pointer.
+fn claim<'a>(claims: &'a Value, name: &str) -> Option<&'a Value> {
+    if name.starts_with('/') {
+        claims.pointer(name)
+    } else {
+        claims.get(name)
+    }
+}
+
+/// Returns the members of a claim that is a list, or else the claim itself.
+fn values<'a>(claims: &'a Value, name: &str) -> &'a [Value] {
+    match claim(claims, name) {
+        Some(Value::Array(members)) => members,
+        other => other.map(std::slice::from_ref).unwrap_or_default(),
+    }
+}
+
+/// Converts a text such as `system:serviceaccount:ci:deploy` to a user name.
+fn user_name(text: &str) -> Option<UserName> {
+    let valid = |c: char| {
+        if c.is_ascii_alphanumeric() || "._@+".contains(c) {
+            c
+        } else {
+            '-'
+        }
+    };
+    let name: String = text.chars().take(MAX_NAME_CHARS).map(valid).collect();
+    UserName::new(name.trim_start_matches(|c: char| !c.is_ascii_alphanumeric())).ok()
+}

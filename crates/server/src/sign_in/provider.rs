@@ -1,0 +1,196 @@
+//! One identity provider: its endpoints, its keys, and the requests to it.
+//!
+//! Requests use HTTPS except on loopback addresses, follow no redirects, and have limits of time and size.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use regent_dial::Proxies;
+use regent_state::record::IdentityProvider;
+use regent_tls::{ClientConfig, Trust};
+use regent_types::problem::quoted;
+use regent_types::provider::ProviderSpec;
+use regent_types::{Code, ProviderName, Revision};
+use reqwest::{RequestBuilder, Url};
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::cache::Cached;
+use super::claims::{self, Account};
+use super::jwt::{self, Keys};
+use crate::api::error::{ApiError, Result};
+
+/// Timeout of one request to a provider. Shorter than the time for which clients wait for a node.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum size of a response in bytes. Fits dozens of keys with their certificates.
+const MAX_RESPONSE_BYTES: usize = 256 << 10;
+
+pub(crate) struct Provider {
+    pub(crate) name: ProviderName,
+    /// Revision of the record.
+    pub(crate) changed: Revision,
+    /// Settings, with the client secret.
+    pub(crate) spec: ProviderSpec,
+    pub(super) http: reqwest::Client,
+    discovery: Cached<Discovery>,
+    keys: Cached<Keys>,
+}
+
+/// The fields of a discovery document that Regent uses.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Discovery {
+    issuer: String,
+    jwks_uri: String,
+    pub(super) authorization_endpoint: String,
+    pub(super) token_endpoint: String,
+    pub(super) device_authorization_endpoint: Option<String>,
+    pub(super) scopes_supported: Vec<String>,
+    pub(super) token_endpoint_auth_methods_supported: Vec<String>,
+}
+
+impl Provider {
+    pub(super) fn new(record: &IdentityProvider) -> Result<Self> {
+        let mut spec = settings(record)?;
+        spec.client_secret = record.client_secret.as_ref().map(|secret| secret.0.clone());
+        let tls = match &spec.ca {
+            Some(pem) => Trust::from_pem(pem),
+            // Without a trust store, only providers that need no HTTPS work.
+            None => Trust::default().client_config().or_else(|_| Trust::none()),
+        };
+        let tls = tls.map_err(|error| ApiError::internal(error.to_string()))?;
+        let proxies = Proxies::from_env();
+        let proxy = move |url: &Url| Some(proxies.of(&url.as_str().parse().ok()?).ok()??.url().to_owned());
+        let http = reqwest::Client::builder()
+            .tls_backend_preconfigured(ClientConfig::clone(&tls))
+            .proxy(reqwest::Proxy::custom(proxy))
+            .redirect(reqwest::redirect::Policy::none())
+            .timeout(REQUEST_TIMEOUT)
+            .user_agent(concat!("regent/", env!("CARGO_PKG_VERSION")))
+            .build()
+            .map_err(|error| ApiError::internal(error.to_string()))?;
+        Ok(Self {
+            name: record.name.clone(),
+            changed: record.changed,
+            spec,
+            http,
+            discovery: Cached::new(),
+            keys: Cached::new(),
+        })
+    }
+
+    /// Returns the claims of a JWT that this provider has signed for one of the audiences.
+    pub(crate) async fn verify(&self, jwt: &str, audiences: &[String]) -> Result<Value> {
+        let verify = |keys: &Keys| keys.verify(jwt, &self.spec.issuer, audiences);
+        let keys = self
+            .keys
+            .get(|keys| !jwt::is_unknown_key(&verify(keys)), self.fetch_keys());
+        let keys = keys.await.map_err(|reason| self.unreachable(&reason))?;
+        verify(&keys).map_err(|error| refused(format!("the JWT is not valid: {error}")))
+    }
+
+    /// Returns the account that verified claims describe.
+    pub(crate) fn account(&self, claims: Value) -> Result<Account> {
+        claims::account(&self.name, &self.spec, claims).map_err(refused)
+    }
+
+    async fn fetch_keys(&self) -> std::result::Result<Keys, String> {
+        let url = match (&self.spec.keys, &self.spec.jwks_url) {
+            (Some(keys), _) => return Keys::parse(keys),
+            (None, Some(url)) => secure_url(url)?,
+            (None, None) => self.endpoint(&self.discovery().await?.jwks_uri)?,
+        };
+        Keys::parse(&send(self.http.get(url)).await?)
+    }
+
+    pub(super) async fn discovery(&self) -> std::result::Result<Arc<Discovery>, String> {
+        let fetch = async {
+            let issuer = &self.spec.issuer;
+            let url = format!(
+                "{}/.well-known/openid-configuration",
+                issuer.trim_end_matches('/')
+            );
+            let document = send(self.http.get(secure_url(&url)?)).await?;
+            let found = Discovery::deserialize(document).map_err(|error| format!("{url}: {error}"))?;
+            if found.issuer != *issuer {
+                return Err(format!("{url} describes the issuer {}", quoted(&found.issuer)));
+            }
+            Ok(found)
+        };
+        self.discovery.get(|_| true, fetch).await
+    }
+
+    /// Parses a URL that the provider has sent. A remote provider cannot direct requests to plain ports of the node.
+    pub(super) fn endpoint(&self, text: &str) -> std::result::Result<Url, String> {
+        let url = secure_url(text).ok();
+        url.filter(|url| url.scheme() == "https" || self.spec.issuer.starts_with("http:"))
+            .ok_or_else(|| format!("the endpoint {} is not an https URL", quoted(text)))
+    }
+
+    pub(super) fn unreachable(&self, reason: &str) -> ApiError {
+        ApiError::new(
+            Code::ProviderUnreachable,
+            format!("identity provider {}: {reason}", self.name),
+        )
+    }
+}
+
+/// Returns the settings of a provider, without its client secret.
+pub(crate) fn settings(record: &IdentityProvider) -> Result<ProviderSpec> {
+    serde_json::from_str(&record.settings)
+        .map_err(|error| ApiError::internal(format!("failed to parse provider {}: {error}", record.name)))
+}
+
+/// Returns the error for a sign-in that is refused.
+pub(crate) fn refused(reason: impl Into<String>) -> ApiError {
+    ApiError::new(Code::Unauthenticated, reason)
+}
+
+/// Parses a URL that uses HTTPS or does not leave the machine.
+pub(crate) fn secure_url(text: &str) -> std::result::Result<Url, String> {
+    let is_loopback = |host: &str| {
+        let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
+        host == "localhost" || address.is_ok_and(|address| address.is_loopback())
+    };
+    let is_secure = |url: &Url| match url.scheme() {
+        "http" => url.host_str().is_some_and(is_loopback),
+        scheme => scheme == "https",
+    };
+    let url = Url::parse(text).ok().filter(is_secure);
+    url.ok_or_else(|| "must be an https URL; http is allowed for loopback addresses only".to_owned())
+}
+
+/// Returns the JSON object of a successful response, or of an OAuth error, which has the member `error`.
+pub(super) async fn send(request: RequestBuilder) -> std::result::Result<Value, String> {
+    let describe = |error: reqwest::Error| {
+        let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
+        causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+    };
+    let mut response = request
+        .header("accept", "application/json")
+        .send()
+        .await
+        .map_err(describe)?;
+    let mut body = Vec::new();
+    while let Some(chunk) = response.chunk().await.map_err(describe)? {
+        body.extend_from_slice(&chunk);
+        if body.len() > MAX_RESPONSE_BYTES {
+            return Err(format!(
+                "{} sent more than {MAX_RESPONSE_BYTES} bytes",
+                response.url()
+            ));
+        }
+    }
+    let (status, json) = (
+        response.status(),
+        serde_json::from_slice(&body).unwrap_or(Value::Null),
+    );
+    if status.is_success() && json.is_object() || status.is_client_error() && json["error"].is_string() {
+        return Ok(json);
+    }
+    Err(format!(
+        "{} answered {status} without the expected JSON",
+        response.url()
+    ))
+}

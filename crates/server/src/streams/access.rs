@@ -1,0 +1,98 @@
+//! Admits clients to sessions. Every stream passes through [`admit`].
+//!
+//! Invariant: no client reaches a session before its access is in the replicated log. If the entry cannot be written, the
+//! access is refused.
+
+use regent_state::operation::SessionAccess;
+use regent_state::record::Session;
+use regent_state::{Caller, Idempotency, Operation, Outcome, Permission, Request};
+
+use regent_types::template::Manifest;
+use regent_types::{Code, SessionName};
+
+use crate::api::error::{ApiError, Result};
+use crate::app::AppState;
+use crate::auth::caller::AuthenticatedCaller;
+use crate::relay::clients::StreamClient;
+
+/// Registers a client and audits its access. Each program has an event of its own. Other accesses share one for some minutes.
+pub(super) async fn admit(
+    app: &AppState,
+    caller: &AuthenticatedCaller,
+    session: &Session,
+    access: SessionAccess,
+) -> Result<StreamClient> {
+    let is_guest = is_guest(app, caller, session);
+    let client = app
+        .stream_clients()
+        .register(caller, session, access.clone(), is_guest)?;
+    let audit = || async {
+        record(app, caller, &session.name, access.clone(), None).await?;
+        tracing::info!(
+            by = %caller.principal,
+            token = %caller.token,
+            session = %session.name,
+            access = ?access.describe(),
+            "session accessed"
+        );
+        Ok::<_, ApiError>(())
+    };
+    if let SessionAccess::Program(_) = access {
+        audit().await?;
+    } else {
+        let recent = app.stream_clients().recent();
+        let audited = recent.entry(caller.principal.to_string(), session, access.describe());
+        audited.get_or_try_init(audit).await?;
+    }
+    Ok(client)
+}
+
+/// Keeps guests from ports that the template does not list, such as that of a debugger.
+pub(super) fn check_port(
+    app: &AppState,
+    caller: &AuthenticatedCaller,
+    session: &Session,
+    port: u16,
+) -> Result<()> {
+    let is_listed = || {
+        let manifest = serde_json::from_str::<Manifest>(&session.manifest.text);
+        manifest.is_ok_and(|manifest| {
+            manifest
+                .spec
+                .ports
+                .iter()
+                .any(|listed| listed.container_port == port)
+        })
+    };
+    if is_guest(app, caller, session) && !is_listed() {
+        let detail =
+            format!("port {port} is not shared: guests can open only the ports that the template lists");
+        return Err(ApiError::new(Code::Forbidden, detail));
+    }
+    Ok(())
+}
+
+fn is_guest(app: &AppState, caller: &AuthenticatedCaller, session: &Session) -> bool {
+    !caller.may(&app.node().view().state, Permission::UseSession(session))
+}
+
+/// Writes an access to the log, which checks the permission in the latest state. Returns false if `key` was used before.
+pub(super) async fn record(
+    app: &AppState,
+    caller: &AuthenticatedCaller,
+    name: &SessionName,
+    access: SessionAccess,
+    key: Option<[u8; 16]>,
+) -> Result<bool> {
+    let name = name.clone();
+    let request = Request {
+        caller: Caller::Token(caller.token.clone()),
+        idempotency: key.map(|key| Idempotency { key, body: key }),
+        operation: Operation::AccessSession { name, access },
+    };
+    let recorded = app.propose(request).await?;
+    match recorded.applied {
+        Ok(outcome) => Ok(!matches!(outcome, Outcome::Replayed(_))),
+        Err(rejection) => Err(ApiError::from(rejection).at(recorded.revision)),
+    }
+}

@@ -1,0 +1,65 @@
+//! Identity providers, and the accounts that users have there.
+
+use std::fmt;
+
+use regent_types::{ProviderName, Revision};
+use serde::{Deserialize, Serialize};
+
+use crate::store::record::Record;
+use crate::time::{Correct, Timestamp};
+
+/// An issuer of JWTs through which users sign in.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IdentityProvider {
+    /// Unique name.
+    pub name: ProviderName,
+    /// Value of the claim `iss`.
+    pub issuer: String,
+    /// All settings except the client secret, as JSON. Only servers interpret them.
+    pub settings: String,
+    /// OIDC client secret. Not hashed, because nodes send it to the provider.
+    pub client_secret: Option<ClientSecret>,
+    /// Revision of the last change.
+    pub changed: Revision,
+}
+
+impl Record for IdentityProvider {
+    type Key = ProviderName;
+
+    fn key(&self) -> ProviderName {
+        self.name.clone()
+    }
+
+    fn subject(&self) -> String {
+        self.name.to_string()
+    }
+
+    fn stamp(&mut self, _: Option<&Self>, revision: Revision, _: Timestamp) {
+        self.changed = revision;
+    }
+}
+
+impl Correct for IdentityProvider {}
+
+/// A secret that `Debug` hides.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClientSecret(pub String);
+
+impl fmt::Debug for ClientSecret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ClientSecret(..)")
+    }
+}
+
+/// Account of a user at an identity provider. It never changes.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct ProviderAccount {
+    /// Provider that created the user.
+    pub provider: ProviderName,
+    /// Value of the claim `iss`.
+    pub issuer: String,
+    /// Value of the claim `sub`.
+    pub subject: String,
+}
+
+impl Correct for ProviderAccount {}

@@ -1,0 +1,69 @@
+//! Limits the number and the size of sessions, per user and in total.
+//!
+//! A new or larger session takes the place of those that ended first. It is rejected only if live sessions fill the limit.
+
+use imbl::OrdSet;
+use regent_types::SessionName;
+
+use crate::limits::{
+    MAX_EVICTED, MAX_SESSION_BYTES, MAX_SESSION_BYTES_EACH, MAX_SESSIONS, MAX_SESSIONS_EACH,
+    SESSION_BYTES_PER_QUOTA,
+};
+use crate::outcome::Rejection;
+use crate::policy::has_limits;
+use crate::record::{Session, Timestamp};
+use crate::state::State;
+
+/// Returns the ended sessions to delete so that this one fits, in place of the session of the same name if there is one.
+pub(super) fn select(state: &State, session: &Session) -> Result<Vec<SessionName>, Rejection> {
+    let (index, old) = (&state.index, state.session(&session.name));
+    let growth = session.bytes().saturating_sub(old.map_or(0, |old| old.bytes()));
+    let excess = |used: u64, max: u64| (used + growth).saturating_sub(max).min(growth);
+    let (mut names, mut freed) = (Vec::new(), 0);
+    // Returns true if a record and these bytes are free, as far as they are needed.
+    let mut free = |ended: Option<&OrdSet<(Timestamp, SessionName)>>, is_full: bool, bytes: u64| {
+        let ended = ended.into_iter().flatten().take(MAX_EVICTED);
+        let ended = ended.filter(|(_, name)| !state.copy_may_run(name));
+        let mut ended = ended.filter_map(|(_, name)| state.session(name));
+        while freed < bytes || (is_full && old.is_none() && names.is_empty()) {
+            let Some(next) = ended.find(|next| next.name != session.name && !names.contains(&next.name))
+            else {
+                return false;
+            };
+            names.push(next.name.clone());
+            freed += next.bytes();
+        }
+        true
+    };
+    if let Some(user) = state.owner_of(session).filter(|user| has_limits(user.role)) {
+        let ended = index.ended_of_user.get(&user.id);
+        // The quota limits the number of live sessions.
+        free(
+            ended,
+            index.by_user.get(&user.id).map_or(0, OrdSet::len) >= MAX_SESSIONS_EACH,
+            0,
+        );
+        let max =
+            MAX_SESSION_BYTES_EACH.max(u64::from(user.quota.sessions.unwrap_or(0)) * SESSION_BYTES_PER_QUOTA);
+        let used = index.session_bytes_of_user.get(&user.id).copied().unwrap_or(0);
+        if !free(ended, false, excess(used, max)) {
+            return Err(Rejection::QuotaExceeded(format!(
+                "the sessions of {} would have more than {max} bytes of manifests, variables, tags and labels; stop some \
+                 first",
+                user.name
+            )));
+        }
+    }
+    let is_full = state.sessions().len() >= MAX_SESSIONS;
+    if !free(
+        Some(&index.ended_sessions),
+        is_full,
+        excess(index.session_bytes, MAX_SESSION_BYTES),
+    ) {
+        return Err(Rejection::Busy(format!(
+            "the cluster has its maximum of {MAX_SESSIONS} live sessions or {MAX_SESSION_BYTES} bytes in them; stop some, \
+             or try again later"
+        )));
+    }
+    Ok(names)
+}

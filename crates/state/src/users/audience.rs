@@ -1,0 +1,46 @@
+//! Checks the lists of users and groups that grant access to a template, an agent or a session.
+//!
+//! Invariant: a user inherits nothing from a deleted user of the same name.
+
+use std::collections::BTreeSet;
+
+use crate::limits::{MAX_AUDIENCE, MAX_GROUP_NAME};
+use crate::outcome::Rejection;
+use crate::record::Audience;
+use crate::state::State;
+
+impl Audience {
+    /// Returns it with the ids of the users that exist now. The entry of a deleted user keeps its id from the `old` list, so that
+    /// it does not admit the next user of that name.
+    pub(crate) fn with_ids(mut self, state: &State, old: Option<&Self>) -> Self {
+        for (name, id) in &mut self.users {
+            *id = state
+                .user(name)
+                .map(|user| user.id)
+                .or_else(|| *old?.users.get(name)?);
+        }
+        self
+    }
+
+    /// Rejects too many entries and malformed groups. The arguments name the two fields in the request.
+    pub(crate) fn check(&self, users: &str, groups: &str) -> Result<(), Rejection> {
+        if self.users.len() > MAX_AUDIENCE {
+            let message = format!("must have at most {MAX_AUDIENCE} users; use a group");
+            return Err(Rejection::invalid(users, message));
+        }
+        check_groups(groups, &self.groups)
+    }
+}
+
+/// Rejects too many groups and malformed names.
+pub(crate) fn check_groups(field: &str, groups: &BTreeSet<String>) -> Result<(), Rejection> {
+    let is_valid =
+        |name: &String| (1..=MAX_GROUP_NAME).contains(&name.len()) && !name.contains(char::is_control);
+    if groups.len() <= MAX_AUDIENCE && groups.iter().all(is_valid) {
+        return Ok(());
+    }
+    let message = format!(
+        "must have at most {MAX_AUDIENCE} groups, each of 1 to {MAX_GROUP_NAME} bytes without control characters"
+    );
+    Err(Rejection::invalid(field, message))
+}

@@ -1,0 +1,200 @@
+//! REST bodies of `/identity-providers`, and of the sign-in through a provider under `/auth`. Types that contain
+//! secrets hide all fields in `Debug`.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::auth::{Role, redacted_debug};
+use crate::{ProviderName, lenient};
+
+/// Body of `PUT /identity-providers/{name}`. Claims are named directly, such as `email`, or by a JSON pointer, such as
+/// `/kubernetes.io/namespace`.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct ProviderSpec {
+    /// Exact value of the claim `iss`. Also the base of the discovery document.
+    pub issuer: String,
+    /// Values of the claim `aud` that `POST /auth/jwt` accepts. May be empty if `clientId` is set.
+    #[serde(default)]
+    pub audiences: Vec<String>,
+    /// URL of the signing keys [default: from the discovery document].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub jwks_url: Option<String>,
+    /// Public signing keys as a JWKS, `{"keys": [...]}`, in place of `jwksUrl`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Object>))]
+    pub keys: Option<Value>,
+    /// CA certificates of the provider as PEM text [default: the system trust store].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ca: Option<String>,
+    /// Claim that names a new user. `-` replaces the characters that user names cannot contain.
+    pub user_claim: String,
+    /// Claim with the groups of a user. They become `PROVIDER:GROUP`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub groups_claim: Option<String>,
+    /// OIDC client id. Enables the sign-in in the console and with `regent login --provider`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub client_id: Option<String>,
+    /// OIDC client secret. Responses never contain it, and a request without it removes it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub client_secret: Option<String>,
+    /// The first rule that matches gives the role. If none matches, the sign-in fails.
+    pub rules: Vec<RoleRule>,
+}
+
+/// Gives a role to users with certain claims.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct RoleRule {
+    /// At least one claim with a text, number or boolean. Each claim must equal its value, or be a list that contains it.
+    pub claims: BTreeMap<String, Value>,
+    /// `user`, `operator` or `admin`.
+    #[serde(deserialize_with = "lenient::or_unknown")]
+    pub role: Role,
+}
+
+/// An identity provider.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "camelCase")]
+pub struct IdentityProvider {
+    /// Unique name.
+    pub name: ProviderName,
+    /// The fields of `ProviderSpec`, without the client secret.
+    #[serde(flatten)]
+    // That schema forbids other fields, so it cannot be extended.
+    #[cfg_attr(feature = "openapi", schema(value_type = Object))]
+    pub spec: ProviderSpec,
+    /// True if a client secret is stored.
+    pub has_client_secret: bool,
+}
+
+/// Response to `GET /identity-providers`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct IdentityProviderList {
+    /// All providers, in alphabetical order.
+    pub providers: Vec<IdentityProvider>,
+}
+
+/// Response to `GET /auth/providers`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct SignInProviderList {
+    /// Providers with a client id, in alphabetical order.
+    pub providers: Vec<SignInProvider>,
+}
+
+/// A provider through which people can sign in.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct SignInProvider {
+    /// Name of the provider.
+    pub name: ProviderName,
+}
+
+/// Body of `POST /auth/jwt`.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct JwtLogin {
+    /// JWT that an identity provider has signed.
+    pub jwt: String,
+}
+
+/// Body of `POST /auth/oidc`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct BeginOidcLogin {
+    /// Name of the provider.
+    pub provider: ProviderName,
+    /// Origin of the console: a member or `--console-url`. The browser returns to `ORIGIN/console/callback/PROVIDER`.
+    pub origin: String,
+}
+
+/// Response to `POST /auth/oidc`.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct OidcLogin {
+    /// Login page of the provider.
+    pub url: String,
+    /// Secret that the browser keeps until it returns. Valid for one sign-in within ten minutes.
+    pub verifier: String,
+}
+
+/// Body of `POST /auth/oidc/token`.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct FinishOidcLogin {
+    /// Name of the provider.
+    pub provider: ProviderName,
+    /// Origin with which the sign-in began.
+    pub origin: String,
+    /// Secret from `POST /auth/oidc`.
+    pub verifier: String,
+    /// Parameter `state` of the callback.
+    pub state: String,
+    /// Parameter `code` of the callback.
+    pub code: String,
+}
+
+/// Body of `POST /auth/device`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct BeginDeviceLogin {
+    /// Name of the provider.
+    pub provider: ProviderName,
+}
+
+/// Response to `POST /auth/device`.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "camelCase")]
+pub struct DeviceLogin {
+    /// Secret for `POST /auth/device/token`.
+    pub device_code: String,
+    /// Code that the user enters at the provider.
+    pub user_code: String,
+    /// Page on which the user enters the code.
+    pub verification_uri: String,
+    /// The same page with the code filled in.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verification_uri_complete: Option<String>,
+    /// Time to wait between two polls.
+    pub interval_ms: u64,
+    /// Time until the codes expire.
+    pub expires_in_ms: u64,
+}
+
+/// Body of `POST /auth/device/token`.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "camelCase")]
+pub struct PollDeviceLogin {
+    /// Name of the provider.
+    pub provider: ProviderName,
+    /// Secret from `POST /auth/device`.
+    pub device_code: String,
+}
+
+/// Response to `POST /auth/device/token` until the user has answered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "camelCase")]
+pub struct DeviceLoginPending {
+    /// Longer time to wait between polls, if the provider asks for that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub interval_ms: Option<u64>,
+}
+
+redacted_debug!(
+    ProviderSpec,
+    JwtLogin,
+    OidcLogin,
+    FinishOidcLogin,
+    DeviceLogin,
+    PollDeviceLogin
+);
