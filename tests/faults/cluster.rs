@@ -350,8 +350,7 @@ impl Cluster {
         self.spawn(&replica_name(replica), self.agent_host(), &agent);
     }
 
-    /// Starts a process on a host, with its output in the log of this name.
-    pub(crate) fn spawn(&self, name: &str, host: usize, command: &Command) {
+    fn spawn(&self, name: &str, host: usize, command: &Command) {
         let log = std::fs::OpenOptions::new()
             .create(true)
             .append(true)

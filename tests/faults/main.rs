@@ -12,7 +12,6 @@
 #![allow(clippy::unwrap_used, clippy::print_stderr)]
 
 mod cluster;
-mod electors;
 mod members;
 mod nemesis;
 mod node_table;

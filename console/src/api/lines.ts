@@ -6,9 +6,8 @@ export interface ServerEvent {
   data: string;
 }
 
-/** Yields the complete lines of each chunk. Fails if nothing arrives for `silenceMs`. Cuts lines after `maxLength`. */
-export async function* lines(body: ReadableStream<Uint8Array>, silenceMs?: number, maxLength = Infinity): AsyncGenerator<string[]> {
-  const cut = (line: string) => (line.length > maxLength ? `${line.slice(0, maxLength)}…` : line);
+/** Yields the complete lines of each chunk. Fails if nothing arrives for `silenceMs`. */
+export async function* lines(body: ReadableStream<Uint8Array>, silenceMs?: number): AsyncGenerator<string[]> {
   const reader = body.getReader();
   const decoder = new TextDecoder();
   let rest = '';
@@ -16,7 +15,7 @@ export async function* lines(body: ReadableStream<Uint8Array>, silenceMs?: numbe
     for (;;) {
       const { done, value } = await (silenceMs ? within(silenceMs, reader.read()) : reader.read());
       rest += decoder.decode(value, { stream: !done });
-      const complete = rest.split('\n').map(cut);
+      const complete = rest.split('\n');
       rest = complete.pop() ?? '';
       if (done && rest) complete.push(rest);
       if (complete.length) yield complete.map((line) => line.replace(/\r$/, ''));

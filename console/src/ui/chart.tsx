@@ -1,4 +1,4 @@
-// A small line chart of the last hour, or of less time.
+// A small line chart of the last hour.
 import { duration } from '../text';
 
 const WIDTH = 100;
@@ -10,29 +10,26 @@ export interface Point {
   value: number;
 }
 
-export function Chart(props: { title: string; points: readonly Point[]; format?: (value: number) => string; limit?: number }) {
-  const { title, limit } = props;
+export function Chart(props: { title: string; points: readonly Point[]; format?: (value: number) => string }) {
+  const { title } = props;
   const newest = props.points.at(-1)?.time ?? 0;
   const points = props.points.filter((point) => newest - point.time <= HOUR_MS);
   const format = props.format ?? ((value: number) => value.toLocaleString('en'));
   const values = points.map((point) => point.value);
   const last = values.at(-1) ?? 0;
-  const max = Math.max(limit || 1, ...values);
+  const max = Math.max(1, ...values);
   // A node that has just started has a shorter history, which fills the whole width.
   const span = Math.min(HOUR_MS, Math.max(1, newest - (points[0]?.time ?? newest)));
   const x = (time: number) => (WIDTH * (1 - (newest - time) / span)).toFixed(2);
   const y = (value: number) => (HEIGHT - 1 - (HEIGHT - 4) * (value / max)).toFixed(2);
   const line = points.map((point) => `${x(point.time)} ${y(point.value)}`).join('L');
-  const range = [...new Set([Math.min(...values, last), Math.max(...values, last)].map((value) => format(value)))].join(' to ');
+  const range = `${format(Math.min(...values, last))} to ${format(Math.max(...values, last))}`;
   const period = span > 0.98 * HOUR_MS ? 'in the last hour' : `in the last ${duration(span)}`;
   return (
     <figure class="chart">
       <figcaption>
         <span>{title}</span>
-        <span>
-          <strong>{points.length > 0 ? format(last) : '–'}</strong>
-          {limit ? ` of ${format(limit)}` : ''}
-        </span>
+        <strong>{points.length > 0 ? format(last) : '–'}</strong>
       </figcaption>
       <svg viewBox={`0 0 ${WIDTH} ${HEIGHT}`} preserveAspectRatio="none" role="img" aria-label={`${title}: ${range} ${period}`}>
         {points.length > 1 && (
@@ -41,7 +38,6 @@ export function Chart(props: { title: string; points: readonly Point[]; format?:
             <path class="line" d={`M${line}`} />
           </>
         )}
-        {limit ? <path class="limit" d={`M0 ${y(limit)}H${WIDTH}`} /> : null}
       </svg>
       <small>{points.length > 1 ? `${range} ${period}` : 'The first values arrive in a few seconds'}</small>
     </figure>

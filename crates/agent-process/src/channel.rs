@@ -7,7 +7,6 @@ use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::time::Duration;
 
-use regent_types::stream::ExecRequest;
 use rustix::net::sockopt::{self, Timeout};
 use rustix::net::{
     self, AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
@@ -29,7 +28,11 @@ const SOCKET: &str = "socket";
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
     /// Starts a program, which ends if the agent closes the connection.
-    Exec(ExecRequest),
+    Exec {
+        command: Vec<String>,
+        tty: bool,
+        stdin: bool,
+    },
     /// Sends this signal to the program of the connection and its children.
     Signal(i32),
     /// Creates a TCP socket in the session's network.

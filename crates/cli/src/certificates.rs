@@ -259,11 +259,9 @@ fn write(
         out.join(format!("{stem}.key")),
         out.join("ca.pem"),
     );
-    secrets::write_all(&[
-        (&key, &issued.key, secrets::PRIVATE),
-        (&cert, &issued.cert, secrets::PUBLIC),
-        (&ca, authority.pem(), secrets::PUBLIC),
-    ])?;
+    secrets::write(&key, &issued.key)?;
+    secrets::write_public(&cert, &issued.cert)?;
+    secrets::write_public(&ca, authority.pem())?;
     Ok(vec![
         WrittenFile::new(cert, description),
         WrittenFile::new(key, "private key of the certificate"),

@@ -15,7 +15,6 @@ mod commands;
 mod contexts;
 mod debug;
 mod dev;
-mod files;
 mod global_options;
 mod hold;
 mod init;
@@ -51,7 +50,7 @@ const USAGE: u8 = 2;
 
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
-    if let Some(code) = regent_agent_process::run_internal().or_else(files::run_internal) {
+    if let Some(code) = regent_agent_process::run_internal() {
         return code;
     }
     regent_panics::exit_on_panic(logging::report_panic, || logging::stop(None));

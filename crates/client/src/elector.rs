@@ -13,8 +13,6 @@ mod leadership;
 mod renewer;
 mod schedule;
 mod status;
-#[cfg(test)]
-mod vectors;
 
 use std::time::{Duration, Instant};
 

@@ -8,7 +8,6 @@ mod exclusive;
 mod isolation;
 mod programs;
 mod restarts;
-mod usage;
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -100,7 +99,6 @@ pub async fn check(target: &dyn Target) -> Result<(), Violation> {
     ports(target).await?;
     programs::logs(target).await?;
     programs::programs(target).await?;
-    usage::usage(target).await?;
     exits(target).await?;
     restarts::homes(target).await?;
     restarts::halts(target).await?;

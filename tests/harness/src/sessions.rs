@@ -2,11 +2,9 @@
 
 mod files;
 mod logs;
-mod odd_inputs;
 mod programs;
 mod restart;
 mod terminal;
-mod usage;
 
 use std::process::Command;
 

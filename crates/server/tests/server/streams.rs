@@ -3,7 +3,4 @@
 mod access;
 mod browser;
 mod hibernation;
-mod ports;
-mod proxy;
 mod support;
-mod websockets;

@@ -1,3 +1,0 @@
-module regent.example/regent
-
-go 1.24
