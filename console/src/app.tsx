@@ -5,15 +5,16 @@ import { nodes } from './api/nodes';
 import { Account } from './pages/account';
 import { AgentPage } from './pages/agent';
 import { Agents } from './pages/agents';
+import { Catalogue } from './pages/catalogue';
 import { Commands } from './pages/commands';
 import { Events } from './pages/events';
 import { Leases } from './pages/leases';
 import { Login } from './pages/login';
-import { NewSession } from './pages/new_session';
 import { Open } from './pages/open';
 import { Overview } from './pages/overview';
 import { SessionPage } from './pages/session';
 import { Sessions } from './pages/sessions';
+import { TemplatePage, Templates } from './pages/templates';
 import { Users } from './pages/users';
 import { place, to } from './router';
 import { cluster, lostNode, unreachable } from './state/cluster';
@@ -36,7 +37,9 @@ const operators = () => isOperator.value;
 /** Users see only pages that the API serves them. */
 const PAGES: readonly PageInfo[] = [
   { name: 'overview', title: 'Overview', page: Overview, visible: operators },
+  { name: 'new', title: 'Catalogue', page: Catalogue, visible: everyone },
   { name: 'sessions', title: 'Sessions', page: Sessions, record: SessionPage, visible: everyone },
+  { name: 'templates', title: 'Templates', page: Templates, record: TemplatePage, visible: operators },
   { name: 'agents', title: 'Agents', page: Agents, record: AgentPage, visible: operators },
   { name: 'commands', title: 'Commands', page: Commands, visible: operators },
   { name: 'leases', title: 'Leases', page: Leases, visible: operators },
@@ -102,7 +105,6 @@ function Main({ current, pages }: { current: string; pages: readonly PageInfo[] 
 function Page({ current, pages }: { current: string; pages: readonly PageInfo[] }) {
   const found = pages.find((page) => page.name === current);
   const [, name] = place.value.path;
-  if (current === 'new') return <NewSession />;
   if (current === 'open') return <Open />;
   if (!found) {
     return (

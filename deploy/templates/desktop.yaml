@@ -4,6 +4,10 @@ metadata:
   name: desktop
 spec:
   displayName: Desktop
+  description: An X terminal on a remote screen, in the browser.
+  category: Desktops
+  tags: [vnc]
+  icon: icons/screen.svg
   command: [sh, -ec]
   args:
     - |

@@ -4,6 +4,10 @@ metadata:
   name: notebook
 spec:
   displayName: Jupyter notebook
+  description: The classic interface of Jupyter, with one notebook in each tab.
+  category: Data
+  tags: [python]
+  icon: icons/notebook.svg
   command: [sh, -ec]
   args:
     - |

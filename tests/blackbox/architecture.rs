@@ -70,10 +70,11 @@ fn reachable<'a>(imports: &'a BTreeMap<Module, BTreeSet<Module>>, from: &Module)
 fn imports(folder: &Path) -> BTreeMap<Module, BTreeSet<Module>> {
     let mut sources = BTreeMap::new();
     read_sources(folder, "", &mut sources);
+    let definitions = definitions(&sources);
     let used_by = |(module, words): (&Module, &Vec<String>)| {
         let used = paths(words)
             .into_iter()
-            .filter_map(|path| resolve(&sources, module, &path));
+            .filter_map(|path| resolve(&sources, &definitions, module, &path));
         let is_ancestor =
             |other: &Module| other.is_empty() || format!("{module}::").starts_with(&format!("{other}::"));
         (module.clone(), used.filter(|other| !is_ancestor(other)).collect())
@@ -123,8 +124,26 @@ fn paths(words: &[String]) -> Vec<String> {
     paths
 }
 
+/// Returns the modules that define each name.
+fn definitions(sources: &BTreeMap<Module, Vec<String>>) -> BTreeMap<&str, BTreeSet<&Module>> {
+    let mut definitions = BTreeMap::<_, BTreeSet<_>>::new();
+    for (module, words) in sources {
+        for pair in words.windows(2) {
+            if ["struct", "enum", "trait", "type", "const", "fn"].contains(&&*pair[0]) {
+                definitions.entry(&*pair[1]).or_default().insert(module);
+            }
+        }
+    }
+    definitions
+}
+
 /// Returns the module that defines the item at a path, or `None` if the path leads to another crate.
-fn resolve(sources: &BTreeMap<Module, Vec<String>>, from: &Module, path: &str) -> Option<Module> {
+fn resolve(
+    sources: &BTreeMap<Module, Vec<String>>,
+    definitions: &BTreeMap<&str, BTreeSet<&Module>>,
+    from: &Module,
+    path: &str,
+) -> Option<Module> {
     let mut module = from.clone();
     for (position, name) in path.split("::").enumerate() {
         module = match name {
@@ -135,19 +154,13 @@ fn resolve(sources: &BTreeMap<Module, Vec<String>>, from: &Module, path: &str) -
             _ if position == 0 => return None,
             // An item, or an inline module of re-exports. A re-exported item counts for the file that defines it.
             _ => {
-                let defines = |words: &Vec<String>| {
-                    let keywords = ["struct", "enum", "trait", "type", "const", "fn"];
-                    words
-                        .windows(2)
-                        .any(|pair| pair[1] == name && keywords.contains(&&*pair[0]))
-                };
-                let mut defining = sources.iter().filter(|(_, words)| defines(words));
+                let mut defining = definitions.get(name).into_iter().flatten().copied();
                 match (
                     name.starts_with(char::is_uppercase),
                     defining.next(),
                     defining.next(),
                 ) {
-                    (true, Some((only, _)), None) => return Some(only.clone()),
+                    (true, Some(only), None) => return Some(only.clone()),
                     _ if module.is_empty() => module,
                     _ => return Some(module),
                 }

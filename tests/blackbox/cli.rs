@@ -4,7 +4,7 @@
 use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
 
-use regent_harness::{Dev, eventually, regent_command};
+use regent_harness::{Dev, NO_LOGINS, eventually, regent, regent_command};
 use serde_json::{Value, json};
 
 use crate::session_programs;
@@ -476,6 +476,60 @@ fn failed_write_to_stdout_is_an_error() {
     drop(reader);
     let output = version(writer.into());
     assert_eq!((output.status.code(), output.stderr), (Some(0), Vec::new()));
+}
+
+/// Compose files pass unset variables on as empty ones.
+#[test]
+fn empty_variables_count_as_absent() {
+    let names = "URL OUTPUT CA_FILE CERT_FILE KEY_FILE CONFIG LOG LOG_FORMAT OTLP_ENDPOINT CPU MAX_SESSIONS NODE_ID DATA \
+        HEARTBEAT PLAINTEXT LABELS RUNTIME TOKEN PASSWORD";
+    let names: Vec<String> = names.split(' ').map(|name| format!("REGENT_{name}")).collect();
+    let empty: Vec<(&str, &str)> = names.iter().map(|name| (name.as_str(), "")).collect();
+    // Logs begin with the time.
+    let run = |args, variables| {
+        let (code, out, err) = run(args, variables);
+        (code, out, err.replace(|c: char| c.is_ascii_digit(), ""))
+    };
+    for args in [
+        &["version"][..],
+        &["server"],
+        &["agent", "run"],
+        &["dev", "--runtime", "kubernetes"],
+        &["whoami", "--context", "none"],
+    ] {
+        assert_eq!(run(args, &empty), run(args, &[]), "{args:?}");
+    }
+}
+
+/// `debug` and `man` left files that were cut off, and the others left temporary files.
+#[test]
+fn failed_write_names_the_file_and_leaves_none() {
+    for command in [
+        "debug --url http://127.0.0.1:9 --out out/file",
+        "man --out out",
+        "ca --out out",
+    ] {
+        let folder = tempfile::tempdir().unwrap();
+        let out = folder.path().join("out");
+        std::fs::create_dir(&out).unwrap();
+        // Writes fail as on a full disk.
+        let output = std::process::Command::new("sh")
+            .args([
+                "-c",
+                &format!("trap '' XFSZ; ulimit -f 0; exec \"$0\" {command}"),
+                regent(),
+            ])
+            .env("XDG_CONFIG_HOME", NO_LOGINS)
+            .current_dir(folder.path())
+            .output()
+            .unwrap();
+        let err = String::from_utf8(output.stderr).unwrap();
+        assert!(
+            !output.status.success() && err.contains(" out"),
+            "{command}: {err}"
+        );
+        assert_eq!(std::fs::read_dir(out).unwrap().count(), 0, "{command}");
+    }
 }
 
 /// These commands waited forever without a message.

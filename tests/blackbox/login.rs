@@ -122,6 +122,46 @@ async fn login_is_stored_until_logout() {
 }
 
 #[tokio::test]
+async fn flags_share_sessions_reserve_agents_and_keep_tokens() {
+    let dev = Dev::start_with(&["--nodes", "1"]);
+    let (shell, admin) = (Shell::new(), dev.api(0));
+    let run = |token: &str, line: &str| {
+        let mut command = shell.command(line);
+        command.env("REGENT_URL", &dev.file.nodes[0].http);
+        check(&command.env("REGENT_TOKEN", token).output().unwrap(), 0, "")
+    };
+    let anna = admin.user("anna", "user").await;
+    run(admin.token(), "session create sleep --name web --queue");
+    for (action, status) in [("share", 200), ("unshare", 403)] {
+        run(admin.token(), &format!("session {action} web --user anna"));
+        assert_eq!(anna.get("sessions/web").await.status, status, "{action}");
+    }
+    for (flag, is_reserved) in [
+        ("--allow-user anna", true),
+        ("--cpu 1", true),
+        ("--allow-all", false),
+    ] {
+        let agent = run(admin.token(), &format!("agent register gpu {flag} -o json"));
+        assert_eq!(agent.contains("anna"), is_reserved, "{flag}: {agent}");
+    }
+    let create = |token: &str, flags: &str| {
+        let created = run(token, &format!("token create -o json{flags}"));
+        let created: Value = serde_json::from_str(&created).unwrap();
+        created["token"].as_str().unwrap().to_owned()
+    };
+    let parent = create(admin.token(), "");
+    let children = [(create(&parent, ""), 401), (create(&parent, " --permanent"), 200)];
+    admin
+        .with_token(&parent)
+        .post("auth/logout", json!({}))
+        .await
+        .ok(204);
+    for (token, status) in children {
+        assert_eq!(admin.with_token(&token).get("auth/me").await.status, status);
+    }
+}
+
+#[tokio::test]
 async fn context_remembers_the_ca_file() {
     let mut cluster = Cluster::new(1);
     cluster.start_all();

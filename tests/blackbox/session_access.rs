@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::{SinkExt as _, Stream, StreamExt as _};
 use regent_harness::wire::{Api, RawSocket};
-use regent_harness::{Dev, WAIT_TIMEOUT, session_state};
+use regent_harness::{Dev, WAIT_TIMEOUT, eventually, session_state};
 use regent_types::SessionName;
 use regent_types::session::SessionState;
 use reqwest::header::HOST;
@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use tokio_tungstenite::tungstenite::Message;
 
 use crate::session_clients::{Browser, echo, exchange, half_close, port_forward};
-use crate::session_program;
+use crate::{session_program, session_stdio};
 
 #[tokio::test]
 async fn sessions_open_through_every_node() {
@@ -43,6 +43,17 @@ async fn sessions_open_through_every_node() {
     assert!(headers.contains("cookie: own=1\n"), "{headers}");
     assert!(!headers.contains(&browser.cookie), "{headers}");
     half_close(port_forward(&dev, &session.name, tcp_port, 0).await).await;
+    session_stdio::forward(&dev, &session.name, tcp_port).await;
+
+    // Regression: `port-forward` did not say why a connection failed.
+    let closed = port_forward(&dev, &session.name, 1, 0).await;
+    let _connection = std::net::TcpStream::connect(closed).unwrap();
+    let log = dev.path().join("forward-1.again.log");
+    eventually("the reason of the failure", || async {
+        let text = std::fs::read_to_string(&log).ok()?;
+        text.contains("listens on it").then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -43,14 +43,16 @@ async fn log_of_a_busy_program_stays_small() {
 }
 
 #[tokio::test]
-async fn log_of_a_process_keeps_the_order_of_both_outputs() {
+async fn log_of_a_process_has_its_bytes_in_order_or_marks_a_gap() {
     let scenarios = Scenarios::with_processes();
-    let script = "seq 100; echo wrong >&2; exit 3";
+    scenarios.log_has_the_bytes_of_the_program().await;
+    scenarios.slow_reader_is_told_of_lost_lines().await;
+    let script = "seq 100; printf wrong >&2; exit 3";
     let failed = scenarios.start("bad", script, SessionState::Failed).await;
     assert!(failed.last_output.unwrap().ends_with("99\n100\nwrong"));
     let dev = &scenarios.dev;
     let tail = dev.cli_output(&["session", "logs", "--tail", "2", "bad"]);
-    assert_eq!(tail, "100\nwrong\n");
-    let list = dev.cli_output(&["session", "list", "--output", "json"]);
+    assert_eq!(tail, "100\nwrong");
+    let list = dev.cli_output(&["session", "list", "--all", "--output", "json"]);
     assert!(list.contains("lastOutput"), "{list}");
 }

@@ -24,8 +24,16 @@ async fn programs_run_in_sessions_with_their_exit_codes() {
 }
 
 #[tokio::test]
+#[ignore = "130 copies: tests/suite streams"]
+async fn paths_of_copies_work_as_with_cp() {
+    Scenarios::with_processes().paths_work_as_with_cp(|_| None).await;
+}
+
+#[tokio::test]
 async fn shell_in_a_session_works_in_a_terminal() {
-    Scenarios::with_processes().shell_works_in_a_terminal().await;
+    let scenarios = Scenarios::with_processes();
+    scenarios.shell_works_in_a_terminal().await;
+    scenarios.children_do_not_keep_exec_open().await;
 }
 
 /// The example of the client's documentation, and a program that fails.
@@ -75,6 +83,14 @@ async fn sessions_have_names_and_parameters() {
         dev.cli_output(&["session", "exec", "web", "--", "printenv", "SECRET"]),
         "hunter2\n"
     );
+
+    let exec = ["session", "exec", "-e", "OTHER=hunter2", "web", "--", "true"];
+    dev.cli_output(&exec);
+    let mut template = api.get("templates/shell-loop").await.ok(200)["manifest"].clone();
+    template["spec"]["allowEnv"] = json!(false);
+    api.put("templates/shell-loop", template).await.ok(200);
+    let (code, _, errors) = dev.cli(&exec);
+    assert!(code == 125 && errors.contains("allowEnv"), "{errors}");
 
     let request = |more: Value| {
         let mut request = json!({ "template": "sleep" });

@@ -99,6 +99,25 @@ export async function checkAccess(page) {
   await debug.detach();
 }
 
+/** Fails if the page is wider than the window, or if a part of the menu or a button is cut off. */
+export async function checkWidth(page) {
+  const cut = await page.evaluate(() =>
+    [...document.querySelectorAll('main *, .side a')]
+      .filter((element) => !element.closest('.away, .chips, svg, .xterm') && element.checkVisibility())
+      // Cells shorten long texts.
+      .filter((element) => !element.matches('td :not(button, .state)'))
+      .filter((element) => element.getBoundingClientRect().right > (element.closest('td') ?? document.body).getBoundingClientRect().right + 1)
+      .map((element) => element.outerHTML.slice(0, 100)),
+  );
+  assert.deepEqual(cut, [], `cut off at ${page.url()}`);
+}
+
+/** Goes to a page through the menu. */
+export async function visit(page, name) {
+  await page.getByRole('navigation', { name: 'Pages' }).getByRole('link', { name, exact: true }).click();
+  await heading(page, name).waitFor();
+}
+
 export function heading(page, name) {
   return page.getByRole('heading', { level: 1, name });
 }

@@ -8,15 +8,21 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use regent_harness::{Dev, free_address, lacks, on_path, regent};
+use regent_harness::{Dev, eventually, free_address, lacks, on_path, regent};
 
 /// Programs that the scripts need.
-const PROGRAMS: [&str; 5] = ["node", "python3", "chromium", "Xtigervnc", "xterm"];
+const PROGRAMS: [&str; 6] = ["node", "python3", "chromium", "Xtigervnc", "xterm", "pgbench"];
 
 #[test]
 #[ignore = "needs a browser: tests/suite console"]
 fn user_works_on_while_a_node_fails() {
     run("user.mjs", &["--nodes", "3"]);
+}
+
+#[test]
+#[ignore = "needs a browser: tests/suite console"]
+fn templates_and_sessions_are_managed_in_the_page() {
+    run("everyday.mjs", &["--nodes", "1"]);
 }
 
 #[test]
@@ -51,14 +57,13 @@ async fn sign_in_through_a_provider_survives_its_node() {
         dev.restart_node(node);
     }
     for node in 0..dev.file.nodes.len() {
-        dev.client_of(node).me().await.unwrap();
+        eventually("the restarted node to answer", || async {
+            dev.client_of(node).me().await.ok()
+        })
+        .await;
     }
     let pid = dev.file.nodes[0].pid.to_string();
-    let env = [
-        ("CONSOLE_URL", &*url),
-        ("FIRST_NODE_PID", &pid),
-        ("PROGRAM", regent()),
-    ];
+    let env = [("CONSOLE_URL", &*url), ("FIRST_NODE_PID", &pid)];
     run_on(&dev, "sign_in.mjs", &env);
 }
 
@@ -79,6 +84,7 @@ fn run_on(dev: &Dev, script: &str, env: &[(&str, &str)]) {
     let output = Command::new("node")
         .arg(root.join("tests/console").join(script))
         .env("REGENT_DEV", dev.path())
+        .env("PROGRAM", regent())
         .envs(env.iter().copied())
         .env("REGENT_TEST_SCREENSHOTS", env!("CARGO_TARGET_TMPDIR"))
         .stdin(Stdio::null())

@@ -7,7 +7,7 @@ import { createRequire } from 'node:module';
 import net from 'node:net';
 import path from 'node:path';
 import { promisify } from 'node:util';
-import { api, checkAccess, dev, heading, must, test } from './browser.mjs';
+import { api, checkAccess, dev, heading, must, test, visit } from './browser.mjs';
 
 const require = createRequire(new URL('../../console/package.json', import.meta.url));
 const { default: Provider } = await import(require.resolve('oidc-provider'));
@@ -118,7 +118,9 @@ await test('sign_in', async (page, context) => {
   await page.goto('about:blank');
   const tab = await context.newPage();
   await tab.goto(`${front.origin}/console/`);
-  await heading(tab, 'Sessions').waitFor();
+  await visit(tab, 'Account');
+  await tab.getByText('signed in with company').waitFor();
+  assert.equal(await tab.getByRole('button', { name: 'Change password' }).count(), 0);
   await tab.getByRole('button', { name: 'Log out' }).click();
   await heading(tab, 'Log in to Regent').waitFor();
   await tab.goto((await callback).url());

@@ -27,7 +27,7 @@ await test('user', async (page, context) => {
   await page.getByLabel('Password').fill(PASSWORD);
   await page.getByRole('button', { name: 'Log in' }).click();
 
-  await heading(page, 'Sessions').waitFor();
+  await heading(page, 'Catalogue').waitFor();
   const size = await page.evaluate(() =>
     [...performance.getEntriesByType('navigation'), ...performance.getEntriesByType('resource')]
       .filter((entry) => !entry.name.includes('/api/'))
@@ -38,7 +38,7 @@ await test('user', async (page, context) => {
 
   // Start a session from a template.
   await page.getByRole('link', { name: /^Demo/ }).click();
-  await page.getByLabel('CPU').fill('200m');
+  await page.getByLabel('CPU cores').fill('0.2');
   await checkAccess(page);
   await page.getByRole('button', { name: 'Start session' }).click();
   await state('Running').waitFor();
@@ -68,7 +68,7 @@ await test('user', async (page, context) => {
 
   // Operators' pages: neither the console nor the API shows them.
   const pages = page.getByRole('navigation', { name: 'Pages' }).getByRole('link');
-  assert.deepEqual(await pages.allInnerTexts(), ['Sessions', 'Account']);
+  assert.deepEqual(await pages.allInnerTexts(), ['Catalogue', 'Sessions', 'Account']);
   const session = page.url().split('/').at(-2);
   await page.goto(`${dev.nodes[0].http}/console/agents`);
   await heading(page, 'Page not found').waitFor();

@@ -104,6 +104,70 @@ async fn docker_programs_run_in_sessions() {
 
 #[tokio::test]
 #[ignore = "minutes: tests/suite engines"]
+async fn docker_image_that_changes_its_user_serves_https() {
+    let Some(engine) = Engine::own("docker_image_that_changes_its_user_serves_https") else {
+        return;
+    };
+    let build = r#"docker export "$(docker create regent-test:1 true)" | tar -x -C "$1"
+        tests/docker/add-root-init "$1"
+        tar -c -C "$1" . | docker import --change 'ENTRYPOINT ["/start"]' - regent-test-root:1"#;
+    let root = tempfile::tempdir().unwrap();
+    let mut shell = Command::new("sh");
+    shell
+        .args(["-ec", build, "sh"])
+        .arg(root.path())
+        .env("DOCKER_HOST", &engine.host);
+    assert!(
+        shell
+            .current_dir(env!("CARGO_MANIFEST_DIR"))
+            .status()
+            .unwrap()
+            .success()
+    );
+    let flags = ["--docker-allow-capability", "start-as-root"];
+    scenarios::image_that_changes_its_user_serves_https(&engine, &flags).await;
+}
+
+#[tokio::test]
+#[ignore = "minutes: tests/suite engines"]
+async fn docker_copies_work_as_with_cp_and_need_no_shell() {
+    let Some(engine) = Engine::own("docker_copies_work_as_with_cp_and_need_no_shell") else {
+        return;
+    };
+    let scenarios = scenarios::session_scenarios(&engine).await;
+    let docker_cp = |session: &str| {
+        let container = engine.running(&session.parse().unwrap()).remove(0).0;
+        let command = ["docker", "--host", &engine.host, "cp", "--"].map(str::to_owned);
+        Some((command.to_vec(), format!("{container}:")))
+    };
+    scenarios.paths_work_as_with_cp(docker_cp).await;
+
+    // The image of the demo contains only Regent.
+    let dev = &scenarios.dev;
+    let (code, _, errors) = dev.cli(&["session", "create", "demo", "--name", "bare", "--wait"]);
+    assert_eq!(code, 0, "{errors}");
+    let (from, to) = (dev.path().join("from"), dev.path().join("to"));
+    std::fs::write(&from, "text").unwrap();
+    dev.cli_output(&["session", "cp", from.to_str().unwrap(), "bare:/tmp"]);
+    dev.cli_output(&["session", "cp", "bare:/tmp/from", to.to_str().unwrap()]);
+    assert_eq!(std::fs::read_to_string(to).unwrap(), "text");
+    let denied = dev.cli_error(&["session", "cp", from.to_str().unwrap(), "bare:/usr"]);
+    assert!(denied.contains("/usr/from: Permission denied"), "{denied}");
+}
+
+#[tokio::test]
+#[ignore = "minutes: tests/suite engines"]
+async fn docker_slow_readers_and_children_are_handled() {
+    let Some(engine) = Engine::own("docker_slow_readers_and_children_are_handled") else {
+        return;
+    };
+    let scenarios = scenarios::session_scenarios(&engine).await;
+    scenarios.children_do_not_keep_exec_open().await;
+    scenarios.slow_reader_is_told_of_lost_lines().await;
+}
+
+#[tokio::test]
+#[ignore = "minutes: tests/suite engines"]
 async fn docker_logs_survive_failures() {
     let Some(engine) = Engine::own("docker_logs_survive_failures") else {
         return;

@@ -172,6 +172,35 @@ async fn kubernetes_programs_run_in_sessions() {
 }
 
 #[tokio::test]
+async fn kubernetes_image_that_changes_its_user_serves_https() {
+    let Some(namespace) = Namespace::new("root") else {
+        return;
+    };
+    namespace.kubectl(&[
+        "label",
+        "namespace",
+        &namespace.name,
+        "pod-security.kubernetes.io/enforce=baseline",
+    ]);
+    let flags = [
+        "--kubernetes-pod-security",
+        "baseline",
+        "--kubernetes-allow-capability",
+        "start-as-root",
+    ];
+    scenarios::image_that_changes_its_user_serves_https(&namespace, &flags).await;
+}
+
+#[tokio::test]
+async fn kubernetes_paths_of_copies_work_as_with_cp() {
+    let Some(namespace) = Namespace::new("copies") else {
+        return;
+    };
+    let scenarios = scenarios::session_scenarios(&namespace).await;
+    scenarios.paths_work_as_with_cp(|_| None).await;
+}
+
+#[tokio::test]
 async fn kubernetes_logs_survive_failures() {
     let Some(namespace) = Namespace::new("logs") else {
         return;

@@ -196,6 +196,38 @@ pub(crate) async fn session_opens_through_every_node(target: &impl Target) {
     stop_sessions(&cluster, target, &[session]).await;
 }
 
+/// The image of `tests/docker/add-root-init` runs from a template that says nothing about security, if `flags` let the agent
+/// allow it. Its server has no capabilities left.
+pub(crate) async fn image_that_changes_its_user_serves_https(target: &impl Target, flags: &[&str]) {
+    let cluster = TestCluster::with_single_agent(target, flags).await;
+    let spec = json!({
+        "baseImage": "regent-test-root:1", "env": [{ "name": "PUID", "value": "1234" }],
+        "ports": [{ "containerPort": 8443, "appProtocol": "https" }],
+        "defaultResources": { "cpu": "500m", "memory": "128Mi" }, "shmSize": "96Mi",
+    });
+    cluster.create_template("root", spec).await;
+    let created = cluster.create_sessions("root", 1).await;
+    let session = session_state(&cluster.client, &created[0].name, SessionState::Running).await;
+    let page = eventually("the page", || async {
+        let request = reqwest::Client::new()
+            .get(format!("{}/page", cluster.dev.file.nodes[0].http))
+            .header("host", format!("{}.localhost", session.name))
+            .bearer_auth(&cluster.dev.file.admin_token);
+        request
+            .send()
+            .await
+            .ok()?
+            .error_for_status()
+            .ok()?
+            .text()
+            .await
+            .ok()
+    })
+    .await;
+    assert_eq!(page, "user 1234, CapEff:\t0000000000000000, shm 96");
+    stop_sessions(&cluster, target, &[session]).await;
+}
+
 /// Users start programs in sessions, also in a terminal, and copy files.
 pub(crate) async fn programs_run_in_sessions(target: &impl Target) {
     let scenarios = session_scenarios(target).await;
@@ -209,12 +241,14 @@ pub(crate) async fn programs_run_in_sessions(target: &impl Target) {
 /// Users restart sessions, read the logs of failed ones, and follow those of running ones.
 pub(crate) async fn logs_survive_failures(target: &impl Target) {
     let mut scenarios = session_scenarios(target).await;
+    scenarios.usage_is_measured().await;
     scenarios.restarts_keep_the_home("/config").await;
+    scenarios.log_has_the_bytes_of_the_program().await;
     scenarios.failed_session_shows_its_last_output().await;
     scenarios.followed_log_survives_wake_and_failures(2).await;
 }
 
-async fn session_scenarios(target: &impl Target) -> Scenarios {
+pub(crate) async fn session_scenarios(target: &impl Target) -> Scenarios {
     let mut cluster = TestCluster::with_single_agent(target, &[]).await;
     // The agent of `regent dev` could run this template, too.
     cluster.dev.kill_agent(0);

@@ -350,7 +350,8 @@ impl Cluster {
         self.spawn(&replica_name(replica), self.agent_host(), &agent);
     }
 
-    fn spawn(&self, name: &str, host: usize, command: &Command) {
+    /// Starts a process on a host, with its output in the log of this name.
+    pub(crate) fn spawn(&self, name: &str, host: usize, command: &Command) {
         let log = std::fs::OpenOptions::new()
             .create(true)
             .append(true)

@@ -12,6 +12,7 @@
 #![allow(clippy::unwrap_used, clippy::print_stderr)]
 
 mod cluster;
+mod electors;
 mod members;
 mod nemesis;
 mod node_table;

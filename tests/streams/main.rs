@@ -1,14 +1,17 @@
-//! Real programs in a real browser: a desktop and a notebook, opened through nodes and through reverse proxies.
+//! Real programs in a real browser: a desktop, notebooks and an editor, opened through nodes and through reverse proxies.
 //!
 //! The templates are those of `deploy/templates`, the configurations of the proxies those of `deploy/proxy`. A failing
 //! test leaves a screenshot in `target/tmp`. `tests/suite streams` installs the programs and runs the tests.
 
 #![allow(clippy::unwrap_used, clippy::print_stderr, reason = "all of it is a test")]
 
+mod autobahn;
 mod browser;
 mod desktop;
 mod notebook;
 mod proxies;
+mod ssh;
+mod templates;
 
 use std::path::{Path, PathBuf};
 

@@ -10,7 +10,7 @@ use crate::{client_without_agent, lacks_programs, link, start_session};
 
 const CELL: &str = ".jp-Notebook .cm-content";
 /// Creates a notebook with a Python kernel and an empty cell.
-const CREATE: &str = "const headers = {'x-xsrftoken': document.cookie.match(/_xsrf=([^;]*)/)[1]};
+pub(crate) const CREATE: &str = "const headers = {'x-xsrftoken': document.cookie.match(/_xsrf=([^;]*)/)[1]};
     const cells = [{cell_type: 'code', execution_count: null, metadata: {}, outputs: [], source: ''}];
     const metadata = {kernelspec: {name: 'python3', display_name: 'Python 3'}};
     const content = {nbformat: 4, nbformat_minor: 4, metadata, cells};
@@ -40,10 +40,13 @@ async fn notebook_runs_code_in_its_kernel() {
     })
     .await;
     assert_eq!(browser.run(CREATE).await.unwrap(), 201);
+    run_cell(&browser, "/notebooks/test.ipynb").await;
+}
+
+/// Opens the notebook at a path, and calculates a sum in its first cell.
+pub(crate) async fn run_cell(browser: &Browser, path: &str) {
     let origin = browser.run("return location.origin").await.unwrap();
-    browser
-        .open(&format!("{}/notebooks/test.ipynb", origin.as_str().unwrap()))
-        .await;
+    browser.open(&format!("{}{path}", origin.as_str().unwrap())).await;
     let kernel = RefCell::new(Value::Null);
     eventually_or("a kernel", &|| kernel.borrow().to_string(), || async {
         *kernel.borrow_mut() = browser.run(KERNEL).await.unwrap_or_else(Value::String);

@@ -101,6 +101,22 @@ export function stale(path: string): string {
   return `${path}${path.includes('?') ? '&' : '?'}${query}`;
 }
 
+/** Reads a path again and again while the page is visible. Returns a function that ends this. */
+export function poll<T>(path: string, intervalMs: number, take: (body: T) => void, fail?: (error: Error) => void): () => void {
+  const stop = new AbortController();
+  void (async () => {
+    while (!stop.signal.aborted) {
+      try {
+        if (!document.hidden) take(await parse<T>(await request(path, { signal: stop.signal })));
+      } catch (error) {
+        if (!stop.signal.aborted) fail?.(error as Error);
+      }
+      await pause(intervalMs, stop.signal);
+    }
+  })();
+  return () => stop.abort();
+}
+
 /** Sends a change, and returns the response if there is one. */
 export async function send<T = unknown>(method: string, path: string, body?: unknown): Promise<T> {
   const response = await request(path, { method, body });

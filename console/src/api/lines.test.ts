@@ -32,3 +32,7 @@ test('events keep their id, and comments are ignored', async () => {
 test('silent stream fails', async () => {
   await expect(all(lines(new ReadableStream<Uint8Array>(), 10))).rejects.toThrow('no data');
 });
+
+test('a line without end is cut', async () => {
+  expect(await all(lines(chunks('abcde', 'fgh', 'i\nj'), undefined, 3))).toEqual(['abc…', 'j']);
+});

@@ -6,8 +6,9 @@ export interface ServerEvent {
   data: string;
 }
 
-/** Yields the complete lines of each chunk. Fails if nothing arrives for `silenceMs`. */
-export async function* lines(body: ReadableStream<Uint8Array>, silenceMs?: number): AsyncGenerator<string[]> {
+/** Yields the complete lines of each chunk. Fails if nothing arrives for `silenceMs`. Cuts lines after `maxLength`. */
+export async function* lines(body: ReadableStream<Uint8Array>, silenceMs?: number, maxLength = Infinity): AsyncGenerator<string[]> {
+  const cut = (line: string) => (line.length > maxLength ? `${line.slice(0, maxLength)}…` : line);
   const reader = body.getReader();
   const decoder = new TextDecoder();
   let rest = '';
@@ -15,7 +16,7 @@ export async function* lines(body: ReadableStream<Uint8Array>, silenceMs?: numbe
     for (;;) {
       const { done, value } = await (silenceMs ? within(silenceMs, reader.read()) : reader.read());
       rest += decoder.decode(value, { stream: !done });
-      const complete = rest.split('\n');
+      const complete = rest.split('\n').map(cut);
       rest = complete.pop() ?? '';
       if (done && rest) complete.push(rest);
       if (complete.length) yield complete.map((line) => line.replace(/\r$/, ''));

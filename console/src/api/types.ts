@@ -17,5 +17,7 @@ export type Quota = Schemas['Quota'];
 export type Role = Schemas['Role'];
 export type Session = Schemas['Session'];
 export type SessionState = Schemas['SessionState'];
+export type SessionUsage = Schemas['SessionUsage'];
 export type Template = Schemas['Template'];
+export type TimelineEntry = Schemas['TimelineEntry'];
 export type User = Schemas['User'];

@@ -11,17 +11,17 @@ import { Tokens } from '../ui/tokens';
 
 export function Account() {
   const [changing, setChanging] = useState(false);
-  const { username = '', role = '', quota = {} } = user.value ?? {};
+  const { username = '', role = '', quota = {}, provider } = user.value ?? {};
   const own = sessions.all.value.filter((session) => session.user === username && !hasEnded(session));
   const sum = (value: (session: (typeof own)[number]) => number) => own.reduce((sum, session) => sum + value(session), 0);
   const cpu = sum((session) => quantity(session.resources.cpu));
   const memory = sum((session) => quantity(session.resources.memory));
   return (
     <>
-      <Heading title="Account" note={`${username}, ${role}`}>
-        <button type="button" onClick={() => setChanging(true)}>Change password</button>
+      <Heading title="Account" note={`${username}, ${role}${provider ? `, signed in with ${provider}` : ''}`}>
+        {!provider && <button type="button" onClick={() => setChanging(true)}>Change password</button>}
       </Heading>
-      <Panel title="Your sessions use">
+      <Panel title="Your sessions reserve">
         <Facts
           facts={[
             ['Sessions', <Usage label="Sessions" used={own.length} total={quota.sessions ?? null} />],

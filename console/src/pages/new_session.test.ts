@@ -6,11 +6,11 @@ test('empty fields are left out of the request', () => {
   expect(bodyOf('demo', empty)).toEqual({ template: 'demo', resources: {} });
 });
 
-test('variables and tags are collected', () => {
-  const values = { cpu: '2', 'variable-0': 'A', 'value-0': '1', 'variable-1': 'B', 'value-1': '', tags: 'x, y,' };
+test('cores, GiB, variables and tags are collected', () => {
+  const values = { cpu: '2', memory: '0.3', 'variable-0': 'A', 'value-0': '1', 'variable-1': 'B', 'value-1': '', tags: 'x, y,' };
   expect(bodyOf('demo', values)).toEqual({
     template: 'demo',
-    resources: { cpu: '2' },
+    resources: { cpu: '2000m', memory: '307Mi' },
     env: { A: '1', B: '' },
     tags: ['x', 'y'],
   });

@@ -2,57 +2,32 @@
 import { useState } from 'preact/hooks';
 import { send } from '../api/client';
 import type { Session, Template } from '../api/types';
-import { go, place, to } from '../router';
-import { templates } from '../state/live';
+import { go, to } from '../router';
 import { isOperator, user } from '../state/login';
+import { DEFAULT_CPU, DEFAULT_MEMORY, TemplateIcon, titleOf } from '../template';
+import { quantity } from '../text';
 import { Field, Form } from '../ui/dialog';
 import { Heading } from '../ui/show';
 
 const FROM_TEMPLATE = 'from the template';
+const GIB = 2 ** 30;
 
-export function NewSession() {
-  const name = place.value.query.get('template');
-  const template = name ? templates.all.value.find((template) => template.name === name) : undefined;
-  if (!template) {
-    return (
-      <>
-        <Heading title="New session" note="Choose a template." />
-        <TemplateList />
-      </>
-    );
-  }
+export function NewSession({ template }: { template: Template }) {
+  const icon = <TemplateIcon name={template.name} size="large" />;
   return (
     <>
-      <Heading title={`New session: ${titleOf(template)}`} note={template.manifest.spec.description}>
+      <Heading title={`New session: ${titleOf(template)}`} note={template.manifest.spec.description} icon={icon}>
         <a class="button" href={to(['new'])}>Other templates</a>
       </Heading>
-      <SessionForm key={template.name} template={template} />
+      <SessionForm template={template} />
     </>
-  );
-}
-
-export function TemplateList() {
-  const all = [...templates.all.value].sort((a, b) => titleOf(a).localeCompare(titleOf(b)));
-  if (templates.complete.value && all.length === 0) {
-    return <p class="empty">There are no templates. An operator creates them with <code>regent template apply</code>.</p>;
-  }
-  return (
-    <ul class="templates">
-      {all.map((template) => (
-        <li>
-          <a href={to(['new'], { template: template.name })}>
-            <strong>{titleOf(template)}</strong>
-            <span>{template.manifest.spec.description || template.name}</span>
-            <small>{template.manifest.spec.category || template.manifest.spec.baseImage || 'Program'}</small>
-          </a>
-        </li>
-      ))}
-    </ul>
   );
 }
 
 function SessionForm({ template }: { template: Template }) {
   const { spec } = template.manifest;
+  const { cpu, memory } = spec.defaultResources ?? {};
+  const short = (amount: number) => `${Number(amount.toFixed(3))}`;
   const [variables, setVariables] = useState(1);
   const submit = async (values: Record<string, string>) => {
     const session = await send<Session>('POST', '/sessions', bodyOf(template.name, values));
@@ -63,26 +38,16 @@ function SessionForm({ template }: { template: Template }) {
       <Form action="Start session" submit={submit}>
         <div class="columns">
           <Field label="Name" name="name" placeholder="chosen for you" hint="Lower-case letters, digits and hyphens" />
-          <Field label="CPU" name="cpu" placeholder={String(spec.defaultResources?.cpu ?? '500m')} hint="Cores, such as 2 or 500m" />
-          <Field label="Memory" name="memory" placeholder={String(spec.defaultResources?.memory ?? '512Mi')} hint="Such as 512Mi or 2Gi" />
+          <Field label="CPU cores" name="cpu" type="amount" placeholder={short(quantity(cpu ?? DEFAULT_CPU))} />
+          <Field label="Memory in GiB" name="memory" type="amount" placeholder={short(quantity(memory ?? DEFAULT_MEMORY) / GIB)} />
         </div>
-        <fieldset>
-          <legend>Environment variables</legend>
-          {Array.from({ length: variables }, (_, n) => (
-            <div class="columns">
-              <Field label={`Name of variable ${n + 1}`} name={`variable-${n}`} />
-              <Field label={`Value of variable ${n + 1}`} name={`value-${n}`} />
-            </div>
-          ))}
-          <button type="button" onClick={() => setVariables(variables + 1)}>Add a variable</button>
-        </fieldset>
         <details>
           <summary>More settings</summary>
           <div class="columns">
             <Field label="Hibernate when unused for" name="idleTimeout" placeholder={spec.idleTimeout ?? 'never'} hint="Such as 30m or 2h" />
             <Field label="Stop after" name="maxSessionDuration" placeholder="never" hint="Such as 8h" />
             <Field label="Tags" name="tags" hint="Separated by commas" />
-            {allowsImage(template) && <Field label="Image" name="image" placeholder={spec.baseImage ?? ''} />}
+            {spec.allowImage && <Field label="Image" name="image" placeholder={spec.baseImage ?? ''} />}
             {isOperator.value && <Field label="Owner" name="user" placeholder={user.value?.username ?? ''} />}
           </div>
           <div class="columns">
@@ -90,6 +55,18 @@ function SessionForm({ template }: { template: Template }) {
             <Field label="If its machine is lost" name="onHostLost" placeholder={FROM_TEMPLATE} options={['wait', 'replace', 'exclusive']} />
             <Field label="Keep the home directory" name="persistentHome" placeholder={FROM_TEMPLATE} options={['yes', 'no']} />
           </div>
+          {spec.allowEnv !== false && (
+            <fieldset>
+              <legend>Environment variables</legend>
+              {Array.from({ length: variables }, (_, n) => (
+                <div class="columns">
+                  <Field label={`Name of variable ${n + 1}`} name={`variable-${n}`} />
+                  <Field label={`Value of variable ${n + 1}`} name={`value-${n}`} />
+                </div>
+              ))}
+              <button type="button" onClick={() => setVariables(variables + 1)}>Add a variable</button>
+            </fieldset>
+          )}
           <label class="check">
             <input type="checkbox" name="queue" value="yes" /> Wait for free capacity if all agents are full
           </label>
@@ -110,7 +87,10 @@ export function bodyOf(template: string, values: Record<string, string>): Record
   const tags = (values.tags ?? '').split(',').map((tag) => tag.trim()).filter(Boolean);
   return {
     template,
-    resources: given('cpu', 'memory'),
+    resources: {
+      ...(values.cpu && { cpu: `${Math.round(Number(values.cpu) * 1000)}m` }),
+      ...(values.memory && { memory: `${Math.round(Number(values.memory) * 1024)}Mi` }),
+    },
     ...given('name', 'idleTimeout', 'maxSessionDuration', 'image', 'user', 'restart'),
     ...(values.onHostLost === 'exclusive' ? { exclusive: true } : given('onHostLost')),
     ...(Object.keys(env).length && { env }),
@@ -118,12 +98,4 @@ export function bodyOf(template: string, values: Record<string, string>): Record
     ...(values.persistentHome && { persistentHome: values.persistentHome === 'yes' }),
     ...(values.queue && { whenFull: 'queue' }),
   };
-}
-
-export function titleOf(template: Template): string {
-  return template.manifest.spec.displayName || template.name;
-}
-
-function allowsImage(template: Template): boolean {
-  return (template.manifest.spec as { allowImage?: boolean }).allowImage === true;
 }

@@ -1,7 +1,7 @@
 // The state of the cluster in one look, for operators.
 import { useEffect, useState } from 'preact/hooks';
 import type { ComponentChildren } from 'preact';
-import { parse, pause, request, send } from '../api/client';
+import { poll, send } from '../api/client';
 import type { Cluster, Member, MetricSample } from '../api/types';
 import { to } from '../router';
 import { stateOf } from '../session/status';
@@ -75,18 +75,8 @@ function Attention({ status }: { status: Cluster | null }) {
 
 function History() {
   const [samples, setSamples] = useState<readonly MetricSample[]>([]);
-  useEffect(() => {
-    const stop = new AbortController();
-    void (async () => {
-      while (!stop.signal.aborted) {
-        // Each node has its own history, so this read has no consistency to choose.
-        const response = await request('/cluster/history', { signal: stop.signal }).catch(() => null);
-        if (response) setSamples((await parse<{ samples: MetricSample[] }>(response)).samples);
-        await pause(HISTORY_POLL_MS, stop.signal);
-      }
-    })();
-    return () => stop.abort();
-  }, []);
+  // Each node has its own history, so this read has no consistency to choose.
+  useEffect(() => poll<{ samples: MetricSample[] }>('/cluster/history', HISTORY_POLL_MS, (body) => setSamples(body.samples)), []);
   const points = (value: (sample: MetricSample) => number): Point[] =>
     samples.map((sample) => ({ time: Date.parse(sample.time), value: value(sample) }));
   return (
@@ -116,12 +106,12 @@ function Nodes({ status }: { status: Cluster }) {
   const newest = Math.max(...status.members.map((member) => member.appliedIndex ?? 0));
   return (
     <Panel title="Nodes">
-      <table aria-label="Nodes">
+      <table aria-label="Nodes" class="nodes">
         <thead>
           <tr>
             <th scope="col" class="short">Node</th>
             <th scope="col">Role</th>
-            <th scope="col">Lag</th>
+            <th scope="col" class="wide">Lag</th>
             <th scope="col">Disk</th>
             <th scope="col" class="wide grow">Address</th>
             <th scope="col" class="wide">Version</th>
@@ -133,7 +123,7 @@ function Nodes({ status }: { status: Cluster }) {
             <tr key={member.id}>
               <td>{member.id}</td>
               <td><State value={member.reachable ? member.role : 'unreachable'} /></td>
-              <td>{lag(member, newest)}</td>
+              <td class="wide">{lag(member, newest)}</td>
               <td><Disk free={member.diskFree} total={member.diskTotal} /></td>
               <td class="wide" title={member.http}>{member.http}</td>
               <td class="wide">{member.version ?? '–'}</td>

@@ -1,34 +1,33 @@
-// One session: its state and settings, log, terminal, files and desktop.
+// One session: its details, log, terminal, files and desktop.
+import type { ComponentChildren } from 'preact';
 import { useEffect, useState } from 'preact/hooks';
 import { ApiProblem, read } from '../api/client';
 import type { Session } from '../api/types';
 import { isChosen, place, to } from '../router';
-import { SessionButtons, desktopPort, hasEnded } from '../session/actions';
+import { SessionButtons, desktopPort, hasEnded, isGuest, mayExec } from '../session/actions';
 import { Desktop } from '../session/desktop';
+import { Details } from '../session/details';
 import { Files } from '../session/files';
 import { Log } from '../session/log';
-import { exitText, reasonOf, stateOf } from '../session/status';
+import { reasonOf, stateOf } from '../session/status';
 import { Terminal, preload } from '../session/terminal';
 import { sessions } from '../state/live';
-import { isOperator } from '../state/login';
-import { Ago, Facts, Heading, Panel, State } from '../ui/show';
+import { TemplateIcon } from '../template';
+import { capitalised } from '../text';
+import { Heading, State } from '../ui/show';
 
-/** A session as returned by `GET /sessions/{name}`, with fields that lists and events omit. */
-type FullSession = Session & {
-  image?: string | null;
-  command?: string[];
-  args?: string[];
-  env?: Record<string, string>;
-  lastOutput?: string | null;
-};
+/** These tabs start programs or take the keyboard, so a link from another site must not open them. */
+const INTERACTIVE = ['terminal', 'files', 'desktop'];
 
 export function SessionPage({ name }: { name: string }) {
   const listed = sessions.all.value.find((session) => session.name === name);
-  const [details, setDetails] = useState<FullSession | null>(null);
+  const [details, setDetails] = useState<Session | null>(null);
   const [error, setError] = useState('');
+  /** Tabs that stay alive while another one is shown. */
+  const [opened] = useState(() => new Set<string>());
   useEffect(() => {
     const stop = new AbortController();
-    read<FullSession>(`/sessions/${encodeURIComponent(name)}`, stop.signal).then(
+    read<Session>(`/sessions/${encodeURIComponent(name)}`, stop.signal).then(
       (session) => (setDetails(session), setError('')),
       (failure) => failure instanceof ApiProblem && setError(failure.message),
     );
@@ -36,99 +35,47 @@ export function SessionPage({ name }: { name: string }) {
   }, [name, listed?.updatedAt]);
   useEffect(preload, []);
 
-  const session = listed ?? details;
+  const session = listed ? { ...listed, ports: listed.ports ?? details?.ports } : details;
   if (!session) return <Heading title={name} note={error || 'Loading'} />;
-  const tab = place.value.path[2] ?? 'details';
   const vnc = desktopPort(session);
   const isLive = !hasEnded(session);
-  // These tabs start programs or take the keyboard, so a link from another site must not open them.
-  const needsClick = isLive && ['terminal', 'files', 'desktop'].includes(tab) && !isChosen.value;
-  const isActive = isLive && !needsClick;
-  const tabs = [
-    ['details', 'Details'],
-    ['log', 'Log'],
-    ...(isLive ? [['terminal', 'Terminal'], ['files', 'Files']] : []),
-    ...(isLive && vnc !== null ? [['desktop', 'Desktop']] : []),
-  ];
+  const wanted = place.value.path[2] ?? '';
+  const tabs: Record<string, ComponentChildren> = { details: <Details session={session} more={details} /> };
+  if (!isGuest(session)) tabs.log = <Log session={name} />;
+  if (isLive && mayExec(session)) {
+    tabs.terminal = <Terminal session={session} focused={wanted === 'terminal' && isChosen.value} />;
+    tabs.files = <Files session={session} shown={wanted === 'files'} />;
+  }
+  if (isLive && vnc !== null && !isGuest(session)) {
+    // The desktop reconnects by itself, which would wake the session.
+    const isAsleep = session.state === 'hibernating' || session.state === 'hibernated';
+    tabs.desktop = isAsleep ? <p class="empty">Wake the session to see its desktop.</p> : <Desktop session={name} port={vnc} />;
+  }
+  const tab = Object.hasOwn(tabs, wanted) ? wanted : 'details';
+  // Hidden tabs start no new shell after a wake or restart, and a hidden desktop would only cause traffic.
+  for (const id of INTERACTIVE) if (id !== tab && (id === 'desktop' || session.state !== 'running')) opened.delete(id);
+  if (isChosen.value || !INTERACTIVE.includes(tab)) opened.add(tab);
   return (
     <>
-      <Heading title={name} note={<><State value={stateOf(session)} /> {reasonOf(session)}</>}>
+      <Heading
+        title={name}
+        note={<><State value={stateOf(session)} /> {reasonOf(session)}</>}
+        icon={<TemplateIcon name={session.template} size="large" />}
+      >
         <SessionButtons session={session} />
       </Heading>
       <nav class="tabs" aria-label="Parts of the session">
-        {tabs.map(([id, title]) => (
-          <a href={to(['sessions', name, id!])} aria-current={id === tab ? 'page' : undefined}>{title}</a>
+        {Object.keys(tabs).map((id) => (
+          <a href={to(['sessions', name, id])} aria-current={id === tab ? 'page' : undefined}>{capitalised(id)}</a>
         ))}
       </nav>
-      {tab === 'log' && <Log session={name} />}
-      {needsClick && (
+      {!opened.has(tab) && (
         <p class="empty">
           This session belongs to {session.user}.{' '}
           <button type="button" onClick={() => (isChosen.value = true)}>Connect</button>
         </p>
       )}
-      {tab === 'terminal' && isActive && <Terminal session={session} />}
-      {tab === 'files' && isActive && <Files session={session} />}
-      {/* The desktop reconnects by itself, which would wake the session. */}
-      {tab === 'desktop' && isActive && vnc !== null && (
-        session.state === 'hibernating' || session.state === 'hibernated'
-          ? <p>Wake the session to see its desktop.</p>
-          : <Desktop session={name} port={vnc} />
-      )}
-      {tab === 'details' && <Details session={session} more={details} />}
-    </>
-  );
-}
-
-function Details({ session, more }: { session: Session; more: FullSession | null }) {
-  const { resources } = session;
-  const command = [...(more?.command ?? []), ...(more?.args ?? [])].join(' ');
-  const environment = Object.entries(more?.env ?? {});
-  const agent = session.agentId;
-  return (
-    <>
-      {session.filesKeptUntil && !session.persistentHome && (
-        <p>
-          The files of this session are kept until {new Date(session.filesKeptUntil).toLocaleString()}. Restart continues with
-          them; Stop deletes them now.
-        </p>
-      )}
-      {more?.lastOutput && (
-        <Panel title="Last output">
-          <pre class="output" tabIndex={0}>{more.lastOutput}</pre>
-        </Panel>
-      )}
-      <Panel title="Settings">
-        <Facts
-          facts={[
-            ['Template', session.template],
-            ['User', session.user],
-            ['Agent', agent && (isOperator.value ? <a href={to(['agents', agent])}>{agent}</a> : agent)],
-            ['CPU and memory', `${resources.cpu ?? '–'}, ${resources.memory ?? '–'}`],
-            ['Created', <Ago time={session.createdAt} />],
-            ['Last change', <Ago time={session.updatedAt} />],
-            ['Hibernates when unused for', session.idleTimeout ?? 'never'],
-            ['Stops after', session.maxSessionDuration ?? 'never'],
-            ['Home directory', session.persistentHome ? 'kept' : 'deleted with the session'],
-            ['Restart policy', session.restart],
-            ['If its machine is lost', session.exclusive ? 'replace, and never run twice (exclusive)' : session.onHostLost],
-            ['Tags', session.tags.join(', ')],
-            ['Image', more?.image],
-            ['Command', command && <code>{command}</code>],
-            ['Starts', String(session.generation)],
-            ['Restarts', String(session.restarts ?? 0)],
-            ['Last exit', exitText(session.exit)],
-          ]}
-        />
-      </Panel>
-      {environment.length > 0 && (
-        <Panel title="Environment variables">
-          <Facts facts={environment.map(([name, value]) => [name, <code>{value}</code>])} />
-        </Panel>
-      )}
-      <Panel title="Reported by the agent">
-        <pre class="output" tabIndex={0}>{JSON.stringify(session.metadata, null, 2)}</pre>
-      </Panel>
+      {Object.entries(tabs).map(([id, content]) => opened.has(id) && <div key={id} class={id === tab ? '' : 'away'}>{content}</div>)}
     </>
   );
 }

@@ -1,15 +1,17 @@
 // The list of sessions: those of the user, or all for operators.
+import { useState } from 'preact/hooks';
 import type { Session } from '../api/types';
 import { place, to } from '../router';
 import { SessionButtons, hasEnded } from '../session/actions';
-import { reasonOf, stateOf } from '../session/status';
+import { BulkActions } from '../session/bulk';
+import { rankOf, reasonOf, stateOf } from '../session/status';
 import { sessions } from '../state/live';
 import { isOperator } from '../state/login';
+import { TemplateIcon } from '../template';
 import { plural } from '../text';
 import { Choice, Search, matchesSearch } from '../ui/filters';
 import { Ago, Heading, State } from '../ui/show';
 import { Table, type Column } from '../ui/table';
-import { TemplateList } from './new_session';
 
 export const SESSION_STATES = [
   'pending', 'starting', 'running', 'unreachable', 'hibernating', 'hibernated', 'waking', 'restarting',
@@ -19,55 +21,102 @@ export const SESSION_STATES = [
 const COLUMNS: Column<Session>[] = [
   {
     title: 'Name',
-    show: (session) => <a href={to(['sessions', session.name])}>{session.name}</a>,
+    show: (session) => (
+      <a class="titled" href={to(['sessions', session.name])}>
+        <TemplateIcon name={session.template} size="small" /> <span>{session.name}</span>
+      </a>
+    ),
     by: (session) => session.name,
     class: 'name',
   },
-  { title: 'State', show: (session) => <StateAndReason session={session} />, by: (session) => stateOf(session), class: 'grow' },
+  { title: 'State', show: (session) => <StateAndReason session={session} />, by: rankOf, class: 'status' },
   { title: 'User', show: (session) => session.user, by: (session) => session.user, class: 'wide operator' },
-  { title: 'Template', show: (session) => session.template, by: (session) => session.template, class: 'wide' },
+  { title: 'Template', show: (session) => session.template, by: (session) => session.template, class: 'wide template' },
   { title: 'Agent', show: (session) => session.agentId ?? '–', by: (session) => session.agentId ?? '', class: 'wide operator' },
-  { title: 'Created', show: (session) => <Ago time={session.createdAt} />, by: (session) => session.createdAt, class: 'wide' },
+  { title: 'Created', show: (session) => <Ago time={session.createdAt} />, by: (session) => session.createdAt, class: 'wide age' },
   { title: 'Actions', show: (session) => <SessionButtons session={session} inRow />, class: 'buttons' },
 ];
-const NEWEST_FIRST = { column: 5, descending: true };
+/** The column of the state, after those of the selection and the name. */
+const RUNNING_FIRST = { column: 2, descending: false };
 
 export function Sessions() {
+  const { query } = place.value;
+  const state = query.get('state') ?? '';
   const all = sessions.all.value;
-  const state = place.value.query.get('state') ?? '';
-  const shown = all.filter(
-    (session) =>
-      (!state || (state === 'live' ? !hasEnded(session) : stateOf(session) === state)) &&
-      matchesSearch(session.name, session.user, session.template, session.agentId, session.reason, ...session.tags),
+  const found = all.filter((session) =>
+    matchesSearch(session.name, session.user, session.template, session.agentId, session.reason, ...session.tags),
   );
-  if (sessions.complete.value && all.length === 0 && !isOperator.value) return <FirstSession />;
+  const shown = found.filter((session) => hasState(session, state));
+  const hidden = state ? [] : found.filter(hasEnded);
+  const failed = hidden.filter((session) => session.state !== 'terminated').length;
+  const note = (
+    <>
+      {count(shown.length, all.length - hidden.length)}
+      {hidden.length > 0 && (
+        <>
+          {' · '}
+          <a href={to(['sessions'], { ...Object.fromEntries(query), state: 'all' })}>
+            Show {hidden.length.toLocaleString('en')} ended{failed > 0 && ` (${failed.toLocaleString('en')} failed)`}
+          </a>
+        </>
+      )}
+    </>
+  );
+  const empty = query.size ? 'No session matches.' : 'No session runs. Start one from the catalogue.';
   return (
     <>
-      <Heading title="Sessions" note={count(shown.length, all.length)}>
+      <Heading title="Sessions" note={note}>
         <Search label="Search sessions" />
-        <Choice label="State" name="state" all="All states" options={['live', ...SESSION_STATES]} />
+        <Choice label="State" name="state" all="Not ended" options={['all', 'ended', ...SESSION_STATES]} />
         <a class="button primary" href={to(['new'])}>New session</a>
       </Heading>
-      <SessionTable sessions={shown} empty={sessions.complete.value ? 'No session matches.' : 'Loading'} />
+      <SessionTable sessions={shown} empty={sessions.complete.value ? empty : 'Loading'} />
     </>
   );
 }
 
 export function SessionTable(props: { sessions: readonly Session[]; empty: string }) {
+  const [names, setNames] = useState<ReadonlySet<string>>(new Set());
+  // Actions never apply to sessions that a filter hides.
+  const selected = props.sessions.filter((session) => names.has(session.name));
+  const isAll = selected.length === props.sessions.length;
+  const select = (names: string[]) => setNames(new Set(names));
+  const toggle = (name: string) => select(names.has(name) ? [...names].filter((other) => other !== name) : [...names, name]);
+  const selection: Column<Session> = {
+    title: (
+      <input
+        type="checkbox"
+        aria-label="Select all"
+        checked={isAll}
+        indeterminate={selected.length > 0 && !isAll}
+        onChange={() => select(isAll ? [] : props.sessions.map((session) => session.name))}
+      />
+    ),
+    show: ({ name }) => <input type="checkbox" aria-label={`Select ${name}`} checked={names.has(name)} onChange={() => toggle(name)} />,
+    class: 'select',
+  };
   const columns = COLUMNS.map((column) =>
     column.class?.includes('operator') && !isOperator.value ? { ...column, class: 'hidden' } : column,
   );
   return (
-    <Table
-      label="Sessions"
-      records={props.sessions}
-      columns={columns}
-      keyOf={(session) => session.name}
-      open={(session) => to(['sessions', session.name])}
-      order={NEWEST_FIRST}
-      empty={props.empty}
-    />
+    <>
+      <Table
+        label="Sessions"
+        records={props.sessions}
+        columns={[selection, ...columns]}
+        keyOf={(session) => session.name}
+        open={(session) => to(['sessions', session.name])}
+        order={RUNNING_FIRST}
+        empty={props.empty}
+      />
+      {selected.length > 0 && <BulkActions sessions={selected} select={select} />}
+    </>
   );
+}
+
+function hasState(session: Session, state: string): boolean {
+  if (state === '' || state === 'ended') return hasEnded(session) === (state === 'ended');
+  return state === 'all' || stateOf(session) === state;
 }
 
 function StateAndReason({ session }: { session: Session }) {
@@ -75,15 +124,6 @@ function StateAndReason({ session }: { session: Session }) {
     <span class="explained" title={reasonOf(session)}>
       <State value={stateOf(session)} /> <span class="muted wide">{reasonOf(session)}</span>
     </span>
-  );
-}
-
-function FirstSession() {
-  return (
-    <>
-      <Heading title="Sessions" note="You have no sessions yet. Choose a template to start one." />
-      <TemplateList />
-    </>
   );
 }
 

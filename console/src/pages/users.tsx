@@ -90,7 +90,7 @@ function EditUser({ user, onClose }: { user: User; onClose: () => void }) {
   return (
     <FormDialog title={`Edit ${user.username}`} action="Save" submit={submit} onClose={onClose}>
       <QuotaFields user={user} />
-      {!isSelf && (
+      {!isSelf && !user.provider && (
         <Field label="New password" name="password" type="password" placeholder="unchanged" autocomplete="new-password" />
       )}
     </FormDialog>

@@ -1,10 +1,13 @@
 // Actions on a session, and the rules when they are possible.
 import { send } from '../api/client';
-import type { Session } from '../api/types';
+import type { Session, Template } from '../api/types';
 import { go, to } from '../router';
-import { templates } from '../state/live';
+import { isOperator, user } from '../state/login';
+import { findTemplate } from '../template';
 import { ask, attempt } from '../ui/dialog';
 import { stateOf } from './status';
+
+export type Port = NonNullable<Template['manifest']['spec']['ports']>[number];
 
 const FINAL: readonly string[] = ['terminated', 'failed', 'lost'];
 const RESTARTABLE: readonly string[] = ['running', 'hibernated', 'restarting', 'failed', 'lost'];
@@ -22,10 +25,27 @@ export function canStop(session: Session): boolean {
   return hasEnded(session) ? Boolean(session.filesKeptUntil) : session.state !== 'terminating';
 }
 
-/** Returns whether the session serves pages. */
-export function isOpenable(session: Session): boolean {
-  const ports = specOf(session)?.ports ?? [];
-  return !hasEnded(session) && session.state !== 'terminating' && ports.length > 0;
+/** Returns whether the user may only open the pages of the session. */
+export function isGuest(session: Session): boolean {
+  return !isOperator.value && session.user !== user.value?.username;
+}
+
+export function mayExec(session: Session): boolean {
+  return isOperator.value || (!isGuest(session) && specOf(session)?.allowExec !== false);
+}
+
+/** Returns the ports, the main one first. A session that is newer than the page has those of its template. */
+export function portsOf(session: Session): Port[] {
+  return session.ports ?? specOf(session)?.ports ?? [];
+}
+
+export function isTcp(port: Port): boolean {
+  return (port.protocol || 'TCP').toUpperCase() === 'TCP';
+}
+
+/** Returns whether a browser can show the port. */
+export function isPage(port: Port): boolean {
+  return port.appProtocol !== 'tcp' && isTcp(port);
 }
 
 /** Returns the port of the remote desktop, or null if the template has none. Port 0 is the main port. */
@@ -37,13 +57,14 @@ export function desktopPort(session: Session): number | null {
 }
 
 /** Opens the session: a remote desktop in this page, everything else in a new tab. */
-export async function open(session: Session): Promise<void> {
+export async function open(session: Session, port?: Port): Promise<void> {
+  const isMain = !port || port === portsOf(session)[0];
   // A browser cannot show the main port then.
-  if (desktopPort(session) === 0) return go(to(['sessions', session.name, 'desktop']));
+  if (isMain && desktopPort(session) === 0) return go(to(['sessions', session.name, 'desktop']));
   // Browsers allow a new tab only during the click.
   const tab = window.open('about:blank');
   const isOpen = await attempt(async () => {
-    const link = await linkTo(session.name);
+    const link = await linkTo(session.name, isMain ? undefined : port.containerPort);
     if (!tab) throw new Error('The browser blocked the new tab. Allow pop-ups for this page.');
     // Programs in sessions are not trusted.
     tab.opener = null;
@@ -90,10 +111,19 @@ export function stopText(session: Session): string {
 /** The buttons that the state of the session allows. A table row has room for Restart only if the session has ended. */
 export function SessionButtons({ session, inRow }: { session: Session; inRow?: boolean }) {
   const state = stateOf(session);
+  const [main] = portsOf(session);
+  const isReachable = main && !hasEnded(session) && state !== 'terminating' && state !== 'unreachable';
+  const opener = isReachable && (isPage(main) || desktopPort(session) === 0) && (
+    <button type="button" class="primary" onClick={() => open(session)} aria-label={`Open ${session.name}`}>Open</button>
+  );
+  if (isGuest(session)) return <>{opener}</>;
   return (
     <>
-      {isOpenable(session) && state !== 'unreachable' && (
-        <button type="button" class="primary" onClick={() => open(session)} aria-label={`Open ${session.name}`}>Open</button>
+      {opener}
+      {isReachable && !opener && inRow && (
+        <button type="button" class="primary" onClick={() => go(to(['sessions', session.name]))} aria-label={`Connect to ${session.name}`}>
+          Connect
+        </button>
       )}
       {state === 'running' && (
         <button type="button" onClick={() => hibernate(session)} aria-label={`Hibernate ${session.name}`}>Hibernate</button>
@@ -112,7 +142,7 @@ export function SessionButtons({ session, inRow }: { session: Session; inRow?: b
 }
 
 function specOf(session: Session) {
-  return templates.all.value.find((template) => template.name === session.template)?.manifest.spec;
+  return findTemplate(session.template)?.manifest.spec;
 }
 
 function path(session: Session, action?: string): string {

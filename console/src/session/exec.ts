@@ -1,11 +1,16 @@
 // Runs commands in a session. The first byte of each message names its channel.
 import { openSocket } from '../api/client';
+import { bytes, visible } from '../text';
 
 const STDIN = 0;
 const STDOUT = 1;
 const STDERR = 2;
 const STATUS = 3;
 const RESIZE = 4;
+/** Bytes that `run` collects. A session could print without end. */
+const MAX_OUTPUT = 8 * 2 ** 20;
+/** Characters of its error message. */
+const MAX_ERROR = 500;
 
 export interface ExitStatus {
   exitCode?: number;
@@ -70,13 +75,18 @@ export function run(session: string, command: string[]): Promise<string> {
   return new Promise((resolve, reject) => {
     const texts = ['', ''];
     const decoders = [new TextDecoder(), new TextDecoder()];
-    new Execution(session, command, false, {
+    let size = 0;
+    const execution = new Execution(session, command, false, {
       output: (data, isError) => {
+        if ((size += data.length) > MAX_OUTPUT) {
+          execution.close();
+          return reject(new Error(`The session printed more than ${bytes(MAX_OUTPUT)}. Use the terminal.`));
+        }
         texts[+isError] += decoders[+isError]!.decode(data, { stream: true });
       },
       end: (status) => {
         if (status?.exitCode === 0) resolve(texts[0]!);
-        else reject(new Error(texts[1]!.trim() || status?.error || 'The connection to the session was lost.'));
+        else reject(new Error(visible(texts[1]!.trim().slice(0, MAX_ERROR)) || status?.error || 'The connection to the session was lost.'));
       },
     });
   });

@@ -9,3 +9,8 @@ test('folders and files with spaces are recognised', () => {
     ['a.txt', false, 12],
   ]);
 });
+
+test('odd times do not hide a folder', () => {
+  const { entries } = parseList('/\n81a4 1 -5 old\n81a4 1 99999999999999999 late\n');
+  expect(entries.map((entry) => entry.changed)).toEqual(['1969-12-31T23:59:55.000Z', null]);
+});

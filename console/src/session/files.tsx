@@ -3,23 +3,26 @@ import { useEffect, useState } from 'preact/hooks';
 import { request } from '../api/client';
 import type { Session } from '../api/types';
 import { bytes, visible } from '../text';
-import { attempt } from '../ui/dialog';
+import { attempt, tell } from '../ui/dialog';
 import { Ago } from '../ui/show';
 import { Table, type Column } from '../ui/table';
 import { run } from './exec';
-import { pack, unpack } from './tar';
+import { pack, receive, unpack } from './tar';
 
 /** Prints the folder, and then the type, size, time and name of each entry. Works with busybox and coreutils. */
 const LIST = 'cd -- "${1:-$HOME}" && pwd || exit 1; stat -c "%f %s %Y %n" -- .[!.]* * 2> /dev/null; exit 0';
 /** Bits of `%f` that contain the type, and the type of a folder. */
 const TYPE_MASK = 0xf000;
 const FOLDER = 0x4000;
+/** The browser holds a download until it is complete, and a session could send one without end. */
+const MAX_DOWNLOAD = 2 * 2 ** 30;
 
 interface Entry {
   name: string;
   isFolder: boolean;
   size: number;
-  changed: string;
+  /** Null if the time is out of range. */
+  changed: string | null;
 }
 
 /** Parses the output of the command above. */
@@ -27,16 +30,17 @@ export function parseList(output: string): { folder: string; entries: Entry[] } 
   const [folder = '', ...lines] = output.split('\n');
   const entries: Entry[] = [];
   for (const line of lines) {
-    const [, mode, size, time, name] = /^([0-9a-f]+) (\d+) (\d+) (.+)$/.exec(line) ?? [];
+    const [, mode, size, time, name] = /^([0-9a-f]+) (\d+) (-?\d+) (.+)$/.exec(line) ?? [];
     if (!name) continue;
     const isFolder = (parseInt(mode!, 16) & TYPE_MASK) === FOLDER;
-    entries.push({ name, isFolder, size: Number(size), changed: new Date(Number(time) * 1000).toISOString() });
+    entries.push({ name, isFolder, size: Number(size), changed: new Date(Number(time) * 1000).toJSON() });
   }
   return { folder, entries };
 }
 
-export function Files({ session }: { session: Session }) {
+export function Files({ session, shown }: { session: Session; shown: boolean }) {
   const [folder, setFolder] = useState('');
+  const [home, setHome] = useState('');
   const [entries, setEntries] = useState<Entry[]>([]);
   const [status, setStatus] = useState('Loading');
   const isRunning = session.state === 'running';
@@ -45,22 +49,25 @@ export function Files({ session }: { session: Session }) {
     try {
       const found = parseList(await run(session.name, ['sh', '-c', LIST, 'list', path]));
       setFolder(found.folder);
+      if (!path) setHome(found.folder);
       setEntries(found.entries);
       setStatus(found.entries.length ? '' : 'This folder is empty.');
     } catch (error) {
-      setStatus((error as Error).message);
+      // The table shows the status only while it is empty.
+      if (entries.length) tell((error as Error).message, true);
+      else setStatus((error as Error).message);
     }
   };
   useEffect(() => {
-    if (isRunning) void list(folder);
-  }, [session.name, isRunning]);
+    if (isRunning && shown) void list(folder);
+  }, [session.name, isRunning, shown]);
   if (!isRunning) return <p class="empty">Files are available while the session runs. This one is {session.state}.</p>;
 
   const address = (path: string) => `/sessions/${session.name}/files?path=${encodeURIComponent(path)}`;
   const below = (name: string) => `${folder.replace(/\/$/, '')}/${name}`;
   const download = (entry: Entry) =>
     attempt(async () => {
-      const archive = await (await request(address(below(entry.name)))).blob();
+      const archive = await receive((await request(address(below(entry.name)))).body!, MAX_DOWNLOAD);
       const file = entry.isFolder ? undefined : (await unpack(archive))[0];
       save(file?.content ?? archive, file ? entry.name : `${entry.name}.tar`);
     });
@@ -84,7 +91,7 @@ export function Files({ session }: { session: Session }) {
       class: 'grow',
     },
     { title: 'Size', show: (entry) => (entry.isFolder ? '' : bytes(entry.size)), by: (entry) => entry.size },
-    { title: 'Changed', show: (entry) => <Ago time={entry.changed} />, by: (entry) => entry.changed, class: 'wide' },
+    { title: 'Changed', show: (entry) => <Ago time={entry.changed} />, by: (entry) => entry.changed ?? '', class: 'wide' },
     {
       title: 'Actions',
       show: (entry) => (
@@ -96,7 +103,8 @@ export function Files({ session }: { session: Session }) {
   return (
     <section class="files" aria-label="Files">
       <header>
-        <Path folder={folder} open={list} />
+        <Path folder={folder} home={home} open={list} />
+        <button type="button" class="quiet" onClick={() => list(folder === '/' ? '' : '/')}>{folder === '/' ? 'Home' : 'Top folder'}</button>
         <label class="button">
           Upload files
           <input type="file" multiple onChange={(event) => upload(event.currentTarget.files)} />
@@ -107,13 +115,15 @@ export function Files({ session }: { session: Session }) {
   );
 }
 
-function Path({ folder, open }: { folder: string; open: (path: string) => void }) {
-  const parts = folder.split('/').filter(Boolean);
+/** Writes the home directory as `~`. */
+function Path({ folder, home, open }: { folder: string; home: string; open: (path: string) => void }) {
+  const base = `${folder}/`.startsWith(`${home}/`) && home !== '/' ? home : '';
+  const parts = folder.slice(base.length).split('/').filter(Boolean);
   return (
     <nav class="path" aria-label="Folder">
-      <button type="button" class="link" onClick={() => open('/')} aria-label="Top folder">/</button>
+      <button type="button" class="link" onClick={() => open(base || '/')}>{base && '~'}/</button>
       {parts.map((part, n) => (
-        <button type="button" class="link" onClick={() => open(`/${parts.slice(0, n + 1).join('/')}`)}>
+        <button type="button" class="link" onClick={() => open(`${base}/${parts.slice(0, n + 1).join('/')}`)}>
           {visible(part)}/
         </button>
       ))}

@@ -14,3 +14,7 @@ test('colours are removed and other control characters shown', () => {
   expect(plain('\u001b[1;31mred\u001b[0m <b>\u0007')).toBe('red <b>\u2407');
   expect(plain('10 %\r20 %\r')).toBe('20 %');
 });
+
+test('many carriage returns do not block the page', () => {
+  expect(plain(`${'\r'.repeat(1_000_000)}x`)).toBe('x');
+});

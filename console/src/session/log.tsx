@@ -7,6 +7,7 @@ import { visible } from '../text';
 /** Lines of the first request, and lines that the page keeps. */
 const TAIL = 1_000;
 const MAX_LINES = 20_000;
+const MAX_LINE_LENGTH = 16_384;
 /** Lines that are rendered together, so that a new line does not render all others again. */
 const BLOCK = 200;
 const RETRY_MS = 1_000;
@@ -43,7 +44,7 @@ export class LogPosition {
 
 /** Removes colours, and makes all other control characters visible. A carriage return replaces the line so far. */
 export function plain(text: string): string {
-  const written = text.replace(/\u001b\[[0-9;:]*m/g, '').replace(/\r+$/, '');
+  const written = text.replace(/\u001b\[[0-9;:]*m/g, '').replace(/(?<!\r)\r+$/, '');
   return visible(written.slice(written.lastIndexOf('\r') + 1));
 }
 
@@ -132,7 +133,7 @@ async function follow(
     try {
       const response = await request(`/sessions/${session}/logs?${position.query()}`, { signal });
       setStatus('Live');
-      for await (const batch of lines(response.body!)) {
+      for await (const batch of lines(response.body!, undefined, MAX_LINE_LENGTH)) {
         const added = batch.map((line) => position.take(line)).filter((line) => line !== null);
         if (added.length === 0) continue;
         add(added.map(({ time, text }) => ({ n: n++, time, text: plain(text) })));

@@ -2,6 +2,8 @@
 import type { Session } from '../api/types';
 import { offlineAgents } from '../state/offline';
 
+const RANKS: Record<string, number> = { running: 0, hibernated: 2, failed: 3, lost: 3, terminated: 4 };
+
 export function stateOf(session: Session, offline = offlineAgents.value): Session['state'] | 'unreachable' {
   const isOffline = offline.get(session.agentId ?? '') ?? session.agentOffline;
   return session.state === 'running' && isOffline ? 'unreachable' : session.state;
@@ -16,6 +18,12 @@ export function reasonOf(session: Session, offline = offlineAgents.value): strin
   }
   // The agent has returned since the session was read, so the reason is stale.
   return state === 'running' && session.agentOffline ? '' : session.reason;
+}
+
+/** Returns a number for sorting: running sessions first, then changing, hibernated and ended ones, each newest first. */
+export function rankOf(session: Session): number {
+  const group = RANKS[session.state] ?? 1;
+  return group * 2 ** 48 - Date.parse(session.createdAt);
 }
 
 export function exitText(exit: Session['exit']): string {

@@ -1,21 +1,41 @@
-// Reads and writes tar archives, in which the API transfers files.
+// Reads and writes tar archives, in which the API transfers files. Archives from sessions are not trusted.
+import { bytes } from '../text';
 
 const BLOCK = 512;
+/** Size of a long name or of a pax header. */
+const MAX_EXTENSION = 64 * 1024;
+const DAMAGED = 'The session sent a damaged or incomplete archive.';
 
 export interface TarFile {
   name: string;
   content: Blob;
 }
 
-/** Returns the regular files of an archive. */
+/** Collects a stream. Fails if it has more than `limit` bytes. */
+export async function receive(body: ReadableStream<Uint8Array>, limit: number): Promise<Blob> {
+  let size = 0;
+  const counter = new TransformStream<Uint8Array, Uint8Array>({
+    transform: (chunk, next) => ((size += chunk.length) > limit ? next.terminate() : next.enqueue(chunk)),
+  });
+  const broken = () => Promise.reject(new Error('The download broke off. "regent session cp" shows the cause.'));
+  const archive = await new Response(body.pipeThrough(counter)).blob().catch(broken);
+  if (size > limit) throw new Error(`This is larger than ${bytes(limit)}. Use "regent session cp".`);
+  return archive;
+}
+
+/** Returns the regular files of an archive. Fails unless it is complete. */
 export async function unpack(archive: Blob): Promise<TarFile[]> {
   const files: TarFile[] = [];
   let longName = '';
-  for (let at = 0; at + BLOCK <= archive.size; ) {
+  for (let at = 0; ; ) {
+    if (at + BLOCK > archive.size) throw new Error(DAMAGED);
     const header = new Uint8Array(await archive.slice(at, at + BLOCK).arrayBuffer());
-    if (header[0] === 0) break;
+    if (header.every((byte) => byte === 0)) return files;
     const size = number(header.subarray(124, 136));
     const type = String.fromCharCode(header[156]!);
+    const limit = type === 'L' || type === 'x' ? MAX_EXTENSION : archive.size;
+    // A size that is not a number fails the comparison, too.
+    if (!(size <= limit) || number(header.subarray(148, 156)) !== checksum(header)) throw new Error(DAMAGED);
     const content = archive.slice(at + BLOCK, at + BLOCK + size);
     at += BLOCK + Math.ceil(size / BLOCK) * BLOCK;
     if (type === 'L') {
@@ -27,10 +47,11 @@ export async function unpack(archive: Blob): Promise<TarFile[]> {
       const prefix = text(header.subarray(257, 262)) === 'ustar' ? text(header.subarray(345, 500)) : '';
       const name = longName || (prefix ? `${prefix}/` : '') + text(header.subarray(0, 100));
       if (type === '0' || type === '\0') files.push({ name, content });
+      // The content of a sparse file is not its bytes.
+      if (type === 'S') throw new Error('This is a sparse file. Use "regent session cp".');
       longName = '';
     }
   }
-  return files;
 }
 
 /** Returns an archive with these files. */
@@ -57,18 +78,22 @@ function header(name: Uint8Array, size: number, type: string): Uint8Array<ArrayB
   write('0000000\0', 116);
   write(`${size.toString(8).padStart(11, '0')}\0`, 124);
   write(`${Math.floor(Date.now() / 1000).toString(8).padStart(11, '0')}\0`, 136);
-  write('        ', 148);
   write(type, 156);
   write('ustar\u000000', 257);
-  const sum = bytes.reduce((sum, byte) => sum + byte, 0);
-  write(`${sum.toString(8).padStart(6, '0')}\0 `, 148);
+  write(`${checksum(bytes).toString(8).padStart(6, '0')}\0 `, 148);
   return bytes;
 }
 
-/** Parses an octal number. Sizes from 8 GiB on are binary, with the first bit set. */
+/** Adds up a header. The field of the checksum counts as spaces. */
+function checksum(header: Uint8Array): number {
+  return header.reduce((sum, byte, at) => sum + (at >= 148 && at < 156 ? 0x20 : byte), 0);
+}
+
+/** Parses an octal number, or a binary one after the byte 0x80. Returns NaN for everything else, also for negative numbers. */
 function number(field: Uint8Array): number {
-  if (field[0]! & 0x80) return field.subarray(1).reduce((value, byte) => value * 256 + byte, 0);
-  return parseInt(text(field).trim() || '0', 8);
+  if (field[0] === 0x80) return field.subarray(1).reduce((value, byte) => value * 256 + byte, 0);
+  const digits = text(field).trim();
+  return /^[0-7]*$/.test(digits) ? parseInt(digits || '0', 8) : NaN;
 }
 
 function text(field: Uint8Array): string {

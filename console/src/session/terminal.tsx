@@ -14,7 +14,7 @@ export function preload(): void {
   else setTimeout(load, 1_000);
 }
 
-export function Terminal({ session }: { session: Session }) {
+export function Terminal({ session, focused }: { session: Session; focused: boolean }) {
   const area = useRef<HTMLDivElement>(null);
   const [end, setEnd] = useState<string | null>(null);
   const [attempt, setAttempt] = useState(0);
@@ -34,6 +34,9 @@ export function Terminal({ session }: { session: Session }) {
       stop();
     };
   }, [session.name, isRunning, attempt]);
+  useEffect(() => {
+    if (focused) area.current?.querySelector('textarea')?.focus();
+  }, [focused]);
 
   if (!isRunning) {
     return (

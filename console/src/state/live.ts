@@ -116,7 +116,21 @@ function apply(event: Event): void {
   if (noun === 'lease') leaseChanges.value++;
   if (noun === 'member' || noun === 'cluster') memberChanges.value++;
   const source = sources[noun];
-  if (source?.needed) source.collection.change(event.subject, event.record as object | null, event.revision);
+  const record = noun === 'session' && event.record ? withPorts(event.record as Session) : (event.record as object | null);
+  if (source?.needed) source.collection.change(event.subject, record, event.revision);
+  if (noun === 'template' && event.record) void readIcon(event.subject).catch(() => {});
+}
+
+/** Events contain no ports, which never change. Those of a new session stay undefined. */
+function withPorts(session: Session): Session {
+  const known = sessions.get(session.name);
+  return { ...session, ports: known?.createdAt === session.createdAt ? known.ports : undefined };
+}
+
+/** Reads a changed template again, because events contain no icons. */
+async function readIcon(name: string): Promise<void> {
+  const { body, revision } = await readAt<Template>(`/templates/${name}`, stop.signal);
+  if (templates.get(name)) templates.change(name, body, revision);
 }
 
 async function load(source: Source, signal: AbortSignal): Promise<void> {

@@ -108,12 +108,14 @@ export function Form(props: {
   submit: (values: Record<string, string>) => Promise<unknown>;
   onDone?: () => void;
   onCancel?: () => void;
+  /** Further submit buttons. The values contain the name of the one that was pressed. */
+  more?: ComponentChildren;
 }) {
   const [error, setError] = useState('');
   const [busy, setBusy] = useState(false);
   const submit = async (event: SubmitEvent) => {
     event.preventDefault();
-    const data = new FormData(event.currentTarget as HTMLFormElement);
+    const data = new FormData(event.currentTarget as HTMLFormElement, event.submitter);
     const values: Record<string, string> = {};
     for (const [name, value] of data) values[name] = typeof value === 'string' ? value.trim() : '';
     // Spaces can be part of a password.
@@ -134,6 +136,7 @@ export function Form(props: {
       {error && <p class="error" role="alert">{error}</p>}
       <footer>
         {props.onCancel && <button type="button" onClick={props.onCancel}>Cancel</button>}
+        {props.more}
         <button type="submit" class="primary" disabled={busy}>{props.action}</button>
       </footer>
     </form>
@@ -144,7 +147,8 @@ export function Field(props: {
   label: string;
   name: string;
   hint?: ComponentChildren;
-  type?: 'text' | 'password' | 'number';
+  /** An `amount` is a positive number that may have a fraction. */
+  type?: 'text' | 'password' | 'number' | 'amount';
   value?: string;
   required?: boolean;
   /** With `options`: label of a first option whose value is empty. */
@@ -167,6 +171,7 @@ export function Field(props: {
           {...common}
           // Preact's types allow no variable here.
           type={(props.type ?? 'text') as 'text'}
+          {...(props.type === 'amount' && ({ type: 'number', min: 0.001, step: 'any' } as object))}
           defaultValue={props.value ?? ''}
           required={props.required ?? false}
           placeholder={props.placeholder ?? ''}

@@ -8,11 +8,12 @@ import { attempt } from './dialog';
 /** Created once, because that takes longer than to format a time. */
 const FULL_TIME = new Intl.DateTimeFormat(undefined, { dateStyle: 'medium', timeStyle: 'medium' });
 
-/** Colour of each state: works, changes, rests, needs attention. */
+/** Colour and shape of each state: works, changes, sleeps, has ended, needs attention. */
 const TONES: Record<string, string> = {
   running: 'good', online: 'good', eligible: 'good', completed: 'good', leader: 'good', follower: 'good',
   pending: 'busy', starting: 'busy', hibernating: 'busy', waking: 'busy', terminating: 'busy', draining: 'busy',
   sent: 'busy', acknowledged: 'busy', learner: 'busy', candidate: 'busy', cordoned: 'busy', restarting: 'busy',
+  hibernated: 'asleep', terminated: 'ended',
   failed: 'bad', lost: 'bad', offline: 'bad', expired: 'bad', unreachable: 'bad', unknown: 'bad',
 };
 
@@ -25,15 +26,18 @@ export function toneOf(state: string): string {
 }
 
 /** The heading of a page, with its main actions. */
-export function Heading(props: { title: string; children?: ComponentChildren; note?: ComponentChildren }) {
+export function Heading(props: { title: string; children?: ComponentChildren; note?: ComponentChildren; icon?: ComponentChildren }) {
   useEffect(() => {
     document.title = `${props.title} · Regent`;
   }, [props.title]);
   return (
     <header class="heading">
-      <div>
-        <h1 tabIndex={-1}>{props.title}</h1>
-        {props.note && <p>{props.note}</p>}
+      <div class="titled">
+        {props.icon}
+        <div>
+          <h1 tabIndex={-1}>{props.title}</h1>
+          {props.note && <p>{props.note}</p>}
+        </div>
       </div>
       <div class="actions">{props.children}</div>
     </header>

@@ -9,7 +9,7 @@ const ROW = 40;
 const MARGIN = 6;
 
 export interface Column<T> {
-  title: string;
+  title: ComponentChildren;
   show: (record: T) => ComponentChildren;
   /** Value to sort by. Columns without it are not sortable. */
   by?: (record: T) => string | number;
@@ -43,7 +43,7 @@ export function Table<T>(props: {
   const change = (column: number) =>
     setOrder({ column, descending: order.column === column ? !order.descending : false });
   const click = (event: MouseEvent, record: T) => {
-    const isControl = event.target instanceof Element && event.target.closest('a, button, input, select');
+    const isControl = event.target instanceof Element && event.target.closest('a, button, input, select, .select');
     if (props.open && !isControl && !getSelection()?.toString()) go(props.open(record));
   };
   return (

@@ -3,10 +3,12 @@
 use bollard::Docker;
 use bollard::container::LogOutput;
 use bollard::exec::{CreateExecOptions, ResizeExecOptions, StartExecOptions, StartExecResults};
+use bollard::models::ExecConfig;
 use futures::future::{BoxFuture, FutureExt as _};
 use futures::stream::StreamExt as _;
 use regent_runtime::exec::{
-    ProgramControl, ProgramOutput, StartedProgram, in_shell, kill, notify_at_end, take_pid,
+    EXPORTS, ProgramControl, ProgramOutput, StartedProgram, TERM, exports, in_shell, kill, lacks_shell,
+    notify_at_end, take_pid,
 };
 use regent_runtime::{Generation, RuntimeError};
 use regent_types::SessionName;
@@ -20,6 +22,9 @@ use crate::error::{engine_error, message};
 
 /// Size of the pieces in which output is read.
 const READ_BYTES: usize = 32 << 10;
+/// Keys with which the engine disconnects from a terminal. They cannot be turned off, and the first one is held back until
+/// the next key. The default begins with Ctrl-P, which shells and editors need.
+const DETACH_KEYS: &str = "ctrl-^,ctrl-@,ctrl-_,ctrl-@,ctrl-],ctrl-@,ctrl-_,ctrl-]";
 const START_FAILED: &str = "cannot start a program in the session";
 
 impl Backend {
@@ -33,15 +38,30 @@ impl Backend {
         let container = self
             .running_container(session, generation, "start a program in")
             .await?;
-        let started = self.start_exec(&container.id, request, in_shell(&request.command));
-        let (exec, stdin, output) = started.await?;
+        let variables = exports(request).map(|exports| format!("{EXPORTS}={exports}"));
+        let in_shell = ExecConfig {
+            cmd: Some(in_shell(request, "")),
+            env: Some(variables.into_iter().collect()),
+            ..ExecConfig::default()
+        };
+        let (exec, stdin, output) = self.start_exec(&container.id, request, in_shell).await?;
         let (pid, (exec, stdin, output)) = if let Some((pid, output)) = take_pid(output).await? {
             (Some(pid), (exec, stdin, output))
         } else {
             self.ensure_not_started(&exec).await?;
             // Without a shell, the program runs, but it receives no signals.
-            let started = self.start_exec(&container.id, request, request.command.clone());
-            (None, started.await?)
+            if request.timeout.is_some() || request.cwd.as_ref().is_some_and(|cwd| !cwd.starts_with('/')) {
+                return Err(lacks_shell(session, "use a timeout or a relative directory in"));
+            }
+            let term = (request.tty && !request.env.contains_key("TERM")).then(|| format!("TERM={TERM}"));
+            let variables = request.env.iter().map(|(name, value)| format!("{name}={value}"));
+            let alone = ExecConfig {
+                cmd: Some(request.command.clone()),
+                env: Some(variables.chain(term).collect()),
+                working_dir: request.cwd.clone(),
+                ..ExecConfig::default()
+            };
+            (None, self.start_exec(&container.id, request, alone).await?)
         };
         let (output, ended) = notify_at_end(output);
         let exit = exit_code(self.docker.clone(), exec.clone(), ended)
@@ -83,17 +103,18 @@ impl Backend {
         &self,
         container: &str,
         request: &ExecRequest,
-        command: Vec<String>,
+        program: ExecConfig,
     ) -> Result<(String, Box<dyn AsyncWrite + Send + Unpin>, ProgramOutput), RuntimeError> {
         let failed = || engine_error(START_FAILED);
-        let options = CreateExecOptions {
+        let TerminalSize { width, height } = request.size;
+        let options = ExecConfig {
             attach_stdin: Some(request.stdin),
             attach_stdout: Some(true),
             attach_stderr: Some(true),
             tty: Some(request.tty),
-            env: request.tty.then(|| vec!["TERM=xterm-256color".to_owned()]),
-            cmd: Some(command),
-            ..CreateExecOptions::default()
+            console_size: request.tty.then(|| vec![height.into(), width.into()]),
+            detach_keys: Some(DETACH_KEYS.to_owned()),
+            ..program
         };
         let exec = self
             .docker
@@ -103,7 +124,8 @@ impl Backend {
             .id;
         let options = StartExecOptions {
             detach: false,
-            tty: request.tty,
+            // Requests frames for a terminal, too. bollard takes raw output that begins with a byte below 3 for a header.
+            tty: false,
             output_capacity: Some(READ_BYTES),
         };
         let started = self

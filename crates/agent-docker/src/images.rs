@@ -214,23 +214,40 @@ fn credentials(file: &Path, registry: &str) -> Result<Option<DockerCredentials>,
             error.line()
         ))
     })?;
-    let Some(auth) = config.auths.get(registry) else {
+    // With a credential helper, `docker login` writes an empty entry. The agent runs no helpers, so it pulls anonymously.
+    let token = |auth: &RegistryAuth| auth.identitytoken.clone().filter(|token| !token.is_empty());
+    let is_empty = |auth: &RegistryAuth| auth.auth.trim().is_empty() && token(auth).is_none();
+    let entry = config
+        .auths
+        .iter()
+        .find(|(key, auth)| host(key) == host(registry) && !is_empty(auth));
+    let Some((_, auth)) = entry else {
         return Ok(None);
     };
     let decoded = STANDARD
         .decode(auth.auth.trim())
         .ok()
         .and_then(|bytes| String::from_utf8(bytes).ok());
-    let Some((username, password)) = decoded.as_deref().and_then(|text| text.split_once(':')) else {
+    let login = decoded.as_deref().and_then(|text| text.split_once(':'));
+    if login.is_none() && token(auth).is_none() {
         return Err(invalid(format!("has no user and password for {registry}")));
-    };
+    }
     Ok(Some(DockerCredentials {
-        username: Some(username.to_owned()),
-        password: Some(password.to_owned()),
+        username: login.map(|(username, _)| username.to_owned()),
+        password: login.map(|(_, password)| password.to_owned()),
         serveraddress: Some(registry.to_owned()),
-        identitytoken: auth.identitytoken.clone(),
+        identitytoken: token(auth),
         ..DockerCredentials::default()
     }))
+}
+
+/// Returns the host in a key of the file. Some tools write URLs, or `docker.io` for Docker Hub.
+fn host(key: &str) -> &str {
+    let address = key.split_once("://").map_or(key, |(_, address)| address);
+    match address.split('/').next().unwrap_or_default() {
+        "docker.io" => "index.docker.io",
+        host => host,
+    }
 }
 
 #[cfg(test)]
@@ -269,6 +286,19 @@ mod tests {
         assert!(
             error.contains("no user and password for bad") && !error.contains("secret"),
             "{error}"
+        );
+        // Entries of a credential helper made public images fail.
+        let others =
+            r#"{"credsStore":"pass","auths":{"a":{},"b":{"auth":""},"https://c/v1/":{"identitytoken":"t"}}}"#;
+        std::fs::write(&file, others).unwrap();
+        let token = |registry| {
+            credentials(&file, registry)
+                .unwrap()
+                .map(|found| found.identitytoken)
+        };
+        assert_eq!(
+            ["a", "b", "c"].map(token),
+            [None, None, Some(Some("t".to_owned()))]
         );
         std::fs::write(&file, "{").unwrap();
         assert!(credentials(&file, "bad").unwrap_err().contains("docker login"));

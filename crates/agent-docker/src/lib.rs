@@ -3,7 +3,7 @@
 //! | modules | job |
 //! | --- | --- |
 //! | `runtime`, `options` | public API: [`DockerRuntime`] and its [`DockerOptions`] |
-//! | `start`, `stop`, `hibernate`, `list`, `ports`, `logs`, `exec` | actions on sessions |
+//! | `start`, `stop`, `hibernate`, `list`, `ports`, `logs`, `usage`, `exec` | actions on sessions |
 //! | `pruned` | finds hibernated sessions whose containers were removed |
 //! | `spec`, `mounts` | translate a start request into a container configuration; pure, including all security checks |
 //! | `names` | names and labels of containers, volumes and networks |
@@ -64,6 +64,7 @@ mod runtime;
 mod spec;
 mod start;
 mod stop;
+mod usage;
 mod volumes;
 
 pub use options::{DockerOptions, PullPolicy};

@@ -1,8 +1,13 @@
 //! Reads the logs of sessions from the engine.
 
-use bollard::container::LogOutput;
+use std::io;
+use std::time::Duration;
+
+use bollard::Docker;
 use bollard::query_parameters::LogsOptionsBuilder;
-use futures::stream::StreamExt as _;
+use bytes::Bytes;
+use futures::{FutureExt as _, Stream, StreamExt as _, stream};
+use regent_runtime::engine_log::{self, LogParts, split_time};
 use regent_runtime::exec::LogStream;
 use regent_runtime::{Generation, RuntimeError};
 use regent_types::stream::LogRequest;
@@ -10,6 +15,11 @@ use regent_types::{LogTime, SessionName};
 
 use crate::backend::Backend;
 use crate::error::message;
+
+/// The engine needs longer than this to fill a file of the log.
+const MIN_ROTATION_INTERVAL: Duration = Duration::from_millis(5);
+/// Size of the parts into which the engine splits a long line.
+const PART_BYTES: usize = 16 << 10;
 
 impl Backend {
     /// Reads the log of a session's container.
@@ -20,30 +30,69 @@ impl Backend {
         request: &LogRequest,
     ) -> Result<LogStream, RuntimeError> {
         let container = self.container(session, generation).await?;
-        let tail = request.tail.map_or("all".to_owned(), |tail| tail.to_string());
-        let seconds = request.since.map_or(0, |since| since.unix_seconds());
-        let options = LogsOptionsBuilder::new()
-            .follow(request.follow)
-            .stdout(true)
-            .stderr(true)
-            .timestamps(true)
-            .since(i32::try_from(seconds).unwrap_or(i32::MAX))
-            .tail(&tail)
-            .build();
-        let lines = self.docker.logs(&container.id, Some(options));
-        // The engine ignores fractions of a second.
-        let since = request.since;
-        let lines = lines.filter_map(move |line| {
-            let line = match line {
-                Ok(output) => {
-                    let bytes = LogOutput::into_bytes(output);
-                    let is_earlier = LogTime::of_line(&bytes).is_some_and(|time| Some(time) < since);
-                    (!is_earlier).then_some(Ok(bytes))
-                }
-                Err(error) => Some(Err(std::io::Error::other(message(&error)))),
-            };
-            std::future::ready(line)
-        });
-        Ok(lines.boxed())
+        let docker = self.docker.clone();
+        let open = move |request| std::future::ready(Ok(parts(&docker, &container.id, &request))).boxed();
+        engine_log::read(open, request, MIN_ROTATION_INTERVAL).await
+    }
+}
+
+fn parts(docker: &Docker, container: &str, request: &LogRequest) -> LogParts {
+    let tail = request.tail.map_or("all".to_owned(), |tail| tail.to_string());
+    let seconds = request.since.map_or(0, |since| since.unix_seconds().max(0));
+    let options = LogsOptionsBuilder::new()
+        .follow(request.follow)
+        .stdout(true)
+        .stderr(true)
+        .timestamps(true)
+        .since(i32::try_from(seconds).unwrap_or(i32::MAX))
+        .tail(&tail)
+        .build();
+    let parts = docker.logs(container, Some(options)).map(|output| {
+        let part = output.map_err(|error| io::Error::other(message(&error)))?;
+        split_time(&part.into_bytes())
+            .ok_or_else(|| io::Error::other("the engine sent a line without a time"))
+    });
+    restore_line_ends(parts).boxed()
+}
+
+/// Adds the line break that the driver `local` omits after the last part of a long line. That part is shorter than the others,
+/// and differs from an incomplete line at the exit only by the part before or after it.
+fn restore_line_ends(
+    parts: impl Stream<Item = io::Result<(LogTime, Bytes)>>,
+) -> impl Stream<Item = io::Result<(LogTime, Bytes)>> {
+    // Time of the previous part if it was incomplete, and whether it was full.
+    let mut incomplete = None;
+    parts.flat_map(move |part| {
+        let end = |time| Ok((time, Bytes::from("\n")));
+        let Ok((time, text)) = part else {
+            return stream::iter(vec![part]);
+        };
+        let previous = incomplete.take();
+        let mut parts = Vec::new();
+        if let Some((time, false)) = previous {
+            parts.push(end(time));
+        }
+        let (is_complete, is_full) = (text.ends_with(b"\n"), text.len() >= PART_BYTES);
+        parts.push(Ok((time, text)));
+        if !is_complete && !is_full && previous == Some((time, true)) {
+            parts.push(end(time));
+        } else if !is_complete {
+            incomplete = Some((time, is_full));
+        }
+        stream::iter(parts)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn long_lines_end_and_an_incomplete_one_does_not() {
+        let full = "x".repeat(PART_BYTES);
+        let parts = [(1, "end"), (2, &full), (2, ""), (3, &full), (3, "a\n"), (4, "b")];
+        let parts = parts.map(|(ns, text)| Ok((LogTime::from_unix_ns(ns), Bytes::from(text.to_owned()))));
+        let text = restore_line_ends(stream::iter(parts)).map(|part| part.unwrap().1.to_vec());
+        assert!(text.concat().await == format!("end\n{full}\n{full}a\nb").as_bytes());
     }
 }

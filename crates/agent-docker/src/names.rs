@@ -112,7 +112,7 @@ impl Scope {
 
     /// Returns the name of the persistent home that a user's sessions of one template share.
     pub(crate) fn home(&self, spec: &StartSpec) -> String {
-        let owner = dns_label(&format!("{}.{}", spec.home_owner(), spec.template), 96);
+        let owner = dns_label(&format!("{}/{}", spec.home_owner(), spec.template), 96);
         format!("regent-home-{owner}-{}", self.tag())
     }
 

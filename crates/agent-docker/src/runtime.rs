@@ -16,6 +16,7 @@ use regent_runtime::{
 };
 use regent_stream::BoxedDuplex;
 use regent_types::agent::Isolation;
+use regent_types::observe::SessionUsage;
 use regent_types::stream::{ExecRequest, LogRequest, PortTarget};
 use regent_types::{ClusterId, FencingToken, SessionName};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -232,6 +233,28 @@ impl Runtime for DockerRuntime {
         Box::pin(self.backend.logs(session, generation, request))
     }
 
+    fn file_program<'a>(
+        &'a self,
+        session: &'a SessionName,
+        generation: Generation,
+    ) -> BoxFuture<'a, Result<Vec<String>, RuntimeError>> {
+        Box::pin(async move {
+            let container = self
+                .backend
+                .running_container(session, generation, "copy files of");
+            let record = crate::names::record(&container.await?.inspected);
+            // The executable of the relay needs nothing from the image. The engine's archive calls would act as root.
+            let mut command = record.and_then(|record| record.relay).unwrap_or_default();
+            command.pop().ok_or_else(|| RuntimeError::WrongState {
+                session: session.clone(),
+                action: "copy files of",
+                state: "was started by an older agent".to_owned(),
+            })?;
+            command.push("files".to_owned());
+            Ok(command)
+        })
+    }
+
     fn exec<'a>(
         &'a self,
         session: &'a SessionName,
@@ -239,6 +262,14 @@ impl Runtime for DockerRuntime {
         request: &'a ExecRequest,
     ) -> BoxFuture<'a, Result<StartedProgram, RuntimeError>> {
         Box::pin(self.backend.exec(session, generation, request))
+    }
+
+    fn usage<'a>(
+        &'a self,
+        session: &'a SessionName,
+        generation: Generation,
+    ) -> BoxFuture<'a, Result<SessionUsage, RuntimeError>> {
+        Box::pin(self.backend.usage(session, generation))
     }
 
     fn watch(&self) -> BoxStream<'static, RuntimeEvent> {

@@ -11,7 +11,7 @@ use bollard::models::{
     ContainerCreateBody, EndpointSettings, HostConfig, HostConfigLogConfig, Mount, NetworkingConfig,
     RestartPolicy, RestartPolicyNameEnum,
 };
-use regent_runtime::{HibernateMode, StartSpec};
+use regent_runtime::{HibernateMode, StartSpec, requested_capabilities, requested_user};
 use regent_types::image::ImageReference;
 use regent_types::template::{ManifestPort, Network};
 
@@ -76,7 +76,7 @@ pub(crate) fn plan(
     let container = ContainerCreateBody {
         hostname: Some(spec.session.to_string()),
         image: Some(image.to_string()),
-        user: spec.container.security.run_as_user.map(|user| user.to_string()),
+        user: requested_user(&spec.container.security).map(|user| user.to_string()),
         env: Some(env),
         // Without a command, the image's entry point runs with the template's arguments.
         entrypoint: command.first().map(|program| vec![program.clone()]),
@@ -115,15 +115,18 @@ fn host_config(
     regent: &RegentImage,
 ) -> Result<HostConfig, String> {
     let security = &spec.container.security;
-    let memory = spec
-        .memory_bytes
-        .map(|bytes| i64::try_from(bytes).unwrap_or(i64::MAX));
+    let signed = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
+    let memory = spec.memory_bytes.map(signed);
+    let capabilities =
+        requested_capabilities(security, &options.allowed_capabilities, "docker-allow-capability")?;
     let tmpfs = HashMap::from(["/tmp", "/run"].map(|at| (at.to_owned(), "rw,nosuid,nodev".to_owned())));
     let log = HostConfigLogConfig {
-        typ: Some("json-file".to_owned()),
+        // `json-file` replaces bytes that are not UTF-8, and characters at which it splits a long line.
+        typ: Some("local".to_owned()),
         config: Some(HashMap::from([
             ("max-size".to_owned(), LOG_FILE_SIZE.to_owned()),
             ("max-file".to_owned(), "2".to_owned()),
+            ("compress".to_owned(), "false".to_owned()),
         ])),
     };
     Ok(HostConfig {
@@ -138,6 +141,7 @@ fn host_config(
         memory,
         // The same value as `memory` disables swap. Otherwise the session could use more than its limit.
         memory_swap: memory,
+        shm_size: spec.shm_bytes().map(signed),
         pids_limit: Some(i64::from(options.pids_limit)),
         // The control plane decides whether to start another generation after an exit. A restart by the engine would
         // hide the exit, and the container could then run beside the next generation.
@@ -147,7 +151,7 @@ fn host_config(
         }),
         privileged: Some(false),
         cap_drop: Some(vec!["ALL".to_owned()]),
-        cap_add: Some(capabilities(options, &security.capabilities)?),
+        cap_add: Some(capabilities),
         security_opt: Some(vec!["no-new-privileges:true".to_owned()]),
         readonly_rootfs: Some(security.read_only_root_filesystem),
         tmpfs: security.read_only_root_filesystem.then_some(tmpfs),
@@ -166,28 +170,6 @@ fn runtime(options: &DockerOptions, requested: Option<&String>) -> Result<Option
         )),
         _ => Ok(requested.cloned()),
     }
-}
-
-/// Returns the capabilities to add, or an error for one that the agent does not allow.
-fn capabilities(options: &DockerOptions, requested: &[String]) -> Result<Vec<String>, String> {
-    let normalize = |name: &str| {
-        let name = name.to_ascii_uppercase();
-        name.strip_prefix("CAP_").map_or(name.clone(), str::to_owned)
-    };
-    let allowed: Vec<String> = options
-        .allowed_capabilities
-        .iter()
-        .map(|name| normalize(name))
-        .collect();
-    requested
-        .iter()
-        .map(|name| match normalize(name) {
-            name if allowed.contains(&name) => Ok(name),
-            name => Err(format!(
-                "the template requests capability {name}, which this agent does not allow (docker-allow-capability)"
-            )),
-        })
-        .collect()
 }
 
 /// Returns a port in the engine's notation, such as `3000/tcp`.
@@ -247,6 +229,8 @@ mod tests {
                     name: String::new(),
                     container_port: 3000,
                     protocol: "TCP".to_owned(),
+                    app_protocol: regent_types::template::AppProtocol::Http,
+                    host: None,
                 }],
                 ..ContainerSpec::default()
             },
@@ -364,6 +348,24 @@ mod tests {
             ["NET_BIND_SERVICE"]
         );
         planned(&allowing, &asking("NET_ADMIN")).unwrap_err();
+
+        let mut root = spec();
+        root.container.security.start_as_root = Some(true);
+        let refused = planned(&allowing, &root).unwrap_err();
+        assert!(
+            refused.contains("--docker-allow-capability start-as-root"),
+            "{refused}"
+        );
+        let allowing = DockerOptions {
+            allowed_capabilities: vec!["start-as-root".to_owned()],
+            ..options()
+        };
+        let container = planned(&allowing, &root).unwrap().container;
+        assert_eq!(container.user.as_deref(), Some("0"));
+        assert_eq!(container.host_config.unwrap().cap_add.unwrap().len(), 7);
+        for name in ["NET_RAW", "ALL"] {
+            planned(&allowing, &asking(name)).unwrap_err();
+        }
     }
 
     #[test]

@@ -11,15 +11,15 @@ use futures::stream::{self, StreamExt as _};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Status;
 use kube::api::AttachParams;
 use regent_runtime::exec::{
-    CANNOT_EXECUTE, NOT_FOUND, ProgramControl, ProgramExit, ProgramOutput, StartedProgram, in_shell, kill,
-    take_pid,
+    CANNOT_EXECUTE, NOT_FOUND, ProgramControl, ProgramExit, ProgramOutput, StartedProgram, exports, in_shell,
+    kill, lacks_shell, take_pid,
 };
 use regent_runtime::{Generation, RuntimeError};
 use regent_types::SessionName;
 use regent_types::exec::{Channel, TerminalSize};
 use regent_types::stream::ExecRequest;
 use serde_json::json;
-use tokio::io::DuplexStream;
+use tokio::io::{AsyncWriteExt as _, DuplexStream};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::api::NamespaceClient;
@@ -50,6 +50,19 @@ impl Backend {
         let workload = self.existing_workload(session, generation).await?;
         let pod = running_pod(&workload, session, "start a program in")?;
         let (client, pod) = (&self.client, &pod.name);
+        let lacks_shell = || lacks_shell(session, "use a directory, variables or a timeout in");
+        let (mut prologue, mut holder) = (String::new(), None);
+        if let Some(exports) = exports(request) {
+            let with_input = ExecRequest {
+                stdin: true,
+                ..ExecRequest::default()
+            };
+            let started = start_shell(client, pod, &with_input, input::holder()).await?;
+            let (pid, connection) = holder.insert(started.ok_or_else(lacks_shell)?);
+            // After an error, the shell of the program cannot read the line, and exits.
+            let _ = connection.stdin.write_all((exports + "\n").as_bytes()).await;
+            prologue = input::variables(*pid);
+        }
         let writer = if request.stdin && !request.tty {
             start_shell(client, pod, request, input::writer()).await?
         } else {
@@ -61,20 +74,20 @@ impl Backend {
                 stdin: false,
                 ..request.clone()
             };
-            shell = start_shell(
-                client,
-                pod,
-                &without_input,
-                input::reader(*writer, &request.command),
-            )
-            .await?;
+            // Opens the input first, because the variables can be read only once.
+            let command = in_shell(request, &(input::reader(*writer) + &prologue));
+            shell = start_shell(client, pod, &without_input, command).await?;
         }
         let writer = writer.filter(|_| shell.is_some());
         if shell.is_none() {
-            shell = start_shell(client, pod, request, in_shell(&request.command)).await?;
+            shell = start_shell(client, pod, request, in_shell(request, &prologue)).await?;
         }
+        drop(holder);
         let (pid, connection) = match shell {
             Some((pid, connection)) => (Some(pid), connection),
+            None if request.cwd.is_some() || !request.env.is_empty() || request.timeout.is_some() => {
+                return Err(lacks_shell());
+            }
             // Without a shell, the program runs, but it receives no signals.
             None => (None, start(client, pod, request, request.command.clone()).await?),
         };
@@ -173,6 +186,7 @@ async fn start(
     let outgoing = if request.stdin && !request.tty {
         input
     } else {
+        let resizes = stream::iter(request.tty.then_some(request.size)).chain(resizes);
         let messages = stream::select(input, resizes.map(resize_message));
         messages.chain(stream::pending()).boxed()
     };
@@ -262,12 +276,7 @@ impl ProgramControl for Control {
     fn signal(&self, signal: &'static str) -> BoxFuture<'_, ()> {
         async move {
             let Some(pid) = self.pid else { return };
-            let request = ExecRequest {
-                command: Vec::new(),
-                tty: false,
-                stdin: false,
-                detach: false,
-            };
+            let request = ExecRequest::default();
             match start(&self.client, &self.pod, &request, kill(pid, signal)).await {
                 Ok(connection) => {
                     drop(connection.output);

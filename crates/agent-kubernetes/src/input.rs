@@ -7,10 +7,12 @@
 //!
 //! The shell receives a line with the process id of the program. Parts of the input follow, each after a line with its size.
 //! A part of size 0 ends the input.
+//!
+//! Variables take a similar way. The API has no field for them, and arguments would appear in its audit log.
 
 use std::io;
 
-use regent_runtime::exec::script;
+use regent_runtime::exec::{EXPORTS, script};
 use tokio::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, DuplexStream};
 
 /// Size of the largest part. The shell starts a program for each part, so small parts are slow.
@@ -37,17 +39,28 @@ else
 fi
 exit 1
 "#;
-/// Opens the pipe of the writer, prints its process id, and becomes the program.
-const READ: &str = r#"exec < "/proc/$1/fd/4" || exit; shift; echo "$$"; exec "$@""#;
+/// Prints its process id, copies one line of input into a new pipe, and keeps that open until the end of the input.
+const HOLD: &str = r#"exec 3<&0; : | /bin/sh -c 'exec 4> "/proc/$$/fd/0" <&3; echo "$$"
+IFS= read -r line && printf "%s\n" "$line" >&4 && read -r line'"#;
 
 /// Returns the command that starts the writer of the pipe.
 pub(crate) fn writer() -> Vec<String> {
     script(WITH_PIPE, &[WRITE.to_owned()])
 }
 
-/// Returns the command that starts a program with input from the writer with this process id.
-pub(crate) fn reader(writer: u32, command: &[String]) -> Vec<String> {
-    script(READ, &[&[writer.to_string()], command].concat())
+/// Returns shell code that takes standard input from the writer with this process id.
+pub(crate) fn reader(writer: u32) -> String {
+    format!("exec < /proc/{writer}/fd/4 || exit\n")
+}
+
+/// Returns the command that receives the variables of a program as one line of input.
+pub(crate) fn holder() -> Vec<String> {
+    script(HOLD, &[])
+}
+
+/// Returns shell code that takes the variables from the holder with this process id.
+pub(crate) fn variables(holder: u32) -> String {
+    format!("IFS= read -r {EXPORTS} < /proc/{holder}/fd/4 || exit\n")
 }
 
 /// Returns the input of a program that was started with [`reader`]. Sends it to `stdin` of the writer until `ended` completes.
@@ -96,6 +109,8 @@ mod tests {
     use std::os::unix::process::ExitStatusExt as _;
     use std::process::Stdio;
 
+    use regent_runtime::exec::{exports, in_shell};
+    use regent_types::stream::ExecRequest;
     use tokio::io::{AsyncBufReadExt as _, BufReader};
     use tokio::process::{Child, ChildStdin, Command};
 
@@ -120,8 +135,37 @@ mod tests {
     /// Returns `cat`, its process id, and the input of its writer.
     async fn start_cat() -> (Child, u32, ChildStdin) {
         let (writer, pid) = spawn(&writer()).await;
-        let (child, pid) = spawn(&reader(pid, &["cat".to_owned()])).await;
+        let request = ExecRequest {
+            command: vec!["cat".to_owned()],
+            ..ExecRequest::default()
+        };
+        let (child, pid) = spawn(&in_shell(&request, &reader(pid))).await;
         (child, pid, writer.stdin.unwrap())
+    }
+
+    #[tokio::test]
+    async fn variables_arrive_through_the_holder() {
+        // More than a pipe holds.
+        let value = " ā\n\\'\"$1 ".repeat(5_000);
+        let request = ExecRequest {
+            command: ["printenv", "ODD"].map(str::to_owned).into(),
+            env: [("ODD".to_owned(), value.clone())].into(),
+            ..ExecRequest::default()
+        };
+        let (mut holder, pid) = spawn(&holder()).await;
+        let line = exports(&request).unwrap() + "\n";
+        let stdin = holder.stdin.as_mut().unwrap();
+        stdin.write_all(line.as_bytes()).await.unwrap();
+        let command = in_shell(&request, &variables(pid));
+        let output = Command::new(&command[0]).args(&command[1..]).output().await;
+        assert!(
+            output
+                .unwrap()
+                .stdout
+                .ends_with(format!("\n{value}\n").as_bytes())
+        );
+        // Closes its input.
+        holder.wait().await.unwrap();
     }
 
     #[tokio::test]

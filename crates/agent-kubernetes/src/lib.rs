@@ -12,6 +12,7 @@
 //! | `startup`, `transitions` | wait until a pod runs; change the phase of a session |
 //! | `ports`, `forward` | connect to ports of pods |
 //! | `logs`, `exec`, `input` | read the logs of pods; start programs in them |
+//! | `usage` | measures a pod from its inside |
 //! | `websocket` | connections to programs and ports through the API server |
 //! | `watch`, `monitor`, `object_cache` | follow changes and report exits and problems |
 //! | `fence`, `fenced_write` | reject writes of former leaders |
@@ -80,6 +81,7 @@ mod stop;
 #[cfg(test)]
 mod test_spec;
 mod transitions;
+mod usage;
 mod watch;
 mod websocket;
 mod workload;

@@ -1,18 +1,28 @@
 //! Reads the logs of sessions, and saves them before their pods are removed.
 
-use futures::io::AsyncBufReadExt as _;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::FutureExt as _;
+use futures::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _};
 use futures::stream::{self, StreamExt as _};
 use kube::api::LogParams;
+use regent_runtime::engine_log::{self, LogParts, split_time};
 use regent_runtime::exec::LogStream;
 use regent_runtime::saved_logs::{MAX_SAVED_LINES, SavedLogs};
 use regent_runtime::{Generation, RuntimeError};
 use regent_types::stream::LogRequest;
 use regent_types::{LogTime, SessionName};
 
-use crate::api::ApiError;
+use crate::api::{ApiError, NamespaceClient};
 use crate::backend::Backend;
 use crate::names::CONTAINER;
 use crate::record::SessionPhase;
+
+/// Minimum of the kubelet's `containerLogMonitorInterval`, at which it rotates logs.
+const MIN_ROTATION_INTERVAL: Duration = Duration::from_secs(3);
+/// Maximum size of the parts in which a line is read.
+const MAX_PART_BYTES: u64 = 64 << 10;
 
 impl Backend {
     /// Reads the log of the pod of a session.
@@ -63,62 +73,72 @@ impl Backend {
     }
 
     async fn pod_log(&self, pod: &str, request: &LogRequest, previous: bool) -> Result<LogStream, ApiError> {
-        let params = LogParams {
-            container: Some(CONTAINER.to_owned()),
-            follow: request.follow,
-            previous,
-            since_time: request.since.and_then(|since| {
-                // kube rounds to the nearest second, which may be after the wanted lines.
-                let (second, _) = since.as_str().split_once('.')?;
-                format!("{second}Z").parse().ok()
-            }),
-            tail_lines: request.tail.map(|tail| i64::try_from(tail).unwrap_or(i64::MAX)),
-            timestamps: true,
-            ..LogParams::default()
-        };
-        let log = self.client.log(pod, &params).await?;
-        // The API server ignores fractions of a second.
-        let since = request.since;
-        let lines = stream::unfold(log, move |mut log| async move {
-            loop {
-                let mut line = Vec::new();
-                match log.read_until(b'\n', &mut line).await {
-                    Ok(0) => return None,
-                    Ok(_) => {
-                        let Some((time, line)) = with_log_time(&line) else {
-                            let error = String::from_utf8_lossy(&line);
-                            tracing::debug!(%error, "kubelet cannot read the rest of a log");
-                            return None;
-                        };
-                        if since.is_none_or(|since| time >= since) {
-                            return Some((Ok(line.into()), log));
-                        }
-                    }
-                    Err(error) => return Some((Err(error), log)),
-                }
-            }
-        });
-        Ok(lines.boxed())
+        let (client, pod) = (self.client.clone(), pod.to_owned());
+        let open = move |request| parts(client.clone(), pod.clone(), request, previous).boxed();
+        engine_log::read(open, request, MIN_ROTATION_INTERVAL).await
     }
 }
 
-/// Converts the time at the start of a line. Container engines omit trailing zeros, and may use the time zone of the node.
-/// Returns `None` for an error of the kubelet, which writes it between the lines, for example after a container was removed.
-fn with_log_time(line: &[u8]) -> Option<(LogTime, Vec<u8>)> {
-    let end = line.iter().position(|byte| *byte == b' ')?;
-    let time: LogTime = std::str::from_utf8(&line[..end]).ok()?.parse().ok()?;
-    Some((time, [time.as_str().as_bytes(), &line[end..]].concat()))
+async fn parts(
+    client: NamespaceClient,
+    pod: String,
+    request: LogRequest,
+    previous: bool,
+) -> Result<LogParts, ApiError> {
+    let params = LogParams {
+        container: Some(CONTAINER.to_owned()),
+        follow: request.follow,
+        previous,
+        since_time: request.since.and_then(|since| {
+            // kube rounds to the nearest second, which may be after the wanted lines.
+            let (second, _) = since.as_str().split_once('.')?;
+            format!("{second}Z").parse().ok()
+        }),
+        tail_lines: request.tail.map(|tail| i64::try_from(tail).unwrap_or(i64::MAX)),
+        timestamps: true,
+        ..LogParams::default()
+    };
+    Ok(split(client.log(&pod, &params).await?))
+}
+
+/// Splits the response of the kubelet into lines and parts of long ones.
+fn split(log: impl AsyncBufRead + Send + Unpin + 'static) -> LogParts {
+    // The state includes the time of an unfinished line.
+    let parts = stream::try_unfold((log, None), |(mut log, incomplete)| async move {
+        let mut part = Vec::new();
+        if (&mut log)
+            .take(MAX_PART_BYTES)
+            .read_until(b'\n', &mut part)
+            .await?
+            == 0
+        {
+            return Ok(None);
+        }
+        let part = Bytes::from(part);
+        let continued = incomplete.map(|time: LogTime| (time, part.clone()));
+        let Some((time, text)) = continued.or_else(|| split_time(&part)) else {
+            // The kubelet writes its errors between the lines, for example after a container was removed.
+            let error = String::from_utf8_lossy(&part);
+            tracing::debug!(%error, "kubelet cannot read the rest of a log");
+            return Ok(None);
+        };
+        let incomplete = (!text.ends_with(b"\n")).then_some(time);
+        Ok(Some(((time, text), (log, incomplete))))
+    });
+    parts.boxed()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn times_of_lines_have_one_format() {
-        let (time, line) = with_log_time(b"2026-01-31T09:15:00.5+01:00 a b\n").unwrap();
-        assert_eq!(line, b"2026-01-31T08:15:00.500000000Z a b\n");
-        assert_eq!(Some(time), LogTime::of_line(&line));
-        assert_eq!(with_log_time(b"rpc error: no such container"), None);
+    /// Regression: the agent kept a whole line in memory, whatever its length.
+    #[tokio::test]
+    async fn long_line_is_read_in_parts() {
+        let long = "x".repeat(100_000) + "\n";
+        let log = format!("2026-01-31T09:15:00.5Z {long}rpc error: no such container");
+        let parts = split(futures::io::Cursor::new(log)).map(|part| part.unwrap().1);
+        let parts: Vec<Bytes> = parts.collect().await;
+        assert!(parts.len() == 2 && parts.concat() == long.as_bytes());
     }
 }

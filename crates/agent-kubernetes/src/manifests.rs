@@ -302,6 +302,8 @@ mod tests {
             name: "a name that is much too long".to_owned(),
             container_port: number,
             protocol: protocol.to_owned(),
+            app_protocol: regent_types::template::AppProtocol::Http,
+            host: None,
         };
         let mut spec = spec();
         assert!(manifests(&spec).service(&record(&spec)).is_none());

@@ -242,6 +242,14 @@ fn volumes(
         mounts.push(json!({ "name": "tmp", "mountPath": "/tmp" }));
         volumes.push(json!({ "name": "tmp", "emptyDir": {} }));
     }
+    if let Some(bytes) = spec.shm_bytes()
+        && paths.insert("/dev/shm")
+    {
+        mounts.push(json!({ "name": "shm", "mountPath": "/dev/shm" }));
+        volumes.push(
+            json!({ "name": "shm", "emptyDir": { "medium": "Memory", "sizeLimit": bytes.to_string() } }),
+        );
+    }
     if let Some(path) = paths.iter().find(|path| !path.starts_with('/')) {
         return Err(format!("mount path {path:?} must be absolute"));
     }
@@ -308,7 +316,9 @@ mod tests {
             .iter()
             .map(|mount| &mount["mountPath"])
             .collect();
-        assert_eq!(paths, ["/home/user", "/cache", "/tmp"]);
+        assert_eq!(paths, ["/home/user", "/cache", "/tmp", "/dev/shm"]);
+        let shm = json!({ "medium": "Memory", "sizeLimit": "67108864" });
+        assert_eq!(pod_of(&spec).unwrap()["volumes"][3]["emptyDir"], shm);
         spec.container.mounts[1].host_path = Some("/etc".to_owned());
         assert!(pod_of(&spec).unwrap_err().contains("/etc"));
         spec.container.mounts[1] = mount("twice", "/home/user");

@@ -12,6 +12,7 @@ use regent_runtime::{
 };
 use regent_stream::BoxedDuplex;
 use regent_types::agent::Isolation;
+use regent_types::observe::SessionUsage;
 use regent_types::stream::{ExecRequest, LogRequest, PortTarget};
 use regent_types::{ClusterId, FencingToken, SessionName};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -140,6 +141,14 @@ impl Runtime for KubernetesRuntime {
         true
     }
 
+    fn file_program<'a>(
+        &'a self,
+        _: &'a SessionName,
+        _: Generation,
+    ) -> BoxFuture<'a, Result<Vec<String>, RuntimeError>> {
+        Box::pin(async { Ok(regent_runtime::exec::script(include_str!("files.sh"), &[])) })
+    }
+
     fn exec<'a>(
         &'a self,
         session: &'a SessionName,
@@ -149,7 +158,29 @@ impl Runtime for KubernetesRuntime {
         Box::pin(self.backend.exec(session, generation, request))
     }
 
+    fn usage<'a>(
+        &'a self,
+        session: &'a SessionName,
+        generation: Generation,
+    ) -> BoxFuture<'a, Result<SessionUsage, RuntimeError>> {
+        Box::pin(self.backend.usage(session, generation))
+    }
+
     fn watch(&self) -> BoxStream<'static, RuntimeEvent> {
         regent_runtime::subscribe(&self.backend.events)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn copy_names_the_program_that_the_image_lacks() {
+        let output = std::process::Command::new("/bin/sh")
+            .args(["-c", include_str!("files.sh"), "sh", "pack", "/"])
+            .env("PATH", "/nowhere")
+            .output()
+            .unwrap();
+        assert_eq!(output.status.code(), Some(127));
+        assert!(output.stderr.starts_with(b"the image has no program `tar`"));
     }
 }

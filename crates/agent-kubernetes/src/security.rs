@@ -4,6 +4,7 @@
 //! gain privileges. With the `restricted` pod security standard it must also not run as root, and can add no capability
 //! except `NET_BIND_SERVICE`.
 
+use regent_runtime::{requested_capabilities, requested_user};
 use regent_types::template::ManifestSecurity;
 use serde_json::{Value, json};
 
@@ -24,15 +25,26 @@ pub(crate) fn contexts(
     options: &KubernetesOptions,
     requested: &ManifestSecurity,
 ) -> Result<Contexts, String> {
-    let user = requested.run_as_user.or(options.run_as_user);
+    let user = requested_user(requested).or(options.run_as_user);
     if options.restricted && user == Some(0) {
-        return Err("the template runs as root, which restricted pods do not allow".to_owned());
+        return Err(
+            "the template runs as root, which restricted pods do not allow (kubernetes-pod-security)"
+                .to_owned(),
+        );
     }
-    let add = requested
-        .capabilities
+    let add = requested_capabilities(
+        requested,
+        &options.allowed_capabilities,
+        "kubernetes-allow-capability",
+    )?;
+    if let Some(name) = add
         .iter()
-        .map(|name| capability(options, name))
-        .collect::<Result<Vec<_>, _>>()?;
+        .find(|name| options.restricted && *name != RESTRICTED_CAPABILITY)
+    {
+        return Err(format!(
+            "the template requests capability {name}, but restricted pods allow only {RESTRICTED_CAPABILITY}"
+        ));
+    }
     let mut pod = json!({ "seccompProfile": { "type": "RuntimeDefault" } });
     let mut container = json!({
         "allowPrivilegeEscalation": false,
@@ -63,30 +75,6 @@ pub(crate) fn runtime_class<'a>(
         )),
         allowed => Ok(allowed.as_deref()),
     }
-}
-
-/// Returns the normalized name of a capability if it is allowed.
-fn capability(options: &KubernetesOptions, requested: &str) -> Result<String, String> {
-    let normalize = |name: &str| {
-        let name = name.to_ascii_uppercase();
-        name.strip_prefix("CAP_").unwrap_or(&name).to_owned()
-    };
-    let name = normalize(requested);
-    if !options
-        .allowed_capabilities
-        .iter()
-        .any(|allowed| normalize(allowed) == name)
-    {
-        return Err(format!(
-            "the template requests capability {name}, which this agent does not allow (kubernetes-allow-capability)"
-        ));
-    }
-    if options.restricted && name != RESTRICTED_CAPABILITY {
-        return Err(format!(
-            "the template requests capability {name}, but restricted pods allow only {RESTRICTED_CAPABILITY}"
-        ));
-    }
-    Ok(name)
 }
 
 #[cfg(test)]
@@ -161,5 +149,15 @@ mod tests {
         let allowed = contexts(&options(false, &[]), &root).unwrap();
         assert_eq!(allowed.pod["runAsUser"], json!(0));
         assert_eq!(allowed.pod.get("runAsNonRoot"), None);
+
+        let start = ManifestSecurity {
+            start_as_root: Some(true),
+            ..ManifestSecurity::default()
+        };
+        contexts(&options(true, &["start-as-root"]), &start).unwrap_err();
+        contexts(&options(false, &["CHOWN"]), &start).unwrap_err();
+        let allowed = contexts(&options(false, &["start-as-root"]), &start).unwrap();
+        assert_eq!(allowed.pod["runAsUser"], json!(0));
+        assert_eq!(allowed.container["capabilities"]["add"][0], "CHOWN");
     }
 }

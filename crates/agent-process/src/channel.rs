@@ -7,6 +7,7 @@ use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::time::Duration;
 
+use regent_types::stream::ExecRequest;
 use rustix::net::sockopt::{self, Timeout};
 use rustix::net::{
     self, AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
@@ -28,11 +29,7 @@ const SOCKET: &str = "socket";
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
     /// Starts a program, which ends if the agent closes the connection.
-    Exec {
-        command: Vec<String>,
-        tty: bool,
-        stdin: bool,
-    },
+    Exec(ExecRequest),
     /// Sends this signal to the program of the connection and its children.
     Signal(i32),
     /// Creates a TCP socket in the session's network.

@@ -1,4 +1,4 @@
-//! Last step between the parent of a session and one of its programs: `regent internal enter MODE PROGRAM ARGUMENTS`.
+//! Last step between the parent of a session and one of its programs: `regent internal enter MODE HOME CWD PROGRAM ARGUMENTS`.
 //!
 //! Some settings can only be made in the new process. Invariant: the user's environment takes effect only afterwards.
 //! Variables such as `LD_PRELOAD` would run the user's code too early, so the parent passes all of them with a prefix.
@@ -9,10 +9,11 @@ use std::io::{self, Write as _};
 use std::os::fd::AsFd as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::process::CommandExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 
-use regent_runtime::exec::{CANNOT_EXECUTE, NOT_FOUND};
+use regent_runtime::exec::{CANNOT_EXECUTE, NOT_FOUND, TERM};
+use regent_types::stream::ExecRequest;
 use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit};
 use serde::{Deserialize, Serialize};
@@ -48,27 +49,32 @@ impl Mode {
 }
 
 /// Returns the command that starts a program in the environment of a session.
-pub(crate) fn command(session: &Program, mode: Mode, words: &[String]) -> Command {
+pub(crate) fn command(session: &Program, mode: Mode, request: &ExecRequest) -> Command {
     let mut command = Command::new("/proc/self/exe");
     command
         .arg0("regent")
         .args(["internal", "enter", mode.as_str()])
-        .args(words)
+        .arg(&session.home)
+        .arg(request.cwd.as_deref().unwrap_or_default())
+        .args(&request.command)
         .env_clear();
-    command.envs(
-        session
-            .env
-            .iter()
-            .map(|(name, value)| (format!("{PREFIX}{name}"), value)),
-    );
+    let prefixed = |(name, value): (&String, &String)| (format!("{PREFIX}{name}"), value.clone());
+    command.envs(session.env.iter().map(prefixed));
     if mode == Mode::Terminal {
-        command.env(format!("{PREFIX}TERM"), "xterm-256color");
+        command.env(format!("{PREFIX}TERM"), TERM);
     }
+    command.envs(request.env.iter().map(prefixed));
     command
 }
 
-/// Main function of `regent internal enter`. Returns only if the program cannot be executed.
-pub(crate) fn main(mode: &OsStr, program: &OsStr, arguments: &[OsString]) -> ExitCode {
+/// Main function of `regent internal enter`. `cwd` may be empty. Returns only if the program cannot be executed.
+pub(crate) fn main(
+    mode: &OsStr,
+    home: &Path,
+    cwd: &OsStr,
+    program: &OsStr,
+    arguments: &[OsString],
+) -> ExitCode {
     let is_main = mode == Mode::Main.as_str();
     // The copy is closed when the program starts.
     let parent = is_main.then(|| io::stdin().as_fd().try_clone_to_owned());
@@ -82,7 +88,18 @@ pub(crate) fn main(mode: &OsStr, program: &OsStr, arguments: &[OsString]) -> Exi
         command.stdin(Stdio::null());
     }
     // As after a login, the user can still repair a home folder that is closed or missing.
-    let _ = std::env::set_current_dir(variable("HOME"));
+    let _ = std::env::set_current_dir(home);
+    if !cwd.is_empty()
+        && let Err(error) = std::env::set_current_dir(home.join(cwd))
+    {
+        // Fails only if the reader has ended.
+        let _ = writeln!(
+            io::stderr(),
+            "regent: cannot change to {}: {error}",
+            cwd.display()
+        );
+        return ExitCode::from(CANNOT_EXECUTE);
+    }
     let error = match prepare(mode == Mode::Terminal.as_str()) {
         Ok(()) => command.exec(),
         Err(error) => error,

@@ -19,13 +19,13 @@ use futures::stream::{self, StreamExt as _};
 use regent_runtime::exec::{ProgramControl, SIGNAL_BASE, StartedProgram, output_of};
 use regent_types::exec::{Channel, TerminalSize};
 use regent_types::stream::ExecRequest;
-use rustix::termios::Winsize;
 use tokio::io::{AsyncRead, Interest, ReadBuf};
 use tokio::net::unix::pipe;
 use tokio::net::{TcpSocket, TcpStream, UnixStream};
 use tokio::time::timeout;
 
 use crate::channel::{self, Message, Reply, Request};
+use crate::parent::set_size;
 use crate::sandbox;
 
 /// Timeout for a session to answer a request or to accept a connection.
@@ -41,12 +41,7 @@ const SANDBOX_ADDRESSES: [IpAddr; 3] = [
 /// Starts a program in the session in this folder.
 pub(crate) async fn start(folder: &Path, request: &ExecRequest) -> io::Result<StartedProgram> {
     let connection = Arc::new(Connection::open(folder)?);
-    let exec = Request::Exec {
-        command: request.command.clone(),
-        tty: request.tty,
-        stdin: request.stdin,
-    };
-    let streams = connection.request(&exec).await?;
+    let streams = connection.request(&Request::Exec(request.clone())).await?;
     for stream in &streams {
         rustix::io::ioctl_fionbio(stream, true)?;
     }
@@ -154,14 +149,8 @@ struct Control {
 impl ProgramControl for Control {
     fn resize(&self, size: TerminalSize) -> BoxFuture<'_, ()> {
         if let Some(terminal) = &self.terminal {
-            let size = Winsize {
-                ws_row: size.height,
-                ws_col: size.width,
-                ws_xpixel: 0,
-                ws_ypixel: 0,
-            };
             // Fails only after the end of the program.
-            let _ = rustix::termios::tcsetwinsize(terminal, size);
+            let _ = set_size(terminal, size);
         }
         std::future::ready(()).boxed()
     }

@@ -19,7 +19,9 @@ pub fn run_internal() -> Option<ExitCode> {
     Some(match (internal.to_str()?, name.to_str()?, rest) {
         ("internal", "shim", [folder]) => shim::main(Path::new(folder)),
         ("internal", "init", []) => sandbox::init::main(),
-        ("internal", "enter", [mode, program, arguments @ ..]) => enter::main(mode, program, arguments),
+        ("internal", "enter", [mode, home, cwd, program, arguments @ ..]) => {
+            enter::main(mode, Path::new(home), cwd, program, arguments)
+        }
         ("internal", "guard", [place, folder, token, program, arguments @ ..]) => guard::main(
             place.to_str()?,
             Path::new(folder),

@@ -6,7 +6,7 @@
 //!
 //! | runs in | modules |
 //! | --- | --- |
-//! | the agent | `engine` (the actions, on blocking threads), `inspect`, `launch`, `exec`, `probe`, `users`, `trash` |
+//! | the agent | `engine` (the actions, on blocking threads), `inspect`, `launch`, `exec`, `probe`, `usage`, `users`, `trash` |
 //! | the shim | `shim`, `sandbox`, `log`, `memory` |
 //! | the watchdog of an exclusive session, also in a container | `guard` |
 //! | the parent of a session's programs | `parent`, `enter`, and `sandbox::init` in a sandbox |
@@ -26,6 +26,7 @@ use futures::stream::BoxStream;
 use parking_lot::Mutex;
 use regent_stream::BoxedDuplex;
 use regent_types::agent::Isolation;
+use regent_types::observe::SessionUsage;
 use regent_types::stream::{ExecRequest, LogRequest, PortTarget};
 use regent_types::{FencingToken, SessionName};
 use tokio::net::TcpStream;
@@ -61,6 +62,7 @@ mod shim;
 mod signals;
 mod sockets;
 mod trash;
+mod usage;
 mod users;
 
 use engine::{Engine, LaunchedSession, NO_LISTENER, Route, unreachable};
@@ -97,6 +99,7 @@ struct ProcessRuntimeState {
     watched: Mutex<BTreeMap<SessionName, ProcessId>>,
     stopped: CancellationToken,
     searches: Semaphore,
+    readings: Semaphore,
 }
 
 impl ProcessRuntime {
@@ -111,6 +114,7 @@ impl ProcessRuntime {
             watched: Mutex::default(),
             stopped: stopped.clone(),
             searches: Semaphore::new(MAX_SEARCHES),
+            readings: Semaphore::new(usage::MAX_READINGS),
         };
         Ok(Self {
             state: Arc::new(state),
@@ -297,6 +301,16 @@ impl Runtime for ProcessRuntime {
         )
     }
 
+    fn file_program<'a>(
+        &'a self,
+        _: &'a SessionName,
+        _: Generation,
+    ) -> BoxFuture<'a, Result<Vec<String>, RuntimeError>> {
+        // `regent internal enter` resolves this path, so it also works in a sandbox and after an upgrade.
+        let command = ["/proc/self/exe", "internal", "files"];
+        Box::pin(async move { Ok(command.map(str::to_owned).into()) })
+    }
+
     fn exec<'a>(
         &'a self,
         session: &'a SessionName,
@@ -316,6 +330,14 @@ impl Runtime for ProcessRuntime {
                 source: error.into(),
             })
         })
+    }
+
+    fn usage<'a>(
+        &'a self,
+        session: &'a SessionName,
+        generation: Generation,
+    ) -> BoxFuture<'a, Result<SessionUsage, RuntimeError>> {
+        Box::pin(usage::measure(&self.state, session, generation))
     }
 
     fn watch(&self) -> BoxStream<'static, RuntimeEvent> {

@@ -4,19 +4,24 @@
 //! itself cannot be limited without killing the program. When `log` reaches half of the limit, it replaces
 //! `log.1`. So at least the newest half is always available. Invariant: log errors never affect the program;
 //! a full disk only loses log lines.
+//!
+//! A long line continues in the next file, where it has a time again. The modification time of a full file is the first time
+//! in the next one, so that a reader can tell whether it has missed a file.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::PathBuf;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use regent_types::LogTime;
 
 /// Minimum size limit. A lower one would rotate the files too often.
 const MIN_BYTES: u64 = 64 * 1024;
-/// Maximum length of a line. Longer ones are split, because files are rotated between lines.
-const MAX_LINE_BYTES: usize = 16 * 1024;
+/// Bytes by which a file may exceed its limit, so that short lines are in one file.
+const MAX_EXCESS_BYTES: usize = 16 * 1024;
+/// Size of the parts in which a long line is appended.
+const PART_BYTES: usize = 512;
 /// Number of bytes that are written together.
 const WRITE_BYTES: usize = 64 * 1024;
 
@@ -29,10 +34,12 @@ pub(crate) struct BoundedLog {
     written: u64,
     /// Bytes that are not written yet.
     buffer: Vec<u8>,
-    /// Length of the current line; 0 before a new one.
-    line_bytes: usize,
-    /// Time of the last line, in nanoseconds since the Unix epoch. Times only increase.
-    last_ns: i128,
+    /// True in the middle of a line.
+    in_line: bool,
+    /// Reason why the last bytes were dropped.
+    failure: Option<io::Error>,
+    /// Time of the last line, since the Unix epoch. Times only increase.
+    last: Duration,
 }
 
 impl BoundedLog {
@@ -44,20 +51,20 @@ impl BoundedLog {
             file: None,
             written: 0,
             buffer: Vec::new(),
-            line_bytes: 0,
-            last_ns: 0,
+            in_line: false,
+            failure: None,
+            last: Duration::ZERO,
         };
         // The next chunk tries again.
-        let _ = log.reopen();
+        log.file = log.reopen().ok();
         log
     }
 
     /// Appends output. Drops what cannot be written.
     pub(crate) fn append(&mut self, bytes: &[u8]) {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let now = i128::try_from(now.as_nanos()).unwrap_or_default();
         for line in bytes.split_inclusive(|byte| *byte == b'\n') {
-            for part in line.chunks(MAX_LINE_BYTES) {
+            for part in line.chunks(PART_BYTES) {
                 self.append_part(part, now);
             }
         }
@@ -65,55 +72,55 @@ impl BoundedLog {
     }
 
     /// Appends a part of one line.
-    fn append_part(&mut self, part: &[u8], now: i128) {
-        if self.line_bytes > 0 && self.line_bytes + part.len() > MAX_LINE_BYTES {
-            self.buffer.push(b'\n');
-            self.line_bytes = 0;
+    fn append_part(&mut self, part: &[u8], now: Duration) {
+        let excess = if self.in_line { MAX_EXCESS_BYTES as u64 } else { 0 };
+        let is_file_full = self.written + self.buffer.len() as u64 >= self.half + excess;
+        if is_file_full || self.buffer.len() >= WRITE_BYTES {
+            self.flush();
         }
-        if self.line_bytes == 0 {
-            let is_file_full = self.written + self.buffer.len() as u64 >= self.half;
-            if is_file_full || self.buffer.len() >= WRITE_BYTES {
-                self.flush();
-            }
+        if is_file_full || !self.in_line {
+            let next = self.last + Duration::from_nanos(1);
+            self.last = if self.in_line { next } else { now.max(next) };
             if is_file_full {
                 self.rotate();
             }
-            self.last_ns = now.max(self.last_ns + 1);
-            self.buffer
-                .extend_from_slice(LogTime::from_unix_ns(self.last_ns).as_str().as_bytes());
+            let time = LogTime::from_unix_ns(self.last.as_nanos().cast_signed());
+            if let Some(error) = self.failure.take() {
+                let note = format!("{time} regent: lines were lost here: cannot write the log: {error}\n");
+                self.buffer.extend_from_slice(note.as_bytes());
+            }
+            self.buffer.extend_from_slice(time.as_str().as_bytes());
             self.buffer.push(b' ');
         }
         self.buffer.extend_from_slice(part);
-        self.line_bytes = if part.ends_with(b"\n") {
-            0
-        } else {
-            self.line_bytes + part.len()
-        };
+        self.in_line = !part.ends_with(b"\n");
     }
 
     fn flush(&mut self) {
-        if self.file.is_none() && self.reopen().is_err() {
-            self.buffer.clear();
-            return;
-        }
-        let file = self.file.as_mut().expect("opened above");
-        match file.write_all(&self.buffer) {
-            Ok(()) => self.written += self.buffer.len() as u64,
-            Err(_) => self.file = None,
+        let file = self.file.take().map_or_else(|| self.reopen(), Ok);
+        match file.and_then(|mut file| file.write_all(&self.buffer).map(|()| file)) {
+            Ok(file) => {
+                self.file = Some(file);
+                self.written += self.buffer.len() as u64;
+            }
+            Err(error) => (self.failure, self.in_line) = (Some(error), false),
         }
         self.buffer.clear();
     }
 
     fn rotate(&mut self) {
-        self.file = None;
+        if let Some(file) = self.file.take() {
+            // If this fails, a slow reader may report a gap that does not exist.
+            let _ = file.set_modified(UNIX_EPOCH + self.last);
+        }
         // If this fails, the log would grow without a limit, so it is deleted then.
         if fs::rename(&self.path, self.path.with_extension("1")).is_err() {
             let _ = fs::remove_file(&self.path);
         }
-        let _ = self.reopen();
+        self.file = self.reopen().ok();
     }
 
-    fn reopen(&mut self) -> io::Result<()> {
+    fn reopen(&mut self) -> io::Result<File> {
         let mut file = OpenOptions::new()
             .read(true)
             .append(true)
@@ -121,17 +128,16 @@ impl BoundedLog {
             .mode(0o600)
             .open(&self.path)?;
         self.written = file.metadata()?.len();
-        // An earlier shim may have ended in the middle of a line.
+        // An earlier shim or a failed write may have ended in the middle of a line.
         let mut last = [b'\n'];
-        if self.written > 0 && self.line_bytes == 0 {
+        if self.written > 0 {
             file.read_exact_at(&mut last, self.written - 1)?;
         }
         if last != *b"\n" {
             file.write_all(b"\n")?;
             self.written += 1;
         }
-        self.file = Some(file);
-        Ok(())
+        Ok(file)
     }
 }
 
@@ -179,7 +185,25 @@ mod tests {
             log.append(&vec![byte; 1 << 20]);
             let size = |path: &std::path::Path| fs::metadata(path).unwrap().len();
             let all = size(&path) + size(&path.with_extension("1"));
-            assert!(all <= MIN_BYTES + 2 * MAX_LINE_BYTES as u64, "{all}");
+            assert!(
+                all <= MIN_BYTES + 2 * (MAX_EXCESS_BYTES + PART_BYTES) as u64,
+                "{all}"
+            );
         }
+    }
+
+    #[test]
+    fn lines_that_cannot_be_written_leave_a_note() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("later/log");
+        let mut log = BoundedLog::open(path.clone(), MIN_BYTES);
+        log.append(b"lo");
+        fs::create_dir(path.parent().unwrap()).unwrap();
+        log.append(b"st\n");
+        let text = fs::read_to_string(path).unwrap();
+        assert!(
+            text.contains("Z regent: lines were lost") && text.ends_with("Z st\n"),
+            "{text}"
+        );
     }
 }

@@ -1,9 +1,11 @@
 //! Reads the log of a session while the shim writes and rotates it.
+//!
+//! Invariant: a reader that misses a file receives a line that says so.
 
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read as _, Seek as _, SeekFrom};
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,6 +16,7 @@ use regent_types::stream::LogRequest;
 
 use super::layout::SessionFolder;
 use regent_runtime::Generation;
+use regent_runtime::engine_log::lost_lines;
 use regent_runtime::exec::LogStream;
 use regent_runtime::run_blocking;
 
@@ -21,6 +24,8 @@ use regent_runtime::run_blocking;
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(200);
 /// Size of the pieces in which the log is read.
 const READ_BYTES: usize = 64 * 1024;
+/// Length of the time and the space at the start of each line.
+const PREFIX_BYTES: usize = LogTime::LENGTH + 1;
 /// Attempts to open both files between two rotations.
 const MAX_OPEN_ATTEMPTS: usize = 8;
 
@@ -42,6 +47,7 @@ pub(super) fn read(
         shim,
         current,
         next: files,
+        in_line: false,
         follows: request.follow,
     };
     let lines = futures::stream::unfold(reader, |mut reader| async {
@@ -65,6 +71,8 @@ struct LogReader {
     shim: Option<ProcessId>,
     current: File,
     next: VecDeque<File>,
+    /// True if the returned bytes end in the middle of a line.
+    in_line: bool,
     follows: bool,
 }
 
@@ -74,10 +82,17 @@ impl LogReader {
         loop {
             let mut bytes = Vec::new();
             if (&self.current).take(READ_BYTES as u64).read_to_end(&mut bytes)? > 0 {
+                self.in_line = !bytes.ends_with(b"\n");
                 return Ok(bytes.into());
             }
             if let Some(next) = self.next.pop_front() {
-                self.current = next;
+                let full = std::mem::replace(&mut self.current, next);
+                if let Some(time) = gap_between(&full, &self.current)? {
+                    return Ok(lost_lines(time, std::mem::take(&mut self.in_line)).into());
+                }
+                if self.in_line {
+                    self.current.seek(SeekFrom::Start(PREFIX_BYTES as u64))?;
+                }
             } else if !self.follows || !self.notice_change()? {
                 return Ok(Bytes::new());
             }
@@ -86,14 +101,17 @@ impl LogReader {
 
     /// Returns whether the log was rotated or has ended. The current file may have received its last lines since it was read.
     fn notice_change(&mut self) -> io::Result<bool> {
-        let newest = match File::open(self.folder.log_file()) {
+        let mut newer = match open_files(&self.folder) {
             // The shim is rotating the log, or the session was removed.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            file => Some(file?),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => VecDeque::new(),
+            files => files?,
         };
         let inode = self.current.metadata()?.ino();
-        let rotated = newest.filter(|file| file.metadata().is_ok_and(|newest| newest.ino() != inode));
-        if rotated.is_none() && self.shim.is_some_and(ProcessId::is_alive) {
+        let is_current = |file: &File| file.metadata().is_ok_and(|other| other.ino() == inode);
+        if let Some(current) = newer.iter().position(is_current) {
+            newer.drain(..=current);
+        }
+        if newer.is_empty() && self.shim.is_some_and(ProcessId::is_alive) {
             return Ok(false);
         }
         // Before the launch record, which a wake replaces before it removes the mark.
@@ -104,13 +122,24 @@ impl LogReader {
             .launch()?
             .filter(|launch| launch.spec.generation == self.generation);
         self.shim = launch.map(|launch| launch.shim);
-        match (self.shim, rotated) {
-            (Some(_), Some(file)) => self.next.push_back(file),
-            (Some(shim), None) if is_hibernated || shim.is_alive() => return Ok(false),
+        match self.shim {
+            Some(_) if !newer.is_empty() => self.next = newer,
+            Some(shim) if is_hibernated || shim.is_alive() => return Ok(false),
             _ => self.follows = false,
         }
         Ok(true)
     }
+}
+
+/// Returns the time of the first lost line if `next` is not the file that followed `full`.
+fn gap_between(full: &File, next: &File) -> io::Result<Option<LogTime>> {
+    let full = full.metadata()?;
+    let expected = i128::from(full.mtime()) * 1_000_000_000 + i128::from(full.mtime_nsec());
+    let expected = LogTime::from_unix_ns(expected);
+    let mut first = [0; PREFIX_BYTES];
+    next.read_at(&mut first, 0)?;
+    // A file that still exists was rotated only once.
+    Ok((full.nlink() == 0 && LogTime::of_line(&first) > Some(expected)).then_some(expected))
 }
 
 /// Opens the files of the log, oldest first.
@@ -134,40 +163,33 @@ fn open_files(folder: &SessionFolder) -> io::Result<VecDeque<File>> {
 
 /// Moves the position of the files to the first requested line, and removes files without any.
 fn skip_lines(files: &mut VecDeque<File>, request: &LogRequest) -> io::Result<()> {
-    let (mut total, mut earlier) = (0, 0);
-    for file in files.iter() {
+    // Places are the index of a file and an offset in it.
+    let (mut starts, mut end, mut last_start) = (Vec::new(), (0, 0), (0, 0));
+    let (mut line, mut in_line) = (Vec::new(), false);
+    for (index, file) in files.iter().enumerate() {
         let mut lines = BufReader::with_capacity(READ_BYTES, file);
-        let mut line = Vec::new();
+        end = (index, 0);
         while lines.read_until(b'\n', &mut line)? > 0 {
-            let is_earlier = request.since.is_some() && LogTime::of_line(&line) < request.since;
-            earlier += u64::from(is_earlier);
-            total += 1;
+            if !in_line {
+                last_start = end;
+                starts.extend((LogTime::of_line(&line) >= request.since).then_some(end));
+            }
+            in_line = !line.ends_with(b"\n");
+            end.1 += line.len() as u64;
             line.clear();
         }
     }
-    let mut skipped = request
-        .tail
-        .map_or(0, |tail| total - tail.min(total))
-        .max(earlier);
-    while let Some(file) = files.front() {
-        let mut position = 0;
-        let mut lines = BufReader::with_capacity(READ_BYTES, file);
-        lines.rewind()?;
-        while skipped > 0 {
-            let size = lines.skip_until(b'\n')?;
-            if size == 0 {
-                break;
-            }
-            position += size as u64;
-            skipped -= 1;
-        }
-        drop(lines);
-        if skipped == 0 || files.len() == 1 {
-            (&files[0]).seek(SeekFrom::Start(position))?;
-            break;
-        }
-        files.pop_front();
-    }
+    // The rest of an incomplete line would arrive without a time.
+    let otherwise = if in_line && request.follow {
+        last_start
+    } else {
+        end
+    };
+    let tail = request.tail.and_then(|tail| usize::try_from(tail).ok());
+    let first = starts.len().saturating_sub(tail.unwrap_or(usize::MAX));
+    let (index, offset) = starts.get(first).copied().unwrap_or(otherwise);
+    files.drain(..index);
+    files[0].seek(SeekFrom::Start(offset))?;
     for mut file in files.iter().skip(1) {
         file.rewind()?;
     }
@@ -177,6 +199,7 @@ fn skip_lines(files: &mut VecDeque<File>, request: &LogRequest) -> io::Result<()
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::log::BoundedLog;
 
     fn texts(folder: &SessionFolder, request: &LogRequest) -> Vec<String> {
         let lines = futures::executor::block_on_stream(read(folder.clone(), 1, None, request).unwrap());
@@ -186,6 +209,42 @@ mod tests {
             .lines()
             .map(|line| line[LogTime::LENGTH + 1..].to_owned())
             .collect()
+    }
+
+    /// Regression: lines were split at 16 KiB.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn long_line_continues_in_the_next_file() {
+        let folder = tempfile::tempdir().unwrap();
+        let folder = SessionFolder {
+            path: folder.path().to_owned(),
+        };
+        let long = "x".repeat(70_000);
+        BoundedLog::open(folder.log_file(), 0).append(format!("a\n{long}\nb\n").as_bytes());
+        assert!(folder.log_file().with_extension("1").exists());
+        tokio::task::spawn_blocking(move || {
+            let tail = LogRequest {
+                tail: Some(2),
+                ..LogRequest::default()
+            };
+            assert!(texts(&folder, &LogRequest::default()) == ["a", &long, "b"]);
+            assert!(texts(&folder, &tail) == [&long, "b"]);
+        })
+        .await
+        .unwrap();
+    }
+
+    #[test]
+    fn only_a_missed_file_is_a_gap() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("log");
+        let mut log = BoundedLog::open(path.clone(), 0);
+        let files = [(); 3].map(|()| {
+            // Fills a file, so that the next line begins another one.
+            log.append(format!("{}\n", "x".repeat(40_000)).as_bytes());
+            File::open(&path).unwrap()
+        });
+        assert_eq!(gap_between(&files[0], &files[1]).unwrap(), None);
+        assert!(gap_between(&files[0], &files[2]).unwrap().is_some());
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -37,6 +37,12 @@ pub(crate) fn victims(members: &[Member], limit: u64) -> Vec<(Member, u64)> {
     sizes
 }
 
+/// Returns the memory that counts against the limit.
+pub(crate) fn used(members: &[Member]) -> u64 {
+    let size = |member| proportional(&open(member)?).ok();
+    members.iter().filter_map(size).sum()
+}
+
 /// Opens a thread of the process. After its first thread has exited, only the others show the memory.
 fn open(member: &Member) -> Option<Process> {
     let process = Process::new(member.process.pid.cast_signed()).ok()?;

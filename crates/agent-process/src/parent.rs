@@ -11,12 +11,15 @@ use std::process::{ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use regent_runtime::lifeline::poll_for;
+use regent_types::exec::TerminalSize;
+use regent_types::stream::ExecRequest;
 use rustix::event::{PollFd, PollFlags};
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, kill_process_group};
 use rustix::pty::OpenptFlags;
+use rustix::termios::Winsize;
 
 use crate::channel::{self, Failure, Reply, Request, failed};
 use crate::enter::Program;
@@ -71,7 +74,11 @@ impl<'a> Parent<'a> {
     pub(crate) fn start_main(&mut self, output: BorrowedFd<'_>) -> Result<Pid, Failure> {
         let spawned = (|| -> io::Result<_> {
             let (result, other) = channel::pair(START_TIMEOUT)?;
-            let mut command = enter::command(self.program, Mode::Main, &self.program.command);
+            let request = ExecRequest {
+                command: self.program.command.clone(),
+                ..ExecRequest::default()
+            };
+            let mut command = enter::command(self.program, Mode::Main, &request);
             command.stdin(other).stdout(output.try_clone_to_owned()?);
             Ok((result, command.stderr(output.try_clone_to_owned()?).spawn()?))
         })();
@@ -185,7 +192,7 @@ impl<'a> Parent<'a> {
                 let socket = rustix::net::socket_with(family, SocketType::STREAM, flags, None);
                 socket.map(|socket| vec![socket]).map_err(io::Error::from)
             }
-            Request::Exec { command, tty, stdin } => self.exec(&command, tty, stdin).map(|(pid, streams)| {
+            Request::Exec(request) => self.exec(&request).map(|(pid, streams)| {
                 client.program = Some(pid);
                 streams
             }),
@@ -200,16 +207,14 @@ impl<'a> Parent<'a> {
     }
 
     /// Starts a program. Also returns the agent's ends of its streams: a terminal, or output, errors and optionally input.
-    fn exec(&self, words: &[String], tty: bool, stdin: bool) -> io::Result<(Pid, Vec<OwnedFd>)> {
-        let mut command = enter::command(
-            self.program,
-            if tty { Mode::Terminal } else { Mode::Pipes },
-            words,
-        );
-        let streams = if tty {
+    fn exec(&self, request: &ExecRequest) -> io::Result<(Pid, Vec<OwnedFd>)> {
+        let mode = if request.tty { Mode::Terminal } else { Mode::Pipes };
+        let mut command = enter::command(self.program, mode, request);
+        let streams = if request.tty {
             let controller =
                 rustix::pty::openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?;
             rustix::pty::unlockpt(&controller)?;
+            set_size(&controller, request.size)?;
             let path = rustix::pty::ptsname(&controller, Vec::new())?;
             let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
             let terminal = rustix::fs::open(path, flags, rustix::fs::Mode::empty())?;
@@ -220,7 +225,7 @@ impl<'a> Parent<'a> {
             vec![controller]
         } else {
             let (output, errors) = (io::pipe()?, io::pipe()?);
-            let (reader, writer) = stdin.then(io::pipe).transpose()?.unzip();
+            let (reader, writer) = request.stdin.then(io::pipe).transpose()?.unzip();
             command.stdin(reader.map_or_else(Stdio::null, Stdio::from));
             command.stdout(output.1).stderr(errors.1);
             let outputs = [output.0, errors.0].map(OwnedFd::from);
@@ -228,6 +233,17 @@ impl<'a> Parent<'a> {
         };
         Ok((Pid::from_child(&command.spawn()?), streams))
     }
+}
+
+/// Changes the size of a terminal.
+pub(crate) fn set_size(terminal: &OwnedFd, size: TerminalSize) -> rustix::io::Result<()> {
+    let size = Winsize {
+        ws_row: size.height,
+        ws_col: size.width,
+        ws_xpixel: 0,
+        ws_ypixel: 0,
+    };
+    rustix::termios::tcsetwinsize(terminal, size)
 }
 
 /// Sends a signal to a child that has not been reaped, and to its process group.

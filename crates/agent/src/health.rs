@@ -13,7 +13,8 @@ use std::time::Duration;
 use regent_runtime::{Generation, Observed, ObservedState, Runtime, StartSpec};
 use regent_types::SessionName;
 use regent_types::duration::HumanDuration;
-use regent_types::template::HealthCheck;
+use regent_types::template::{HealthCheck, ManifestPort};
+use serde::Deserialize;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -48,9 +49,18 @@ pub(crate) struct HealthChecks {
 
 struct CheckedSession {
     generation: Generation,
-    check: HealthCheck,
+    check: StoredCheck,
     /// Ends the task when it is dropped. `None` during hibernation and commands.
     task: Option<DropGuard>,
+}
+
+/// Content of [`StartSpec::HEALTH_CHECK`].
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct StoredCheck {
+    #[serde(flatten)]
+    settings: HealthCheck,
+    listed_port: Option<ManifestPort>,
 }
 
 impl HealthChecks {
@@ -140,9 +150,11 @@ impl HealthChecks {
             runtime: self.runtime.clone(),
             session: session.clone(),
             generation: checked.generation,
-            check: checked.check.clone(),
+            check: checked.check.settings.clone(),
+            listed_port: checked.check.listed_port.clone(),
             timeout: checked
                 .check
+                .settings
                 .timeout
                 .map_or(DEFAULT_TIMEOUT, HumanDuration::duration),
             cancel,

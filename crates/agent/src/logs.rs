@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use regent_runtime::exec::LogStream;
-use regent_runtime::saved_logs::{MAX_SAVED_BYTES, MAX_SAVED_LINES, SavedLogs, last_lines};
+use regent_runtime::saved_logs::{MAX_SAVED_BYTES, MAX_SAVED_LINES, SavedLogs, end_line, last_lines};
 use regent_runtime::{Exit, Generation, Observed, ObservedState, Runtime, RuntimeError};
 
 /// Timeout for opening the log of a session that is being stopped.
@@ -65,7 +65,10 @@ impl SessionLogs {
         // Contains the part from before a hibernation that removed the log.
         let saved = self.saved.read(session, generation, request).await;
         match (self.runtime.logs(session, generation, request).await, saved) {
-            (Ok(log), Some(saved)) if request.tail.is_none() => Ok(whole(saved).chain(log).boxed()),
+            (Ok(log), Some(mut saved)) if request.tail.is_none() => {
+                end_line(&mut saved);
+                Ok(whole(saved).chain(log).boxed())
+            }
             (Ok(log), _) => Ok(log),
             (Err(_), Some(saved)) => Ok(whole(saved)),
             // The runtime may have saved and removed the log since the first look.
@@ -106,7 +109,7 @@ impl SessionLogs {
                 let mut collected = collecting.lock();
                 collected.extend_from_slice(&bytes);
                 if collected.len() > 2 * MAX_SAVED_BYTES {
-                    *collected = last_lines(&collected, MAX_SAVED_BYTES).to_vec();
+                    *collected = last_lines(&collected, MAX_SAVED_BYTES);
                 }
             }
         }));

@@ -16,8 +16,10 @@ use regent_client::{NodeStream, WebSocketError};
 use regent_stream::BoxedDuplex;
 use regent_types::Code;
 use regent_types::SessionName;
+use regent_types::duration::HumanDuration;
 use regent_types::frame::StreamOpenFrame;
-use regent_types::stream::{StreamReply, StreamTarget};
+use regent_types::observe::SessionUsage;
+use regent_types::stream::{ExecRequest, StreamReply, StreamTarget};
 use rustix::process::{Resource, getrlimit};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::Instant;
@@ -27,7 +29,7 @@ use crate::connection::NodeAddress;
 use crate::execute::error_chain;
 use crate::logs::SessionLogs;
 use regent_runtime::exec::{self, LogStream, StartedProgram};
-use regent_runtime::{Runtime, RuntimeError};
+use regent_runtime::{Runtime, RuntimeError, RuntimeKind};
 
 /// Concurrent streams of an agent.
 const MAX_STREAMS: usize = 8_192;
@@ -93,7 +95,7 @@ impl SessionStreams {
                 Ok(Err(error)) => tracing::debug!(%error, "failed to connect a stream to its node"),
                 Err(_) => tracing::debug!("timed out connecting a stream to its node"),
             }
-            if let Ok(OpenTarget::Program(program)) = opened {
+            if let Ok(OpenTarget::Program(program, _)) = opened {
                 programs::end(program).await;
             }
         };
@@ -147,7 +149,9 @@ impl Drop for Slot {
 enum OpenTarget {
     Port(BoxedDuplex),
     Log(LogStream),
-    Program(StartedProgram),
+    /// A program with its timeout.
+    Program(StartedProgram, Option<Duration>),
+    Usage(SessionUsage),
 }
 
 async fn open_target(
@@ -161,12 +165,31 @@ async fn open_target(
             .open(session, generation, *port)
             .await
             .map(OpenTarget::Port),
+        StreamTarget::Usage => runtime.usage(session, generation).await.map(OpenTarget::Usage),
         StreamTarget::Log(log) => logs.open(session, generation, log).await.map(OpenTarget::Log),
+        StreamTarget::Files(arguments) => {
+            let mut program = ExecRequest {
+                command: [
+                    runtime.file_program(session, generation).await?,
+                    arguments.clone(),
+                ]
+                .concat(),
+                stdin: arguments.first().is_some_and(|action| action == "unpack"),
+                ..ExecRequest::default()
+            };
+            if runtime.kind() == RuntimeKind::Docker {
+                // The libraries of an image do not match Regent's executable.
+                program.env.insert("LD_PRELOAD".to_owned(), String::new());
+            }
+            let started = runtime.exec(session, generation, &program).await;
+            started.map(|started| OpenTarget::Program(started, None))
+        }
         StreamTarget::Exec(program) => {
             let detached = program.detach.then(|| exec::detached(program));
             let program = detached.as_ref().unwrap_or(program);
             let started = runtime.exec(session, generation, program).await;
-            started.map(OpenTarget::Program)
+            let limit = program.timeout.map(HumanDuration::duration);
+            started.map(|started| OpenTarget::Program(started, limit))
         }
     }
 }
@@ -175,13 +198,14 @@ async fn serve(mut stream: NodeStream, opened: Result<OpenTarget, (Code, String)
     let result = match opened {
         Ok(target) => match (stream.send_reply(&StreamReply::Opened).await, target) {
             (Ok(()), OpenTarget::Port(port)) => regent_stream::copy_to_program(stream, port).await,
+            (Ok(()), OpenTarget::Usage(usage)) => send_usage(stream, usage).await,
             (Ok(()), OpenTarget::Log(log)) => send_log(stream, log).await,
-            (Ok(()), OpenTarget::Program(program)) => programs::connect(stream, program).await,
-            (Err(error), OpenTarget::Program(program)) => {
+            (Ok(()), OpenTarget::Program(program, limit)) => programs::connect(stream, program, limit).await,
+            (Err(error), OpenTarget::Program(program, _)) => {
                 programs::end(program).await;
                 Err(error)
             }
-            (Err(error), OpenTarget::Port(_) | OpenTarget::Log(_)) => Err(error),
+            (Err(error), OpenTarget::Port(_) | OpenTarget::Log(_) | OpenTarget::Usage(_)) => Err(error),
         },
         Err((code, detail)) => {
             tracing::debug!(detail, "failed to open a stream");
@@ -192,6 +216,11 @@ async fn serve(mut stream: NodeStream, opened: Result<OpenTarget, (Code, String)
     if let Err(error) = result {
         tracing::debug!(%error, "stream broke");
     }
+}
+
+async fn send_usage(mut stream: NodeStream, usage: SessionUsage) -> io::Result<()> {
+    stream.write_all(&serde_json::to_vec(&usage)?).await?;
+    stream.shutdown().await
 }
 
 /// Sends a log until its end, or until the client closes the stream.

@@ -3,10 +3,13 @@
 //! Options of `server` and `agent run` are fields of their configuration ([`crate::server::config`],
 //! [`crate::agent::config`]). Options of other commands are defined next to their implementation.
 
+use std::ffi::OsStr;
+
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use crate::agent::config::AgentConfig;
 use crate::global_options::{GlobalOptions, hide_ignored};
+use crate::output::Format;
 use crate::server::config::ServerConfig;
 use crate::{certificates, commands, debug, dev, internal, manual};
 
@@ -32,10 +35,28 @@ pub(crate) struct Args {
 impl Args {
     /// Parses the command line of this process.
     pub(crate) fn from_process() -> Result<Self, clap::Error> {
-        let mut command = command();
+        let mut command = without_empty_variables(command());
         let matches = command.try_get_matches_from_mut(std::env::args_os())?;
-        Self::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
+        let mut args = Self::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
+        if args.global.quiet {
+            args.global.output = Format::Name;
+        }
+        Ok(args)
     }
+}
+
+/// Lets options ignore their environment variables if those are empty. Compose files pass unset variables on that way.
+fn without_empty_variables(command: clap::Command) -> clap::Command {
+    let is_empty = |name: &OsStr| std::env::var_os(name).is_some_and(|value| value.is_empty());
+    command
+        .mut_args(|arg| {
+            if arg.get_env().is_some_and(is_empty) {
+                arg.env(None)
+            } else {
+                arg
+            }
+        })
+        .mut_subcommands(without_empty_variables)
 }
 
 /// Returns the definition of the command line, from which help, man pages and completion scripts are generated.

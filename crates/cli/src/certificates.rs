@@ -259,9 +259,11 @@ fn write(
         out.join(format!("{stem}.key")),
         out.join("ca.pem"),
     );
-    secrets::write(&key, &issued.key)?;
-    secrets::write_public(&cert, &issued.cert)?;
-    secrets::write_public(&ca, authority.pem())?;
+    secrets::write_all(&[
+        (&key, &issued.key, secrets::PRIVATE),
+        (&cert, &issued.cert, secrets::PUBLIC),
+        (&ca, authority.pem(), secrets::PUBLIC),
+    ])?;
     Ok(vec![
         WrittenFile::new(cert, description),
         WrittenFile::new(key, "private key of the certificate"),

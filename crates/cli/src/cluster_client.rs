@@ -7,6 +7,7 @@ use regent_client::Client;
 
 use crate::contexts::{Context, Contexts};
 use crate::global_options::{GlobalOptions, parse_urls, trust};
+use crate::settings::from_environment;
 use crate::usage_error::UsageError;
 use crate::{output, secrets};
 
@@ -80,15 +81,13 @@ fn stored_token(context: &Context) -> Option<String> {
 
 /// Returns the token in `REGENT_TOKEN`.
 pub(crate) fn api_token() -> Option<String> {
-    std::env::var("REGENT_TOKEN")
-        .ok()
-        .filter(|token| !token.is_empty())
+    from_environment("REGENT_TOKEN")
 }
 
 /// Warns about variables that keep later commands from using a context.
 pub(crate) fn note_overrides(context: &Context) {
     let is_foreign = |urls: String| !parse_urls(&urls).is_ok_and(|urls| context.has_all(&urls));
-    if std::env::var("REGENT_URL").is_ok_and(is_foreign) {
+    if from_environment("REGENT_URL").is_some_and(is_foreign) {
         output::note("REGENT_URL names other nodes and overrides this context: run `unset REGENT_URL`");
     }
     if api_token().is_some() {
@@ -142,9 +141,9 @@ pub(crate) fn with_tls_hint(error: anyhow::Error, ca_setting: &str) -> anyhow::E
 pub(crate) fn read_password(file: Option<&Path>, prompt: &str) -> anyhow::Result<String> {
     match file {
         Some(file) => secrets::read(file),
-        None => match std::env::var("REGENT_PASSWORD") {
-            Ok(password) => Ok(password),
-            Err(_) => rpassword::prompt_password(prompt)
+        None => match from_environment("REGENT_PASSWORD") {
+            Some(password) => Ok(password),
+            None => rpassword::prompt_password(prompt)
                 .context("cannot read the password from the terminal; use --password-file"),
         },
     }

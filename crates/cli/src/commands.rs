@@ -13,6 +13,8 @@ mod logs;
 mod port_forward;
 pub(crate) mod provider;
 pub(crate) mod session;
+mod session_actions;
+mod session_status;
 pub(crate) mod template;
 pub(crate) mod token;
 pub(crate) mod user;

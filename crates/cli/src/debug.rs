@@ -6,9 +6,8 @@
 mod redactor;
 
 use std::collections::BTreeMap;
-use std::fs::{File, OpenOptions};
-use std::io::{Read as _, Seek as _, SeekFrom, Write};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::fs::File;
+use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -23,7 +22,7 @@ use serde_json::{Value, json};
 
 use crate::global_options::GlobalOptions;
 use crate::usage_error::UsageError;
-use crate::{cluster_client, input, output, settings};
+use crate::{cluster_client, input, output, secrets, settings};
 use redactor::Redactor;
 
 /// Timeout of each request, so that a failing cluster does not block the command.
@@ -73,19 +72,13 @@ pub(crate) async fn run(args: DebugArgs, global: &GlobalOptions) -> anyhow::Resu
         .iter()
         .map(|log| tail(log))
         .collect::<Result<Vec<_>, _>>()?;
-    let file: Box<dyn Write> = if input::is_standard(&out) {
-        Box::new(output::stdout())
-    } else {
-        let file = OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(&out)
-            .with_context(|| format!("cannot create {}", out.display()))?;
-        Box::new(file)
-    };
+    anyhow::ensure!(
+        input::is_standard(&out) || out.symlink_metadata().is_err(),
+        "{} already exists: choose another name, or delete the file",
+        out.display()
+    );
     let mut bundle = Bundle {
-        tar: tar::Builder::new(GzEncoder::new(file, Compression::default())),
+        tar: tar::Builder::new(GzEncoder::new(Vec::new(), Compression::default())),
         redactor: Redactor::new(&configuration),
         now,
     };
@@ -99,11 +92,16 @@ pub(crate) async fn run(args: DebugArgs, global: &GlobalOptions) -> anyhow::Resu
         bundle.text(&format!("logs/{number}-{name}"), text)?;
     }
     add_cluster(&mut bundle, &client, global).await?;
-    bundle.tar.into_inner()?.finish()?.flush()?;
+    let archive = bundle.tar.into_inner()?.finish()?;
     let warning = "it contains names of users, sessions and hosts: review it before you send it";
     if input::is_standard(&out) {
+        output::bytes(&archive)?;
         output::note(warning);
     } else {
+        let persisted = secrets::stage(&out, &archive, secrets::PRIVATE)?.persist_noclobber(&out);
+        persisted
+            .map_err(|error| error.error)
+            .with_context(|| format!("cannot write {}", out.display()))?;
         output::line(format!("wrote {}; {warning}", out.display()))?;
     }
     Ok(())
@@ -205,7 +203,7 @@ async fn events(client: &Client) -> String {
 
 /// The archive that is being written. Redacts all content.
 struct Bundle {
-    tar: tar::Builder<GzEncoder<Box<dyn Write>>>,
+    tar: tar::Builder<GzEncoder<Vec<u8>>>,
     redactor: Redactor,
     /// Modification time of all files, in seconds since 1970.
     now: u64,

@@ -42,7 +42,7 @@ const AGENT: &str = "dev";
 
 const HELP: &str = "\
 Prints `ready URL` once sessions can be created, then two lines to paste into another shell, and a
-link to the web console.
+link to the web console. They lead to a follower, so they still work after you kill the leader.
 Ctrl-C stops the cluster and all its sessions.
 
 Examples:
@@ -112,8 +112,8 @@ pub(crate) async fn run(args: DevArgs) -> anyhow::Result<ExitCode> {
         }
     };
     match result {
-        Ok(file) => {
-            let printed = print_ready(&file);
+        Ok((file, leader)) => {
+            let printed = print_ready(&file, leader);
             if args.agents > 1 {
                 for AgentProcess { id, pid, .. } in &file.agents {
                     output::note(&format!("agent {id} has pid {pid}"));
@@ -156,8 +156,12 @@ pub(crate) async fn run(args: DevArgs) -> anyhow::Result<ExitCode> {
     }
 }
 
-/// Starts all processes and waits until sessions can be created.
-async fn start(args: &DevArgs, folder: &mut DataFolder, children: &mut Children) -> anyhow::Result<DevFile> {
+/// Starts all processes and waits until sessions can be created. Also returns the leader.
+async fn start(
+    args: &DevArgs,
+    folder: &mut DataFolder,
+    children: &mut Children,
+) -> anyhow::Result<(DevFile, Option<NodeId>)> {
     let deadline = Instant::now() + READY_TIMEOUT;
     let lifeline = children.lifeline().to_string();
     let mut file = folder.plan(args.nodes, args.http_port, args.otlp_endpoint.as_ref(), &lifeline)?;
@@ -234,7 +238,7 @@ async fn start(args: &DevArgs, folder: &mut DataFolder, children: &mut Children)
         })
         .await?;
     }
-    Ok(file)
+    Ok((file, client.cluster().await?.leader))
 }
 
 /// Polls until a condition holds. Fails if a child process ends or the deadline passes before.
@@ -259,9 +263,14 @@ async fn wait_until<F: Future<Output = bool>>(
     }
 }
 
-/// Prints the URL of the first node, and the variables that client commands need.
-fn print_ready(file: &DevFile) -> anyhow::Result<()> {
-    let urls: Vec<&str> = file.nodes.iter().map(|n| n.http.as_str()).collect();
+/// Prints the URL of a node, and the variables that client commands need.
+///
+/// The leader comes last. The first node serves the console and the links to sessions, and must survive if the user kills the
+/// leader.
+fn print_ready(file: &DevFile, leader: Option<NodeId>) -> anyhow::Result<()> {
+    let mut nodes: Vec<&NodeProcess> = file.nodes.iter().collect();
+    nodes.sort_by_key(|node| Some(node.id) == leader);
+    let urls: Vec<&str> = nodes.iter().map(|node| node.http.as_str()).collect();
     output::line(format!("ready {}", urls[0]))?;
     output::line(format!("export REGENT_URL={}", urls.join(",")))?;
     output::line(format!("export REGENT_TOKEN={}", file.admin_token))?;

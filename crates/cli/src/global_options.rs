@@ -42,6 +42,9 @@ pub(crate) struct GlobalOptions {
         help_heading = HEADING
     )]
     pub(crate) output: output::Format,
+    /// Print only names, like `--output name`.
+    #[arg(long, short, global = true, help_heading = HEADING)]
+    pub(crate) quiet: bool,
     /// CA file for verifying node certificates [default: system trust store].
     #[arg(
         long,
@@ -186,7 +189,7 @@ fn is_used(path: &[&str], option: &str) -> bool {
             | ["agent", "run" | "delete"]
             | ["lease", "hold" | "release" | "force-release"]
             | ["lease", "prefix", "delete"]
-            | ["template" | "provider", "get" | "delete"]
+            | ["template" | "provider", "delete"]
             | ["token", "revoke"]
             | ["user", "delete" | "passwd" | "quota"]
     );
@@ -194,6 +197,12 @@ fn is_used(path: &[&str], option: &str) -> bool {
         "config" => runs_service || path == ["debug"],
         "log_format" => runs_service,
         "output" => prints_records,
+        "quiet" => matches!(
+            path,
+            [.., "list"]
+                | ["session" | "user", "create"]
+                | ["session", "stop" | "restart" | "hibernate" | "wake"]
+        ),
         "url" | "context" => connects && !runs_service,
         _ => connects,
     }

@@ -15,6 +15,7 @@ mod commands;
 mod contexts;
 mod debug;
 mod dev;
+mod files;
 mod global_options;
 mod hold;
 mod init;
@@ -50,7 +51,7 @@ const USAGE: u8 = 2;
 
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
-    if let Some(code) = regent_agent_process::run_internal() {
+    if let Some(code) = regent_agent_process::run_internal().or_else(files::run_internal) {
         return code;
     }
     regent_panics::exit_on_panic(logging::report_panic, || logging::stop(None));

@@ -31,7 +31,9 @@ pub(crate) enum Format {
 }
 
 /// Filter without `REGENT_LOG`: libraries log only what an operator must know.
-const DEFAULT_FILTER: &str = "info,openraft=error,sled=warn,hyper=warn,tungstenite=warn";
+const DEFAULT_FILTER: &str = "info,openraft=error,sled=warn,hyper=warn";
+/// Libraries that log whole messages, with the variables of sessions and programs. Only their own names turn that on.
+const QUIET_LIBRARIES: &str = "bollard=warn,tungstenite=warn";
 /// Maximum number of lines that wait for the writer thread. A busy node at debug level produces them in a few seconds.
 const MAX_QUEUED_LINES: usize = 16_384;
 /// Timeout for writing the remaining lines when the process ends.
@@ -42,8 +44,8 @@ static QUEUE: Mutex<Option<Queue>> = Mutex::new(None);
 
 /// Starts logging, and exporting spans if `traces` is set.
 pub(crate) fn start(format: Format, traces: Option<&Traces>) -> anyhow::Result<()> {
-    let filter = std::env::var("REGENT_LOG").unwrap_or_else(|_| DEFAULT_FILTER.to_owned());
-    let filter = EnvFilter::try_new(&filter)
+    let filter = crate::settings::from_environment("REGENT_LOG").unwrap_or_else(|| DEFAULT_FILTER.to_owned());
+    let filter = EnvFilter::try_new(format!("{QUIET_LIBRARIES},{filter}"))
         .map_err(|e| UsageError(format!("invalid filter in REGENT_LOG={filter:?}: {e}")))?;
     let queue = Queue::new(io::stderr())?;
     *QUEUE.lock() = Some(queue.clone());

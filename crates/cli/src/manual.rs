@@ -39,7 +39,13 @@ pub(crate) fn completion(args: &CompletionArgs, mut command: clap::Command) -> a
 pub(crate) fn pages(args: &ManArgs, command: clap::Command) -> anyhow::Result<()> {
     let write = || {
         std::fs::create_dir_all(&args.out)?;
-        clap_mangen::generate_to(command, &args.out)
+        // A full disk must not leave pages that are cut off.
+        let staged = tempfile::tempdir_in(&args.out)?;
+        clap_mangen::generate_to(command, staged.path())?;
+        std::fs::read_dir(staged.path())?.try_for_each(|page| {
+            let page = page?;
+            std::fs::rename(page.path(), args.out.join(page.file_name()))
+        })
     };
     write().with_context(|| format!("cannot write man pages to {}", args.out.display()))
 }

@@ -1,13 +1,15 @@
-//! Prints the output of commands as tables or JSON. All writes to stdout go through this file.
+//! Prints the output of commands as tables, JSON or YAML. All writes to stdout go through this file.
 //!
 //! Invariants: a failed write is reported as an error, and control characters in records never reach the terminal.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
 use std::io::{self, Write as _};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use comfy_table::{ContentArrangement, Table, presets};
 use futures::{Stream, StreamExt as _};
+use regent_types::Time;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use serde::Serialize;
@@ -20,6 +22,8 @@ pub(crate) enum Format {
     #[default]
     Table,
     Json,
+    Yaml,
+    Name,
 }
 
 /// Error while writing to stdout.
@@ -81,10 +85,31 @@ fn message(text: &str) {
     let _ = writeln!(io::stderr().lock(), "regent: {}", lines.join("\n"));
 }
 
-/// Escapes control characters. Records contain text from users and agents, which could otherwise control the terminal.
+/// Removes colours and overwritten text from the output of a program. Other control characters are escaped when it is printed.
+pub(crate) fn plain(output: &str) -> String {
+    let lines = output.lines().map(|line| {
+        let mut parts = line
+            .rsplit('\r')
+            .find(|part| !part.is_empty())
+            .unwrap_or_default()
+            .split("\x1b[");
+        let first = parts.next().unwrap_or_default().to_owned();
+        parts.fold(first, |line, part| {
+            line + part
+                .split_once(|c: char| c.is_ascii_alphabetic())
+                .unwrap_or_default()
+                .1
+        })
+    });
+    lines.collect::<Vec<_>>().join("\n")
+}
+
+/// Escapes control characters, and replaces line breaks and tabs with spaces. Records contain text from users and agents,
+/// which could otherwise control the terminal.
 fn printable(text: &str) -> Cow<'_, str> {
-    escaped(text, |character, escaped| {
-        escaped.extend(character.escape_default());
+    escaped(text, |character, escaped| match character {
+        '\n' | '\r' | '\t' => escaped.push(' '),
+        _ => escaped.extend(character.escape_default()),
     })
 }
 
@@ -115,7 +140,7 @@ fn escaped(text: &str, escape: impl Fn(char, &mut String)) -> Cow<'_, str> {
     Cow::Owned(escaped)
 }
 
-/// Prints records as a table with one row each, or as a JSON array.
+/// Prints records as a table with one row each, as their first column, or as an array.
 pub(crate) fn records<R: Serialize>(
     format: Format,
     records: &[R],
@@ -123,7 +148,8 @@ pub(crate) fn records<R: Serialize>(
     row: impl Fn(&R) -> Vec<String>,
 ) -> anyhow::Result<()> {
     match format {
-        Format::Json => json(&records),
+        Format::Json | Format::Yaml => document(format, &records),
+        Format::Name => Ok(records.iter().try_for_each(|record| line(&row(record)[0]))?),
         Format::Table => Ok(text(&table(columns, records.iter().map(row)))?),
     }
 }
@@ -135,7 +161,11 @@ fn table(columns: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
         .set_content_arrangement(ContentArrangement::Disabled);
     table.set_header(columns.to_vec());
     for row in rows {
-        table.add_row(row.iter().map(|cell| printable(cell)));
+        // A gap would shift the later columns for `awk` and `cut`.
+        table.add_row(
+            row.iter()
+                .map(|cell| printable(if cell.is_empty() { "-" } else { cell })),
+        );
     }
     // Remove the padding that comfy-table adds at both ends of a line.
     let mut lines = String::new();
@@ -146,7 +176,7 @@ fn table(columns: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
     lines
 }
 
-/// Prints one record as a table with a single row, or as a JSON object.
+/// Prints one record as a table with a single row, or as an object.
 pub(crate) fn record<R: Serialize>(
     format: Format,
     record: &R,
@@ -154,19 +184,34 @@ pub(crate) fn record<R: Serialize>(
     row: impl Fn(&R) -> Vec<String>,
 ) -> anyhow::Result<()> {
     match format {
-        Format::Json => json(record),
-        Format::Table => records(format, std::slice::from_ref(record), columns, row),
+        Format::Json | Format::Yaml => document(format, record),
+        Format::Table | Format::Name => records(format, std::slice::from_ref(record), columns, row),
     }
 }
 
-/// Prints a record as indented JSON.
-pub(crate) fn json(record: &impl Serialize) -> anyhow::Result<()> {
+/// Prints a record as YAML if that is the format, and otherwise as indented JSON.
+pub(crate) fn document(format: Format, record: &impl Serialize) -> anyhow::Result<()> {
+    if format == Format::Yaml {
+        return Ok(text(&yaml_text(record)?)?);
+    }
     Ok(text(&json_text(serde_json::to_string_pretty(record)?))?)
 }
 
-/// Prints a record as JSON on a single line.
-pub(crate) fn json_line(record: &impl Serialize) -> anyhow::Result<()> {
+/// Prints one record of a stream: as a YAML document if that is the format, and otherwise as JSON on a single line.
+pub(crate) fn item(format: Format, record: &impl Serialize) -> anyhow::Result<()> {
+    if format == Format::Yaml {
+        return Ok(text(&format!("---\n{}", yaml_text(record)?))?);
+    }
     Ok(text(&json_text(serde_json::to_string(record)?))?)
+}
+
+fn yaml_text(record: &impl Serialize) -> anyhow::Result<String> {
+    let yaml = serde_saphyr::to_string(record)?;
+    if yaml.contains(|character: char| character.is_control() && character != '\n') {
+        // JSON is valid YAML, and can escape all of them.
+        return Ok(json_text(serde_json::to_string_pretty(record)?));
+    }
+    Ok(yaml)
 }
 
 /// Prints the items of a stream as they arrive, until the stream ends or the reader of the output closes the pipe.
@@ -209,15 +254,34 @@ pub(crate) fn or_dash<T: ToString>(value: Option<&T>) -> String {
     value.map_or_else(|| "-".to_owned(), ToString::to_string)
 }
 
+/// Returns a used amount with its limit, if there is one.
+pub(crate) fn used_of<T: std::fmt::Display>(used: &T, limit: Option<&T>) -> String {
+    limit.map_or_else(|| used.to_string(), |limit| format!("{used}/{limit}"))
+}
+
+/// Returns the time that has passed since `time` in a single unit, such as `90s` or `3h`.
+pub(crate) fn age(time: Time) -> String {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    match now.as_secs().saturating_sub(time.millis() / 1000) {
+        seconds @ ..120 => format!("{seconds}s"),
+        seconds @ 120..7_200 => format!("{}m", seconds / 60),
+        seconds @ 7_200..172_800 => format!("{}h", seconds / 3_600),
+        seconds => format!("{}d", seconds / 86_400),
+    }
+}
+
 /// Prints the version of this program.
 pub(crate) fn version(format: Format) -> anyhow::Result<()> {
     let version = env!("CARGO_PKG_VERSION");
     match format {
-        Format::Table => Ok(line(format!("regent {version}"))?),
-        Format::Json => json_line(&serde_json::json!({
-            "version": version,
-            "protocol": regent_types::frame::PROTOCOL,
-        })),
+        Format::Table | Format::Name => Ok(line(format!("regent {version}"))?),
+        Format::Json | Format::Yaml => item(
+            format,
+            &serde_json::json!({
+                "version": version,
+                "protocol": regent_types::frame::PROTOCOL,
+            }),
+        ),
     }
 }
 
@@ -230,7 +294,11 @@ mod tests {
     fn control_characters_are_escaped() {
         let text = "a\x1b[2J\u{9b}1m\nb";
         let table = table(&["REASON"], std::iter::once(vec![text.to_owned()]));
-        assert_eq!(table, "REASON\na\\u{1b}[2J\\u{9b}1m\\nb\n");
+        assert_eq!(table, "REASON\na\\u{1b}[2J\\u{9b}1m b\n");
+        let yaml = yaml_text(&[text]).unwrap();
+        assert!(!yaml.contains(['\x1b', '\u{9b}']), "{yaml}");
+        assert_eq!(serde_saphyr::from_str::<[String; 1]>(&yaml).unwrap(), [text]);
+        assert_eq!(plain("1 %\r2 %\r\n\x1b[1;31mred\x1b[0m!\x1b["), "2 %\nred!");
         let json = json_text(serde_json::to_string(text).unwrap());
         assert!(!json.trim_end().contains(char::is_control), "{json}");
         assert_eq!(serde_json::from_str::<String>(&json).unwrap(), text);

@@ -232,7 +232,8 @@ fn copy_stream(backup: &Path, data: &Path) -> anyhow::Result<Option<tempfile::Na
         std::io::copy(&mut input::open(backup)?, &mut copy)?;
         std::io::Result::Ok(copy)
     };
-    let copy = copy().with_context(|| format!("cannot copy {}", backup.display()))?;
+    let copy =
+        copy().with_context(|| format!("cannot copy {} to {}", backup.display(), parent(data).display()))?;
     Ok(Some(copy))
 }
 
@@ -284,7 +285,7 @@ pub(crate) async fn recover(args: RecoverArgs, format: Format) -> anyhow::Result
     }
     let survivors = RecoveryCandidates::new(survivors)?;
     let losses = survivors.losses();
-    if format == Format::Table {
+    if matches!(format, Format::Table | Format::Name) {
         print_survivors(&survivors, &losses)?;
     }
     let founded = match &new_cluster {
@@ -450,15 +451,15 @@ fn print_new_cluster(
     ))
 }
 
-/// Prints a result as JSON, or as text with `print_text`.
+/// Prints a result as JSON or YAML, or as text with `print_text`.
 fn print(
     format: Format,
     record: &impl Serialize,
     print_text: impl FnOnce() -> Result<(), output::WriteError>,
 ) -> anyhow::Result<()> {
     match format {
-        Format::Json => output::json(record),
-        Format::Table => Ok(print_text()?),
+        Format::Json | Format::Yaml => output::document(format, record),
+        Format::Table | Format::Name => Ok(print_text()?),
     }
 }
 

@@ -1,19 +1,24 @@
 //! Secrets on disk: generates them, and reads and writes files that only their owner can access.
 
-use std::fs::{self, OpenOptions};
+use std::fs;
 use std::io::Write as _;
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::Path;
 
 use anyhow::Context as _;
 use rand::RngExt as _;
 use rand::distr::Alphanumeric;
+use tempfile::NamedTempFile;
 
 use crate::input;
 use crate::usage_error::UsageError;
 
 /// Length of a generated secret: 43 alphanumeric characters have 256 bits of entropy.
 const SECRET_LENGTH: usize = 43;
+/// Mode of a file that only its owner can read.
+pub(crate) const PRIVATE: u32 = 0o600;
+/// Mode of a file that everyone can read.
+pub(crate) const PUBLIC: u32 = 0o644;
 
 /// Generates a random secret.
 pub(crate) fn random(prefix: &str) -> String {
@@ -54,12 +59,33 @@ pub(crate) fn read(path: &Path) -> anyhow::Result<String> {
 
 /// Writes a file that only its owner can read. The file is replaced atomically.
 pub(crate) fn write(path: &Path, text: &str) -> anyhow::Result<()> {
-    write_with_mode(path, text, 0o600)
+    write_all(&[(path, text, PRIVATE)])
 }
 
-/// Writes a file that everyone can read. The file is replaced atomically.
-pub(crate) fn write_public(path: &Path, text: &str) -> anyhow::Result<()> {
-    write_with_mode(path, text, 0o644)
+/// Writes files with their modes. Replaces them in order, and only after all are on disk: a full disk changes none of them.
+pub(crate) fn write_all(files: &[(&Path, &str, u32)]) -> anyhow::Result<()> {
+    let staged = files
+        .iter()
+        .map(|(path, text, mode)| stage(path, text.as_bytes(), *mode));
+    let staged = staged.collect::<anyhow::Result<Vec<_>>>()?;
+    for (file, (path, ..)) in staged.into_iter().zip(files) {
+        let persisted = file.persist(path).map_err(|error| error.error);
+        persisted.with_context(|| format!("cannot write {}", path.display()))?;
+    }
+    Ok(())
+}
+
+/// Writes the future content of `path` to a file next to it, which is deleted unless the caller persists it.
+pub(crate) fn stage(path: &Path, content: &[u8], mode: u32) -> anyhow::Result<NamedTempFile> {
+    let write = || {
+        let file = tempfile::Builder::new()
+            .prefix(".regent-")
+            .permissions(fs::Permissions::from_mode(mode))
+            .tempfile_in(path.parent().unwrap_or(path))?;
+        file.as_file().write_all(content)?;
+        file.as_file().sync_all().map(|()| file)
+    };
+    write().with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// Rejects a data directory that other users can access or own. A missing directory is accepted: it is created later.
@@ -102,23 +128,6 @@ pub(crate) fn create_folder(path: &Path) -> anyhow::Result<()> {
         .with_context(|| format!("cannot create the directory {}", path.display()))
 }
 
-fn write_with_mode(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
-    let write = || {
-        let mut temporary = path.as_os_str().to_owned();
-        temporary.push(".new");
-        let mut file = OpenOptions::new()
-            .create(true)
-            .truncate(true)
-            .write(true)
-            .mode(mode)
-            .open(&temporary)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&temporary, path)
-    };
-    write().with_context(|| format!("cannot write {}", path.display()))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -130,6 +139,18 @@ mod tests {
         fs::set_permissions(file.path(), fs::Permissions::from_mode(0o644)).unwrap();
         let error = read(file.path()).unwrap_err().to_string();
         assert!(error.contains("chmod 600"), "{error}");
+    }
+
+    /// A new key beside the old certificate would stop a node.
+    #[test]
+    fn failed_write_changes_no_file() {
+        let folder = tempfile::tempdir().unwrap();
+        let (key, cert) = (folder.path().join("key"), folder.path().join("missing/cert"));
+        write(&key, "old").unwrap();
+        let error = write_all(&[(&key, "new", PRIVATE), (&cert, "new", PUBLIC)]).unwrap_err();
+        assert!(error.to_string().ends_with("missing/cert"), "{error}");
+        assert_eq!(read(&key).unwrap(), "old");
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
     }
 
     /// Only the mode was checked, so directories of other users were accepted.

@@ -2,6 +2,7 @@
 //!
 //! Sources in order of precedence: flags, `REGENT_*` environment variables, the TOML file of `--config`, defaults.
 //! An unknown key in the file is an error. Unknown variables are ignored here; [`crate::unknown_variables`] reports them.
+//! An empty variable counts as absent.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -101,7 +102,7 @@ pub(crate) fn combine<S: Settings>(
     let (keys, mut variables) = (S::keys(), Variables(Dict::new()));
     for (name, value) in all {
         let key = name.replace('_', "-");
-        if !keys.contains(&key.as_str()) {
+        if !keys.contains(&key.as_str()) || value.as_ref().is_ok_and(String::is_empty) {
             continue;
         }
         let text =
@@ -123,6 +124,11 @@ pub(crate) fn combine<S: Settings>(
         // Converts the text of variables to numbers where a setting needs one.
         .extract_lossy()
         .map_err(|error| UsageError(format!("invalid configuration: {error}")))
+}
+
+/// Returns the value of an environment variable, unless it is empty.
+pub(crate) fn from_environment(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
 /// Returns the environment variable of a setting.

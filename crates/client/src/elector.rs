@@ -13,6 +13,8 @@ mod leadership;
 mod renewer;
 mod schedule;
 mod status;
+#[cfg(test)]
+mod vectors;
 
 use std::time::{Duration, Instant};
 

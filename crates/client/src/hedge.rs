@@ -35,7 +35,7 @@ impl Client {
             }
             let finished = tokio::select! {
                 finished = in_flight.next() => finished,
-                () = tokio::time::sleep(HEDGE_DELAY), if asked < count => continue,
+                () = tokio::time::sleep(request.duration + HEDGE_DELAY), if asked < count => continue,
             };
             match (finished, last_failure.take()) {
                 (Some((server, Err(failure))), earlier) if failure.is_retryable => {

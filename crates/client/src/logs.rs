@@ -1,12 +1,14 @@
 //! Logs of sessions.
 //!
 //! A followed log survives the loss of a node or agent, and the hibernation of the session. After each reconnect, it continues
-//! with the time of the last line, and skips the bytes of that time that were returned before.
+//! with the time of the last line, and skips the bytes of that time that were returned before. If that line no
+//! longer exists, it warns of a gap.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt as _};
+use regent_types::duration::HumanDuration;
 use regent_types::{Code, LogTime, SessionName};
 
 use crate::backoff::FullJitter;
@@ -35,6 +37,22 @@ pub struct LogOptions {
     pub timestamps: bool,
 }
 
+impl LogOptions {
+    /// Returns the `since` that continues a log of which no line has arrived during the time `elapsed`.
+    fn since_after(&self, elapsed: Duration) -> Option<String> {
+        let since = if self.tail == Some(0) {
+            "0s"
+        } else {
+            self.since.as_ref()?
+        };
+        let elapsed = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
+        Some(match since.parse() {
+            Ok(HumanDuration(ms)) => HumanDuration(ms.saturating_add(elapsed)).to_string(),
+            Err(_) => since.to_owned(),
+        })
+    }
+}
+
 impl Client {
     /// Reads the log of a session. Returns pieces of any size.
     pub fn session_logs(
@@ -49,6 +67,9 @@ impl Client {
             options,
             connection: None,
             is_last_connection: false,
+            opened: None,
+            generation: 0,
+            completed: None,
             backoff: FullJitter::new(INITIAL_BACKOFF, MAX_BACKOFF),
         };
         stream::unfold(Some(reader), |reader| async {
@@ -71,6 +92,12 @@ struct LogReader {
     connection: Option<BoxStream<'static, Result<Bytes, Error>>>,
     /// True if the session had ended before this connection was opened, so that the log is complete at its end.
     is_last_connection: bool,
+    /// Time at which the first connection was requested, once it has opened.
+    opened: Option<Instant>,
+    /// Generation of the session before this connection was opened.
+    generation: u64,
+    /// Generation whose log was read to its end, unless lines have arrived since.
+    completed: Option<u64>,
     backoff: FullJitter,
 }
 
@@ -92,7 +119,13 @@ impl LogReader {
                 Some(Ok(bytes)) => {
                     self.backoff.reset();
                     let text = self.position.feed(&bytes);
+                    if std::mem::take(&mut self.position.has_jumped) && !self.has_restarted().await {
+                        tracing::warn!(
+                            "lines may be missing: the log no longer has the last line that was read"
+                        );
+                    }
                     if !text.is_empty() {
+                        self.completed = None;
                         return Ok(Some(text.into()));
                     }
                 }
@@ -101,10 +134,18 @@ impl LogReader {
                 ended => {
                     tracing::debug!(?ended, "the connection to the log ended; reconnecting");
                     self.connection = None;
+                    self.completed = self.completed.or(ended.is_none().then_some(self.generation));
                     tokio::time::sleep(self.backoff.next_delay()).await;
                 }
             }
         }
+    }
+
+    /// Returns whether the session has another log than the one that was read to its end.
+    async fn has_restarted(&mut self) -> bool {
+        let session = self.client.session(&self.session).await;
+        self.completed
+            .is_some_and(|completed| session.is_ok_and(|session| session.generation > completed))
     }
 
     /// Returns whether a failed connection may succeed later.
@@ -116,33 +157,33 @@ impl LogReader {
 
     async fn connect(&mut self) -> Result<BoxStream<'static, Result<Bytes, Error>>, Error> {
         if self.options.follow {
-            self.is_last_connection = self.client.session(&self.session).await?.state.is_final();
+            let session = self.client.session(&self.session).await?;
+            (self.is_last_connection, self.generation) = (session.state.is_final(), session.generation);
         }
-        let continued = self.position.reconnect();
-        let since = continued
-            .map(|time| time.to_string())
-            .or_else(|| self.options.since.clone());
+        let (tail, since) = match (self.position.reconnect(), self.opened) {
+            (Some(time), _) => (None, Some(time.to_string())),
+            (None, Some(opened)) => (None, self.options.since_after(opened.elapsed())),
+            (None, None) => (self.options.tail, self.options.since.clone()),
+        };
         let query = [
             ("timestamps", Some("true".to_owned())),
             ("follow", self.options.follow.then(|| "true".to_owned())),
             ("previous", self.options.previous.then(|| "true".to_owned())),
-            (
-                "tail",
-                self.options
-                    .tail
-                    .filter(|_| continued.is_none())
-                    .map(|tail| tail.to_string()),
-            ),
+            ("tail", tail.map(|tail| tail.to_string())),
             ("since", since),
         ];
         let query = query.into_iter().filter_map(|(name, value)| Some((name, value?)));
         let request = ApiRequest::get(["sessions", self.session.as_str(), "logs"]).query(query);
-        self.client.download(&request).await
+        let requested = Instant::now();
+        let connection = self.client.download(&request).await?;
+        self.opened.get_or_insert(requested);
+        Ok(connection)
     }
 }
 
 /// Position in a log, and conversion of its lines to text.
 #[derive(Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 struct Position {
     shows_times: bool,
     /// Start of a line with an incomplete time.
@@ -157,6 +198,8 @@ struct Position {
     in_line: bool,
     /// True if the returned text ends in the middle of a line.
     is_incomplete: bool,
+    /// True if a new connection began after the last line.
+    has_jumped: bool,
 }
 
 impl Position {
@@ -206,6 +249,7 @@ impl Position {
     fn begin_line(&mut self, text: &mut Vec<u8>) {
         let time = LogTime::of_line(&self.prefix);
         if time != self.last {
+            self.has_jumped |= self.skipped > 0;
             self.last = time;
             self.returned = 0;
             self.skipped = 0;
@@ -249,7 +293,35 @@ mod tests {
                     .map_or(0, |time| log.find(time.as_str()).unwrap());
                 let second = text_of(&mut position, &log[start..], size);
                 assert_eq!(first + &second, "one\ntwo\nthree\n\nfour", "{end}");
+                assert!(!position.has_jumped, "{end}");
             }
+        }
+    }
+
+    #[test]
+    fn missing_last_line_is_noticed() {
+        let mut position = Position::new(false);
+        position.feed(line(1, "one\n").as_bytes());
+        position.reconnect();
+        position.feed(line(3, "three\n").as_bytes());
+        assert!(position.has_jumped);
+    }
+
+    /// Regression: `--tail 0` lost the lines of an outage if none had arrived before it.
+    #[test]
+    fn empty_log_continues_at_its_first_request() {
+        for (tail, since, expected) in [
+            (Some(0), None, Some("7s")),
+            (Some(5), None, None),
+            (None, Some("1m"), Some("1m7s")),
+            (None, Some("2026-01-31T09:15:00Z"), Some("2026-01-31T09:15:00Z")),
+        ] {
+            let options = LogOptions {
+                tail,
+                since: since.map(str::to_owned),
+                ..LogOptions::default()
+            };
+            assert_eq!(options.since_after(Duration::from_secs(7)).as_deref(), expected);
         }
     }
 

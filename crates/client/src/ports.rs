@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use regent_types::exec::check_query_size;
 use regent_types::stream::ExecRequest;
 use regent_types::{Code, Problem, SessionName};
 use tokio_tungstenite::tungstenite::protocol::WebSocketConfig;
@@ -57,7 +58,19 @@ impl Client {
                 query.append_pair(name, "true");
             }
         }
-        let path = format!("/api/v1/sessions/{session}/exec?{}", query.finish());
+        for (name, value) in &request.env {
+            query.append_pair("env", &format!("{name}={value}"));
+        }
+        query.extend_pairs(request.cwd.iter().map(|cwd| ("cwd", cwd)));
+        query.extend_pairs(request.timeout.map(|timeout| ("timeout", timeout.to_string())));
+        if request.tty {
+            query.append_pair("width", &request.size.width.to_string());
+            query.append_pair("height", &request.size.height.to_string());
+        }
+        let query = query.finish();
+        check_query_size(&query)
+            .map_err(|detail| Error::Problem(Box::new(Problem::new(Code::InvalidRequest, detail))))?;
+        let path = format!("/api/v1/sessions/{session}/exec?{query}");
         let config = WebSocketConfig::default();
         let mut attempts = Attempts::new(self);
         attempts.starts_program = true;
@@ -89,9 +102,7 @@ impl Client {
     ) -> Result<Output, Error> {
         let request = ExecRequest {
             command: command.into_iter().map(Into::into).collect(),
-            tty: false,
-            stdin: false,
-            detach: false,
+            ..ExecRequest::default()
         };
         let (_input, output) = self.exec(session, &request).await?;
         output.collect().await

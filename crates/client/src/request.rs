@@ -1,5 +1,7 @@
 //! A request to the REST API, independent of the server that receives it.
 
+use std::time::Duration;
+
 use reqwest::{Method, Url};
 use serde::Serialize;
 
@@ -27,6 +29,8 @@ pub(crate) struct ApiRequest {
     pub(crate) retry_policy: RetryPolicy,
     /// True if `path` is relative to `/api/v1`.
     pub(crate) is_api: bool,
+    /// Time that a healthy server works on a read. The next server is asked that much later.
+    pub(crate) duration: Duration,
 }
 
 impl ApiRequest {
@@ -44,6 +48,7 @@ impl ApiRequest {
             if_match: None,
             retry_policy,
             is_api: true,
+            duration: Duration::ZERO,
         }
     }
 

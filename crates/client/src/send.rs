@@ -161,7 +161,7 @@ impl Client {
         if let Some(id) = last_event_id {
             builder = builder.header("Last-Event-ID", id);
         }
-        self.response_head(builder, server).await
+        self.response_head(builder, server, ATTEMPT_TIMEOUT).await
     }
 
     /// Downloads a response as a stream of chunks, from the first server that succeeds. The stream has no timeout.
@@ -169,12 +169,21 @@ impl Client {
         &self,
         request: &ApiRequest,
     ) -> Result<BoxStream<'static, Result<Bytes, Error>>, Error> {
+        self.download_within(request, ATTEMPT_TIMEOUT).await
+    }
+
+    /// Like [`Self::download`], with a timeout for the head of each server's response.
+    pub(crate) async fn download_within(
+        &self,
+        request: &ApiRequest,
+        timeout: Duration,
+    ) -> Result<BoxStream<'static, Result<Bytes, Error>>, Error> {
         let first = self.preferred();
         let mut last_error = None;
         for attempt in 0..self.server_count() {
             let server = (first + attempt) % self.server_count();
             match self
-                .response_head(self.build(request, server, None)?, server)
+                .response_head(self.build(request, server, None)?, server, timeout)
                 .await
             {
                 Ok(response) => {
@@ -197,8 +206,9 @@ impl Client {
         &self,
         builder: reqwest::RequestBuilder,
         server: usize,
+        timeout: Duration,
     ) -> Result<reqwest::Response, Error> {
-        match tokio::time::timeout(ATTEMPT_TIMEOUT, self.successful_response(builder, server)).await {
+        match tokio::time::timeout(timeout, self.successful_response(builder, server)).await {
             Ok(result) => result.map_err(|failure| failure.error),
             Err(_) => Err(Error::UnexpectedResponse {
                 server: self.server_name(server).to_owned(),

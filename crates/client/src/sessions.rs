@@ -4,6 +4,7 @@ use std::time::Duration;
 
 #[cfg(doc)]
 use regent_types::Code;
+use regent_types::observe::{SessionUsage, Timeline};
 use regent_types::session::{
     CreateSession, OpenSession, PatchSession, Session, SessionAction, SessionLink, SessionList, SessionState,
     ShareSession,
@@ -18,6 +19,8 @@ use crate::{Client, Error};
 /// Delay before a starting session is read again. Doubles each time. A process starts in about this time.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(15);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Time that a measurement takes at most on a healthy agent.
+const MEASUREMENT_DURATION: Duration = Duration::from_secs(3);
 
 /// Filter for lists of sessions. The default matches all sessions.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -26,6 +29,8 @@ pub struct SessionFilter {
     pub user: Option<UserName>,
     /// Sessions in this state.
     pub state: Option<SessionState>,
+    /// Sessions that have not ended (`true`), or that have (`false`).
+    pub live: Option<bool>,
     /// Sessions on this agent.
     pub agent: Option<AgentId>,
     /// Sessions with this tag.
@@ -38,6 +43,7 @@ impl SessionFilter {
             ("user", self.user.as_ref().map(ToString::to_string)),
             ("state", self.state.map(|state| state.as_str().to_owned())),
             ("agent", self.agent.as_ref().map(ToString::to_string)),
+            ("live", self.live.map(|live| live.to_string())),
             ("tag", self.tag.clone()),
         ]
         .into_iter()
@@ -82,16 +88,56 @@ impl Client {
     /// # Errors
     /// [`Error::SessionEnded`] if the session failed or was stopped, and those of [`Client::session`].
     pub async fn wait_until_started(&self, name: &SessionName) -> Result<Session, Error> {
+        let outcome = |session: &Session| {
+            has_started(session.state, session.generation)
+                .filter(|started| !(*started && session.agent_offline))
+        };
+        match self
+            .wait_for_session(name, |session| outcome(session).is_some())
+            .await?
+        {
+            session if outcome(&session) == Some(true) => Ok(session),
+            session => Err(Error::SessionEnded(Box::new(session))),
+        }
+    }
+
+    /// Reads a session until it meets a condition, without a time limit.
+    ///
+    /// # Errors
+    /// Those of [`Client::session`].
+    pub async fn wait_for_session(
+        &self,
+        name: &SessionName,
+        mut condition: impl FnMut(&Session) -> bool,
+    ) -> Result<Session, Error> {
         let mut interval = MIN_POLL_INTERVAL;
         loop {
             let session = self.session(name).await?;
-            match has_started(session.state, session.generation) {
-                Some(true) if !session.agent_offline => return Ok(session),
-                Some(false) => return Err(Error::SessionEnded(Box::new(session))),
-                Some(true) | None => tokio::time::sleep(interval).await,
+            if condition(&session) {
+                return Ok(session);
             }
+            tokio::time::sleep(interval).await;
             interval = (interval * 2).min(MAX_POLL_INTERVAL);
         }
+    }
+
+    /// Measures CPU, memory and processes of a session. Takes one or two seconds, and does not wake the session.
+    ///
+    /// # Errors
+    /// Those of [`Client::session`]; [`Code::WrongState`] unless it runs; [`Code::AgentUnreachable`].
+    pub async fn session_usage(&self, name: &SessionName) -> Result<SessionUsage, Error> {
+        let mut request = ApiRequest::get(["sessions", name.as_str(), "usage"]);
+        request.duration = MEASUREMENT_DURATION;
+        self.fetch(request).await
+    }
+
+    /// Returns the latest changes of a session in words.
+    ///
+    /// # Errors
+    /// Those of [`Client::session`].
+    pub async fn session_timeline(&self, name: &SessionName) -> Result<Timeline, Error> {
+        self.fetch(ApiRequest::get(["sessions", name.as_str(), "timeline"]))
+            .await
     }
 
     /// Returns one page of the matching sessions, in alphabetical order.

@@ -32,9 +32,28 @@ impl Client {
     /// # Errors
     /// [`Code::Forbidden`] for callers other than operators; [`Code::InvalidRequest`] with the invalid field.
     pub async fn apply_template(&self, manifest: &Manifest) -> Result<Template, Error> {
-        let name = manifest.metadata.name.as_str();
-        self.fetch(ApiRequest::put(["templates", name]).body(manifest))
+        self.apply_manifest(&manifest.metadata.name, manifest, false)
             .await
+    }
+
+    /// Like [`Client::apply_template`], for a manifest that may have other keys; see [`Template::warnings`]. A dry run stores
+    /// nothing.
+    ///
+    /// # Errors
+    /// Those of [`Client::apply_template`].
+    pub async fn apply_manifest(
+        &self,
+        name: &TemplateName,
+        manifest: &impl serde::Serialize,
+        dry_run: bool,
+    ) -> Result<Template, Error> {
+        let query = dry_run.then(|| ("dryRun", "true".to_owned()));
+        self.fetch(
+            ApiRequest::put(["templates", name.as_str()])
+                .query(query)
+                .body(manifest),
+        )
+        .await
     }
 
     /// Returns one page of the templates, in alphabetical order.

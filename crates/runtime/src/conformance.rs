@@ -8,6 +8,7 @@ mod exclusive;
 mod isolation;
 mod programs;
 mod restarts;
+mod usage;
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -99,6 +100,7 @@ pub async fn check(target: &dyn Target) -> Result<(), Violation> {
     ports(target).await?;
     programs::logs(target).await?;
     programs::programs(target).await?;
+    usage::usage(target).await?;
     exits(target).await?;
     restarts::homes(target).await?;
     restarts::halts(target).await?;

@@ -3,12 +3,16 @@
 //! Docker and Kubernetes cannot send signals to such a program. [`in_shell`] therefore starts it through the shell of the
 //! container, which first prints its process id and then becomes the program. [`take_pid`] reads this id, and [`kill`]
 //! returns the command that sends a signal to it.
+//!
+//! Invariant: the user's variables take effect only in the last step of that shell. They are never arguments, which engines
+//! put into their events and audit logs.
 
 use std::io;
 
 use bytes::{Bytes, BytesMut};
 use futures::future::{BoxFuture, Shared};
 use futures::stream::{self, BoxStream, StreamExt as _};
+use regent_types::SessionName;
 use regent_types::exec::{Channel, TerminalSize};
 use regent_types::stream::ExecRequest;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -37,11 +41,17 @@ const MAX_PID_BYTES: usize = 12;
 /// Maximum pieces of standard error that may arrive before the process id. The two outputs have no common order.
 const MAX_EARLY_PIECES: usize = 256;
 
-/// Prints the process id, and becomes the program.
-const START: &str = r#"echo "$$"; exec "$@""#;
-/// Starts the program in the background, unless it does not exist.
-const START_DETACHED: &str = r#"command -v "$1" >/dev/null || { echo "$1: not found" >&2; exit 127; }
-"$@" </dev/null >/dev/null 2>&1 &"#;
+/// Terminal type of programs in a terminal, unless the user sets another one.
+pub const TERM: &str = "xterm-256color";
+/// Variable from which the script of [`in_shell`] takes the result of [`exports`].
+pub const EXPORTS: &str = "REGENT_EXPORTS";
+
+/// Starts the program in the background, unless it does not exist or cannot be executed.
+const START_DETACHED: &str = r#"case $1 in */*)
+  [ ! -e "$1" ] || { [ -f "$1" ] && [ -x "$1" ]; } || { echo "$1: cannot execute" >&2; exit 126; }
+esac
+command -v "$1" >/dev/null || { echo "$1: not found" >&2; exit 127; }
+exec "$@" </dev/null >/dev/null 2>&1 &"#;
 /// Sends a signal to the process group of the program. Omits `--`, for which busybox fails after sending the signal.
 const KILL: &str = r#"kill "-$1" "-$2" 2>/dev/null || kill "-$1" "$2""#;
 
@@ -67,9 +77,56 @@ pub trait ProgramControl: Send + Sync {
     fn signal(&self, signal: &'static str) -> BoxFuture<'_, ()>;
 }
 
-/// Returns the command that starts a program through the shell of its container.
-pub fn in_shell(command: &[String]) -> Vec<String> {
-    script(START, command)
+/// Returns the command that starts a program through the shell of its container. The shell runs `prologue` first.
+pub fn in_shell(request: &ExecRequest, prologue: &str) -> Vec<String> {
+    let mut lines = vec![prologue.to_owned()];
+    if request.tty {
+        // Before the process id, so that it cannot undo a later change of the size.
+        let TerminalSize { width, height } = request.size;
+        lines.push(format!(
+            "stty rows {height} cols {width} >/dev/null 2>&1; export TERM={TERM}"
+        ));
+    }
+    lines.push(r#"echo "$$""#.to_owned());
+    if let Some(cwd) = &request.cwd {
+        // Otherwise `cd` would search `CDPATH`, and give `-` a meaning.
+        let start = if cwd.starts_with('/') { "" } else { "./" };
+        let cwd = cwd.replace('\'', r"'\''");
+        lines.push(format!("cd -P '{start}{cwd}' || exit {CANNOT_EXECUTE}"));
+    }
+    if !request.env.is_empty() {
+        lines.push(format!(
+            "apply() {{ unset {EXPORTS}; eval \"$2\"; }}; apply '\n' \"${EXPORTS}\" || exit {CANNOT_EXECUTE}"
+        ));
+    }
+    lines.push(r#"exec "$@""#.to_owned());
+    script(&lines.join("\n"), &request.command)
+}
+
+/// Returns one line of shell code that sets the variables of a request, if it has any. `${1}` is a line break.
+pub fn exports(request: &ExecRequest) -> Option<String> {
+    let mut line = "export".to_owned();
+    for (name, value) in &request.env {
+        line.push_str(" \"");
+        for character in name.chars().chain(['=']).chain(value.chars()) {
+            match character {
+                '\n' => line.push_str("${1}"),
+                '"' | '$' | '`' | '\\' => line.extend(['\\', character]),
+                _ => line.push(character),
+            }
+        }
+        line.push('"');
+    }
+    (!request.env.is_empty()).then_some(line)
+}
+
+/// Returns the error for a request that needs a shell in a container without one.
+pub fn lacks_shell(session: &SessionName, action: &'static str) -> RuntimeError {
+    RuntimeError::WrongState {
+        session: session.clone(),
+        action,
+        state: "has no working /bin/sh; use an image with a shell".to_owned(),
+    }
 }
 
 /// Returns a request that starts a program in the background.
@@ -78,7 +135,7 @@ pub fn detached(request: &ExecRequest) -> ExecRequest {
         command: script(START_DETACHED, &request.command),
         tty: false,
         stdin: false,
-        detach: true,
+        ..request.clone()
     }
 }
 
@@ -184,17 +241,35 @@ mod tests {
     }
 
     #[test]
+    fn variables_pass_the_shell_unchanged_and_are_no_arguments() {
+        let value: String = ('\x01'..='\u{180}')
+            .chain(" $1 ${1} `id` \\\n\n1".chars())
+            .collect();
+        let request = ExecRequest {
+            command: ["printenv", "ODD", EXPORTS].map(str::to_owned).into(),
+            env: [("ODD".to_owned(), value.clone())].into(),
+            ..ExecRequest::default()
+        };
+        let (command, exports) = (in_shell(&request, ""), exports(&request).unwrap());
+        assert!(!exports.contains('\n') && !command[2].contains("ODD"));
+        let mut shell = Command::new(&command[0]);
+        let output = shell.args(&command[1..]).env(EXPORTS, exports).output().unwrap();
+        let output = String::from_utf8(output.stdout).unwrap();
+        assert_eq!(output.split_once('\n').unwrap().1, value + "\n");
+    }
+
+    #[test]
     fn scripts_start_detach_and_kill_a_program() {
         let run = |command: Vec<String>| Command::new(&command[0]).args(&command[1..]).output().unwrap();
         let words = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
-        let started = run(in_shell(&words("printf %s a$b")));
-        assert!(started.stdout.ends_with(b"\na$b"));
         let request = |command: &str| ExecRequest {
             command: words(command),
-            tty: false,
-            stdin: false,
             detach: true,
+            ..ExecRequest::default()
         };
+        let started = run(in_shell(&request("printf %s a$b"), ""));
+        assert!(started.stdout.ends_with(b"\na$b"));
+        assert_eq!(run(detached(&request("/")).command).status.code(), Some(126));
         assert_eq!(
             run(detached(&request("no-such-program")).command).status.code(),
             Some(i32::from(NOT_FOUND))

@@ -23,6 +23,7 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use regent_stream::BoxedDuplex;
 use regent_types::agent::Isolation;
+use regent_types::observe::SessionUsage;
 use regent_types::problem::quoted;
 use regent_types::stream::{ExecRequest, LogRequest, PortTarget};
 use regent_types::{ClusterId, FencingToken, SessionName};
@@ -36,6 +37,7 @@ mod blocking;
 #[cfg(feature = "testing")]
 pub mod conformance;
 pub mod deadlines;
+pub mod engine_log;
 mod error;
 pub mod exec;
 pub mod fence;
@@ -44,6 +46,7 @@ pub mod lifeline;
 pub mod names;
 pub mod saved_logs;
 mod spec;
+pub mod usage;
 pub mod watchdog;
 
 pub use blocking::run_blocking;
@@ -52,7 +55,7 @@ pub use regent_types::agent::TemplateKind;
 pub use regent_types::frame::{Exclusive, Exit};
 pub use spec::{
     ContainerSpec, ENV_GENERATION, ENV_SESSION, ENV_TOKEN, Generation, HibernateMode, PortSpec, SessionRef,
-    StartSpec, Stop,
+    StartSpec, Stop, requested_capabilities, requested_user,
 };
 
 /// Backend that runs an agent's sessions.
@@ -296,6 +299,13 @@ pub trait Runtime: Send + Sync + 'static {
         false
     }
 
+    /// Returns the command with which [`Runtime::exec`] starts the program that copies [files](regent_types::exec::files).
+    fn file_program<'a>(
+        &'a self,
+        session: &'a SessionName,
+        generation: Generation,
+    ) -> BoxFuture<'a, Result<Vec<String>, RuntimeError>>;
+
     /// Starts a program in a running session, with the user, environment and limits of the session.
     fn exec<'a>(
         &'a self,
@@ -303,6 +313,13 @@ pub trait Runtime: Send + Sync + 'static {
         generation: Generation,
         request: &'a ExecRequest,
     ) -> BoxFuture<'a, Result<StartedProgram, RuntimeError>>;
+
+    /// Measures a running session, including the programs that users started in it. Takes about [`usage::INTERVAL`].
+    fn usage<'a>(
+        &'a self,
+        session: &'a SessionName,
+        generation: Generation,
+    ) -> BoxFuture<'a, Result<SessionUsage, RuntimeError>>;
 
     /// Returns a stream of future events. Sessions started by an earlier agent process send events only after
     /// the first `list`.

@@ -119,13 +119,16 @@ impl SavedLogs {
             .create(&self.folder)?;
         self.prune()?;
         let mut text = fs::read(path).unwrap_or_default();
-        let last_line = text.trim_ascii_end().rsplit(|byte| *byte == b'\n').next();
+        let last_line = text.split_inclusive(|byte| *byte == b'\n').next_back();
         let last = last_line.and_then(LogTime::of_line);
         // A repeated stop saves the same lines again.
         let new = log
             .split_inclusive(|byte| *byte == b'\n')
             .skip_while(|line| last.is_some() && LogTime::of_line(line) <= last);
-        text.extend(new.flatten());
+        for line in new {
+            end_line(&mut text);
+            text.extend_from_slice(line);
+        }
         let path_of_copy = path.with_extension("new");
         let mut file = fs::OpenOptions::new()
             .write(true)
@@ -133,7 +136,7 @@ impl SavedLogs {
             .truncate(true)
             .mode(0o600)
             .open(&path_of_copy)?;
-        file.write_all(last_lines(&text, MAX_SAVED_BYTES))?;
+        file.write_all(&last_lines(&text, MAX_SAVED_BYTES))?;
         fs::rename(path_of_copy, path)
     }
 
@@ -165,16 +168,24 @@ fn earliest_line(age_ms: u64) -> LogTime {
     LogTime::from_unix_ns(earliest.as_nanos().cast_signed())
 }
 
-/// Returns the last complete lines of a log that have at most `max` bytes together.
-pub fn last_lines(log: &[u8], max: usize) -> &[u8] {
-    let Some(start) = log.len().checked_sub(max) else {
-        return log;
-    };
-    if start == 0 || log[start - 1] == b'\n' {
-        return &log[start..];
+/// Returns the last lines of a log that have at most `max` bytes together. A longer last line loses the start of its text.
+pub fn last_lines(log: &[u8], max: usize) -> Vec<u8> {
+    let start = log.len().saturating_sub(max);
+    let is_line_start = |at: &usize| *at == 0 || log[at - 1] == b'\n';
+    if let Some(at) = (start..log.len()).find(is_line_start) {
+        return log[at..].to_vec();
     }
-    let line_end = log[start..].iter().position(|byte| *byte == b'\n');
-    line_end.map_or(&[], |end| &log[start + end + 1..])
+    let line = (0..start).rfind(is_line_start).unwrap_or_default();
+    let time = log[line..].iter().take(LogTime::LENGTH + 1);
+    let text = log[start..].iter().skip(LogTime::LENGTH + 1);
+    time.chain(text).copied().collect()
+}
+
+/// Ends the last line of a log, so that another log can follow.
+pub fn end_line(log: &mut Vec<u8>) {
+    if log.last().is_some_and(|byte| *byte != b'\n') {
+        log.push(b'\n');
+    }
 }
 
 /// Returns the requested lines.
@@ -224,6 +235,14 @@ mod tests {
             ..LogRequest::default()
         };
         assert_eq!(logs.read(&name, 1, &request).await, Some(own.into_bytes()));
+    }
+
+    /// Regression: a last line above the limit left an empty log.
+    #[test]
+    fn long_last_line_keeps_its_time_and_its_end() {
+        let log = line(1, "short") + &line(2, &format!("{}end", "x".repeat(100)));
+        assert_eq!(last_lines(log.as_bytes(), 37), line(2, "xxend").as_bytes());
+        assert_eq!(last_lines(b"", 37), b"");
     }
 
     #[tokio::test]

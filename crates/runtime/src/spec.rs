@@ -1,6 +1,6 @@
 //! Arguments of the actions of a runtime.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use regent_types::frame::{Exclusive, StartSession};
@@ -12,6 +12,20 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum time that a start waits for the session's port. The session keeps running after that.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Capabilities of `security.startAsRoot`: they change owners, modes and users, signal processes of other users, and listen on
+/// low ports. All are in the default set of Docker and in the pod security standard `baseline`.
+const START_AS_ROOT: [&str; 7] = [
+    "CHOWN",
+    "DAC_OVERRIDE",
+    "FOWNER",
+    "KILL",
+    "NET_BIND_SERVICE",
+    "SETGID",
+    "SETUID",
+];
+/// Name by which the settings of an agent allow all of [`START_AS_ROOT`].
+const START_AS_ROOT_SET: &str = "start-as-root";
 
 /// Number of a session's start, from 1. The control plane raises it for each new start.
 pub type Generation = u64;
@@ -46,6 +60,8 @@ pub struct ContainerSpec {
     pub mounts: Vec<ManifestMount>,
     /// Security settings of the container.
     pub security: ManifestSecurity,
+    /// Requested size of `/dev/shm` in bytes. See [`StartSpec::shm_bytes`].
+    pub shm_bytes: Option<u64>,
     /// Labels that a Kubernetes node must have.
     pub node_selector: BTreeMap<String, String>,
     /// Taints of Kubernetes nodes that the session tolerates.
@@ -67,6 +83,41 @@ impl ContainerSpec {
     pub fn other_mounts(&self) -> impl Iterator<Item = &ManifestMount> {
         self.mounts.iter().filter(|mount| !is_home(mount))
     }
+}
+
+/// Returns the user id that a template requests for its container.
+pub fn requested_user(security: &ManifestSecurity) -> Option<u32> {
+    let root = (security.start_as_root == Some(true)).then_some(0);
+    security.run_as_user.or(root)
+}
+
+/// Returns the capabilities that a template requests, or an error for one that the agent's `setting` does not allow.
+pub fn requested_capabilities(
+    security: &ManifestSecurity,
+    allowed: &[String],
+    setting: &str,
+) -> Result<Vec<String>, String> {
+    let normalize = |name: &String| name.to_ascii_uppercase().trim_start_matches("CAP_").to_owned();
+    let is_allowed = |name: &str| {
+        let mut allowed = allowed.iter();
+        allowed.any(|one| normalize(one) == name || one == START_AS_ROOT_SET && START_AS_ROOT.contains(&name))
+    };
+    let mut names: BTreeSet<String> = security.capabilities.iter().map(normalize).collect();
+    if let Some(name) = names.iter().find(|name| !is_allowed(name)) {
+        return Err(format!(
+            "the template requests capability {name}, which this agent does not allow ({setting})"
+        ));
+    }
+    if security.start_as_root == Some(true) {
+        if !START_AS_ROOT.into_iter().all(is_allowed) {
+            return Err(format!(
+                "the template has security.startAsRoot, which this agent does not allow; an operator can start the \
+                 agent with --{setting} {START_AS_ROOT_SET}"
+            ));
+        }
+        names.extend(START_AS_ROOT.map(str::to_owned));
+    }
+    Ok(names.into_iter().collect())
 }
 
 /// Returns whether a mount is the home folder. StreamSpace's templates name it `user-home`.
@@ -124,7 +175,8 @@ pub struct StartSpec {
 }
 
 impl StartSpec {
-    /// Key of [`StartSpec::metadata`] for the template's health check, as JSON.
+    /// Key of [`StartSpec::metadata`] for the template's health check, as JSON. Its field `listedPort` has the settings of
+    /// the port of an HTTP check.
     pub const HEALTH_CHECK: &str = "healthCheck";
 
     /// Converts the payload of a start command. The error is a message for users.
@@ -140,10 +192,11 @@ impl StartSpec {
             ));
         }
         let health_check = spec.health_check.map(|check| {
-            (
-                Self::HEALTH_CHECK.to_owned(),
-                serde_json::json!(check).to_string(),
-            )
+            let http = check.http.as_ref();
+            let mut json = serde_json::json!(check);
+            json["listedPort"] =
+                serde_json::json!(http.and_then(|http| ManifestPort::find(&spec.ports, http.port)));
+            (Self::HEALTH_CHECK.to_owned(), json.to_string())
         });
         Ok(Self {
             session: payload.target.session_id,
@@ -175,6 +228,7 @@ impl StartSpec {
                 ports: spec.ports,
                 mounts: spec.volume_mounts,
                 security: spec.security,
+                shm_bytes: spec.shm_size.map(|size| size.0),
                 node_selector: spec.node_selector,
                 tolerations: spec.tolerations,
                 image_pull_secrets: spec.image_pull_secrets,
@@ -190,6 +244,15 @@ impl StartSpec {
             generation: self.generation,
             token: self.token,
         }
+    }
+
+    /// Returns the size of `/dev/shm`: the requested one, at most the memory limit.
+    pub fn shm_bytes(&self) -> Option<u64> {
+        self.container
+            .shm_bytes
+            .into_iter()
+            .chain(self.memory_bytes)
+            .min()
     }
 
     /// Returns the owner name for persistent home folders. Contains the user id, so that a later user with

@@ -29,10 +29,14 @@ pub(crate) mod metrics;
 mod observe;
 mod providers;
 mod router;
+mod session_timeline;
+mod session_usage;
+mod session_wait;
 mod sessions;
 mod sharing;
 mod sign_in;
 mod stored_json;
+mod template_ports;
 mod templates;
 mod tokens;
 mod users;
@@ -70,6 +74,8 @@ fn routes() -> OpenApiRouter<AppState> {
         .routes(routes!(sessions::wake))
         .routes(routes!(sessions::heartbeat))
         .routes(routes!(sessions::open))
+        .routes(routes!(session_usage::get))
+        .routes(routes!(session_timeline::get))
         .routes(routes!(sharing::share))
         .routes(routes!(sharing::unshare))
         .routes(routes!(streams::port::connect))

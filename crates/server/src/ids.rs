@@ -19,12 +19,12 @@ const SECRET_BYTES: usize = 32;
 /// Prefix of every API token, so that secret scanners can find leaked ones.
 const SECRET_PREFIX: &str = "regent_";
 
-/// Returns a new session name, `{user}-{template}-{8 hex digits}`, of at most 56 characters. Converts the user name to a DNS
-/// label. If both names are long, each gets half of the space.
+/// Returns a new session name, `{user}-{template}-{8 hex digits}`, of at most 56 characters. Converts both names to DNS
+/// labels. If both names are long, each gets half of the space.
 pub(crate) fn session_name(user: &UserName, template: &TemplateName) -> SessionName {
     let space = SESSION_NAME_CHARS - SUFFIX_CHARS - 1;
+    let template = slug(template.as_str());
     let slug = slug(user.as_str());
-    let template = template.as_str();
     let for_template = template.len().min(space - slug.len().min(space / 2));
     let slug = slug[..slug.len().min(space - for_template)].trim_end_matches('-');
     let template = template[..for_template].trim_end_matches('-');
@@ -117,6 +117,7 @@ mod tests {
         let templates = [
             "demo",
             "a",
+            "a._b.io",
             &"t".repeat(63),
             &format!("{}-{}", "t".repeat(26), "u".repeat(30)),
         ];

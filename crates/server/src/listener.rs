@@ -5,6 +5,7 @@
 //! Connections beyond the limits are closed immediately, so that the client tries another node.
 
 mod accept;
+mod buffers;
 mod capacity;
 mod timeouts;
 mod tls;
@@ -29,6 +30,7 @@ pub(crate) use self::accept::{Accept, Simulated};
 pub(crate) use self::tls::TlsPort;
 
 use self::accept::Accepted;
+use self::buffers::{LargeBuffers, ReadBuffer};
 use self::capacity::{Capacity, Slot};
 use self::timeouts::StreamWithTimeouts;
 use crate::api::slow_reader::SlowReader;
@@ -38,8 +40,6 @@ use crate::streams::browser::SessionsOnly;
 
 /// Delay after a failed accept. Usually the process has no free file descriptors, which only time resolves.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Buffer of a connection in each direction. Limits an unfinished request head, of which the address can take half.
-const MAX_BUFFER_BYTES: usize = 128 << 10;
 
 /// Serves connections until `stop` is cancelled, then finishes the requests in flight. The caller limits how long that may
 /// take.
@@ -50,6 +50,7 @@ pub(crate) async fn serve(
     stop: CancellationToken,
 ) {
     let capacity = Capacity::new(limits.connections_per_address);
+    let large_buffers = LargeBuffers::new();
     let connections = TaskTracker::new();
     let mut is_failing = false;
     loop {
@@ -78,6 +79,7 @@ pub(crate) async fn serve(
             }
         };
         let handshake = listener.handshake(raw, from);
+        let buffer = large_buffers.start(from.ip());
         let (service, stop) = (service.clone(), stop.clone());
         connections.spawn(async move {
             let accepted = tokio::select! {
@@ -85,8 +87,8 @@ pub(crate) async fn serve(
                 () = stop.cancelled() => None,
             };
             if let Some(accepted) = accepted {
-                let connection =
-                    serve_connection(accepted, from, slot, service, limits.request_head_timeout, stop);
+                let head_timeout = limits.request_head_timeout;
+                let connection = serve_connection(accepted, from, slot, buffer, service, head_timeout, stop);
                 let _ = contain(connection).await;
             }
         });
@@ -102,13 +104,16 @@ async fn serve_connection(
     accepted: Accepted,
     from: SocketAddr,
     slot: Slot,
+    buffer: Arc<ReadBuffer>,
     service: Arc<HttpService>,
     head_timeout: Duration,
     stop: CancellationToken,
 ) {
     let slow_reader = SlowReader::default();
     let of_requests = slow_reader.clone();
+    let of_heads = buffer.clone();
     let service = service_fn(move |mut request: Request<Incoming>| {
+        of_heads.expect_head(false);
         request.extensions_mut().insert(ConnectInfo::<SocketAddr>(from));
         if accepted.sessions_only {
             request.extensions_mut().insert(SessionsOnly);
@@ -119,9 +124,15 @@ async fn serve_connection(
         Box::pin(async move { Ok::<_, Infallible>(service.respond(request.map(Body::new)).await) })
     });
     let (client, descriptor) = slot.split();
-    let (stream, timer) = StreamWithTimeouts::new(accepted.stream, descriptor, head_timeout, slow_reader);
+    let (stream, timer) = StreamWithTimeouts::new(
+        accepted.stream,
+        descriptor,
+        buffer.clone(),
+        head_timeout,
+        slow_reader,
+    );
     let connection = Builder::new()
-        .max_buf_size(MAX_BUFFER_BYTES)
+        .max_buf_size(buffers::LARGE_BYTES)
         .timer(timer)
         .header_read_timeout(timeouts::IDLE_TIMEOUT)
         .serve_connection(TokioIo::new(stream), service)
@@ -137,5 +148,6 @@ async fn serve_connection(
     if let Err(error) = result {
         tracing::debug!(%from, %error, "connection failed");
     }
+    buffer.release();
     drop(client);
 }

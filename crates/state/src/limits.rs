@@ -79,6 +79,8 @@ pub const MAX_TEXT: usize = 2_000;
 pub const MAX_JSON: usize = 64 << 10;
 /// Maximum size of a template's manifest in bytes. Every session has a reference to it.
 pub const MAX_MANIFEST: usize = 64 << 10;
+/// Maximum size of the icons of all templates together, in bytes of their URLs. Fits 240 icons of the largest size.
+pub const MAX_ICONS: usize = 21 << 20;
 /// Maximum size of the name of a custom action in bytes.
 pub const MAX_ACTION: usize = 64;
 /// Maximum of all timeouts and durations in requests: ten years. Prevents overflows.

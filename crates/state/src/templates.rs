@@ -3,12 +3,14 @@
 use regent_types::{Revision, TemplateName};
 use serde::{Deserialize, Serialize};
 
-use crate::limits::{MAX_MANIFEST, MAX_TEMPLATES};
+use crate::State;
+use crate::limits::{MAX_ICONS, MAX_MANIFEST, MAX_TEMPLATES};
 use crate::outcome::{Applied, Outcome, Rejection, check_limit, check_revision};
 use crate::policy::Permission;
 use crate::record::{Manifest, Template, TemplateFields};
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
+use crate::time::Timestamp;
 
 pub(crate) mod builtin;
 pub(crate) mod record;
@@ -31,46 +33,59 @@ pub struct PutTemplate {
     pub optional: TemplateFields,
 }
 
+impl PutTemplate {
+    /// Returns the template that the operation would store in this state, or the reason why it would be rejected.
+    pub fn template(&self, state: &State, now: Timestamp) -> Result<Template, Rejection> {
+        if self.create_only {
+            state.require_absent::<Template>(&self.name)?;
+        }
+        if self.if_match.is_some() {
+            check_revision(state.require::<Template>(&self.name)?.changed, self.if_match)?;
+        }
+        let bytes = self.manifest.text.len();
+        if bytes > MAX_MANIFEST {
+            let message = format!("must have at most {MAX_MANIFEST} bytes, not {bytes}");
+            return Err(Rejection::invalid("manifest", message));
+        }
+        let old = state.template(&self.name);
+        let mut optional = self.optional.clone();
+        if let Some(allowed) = optional.allowed.take() {
+            allowed.check("spec.allowedUsers", "spec.allowedGroups")?;
+            let old = old.and_then(|old| old.optional.allowed.as_ref());
+            optional.allowed = Some(allowed.with_ids(state, old));
+        }
+        if old.is_none() {
+            check_limit(state.templates().len(), MAX_TEMPLATES, "templates")?;
+        }
+        let others = state.templates().values().filter(|other| other.name != self.name);
+        let icons = others.map(|other| other.optional.icon_bytes());
+        if optional.icon.is_some() && icons.sum::<usize>() + optional.icon_bytes() > MAX_ICONS {
+            return Err(Rejection::QuotaExceeded(format!(
+                "the icons of all templates would have more than {} MiB; use smaller icons, or none",
+                MAX_ICONS >> 20
+            )));
+        }
+        Ok(Template {
+            name: self.name.clone(),
+            manifest: self.manifest.clone(),
+            cpu: self.cpu,
+            memory: self.memory,
+            built_in: false,
+            created_at: old.map_or(now, |old| old.created_at),
+            updated_at: now,
+            changed: Revision(0),
+            optional,
+        })
+    }
+}
+
 /// Creates or updates a template. A built-in template that was updated counts as the user's own.
 pub(crate) fn put(txn: &mut Txn<'_>, op: &PutTemplate) -> Applied {
     txn.authorize(Permission::ChangeTemplate)?;
-    let state = txn.state();
-    if op.create_only {
-        state.require_absent::<Template>(&op.name)?;
-    }
-    if op.if_match.is_some() {
-        check_revision(state.require::<Template>(&op.name)?.changed, op.if_match)?;
-    }
-    let bytes = op.manifest.text.len();
-    if bytes > MAX_MANIFEST {
-        let message = format!("must have at most {MAX_MANIFEST} bytes, not {bytes}");
-        return Err(Rejection::invalid("manifest", message));
-    }
-    let mut optional = op.optional.clone();
-    if let Some(allowed) = optional.allowed.take() {
-        allowed.check("spec.allowedUsers", "spec.allowedGroups")?;
-        let old = state
-            .template(&op.name)
-            .and_then(|old| old.optional.allowed.as_ref());
-        optional.allowed = Some(allowed.with_ids(state, old));
-    }
-    let created_at = state.template(&op.name).map(|old| old.created_at);
-    if created_at.is_none() {
-        check_limit(state.templates().len(), MAX_TEMPLATES, "templates")?;
-    }
-    let template = Template {
-        name: op.name.clone(),
-        manifest: op.manifest.clone(),
-        cpu: op.cpu,
-        memory: op.memory,
-        built_in: false,
-        created_at: created_at.unwrap_or(txn.now()),
-        updated_at: txn.now(),
-        changed: Revision(0),
-        optional,
-    };
+    let template = op.template(txn.state(), txn.now())?;
+    let is_new = txn.state().template(&op.name).is_none();
     let template = txn.put(EventKind::TemplateApplied, template);
-    Ok(Outcome::upserted(template, created_at.is_none()))
+    Ok(Outcome::upserted(template, is_new))
 }
 
 /// Deletes a template. Its sessions continue, but are closed to their owners if it was for certain users only.

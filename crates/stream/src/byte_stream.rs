@@ -11,18 +11,18 @@ use regent_types::stream::{END, StreamReply};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 use tokio_tungstenite::tungstenite::protocol::Role;
-use tokio_tungstenite::tungstenite::protocol::frame::coding::{Control, Data, OpCode};
+use tokio_tungstenite::tungstenite::protocol::frame::coding::{CloseCode, Control, Data, OpCode};
 use tokio_util::io::poll_read_buf;
 
 use crate::CHUNK_BYTES;
-use crate::frame::{self, Frame, Payload};
+use crate::frame::{self, Frame, Payload, Violation};
 
 /// Interval of heartbeats while a stream is read. Load balancers close connections that are idle for a minute.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(25);
 /// Buffer for headers and for bytes that arrive together with them. The rest of a frame needs no buffer.
 const HEADER_BUFFER_BYTES: usize = 2 << 10;
-/// Status code of a close frame that ends a stream with an error.
-const ABORTED: [u8; 2] = 1011_u16.to_be_bytes();
+/// Size of unsent pongs from which further pings get no answer.
+const MAX_PONG_BYTES: usize = 2 << 10;
 /// Maximum size of the reason in a close frame.
 const MAX_REASON_BYTES: usize = 123;
 
@@ -34,6 +34,7 @@ const MAX_REASON_BYTES: usize = 123;
 ///
 /// Heartbeats are pongs, which need no answer: the other side may not read for hours, and an answer after the end of the
 /// stream would reset the connection while its last bytes are on their way. TCP detects unreachable hosts.
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub struct ByteStream<S> {
     io: S,
     role: Role,
@@ -41,6 +42,8 @@ pub struct ByteStream<S> {
     received: BytesMut,
     /// Rest of the current frame.
     payload: Payload,
+    /// Whether further fragments of a message must follow.
+    is_in_message: bool,
     /// Data frame that was not sent completely. Control frames follow it.
     data: BytesMut,
     control: BytesMut,
@@ -70,6 +73,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ByteStream<S> {
             role,
             received,
             payload: Payload::default(),
+            is_in_message: false,
             data: BytesMut::new(),
             control: BytesMut::new(),
             is_read_ended: false,
@@ -96,17 +100,26 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ByteStream<S> {
 
     /// Closes the WebSocket in both directions.
     pub async fn close(&mut self) -> io::Result<()> {
-        self.end_with_close(&[]);
+        self.end_with_close(CloseCode::Normal, "");
         self.flush().await
     }
 
     /// Closes the WebSocket with an error. The reads of the other side fail with the start of `reason`.
     pub async fn abort(&mut self, reason: &str) -> io::Result<()> {
-        if !self.is_closed {
-            let reason = &reason.as_bytes()[..reason.floor_char_boundary(MAX_REASON_BYTES)];
-            self.end_with_close(&[&ABORTED, reason].concat());
-        }
+        self.end_with_close(CloseCode::Error, reason);
         self.flush().await
+    }
+
+    /// Ends the connection after its close frame, and discards input until the other side has closed it too. Unread input
+    /// would reset the connection, and the other side could miss the last frames.
+    pub async fn linger(mut self) -> io::Result<()> {
+        self.io.shutdown().await?;
+        tokio::io::copy(&mut self.io, &mut tokio::io::sink()).await?;
+        Ok(())
+    }
+
+    pub(crate) fn is_read_ended(&self) -> bool {
+        self.is_read_ended
     }
 
     /// Sends a heartbeat without waiting, also after the end of this direction. Fails if the connection is closed.
@@ -118,12 +131,23 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ByteStream<S> {
         Ok(())
     }
 
-    /// Ends both directions. The next write or flush sends the close frame.
-    fn end_with_close(&mut self, content: &[u8]) {
-        self.is_closed = true;
+    /// Ends both directions, unless they are closed already. The next write or flush sends the close frame.
+    fn end_with_close(&mut self, code: CloseCode, reason: &str) {
+        if std::mem::replace(&mut self.is_closed, true) {
+            return;
+        }
         self.is_write_ended = true;
+        let reason = &reason.as_bytes()[..reason.floor_char_boundary(MAX_REASON_BYTES)];
+        let content = [&u16::from(code).to_be_bytes(), reason].concat();
         let close = OpCode::Control(Control::Close);
-        frame::append(&mut self.control, close, content, self.role);
+        frame::append(&mut self.control, close, &content, self.role);
+    }
+
+    /// Closes the WebSocket because the other side broke a rule, and returns the error for the reader.
+    fn fail(&mut self, cx: &mut Context<'_>, Violation(code, reason): Violation) -> io::Error {
+        self.end_with_close(code, reason);
+        let _ = self.send_control(cx);
+        invalid(reason)
     }
 
     /// Waits for bytes of the stream. Returns false at its end.
@@ -139,17 +163,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ByteStream<S> {
                     self.is_read_ended = true;
                     return Poll::Ready(Ok(false));
                 }
-                Frame::Binary(_) | Frame::Text(_) => {
-                    return Poll::Ready(Err(invalid(
-                        "received a message after the end, or a text; streams consist of binary messages",
-                    )));
+                Frame::Binary(_) => {
+                    let late = Violation::protocol("received a message after the end");
+                    return Poll::Ready(Err(self.fail(cx, late)));
                 }
+                Frame::Text(_) => return Poll::Ready(Err(self.fail(cx, Violation::TEXT))),
                 Frame::Ping(content) => self.send_pong(cx, &content)?,
                 Frame::Pong => {}
-                Frame::Close(content) => {
-                    self.end_with_close(&[]);
-                    if let Some(reason) = content.strip_prefix(&ABORTED) {
-                        let reason = String::from_utf8_lossy(reason);
+                Frame::Close(code, reason) => {
+                    self.end_with_close(CloseCode::Normal, "");
+                    if !matches!(code, CloseCode::Normal | CloseCode::Away) {
+                        let reason = match &*reason {
+                            "" => format!("closed with code {code}"),
+                            _ => reason,
+                        };
                         return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, reason)));
                     }
                     if !std::mem::replace(&mut self.is_read_ended, true) {
@@ -163,8 +190,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ByteStream<S> {
 
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Frame>> {
         loop {
-            if let Some(frame) = Frame::parse(&mut self.received, self.role)? {
-                return Poll::Ready(Ok(frame));
+            match Frame::parse(&mut self.received, self.role, &mut self.is_in_message) {
+                Ok(Some(frame)) => return Poll::Ready(Ok(frame)),
+                Ok(None) => {}
+                Err(violation) => return Poll::Ready(Err(self.fail(cx, violation))),
             }
             self.received.reserve(HEADER_BUFFER_BYTES);
             let read = poll_read_buf(Pin::new(&mut self.io), cx, &mut self.received);
@@ -186,9 +215,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ByteStream<S> {
         }
     }
 
-    /// Sends a pong, unless another one waits already or this side has ended its direction.
+    /// Sends a pong, unless too many wait already or this side has ended its direction.
     fn send_pong(&mut self, cx: &mut Context<'_>, content: &[u8]) -> io::Result<()> {
-        if self.control.is_empty() && !self.is_write_ended {
+        if self.control.len() < MAX_PONG_BYTES && !self.is_write_ended {
             frame::append(
                 &mut self.control,
                 OpCode::Control(Control::Pong),
@@ -196,7 +225,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ByteStream<S> {
                 self.role,
             );
         }
-        // Otherwise the task that writes sends it, and only that task may wait for the connection.
+        self.send_control(cx)
+    }
+
+    /// Starts to send control frames on behalf of the reader.
+    fn send_control(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        // Otherwise the task that writes sends them, and only that task may wait for the connection.
         if self.data.is_empty() {
             let _ = self.poll_send(cx)?;
         }
@@ -293,6 +327,7 @@ mod tests {
     use tokio::time::timeout;
     use tokio_tungstenite::WebSocketStream;
     use tokio_tungstenite::tungstenite::Message;
+    use tokio_tungstenite::tungstenite::protocol::CloseFrame;
 
     use super::*;
 
@@ -421,7 +456,10 @@ mod tests {
         let expected = [
             Message::binary(b"bytes".as_slice()),
             Message::Pong("a".into()),
-            Message::Close(None),
+            Message::Close(Some(CloseFrame {
+                code: CloseCode::Normal,
+                reason: "".into(),
+            })),
         ];
         assert_eq!(seen, expected);
         assert!(server.write_all(b"late").await.is_err());
@@ -433,6 +471,33 @@ mod tests {
         server.abort(&"ä".repeat(100)).await.unwrap();
         let error = client.read_u8().await.unwrap_err();
         assert_eq!(error.to_string(), "ä".repeat(61));
+    }
+
+    /// Every ping is answered in order, also between fragments and while the writer is blocked.
+    #[tokio::test]
+    async fn pings_between_fragments_are_answered() {
+        let (near, mut far) = duplex(1 << 10);
+        let mut stream = ByteStream::server(near);
+        stream.write_all(&[0; 2_000]).await.unwrap();
+        let frames = [
+            (0x02, "a"),
+            (0x89, "1"),
+            (0x00, "b"),
+            (0x89, "2"),
+            (0x80, "c"),
+            (0x81, END),
+        ];
+        for (first, content) in frames {
+            let size = 0x80 | u8::try_from(content.len()).unwrap();
+            let frame = [&[first, size, 0, 0, 0, 0], content.as_bytes()].concat();
+            far.write_all(&frame).await.unwrap();
+        }
+        let mut received = String::new();
+        stream.read_to_string(&mut received).await.unwrap();
+        assert_eq!(received, "abc");
+        let mut sent = [0; 2_010];
+        tokio::try_join!(stream.flush(), far.read_exact(&mut sent)).unwrap();
+        assert_eq!(sent[2_004..], *b"\x8a\x011\x8a\x012");
     }
 
     #[tokio::test]

@@ -21,6 +21,8 @@ const HALF_CLOSED_TIMEOUT: Duration = Duration::from_mins(10);
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval of these tests.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(3);
+/// Time for the node to receive the reason of a failure.
+const REASON_TIMEOUT: Duration = Duration::from_secs(1);
 /// Buffer for discarded bytes.
 const DISCARD_BYTES: usize = 4 << 10;
 
@@ -48,16 +50,32 @@ pub async fn relay(node: impl Duplex, agent: impl Duplex) -> io::Result<()> {
 }
 
 /// Like [`copy`], but also ends if the stream is closed while the program does not read. The end of the stream then waits
-/// behind unread bytes, and only a write detects it.
+/// behind unread bytes, and only a write detects it. Tells the node why the copy failed.
 pub async fn copy_to_program(stream: ByteStream<impl Duplex>, program: impl Duplex) -> io::Result<()> {
     let shared = Mutex::new((stream, None));
-    let mut copied = pin!(copy(Watched(&shared), program, |_, _| {}));
+    let copied = copy_watched(&shared, program).await;
+    let (mut stream, _) = shared.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let reason = match &copied {
+        Ok(()) if stream.is_read_ended() => return copied,
+        Ok(()) => "the program closed the connection".to_owned(),
+        Err(error) => format!("the connection to the program failed: {error}"),
+    };
+    let explain = async {
+        stream.abort(&reason).await?;
+        stream.linger().await
+    };
+    let _ = timeout(REASON_TIMEOUT, explain).await;
+    copied
+}
+
+async fn copy_watched(shared: &Shared<ByteStream<impl Duplex>>, program: impl Duplex) -> io::Result<()> {
+    let mut copied = pin!(copy(Watched(shared), program, |_, _| {}));
     loop {
         if let Ok(copied) = timeout(HEARTBEAT_INTERVAL, &mut copied).await {
             return copied;
         }
         poll_fn(|cx| {
-            let (stream, unread_since) = &mut *lock(&shared);
+            let (stream, unread_since) = &mut *lock(shared);
             let is_stalled = unread_since.is_some_and(|since| since.elapsed() >= STALL_TIMEOUT);
             Poll::Ready(if is_stalled {
                 stream.send_heartbeat(cx)

@@ -3,15 +3,17 @@
 //! tungstenite reads and writes their headers. Its own connections hold complete messages in memory, and keep the buffers
 //! when they are idle.
 
-use std::io::{self, Cursor};
+use std::io::Cursor;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use tokio_tungstenite::tungstenite::protocol::Role;
 use tokio_tungstenite::tungstenite::protocol::frame::FrameHeader;
-use tokio_tungstenite::tungstenite::protocol::frame::coding::{Control, Data, OpCode};
+use tokio_tungstenite::tungstenite::protocol::frame::coding::{CloseCode, Control, Data, OpCode};
 
-/// Maximum size of a text message, and of the payload of a control frame.
+/// Maximum size of a text message.
 const MAX_TEXT_BYTES: u64 = 16 << 10;
+/// Maximum size of the payload of a control frame.
+const MAX_CONTROL_BYTES: u64 = 125;
 /// Maximum size of a header.
 const MAX_HEADER_BYTES: usize = 14;
 
@@ -23,8 +25,23 @@ pub(crate) enum Frame {
     Text(Bytes),
     Ping(Bytes),
     Pong,
-    /// Status code and reason, if any.
-    Close(Bytes),
+    /// Status code and reason.
+    Close(CloseCode, String),
+}
+
+/// A frame that ends the connection, with the status code and reason for its sender.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Violation(pub(crate) CloseCode, pub(crate) &'static str);
+
+impl Violation {
+    pub(crate) const TEXT: Self = Self(
+        CloseCode::Unsupported,
+        "received a text message; streams consist of binary messages",
+    );
+
+    pub(crate) const fn protocol(reason: &'static str) -> Self {
+        Self(CloseCode::Protocol, reason)
+    }
 }
 
 /// Bytes of a frame that were not received yet.
@@ -35,27 +52,32 @@ pub(crate) struct Payload {
 }
 
 impl Frame {
-    /// Takes the next frame from received bytes. Returns `None` if it is incomplete.
-    pub(crate) fn parse(received: &mut BytesMut, role: Role) -> io::Result<Option<Self>> {
+    /// Takes the next frame from received bytes. Returns `None` if it is incomplete. `is_in_message` tracks whether a
+    /// fragmented message has started.
+    pub(crate) fn parse(
+        received: &mut BytesMut,
+        role: Role,
+        is_in_message: &mut bool,
+    ) -> Result<Option<Self>, Violation> {
+        const UNKNOWN: Violation = Violation::protocol("received a frame of an unknown kind");
         let mut cursor = Cursor::new(&received[..]);
-        let Some((header, size)) = FrameHeader::parse(&mut cursor).map_err(io::Error::other)? else {
+        let Some((header, size)) = FrameHeader::parse(&mut cursor).map_err(|_| UNKNOWN)? else {
             return Ok(None);
         };
         let header_size = usize::try_from(cursor.position()).expect("a header has a few bytes");
-        if header.mask.is_some() != (role == Role::Server) {
-            return Err(invalid("received a frame with the wrong masking"));
-        }
+        check(&header, size, role, *is_in_message).map_err(Violation::protocol)?;
         let mut payload = Payload {
             left: size,
             mask: header.mask.unwrap_or_default(),
         };
-        // Fragments of a message need no special treatment, because only its bytes matter.
+        // Fragments are not joined, because only the bytes of a message matter.
         if let OpCode::Data(Data::Binary | Data::Continue) = header.opcode {
+            *is_in_message = !header.is_final;
             received.advance(header_size);
             return Ok(Some(Self::Binary(payload)));
         }
         if size > MAX_TEXT_BYTES || !header.is_final {
-            return Err(invalid("received a text message that is too long"));
+            return Err(Violation::TEXT);
         }
         let frame_size = header_size + payload.size();
         if received.len() < frame_size {
@@ -68,10 +90,42 @@ impl Frame {
             OpCode::Data(Data::Text) => Ok(Some(Self::Text(content))),
             OpCode::Control(Control::Ping) => Ok(Some(Self::Ping(content))),
             OpCode::Control(Control::Pong) => Ok(Some(Self::Pong)),
-            OpCode::Control(Control::Close) => Ok(Some(Self::Close(content))),
+            OpCode::Control(Control::Close) => Self::close(&content).map(Some),
             OpCode::Data(Data::Binary | Data::Continue | Data::Reserved(_))
-            | OpCode::Control(Control::Reserved(_)) => Err(invalid("received a frame of an unknown kind")),
+            | OpCode::Control(Control::Reserved(_)) => Err(UNKNOWN),
         }
+    }
+
+    fn close(content: &[u8]) -> Result<Self, Violation> {
+        let (code, reason) = match *content {
+            [] => (CloseCode::Normal, content),
+            [_] => (CloseCode::Bad(0), content),
+            [high, low, ref reason @ ..] => (u16::from_be_bytes([high, low]).into(), reason),
+        };
+        if !code.is_allowed() {
+            return Err(Violation::protocol("received an invalid close code"));
+        }
+        let reason = str::from_utf8(reason)
+            .map_err(|_| Violation(CloseCode::Invalid, "received a close reason that is not UTF-8"))?;
+        Ok(Self::Close(code, reason.to_owned()))
+    }
+}
+
+/// Checks a header against the rules of RFC 6455, sections 5.1 to 5.5.
+fn check(header: &FrameHeader, size: u64, role: Role, is_in_message: bool) -> Result<(), &'static str> {
+    match header.opcode {
+        _ if header.mask.is_some() != (role == Role::Server) => {
+            Err("received a frame with the wrong masking")
+        }
+        _ if header.rsv1 || header.rsv2 || header.rsv3 => Err("received a frame with reserved bits"),
+        _ if i64::try_from(size).is_err() => Err("received a frame with an invalid length"),
+        OpCode::Control(_) if size > MAX_CONTROL_BYTES || !header.is_final => {
+            Err("received a control frame that is too long or fragmented")
+        }
+        OpCode::Data(kind) if (kind == Data::Continue) != is_in_message => {
+            Err("received the fragments of a message out of order")
+        }
+        OpCode::Control(_) | OpCode::Data(_) => Ok(()),
     }
 }
 
@@ -118,8 +172,4 @@ fn apply_mask(bytes: &mut [u8], mask: [u8; 4]) {
     for (byte, mask) in rest.iter_mut().zip(mask) {
         *byte ^= mask;
     }
-}
-
-fn invalid(reason: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, reason)
 }

@@ -9,6 +9,7 @@
 //! - [`Trust`]: CA that clients and agents trust, and their optional client certificate
 //! - `names`: DNS names that identify nodes in certificates
 //! - `files`: PEM files and their permissions
+//! - [`connect_to_program`]: connections to programs in sessions, with any certificate
 //! - [`explain()`]: explanations of failed handshakes
 
 mod credentials;
@@ -17,6 +18,7 @@ mod explain;
 mod files;
 mod http_certificate;
 mod names;
+mod program;
 mod trust;
 
 use std::sync::Arc;
@@ -29,6 +31,7 @@ pub use error::{Error, NotANodeCertificate};
 pub use explain::{explain, is_unknown_ca};
 pub use files::{Files, HttpFiles, foreign_owner, is_secret, owner_only};
 pub use names::{PEER_HOST, is_host, node_host};
+pub use program::connect_to_program;
 pub use rustls::{ClientConfig, ServerConfig};
 pub use trust::{ClientCertificate, Trust};
 

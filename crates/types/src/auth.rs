@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::lenient::{self, Fallback};
-use crate::{AgentId, Cpu, Memory, Time, TokenId, UserId, UserName};
+use crate::{AgentId, Cpu, Memory, ProviderName, Time, TokenId, UserId, UserName};
 
 /// Role of a caller. `operator` includes the permissions of `user`; `admin` includes all permissions. `agent` is the
 /// role of agent tokens, which act for one agent only.
@@ -76,6 +76,9 @@ pub struct User {
     /// Groups, in alphabetical order. Those from an identity provider are named `PROVIDER:GROUP`.
     #[serde(default)]
     pub groups: Vec<String>,
+    /// Identity provider through which the user signs in. Such a user has no password. `null` for local users.
+    #[serde(default)]
+    pub provider: Option<ProviderName>,
     /// Limits for the sessions of the user.
     #[serde(deserialize_with = "lenient::quota")]
     pub quota: Quota,

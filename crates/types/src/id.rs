@@ -170,10 +170,10 @@ text_id!(
     |t| is_word(t, 64)
 );
 text_id!(
-    /// Name of a template: 1 to 63 lower-case letters, digits or `-` (a DNS-1123 label).
+    /// Name of a template: 1 to 63 lower-case letters, digits, `.`, `_` or `-`.
     TemplateName, "template name",
-    "1 to 63 lower-case letters, digits or `-`, beginning and ending with a letter or digit",
-    |t| is_dns_label(t, 63)
+    "1 to 63 lower-case letters, digits, `.`, `_` or `-`, beginning and ending with a letter or digit",
+    |t| is_word(t, 63) && !t.ends_with(['.', '_', '-']) && !t.bytes().any(|b| b.is_ascii_uppercase())
 );
 text_id!(
     /// Name of a user: 1 to 128 letters, digits, `.`, `_`, `@`, `+` or `-`, beginning with a letter or digit.

@@ -25,26 +25,17 @@ pub(crate) fn or_unknown<'de, D: Deserializer<'de>, T: DeserializeOwned + Fallba
 
 /// Deserializes resources without unknown fields.
 pub(crate) fn resources<'de, D: Deserializer<'de>, T: DeserializeOwned>(from: D) -> Result<T, D::Error> {
-    retaining("", &["cpu", "memory"], from)
+    retaining(&["cpu", "memory"], from)
 }
 
 /// Deserializes a quota without unknown fields.
 pub(crate) fn quota<'de, D: Deserializer<'de>, T: DeserializeOwned>(from: D) -> Result<T, D::Error> {
-    retaining("", &["sessions", "cpu", "memory"], from)
+    retaining(&["sessions", "cpu", "memory"], from)
 }
 
-/// Deserializes a manifest without unknown fields in its resources.
-pub(crate) fn manifest<'de, D: Deserializer<'de>, T: DeserializeOwned>(from: D) -> Result<T, D::Error> {
-    retaining("/spec/defaultResources", &["cpu", "memory"], from)
-}
-
-fn retaining<'de, D: Deserializer<'de>, T: DeserializeOwned>(
-    pointer: &str,
-    known: &[&str],
-    from: D,
-) -> Result<T, D::Error> {
+fn retaining<'de, D: Deserializer<'de>, T: DeserializeOwned>(known: &[&str], from: D) -> Result<T, D::Error> {
     let mut value = Value::deserialize(from)?;
-    if let Some(Value::Object(object)) = value.pointer_mut(pointer) {
+    if let Value::Object(object) = &mut value {
         object.retain(|field, _| known.contains(&field.as_str()));
     }
     T::deserialize(value).map_err(D::Error::custom)

@@ -17,6 +17,8 @@ pub mod image;
 pub mod lease;
 mod lenient;
 mod log_time;
+pub mod observe;
+mod port;
 pub mod problem;
 pub mod provider;
 pub mod quantity;

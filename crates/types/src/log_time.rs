@@ -24,6 +24,11 @@ impl LogTime {
         Self::of(timestamp)
     }
 
+    /// Returns the time of this machine's clock.
+    pub fn now() -> Self {
+        Self::of(jiff::Timestamp::now())
+    }
+
     fn of(timestamp: jiff::Timestamp) -> Self {
         let text = format!("{timestamp:.9}");
         Self(
@@ -44,6 +49,11 @@ impl LogTime {
     /// Returns the text.
     pub fn as_str(&self) -> &str {
         std::str::from_utf8(&self.0).unwrap_or_default()
+    }
+
+    /// Returns the nanoseconds since the Unix epoch.
+    pub fn unix_ns(&self) -> i128 {
+        self.as_str().parse().map_or(0, jiff::Timestamp::as_nanosecond)
     }
 
     /// Returns the seconds since the Unix epoch, rounded down.

@@ -5,8 +5,10 @@ use std::num::NonZeroU16;
 
 use serde::{Deserialize, Serialize};
 
+use crate::agent::Isolation;
 use crate::duration::HumanDuration;
 use crate::lenient::{self, Fallback};
+pub use crate::port::SessionPort;
 use crate::{AgentId, Cpu, Memory, SessionName, TemplateName, Time, UserName};
 
 /// State of a session. `running` and `hibernated` are stable, `terminated`, `failed` and `lost` are final, and all
@@ -437,6 +439,9 @@ pub struct Session {
     /// `true` if the session has not ended and its agent is offline. `state` is then the last known state.
     #[serde(default)]
     pub agent_offline: bool,
+    /// Separation from the other sessions of its agent; `null` if the agent does not report it, and in events.
+    #[serde(default, deserialize_with = "lenient::or_unknown")]
+    pub isolation: Option<Isolation>,
     /// Reserved CPU and memory.
     #[serde(deserialize_with = "lenient::resources")]
     pub resources: Resources,
@@ -454,6 +459,9 @@ pub struct Session {
     pub updated_at: Time,
     /// Status in the format of StreamSpace, with the URL of the session.
     pub status: SessionStatus,
+    /// Ports that its template lists. The first one is the main port. Empty in events.
+    #[serde(default)]
+    pub ports: Vec<SessionPort>,
     /// Custom JSON from the agent, such as the process id, the pod or the applied limits.
     pub metadata: serde_json::Value,
     /// Number of times that the session was started. Agents use it to ignore commands for earlier starts.
@@ -551,8 +559,8 @@ pub struct SessionProgram {
 pub struct SessionStatus {
     /// State with an upper-case first letter, such as `Running`.
     pub phase: String,
-    /// Address of the session for browsers; `null` if it has ended, has no port, or if the node has no session domain.
-    /// Always `null` in events.
+    /// Address of the session for browsers; `null` if it has ended, if its main port is not for browsers, or if the node
+    /// has no session domain. Always `null` in events.
     pub url: Option<String>,
     /// Human-readable reason of the state; may be empty.
     pub message: String,

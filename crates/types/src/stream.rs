@@ -4,11 +4,14 @@
 //! opens a WebSocket to `/api/v1/agents/streams/{id}` and sends a [`StreamReply`] as its first message. After that, each
 //! binary message contains bytes of the stream. [`END`] ends one direction.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
+use crate::duration::HumanDuration;
+use crate::exec::TerminalSize;
 use crate::{Code, LogTime, NodeId};
 
 /// Text message after which the sender sends no more bytes. The other direction stays open.
@@ -86,6 +89,10 @@ pub enum StreamTarget {
     Log(LogRequest),
     /// Program to start in the session. The stream carries the frames of `exec`.
     Exec(ExecRequest),
+    /// Program that copies [files](crate::exec::files), with its arguments. The stream carries the frames of `exec`.
+    Files(Vec<String>),
+    /// Measured usage. The stream carries one [`SessionUsage`](crate::observe::SessionUsage) as JSON.
+    Usage,
 }
 
 impl fmt::Display for StreamTarget {
@@ -93,6 +100,8 @@ impl fmt::Display for StreamTarget {
         match self {
             Self::Port(port) => port.fmt(f),
             Self::Log(_) => f.write_str("log"),
+            Self::Files(_) => f.write_str("files"),
+            Self::Usage => f.write_str("usage"),
             // Without its arguments, which may contain secrets.
             Self::Exec(request) => write!(f, "program {:?}", request.program()),
         }
@@ -134,7 +143,7 @@ pub struct LogRequest {
 }
 
 /// Program to start in a session.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ExecRequest {
     /// Program and arguments.
@@ -148,6 +157,18 @@ pub struct ExecRequest {
     /// Do not wait for the program, and let it run when the stream ends.
     #[serde(default)]
     pub detach: bool,
+    /// Directory of the program. A relative path begins at the directory in which programs start otherwise.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cwd: Option<String>,
+    /// Variables that are added to those of the session.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub env: BTreeMap<String, String>,
+    /// Time after which the process group of the program is killed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeout: Option<HumanDuration>,
+    /// Size of the terminal when the program starts.
+    #[serde(default)]
+    pub size: TerminalSize,
 }
 
 impl ExecRequest {
@@ -157,7 +178,7 @@ impl ExecRequest {
     }
 }
 
-// Not derived, so that arguments do not appear in logs. They may contain secrets.
+// Not derived, so that arguments and variables do not appear in logs. They may contain secrets.
 impl fmt::Debug for ExecRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ExecRequest")

@@ -3,14 +3,37 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::duration::HumanDuration;
-use crate::lenient;
+pub use crate::port::AppProtocol;
 use crate::session::{HostLostPolicy, Resources, RestartPolicy};
-use crate::{TemplateName, Time, UserName};
+use crate::{Cpu, Memory, TemplateName, Time, UserName};
 
-/// Manifest of a template, up to 64 KiB. It defines the program or container image that sessions run.
+/// Maximum size of the image of an icon in bytes. Nodes keep icons in memory, and lists of templates contain them.
+pub const MAX_ICON_BYTES: usize = 64 << 10;
+
+/// Returns the media type of an icon, or the reason why the image cannot be one.
+pub fn icon_type(image: &[u8]) -> Result<&'static str, String> {
+    let is_svg = || {
+        let text = String::from_utf8_lossy(image);
+        let mut tags = text.trim_start_matches('\u{feff}').split('<');
+        let starts_with_tag = tags.next().is_some_and(|before| before.trim().is_empty());
+        let root = tags.find(|tag| !tag.starts_with(['?', '!']));
+        starts_with_tag && root.is_some_and(|root| root.starts_with("svg"))
+    };
+    match image {
+        _ if image.len() > MAX_ICON_BYTES => Err(format!("is larger than {} KiB", MAX_ICON_BYTES >> 10)),
+        [0x89, b'P', b'N', b'G', ..] => Ok("image/png"),
+        [0xff, 0xd8, 0xff, ..] => Ok("image/jpeg"),
+        [b'G', b'I', b'F', b'8', ..] => Ok("image/gif"),
+        [b'R', b'I', b'F', b'F', _, _, _, _, b'W', b'E', b'B', b'P', ..] => Ok("image/webp"),
+        _ if is_svg() => Ok("image/svg+xml"),
+        _ => Err("is not a PNG, JPEG, GIF, WebP or SVG image".to_owned()),
+    }
+}
+
+/// Manifest of a template, up to 64 KiB without its icon. It defines the program or container image that sessions run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "camelCase")]
@@ -64,6 +87,13 @@ pub struct ManifestSpec {
     /// Category for user interfaces.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub category: String,
+    /// Icon for user interfaces, as a URL `data:image/TYPE;base64,...`: a PNG, JPEG, GIF, WebP or SVG image of up to 64 KiB.
+    /// Other URLs give a warning and are not stored.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub icon: String,
+    /// Words by which users can search for the template.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tags: Vec<String>,
     /// Container image. If it is missing, sessions run as processes on the host of the agent.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub base_image: String,
@@ -101,9 +131,13 @@ pub struct ManifestSpec {
     /// Mounted volumes. Ignored for processes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volume_mounts: Vec<ManifestMount>,
-    /// CPU and memory of sessions that do not request any [default: `500m` and `512Mi`].
-    #[serde(default)]
+    /// CPU and memory of sessions that do not request any [default: `500m` and `512Mi`]. Missing values are taken from
+    /// the objects `limits` and `requests`, in this order, if they are given as in Kubernetes.
+    #[serde(default, deserialize_with = "default_resources")]
     pub default_resources: Resources,
+    /// Size of `/dev/shm`, which counts as memory of the session [default and maximum: its memory].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shm_size: Option<Memory>,
     /// Default of `persistentHome` for its sessions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub persistent_home: Option<bool>,
@@ -147,6 +181,22 @@ pub struct ManifestSpec {
     /// Kubernetes only: names of the secrets for pulling the image.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub image_pull_secrets: Vec<String>,
+}
+
+fn default_resources<'de, D: Deserializer<'de>>(from: D) -> Result<Resources, D::Error> {
+    #[derive(Deserialize)]
+    struct Amounts {
+        cpu: Option<Cpu>,
+        memory: Option<Memory>,
+        limits: Option<Box<Amounts>>,
+        requests: Option<Box<Amounts>>,
+    }
+    let own = Amounts::deserialize(from)?;
+    let all = [Some(&own), own.limits.as_deref(), own.requests.as_deref()];
+    Ok(Resources {
+        cpu: all.iter().flatten().find_map(|amounts| amounts.cpu),
+        memory: all.iter().flatten().find_map(|amounts| amounts.memory),
+    })
 }
 
 /// Check that the agent repeats while a session runs. If it fails too often in a row, the agent stops the program, which
@@ -239,9 +289,33 @@ pub struct ManifestPort {
     pub name: String,
     /// Port number inside the container: 1 to 65535.
     pub container_port: u16,
-    /// Protocol: `TCP` (default) or `UDP`.
+    /// Transport protocol: `TCP` (default), `UDP` or `SCTP`. Only TCP ports open through Regent.
     #[serde(default = "tcp")]
     pub protocol: String,
+    /// Protocol that the program speaks on this port [default: `http`].
+    #[serde(default, skip_serializing_if = "AppProtocol::is_default")]
+    pub app_protocol: AppProtocol,
+    /// `Host` header of requests and health checks, such as `localhost:9222`, for programs that refuse other names
+    /// [default: the host name of the session].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<String>,
+}
+
+impl ManifestPort {
+    /// Returns the TCP port with this number. `None` is the main port, which is the first one.
+    pub fn find(ports: &[Self], number: Option<u16>) -> Option<&Self> {
+        match number {
+            Some(number) => ports
+                .iter()
+                .find(|port| port.container_port == number && port.is_tcp()),
+            None => ports.first().filter(|port| port.is_tcp()),
+        }
+    }
+
+    /// Returns whether its transport protocol is TCP.
+    pub fn is_tcp(&self) -> bool {
+        self.protocol.is_empty() || self.protocol.eq_ignore_ascii_case("tcp")
+    }
 }
 
 fn tcp() -> String {
@@ -288,6 +362,10 @@ pub struct ManifestSecurity {
     /// User id of the processes [default: from the image].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub run_as_user: Option<u32>,
+    /// Start as root, with the capabilities that an image needs to change the owners of its files and then its user
+    /// [default: true if `env` sets `PUID` and `security` sets neither `runAsUser` nor `capabilities`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub start_as_root: Option<bool>,
     /// Linux capabilities to keep, such as `NET_BIND_SERVICE`. All others are dropped.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub capabilities: Vec<String>,
@@ -347,12 +425,14 @@ pub struct Template {
     /// `true` if Regent created the template.
     pub built_in: bool,
     /// Manifest of the template.
-    #[serde(deserialize_with = "lenient::manifest")]
     pub manifest: Manifest,
     /// Time of creation.
     pub created_at: Time,
     /// Time of the last change.
     pub updated_at: Time,
+    /// Only in responses to writes, and only if there are any: keys that have no effect, and settings that were added.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// Response to `GET /templates`.

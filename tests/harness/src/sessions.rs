@@ -2,9 +2,11 @@
 
 mod files;
 mod logs;
+mod odd_inputs;
 mod programs;
 mod restart;
 mod terminal;
+mod usage;
 
 use std::process::Command;
 

@@ -147,6 +147,8 @@ pub(crate) fn with_port(spec: StartSpec, port: u16) -> StartSpec {
                 name: String::new(),
                 container_port: port,
                 protocol: "TCP".to_owned(),
+                app_protocol: regent_types::template::AppProtocol::Http,
+                host: None,
             }],
             ..spec.container
         },

@@ -20,9 +20,7 @@ async fn program_starts_once_without_a_working_shell() {
         command: ["ash", "-c", "echo started >> /tmp/starts; exit 3"]
             .map(str::to_owned)
             .into(),
-        tty: false,
-        stdin: false,
-        detach: false,
+        ..ExecRequest::default()
     };
     let exec = || runtime.exec(&session.session, session.generation, &request);
 
@@ -31,6 +29,24 @@ async fn program_starts_once_without_a_working_shell() {
     assert_eq!(program.output.count().await, 0);
     assert_eq!(program.exit.await, Ok(3));
     assert_eq!(as_root("wc -l < /tmp/starts"), "1");
+
+    let mut other = ExecRequest {
+        command: ["ash", "-c", "echo $PWD $A"].map(str::to_owned).into(),
+        cwd: Some("/dev".to_owned()),
+        env: [("A".to_owned(), "b".to_owned())].into(),
+        ..ExecRequest::default()
+    };
+    let program = runtime.exec(&session.session, session.generation, &other).await;
+    let output = program.unwrap().output.map(|piece| piece.unwrap().1.to_vec());
+    assert_eq!(output.concat().await, b"/dev b\n");
+    // Nothing could kill the program.
+    other.timeout = Some("1s".parse().unwrap());
+    assert!(
+        runtime
+            .exec(&session.session, session.generation, &other)
+            .await
+            .is_err()
+    );
 
     as_root(r#"printf '#!/bin/ash\nexec ash "$@" > /dev/null\n' > /bin/sh; chmod a+rx /bin/sh"#);
     assert!(exec().await.is_err());

@@ -25,10 +25,9 @@ async fn container_is_isolated_and_limits_apply() {
         memory_bytes: Some(64 << 20),
         container: ContainerSpec {
             security: ManifestSecurity {
-                runtime: None,
                 read_only_root_filesystem: true,
                 run_as_user: Some(4321),
-                capabilities: vec![],
+                ..ManifestSecurity::default()
             },
             ..ContainerSpec::default()
         },

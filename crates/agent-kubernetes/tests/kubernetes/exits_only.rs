@@ -13,6 +13,7 @@ use regent_runtime::{
 };
 use regent_stream::BoxedDuplex;
 use regent_types::agent::Isolation;
+use regent_types::observe::SessionUsage;
 use regent_types::stream::{ExecRequest, LogRequest, PortTarget};
 use regent_types::{ClusterId, FencingToken, SessionName};
 
@@ -99,6 +100,14 @@ impl Runtime for ExitsOnly {
         self.0.loses_log_in_hibernation()
     }
 
+    fn file_program<'a>(
+        &'a self,
+        session: &'a SessionName,
+        generation: Generation,
+    ) -> BoxFuture<'a, Result<Vec<String>, RuntimeError>> {
+        self.0.file_program(session, generation)
+    }
+
     fn exec<'a>(
         &'a self,
         session: &'a SessionName,
@@ -106,6 +115,14 @@ impl Runtime for ExitsOnly {
         request: &'a ExecRequest,
     ) -> BoxFuture<'a, Result<StartedProgram, RuntimeError>> {
         self.0.exec(session, generation, request)
+    }
+
+    fn usage<'a>(
+        &'a self,
+        session: &'a SessionName,
+        generation: Generation,
+    ) -> BoxFuture<'a, Result<SessionUsage, RuntimeError>> {
+        self.0.usage(session, generation)
     }
 
     fn watch(&self) -> BoxStream<'static, RuntimeEvent> {

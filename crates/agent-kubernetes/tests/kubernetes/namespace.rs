@@ -301,6 +301,8 @@ pub(crate) fn with_port(mut spec: StartSpec, port: u16, ready_timeout: Duration)
         name: "http".to_owned(),
         container_port: port,
         protocol: "TCP".to_owned(),
+        app_protocol: regent_types::template::AppProtocol::Http,
+        host: None,
     }];
     spec
 }
@@ -309,9 +311,7 @@ pub(crate) fn with_port(mut spec: StartSpec, port: u16, ready_timeout: Duration)
 pub(crate) async fn exec(runtime: &KubernetesRuntime, spec: &StartSpec, script: &str) -> StartedProgram {
     let request = ExecRequest {
         command: ["sh", "-c", script].map(str::to_owned).to_vec(),
-        tty: false,
-        stdin: false,
-        detach: false,
+        ..ExecRequest::default()
     };
     runtime
         .exec(&spec.session, spec.generation, &request)

@@ -107,7 +107,7 @@ fn resolve(path: &Path) -> io::Result<PathBuf> {
 ///
 /// No mount point may be below the home folder, where the session can place links. Its `/tmp` is new for each start.
 pub(super) fn mount(bwrap: &mut Command, launch: &LaunchRecord, plan: &Plan, folder: &SessionFolder) {
-    let shm_bytes = launch.spec.memory_bytes.unwrap_or(DEFAULT_SHM_BYTES).to_string();
+    let shm_bytes = launch.spec.shm_bytes().unwrap_or(DEFAULT_SHM_BYTES).to_string();
     bwrap.args(["--proc", "/proc", "--dev", "/dev"]);
     bwrap.args([
         "--perms",

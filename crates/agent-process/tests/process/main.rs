@@ -723,7 +723,7 @@ async fn log_size_is_limited() {
     assert_eq!(next_exit(&mut events).await.1, Exit::Code(0));
     let log = runtime.log_file(&spec.session);
     let size = |path: &Path| fs::metadata(path).unwrap().len();
-    // Files are rotated between lines, so each can exceed its half by a line of 16 KiB with its time.
+    // Each file can exceed its half by 16 KiB, so that short lines are not split.
     assert!(size(&log) + size(&log.with_extension("1")) <= (256 + 2 * 17) * 1024);
     assert!(fs::read_to_string(&log).unwrap().ends_with("the end\n"));
 }

@@ -38,7 +38,7 @@ pub(crate) async fn start(
         command: ["sh", "-c", script].map(str::to_owned).to_vec(),
         tty,
         stdin: true,
-        detach: false,
+        ..ExecRequest::default()
     };
     runtime
         .exec(&spec.session, spec.generation, &request)

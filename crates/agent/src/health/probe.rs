@@ -14,7 +14,7 @@ use regent_runtime::{Generation, ObservedState, Runtime, RuntimeError};
 use regent_stream::BoxedDuplex;
 use regent_types::SessionName;
 use regent_types::stream::{ExecRequest, PortTarget};
-use regent_types::template::{HealthCheck, HttpCheck};
+use regent_types::template::{AppProtocol, HealthCheck, HttpCheck, ManifestPort};
 use tokio::io::AsyncReadExt as _;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -46,6 +46,8 @@ pub(super) struct Probe {
     pub(super) session: SessionName,
     pub(super) generation: Generation,
     pub(super) check: HealthCheck,
+    /// Settings of the port of an HTTP check, if the template lists it.
+    pub(super) listed_port: Option<ManifestPort>,
     pub(super) timeout: Duration,
     pub(super) cancel: CancellationToken,
 }
@@ -54,7 +56,10 @@ impl Probe {
     /// Checks the session once. The caller must not drop the future, because a program would keep running.
     pub(super) async fn run(&self) -> Result<(), ProbeError> {
         match (&self.check.http, self.check.tcp) {
-            (Some(http), _) => self.in_time(get(self.connect(http.port).await?, http)).await,
+            (Some(http), _) => {
+                let stream = self.connect(http.port).await?;
+                self.in_time(get(stream, http, self.listed_port.as_ref())).await
+            }
             (None, Some(tcp)) => self.connect(tcp.port).await.map(drop),
             (None, None) if self.check.command.is_empty() => Ok(()),
             (None, None) => self.execute().await,
@@ -83,9 +88,7 @@ impl Probe {
     async fn execute(&self) -> Result<(), ProbeError> {
         let request = ExecRequest {
             command: self.check.command.clone(),
-            tty: false,
-            stdin: false,
-            detach: false,
+            ..ExecRequest::default()
         };
         let mut program = opened(self.runtime.exec(&self.session, self.generation, &request)).await?;
         let result = self.in_time(wait(&mut program)).await;
@@ -124,16 +127,26 @@ async fn opened<T>(request: impl Future<Output = Result<T, RuntimeError>>) -> Re
 }
 
 /// Sends a `GET` request and checks the status of the response. Ignores its body.
-async fn get(stream: BoxedDuplex, check: &HttpCheck) -> Result<(), ProbeError> {
+async fn get(stream: BoxedDuplex, check: &HttpCheck, port: Option<&ManifestPort>) -> Result<(), ProbeError> {
+    let host = port.and_then(|port| port.host.as_deref()).unwrap_or("localhost");
     let request = Request::get(check.path.as_deref().unwrap_or("/"))
-        .header(header::HOST, "localhost")
+        .header(header::HOST, host)
         .header(header::USER_AGENT, "regent-health-check")
         .header(header::CONNECTION, "close")
         .body(String::new())
         .map_err(|error| ProbeError::Failed(format!("invalid HTTP request: {error}")))?;
-    let failed = |error: hyper::Error| ProbeError::Failed(format!("HTTP request failed: {error}"));
     let (reader, writer) = tokio::io::split(stream);
     let stream = tokio::io::join(reader.take(MAX_READ_BYTES as u64), writer);
+    let (stream, hint): (BoxedDuplex, _) = if port.is_some_and(|port| port.app_protocol == AppProtocol::Https)
+    {
+        let stream = regent_tls::connect_to_program(stream, host).await;
+        let stream = stream.map_err(|error| ProbeError::Failed(error.to_string()))?;
+        (Box::new(stream), "")
+    } else {
+        let hint = "; if the program speaks HTTPS, set `appProtocol: https` for the port";
+        (Box::new(stream), hint)
+    };
+    let failed = |error: hyper::Error| ProbeError::Failed(format!("HTTP request failed: {error}{hint}"));
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(failed)?;
     let response = drive(sender.send_request(request), connection).await;
     match response.map_err(failed)?.status().as_u16() {
@@ -170,4 +183,44 @@ async fn drive<T>(result: impl Future<Output = T>, background: impl Future) -> T
         _ = background => {}
     }
     result.await
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use tokio::io::{AsyncWriteExt as _, duplex};
+    use tokio_rustls::TlsAcceptor;
+    use tokio_rustls::rustls::pki_types::PrivatePkcs8KeyDer;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn http_check_uses_protocol_and_host_of_its_port() {
+        regent_tls::install_provider();
+        let made = rcgen::generate_simple_self_signed(["other".to_owned()]).unwrap();
+        let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
+        let config = regent_tls::ServerConfig::builder().with_no_client_auth();
+        let config = config.with_single_cert(vec![made.cert.der().clone()], key.into());
+        let (near, far) = duplex(1 << 16);
+        let serve = async {
+            let mut program = TlsAcceptor::from(Arc::new(config.unwrap()))
+                .accept(far)
+                .await
+                .unwrap();
+            let mut head = String::new();
+            while !head.ends_with("\r\n\r\n") {
+                head.push(program.read_u8().await.unwrap().into());
+            }
+            program
+                .write_all(b"HTTP/1.1 204 No Content\r\n\r\n")
+                .await
+                .unwrap();
+            program.shutdown().await.unwrap();
+            head
+        };
+        let port = json!({"containerPort": 1, "appProtocol": "https", "host": "app:1"});
+        let (check, port) = (HttpCheck::default(), serde_json::from_value(port).unwrap());
+        let (head, checked) = tokio::join!(serve, get(Box::new(near), &check, Some(&port)));
+        assert!(checked.is_ok() && head.contains("host: app:1\r\n"), "{head}");
+    }
 }

@@ -6,20 +6,26 @@ use std::io;
 use std::pin::pin;
 use std::time::Duration;
 
-use futures::StreamExt as _;
+use futures::{FutureExt as _, StreamExt as _};
 use regent_client::NodeStream;
 use regent_stream::channels::{FrameReader, FrameWriter};
-use regent_types::exec::{Channel, ExecStatus, SIGNALS};
+use regent_types::exec::{Channel, ExecStatus, SIGNALS, TIMED_OUT};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::Notify;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
-use regent_runtime::exec::{ProgramControl, ProgramExit, ProgramOutput, StartedProgram};
+use regent_runtime::exec::{ProgramControl, ProgramExit, ProgramOutput, SIGNAL_BASE, StartedProgram};
 
 /// Exit code if the agent or the engine failed.
 const AGENT_FAILED: i32 = 125;
-/// Time without output after which a program that has exited is complete. Its children may keep the output open.
+/// Total time to wait for output after a program has exited. Its children may keep the output open.
 const OUTPUT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Pieces of output after which all that an exited program wrote itself has passed. Two full pipes of 1 MiB have 64.
+const MAX_LATE_PIECES: usize = 256;
+/// Exit code of a program that SIGKILL has ended.
+const KILLED: i32 = SIGNAL_BASE + 9;
+/// Time for the runtime to report the exit of a program that was killed at its timeout.
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for a program to end after its stream broke.
 const HANGUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval of heartbeats while the program does not read its input. The stream is not read then, so only a write can detect
@@ -28,8 +34,12 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for the node to read the remaining output after the end of the program.
 const CLOSE_TIMEOUT: Duration = Duration::from_mins(10);
 
-/// Connects a program to its stream until it ends.
-pub(crate) async fn connect(stream: NodeStream, program: StartedProgram) -> io::Result<()> {
+/// Connects a program to its stream until it ends. Kills it after the time `limit`.
+pub(crate) async fn connect(
+    stream: NodeStream,
+    program: StartedProgram,
+    limit: Option<Duration>,
+) -> io::Result<()> {
     let (mut reader, writer) = tokio::io::split(stream);
     let StartedProgram {
         mut stdin,
@@ -38,8 +48,11 @@ pub(crate) async fn connect(stream: NodeStream, program: StartedProgram) -> io::
         control,
     } = program;
     let heartbeat = Notify::new();
+    let code = exit_within(limit, &*control, &exit).boxed().shared();
     let sent = tokio::select! {
-        sent = send_output(FrameWriter::new(writer), output, exit.clone(), &heartbeat) => sent,
+        sent = send_output(FrameWriter::new(writer), output, code.clone(), &heartbeat) => sent,
+        // Keeps the timeout running while the client does not read.
+        never = code.then(|_| std::future::pending()) => never,
         received = receive_input(FrameReader::new(&mut reader), &mut stdin, &*control, &heartbeat) => {
             received.and(Err(io::ErrorKind::ConnectionAborted.into()))
         }
@@ -58,6 +71,23 @@ pub(crate) async fn connect(stream: NodeStream, program: StartedProgram) -> io::
         .await;
     }
     sent
+}
+
+/// Returns the exit code of a program. Kills its process group if it has not ended after `limit`.
+async fn exit_within(
+    limit: Option<Duration>,
+    control: &dyn ProgramControl,
+    exit: &ProgramExit,
+) -> Result<i32, String> {
+    if let Ok(ended) = timeout(limit.unwrap_or(Duration::MAX), exit.clone()).await {
+        return ended;
+    }
+    control.signal("KILL").await;
+    match timeout(KILL_TIMEOUT, exit.clone()).await {
+        // Container engines report an exit only after the output, which a child or a slow client can delay.
+        Ok(Ok(KILLED)) | Err(_) => Ok(TIMED_OUT.into()),
+        Ok(ended) => ended,
+    }
 }
 
 /// Ends a program without a stream.
@@ -81,19 +111,30 @@ async fn hang_up(control: &dyn ProgramControl, exit: &ProgramExit) {
 async fn send_output(
     mut writer: FrameWriter<impl AsyncWrite + Unpin>,
     mut output: ProgramOutput,
-    mut exit: ProgramExit,
+    mut exit: impl Future<Output = Result<i32, String>> + Unpin,
     heartbeat: &Notify,
 ) -> io::Result<()> {
     let mut code = None;
     let mut is_open = true;
+    // After the exit: the end of the time for children, the time spent waiting for output, and the pieces of output.
+    let (mut deadline, mut waited, mut pieces) = (None, Duration::ZERO, 0);
     while is_open || code.is_none() {
-        let is_silent = tokio::time::sleep(OUTPUT_TIMEOUT);
+        let asked = Instant::now();
+        if pieces >= MAX_LATE_PIECES && deadline.is_some_and(|deadline| deadline <= asked) {
+            break;
+        }
+        let is_silent = tokio::time::sleep(OUTPUT_TIMEOUT.saturating_sub(waited));
         tokio::select! {
             // Output comes before the timeout, because both are ready after a pause of the agent.
             biased;
-            ended = &mut exit, if code.is_none() => code = Some(ended),
+            ended = &mut exit, if code.is_none() => {
+                (code, deadline) = (Some(ended), Some(Instant::now() + OUTPUT_TIMEOUT));
+            }
             piece = output.next(), if is_open => match piece {
                 Some(piece) => {
+                    if code.is_some() {
+                        (waited, pieces) = (waited + asked.elapsed(), pieces + 1);
+                    }
                     let (channel, bytes) = piece?;
                     writer.send(channel.number(), &bytes).await?;
                 }
@@ -180,10 +221,28 @@ async fn with_heartbeats<T>(write: impl Future<Output = T>, heartbeat: &Notify) 
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use futures::FutureExt as _;
     use futures::channel::mpsc;
 
     use super::*;
+
+    /// Regression: a child in the background kept the stream open for as long as it printed.
+    #[tokio::test(start_paused = true)]
+    async fn children_do_not_keep_the_stream_open() {
+        for pause in [Duration::from_millis(1), Duration::from_millis(300)] {
+            let child = futures::stream::repeat(())
+                .take(10_000)
+                .then(move |()| async move {
+                    tokio::time::sleep(pause).await;
+                    Ok((Channel::Stdout, Bytes::from(".")))
+                });
+            let (started, exit) = (Instant::now(), std::future::ready(Ok(0)));
+            let writer = FrameWriter::new(tokio::io::sink());
+            send_output(writer, child.boxed(), exit, &Notify::new())
+                .await
+                .unwrap();
+            assert!(started.elapsed() < 2 * OUTPUT_TIMEOUT, "{pause:?}");
+        }
+    }
 
     /// Regression: the timeout could win against output that was ready at the same time.
     #[tokio::test(start_paused = true)]

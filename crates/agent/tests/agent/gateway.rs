@@ -22,6 +22,7 @@ use regent_stream::BoxedDuplex;
 use regent_types::agent::Isolation;
 use regent_types::exec::TerminalSize;
 use regent_types::frame::{AgentFrame, CommandFrame, Hello, ServerFrame};
+use regent_types::observe::SessionUsage;
 use regent_types::stream::{ExecRequest, LogRequest, PortTarget};
 use regent_types::{CommandId, FencingToken, SessionName};
 use serde_json::{Value, json};
@@ -481,6 +482,14 @@ impl Runtime for FakeRuntime {
         Box::pin(async { Err(RuntimeError::NotFound { session }) })
     }
 
+    fn file_program<'a>(
+        &'a self,
+        _: &'a SessionName,
+        _: Generation,
+    ) -> BoxFuture<'a, Result<Vec<String>, RuntimeError>> {
+        Box::pin(async { Ok(vec!["files".to_owned()]) })
+    }
+
     fn exec<'a>(
         &'a self,
         _: &'a SessionName,
@@ -498,6 +507,14 @@ impl Runtime for FakeRuntime {
             exit: exit.shared(),
             control: Box::new(FakeProgram(hangup, self.hangups.clone())),
         })))
+    }
+
+    fn usage<'a>(
+        &'a self,
+        _: &'a SessionName,
+        _: Generation,
+    ) -> BoxFuture<'a, Result<SessionUsage, RuntimeError>> {
+        Box::pin(async { Ok(SessionUsage::default()) })
     }
 
     fn watch(&self) -> BoxStream<'static, RuntimeEvent> {

@@ -20,6 +20,8 @@ async fn start_checked(link: &mut Link, generation: u64, check: Value) {
     let mut command = start_command(&format!("start{generation}"), "a", 5);
     command.payload["generation"] = generation.into();
     command.payload["templateManifest"]["spec"]["healthCheck"] = all;
+    command.payload["templateManifest"]["spec"]["ports"] =
+        json!([{ "containerPort": 80 }, { "containerPort": 443, "appProtocol": "https" }]);
     link.send(&json!({ "type": "command", "payload": command }));
     let AgentFrame::Complete(complete) = link.outcome().await else {
         panic!("not completed");
@@ -71,6 +73,11 @@ async fn failed_checks_halt_each_generation_with_their_error() {
             json!({ "http": {}, "timeout": "100ms" }),
             Some("HTTP/1.1 2"),
             "timed out",
+        ),
+        (
+            json!({ "http": { "port": 443 } }),
+            Some("HTTP/1.1 200 OK\r\n\r\n"),
+            "TLS handshake",
         ),
         (json!({ "command": ["3"] }), None, "exited with code 3"),
         (

@@ -263,7 +263,8 @@ pub(crate) struct AgentConfig {
     )]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) docker_allow_bind: Vec<PathBuf>,
-    /// Linux capability that templates may request; repeatable [default: none].
+    /// Linux capability that templates may request, or `start-as-root` for those of `security.startAsRoot`; repeatable
+    /// [default: none].
     #[arg(
         long = "docker-allow-capability",
         value_name = "NAME",
@@ -335,7 +336,8 @@ pub(crate) struct AgentConfig {
     #[arg(long, value_name = "UID", help_heading = "Kubernetes runtime")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) kubernetes_run_as_user: Option<u32>,
-    /// Linux capability that templates may request; repeatable [default: none].
+    /// Linux capability that templates may request, or `start-as-root` for those of `security.startAsRoot`; repeatable
+    /// [default: none].
     #[arg(
         long = "kubernetes-allow-capability",
         value_name = "NAME",

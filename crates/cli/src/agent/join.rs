@@ -31,6 +31,8 @@ pub(crate) async fn api_token(
         return secrets::read(&token_file);
     }
     secrets::create_folder(data)?;
+    // A full disk must not use up the join token.
+    secrets::stage(&token_file, b"probe", secrets::PRIVATE)?;
     let client = Client::with_trust(servers, Some(secrets::read(join_token)?), trust)?;
     let mut backoff = FullJitter::new(MIN_BACKOFF, MAX_BACKOFF);
     loop {

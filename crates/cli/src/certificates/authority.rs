@@ -54,9 +54,11 @@ impl Authority {
             .self_signed(&key)
             .context("cannot create the CA certificate")?;
         let files = (folder.join("ca.pem"), folder.join("ca.key"));
-        secrets::write_public(&files.0, &cert.pem())?;
-        // Written last: `find_key` takes this file as proof of a complete CA.
-        secrets::write(&files.1, &key.serialize_pem())?;
+        secrets::write_all(&[
+            (&files.0, &cert.pem(), secrets::PUBLIC),
+            // Written last: `find_key` takes this file as proof of a complete CA.
+            (&files.1, &key.serialize_pem(), secrets::PRIVATE),
+        ])?;
         Ok(files)
     }
 

@@ -139,15 +139,11 @@ fn row(a: &Agent) -> Vec<String> {
         a.region.clone(),
         status.to_owned(),
         scheduling.to_owned(),
-        format!(
-            "{}/{}",
-            a.allocated.sessions,
-            or_dash(a.capacity.max_sessions.as_ref())
-        ),
+        output::used_of(&a.allocated.sessions, a.capacity.max_sessions.as_ref()),
         leader(a),
         or_dash(a.node.as_ref()),
         a.isolation.map_or("-", |isolation| isolation.as_str()).to_owned(),
-        or_dash(a.last_heartbeat.as_ref()),
+        or_dash(a.last_heartbeat.map(output::age).as_ref()),
     ]
 }
 

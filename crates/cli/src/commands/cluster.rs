@@ -79,7 +79,8 @@ fn row(m: &Member) -> Vec<String> {
         m.voter.to_string(),
         m.reachable.to_string(),
         or_dash(m.applied_index.as_ref()),
-        or_dash(m.digest.as_ref()),
+        // A young cluster has no checkpoint yet.
+        or_dash(m.digest.as_ref().filter(|digest| !digest.starts_with("0:"))),
         or_dash(m.lag_ms.as_ref()),
         or_dash(m.version.as_ref()),
         or_dash(disk(m).as_ref()),
@@ -145,7 +146,8 @@ async fn add(client: &Client, expires_in: Option<HumanDuration>, format: Format)
 
 fn show(cluster: &Cluster, format: Format) -> anyhow::Result<()> {
     match format {
-        Format::Json => output::json(cluster),
+        Format::Json | Format::Yaml => output::document(format, cluster),
+        Format::Name => output::records(format, &cluster.members, &COLUMNS, row),
         Format::Table => {
             output::line(format!(
                 "cluster {}, leader {}, term {}, as node {} sees it",

@@ -44,8 +44,8 @@ fn status(text: &str) -> Result<CommandStatus, String> {
     })
 }
 
-const COLUMNS: [&str; 8] = [
-    "ID", "AGENT", "SESSION", "ACTION", "STATUS", "RUN", "ATTEMPTS", "ERROR",
+const COLUMNS: [&str; 9] = [
+    "ID", "AGENT", "SESSION", "ACTION", "STATUS", "RUN", "ATTEMPTS", "AGE", "ERROR",
 ];
 
 fn row(c: &Record) -> Vec<String> {
@@ -57,6 +57,7 @@ fn row(c: &Record) -> Vec<String> {
         c.status.as_str().to_owned(),
         c.run.to_string(),
         c.attempts.to_string(),
+        output::age(c.created_at),
         or_dash(c.error.as_ref()),
     ]
 }

@@ -34,7 +34,8 @@ pub(crate) async fn run(client: &Client, args: EventsArgs, format: Format) -> an
 /// Prints one event on one line.
 pub(super) fn print(format: Format, event: &Event) -> anyhow::Result<()> {
     match format {
-        Format::Json => output::json_line(event),
+        Format::Json | Format::Yaml => output::item(format, event),
+        Format::Name => Ok(output::line(&event.subject)?),
         Format::Table => {
             let state = ["state", "status"]
                 .iter()

@@ -3,15 +3,20 @@
 //! Exits with the code of the program, as `docker exec` does: 125 if Regent failed, 126 if the program cannot be executed, 127
 //! if it does not exist, and 128 plus the number of a signal that killed it.
 
-use std::convert::Infallible;
-use std::io::{IsTerminal as _, Read as _, stdin};
+use std::io::{self, IsTerminal as _, stdin};
 use std::process::ExitCode;
+use std::time::{Duration, Instant};
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
+use futures::stream::{self, BoxStream, SelectAll, StreamExt as _};
 use regent_client::{ProgramEvent, ProgramInput, ProgramOutput};
+use regent_runtime::lifeline::{poll_for, stat};
 use regent_types::SessionName;
-use regent_types::exec::TerminalSize;
+use regent_types::duration::HumanDuration;
+use regent_types::exec::{TIMED_OUT, TerminalSize};
 use regent_types::stream::ExecRequest;
+use rustix::event::{PollFd, PollFlags};
+use rustix::io::Errno;
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -24,9 +29,11 @@ pub(super) const EXEC_HELP: &str = "\
 Examples:
   regent session exec web -- ls -l /tmp                Run a program
   regent session exec -it web -- bash                  Open a shell
+  regent session exec -w src -e CC=clang web -- make   Choose a directory and a variable
   tar c . | regent session exec -i web -- tar x        Pass data to a program
 
-Exit codes: the code of the program; 125 if Regent failed, 126 and 127 if the program cannot be executed or does not exist.";
+Exit codes: the code of the program; 124 after --timeout, 125 if Regent failed, 126 and 127 if the program cannot be executed
+or does not exist.";
 
 /// Exit code if Regent failed.
 const FAILED: u8 = 125;
@@ -36,6 +43,8 @@ const OUTPUT_CLOSED: u8 = 141;
 const READ_BYTES: usize = 32 << 10;
 /// Pieces of input that wait for the network.
 const INPUT_QUEUE: usize = 4;
+/// Time for the program to end after SIGTERM or SIGHUP. A signal waits behind input that the program does not read.
+const TERMINATE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Flags of `regent session exec`.
 #[derive(Debug, clap::Args)]
@@ -47,12 +56,21 @@ pub(crate) struct ExecArgs {
     #[arg(short, long)]
     tty: bool,
     /// Let the program run in the background, without input and output.
-    #[arg(short, long, conflicts_with_all = ["interactive", "tty"])]
+    #[arg(short, long, conflicts_with_all = ["interactive", "tty", "timeout"])]
     detach: bool,
+    /// Directory of the program [default: that of the session].
+    #[arg(short, long, value_name = "DIR")]
+    workdir: Option<String>,
+    /// Environment variable; repeatable. Without a value, passes that of this shell, if it has one.
+    #[arg(short, long, value_name = "NAME[=VALUE]")]
+    env: Vec<String>,
+    /// Kill the program and its process group after this time, such as 30s.
+    #[arg(long, value_name = "DURATION")]
+    timeout: Option<HumanDuration>,
     /// Name of the session.
     name: SessionName,
     /// Program and arguments.
-    #[arg(last = true, required = true, value_name = "PROGRAM")]
+    #[arg(trailing_var_arg = true, required = true, value_name = "PROGRAM")]
     command: Vec<String>,
 }
 
@@ -83,22 +101,48 @@ async fn execute(args: ExecArgs, global: &GlobalOptions) -> anyhow::Result<u8> {
         "standard input is not a terminal; remove --tty"
     );
     let client = cluster_client::connect(global)?;
+    let variables = args
+        .env
+        .iter()
+        .filter_map(|variable| match variable.split_once('=') {
+            Some((name, value)) => Some((name.to_owned(), value.to_owned())),
+            None => Some((variable.clone(), std::env::var(variable).ok()?)),
+        });
+    // Before the size is read, so that no change is missed.
+    let resized = signal(SignalKind::window_change())?;
     let program = ExecRequest {
+        env: variables.collect(),
         command: args.command,
         tty: args.tty,
         stdin: args.interactive,
         detach: args.detach,
+        cwd: args.workdir,
+        timeout: args.timeout,
+        size: terminal_size(),
     };
-    let (signals, repeated) = (Signals::new()?, Signals::new()?.repeated());
-    let resized = signal(SignalKind::window_change())?;
+    let started = Instant::now();
     let (sink, events) = client.exec(&args.name, &program).await?;
-    let _raw = if args.tty { RawTerminal::enter()? } else { None };
-    tokio::select! {
-        received = receive(events) => received,
+    // Until here, a signal ends this process, for example while the session wakes.
+    let (signals, last_signal) = (signals()?, last_signal(signals()?));
+    let raw = (args.tty && args.interactive)
+        .then(RawTerminal::enter)
+        .transpose()?;
+    let code = tokio::select! {
+        received = receive(events) => received?,
         // If sending fails, output and exit code may still arrive. Otherwise `receive` reports the broken connection.
-        Ok(never) = send(sink, signals, args.interactive, args.tty.then_some(resized)) => match never {},
-        number = repeated => Ok(128 + number),
+        Ok(error) = send(sink, signals, args.interactive, args.tty.then_some(resized)) => {
+            return Err(error).context("cannot read standard input");
+        }
+        number = last_signal => 128 + number,
+    };
+    drop(raw);
+    if let Some(timeout) = args.timeout
+        && code == TIMED_OUT
+        && started.elapsed() >= timeout.duration()
+    {
+        output::note(&format!("the program timed out after {timeout}"));
     }
+    Ok(code)
 }
 
 /// Prints the output of the program and returns its exit code.
@@ -118,51 +162,68 @@ async fn print(to: &mut (impl AsyncWrite + Unpin), content: &[u8]) -> Result<(),
     Ok(to.flush().await?)
 }
 
-/// Sends input, signals and the size of the terminal. Returns only after an error.
+/// Sends input, signals and the size of the terminal. Returns the error of standard input, or fails with that of the connection.
 async fn send(
     mut sink: ProgramInput,
     mut signals: Signals,
     is_interactive: bool,
     mut resized: Option<Signal>,
-) -> anyhow::Result<Infallible> {
+) -> Result<io::Error, regent_client::Error> {
     let mut input = is_interactive.then(read_input);
-    if resized.is_some() {
-        send_size(&mut sink).await?;
-    }
     loop {
         tokio::select! {
-            piece = next_piece(&mut input) => if let Some(piece) = piece {
-                sink.write(&piece).await?;
-            } else {
-                input = None;
-                sink.close().await?;
+            piece = next_piece(&mut input) => match piece {
+                Some(Ok(piece)) => sink.write(&piece).await?,
+                // The program must not take an incomplete input for the whole.
+                Some(Err(error)) => return Ok(error),
+                None => {
+                    input = None;
+                    sink.close().await?;
+                }
             },
-            (name, _) = signals.next() => sink.signal(name).await?,
-            () = next_size(&mut resized) => send_size(&mut sink).await?,
+            Some((name, _)) = signals.next() => sink.signal(name).await?,
+            () = next_size(&mut resized) => sink.resize(terminal_size()).await?,
         }
     }
 }
 
-async fn send_size(sink: &mut ProgramInput) -> anyhow::Result<()> {
-    // Standard output may be a file.
-    let Ok(size) = tcgetwinsize(stdin()) else {
-        return Ok(());
-    };
-    let size = TerminalSize {
+/// Returns the size of the first standard stream that has one.
+fn terminal_size() -> TerminalSize {
+    let sizes = [
+        tcgetwinsize(stdin()),
+        tcgetwinsize(crate::output::stdout()),
+        tcgetwinsize(io::stderr()),
+    ];
+    let size = sizes
+        .into_iter()
+        .flatten()
+        .find(|size| size.ws_col > 0 && size.ws_row > 0);
+    size.map_or_else(TerminalSize::default, |size| TerminalSize {
         width: size.ws_col,
         height: size.ws_row,
-    };
-    Ok(sink.resize(size).await?)
+    })
 }
 
 /// Reads standard input in a thread, because a read of a terminal cannot be cancelled.
-fn read_input() -> mpsc::Receiver<Vec<u8>> {
+fn read_input() -> mpsc::Receiver<io::Result<Vec<u8>>> {
     let (sender, receiver) = mpsc::channel(INPUT_QUEUE);
     std::thread::spawn(move || {
-        let mut stdin = stdin().lock();
         let mut buffer = vec![0; READ_BYTES];
-        while let Ok(size @ 1..) = stdin.read(&mut buffer) {
-            if sender.blocking_send(buffer[..size].to_vec()).is_err() {
+        loop {
+            let piece = match rustix::io::read(stdin(), &mut buffer[..]) {
+                // `nohup` leaves an input that is open only for writing.
+                Ok(0) | Err(Errno::BADF) => return,
+                Ok(size) => Ok(buffer[..size].to_vec()),
+                // Another program has made the input non-blocking.
+                Err(Errno::AGAIN | Errno::INTR) => {
+                    match poll_for(&mut [PollFd::new(&stdin(), PollFlags::IN)], None) {
+                        Ok(()) => continue,
+                        Err(error) => Err(error),
+                    }
+                }
+                Err(errno) => Err(errno.into()),
+            };
+            if sender.blocking_send(piece).is_err() {
                 return;
             }
         }
@@ -170,7 +231,7 @@ fn read_input() -> mpsc::Receiver<Vec<u8>> {
     receiver
 }
 
-async fn next_piece(input: &mut Option<mpsc::Receiver<Vec<u8>>>) -> Option<Vec<u8>> {
+async fn next_piece<T>(input: &mut Option<mpsc::Receiver<T>>) -> Option<T> {
     match input {
         Some(input) => input.recv().await,
         None => std::future::pending().await,
@@ -186,44 +247,39 @@ async fn next_size(resized: &mut Option<Signal>) {
     }
 }
 
-/// Signals that are passed to the program.
-struct Signals {
-    interrupt: Signal,
-    terminate: Signal,
-    hang_up: Signal,
-    quit: Signal,
+/// Names and numbers of the signals that this process receives.
+type Signals = SelectAll<BoxStream<'static, (&'static str, u8)>>;
+
+/// Returns the signals that are passed to the program.
+fn signals() -> io::Result<Signals> {
+    // The lowest bit is SIGHUP, which `nohup` ignores.
+    let ignores_hangups = stat(std::process::id()).is_ok_and(|process| process.sigignore & 1 == 1);
+    let all = [("HUP", 1), ("INT", 2), ("QUIT", 3), ("TERM", 15)];
+    let streams = all
+        .into_iter()
+        .skip(ignores_hangups.into())
+        .map(|(name, number): (_, u8)| {
+            let mut signal = signal(SignalKind::from_raw(number.into()))?;
+            Ok(stream::poll_fn(move |cx| signal.poll_recv(cx))
+                .map(move |()| (name, number))
+                .boxed())
+        });
+    streams.collect()
 }
 
-impl Signals {
-    fn new() -> std::io::Result<Self> {
-        Ok(Self {
-            interrupt: signal(SignalKind::interrupt())?,
-            terminate: signal(SignalKind::terminate())?,
-            hang_up: signal(SignalKind::hangup())?,
-            quit: signal(SignalKind::quit())?,
-        })
-    }
-
-    /// Returns the number of a signal once it has arrived twice in a row.
-    async fn repeated(mut self) -> u8 {
-        let mut last = None;
-        loop {
-            let (_, number) = self.next().await;
-            if last.replace(number) == Some(number) {
-                return number;
-            }
+/// Returns the number of a signal that ends this process: the same one twice in a row, or one that the program has outlived.
+async fn last_signal(mut signals: Signals) -> u8 {
+    let (mut last, mut limit) = (0, Duration::MAX);
+    while let Ok(Some((name, number))) = tokio::time::timeout(limit, signals.next()).await {
+        if std::mem::replace(&mut last, number) == number {
+            break;
+        }
+        // The others come from a keyboard, and interactive programs survive them.
+        if matches!(name, "TERM" | "HUP") {
+            limit = TERMINATE_TIMEOUT;
         }
     }
-
-    /// Returns the name and number of the next signal.
-    async fn next(&mut self) -> (&'static str, u8) {
-        tokio::select! {
-            _ = self.interrupt.recv() => ("INT", 2),
-            _ = self.terminate.recv() => ("TERM", 15),
-            _ = self.hang_up.recv() => ("HUP", 1),
-            _ = self.quit.recv() => ("QUIT", 3),
-        }
-    }
+    last
 }
 
 /// Passes each key to the program, including Ctrl-C. Restores the terminal on drop.
@@ -232,15 +288,12 @@ struct RawTerminal {
 }
 
 impl RawTerminal {
-    fn enter() -> anyhow::Result<Option<Self>> {
-        if !stdin().is_terminal() {
-            return Ok(None);
-        }
+    fn enter() -> anyhow::Result<Self> {
         let before = tcgetattr(stdin())?;
         let mut raw = before.clone();
         raw.make_raw();
         tcsetattr(stdin(), OptionalActions::Drain, &raw)?;
-        Ok(Some(Self { before }))
+        Ok(Self { before })
     }
 }
 

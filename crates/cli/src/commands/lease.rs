@@ -118,7 +118,7 @@ const COLUMNS: [&str; 8] = [
     "TTL",
     "REMAINING",
     "CANDIDATES",
-    "GRANTED AT",
+    "AGE",
 ];
 
 fn row(l: &Lease) -> Vec<String> {
@@ -134,7 +134,7 @@ fn row(l: &Lease) -> Vec<String> {
         HumanDuration(l.ttl_ms).to_string(),
         or_dash(l.remaining_ms.map(HumanDuration).as_ref()),
         l.candidates.len().to_string(),
-        l.granted_at.to_string(),
+        output::age(l.granted_at),
     ]
 }
 
@@ -231,18 +231,21 @@ async fn prefix(client: &Client, command: PrefixCommand, format: Format) -> anyh
 /// Prints a line for each change until the command is interrupted. Reconnects to another node if the connection is lost.
 async fn watch(client: &Client, name: &LeaseName, format: Format) -> anyhow::Result<()> {
     let print = |LeaseState { leader, revision }| match (format, leader) {
-        (Format::Json, leader) => {
+        (Format::Json | Format::Yaml, leader) => {
             let leader = leader.map(|l| json!({ "holder": l.holder, "owner": l.owner, "token": l.token }));
-            output::json_line(&json!({ "name": name, "revision": revision, "leader": leader }))
+            output::item(
+                format,
+                &json!({ "name": name, "revision": revision, "leader": leader }),
+            )
         }
-        (Format::Table, Some(l)) => {
+        (Format::Table | Format::Name, Some(l)) => {
             let token = l.token.to_string();
             Ok(output::line(format!(
                 "{revision:<10} held    {token:<10} {}",
                 l.holder
             ))?)
         }
-        (Format::Table, None) => Ok(output::line(format!("{revision:<10} free"))?),
+        (Format::Table | Format::Name, None) => Ok(output::line(format!("{revision:<10} free"))?),
     };
     output::follow(client.watch_lease(name), print).await
 }

@@ -79,9 +79,11 @@ pub(crate) async fn login(args: LoginArgs, global: &GlobalOptions) -> anyhow::Re
         cluster_client::note_overrides(&context);
     }
     match global.output {
-        Format::Json => output::json(&login),
-        Format::Table if args.print => Ok(output::line(format!("export REGENT_TOKEN={}", login.token))?),
-        Format::Table => Ok(()),
+        Format::Json | Format::Yaml => output::document(global.output, &login),
+        Format::Table | Format::Name if args.print => {
+            Ok(output::line(format!("export REGENT_TOKEN={}", login.token))?)
+        }
+        Format::Table | Format::Name => Ok(()),
     }
 }
 

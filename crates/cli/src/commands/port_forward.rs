@@ -1,4 +1,6 @@
-//! `regent session port-forward`: forwards local TCP ports to a session.
+//! `regent session port-forward`: forwards local TCP ports, or standard input and output, to a session.
+
+mod stdio;
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
@@ -12,15 +14,18 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::output;
 use crate::shutdown_signals::ShutdownSignals;
+use crate::usage_error::UsageError;
 
 pub(super) const PORT_FORWARD_HELP: &str = "\
 Examples:
   regent session port-forward db 5432         Forward 127.0.0.1:5432 to port 5432 of the session `db`
   regent session port-forward db 9000:5432    Forward 127.0.0.1:9000 to it
-  regent session port-forward db :5432        Forward a free local port to it";
+  regent session port-forward db :5432        Forward a free local port to it
+  ssh -o ProxyCommand='regent session port-forward --stdio %h 22' box
+                                              Log in to an SSH server on port 22 of the session `box`";
 
 /// Delay after a failed accept. Usually the process has no free file descriptors.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Flags of `regent session port-forward`.
 #[derive(Debug, clap::Args)]
@@ -33,6 +38,9 @@ pub(crate) struct PortForwardArgs {
     /// Local IP address to listen on.
     #[arg(long, value_name = "IP", default_value_t = IpAddr::V4(Ipv4Addr::LOCALHOST))]
     address: IpAddr,
+    /// Forward standard input and output to one port instead of listening, for the `ProxyCommand` of ssh.
+    #[arg(long, conflicts_with = "address")]
+    stdio: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,6 +78,12 @@ impl FromStr for ForwardedPort {
 /// Forwards connections until the process is interrupted. Each connection uses a node that answers, so the command survives
 /// the loss of any node.
 pub(super) async fn run(client: &Client, args: PortForwardArgs) -> anyhow::Result<()> {
+    if args.stdio {
+        return match *args.ports {
+            [port] if port.local == port.remote => stdio::run(client, &args.name, port.remote).await,
+            _ => Err(UsageError("--stdio takes one port, without a local port".to_owned()).into()),
+        };
+    }
     // Fails now if the session does not exist, instead of at the first connection.
     client.session(&args.name).await?;
     let mut shutdown = ShutdownSignals::new()?;
@@ -106,7 +120,7 @@ async fn accept(client: &Client, session: &SessionName, listener: TcpListener, p
         let (stream, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!(%error, "failed to accept a connection; retrying");
+                output::note(&format!("failed to accept a connection; retrying: {error}"));
                 tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }

@@ -9,7 +9,6 @@ use regent_types::ProviderName;
 use regent_types::provider::{IdentityProvider, ProviderSpec};
 use serde_json::{Map, Value};
 
-use super::template::parse;
 use crate::output::{self, Format, or_dash};
 use crate::usage_error::UsageError;
 use crate::{input, secrets};
@@ -38,7 +37,7 @@ pub(crate) enum Command {
     },
     /// List identity providers.
     List,
-    /// Print an identity provider as JSON, without its client secret. The output can be edited and applied again.
+    /// Print an identity provider as JSON or YAML, without its client secret. The output can be edited and applied again.
     Get {
         /// Name of the provider.
         name: ProviderName,
@@ -76,14 +75,14 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
             output::record(format, &client.apply_provider(&name, &spec).await?, &COLUMNS, row)
         }
         Command::List => output::records(format, &client.providers().await?.providers, &COLUMNS, row),
-        Command::Get { name } => output::json(&client.provider(&name).await?),
+        Command::Get { name } => output::document(format, &client.provider(&name).await?),
         Command::Delete { name } => Ok(client.delete_provider(&name).await?),
     }
 }
 
 /// Parses the name and the settings. Rejects the output of `get` if applying it would remove the client secret.
 fn parse_provider(text: &str, secret: Option<String>) -> anyhow::Result<(ProviderName, ProviderSpec)> {
-    let (mut keys, _) = parse::<Map<String, Value>>(text)?;
+    let mut keys: Map<String, Value> = input::parse(text)?;
     let name = serde_json::from_value(keys.remove("name").context("missing field `name`")?)?;
     let needs_secret = keys.remove("hasClientSecret") == Some(Value::Bool(true));
     let mut spec: ProviderSpec = serde_json::from_value(keys.into())?;

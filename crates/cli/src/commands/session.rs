@@ -1,16 +1,15 @@
 //! `regent session`: creates, lists, changes and watches sessions.
 
 use std::num::NonZeroU16;
-use std::time::Instant;
 
 use anyhow::Context as _;
 use clap::Subcommand;
 use futures::{StreamExt as _, future};
-use regent_client::{Client, Error, EventFilter, SessionFilter};
+use regent_client::{Client, EventFilter, SessionFilter};
 use regent_types::duration::HumanDuration;
 use regent_types::session::{
     CreateSession, HostLostPolicy, OpenSession, PatchSession, Placement, Resources, RestartPolicy, Session,
-    SessionAction, SessionState, ShareSession,
+    SessionState, ShareSession,
 };
 use regent_types::{AgentId, Code, Cpu, Memory, SessionName, TemplateName, UserName};
 
@@ -18,9 +17,10 @@ use super::copy::{self, COPY_HELP, CopyArgs};
 use super::exec::{EXEC_HELP, ExecArgs};
 use super::logs::{self, LOGS_HELP, LogsArgs};
 use super::port_forward::{self, PORT_FORWARD_HELP, PortForwardArgs};
+use super::session_actions::{self, Action, ActionArgs};
+use super::session_status::{self, COLUMNS, TopArgs, guests, row};
 use crate::memory_size;
 use crate::output::{self, Format, or_dash};
-use crate::shutdown_signals::ShutdownSignals;
 
 const CREATE_HELP: &str = "\
 Examples:
@@ -33,12 +33,15 @@ Examples:
 pub(crate) enum Command {
     /// Create a session from a template.
     Create(Box<CreateArgs>),
-    /// List sessions.
+    /// List sessions that have not ended.
     List {
+        /// Also show sessions that have ended.
+        #[arg(long, short)]
+        all: bool,
         /// Show only sessions of this user.
         #[arg(long, value_name = "NAME")]
         user: Option<UserName>,
-        /// Show only sessions in this state, such as running or failed.
+        /// Show only sessions in this state, such as running or failed; implies --all.
         #[arg(long, value_parser = state)]
         state: Option<SessionState>,
         /// Show only sessions on this agent.
@@ -53,30 +56,22 @@ pub(crate) enum Command {
         /// Name of the session.
         name: SessionName,
     },
-    /// Start the program of a session again, with the same name, address and files.
-    Restart {
-        /// Name of the session. It may have failed or exited.
+    /// Show address, limits, usage, last exit and timeline of a session.
+    Describe {
+        /// Name of the session.
         name: SessionName,
-        /// Wait until the session runs or has completed; fail if it cannot run.
-        #[arg(long)]
-        wait: bool,
     },
-    /// Stop a session permanently and delete its files, except for a persistent home.
+    /// Measure CPU, memory and processes of running sessions.
+    Top(TopArgs),
+    /// Start the programs of sessions again, with the same names, addresses and files; also after a failure.
+    Restart(ActionArgs),
+    /// Stop sessions permanently and delete their files, except for persistent homes.
     #[command(alias = "delete")]
-    Stop {
-        /// Name of the session.
-        name: SessionName,
-    },
-    /// Suspend a session until it is woken.
-    Hibernate {
-        /// Name of the session.
-        name: SessionName,
-    },
-    /// Resume a hibernated session.
-    Wake {
-        /// Name of the session.
-        name: SessionName,
-    },
+    Stop(ActionArgs),
+    /// Suspend sessions until they are woken.
+    Hibernate(ActionArgs),
+    /// Resume hibernated sessions.
+    Wake(ActionArgs),
     /// Change the tags and time limits of a session.
     Set {
         /// Name of the session.
@@ -201,9 +196,6 @@ pub(crate) struct CreateArgs {
     /// Wait until the session runs or has completed; fail if it cannot run.
     #[arg(long)]
     wait: bool,
-    /// Print only the name of the session.
-    #[arg(short, long)]
-    quiet: bool,
     /// Arguments of the program instead of those of the template.
     #[arg(last = true)]
     args: Vec<String>,
@@ -231,65 +223,38 @@ fn pair(text: &str) -> Result<(String, String), String> {
         .ok_or_else(|| format!("{text:?} is not KEY=VALUE"))
 }
 
-const COLUMNS: [&str; 7] = ["NAME", "USER", "TEMPLATE", "STATE", "AGENT", "URL", "REASON"];
-
-fn row(s: &Session) -> Vec<String> {
-    let state = if s.agent_offline && s.state == SessionState::Running {
-        "unreachable"
-    } else {
-        s.state.as_str()
-    };
-    vec![
-        s.name.to_string(),
-        s.user.to_string(),
-        s.template.to_string(),
-        state.to_owned(),
-        or_dash(s.agent_id.as_ref()),
-        or_dash(s.status.url.as_ref()),
-        s.reason.clone(),
-    ]
-}
-
 /// Sends the request and prints the response.
 pub(crate) async fn run(client: &Client, command: Command, format: Format) -> anyhow::Result<()> {
     match command {
         Command::Create(create) => {
-            let (wait, quiet, requested) = (create.wait, create.quiet, Instant::now());
+            let wait = create.wait;
             let session = create_or_find(client, &body(*create)).await?;
-            let print = |session: &Session| {
-                if quiet {
-                    return Ok(output::line(session.name.as_str())?);
-                }
-                output::record(format, session, &COLUMNS, row)
-            };
             if wait {
-                follow_start(client, session, requested, print).await
-            } else {
-                print(&session)
+                return session_actions::await_start(client, session, format).await;
             }
-        }
-        Command::Restart { name, wait } => {
-            let requested = Instant::now();
-            let restarted = client.restart_session(&name).await?;
-            if !wait {
-                return action(format, &restarted);
-            }
-            let print = |session: &Session| output::record(format, session, &COLUMNS, row);
-            follow_start(client, client.session(&name).await?, requested, print).await
+            output::record(format, &session, &COLUMNS, row)
         }
         Command::List {
+            all,
             user,
             state,
             agent,
             tag,
         } => {
+            let live = (!all && state.is_none()).then_some(true);
             let filter = SessionFilter {
                 user,
                 state,
+                live,
                 agent,
                 tag,
             };
-            output::records(format, &client.all_sessions(&filter).await?, &COLUMNS, row)
+            let sessions = client.all_sessions(&filter).await?;
+            output::records(format, &sessions, &COLUMNS, row)?;
+            if sessions.is_empty() && live.is_some() && format == Format::Table {
+                output::note("--all also shows sessions that have ended");
+            }
+            Ok(())
         }
         Command::Get { name } => {
             let session = client.session(&name).await?;
@@ -298,18 +263,17 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
             if let Some(guests) = guests(&session) {
                 output::note(&format!("it is shared with {guests}"));
             }
-            match &session.last_output {
-                Some(text) if format == Format::Table => {
-                    output::line("")?;
-                    output::line("Last output:")?;
-                    Ok(text.lines().try_for_each(output::line)?)
-                }
-                _ => Ok(()),
+            if format == Format::Table {
+                session_status::print_last_output(&session)?;
             }
+            Ok(())
         }
-        Command::Stop { name } => action(format, &client.stop_session(&name).await?),
-        Command::Hibernate { name } => action(format, &client.hibernate_session(&name).await?),
-        Command::Wake { name } => action(format, &client.wake_session(&name).await?),
+        Command::Describe { name } => session_status::describe(client, &name, format).await,
+        Command::Top(args) => session_status::top(client, args, format).await,
+        Command::Restart(args) => session_actions::run(client, Action::Restart, args, format).await,
+        Command::Stop(args) => session_actions::run(client, Action::Stop, args, format).await,
+        Command::Hibernate(args) => session_actions::run(client, Action::Hibernate, args, format).await,
+        Command::Wake(args) => session_actions::run(client, Action::Wake, args, format).await,
         Command::Set {
             name,
             tags,
@@ -332,8 +296,8 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
             let link = client.open_session(&name, &OpenSession { port }).await?;
             match format {
                 // Without a header, so that scripts can pass the link to a browser.
-                Format::Table => Ok(output::line(&link.url)?),
-                Format::Json => output::record(format, &link, &[], |_| Vec::new()),
+                Format::Table | Format::Name => Ok(output::line(&link.url)?),
+                Format::Json | Format::Yaml => output::document(format, &link),
             }
         }
         Command::Share(ShareArgs { name, user, group }) => shares(
@@ -354,36 +318,6 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
     }
 }
 
-/// Waits until a session has started, and prints it. Also prints one that failed, because a script needs its name.
-async fn follow_start(
-    client: &Client,
-    mut session: Session,
-    requested: Instant,
-    print: impl FnOnce(&Session) -> anyhow::Result<()>,
-) -> anyhow::Result<()> {
-    if session.agent_offline {
-        output::note(&format!("waiting: {}", session.reason));
-    }
-    let started = wait_until_started(client, &mut session).await;
-    print(&session)?;
-    if started.is_ok() {
-        let state = if session.state.is_final() {
-            "completed"
-        } else {
-            "running"
-        };
-        let url = session.status.url.as_ref().map(|url| format!(" at {url}"));
-        let seconds = requested.elapsed().as_secs_f32();
-        output::note(&format!(
-            "{state} after {seconds:.1} s{}",
-            url.unwrap_or_default()
-        ));
-    } else if let Some(output) = &session.last_output {
-        output::note(&format!("last output of the session:\n{output}"));
-    }
-    started
-}
-
 fn shares(format: Format, session: &Session) -> anyhow::Result<()> {
     output::record(format, session, &["NAME", "URL", "SHARED WITH"], |s| {
         vec![
@@ -392,21 +326,6 @@ fn shares(format: Format, session: &Session) -> anyhow::Result<()> {
             or_dash(guests(s).as_ref()),
         ]
     })
-}
-
-/// Returns the users and groups with which a session is shared, if there are any.
-fn guests(session: &Session) -> Option<String> {
-    let users = session
-        .shared_with
-        .users
-        .iter()
-        .map(|user| format!("user:{user}"));
-    let groups = session
-        .shared_with
-        .groups
-        .iter()
-        .map(|group| format!("group:{group}"));
-    users.chain(groups).reduce(|all, next| format!("{all}, {next}"))
 }
 
 fn note_kept_files(session: &Session) {
@@ -468,30 +387,6 @@ fn body(create: CreateArgs) -> CreateSession {
         labels: create.labels.into_iter().collect(),
     };
     if create.queue { body.queue() } else { body }
-}
-
-/// Waits until a session has started, and stores its latest record in `session`.
-async fn wait_until_started(client: &Client, session: &mut Session) -> anyhow::Result<()> {
-    let mut shutdown = ShutdownSignals::new()?;
-    let started = tokio::select! {
-        started = client.wait_until_started(&session.name) => started,
-        () = shutdown.received() => anyhow::bail!("interrupted; session {} is still starting", session.name),
-    };
-    if let Err(Error::SessionEnded(ended)) = &started {
-        session.clone_from(ended);
-    }
-    *session = started?;
-    Ok(())
-}
-
-fn action(format: Format, action: &SessionAction) -> anyhow::Result<()> {
-    output::record(format, action, &["NAME", "COMMAND", "MESSAGE"], |a| {
-        vec![
-            a.name.to_string(),
-            or_dash(a.command_id.as_ref()),
-            a.message.clone(),
-        ]
-    })
 }
 
 async fn watch(client: &Client, name: Option<SessionName>, format: Format) -> anyhow::Result<()> {

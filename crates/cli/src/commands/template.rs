@@ -1,18 +1,16 @@
 //! `regent template`: templates, which define what sessions run.
 
+mod apply;
+mod icons;
+
 use std::path::PathBuf;
 
-use anyhow::Context as _;
 use clap::Subcommand;
 use regent_client::Client;
 use regent_types::TemplateName;
-use regent_types::template::{Manifest, Template};
-use serde::Deserialize;
-use serde::de::{DeserializeOwned, IgnoredAny};
+use regent_types::template::Template;
 
-use crate::input;
 use crate::output::{self, Format, or_dash};
-use crate::usage_error::UsageError;
 
 const APPLY_HELP: &str = "\
 Example of a manifest:
@@ -26,12 +24,15 @@ Example of a manifest:
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Create or update a template from a file.
+    /// Create or update templates from files or folders.
     #[command(after_help = APPLY_HELP)]
     Apply {
-        /// YAML or JSON file with the manifest, or `-` for standard input.
-        #[arg(long, short)]
-        file: PathBuf,
+        /// YAML or JSON file with one or more manifests, a folder of such files, or `-` for standard input.
+        #[arg(long, short, required = true, num_args = 1..)]
+        file: Vec<PathBuf>,
+        /// Check the manifests, but store nothing.
+        #[arg(long)]
+        dry_run: bool,
     },
     /// List templates.
     List,
@@ -47,110 +48,56 @@ pub(crate) enum Command {
     },
 }
 
-const COLUMNS: [&str; 6] = ["NAME", "BUILT-IN", "IMAGE", "COMMAND", "CPU", "MEMORY"];
+const COLUMNS: [&str; 7] = ["NAME", "BUILT-IN", "IMAGE", "COMMAND", "CPU", "MEMORY", "AGE"];
+/// Characters of a command that a table shows.
+const MAX_COMMAND_CHARS: usize = 40;
 
 fn row(t: &Template) -> Vec<String> {
     let spec = &t.manifest.spec;
     let image = (!spec.base_image.is_empty()).then_some(&spec.base_image);
+    let words = spec
+        .command
+        .iter()
+        .chain(&spec.args)
+        .flat_map(|text| text.split_whitespace());
+    let mut command = words.collect::<Vec<_>>().join(" ");
+    if let Some((end, _)) = command.char_indices().nth(MAX_COMMAND_CHARS) {
+        command.replace_range(end.., "...");
+    }
     vec![
         t.name.to_string(),
         t.built_in.to_string(),
         or_dash(image),
-        [spec.command.as_slice(), spec.args.as_slice()].concat().join(" "),
+        or_dash((!command.is_empty()).then_some(&command)),
         or_dash(spec.default_resources.cpu.as_ref()),
         or_dash(spec.default_resources.memory.as_ref()),
+        output::age(t.created_at),
     ]
 }
 
 /// Sends the request and prints the response.
 pub(crate) async fn run(client: &Client, command: Command, format: Format) -> anyhow::Result<()> {
     match command {
-        Command::Apply { file } => {
-            let text =
-                input::read(&file).map_err(|e| UsageError(format!("cannot read {}: {e}", file.display())))?;
-            let manifest =
-                parse_manifest(&text).with_context(|| format!("invalid template in {}", file.display()))?;
-            let template = client.apply_template(&manifest).await?;
-            output::record(format, &template, &COLUMNS, row)
+        Command::Apply { file, dry_run } => {
+            let report = apply::apply(client, &file, dry_run).await?;
+            let (applied, failures) = (report.applied.len(), report.failures);
+            match &*report.applied {
+                [] => {}
+                [one] if failures == 0 && !file[0].is_dir() => output::record(format, one, &COLUMNS, row)?,
+                all => output::records(format, all, &COLUMNS, row)?,
+            }
+            if dry_run {
+                output::note("dry run: nothing was stored");
+            }
+            anyhow::ensure!(
+                failures == 0,
+                "{failures} of {} manifests failed",
+                failures + applied
+            );
+            Ok(())
         }
         Command::List => output::records(format, &client.all_templates().await?, &COLUMNS, row),
-        Command::Get { name } => output::json(&client.template(&name).await?),
+        Command::Get { name } => output::document(format, &client.template(&name).await?),
         Command::Delete { name } => Ok(client.delete_template(&name).await?),
-    }
-}
-
-/// Parses a manifest, or the output of `regent template get`, which contains one. Unknown keys are an error.
-fn parse_manifest(text: &str) -> anyhow::Result<Manifest> {
-    #[derive(Deserialize)]
-    struct Shape {
-        manifest: Option<IgnoredAny>,
-    }
-    let (shape, _) = parse::<Shape>(text)?;
-    let (manifest, unknown) = if shape.manifest.is_some() {
-        let (template, unknown) = parse::<Template>(text)?;
-        let (name, manifest_name) = (&template.name, &template.manifest.metadata.name);
-        anyhow::ensure!(
-            name == manifest_name,
-            "name is {name}, but manifest.metadata.name is {manifest_name}: set both to the same name"
-        );
-        (template.manifest, unknown)
-    } else {
-        parse(text)?
-    };
-    anyhow::ensure!(unknown.is_empty(), "unknown keys: {}", unknown.join(", "));
-    Ok(manifest)
-}
-
-/// Parses JSON or YAML. Also returns the unknown keys.
-pub(super) fn parse<T: DeserializeOwned>(text: &str) -> anyhow::Result<(T, Vec<String>)> {
-    let mut unknown = Vec::new();
-    let on_unknown = |path: serde_ignored::Path<'_>| unknown.push(path.to_string());
-    let value = if text.trim_start().starts_with('{') {
-        let mut json = serde_json::Deserializer::from_str(text);
-        let value = serde_ignored::deserialize(&mut json, on_unknown)?;
-        json.end()?;
-        value
-    } else {
-        serde_saphyr::with_deserializer_from_str(text, |yaml| serde_ignored::deserialize(yaml, on_unknown))?
-    };
-    Ok((value, unknown))
-}
-
-#[cfg(test)]
-mod tests {
-    use regent_types::Time;
-
-    use super::*;
-
-    const YAML: &str =
-        "metadata:\n  name: mine\nspec:\n  command: [sleep, \"9\"]\n  defaultResources:\n    cpu: 2\n";
-
-    #[test]
-    fn yaml_and_output_of_get_can_be_applied() {
-        let manifest = parse_manifest(YAML).unwrap();
-        assert_eq!(manifest.spec.command, ["sleep", "9"]);
-        let mut template = Template {
-            name: manifest.metadata.name.clone(),
-            built_in: false,
-            manifest: manifest.clone(),
-            created_at: Time(0),
-            updated_at: Time(0),
-        };
-        let printed = serde_json::to_string_pretty(&template).unwrap();
-        assert_eq!(parse_manifest(&printed).unwrap(), manifest);
-        template.name = "other".parse().unwrap();
-        let printed = serde_json::to_string(&template).unwrap();
-        assert!(parse_manifest(&printed).is_err());
-    }
-
-    #[test]
-    fn error_lists_unknown_keys() {
-        for text in [
-            format!("{YAML}  comand: [x]\nlabels: {{}}\n"),
-            r#"{"metadata":{"name":"a"},"spec":{"comand":[]},"labels":{}}"#.to_owned(),
-        ] {
-            let error = parse_manifest(&text).unwrap_err().to_string();
-            assert_eq!(error, "unknown keys: spec.comand, labels");
-        }
     }
 }

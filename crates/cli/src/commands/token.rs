@@ -50,7 +50,7 @@ pub(crate) enum Command {
     },
 }
 
-const COLUMNS: [&str; 5] = ["ID", "FOR", "ROLE", "EXPIRES AT", "DESCRIPTION"];
+const COLUMNS: [&str; 6] = ["ID", "FOR", "ROLE", "AGE", "EXPIRES AT", "DESCRIPTION"];
 
 fn row(t: &ApiToken) -> Vec<String> {
     let user = t.user.as_ref().map(|u| format!("user:{u}"));
@@ -60,6 +60,7 @@ fn row(t: &ApiToken) -> Vec<String> {
         t.id.to_string(),
         or_dash(subject.as_ref()),
         t.role.as_str().to_owned(),
+        output::age(t.created_at),
         or_dash(t.expires_at.as_ref()),
         t.description.clone(),
     ]
@@ -100,8 +101,8 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
 pub(super) fn print_secret(format: Format, token: &ApiToken) -> anyhow::Result<()> {
     let secret = token.token.as_deref();
     let printed = match format {
-        Format::Json => output::json(token),
-        Format::Table => {
+        Format::Json | Format::Yaml => output::document(format, token),
+        Format::Table | Format::Name => {
             // A repeated request returns the token without its secret.
             output::line(secret.unwrap_or("(the secret was only shown when the token was created)"))
                 .map_err(Into::into)

@@ -8,7 +8,7 @@ use regent_types::auth::{CreateUser, Quota, Role, SetPassword, User};
 use regent_types::{Cpu, Memory, UserName};
 
 use crate::cluster_client::read_password;
-use crate::output::{self, Format, or_dash};
+use crate::output::{self, Format};
 use crate::{memory_size, secrets};
 
 #[derive(Debug, Subcommand)]
@@ -106,15 +106,16 @@ fn role(text: &str) -> Result<Role, String> {
         .ok_or_else(|| "unknown role: use user, operator or admin".to_owned())
 }
 
-const COLUMNS: [&str; 6] = ["NAME", "ROLE", "SESSIONS", "CPU", "MEMORY", "GROUPS"];
+const COLUMNS: [&str; 7] = ["NAME", "ROLE", "SESSIONS", "CPU", "MEMORY", "AGE", "GROUPS"];
 
 fn row(u: &User) -> Vec<String> {
     vec![
         u.username.to_string(),
         u.role.as_str().to_owned(),
-        format!("{}/{}", u.used.sessions, or_dash(u.quota.sessions.as_ref())),
-        format!("{}/{}", u.used.cpu, or_dash(u.quota.cpu.as_ref())),
-        format!("{}/{}", u.used.memory, or_dash(u.quota.memory.as_ref())),
+        output::used_of(&u.used.sessions, u.quota.sessions.as_ref()),
+        output::used_of(&u.used.cpu, u.quota.cpu.as_ref()),
+        output::used_of(&u.used.memory, u.quota.memory.as_ref()),
+        output::age(u.created_at),
         u.groups.join(","),
     ]
 }

@@ -130,9 +130,7 @@ async fn exec_is_retried_until_the_program_may_have_started() {
     let node = ScriptedNode::start([Code::NoQuorum, Code::NoLeader, Code::OutcomeUnknown].map(problem)).await;
     let program = ExecRequest {
         command: vec!["true".to_owned()],
-        tty: false,
-        stdin: false,
-        detach: false,
+        ..ExecRequest::default()
     };
     let error = client(&[&node.url]).exec(&name(), &program).await.err().unwrap();
     assert_eq!(

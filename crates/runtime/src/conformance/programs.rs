@@ -115,9 +115,8 @@ pub(super) async fn programs(target: &dyn Target) -> Result<(), Violation> {
 
     let request = ExecRequest {
         command: vec!["sleep".to_owned(), "1000".to_owned()],
-        tty: false,
-        stdin: false,
         detach: true,
+        ..ExecRequest::default()
     };
     let program = rule.ok(runtime
         .exec(&spec.session, spec.generation, &detached(&request))
@@ -148,7 +147,7 @@ pub(super) async fn start(
         command: command.iter().map(|&word| word.to_owned()).collect(),
         tty,
         stdin: true,
-        detach: false,
+        ..ExecRequest::default()
     };
     rule.ok(runtime.exec(&spec.session, spec.generation, &request).await)
 }

@@ -32,7 +32,10 @@ pub(crate) fn of(
             format!("must be one value of 1 to {MAX_KEY_CHARS} printable ASCII characters"),
         ));
     }
-    let target = uri.path_and_query().map_or(uri.path(), |target| target.as_str());
+    // A retry may wait for another time, and is still the same request.
+    let query = uri.query().unwrap_or_default().split('&');
+    let query: Vec<&str> = query.filter(|pair| !pair.starts_with("wait=")).collect();
+    let target = format!("{}?{}", uri.path(), query.join("&"));
     Ok(Some(Idempotency {
         key: hash(&[principal.to_string().as_bytes(), target.as_bytes(), key]),
         body: hash(&[body]),
@@ -70,7 +73,9 @@ mod tests {
     fn key_depends_on_caller_and_route() {
         let base = key("a", "/x", "k", "{}").unwrap().unwrap();
         assert_eq!(key("a", "/x", "k", "{}").unwrap().unwrap(), base);
+        assert_eq!(key("a", "/x?wait=1s", "k", "{}").unwrap().unwrap(), base);
         for other in [
+            key("a", "/x?force=true", "k", "{}"),
             key("b", "/x", "k", "{}"),
             key("a", "/y", "k", "{}"),
             key("a", "/x", "l", "{}"),

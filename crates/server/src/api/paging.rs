@@ -109,6 +109,15 @@ impl Page {
         self.take_counted(None, records, key)
     }
 
+    /// Returns a page that starts at the same record, and has at most `limit` records.
+    pub(crate) fn shortened(&self, limit: usize) -> Self {
+        let limit = limit.clamp(1, self.limit);
+        Self {
+            limit,
+            ..self.clone()
+        }
+    }
+
     /// Like [`Page::take`], but does not count the records if their number is known.
     pub(crate) fn take_counted<'a, T, K, I>(
         &'a self,

@@ -380,11 +380,7 @@ pub(super) fn view(
     api::Agent {
         agent_id: record.id.clone(),
         platform: record.platform.clone(),
-        isolation: record.optional.isolation.map(|isolation| match isolation {
-            record::Isolation::None => api::Isolation::None,
-            record::Isolation::Sandbox => api::Isolation::Sandbox,
-            record::Isolation::Container => api::Isolation::Container,
-        }),
+        isolation: isolation(record),
         region: record.region.clone(),
         status: if record.is_online() {
             api::AgentStatus::Online
@@ -422,6 +418,14 @@ pub(super) fn view(
             })
             .collect(),
     }
+}
+
+pub(super) fn isolation(record: &record::Agent) -> Option<api::Isolation> {
+    record.optional.isolation.map(|isolation| match isolation {
+        record::Isolation::None => api::Isolation::None,
+        record::Isolation::Sandbox => api::Isolation::Sandbox,
+        record::Isolation::Container => api::Isolation::Container,
+    })
 }
 
 fn capabilities(reported: api::Capabilities) -> record::AgentFields {

@@ -1,4 +1,5 @@
-//! Limits the event streams of a node, in total and per user or agent, so that no caller can exhaust them.
+//! Limits the event streams and other long requests of a node, in total and per user or agent, so that no caller can exhaust
+//! them.
 
 use std::collections::BTreeMap;
 
@@ -21,6 +22,8 @@ const RETRY_AFTER: u64 = 5;
 /// Open streams of this node, per user or agent.
 #[derive(Debug)]
 pub(super) struct Streams {
+    /// Name of the kind in errors, such as `event streams`.
+    kind: &'static str,
     open: Mutex<BTreeMap<Principal, usize>>,
 }
 
@@ -32,8 +35,9 @@ pub(super) struct Permit<'a> {
 }
 
 impl Streams {
-    pub(super) const fn new() -> Self {
+    pub(super) const fn new(kind: &'static str) -> Self {
         Self {
+            kind,
             open: Mutex::new(BTreeMap::new()),
         }
     }
@@ -41,11 +45,11 @@ impl Streams {
     /// Reserves a stream for the caller, or answers 429.
     pub(super) fn open(&self, caller: &AuthenticatedCaller) -> Result<Permit<'_>> {
         let mut open = self.open.lock();
-        let has_limits = policy::has_limits(caller.role);
+        let (has_limits, kind) = (policy::has_limits(caller.role), self.kind);
         let own = open.get(&caller.principal).copied().unwrap_or_default();
         if has_limits && own >= MAX_STREAMS_PER_PRINCIPAL {
             let detail = format!(
-                "{} has {own} event streams on this node, the limit for one user or agent; close some first",
+                "{} has {own} {kind} on this node, the limit for one user or agent; close some first",
                 caller.principal
             );
             return Err(ApiError::busy(detail, RETRY_AFTER));
@@ -56,7 +60,7 @@ impl Streams {
             MAX_STREAMS
         };
         if open.values().sum::<usize>() >= max {
-            let detail = format!("this node has reached its limit of {max} event streams; use another node");
+            let detail = format!("this node has reached its limit of {max} {kind}; use another node");
             return Err(ApiError::busy(detail, RETRY_AFTER));
         }
         open.insert(caller.principal.clone(), own + 1);
@@ -99,7 +103,7 @@ mod tests {
     /// One user could open all streams of a node and lock out administrators.
     #[test]
     fn users_cannot_exhaust_all_streams() {
-        let streams = Streams::new();
+        let streams = Streams::new("event streams");
         let mut open = Vec::new();
         for n in 0.. {
             let user = caller(&format!("user-{n}"), Role::User);

@@ -29,7 +29,7 @@ use crate::app::AppState;
 use crate::auth::caller::AuthenticatedCaller;
 use crate::request::ReadRequest;
 
-static STREAMS: Streams = Streams::new();
+static STREAMS: Streams = Streams::new("event streams");
 /// Events per batch, and events buffered for a slow client.
 const BATCH: usize = 64;
 /// Timeout after which a stalled client is disconnected.

@@ -4,7 +4,6 @@
 //! missing one.
 
 use std::collections::HashMap;
-use std::time::Duration;
 
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -15,13 +14,14 @@ use regent_state::{
 };
 use regent_types::duration::HumanDuration;
 use regent_types::session::{self as api, SessionState, WhenFull};
-use regent_types::template::Manifest;
+use regent_types::template::{AppProtocol, Manifest, ManifestPort};
 use regent_types::{AgentId, Code, Cpu, Memory, Revision, SessionName, Time, UserName};
 use serde::Deserialize;
 use serde_json::Value;
 use utoipa::IntoParams;
 
 use super::custom_session::Customization;
+use super::session_wait::{CreateQuery, Wait};
 use super::stored_json;
 use super::templates::{stored_on_host_lost, stored_restart};
 use super::users::names;
@@ -34,23 +34,11 @@ use crate::app::AppState;
 use crate::ids;
 use crate::request::{Committed, ReadRequest, ReadView, WriteRequest};
 use crate::streams::browser::entry_link;
+use crate::streams::listed_ports;
 use crate::streams::wake::{ended, session_of};
 
 /// Attempts to create a session with a generated name and an unchanged template. One almost always suffices.
 const ATTEMPTS: u32 = 4;
-
-/// Maximum of `wait` in `POST /sessions`.
-const MAX_WAIT: HumanDuration = HumanDuration(300_000);
-
-/// Query of `POST /sessions`.
-#[derive(Debug, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
-pub(super) struct CreateQuery {
-    /// Answer when the session runs or has ended, but after this time at the latest: up to `5m` [default: at once].
-    #[param(value_type = Option<String>, example = "30s")]
-    wait: Option<HumanDuration>,
-}
 
 /// Query of `GET /sessions`.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -63,6 +51,8 @@ pub(super) struct ListSessions {
     /// Only sessions in this state.
     #[param(inline)]
     state: Option<SessionState>,
+    /// `true` for only the sessions that have not ended, `false` for only those that have.
+    live: Option<bool>,
     /// Only sessions on this agent.
     #[param(value_type = Option<String>)]
     agent: Option<AgentId>,
@@ -105,6 +95,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListSessions>
         user: owner,
         agent: query.agent.as_ref(),
         state: query.state,
+        is_live: query.live,
         tag: query.tag.as_deref(),
     };
     let state = snapshot.state();
@@ -172,9 +163,7 @@ pub(super) async fn get(
     params(CreateQuery, ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 202, description = "The new session: `pending`, or its state after `wait`", body = api::Session), WriteProblems))]
 pub(super) async fn create(Query(query): Query<CreateQuery>, request: WriteRequest) -> Result<Response> {
-    if query.wait.is_some_and(|wait| wait.millis() > MAX_WAIT.millis()) {
-        return Err(ApiError::field("wait", format!("must be at most {MAX_WAIT}")));
-    }
+    let wait = query.admit(&request.caller)?;
     let mut body: api::CreateSession = request.json()?;
     let custom = Customization::take(&mut body)?;
     let user = match body.user {
@@ -246,7 +235,7 @@ pub(super) async fn create(Query(query): Query<CreateQuery>, request: WriteReque
                 return Err(ApiError::new(Code::SessionExists, detail).at(revision));
             }
             Err((rejection, revision)) => return Err(ApiError::from(rejection).at(revision)),
-            Ok(done) => return created_reply(&request.app, &done, query.wait).await,
+            Ok(done) => return created_reply(&request, &done, wait).await,
         }
     }
     Err(ApiError::new(
@@ -255,40 +244,17 @@ pub(super) async fn create(Query(query): Query<CreateQuery>, request: WriteReque
     ))
 }
 
-/// Returns the new session, once it runs or has ended or `wait` is over.
-async fn created_reply(app: &AppState, done: &Committed, wait: Option<HumanDuration>) -> Result<Response> {
-    let created = done.record::<record::Session>()?;
-    let mut applied = app.node().applied();
-    let started = async {
-        loop {
-            applied.mark_unchanged();
-            let view = app.node().view();
-            let has_started = view
-                .state
-                .session(&created.name)
-                .is_none_or(|session| !session.state.is_transitional() || session.user_id != created.user_id);
-            if (view.revision >= done.revision && has_started) || applied.changed().await.is_err() {
-                return;
-            }
-        }
-    };
-    if let Some(wait) = wait {
-        let _ = tokio::time::timeout(Duration::from_millis(wait.millis()), started).await;
-        let view = app.node().view();
-        let latest = view.state.session(&created.name);
-        if let Some(latest) =
-            latest.filter(|latest| latest.changed >= created.changed && latest.user_id == created.user_id)
-        {
-            let body = with_url(app, latest, view_in(&view.state, latest, None));
-            return Ok(response::record(
-                StatusCode::ACCEPTED,
-                view.revision,
-                latest.changed,
-                &body,
-            ));
-        }
+/// Returns the new session, after the wait that the request asks for.
+async fn created_reply(request: &WriteRequest, done: &Committed, wait: Option<Wait>) -> Result<Response> {
+    let (status, created) = (StatusCode::ACCEPTED, done.record::<record::Session>()?);
+    if let Some(wait) = wait
+        && let Some((view, latest)) = wait.settle(request, created, done.revision).await
+    {
+        let body = with_url(&request.app, &latest, view_in(&view.state, &latest, None));
+        let revision = view.revision.max(done.revision);
+        return Ok(response::record(status, revision, latest.changed, &body));
     }
-    session_reply(app, StatusCode::ACCEPTED, done)
+    session_reply(&request.app, status, done)
 }
 
 /// Update a session
@@ -447,6 +413,7 @@ pub(super) async fn open(
         return Err(ended(&session));
     }
     let port = body.port.map(std::num::NonZeroU16::get);
+    listed_ports::for_browser(&session, port)?;
     let Some((url, expires_at)) = entry_link(&request.app, &request.caller, &session, port) else {
         return Err(ApiError::new(
             Code::WrongState,
@@ -488,16 +455,26 @@ pub(super) async fn heartbeat(
     Ok(response::no_content(seen.revision))
 }
 
-/// Adds the address for browsers. It depends on the domain of this node.
+/// Adds the ports, and the address for browsers, which depends on the domain of this node.
 fn with_url(app: &AppState, record: &record::Session, mut shown: api::Session) -> api::Session {
     let serves = record.url.is_some()
         || matches!(
             record.state.kind(),
             SessionState::Hibernating | SessionState::Hibernated | SessionState::Waking
         );
+    let ports = listed_ports::all(record);
+    let has_pages =
+        ManifestPort::find(&ports, None).is_some_and(|main| main.app_protocol != AppProtocol::Tcp);
+    let ports = ports.into_iter().map(|port| api::SessionPort {
+        name: port.name,
+        container_port: port.container_port,
+        protocol: port.protocol,
+        app_protocol: port.app_protocol,
+    });
+    shown.ports = ports.collect();
     let domain = app.options().session_domain.as_ref();
     shown.status.url = domain
-        .filter(|_| serves && !record.state.is_final())
+        .filter(|_| serves && has_pages && !record.state.is_final())
         .map(|domain| domain.url(&record.name, None));
     shown
 }
@@ -549,6 +526,7 @@ pub(super) fn view(record: &record::Session, last_activity: Option<u64>) -> api:
         reason: record.message().into_owned(),
         agent_id: record.agent.clone(),
         agent_offline: false,
+        isolation: None,
         resources: api::Resources {
             memory: Some(Memory(record.memory)),
             cpu: Some(Cpu(record.cpu)),
@@ -565,6 +543,7 @@ pub(super) fn view(record: &record::Session, last_activity: Option<u64>) -> api:
             message: record.message().into_owned(),
             last_activity: last_activity.map(Time),
         },
+        ports: Vec::new(),
         metadata: session_metadata(record),
         generation: record.generation,
         restart: match record.options.optional.restart {
@@ -606,6 +585,7 @@ fn view_in(state: &State, record: &record::Session, last_activity: Option<u64>) 
     shown.last_output = record.history().last_output.map(|text| text.to_string());
     let agent = record.agent.as_ref().and_then(|id| state.agent(id));
     shown.agent_offline = !record.state.is_final() && agent.is_some_and(|agent| !agent.is_online());
+    shown.isolation = agent.and_then(|agent| super::agents::isolation(agent));
     // The reason of a session in another state already mentions the agent.
     let is_settled = matches!(
         record.state,

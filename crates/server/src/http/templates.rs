@@ -3,19 +3,24 @@
 //! A manifest has the format of StreamSpace. It is validated and serialized again before it is proposed, so
 //! that every stored manifest can be parsed.
 
-use std::collections::BTreeSet;
+mod warnings;
+
 use std::sync::Arc;
 
 use axum::http::StatusCode;
 use axum::response::Response;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use regent_state::operation::PutTemplate;
-use regent_state::record::Audience;
+use regent_state::record::{Audience, Timestamp};
 use regent_state::{Operation, Permission, RecordKind, Rejection, State, record};
 use regent_types::image::ImageReference;
 use regent_types::session::{HostLostPolicy, RestartPolicy};
 use regent_types::template::HealthCheck;
 use regent_types::template::{self as api, Manifest};
 use regent_types::{Revision, TemplateName};
+use serde::Deserialize;
+use utoipa::IntoParams;
 
 use crate::api::error::{ApiError, Result};
 use crate::api::openapi::{ReadProblems, WriteProblems};
@@ -36,6 +41,10 @@ const MIN_CHECK_MS: u64 = 100;
 const MAX_CHECK_MS: u64 = 24 * 3_600_000;
 /// Length of a manifest in bytes. Every session stores a copy.
 const MAX_MANIFEST_BYTES: usize = 64 << 10;
+/// Bytes of icons and manifests after which a page of templates ends.
+const MAX_PAGE_BYTES: usize = 2 << 20;
+/// Minimum size of `/dev/shm` in bytes. A smaller number probably lacks its unit.
+const MIN_SHM_BYTES: u64 = 1 << 20;
 /// Length of the name of a container runtime, as for names of Kubernetes objects.
 const MAX_RUNTIME_BYTES: usize = 253;
 /// Default CPU of a session in thousandths of a core.
@@ -43,9 +52,20 @@ const DEFAULT_CPU: u64 = 500;
 /// Default memory of a session in bytes.
 const DEFAULT_MEMORY: u64 = 512 << 20;
 
+/// Query parameters of a write.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+#[into_params(parameter_in = Query)]
+pub(super) struct WriteQuery {
+    /// Check the manifest and answer as usual, but store nothing.
+    #[serde(default)]
+    dry_run: bool,
+}
+
 /// List templates
 ///
 /// Sorted by template name. Users see only the templates that they may use. Only operators see the values of environment variables.
+/// A page ends before `limit` if its manifests and icons have 2 MiB.
 #[utoipa::path(get, path = "/api/v1/templates", tag = "templates", params(PageQuery),
     responses((status = 200, description = "One page", body = api::TemplateList), ReadProblems))]
 pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -> Result<Response> {
@@ -56,7 +76,14 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
         let found = templates.range::<_, str>(keys).map(|(_, template)| template);
         found.filter(|template| snapshot.may(Permission::UseTemplate(template)))
     };
-    let (records, total, next_cursor) = page.take(records, |template| template.name.to_string());
+    let key = |template: &&Arc<record::Template>| template.name.to_string();
+    let mut bytes = 0;
+    let fitting = page.take(records, key).0.into_iter().take_while(|template| {
+        bytes += template.manifest.text.len() + template.optional.icon_bytes();
+        bytes <= MAX_PAGE_BYTES
+    });
+    let page = page.shortened(fitting.count());
+    let (records, total, next_cursor) = page.take(records, key);
     let templates = records
         .into_iter()
         .filter_map(|template| view(template, snapshot.may(Permission::ReadTemplateSecrets)))
@@ -112,26 +139,26 @@ pub(super) fn find_usable<'a>(
 
 /// Create a template
 ///
-/// Answers 409 if a template with this name exists. Requires the role operator.
+/// Answers 409 if a template with this name exists. Treats unknown keys as `PUT` does. Requires the role operator.
 #[utoipa::path(post, path = "/api/v1/templates", tag = "templates", request_body = Manifest,
-    params(("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
+    params(WriteQuery, ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 201, description = "The template", body = api::Template), WriteProblems))]
-pub(super) async fn create(Query(NoQuery {}): Query<NoQuery>, request: WriteRequest) -> Result<Response> {
-    let manifest: Manifest = request.json()?;
-    put_manifest(&request, &manifest, true, None).await
+pub(super) async fn create(Query(query): Query<WriteQuery>, request: WriteRequest) -> Result<Response> {
+    put_manifest(&request, request.json()?, true, None, query.dry_run).await
 }
 
 /// Create or replace a template
 ///
-/// Requires the role operator.
+/// A key without effect gives a warning, unless it may be meant to protect sessions: then the answer is 400. Requires the role
+/// operator.
 #[utoipa::path(put, path = "/api/v1/templates/{name}", tag = "templates", request_body = Manifest,
-    params(("name" = String, Path, description = "Template name; must match `metadata.name`"),
+    params(("name" = String, Path, description = "Template name; must match `metadata.name`"), WriteQuery,
         ("If-Match" = Option<String>, Header, description = "`ETag` of an earlier response. Answers 412 if the record has changed since")),
     responses((status = 200, description = "The template was replaced", body = api::Template),
         (status = 201, description = "The template was created", body = api::Template), WriteProblems))]
 pub(super) async fn put(
     Name(name): Name<TemplateName>,
-    Query(NoQuery {}): Query<NoQuery>,
+    Query(query): Query<WriteQuery>,
     request: WriteRequest,
 ) -> Result<Response> {
     let manifest: Manifest = request.json()?;
@@ -142,17 +169,20 @@ pub(super) async fn put(
         ));
     }
     let if_match = request.if_match()?;
-    put_manifest(&request, &manifest, false, if_match).await
+    put_manifest(&request, manifest, false, if_match, query.dry_run).await
 }
 
 async fn put_manifest(
     request: &WriteRequest,
-    manifest: &Manifest,
+    mut manifest: Manifest,
     create_only: bool,
     if_match: Option<Revision>,
+    dry_run: bool,
 ) -> Result<Response> {
     request.authorize(Permission::ChangeTemplate)?;
-    let stored = stored(manifest)?;
+    let warnings = warnings::review(&request.json()?, &mut manifest)?;
+    let icon = stored_icon(&std::mem::take(&mut manifest.spec.icon))?;
+    let stored = stored(&manifest)?;
     let spec = &manifest.spec;
     let (cpu, memory) = validate::resources("spec.defaultResources", &spec.default_resources)?;
     let operation = PutTemplate {
@@ -171,17 +201,55 @@ async fn put_manifest(
             exclusive: spec.exclusive,
             allowed: Audience::new(spec.allowed_users.clone(), spec.allowed_groups.clone()).non_empty(),
             allow_exec: spec.allow_exec,
+            icon: icon.map(Into::into),
         },
     };
+    let body = |template: &record::Template| {
+        let body = view(template, true).map(|view| api::Template { warnings, ..view });
+        body.ok_or_else(|| ApiError::internal("the stored manifest cannot be parsed"))
+    };
+    if dry_run {
+        let current = request.app.read().await?;
+        let now = request.app.node().cluster_now();
+        request
+            .caller
+            .revalidate(&current.state, now)?
+            .authorize(&current.state, Permission::ChangeTemplate)?;
+        let template = operation.template(&current.state, Timestamp(now));
+        let template = template.map_err(|rejection| ApiError::from(rejection).at(current.revision))?;
+        let status = match current.state.template(&template.name) {
+            Some(_) => StatusCode::OK,
+            None => StatusCode::CREATED,
+        };
+        return Ok(response::json(status, current.revision, &body(&template)?));
+    }
     let done = request.propose(Operation::PutTemplate(operation)).await?;
     let template = done.record::<record::Template>()?;
-    let body = view(template, true).ok_or_else(|| done.unexpected())?;
     Ok(response::record(
         done.status(),
         done.revision,
         template.changed,
-        &body,
+        &body(template)?,
     ))
+}
+
+/// Validates the `data:` URL of an icon. Returns it with the media type of its content.
+fn stored_icon(url: &str) -> Result<Option<String>> {
+    if url.is_empty() {
+        return Ok(None);
+    }
+    let encoded = url
+        .split_once(";base64,")
+        .map(|(_, encoded)| encoded.replace(char::is_whitespace, ""));
+    let image = encoded.as_ref().and_then(|encoded| STANDARD.decode(encoded).ok());
+    let Some((encoded, image)) = encoded.zip(image) else {
+        return Err(ApiError::field(
+            "spec.icon",
+            "must have the form data:image/TYPE;base64,IMAGE",
+        ));
+    };
+    let media_type = api::icon_type(&image).map_err(|why| ApiError::field("spec.icon", why))?;
+    Ok(Some(format!("data:{media_type};base64,{encoded}")))
 }
 
 /// Delete a template
@@ -246,6 +314,16 @@ fn check(manifest: &Manifest) -> Result<()> {
         );
         return Err(ApiError::field("spec.security.runtime", message));
     }
+    if spec.security.start_as_root == Some(true) && spec.security.run_as_user.is_some_and(|user| user != 0) {
+        return Err(ApiError::field(
+            "spec.security.startAsRoot",
+            "contradicts `runAsUser`: remove one of them",
+        ));
+    }
+    if spec.shm_size.is_some_and(|size| size.0 < MIN_SHM_BYTES) {
+        return Err(ApiError::field("spec.shmSize", "must be at least 1Mi"));
+    }
+    check_count("spec.tags", spec.tags.len())?;
     check_count("spec.command", spec.command.len())?;
     check_count("spec.args", spec.args.len())?;
     check_count("spec.env", spec.env.len())?;
@@ -271,16 +349,7 @@ fn check(manifest: &Manifest) -> Result<()> {
         check_text(&format!("{field}.name"), &env.name)?;
         check_text(&format!("{field}.value"), &env.value)?;
     }
-    let mut ports = BTreeSet::new();
-    for (n, port) in spec.ports.iter().enumerate() {
-        let field = format!("spec.ports[{n}].containerPort");
-        if port.container_port == 0 {
-            return Err(ApiError::field(field, "must be from 1 to 65535"));
-        }
-        if !ports.insert((port.container_port, port.protocol.as_str())) {
-            return Err(ApiError::field(field, "is a duplicate"));
-        }
-    }
+    super::template_ports::check(spec)?;
     for (n, mount) in spec.volume_mounts.iter().enumerate() {
         if !mount.mount_path.starts_with('/') {
             return Err(ApiError::field(
@@ -399,6 +468,7 @@ pub(super) fn check_text(field: &str, text: &str) -> Result<()> {
 /// Converts a template. Returns `None` if the stored manifest cannot be parsed, which validation prevents.
 pub(super) fn view(record: &record::Template, shows_secrets: bool) -> Option<api::Template> {
     let mut manifest: Manifest = serde_json::from_str(&record.manifest.text).ok()?;
+    manifest.spec.icon = record.optional.icon.as_deref().unwrap_or_default().into();
     if !shows_secrets {
         for variable in &mut manifest.spec.env {
             variable.value.clear();
@@ -410,6 +480,7 @@ pub(super) fn view(record: &record::Template, shows_secrets: bool) -> Option<api
         manifest,
         created_at: record.created_at.into(),
         updated_at: record.updated_at.into(),
+        warnings: Vec::new(),
     })
 }
 
@@ -430,6 +501,18 @@ mod tests {
             "env":[{"name":"PUID","value":"1000"}],"volumeMounts":[{"name":"user-home","mountPath":"/config"}],
             "defaultResources":{"memory":"2Gi","cpu":"1000m"},"vnc":{"enabled":true,"port":3000,"protocol":"http"}}}"#;
         check(&serde_json::from_str(manifest).unwrap()).unwrap();
+    }
+
+    #[test]
+    fn icon_must_be_a_small_image() {
+        let icon = |image: &[u8]| stored_icon(&format!("data:text/html;base64,{}", STANDARD.encode(image)));
+        let svg = icon(b"<?xml version='1.0'?>\n<!-- a -->\n<svg/>")
+            .unwrap()
+            .unwrap();
+        assert!(svg.starts_with("data:image/svg+xml;base64,"), "{svg}");
+        icon(b"<!DOCTYPE html><html><svg/>").unwrap_err();
+        icon(&[&b"\x89PNG"[..], &vec![0; api::MAX_ICON_BYTES]].concat()).unwrap_err();
+        stored_icon("data:image/png;base64,\"").unwrap_err();
     }
 
     #[test]

@@ -221,11 +221,13 @@ fn check_password(password: &str) -> Result<()> {
 
 /// Converts a user, without the password hash.
 pub(super) fn view(record: &record::User) -> api::User {
+    let account = record.optional.account.as_ref();
     api::User {
         username: record.name.clone(),
         id: record.id,
         role: role(record.role),
         groups: record.groups.iter().cloned().collect(),
+        provider: account.map(|account| account.provider.clone()),
         quota: api::Quota {
             sessions: record.quota.sessions,
             cpu: record.quota.cpu.map(Cpu),

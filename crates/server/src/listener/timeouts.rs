@@ -25,6 +25,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Sleep, sleep, sleep_until};
 
 use super::accept::Stream;
+use super::buffers::ReadBuffer;
 use crate::api::slow_reader::SlowReader;
 
 /// Maximum time between two requests on a connection. Proxies reuse idle connections and answer 502 when the node
@@ -37,6 +38,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_mins(1);
 /// WebSocket.
 pub(super) struct StreamWithTimeouts {
     io: Stream,
+    buffer: Arc<ReadBuffer>,
     head: Arc<RequestHead>,
     /// Runs while a write makes no progress.
     stalled: Option<Pin<Box<Sleep>>>,
@@ -55,17 +57,20 @@ impl StreamWithTimeouts {
     pub(super) fn new(
         io: Stream,
         descriptor: OwnedSemaphorePermit,
+        buffer: Arc<ReadBuffer>,
         head_timeout: Duration,
         slow_reader: SlowReader,
     ) -> (Self, HeadTimer) {
         let head = Arc::new(RequestHead::default());
         let timer = HeadTimer {
+            buffer: buffer.clone(),
             head: head.clone(),
             timeout: head_timeout,
             first_byte_deadline: tokio::time::Instant::now() + head_timeout,
         };
         let stream = Self {
             io,
+            buffer,
             head,
             stalled: None,
             slow_reader,
@@ -93,7 +98,15 @@ impl AsyncRead for StreamWithTimeouts {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
-        ready!(Pin::new(&mut self.io).poll_read(cx, buf))?;
+        if let Some(limit) = self.buffer.read_limit() {
+            let mut part = ReadBuf::new(buf.initialize_unfilled_to(limit.min(buf.remaining())));
+            ready!(Pin::new(&mut self.io).poll_read(cx, &mut part))?;
+            let bytes = part.filled().len();
+            self.buffer.count(bytes)?;
+            buf.advance(bytes);
+        } else {
+            ready!(Pin::new(&mut self.io).poll_read(cx, buf))?;
+        }
         if buf.filled().len() > before {
             self.head
                 .first_byte
@@ -136,6 +149,7 @@ impl AsyncWrite for StreamWithTimeouts {
 
 /// Timer for hyper. Its sleeps end earlier if a request head starts but does not complete.
 pub(super) struct HeadTimer {
+    buffer: Arc<ReadBuffer>,
     head: Arc<RequestHead>,
     timeout: Duration,
     /// Deadline for the first byte of the connection.
@@ -149,6 +163,7 @@ impl Timer for HeadTimer {
 
     /// hyper calls this when it starts to wait for a request head.
     fn sleep_until(&self, idle_until: Instant) -> Pin<Box<dyn hyper::rt::Sleep>> {
+        self.buffer.expect_head(true);
         let had_request = self.head.first_byte.lock().take().is_some();
         let until = if had_request {
             idle_until.into()
@@ -201,6 +216,11 @@ mod tests {
     use tokio_util::either::Either;
 
     use super::*;
+    use crate::listener::buffers::LargeBuffers;
+
+    fn buffer() -> Arc<ReadBuffer> {
+        LargeBuffers::new().start(std::net::Ipv4Addr::LOCALHOST.into())
+    }
 
     /// Paused downloads used to end after a minute.
     #[tokio::test(start_paused = true)]
@@ -215,7 +235,8 @@ mod tests {
             if is_session {
                 slow_reader.allow();
             }
-            let (mut stream, _) = StreamWithTimeouts::new(io, descriptor, WRITE_TIMEOUT, slow_reader);
+            let (mut stream, _) =
+                StreamWithTimeouts::new(io, descriptor, buffer(), WRITE_TIMEOUT, slow_reader);
             let written = timeout(Duration::from_hours(12), stream.write_all(b"response")).await;
             assert_eq!(written.is_err(), is_session, "{written:?}");
         }
@@ -229,6 +250,7 @@ mod tests {
         let receive_byte = || *head.first_byte.lock() = Some(tokio::time::Instant::now());
         let start = tokio::time::Instant::now();
         let timer = HeadTimer {
+            buffer: buffer(),
             head: head.clone(),
             timeout: head_timeout,
             first_byte_deadline: start + head_timeout,

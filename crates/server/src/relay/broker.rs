@@ -245,7 +245,9 @@ impl StreamBroker {
         // The agent may have started a program, and must not start it again.
         let code = match target.target {
             StreamTarget::Exec(_) => Code::OutcomeUnknown,
-            StreamTarget::Port(_) | StreamTarget::Log(_) => Code::AgentUnreachable,
+            StreamTarget::Port(_) | StreamTarget::Log(_) | StreamTarget::Usage | StreamTarget::Files(_) => {
+                Code::AgentUnreachable
+            }
         };
         let lost = |why: String| Problem::new(code, why);
         let late = || {

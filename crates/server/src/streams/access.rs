@@ -7,9 +7,10 @@ use regent_state::operation::SessionAccess;
 use regent_state::record::Session;
 use regent_state::{Caller, Idempotency, Operation, Outcome, Permission, Request};
 
-use regent_types::template::Manifest;
+use regent_types::template::ManifestPort;
 use regent_types::{Code, SessionName};
 
+use super::listed_ports;
 use crate::api::error::{ApiError, Result};
 use crate::app::AppState;
 use crate::auth::caller::AuthenticatedCaller;
@@ -54,17 +55,8 @@ pub(super) fn check_port(
     session: &Session,
     port: u16,
 ) -> Result<()> {
-    let is_listed = || {
-        let manifest = serde_json::from_str::<Manifest>(&session.manifest.text);
-        manifest.is_ok_and(|manifest| {
-            manifest
-                .spec
-                .ports
-                .iter()
-                .any(|listed| listed.container_port == port)
-        })
-    };
-    if is_guest(app, caller, session) && !is_listed() {
+    if is_guest(app, caller, session) && ManifestPort::find(&listed_ports::all(session), Some(port)).is_none()
+    {
         let detail =
             format!("port {port} is not shared: guests can open only the ports that the template lists");
         return Err(ApiError::new(Code::Forbidden, detail));

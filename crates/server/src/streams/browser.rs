@@ -6,6 +6,8 @@
 //!
 //! Invariant: neither the cookie nor an API token of Regent reaches a session.
 
+mod address;
+mod connector;
 mod forward;
 mod grant;
 mod headers;
@@ -25,10 +27,12 @@ use regent_types::session::SessionState;
 use regent_types::stream::{PortTarget, StreamTarget};
 use regent_types::{Code, SessionName};
 
+use self::address::{Addresses, Origin};
 use self::forward::Forwarder;
 use self::grant::{Grant, GrantKey, GrantKind};
 use self::origin::Sender;
 use super::access::{admit, check_port, record};
+use super::listed_ports;
 use super::wake::{IfHibernated, session_of, wait_until_running, wake};
 use crate::api::error::{ApiError, Result, Unrendered};
 use crate::app::AppState;
@@ -165,6 +169,7 @@ impl BrowserAccess {
         if let Some(port) = host.port {
             check_port(&self.app, &caller, &session, port)?;
         }
+        let listed = listed_ports::for_browser(&session, host.port)?;
         if session.state.kind() != SessionState::Running {
             if is_navigation(&request) && !session.state.is_final() {
                 wake(&self.app, &caller, &session).await?;
@@ -184,13 +189,16 @@ impl BrowserAccess {
             .get::<ConnectInfo<SocketAddr>>()
             .map(|from| from.0.ip());
         let address = peer.map(|peer| self.app.options().trusted_proxies.client(peer, request.headers()));
-        let origin = forward::Origin {
-            host: &host.host,
+        let public = Origin {
             scheme: self.domain.scheme(),
-            client: address,
+            host: &host.host,
         };
+        let addresses = Addresses::new(address, public, listed.as_ref());
         headers::remove_untrusted(request.headers_mut());
-        let mut response = self.forwarder.forward(request, &target, &origin, client).await?;
+        let mut response = self
+            .forwarder
+            .forward(request, &target, &addresses, client)
+            .await?;
         headers::remove_from_response(self.cookie_name(), response.headers_mut());
         Ok(response)
     }

@@ -7,9 +7,12 @@ use axum::response::Response;
 use futures::{SinkExt as _, StreamExt as _};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use regent_state::operation::SessionAccess;
 use regent_types::SessionName;
-use regent_types::exec::{Channel, ExecStatus};
-use regent_types::stream::ExecRequest;
+use regent_types::duration::HumanDuration;
+use regent_types::exec::{Channel, ExecStatus, check_query_size, is_variable_name};
+use regent_types::stream::{ExecRequest, StreamTarget};
+use regent_types::template::Manifest;
 use tokio::time::timeout;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
@@ -17,7 +20,8 @@ use tokio_tungstenite::tungstenite::{Error, Message};
 use tracing::Instrument as _;
 
 use super::program::{RunningProgram, start};
-use super::upgrade::upgrade;
+use super::upgrade::{close_message, upgrade};
+use super::wake::session_of;
 use super::{REASON_TIMEOUT, spawn};
 use crate::api::error::{ApiError, Result};
 use crate::api::openapi::WriteProblems;
@@ -31,10 +35,9 @@ const MAX_MESSAGE_BYTES: usize = 1 << 20;
 const PING_INTERVAL: Duration = Duration::from_secs(25);
 /// Time for the client to read the remaining output after the end of the program.
 const CLOSE_TIMEOUT: Duration = Duration::from_mins(10);
-/// Maximum size of the command in bytes. The kernel accepts 2 MiB.
-const MAX_COMMAND_BYTES: usize = 128 << 10;
 /// Exit code of a program whose connection the node ends.
 const INTERRUPTED: i32 = 125;
+const AGENT_LOST: &str = "the connection to the session's agent was lost; the program may still be running";
 
 /// Run a program in a session
 ///
@@ -48,7 +51,13 @@ const INTERRUPTED: i32 = 125;
         ("tty" = Option<bool>, Query, description = "Run the program in a terminal [default: false]"),
         ("stdin" = Option<bool>, Query, description = "Connect the standard input [default: false]"),
         ("detach" = Option<bool>, Query, description = "Let the program run in the background, without input and output \
-            [default: false]")),
+            [default: false]"),
+        ("cwd" = Option<String>, Query, description = "Directory of the program [default: that of the session]"),
+        ("env" = Option<Vec<String>>, Query, description = "Variables as `NAME=VALUE`, one parameter each"),
+        ("timeout" = Option<String>, Query, description = "Kill the process group of the program after this duration, such \
+            as `30s`. The exit code is then 124."),
+        ("width" = Option<u16>, Query, description = "First width of the terminal [default: 80]"),
+        ("height" = Option<u16>, Query, description = "First height of the terminal [default: 24]")),
     responses((status = 101, description = "Switched to WebSocket"), WriteProblems))]
 pub(crate) async fn connect(
     State(app): State<AppState>,
@@ -58,9 +67,12 @@ pub(crate) async fn connect(
 ) -> Result<Response> {
     let program = parse_query(request.uri().query().unwrap_or_default())?;
     let (response, upgraded) = upgrade(request)?;
+    if !program.env.is_empty() {
+        check_allows_env(&app, &caller, &name).await?;
+    }
     let purpose = format!("started {:?}", program.program());
     let span = tracing::debug_span!("exec", session = %name, program = program.program());
-    let program = start(&app, &caller, &name, program, purpose).await?;
+    let program = start(&app, &caller, &name, StreamTarget::Exec(program), purpose).await?;
     spawn(
         async move {
             if let Err(error) = serve(upgraded, program).await {
@@ -72,28 +84,62 @@ pub(crate) async fn connect(
     Ok(response)
 }
 
+/// Refuses variables if the template of a session forbids them, or did so when the session was created.
+async fn check_allows_env(app: &AppState, caller: &AuthenticatedCaller, name: &SessionName) -> Result<()> {
+    let view = app.read().await?;
+    let session = session_of(app, caller, name, &SessionAccess::Program(String::new())).await?;
+    let current = view
+        .state
+        .template(&session.template)
+        .map(|template| &*template.manifest.text);
+    let allows =
+        |text| serde_json::from_str::<Manifest>(text).is_ok_and(|it| it.spec.allow_env != Some(false));
+    if !current.into_iter().chain([&*session.manifest.text]).all(allows) {
+        let message = format!(
+            "cannot be chosen: `allowEnv` is false in template {}",
+            session.template
+        );
+        return Err(ApiError::field("env", message));
+    }
+    Ok(())
+}
+
 fn parse_query(query: &str) -> Result<ExecRequest> {
-    let mut request = ExecRequest {
-        command: Vec::new(),
-        tty: false,
-        stdin: false,
-        detach: false,
-    };
+    check_query_size(query).map_err(|message| ApiError::field("command", message))?;
+    let mut request = ExecRequest::default();
     for (name, value) in form_urlencoded::parse(query.as_bytes()) {
+        let invalid = |message: &str| ApiError::field(&*name, message);
+        if value.contains('\0') {
+            return Err(invalid("must not contain a NUL byte"));
+        }
+        let number = || value.parse().map_err(|_| invalid("must be a number below 65536"));
         let flag = || match &*value {
             "true" | "" => Ok(true),
             "false" => Ok(false),
-            _ => Err(ApiError::field(&*name, "must be true or false")),
+            _ => Err(invalid("must be true or false")),
         };
         match &*name {
-            "command" => request.command.push(value.into_owned()),
+            "command" => request.command.push(value.to_string()),
             "tty" => request.tty = flag()?,
             "stdin" => request.stdin = flag()?,
             "detach" => request.detach = flag()?,
+            "cwd" => request.cwd = Some(value.to_string()).filter(|cwd| !cwd.is_empty()),
+            "env" => {
+                let variable = value.split_once('=').filter(|(name, _)| is_variable_name(name));
+                let rule =
+                    "must be NAME=VALUE, where NAME has only letters, digits and `_`, and no digit first";
+                let (name, value) = variable.ok_or_else(|| invalid(rule))?;
+                request.env.insert(name.to_owned(), value.to_owned());
+            }
+            "timeout" => match value.parse() {
+                Ok(HumanDuration(ms @ 1..)) => request.timeout = Some(HumanDuration(ms)),
+                _ => return Err(invalid("must be a duration above zero, such as 30s")),
+            },
+            "width" => request.size.width = number()?,
+            "height" => request.size.height = number()?,
             _ => {
-                return Err(ApiError::field(
-                    &*name,
-                    "is unknown; use command, tty, stdin or detach",
+                return Err(invalid(
+                    "is unknown; use command, tty, stdin, detach, cwd, env, timeout, width or height",
                 ));
             }
         }
@@ -101,10 +147,8 @@ fn parse_query(query: &str) -> Result<ExecRequest> {
     if request.program().is_empty() {
         return Err(ApiError::field("command", "must name a program"));
     }
-    let size: usize = request.command.iter().map(String::len).sum();
-    if size > MAX_COMMAND_BYTES || request.command.iter().any(|word| word.contains('\0')) {
-        let message = format!("must have at most {MAX_COMMAND_BYTES} bytes and no NUL byte");
-        return Err(ApiError::field("command", message));
+    if request.detach && request.timeout.is_some() {
+        return Err(ApiError::field("timeout", "cannot be combined with detach"));
     }
     Ok(request)
 }
@@ -149,8 +193,8 @@ async fn serve(upgraded: OnUpgrade, program: RunningProgram) -> std::result::Res
                 sink.send(Message::Ping(axum::body::Bytes::new())).await?;
                 continue;
             };
-            let Some((channel, content)) = frame? else {
-                return Err(std::io::Error::other("the agent closed the connection").into());
+            let Ok(Some((channel, content))) = frame else {
+                return Ok::<_, Error>(Some(AGENT_LOST));
             };
             if content.is_empty() {
                 // A heartbeat: the program does not read its input, so only a write detects that the client is gone.
@@ -168,19 +212,31 @@ async fn serve(upgraded: OnUpgrade, program: RunningProgram) -> std::result::Res
                 // `receive` ends first when the client closes. Closing with unread input would reset the connection, which
                 // discards output that is not sent yet.
                 tokio::time::sleep(CLOSE_TIMEOUT).await;
-                return Ok(());
+                return Ok(None);
             }
         }
     };
     let error = tokio::select! {
-        received = receive => return received,
-        sent = send => return sent,
-        error = client.ended() => error,
+        received = receive => {
+            drop((input, output));
+            let close = async {
+                // Fails if the client has closed first. The flush then sends the answer.
+                let _ = sink.send(close_message(received.as_ref().err())).await;
+                sink.flush().await
+            };
+            let _ = timeout(REASON_TIMEOUT, close).await;
+            return received;
+        }
+        sent = send => match sent? {
+            Some(reason) => reason.to_owned(),
+            None => return Ok(()),
+        },
+        error = client.ended() => error.problem().detail.clone(),
     };
     drop((input, output));
     let status = serde_json::json!(ExecStatus {
         exit_code: INTERRUPTED,
-        error: Some(error.problem().detail.clone()),
+        error: Some(error),
     });
     let message = [&[Channel::Status.number()], status.to_string().as_bytes()].concat();
     let explain = async {
@@ -209,6 +265,15 @@ mod tests {
             "command=a&tty=yes",
             "command=a&user=root",
             "command=a%00",
+            "command=a&cwd=%00",
+            "command=a&env=A",
+            "command=a&env==b",
+            "command=a&env=a;b=c",
+            "command=a&env=1=c",
+            "command=a&timeout=0",
+            "command=a&timeout=5",
+            "command=a&timeout=5s&detach",
+            "command=a&width=65536",
         ] {
             assert!(parse_query(bad).is_err(), "{bad:?} was accepted");
         }

@@ -1,7 +1,5 @@
 //! Serves the logs of sessions.
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use axum::body::{Body, Bytes};
 use axum::extract::{Request, State};
 use axum::http::{HeaderValue, header};
@@ -108,9 +106,8 @@ pub(crate) async fn read(
 
 fn parse_since(text: &str) -> Result<LogTime> {
     if let Ok(HumanDuration(ms)) = text.parse() {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let now = i128::try_from(now.as_nanos()).unwrap_or_default();
-        return Ok(LogTime::from_unix_ns(now - i128::from(ms) * 1_000_000));
+        let now = LogTime::now().unix_ns();
+        return Ok(LogTime::from_unix_ns((now - i128::from(ms) * 1_000_000).max(0)));
     }
     text.parse()
         .map_err(|_| ApiError::field("since", "must be a duration such as 5m, or an RFC 3339 time"))

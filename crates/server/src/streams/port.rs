@@ -1,5 +1,7 @@
 //! Connects WebSocket clients to TCP ports of sessions.
 
+use std::io;
+
 use axum::extract::{Request, State};
 use axum::response::Response;
 use hyper_util::rt::TokioIo;
@@ -26,7 +28,8 @@ use crate::relay::broker::SessionTarget;
 /// Upgrades the request to a WebSocket. Its binary messages are the bytes of a TCP connection to that port. The text
 /// message `end` ends one direction. Wakes a hibernated session and waits up to 30 s until it runs. Port 0 is the main port
 /// of the template. Answers 502 if no program listens on the port. If the node ends the connection, for example because
-/// the session hibernates, its close frame has the code 1011 and the reason.
+/// the session hibernates, its close frame has the code 1011 and the reason. Other text messages get the code 1003, and
+/// invalid frames 1002.
 #[utoipa::path(get, path = "/api/v1/sessions/{name}/ports/{port}", tag = "sessions",
     params(("name" = String, Path, description = "Session name"),
         ("port" = u16, Path, description = "TCP port inside the session")),
@@ -58,17 +61,30 @@ pub(crate) async fn connect(
         let Ok(connection) = upgraded.await else { return };
         let mut connection = ByteStream::server(TokioIo::new(connection));
         let copied = regent_stream::copy(&mut connection, stream, |_, count| client.record_bytes(count));
-        let error = tokio::select! {
-            copied = copied => {
-                tracing::debug!(error = copied.err().map(tracing::field::display), "stream ended");
-                return;
-            }
-            error = client.ended() => error,
+        let failure = tokio::select! {
+            copied = copied => copied.err().map(|error| describe(&error)),
+            error = client.ended() => Some(error.problem().detail.clone()),
         };
-        let reason = &error.problem().detail;
-        tracing::debug!(error = reason, "stream ended");
-        let _ = timeout(REASON_TIMEOUT, connection.abort(reason)).await;
+        tracing::debug!(error = failure, "stream ended");
+        let close = async {
+            match failure {
+                Some(reason) => connection.abort(&reason).await?,
+                None => connection.close().await?,
+            }
+            connection.linger().await
+        };
+        let _ = timeout(REASON_TIMEOUT, close).await;
     };
     spawn(serve.instrument(tracing::debug_span!("port", session = %name, port)));
     Ok(response)
+}
+
+/// Describes why the connection to a program failed.
+pub(super) fn describe(error: &io::Error) -> String {
+    match error.kind() {
+        io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => {
+            "the connection to the session's agent broke".to_owned()
+        }
+        _ => error.to_string(),
+    }
 }

@@ -3,7 +3,7 @@
 use regent_state::operation::SessionAccess;
 use regent_stream::channels::{FrameReader, FrameWriter};
 use regent_types::SessionName;
-use regent_types::stream::{ExecRequest, StreamTarget};
+use regent_types::stream::StreamTarget;
 use tokio::io::{ReadHalf, WriteHalf};
 
 use super::access::admit;
@@ -26,7 +26,7 @@ pub(super) async fn start(
     app: &AppState,
     caller: &AuthenticatedCaller,
     name: &SessionName,
-    request: ExecRequest,
+    target: StreamTarget,
     purpose: String,
 ) -> Result<RunningProgram> {
     // Linearizable, because the local state may be stale right after `session create --wait`.
@@ -38,7 +38,7 @@ pub(super) async fn start(
         session: name.clone(),
         created_at: session.created_at.0,
         generation: session.generation,
-        target: StreamTarget::Exec(request),
+        target,
     };
     let stream = app.streams().open(&target).await?;
     let (output, input) = tokio::io::split(stream);

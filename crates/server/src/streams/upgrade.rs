@@ -7,6 +7,9 @@ use axum::response::Response;
 use hyper::upgrade::OnUpgrade;
 use regent_types::Code;
 use tokio_tungstenite::tungstenite::handshake::server::create_response;
+use tokio_tungstenite::tungstenite::protocol::CloseFrame;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
+use tokio_tungstenite::tungstenite::{Error, Message};
 
 use crate::api::error::{ApiError, Result};
 use crate::api::slow_reader::SlowReader;
@@ -35,4 +38,17 @@ pub(super) fn upgrade(mut request: Request) -> Result<(Response, OnUpgrade)> {
             .insert(header::SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(BINARY));
     }
     Ok((response, upgraded))
+}
+
+/// Returns the message that closes a WebSocket after its last read, with the fault of the client if there was one.
+pub(super) fn close_message(error: Option<&Error>) -> Message {
+    let (code, reason) = match error {
+        None => (CloseCode::Normal, ""),
+        Some(Error::Capacity(_)) => (CloseCode::Size, "received a message that is too long"),
+        Some(Error::Utf8(_)) => (CloseCode::Invalid, "received text that is not UTF-8"),
+        Some(Error::Io(_)) => (CloseCode::Unsupported, "only binary messages are supported"),
+        Some(_) => (CloseCode::Protocol, "received an invalid frame"),
+    };
+    let reason = reason.into();
+    Message::Close(Some(CloseFrame { code, reason }))
 }

@@ -3,4 +3,7 @@
 mod access;
 mod browser;
 mod hibernation;
+mod ports;
+mod proxy;
 mod support;
+mod websockets;

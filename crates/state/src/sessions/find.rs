@@ -19,6 +19,8 @@ pub struct SessionFilter<'a> {
     pub agent: Option<&'a AgentId>,
     /// Its state.
     pub state: Option<StateKind>,
+    /// True for sessions that have not ended, false for those that have.
+    pub is_live: Option<bool>,
     /// One of its tags. There is no index of tags, because it would take more memory than all others together.
     pub tag: Option<&'a str>,
 }
@@ -26,6 +28,9 @@ pub struct SessionFilter<'a> {
 impl SessionFilter<'_> {
     fn matches(&self, session: &Session) -> bool {
         self.state.is_none_or(|state| session.state.kind() == state)
+            && self
+                .is_live
+                .is_none_or(|is_live| session.state.is_final() != is_live)
             && self
                 .agent
                 .is_none_or(|agent| session.agent.as_ref() == Some(agent))
@@ -73,7 +78,14 @@ impl State {
                 agent: None,
                 tag: None,
                 state,
-            } => Some(state.map_or_else(|| self.sessions().len(), |state| self.count_sessions(state))),
+                is_live,
+            } => {
+                let kinds = StateKind::ALL.into_iter().filter(|kind| {
+                    state.is_none_or(|state| state == *kind)
+                        && is_live.is_none_or(|is_live| kind.is_final() != is_live)
+                });
+                Some(kinds.map(|kind| self.count_sessions(kind)).sum())
+            }
             _ => None,
         }
     }

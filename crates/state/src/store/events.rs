@@ -3,8 +3,8 @@
 //! Each operation appends events, and old ones leave at the front. A persistent vector suits that better than a map: a
 //! published copy of the state shares whole chunks with it. It has no gaps, so watchers resume from it.
 //!
-//! Events that leave it before their time move to the [`Archive`], which is shared fairly. So a flood of events by one user
-//! does not erase what others did.
+//! Events that leave it before their time move to the [`Archive`]. One account can fill at most half of the archive, and the
+//! other half holds as much as the vector. So a flood by one user erases no event that the vector would have kept for others.
 
 use std::sync::Arc;
 
@@ -16,16 +16,24 @@ use super::tables::AnyRecord;
 use crate::event::{Event, EventId};
 use crate::record::Subject;
 
-/// Maximum size of the archive in bytes.
-const MAX_ARCHIVE_BYTES: u64 = 16 << 20;
-/// Minimum size for which an archived event counts. Covers its indexes, and limits the number of events.
-const MIN_ARCHIVED_BYTES: u64 = 2 << 10;
+/// Maximum number of events without a gap. Covers some minutes of heavy use, so that clients can resume a watch.
+pub const MAX_EVENTS: usize = 20_000;
+/// Maximum encoded size of these events in bytes. Records can have some hundred kilobytes, and each change of a record is
+/// an event.
+pub const MAX_EVENT_BYTES: u64 = 64 << 20;
+/// Minimum size for which an event counts. Turns the limit on the number of events into one on bytes.
+const MIN_CHARGED_BYTES: u64 = MAX_EVENT_BYTES.div_ceil(MAX_EVENTS as u64);
+/// Maximum size of the recent and archived events of one account. An account that is alone needs no archive.
+const MAX_ACCOUNT_BYTES: u64 = MIN_CHARGED_BYTES * MAX_EVENTS as u64;
+/// Maximum size of the archive: one full account, and as much for all others.
+const MAX_ARCHIVE_BYTES: u64 = 2 * MAX_ACCOUNT_BYTES;
 
 /// Events in the order of their ids. Cheap to clone.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Events {
     recent: Vector<(EventId, Arc<Event>)>,
     bytes: u64,
+    recent_sizes: Sizes,
     archive: Archive,
 }
 
@@ -46,9 +54,14 @@ impl Events {
         if self.recent.len() <= count && self.bytes <= bytes {
             return None;
         }
-        let (id, event) = self.recent.pop_front()?;
-        self.bytes -= codec::size(&*event);
-        self.archive.insert(id, event);
+        let (id, event) = self.pop_recent()?;
+        if let Some(account) = account(&event) {
+            let room = MAX_ACCOUNT_BYTES.saturating_sub(self.recent_sizes.of(&account));
+            if room > 0 {
+                self.archive.insert(id, event);
+            }
+            while self.archive.sizes.of(&account) > room && self.archive.remove_oldest(account.clone()) {}
+        }
         Some(id)
     }
 
@@ -93,7 +106,9 @@ impl Events {
     pub(crate) fn push(&mut self, id: EventId, event: Arc<Event>) -> bool {
         let is_next = self.recent.back().is_none_or(|(last, _)| *last < id);
         if is_next {
-            self.bytes += codec::size(&*event);
+            let size = codec::size(&*event);
+            self.bytes += size;
+            self.recent_sizes.charge(&event, size, u64::saturating_add);
             self.recent.push_back((id, event));
         }
         is_next
@@ -110,7 +125,10 @@ impl Events {
             let mut new = Event::clone(event);
             change(&mut new);
             if new != **event {
-                self.bytes = self.bytes - codec::size(&**event) + codec::size(&new);
+                let (before, after) = (codec::size(&**event), codec::size(&new));
+                self.bytes = self.bytes - before + after;
+                self.recent_sizes.charge(event, before, u64::saturating_sub);
+                self.recent_sizes.charge(&new, after, u64::saturating_add);
                 *event = Arc::new(new);
             }
         }
@@ -121,9 +139,43 @@ impl Events {
         if let Some(&(id, _)) = self.archive.events.get_min() {
             return self.archive.remove(id);
         }
-        let first = self.recent.pop_front()?;
-        self.bytes -= codec::size(&*first.1);
-        Some(first)
+        self.pop_recent()
+    }
+
+    fn pop_recent(&mut self) -> Option<(EventId, Arc<Event>)> {
+        let (id, event) = self.recent.pop_front()?;
+        let size = codec::size(&*event);
+        self.bytes -= size;
+        self.recent_sizes.charge(&event, size, u64::saturating_sub);
+        Some((id, event))
+    }
+}
+
+/// Bytes of events per account.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct Sizes(OrdMap<ArcStr, u64>);
+
+impl Sizes {
+    fn of(&self, account: &ArcStr) -> u64 {
+        self.0.get(account).copied().unwrap_or_default()
+    }
+
+    /// Adds or subtracts the size of an event. Returns its account, with the bytes before and after.
+    fn charge(
+        &mut self,
+        event: &Event,
+        size: u64,
+        change: fn(u64, u64) -> u64,
+    ) -> Option<(ArcStr, u64, u64)> {
+        let account = account(event)?;
+        let before = self.of(&account);
+        let after = change(before, size.max(MIN_CHARGED_BYTES));
+        if after > 0 {
+            self.0.insert(account.clone(), after);
+        } else {
+            self.0.remove(&account);
+        }
+        Some((account, before, after))
     }
 }
 
@@ -132,7 +184,7 @@ impl Events {
 struct Archive {
     events: OrdMap<EventId, (EventId, Arc<Event>)>,
     by_account: OrdSet<(ArcStr, EventId)>,
-    sizes: OrdMap<ArcStr, u64>,
+    sizes: Sizes,
     by_size: OrdSet<(u64, ArcStr)>,
     bytes: u64,
 }
@@ -143,47 +195,53 @@ impl Archive {
     }
 
     fn insert(&mut self, id: EventId, event: Arc<Event>) {
-        let account = self.charge(&event, u64::saturating_add);
+        let Some(account) = self.charge(&event, u64::saturating_add) else {
+            return;
+        };
         self.by_account.insert((account, id));
         self.events.insert(id, (id, event));
         while self.bytes > MAX_ARCHIVE_BYTES
             && let Some((_, largest)) = self.by_size.get_max().cloned()
-            && let Some(&(_, oldest)) = self.by_account.get_next(&(largest, EventId::default()))
-        {
-            self.remove(oldest);
-        }
+            && self.remove_oldest(largest)
+        {}
+    }
+
+    /// Removes the oldest event of an account that has events. Returns false if the archive is empty.
+    fn remove_oldest(&mut self, account: ArcStr) -> bool {
+        let oldest = self.by_account.get_next(&(account, EventId::default()));
+        oldest.map(|(_, id)| *id).and_then(|id| self.remove(id)).is_some()
     }
 
     fn remove(&mut self, id: EventId) -> Option<(EventId, Arc<Event>)> {
         let removed = self.events.remove(&id)?;
-        let account = self.charge(&removed.1, u64::saturating_sub);
+        let account = self.charge(&removed.1, u64::saturating_sub)?;
         self.by_account.remove(&(account, id));
         Some(removed)
     }
 
     /// Adds or subtracts the size of an event. Returns its account.
-    fn charge(&mut self, event: &Event, change: fn(u64, u64) -> u64) -> ArcStr {
-        let (account, size) = (account(event), codec::size(event).max(MIN_ARCHIVED_BYTES));
-        let before = self.sizes.remove(&account).unwrap_or_default();
+    fn charge(&mut self, event: &Event, change: fn(u64, u64) -> u64) -> Option<ArcStr> {
+        let (account, before, after) = self.sizes.charge(event, codec::size(event), change)?;
         self.by_size.remove(&(before, account.clone()));
-        let after = change(before, size);
         if after > 0 {
-            self.sizes.insert(account.clone(), after);
             self.by_size.insert((after, account.clone()));
         }
-        self.bytes = change(self.bytes, size);
-        account
+        self.bytes = self.bytes - before + after;
+        Some(account)
     }
 }
 
-/// Returns the user or agent that caused an event. The cluster also acts for users: it starts their sessions, expires their
-/// leases and logs them in.
-fn account(event: &Event) -> ArcStr {
-    if event.actor != "system" {
-        return event.actor.as_str().into();
+/// Returns the user or agent that caused an event, or `None` if the event is not archived. The cluster and agents also act for
+/// users: they start their sessions, expire their leases and log them in.
+fn account(event: &Event) -> Option<ArcStr> {
+    if event.actor.starts_with("user:") {
+        return Some(event.actor.as_str().into());
     }
-    match &event.record {
+    Some(match &event.record {
+        // The progress of a command names no user, so it would let one user flood a second account. Its table keeps it longer.
+        AnyRecord::Command(_) => return None,
         AnyRecord::Session(session) => format!("user:{}", session.user).into(),
+        _ if event.actor != "system" => event.actor.as_str().into(),
         AnyRecord::User(user) => format!("user:{}", user.name).into(),
         AnyRecord::Token(token) => match &token.subject {
             Subject::User(name) => format!("user:{name}").into(),
@@ -193,10 +251,8 @@ fn account(event: &Event) -> ArcStr {
         AnyRecord::Lease(lease) => lease.owner.to_string().into(),
         AnyRecord::Candidate(candidate) => candidate.owner.to_string().into(),
         AnyRecord::Agent(agent) => format!("agent:{}", agent.id).into(),
-        // Commands do not name the user of their session.
-        AnyRecord::Command(_) => "commands".into(),
         _ => "system".into(),
-    }
+    })
 }
 
 #[cfg(test)]
@@ -207,8 +263,7 @@ mod tests {
     use crate::store::tables::{AnyRecord, EventKind};
     use crate::time::Timestamp;
 
-    #[test]
-    fn from_returns_all_later_events() {
+    fn event(actor: &str) -> Arc<Event> {
         let user = crate::record::User {
             name: regent_types::UserName::new("u").unwrap(),
             id: regent_types::UserId(1),
@@ -221,13 +276,38 @@ mod tests {
             changed: Revision(0),
             optional: crate::record::UserFields::default(),
         };
-        let event = Arc::new(Event {
+        Arc::new(Event {
             kind: EventKind::UserCreated,
             at: Timestamp(0),
             record: AnyRecord::User(Arc::new(user)),
-            actor: String::new(),
+            actor: actor.to_owned(),
             reason: None,
-        });
+        })
+    }
+
+    /// A flood used to leave a busy user only an equal share of a small archive.
+    #[test]
+    fn flood_spares_all_events_of_a_busy_user() {
+        let mut events = Events::default();
+        let mut revisions = (1..).map(Revision);
+        let mut add = |events: &mut Events, actor: &str, count: usize| {
+            let event = event(actor);
+            for revision in revisions.by_ref().take(count) {
+                assert!(events.push(EventId(revision, 0), event.clone()));
+                while events.archive_beyond(MAX_EVENTS, MAX_EVENT_BYTES).is_some() {}
+            }
+        };
+        let count = |events: &Events, actor| events.iter().filter(|(_, event)| event.actor == actor).count();
+        add(&mut events, "user:busy", MAX_EVENTS + 100);
+        assert_eq!(events.len(), MAX_EVENTS, "a single user needs no archive");
+        add(&mut events, "user:flood", 2 * MAX_EVENTS + 100);
+        assert_eq!(count(&events, "user:busy"), MAX_EVENTS);
+        assert_eq!(count(&events, "user:flood"), MAX_EVENTS);
+    }
+
+    #[test]
+    fn from_returns_all_later_events() {
+        let event = event("");
         let mut events = Events::default();
         for revision in 0..500 {
             for n in 0..=u32::from(revision % 5 == 0) {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use regent_types::Revision;
 
 use super::digest::Change;
+use super::events::{MAX_EVENT_BYTES, MAX_EVENTS};
 use super::idempotency::RecordedResult;
 use super::tables::{AnyRecord, EventKind, Writable};
 use crate::actor::Actor;
@@ -20,12 +21,6 @@ use crate::outcome::Rejection;
 use crate::policy::{self, Permission};
 use crate::record::{Agent, Charge, SessionOptions, Tags, Timestamp, Usage, User};
 use crate::state::State;
-
-/// Maximum number of events without a gap. Covers some minutes of heavy use, so that clients can resume a watch.
-pub const MAX_EVENTS: usize = 20_000;
-/// Maximum encoded size of these events in bytes. Records can have some hundred kilobytes, and each change of a record is
-/// an event.
-pub const MAX_EVENT_BYTES: u64 = 64 << 20;
 
 /// An operation that is being applied.
 pub(crate) struct Txn<'a> {
@@ -173,6 +168,9 @@ impl<'a> Txn<'a> {
         if let AnyRecord::Session(session) = &mut record {
             // The manifest is large and contains secrets.
             Arc::make_mut(session).manifest.text = arcstr::ArcStr::new();
+        }
+        if let AnyRecord::Template(template) = &mut record {
+            Arc::make_mut(template).optional.icon = None;
         }
         let id = EventId(self.meta.revision, self.events);
         self.events += 1;

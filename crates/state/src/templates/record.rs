@@ -78,6 +78,15 @@ optional_fields! {
         allowed: Audience = FIRST_LEVEL,
         /// Owners may start programs in their sessions and copy files [default: true].
         allow_exec: bool = FIRST_LEVEL,
+        /// Icon as a `data:` URL. It is not part of the manifest, which sessions copy.
+        icon: ArcStr = FIRST_LEVEL,
+    }
+}
+
+impl TemplateFields {
+    /// Returns the size of the icon in bytes.
+    pub fn icon_bytes(&self) -> usize {
+        self.icon.as_ref().map_or(0, ArcStr::len)
     }
 }
 

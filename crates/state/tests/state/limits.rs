@@ -440,6 +440,35 @@ fn flood_of_events_is_bounded_and_spares_other_users() {
 }
 
 #[test]
+fn icons_are_limited_in_total_and_absent_from_events() {
+    let mut state = cluster();
+    let mut put = |name: &str, bytes: usize| {
+        let operation = regent_state::operation::PutTemplate {
+            name: TemplateName::new(name).unwrap(),
+            manifest: state.templates()["demo"].manifest.clone(),
+            cpu: 1,
+            memory: 1,
+            create_only: false,
+            if_match: None,
+            optional: regent_state::record::TemplateFields {
+                icon: (bytes > 0).then(|| "x".repeat(bytes).into()),
+                ..regent_state::record::TemplateFields::default()
+            },
+        };
+        apply(&mut state, token("admin"), Operation::PutTemplate(operation)).map(drop)
+    };
+    put("a", 1).unwrap();
+    put("a", regent_state::limits::MAX_ICONS).unwrap();
+    assert!(matches!(put("b", 1), Err(Rejection::QuotaExceeded(_))));
+    put("b", 0).unwrap();
+    for (_, event) in state.events().iter() {
+        if let regent_state::AnyRecord::Template(template) = &event.record {
+            assert_eq!(template.optional.icon, None);
+        }
+    }
+}
+
+#[test]
 fn users_cannot_evict_idempotency_keys_of_others() {
     let mut state = cluster();
     acquire_once(&mut state, "bob", 0).unwrap();

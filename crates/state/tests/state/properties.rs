@@ -352,6 +352,7 @@ fn check_lists(state: &State) {
                 user,
                 agent,
                 state: Some(kind),
+                is_live: None,
                 tag: None,
             };
             let expected: Vec<_> = of_state

@@ -1,12 +1,14 @@
 //! Scenarios for `regent session logs`. They kill processes of the cluster.
 
 use std::fs;
+use std::io::{BufRead as _, BufReader, Read as _};
 use std::process::Stdio;
 
+use regent_types::LogTime;
 use regent_types::agent::AgentStatus;
 use regent_types::session::SessionState;
 
-use super::Scenarios;
+use super::{IDLE, Scenarios};
 use crate::eventually;
 
 /// Script that prints 1, 2, 3 and so on.
@@ -38,6 +40,70 @@ impl Scenarios {
         self.restart_agent().await;
     }
 
+    /// Checks that the log has the bytes that the program wrote: long lines, characters at every offset, and binary data.
+    pub async fn log_has_the_bytes_of_the_program(&self) {
+        let script = format!(
+            r"printf x; yes ā | head -n 100000 | tr -d '\n'; printf '\n\n\0\377a\rb\n2020-01-01T00:00:00Z c\n'; {IDLE}"
+        );
+        self.start("bytes", &script, SessionState::Running).await;
+        let end = b"\0\xffa\rb\n2020-01-01T00:00:00Z c\n";
+        let written = [b"x", "ā".repeat(100_000).as_bytes(), b"\n\n", end].concat();
+        let log = |flags: &[&str]| {
+            let mut logs = self.command(1, &[&["logs", "bytes"], flags].concat());
+            logs.output().unwrap().stdout
+        };
+        eventually("the last line", || async {
+            log(&[]).ends_with(b" c\n").then_some(())
+        })
+        .await;
+        assert!(log(&[]) == written && log(&["--since", "999999d"]) == written);
+        assert_eq!(
+            log(&["--timestamps"]).len(),
+            written.len() + 4 * (LogTime::LENGTH + 1)
+        );
+        assert_eq!(log(&["--tail", "2"]), end);
+        assert_eq!(log(&["--tail", "0"]), b"");
+        assert_eq!(log(&["--since", "2999-01-01T00:00:00Z"]), b"");
+        self.succeed(0, &["stop", "bytes"]);
+        self.state(1, "bytes", SessionState::Terminated).await;
+        assert!(log(&[]) == written, "the saved log differs");
+    }
+
+    /// Checks that a follower is told of each gap if it pauses while the program prints more than the log and all buffers hold.
+    pub async fn slow_reader_is_told_of_lost_lines(&self) {
+        const LINES: usize = 30_000;
+        let (folder, padding) = (self.folder, "x".repeat(2_000));
+        let script = format!(
+            "echo 0; until [ -e {folder}/go ]; do sleep 0.05; done; seq {LINES} | sed 's/$/ {padding}/'; \
+             touch {folder}/done; {IDLE}"
+        );
+        self.start("flood", &script, SessionState::Running).await;
+        let mut follow = self.command(1, &["logs", "-f", "flood"]);
+        let mut client = follow.stdout(Stdio::piped()).spawn().unwrap();
+        let mut lines = BufReader::new(client.stdout.take().unwrap())
+            .lines()
+            .map(Result::unwrap);
+        assert_eq!(lines.next().unwrap(), "0");
+        let script = format!("touch {folder}/go; until [ -e {folder}/done ]; do sleep 0.05; done");
+        assert_eq!(self.exec(0, "flood", &["sh", "-c", &script]).0, 0);
+        let (mut last, mut is_told) = (0, false);
+        while last < LINES {
+            let line = lines.next().unwrap();
+            let Ok(number) = line.split(' ').next().unwrap().parse() else {
+                assert!(line.starts_with("regent: lines were lost"), "{line}");
+                is_told = true;
+                continue;
+            };
+            assert!(
+                number == last + 1 || (is_told && number > last),
+                "{number} follows {last}"
+            );
+            (last, is_told) = (number, false);
+        }
+        client.kill().unwrap();
+        client.wait().unwrap();
+    }
+
     /// Checks that a log has no gap or repetition while its session is woken, and its agent and its node are killed.
     /// `starts` is 2 if the runtime restarts the program at a wake, and 1 otherwise.
     pub async fn followed_log_survives_wake_and_failures(mut self, starts: usize) {
@@ -61,7 +127,17 @@ impl Scenarios {
         self.succeed(0, &["wake", "lines"]);
         self.state(0, "lines", SessionState::Running).await;
         more_lines("lines after the wake").await;
+        let mut exec = self.command(1, &["exec", "lines", "--", "sh", "-c", "echo; exec sleep 1000"]);
+        let mut exec = exec
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap();
+        exec.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
         self.kill_agent().await;
+        let lost = exec.wait_with_output().unwrap();
+        let names_agent = String::from_utf8_lossy(&lost.stderr).contains("agent");
+        assert!(lost.status.code() == Some(125) && names_agent, "{lost:?}");
         self.restart_agent().await;
         more_lines("lines after the restart of the agent").await;
         self.dev.kill_node(0);

@@ -20,6 +20,7 @@ impl Scenarios {
     pub async fn programs_run(&self, peer: impl Fn(&SessionName) -> Command) {
         let session = self.start(SESSION, IDLE, SessionState::Running).await;
         self.outputs_and_exit_codes_arrive();
+        self.odd_inputs_have_the_known_results(SESSION).await;
         self.print_times(peer(&session.name));
         self.signals_reach_the_program();
         self.lost_connection_ends_the_program().await;

@@ -9,7 +9,7 @@ use super::{IDLE, Scenarios};
 use crate::{eventually, lacks, on_path, regent};
 
 impl Scenarios {
-    /// Checks the size of the terminal, Ctrl-C, Ctrl-D, and a program that uses the whole screen.
+    /// Checks the size of the terminal, Ctrl-P, Ctrl-C, Ctrl-D, and a program that uses the whole screen.
     pub async fn shell_works_in_a_terminal(&self) {
         if lacks("script", on_path("script")) {
             return;
@@ -19,7 +19,7 @@ impl Scenarios {
         let (resize, screen) = (dev.path().join("resize"), dev.path().join("screen"));
         let inner = format!(
             "stty rows 40 cols 100; (until [ -e {} ]; do sleep 0.05; done; stty -F /dev/tty rows 50 cols 120) & \
-             {} session exec -it shell -- sh -c 'cd {folder}; echo ready; exec sh'; echo \"code $?\"",
+             {} session exec -it shell -- sh -c 'cd {folder}; echo ready $(stty size); exec sh'; echo \"code $?\"",
             resize.display(),
             regent()
         );
@@ -41,15 +41,16 @@ impl Scenarios {
             })
             .await;
         };
-        shown("ready").await;
-        press("until [ \"$(stty size)\" = \"40 100\" ]; do sleep 0.05; done; echo fi\"\"ts\n");
-        shown("fits").await;
+        shown("ready 40 100").await;
         std::fs::write(resize, "").unwrap();
         press("until [ \"$(stty size)\" = \"50 120\" ]; do sleep 0.05; done; echo resi\"\"zed\n");
         shown("resized").await;
         // The output must come from the program itself: a Ctrl-C is lost while the shell is still starting it.
         press("echo wa\"\"its > text; tail -f text\n");
         shown("waits").await;
+        // The engine of Docker holds Ctrl-P back by default. The terminal shows it as `^P`.
+        press("\x10");
+        shown("^P").await;
         press("\x03");
         press("echo code-$?\n");
         shown("code-130").await;

@@ -3,7 +3,6 @@
 //! Connections to a program are kept and reused by later requests. Bodies are streamed in both directions.
 
 use std::io;
-use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -11,26 +10,25 @@ use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::Request;
-use axum::http::uri::{Authority, PathAndQuery, Scheme};
-use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, Version, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Version, header};
 use axum::response::Response;
 use futures::future::BoxFuture;
 use hyper::body::{Frame, Incoming};
 use hyper::rt::Executor;
 use hyper::upgrade::OnUpgrade;
-use hyper_util::client::legacy::connect::{Connected, Connection};
 use hyper_util::client::legacy::{Client, Error};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use regent_types::stream::{PortTarget, StreamTarget};
-use regent_types::{Code, Problem, SessionName};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tower::Service;
+use regent_types::Code;
 use tracing::Instrument as _;
 
+use super::address::Addresses;
+use super::connector::{ConnectError, SessionConnector, address};
+use super::headers::remove_untrusted;
 use crate::api::error::{ApiError, Result};
 use crate::api::slow_reader::SlowReader;
-use crate::relay::broker::{SessionStream, SessionTarget, StreamBroker};
+use crate::relay::broker::{SessionTarget, StreamBroker};
 use crate::relay::clients::StreamClient;
+use crate::streams::port::describe;
 use crate::streams::spawn;
 
 /// Time for which an unused connection to a program is kept. Node.js, uvicorn and Apache close it after 5 s, possibly while a
@@ -38,6 +36,10 @@ use crate::streams::spawn;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Unused connections that are kept per session and port.
 const MAX_IDLE: usize = 16;
+/// Maximum number of headers of a response.
+const MAX_HEADERS: usize = 1_000;
+/// Maximum size of the head of a response, as in Chromium.
+const MAX_HEAD_BYTES: usize = 256 << 10;
 /// Headers that belong to one connection (RFC 9110, section 7.6.1).
 const HOP_BY_HOP: [HeaderName; 7] = [
     header::CONNECTION,
@@ -54,13 +56,6 @@ pub(super) struct Forwarder {
     client: Client<SessionConnector, Body>,
 }
 
-/// Address under which the client sees the session, for the `X-Forwarded-*` headers.
-pub(super) struct Origin<'a> {
-    pub(super) host: &'a str,
-    pub(super) scheme: &'static str,
-    pub(super) client: Option<IpAddr>,
-}
-
 impl Forwarder {
     pub(super) fn new(broker: StreamBroker) -> Self {
         let client = Client::builder(ConnectionExecutor)
@@ -68,6 +63,12 @@ impl Forwarder {
             .pool_idle_timeout(IDLE_TIMEOUT)
             .pool_max_idle_per_host(MAX_IDLE)
             .set_host(false)
+            .http1_max_headers(MAX_HEADERS)
+            .http1_max_buf_size(MAX_HEAD_BYTES)
+            // Browsers accept these faults. The client gets valid headers.
+            .http1_allow_obsolete_multiline_headers_in_responses(true)
+            .http1_allow_spaces_after_header_name_in_responses(true)
+            .http1_ignore_invalid_headers_in_responses(true)
             .build(SessionConnector { broker });
         Self { client }
     }
@@ -77,25 +78,40 @@ impl Forwarder {
         &self,
         mut request: Request,
         target: &SessionTarget,
-        origin: &Origin<'_>,
+        addresses: &Addresses<'_>,
         client: StreamClient,
     ) -> Result<Response> {
         if let Some(slow_reader) = request.extensions().get::<SlowReader>() {
             slow_reader.allow();
         }
+        if request.method() == Method::CONNECT {
+            let detail = "CONNECT is not forwarded; use `regent session port-forward`";
+            return Err(ApiError::new(Code::InvalidRequest, detail));
+        }
+        if has_other_coding(request.headers()) {
+            return Err(ApiError::field("Transfer-Encoding", "must be chunked"));
+        }
         let client = Arc::new(client);
         let upgraded =
             upgrade_protocol(request.headers()).map(|protocol| (protocol, hyper::upgrade::on(&mut request)));
         let (mut parts, body) = request.into_parts();
+        let wants_trailers = options(&parts.headers, &header::TE).any(|option| option == "trailers");
         remove_hop_by_hop(&mut parts.headers);
-        set_host(&mut parts.headers, origin);
+        addresses.translate_request(&mut parts.headers);
+        let mut set = |name, value| parts.headers.insert(name, HeaderValue::from_static(value));
+        if wants_trailers {
+            set(header::TE, "trailers");
+        }
         if let Some((protocol, _)) = &upgraded {
-            parts
-                .headers
-                .insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
+            set(header::CONNECTION, "upgrade");
             parts.headers.insert(header::UPGRADE, protocol.clone());
         }
-        parts.uri = address(target, &parts.uri)?;
+        if !body.is_end_stream() && !parts.headers.contains_key(header::CONTENT_LENGTH) {
+            // Otherwise hyper drops the body of GET and HEAD.
+            let chunked = HeaderValue::from_static("chunked");
+            parts.headers.insert(header::TRANSFER_ENCODING, chunked);
+        }
+        parts.uri = address(target, addresses.program, &parts.uri)?;
         parts.version = Version::HTTP_11;
         // The program may close a kept connection at the moment when the request is sent. Then it is safe to repeat it.
         let repeated =
@@ -112,38 +128,56 @@ impl Forwarder {
                 self.client.request(Request::from_parts(parts, body)).await,
                 repeated,
             ) {
-                (Err(error), Some(repeated)) if !error.is_connect() => self.client.request(repeated).await,
+                (Err(error), Some(repeated))
+                    if !error.is_connect() && !cause(&error).is_some_and(hyper::Error::is_parse) =>
+                {
+                    self.client.request(repeated).await
+                }
                 (answer, _) => answer,
             }
         };
-        let mut response = tokio::select! {
-            answer = answer => answer.map_err(|error| failure(&error))?,
+        let response = tokio::select! {
+            biased;
             error = client.ended() => return Err(error),
+            answer = answer => answer.map_err(|error| failure(&error, addresses.program.scheme))?,
         };
-
-        if is_endless(&response) {
-            client.stop_waiting();
-        }
-        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-            let Some((protocol, near)) = upgraded else {
-                return Err(ApiError::new(
-                    Code::PortUnreachable,
-                    "the session switched the protocol unasked",
-                ));
-            };
-            let far = hyper::upgrade::on(&mut response);
-            spawn(join(near, far, client).in_current_span());
-            let mut response = response.map(|_| Body::empty());
-            remove_hop_by_hop(response.headers_mut());
-            response
-                .headers_mut()
-                .insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
-            response.headers_mut().insert(header::UPGRADE, protocol);
-            return Ok(response);
-        }
-        remove_hop_by_hop(response.headers_mut());
-        Ok(response.map(|body: Incoming| Body::new(TrackedBody::new(body, client))))
+        let mut response = pass_on(response, upgraded, client)?;
+        addresses.translate_response(response.headers_mut());
+        Ok(response)
     }
+}
+
+/// Converts the response of a program for the client. `upgraded` is the protocol that the client asked for, and its connection.
+fn pass_on(
+    mut response: Response<Incoming>,
+    upgraded: Option<(HeaderValue, OnUpgrade)>,
+    client: Arc<StreamClient>,
+) -> Result<Response> {
+    let invalid = |what| {
+        ApiError::new(
+            Code::PortUnreachable,
+            format!("the program in the session {what}"),
+        )
+    };
+    if has_other_coding(response.headers()) {
+        return Err(invalid("answered with a `Transfer-Encoding` other than chunked"));
+    }
+    if is_endless(&response) {
+        client.stop_waiting();
+    }
+    // With HTTP/1.0, the client could not tell a broken body from a complete one.
+    *response.version_mut() = Version::HTTP_11;
+    let chosen = response.headers().get(header::UPGRADE).cloned();
+    remove_hop_by_hop(response.headers_mut());
+    if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+        return Ok(response.map(|body| Body::new(TrackedBody::new(body, client))));
+    }
+    let (offered, near) = upgraded.ok_or_else(|| invalid("switched the protocol unasked"))?;
+    spawn(join(near, hyper::upgrade::on(&mut response), client).in_current_span());
+    let headers = response.headers_mut();
+    headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
+    headers.insert(header::UPGRADE, chosen.unwrap_or(offered));
+    Ok(response.map(|_| Body::empty()))
 }
 
 /// Returns whether a response opens a WebSocket or an event stream. Pages keep those open while nobody uses them.
@@ -169,102 +203,75 @@ async fn join(near: OnUpgrade, far: OnUpgrade, client: Arc<StreamClient>) {
     }
 }
 
-/// Returns the protocol that the client wants to switch to.
+/// Returns the protocol that the client wants to switch to. Ignores HTTP/2, whose later requests would reach the program with
+/// their credentials.
 fn upgrade_protocol(headers: &HeaderMap) -> Option<HeaderValue> {
-    let connection = headers.get(header::CONNECTION)?.to_str().ok()?;
-    let wants_upgrade = connection
-        .split(',')
-        .any(|option| option.trim().eq_ignore_ascii_case("upgrade"));
+    let wants_upgrade = options(headers, &header::CONNECTION).any(|option| option == "upgrade")
+        && !options(headers, &header::UPGRADE).any(|protocol| protocol == "h2c");
     headers.get(header::UPGRADE).filter(|_| wants_upgrade).cloned()
+}
+
+/// Returns the entries of a header that is a list, in lower case.
+fn options(headers: &HeaderMap, name: &HeaderName) -> impl Iterator<Item = String> {
+    let lines = headers.get_all(name).into_iter();
+    let entries = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
+    entries.map(|entry| String::from_utf8_lossy(entry.trim_ascii()).to_ascii_lowercase())
+}
+
+/// Returns whether a body has a transfer coding that hyper does not decode. Its receiver would not learn about it.
+fn has_other_coding(headers: &HeaderMap) -> bool {
+    options(headers, &header::TRANSFER_ENCODING).any(|coding| !matches!(&*coding, "chunked" | "identity"))
 }
 
 fn remove_hop_by_hop(headers: &mut HeaderMap) {
     if headers.contains_key(header::TRANSFER_ENCODING) {
         headers.remove(header::CONTENT_LENGTH); // invalid (RFC 9112, section 6.3)
     }
-    let named: Vec<HeaderName> = headers
-        .get_all(header::CONNECTION)
-        .iter()
-        .filter_map(|value| value.to_str().ok())
-        .flat_map(|value| value.split(','))
-        .filter_map(|name| name.trim().parse().ok())
-        .collect();
-    for name in named.iter().chain(&HOP_BY_HOP) {
+    let named = options(headers, &header::CONNECTION).filter_map(|name| name.parse().ok());
+    for name in named.collect::<Vec<HeaderName>>().iter().chain(&HOP_BY_HOP) {
         headers.remove(name);
     }
 }
 
-fn set_host(headers: &mut HeaderMap, origin: &Origin<'_>) {
-    if let Ok(host) = HeaderValue::from_str(origin.host) {
-        headers.insert(header::HOST, host); // also replaces further ones
+/// Returns the error for a request that the program did not answer.
+fn failure(error: &Error, scheme: &str) -> ApiError {
+    if let Some(ConnectError(problem)) = cause(error) {
+        return problem.clone().into();
     }
-    let client = origin.client.map(|client| client.to_string()).unwrap_or_default();
-    let values = [
-        ("x-forwarded-for", client.as_str()),
-        ("x-real-ip", client.as_str()),
-        ("x-forwarded-host", origin.host),
-        ("x-forwarded-proto", origin.scheme),
-    ];
-    for (name, value) in values {
-        match HeaderValue::from_str(value) {
-            Ok(value) if !value.is_empty() => headers.insert(HeaderName::from_static(name), value),
-            _ => headers.remove(name),
-        };
-    }
-}
-
-/// Returns the error for a request that the session did not answer.
-fn failure(error: &Error) -> ApiError {
-    let causes = std::iter::successors(std::error::Error::source(error), |error| error.source());
-    for cause in causes {
-        if let Some(ConnectError(problem)) = cause.downcast_ref() {
-            return problem.clone().into();
-        }
-    }
-    ApiError::new(
-        Code::PortUnreachable,
-        "the program in the session closed the connection without an answer",
-    )
-}
-
-/// Returns a URL whose host name identifies the target. So the client reuses connections only for the same target.
-fn address(target: &SessionTarget, uri: &Uri) -> Result<Uri> {
-    let StreamTarget::Port(PortTarget(port)) = target.target else {
-        return Err(ApiError::internal("only ports are forwarded to"));
+    let hint = match scheme {
+        "http" => "; if it speaks HTTPS, set `appProtocol: https` for this port in the template",
+        _ => "",
     };
-    let host = format!(
-        "{}.{}.{}.{}",
-        target.session,
-        target.created_at,
-        target.generation,
-        port.unwrap_or(0)
-    );
-    let authority = Authority::try_from(host).map_err(|error| ApiError::internal(error.to_string()))?;
-    let path = uri
-        .path_and_query()
-        .cloned()
-        .unwrap_or_else(|| PathAndQuery::from_static("/"));
-    Uri::builder()
-        .scheme(Scheme::HTTP)
-        .authority(authority)
-        .path_and_query(path)
-        .build()
-        .map_err(|error| ApiError::field("path", error.to_string()))
+    let detail = match (cause::<hyper::Error>(error), cause::<io::Error>(error)) {
+        (Some(error), _) if error.is_user() || error.is_body_write_aborted() => {
+            return ApiError::new(
+                Code::InvalidRequest,
+                "the body of the request is incomplete or invalid",
+            );
+        }
+        (Some(error), _) if error.is_parse_too_large() => format!(
+            "the answer of the program in the session has more than {MAX_HEADERS} headers, or more than {} KiB of them",
+            MAX_HEAD_BYTES >> 10
+        ),
+        (Some(error), _) if error.is_parse() => {
+            format!("the answer of the program in the session is not valid HTTP ({error}){hint}")
+        }
+        (_, Some(error)) => format!(
+            "the program in the session did not answer ({}){hint}",
+            describe(error)
+        ),
+        (Some(error), _) if !error.is_incomplete_message() => {
+            format!("the program in the session closed the connection or sent bytes before the request{hint}")
+        }
+        _ => format!("the program in the session closed the connection without an answer{hint}"),
+    };
+    ApiError::new(Code::PortUnreachable, detail)
 }
 
-/// Returns the target of a URL made by [`address`].
-fn target(uri: &Uri) -> Option<SessionTarget> {
-    let mut parts = uri.host()?.split('.');
-    let session = SessionName::new(parts.next()?).ok()?;
-    let mut number = || parts.next()?.parse::<u64>().ok();
-    Some(SessionTarget {
-        session,
-        created_at: number()?,
-        generation: number()?,
-        target: StreamTarget::Port(PortTarget(
-            Some(u16::try_from(number()?).ok()?).filter(|port| *port > 0),
-        )),
-    })
+/// Returns the first cause of this type.
+fn cause<T: std::error::Error + 'static>(error: &Error) -> Option<&T> {
+    let mut causes = std::iter::successors(std::error::Error::source(error), |error| error.source());
+    causes.find_map(|cause| cause.downcast_ref())
 }
 
 /// Runs the connections of the HTTP client.
@@ -277,70 +284,7 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for ConnectionExecutor
     }
 }
 
-/// Connects the HTTP client to sessions.
-#[derive(Clone)]
-struct SessionConnector {
-    broker: StreamBroker,
-}
-
-/// Reason why a session could not be connected.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-struct ConnectError(Problem);
-
-impl Service<Uri> for SessionConnector {
-    type Response = TokioIo<SessionConnection>;
-    type Error = ConnectError;
-    type Future = BoxFuture<'static, Result<Self::Response, ConnectError>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), ConnectError>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, uri: Uri) -> Self::Future {
-        let broker = self.broker.clone();
-        Box::pin(async move {
-            let target = target(&uri).expect("the client only requests URLs made by `address`");
-            let stream = broker.open(&target).await.map_err(ConnectError)?;
-            Ok(TokioIo::new(SessionConnection(stream)))
-        })
-    }
-}
-
-/// Stream to a session, as a connection of the HTTP client.
-struct SessionConnection(SessionStream);
-
-impl Connection for SessionConnection {
-    fn connected(&self) -> Connected {
-        Connected::new()
-    }
-}
-
-impl AsyncRead for SessionConnection {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(cx, buf)
-    }
-}
-
-impl AsyncWrite for SessionConnection {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(cx, buf)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(cx)
-    }
-}
-
-/// Body that records its bytes as activity, and fails once its client must end.
+/// Body that records its bytes as activity, filters its trailers, and fails once its client must end.
 struct TrackedBody<B> {
     body: B,
     client: Arc<StreamClient>,
@@ -373,9 +317,12 @@ where
         if let Poll::Ready(error) = self.ended.as_mut().poll(cx) {
             return Poll::Ready(Some(Err(error.problem().detail.clone().into())));
         }
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
-        if let Some(Ok(frame)) = &frame {
+        let mut frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
+        if let Some(Ok(frame)) = &mut frame {
             self.client.record_bytes(frame.data_ref().map_or(0, Bytes::len));
+            if let Some(trailers) = frame.trailers_mut() {
+                remove_untrusted(trailers);
+            }
         }
         Poll::Ready(frame.map(|frame| frame.map_err(Into::into)))
     }
@@ -388,19 +335,6 @@ where
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn targets_survive_a_round_trip() {
-        let original = SessionTarget {
-            session: SessionName::new("a-demo-1").unwrap(),
-            created_at: 1_700_000_000_000,
-            generation: 2,
-            target: StreamTarget::Port(PortTarget(Some(8888))),
-        };
-        let uri = address(&original, &"/a?b=c".parse().unwrap()).unwrap();
-        assert_eq!(uri.path_and_query().unwrap(), "/a?b=c");
-        assert_eq!(target(&uri), Some(original));
-    }
 
     #[test]
     fn headers_of_the_connection_are_removed() {

@@ -101,6 +101,42 @@ async fn oversized_request_head_is_rejected_early() {
     node.get("/livez").await.is(200);
 }
 
+/// Strangers could make a node hold 128 KiB for each of their connections.
+#[tokio::test]
+async fn large_buffers_are_limited_per_address() {
+    let node = TestNode::start().await;
+    let large = format!(
+        "GET /livez HTTP/1.1\r\nhost: node\r\nx: {}\r\n\r\n",
+        "x".repeat(30_000)
+    );
+    let is_served = async |stream: &mut TcpStream, request: &str| {
+        let _ = stream.write_all(request.as_bytes()).await;
+        let mut start = [0; 9];
+        stream.read_exact(&mut start).await.is_ok()
+    };
+    let mut holders = Vec::new();
+    for _ in 0..256 {
+        holders.push(connect(&node, "127.0.0.2").await);
+        assert!(is_served(holders.last_mut().unwrap(), &large).await);
+    }
+    assert!(!is_served(&mut connect(&node, "127.0.0.2").await, &large).await);
+    assert!(is_served(&mut connect(&node, "127.0.0.3").await, &large).await);
+
+    // A large body needs no large buffer.
+    let body = format!("{:30000}", r#"{"username":"x","password":"y"}"#);
+    let mut stream = connect(&node, "127.0.0.2").await;
+    let head = "POST /api/v1/auth/login HTTP/1.1\r\nhost: node\r\nconnection: close\r\ncontent-type: application/json";
+    let login = format!("{head}\r\ncontent-length: 30000\r\n\r\n{body}");
+    stream.write_all(login.as_bytes()).await.unwrap();
+    assert!(answer(&mut stream).await.starts_with("HTTP/1.1 401"));
+
+    holders.pop();
+    let again = async { while !is_served(&mut connect(&node, "127.0.0.2").await, &large).await {} };
+    timeout(WAIT_TIMEOUT, again)
+        .await
+        .expect("a closed connection returns its buffer");
+}
+
 /// Idle connections are closed in every phase of a request, without affecting other clients.
 #[tokio::test]
 async fn silent_connections_are_closed() {

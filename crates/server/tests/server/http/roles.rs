@@ -55,6 +55,8 @@ PUT /sessions/$session/hibernate
 PUT /sessions/$session/wake
 POST /sessions/$session/heartbeat
 POST /sessions/$session/open
+GET /sessions/$ended/usage
+GET /sessions/$session/timeline
 GET /sessions/$ended/ports/80
 GET /sessions/$ended/logs | | | 404
 GET /sessions/$ended/exec?command=true
@@ -67,6 +69,8 @@ POST /sessions/$session/share | | {"group":"a"}
 POST /sessions/$session/unshare | | {"group":"a"}
 GET /sessions/$shared | shared
 POST /sessions/$shared/open | shared
+GET /sessions/$shared/usage | shared
+GET /sessions/$shared/timeline | shared
 GET /sessions/$shared/ports/80 | shared
 GET /sessions/$shared/logs | shared | | 404
 GET /sessions/$shared/exec?command=true | shared

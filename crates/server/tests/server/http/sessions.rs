@@ -247,3 +247,63 @@ async fn repeated_create_returns_the_same_session() {
     assert_eq!(first.body["name"], second.body["name"]);
     assert_eq!(node.get("/api/v1/sessions").await.body["total"], 1);
 }
+
+/// A retry with another `wait` created a second session.
+#[tokio::test]
+async fn waiting_create_is_bounded_and_can_be_repeated() {
+    let node = TestNode::start().await;
+    let create = async |query: &str| {
+        let request = node.as_admin(Method::POST, &format!("/api/v1/sessions{query}"));
+        let body = json!({ "template": "demo", "name": "a", "whenFull": "queue" });
+        node.send(request.header("idempotency-key", "once").json(&body))
+            .await
+    };
+    for query in ["?wait=6m", "?wait=soon", "?wait=-1s"] {
+        create(query).await.is_problem(400, "invalid_request");
+    }
+    assert_eq!(node.get("/api/v1/sessions").await.body["total"], 0);
+    for query in ["?wait=20ms", "", "?wait=1ms"] {
+        assert_eq!(create(query).await.is(202).body["state"], "pending");
+    }
+    let (waited, _) = tokio::join!(create("?wait=5m"), node.delete("/api/v1/sessions/a"));
+    assert_eq!(waited.is(202).body["state"], "terminated");
+    for (query, total) in [("live=true", 0), ("live=false", 1), ("live=true&user=admin", 0)] {
+        let list = node.get(&format!("/api/v1/sessions?{query}")).await.is(200).body;
+        assert_eq!(list["total"], total, "{query}");
+        assert_eq!(list["sessions"].as_array().unwrap().len(), total, "{query}");
+    }
+}
+
+#[tokio::test]
+async fn timeline_hides_an_earlier_session_of_the_name() {
+    let node = TestNode::start().await;
+    let alice = node.user("alice", "user").await;
+    let body = json!({ "template": "demo", "name": "a", "user": "alice", "whenFull": "queue" });
+    let texts = async || -> Vec<String> {
+        let timeline = node.get("/api/v1/sessions/a/timeline").await.is(200).body;
+        let entries = timeline["entries"].as_array().unwrap().iter();
+        entries
+            .map(|entry| entry["text"].as_str().unwrap().to_owned())
+            .collect()
+    };
+    node.call(Method::POST, "/api/v1/sessions", &alice, body.clone())
+        .await
+        .is(202);
+    let tags = json!({ "tags": ["b"] });
+    node.call(Method::PATCH, "/api/v1/sessions/a", &alice, tags)
+        .await
+        .is(200);
+    node.delete("/api/v1/sessions/a").await.is(202);
+    let first = texts().await;
+    assert_eq!(first.len(), 3, "{first:?}");
+    assert!(first[0].starts_with("created, waiting for an agent") && first[0].ends_with("(by alice)"));
+    assert_eq!(first[1], "tags or time limits changed (by alice)");
+    assert!(first[2].starts_with("terminated") && first[2].ends_with("(by admin)"));
+
+    node.post("/api/v1/sessions", body).await.is(202);
+    let second = texts().await;
+    assert!(
+        second.len() == 1 && second[0].ends_with("(by admin)"),
+        "{second:?}"
+    );
+}

@@ -65,7 +65,7 @@ async fn streams_end_with_their_session_or_agent() {
 }
 
 #[tokio::test]
-async fn pages_close_when_the_role_or_the_share_ends() {
+async fn pages_close_when_role_share_or_group_ends() {
     let mut site = Site::start().await;
     let user = json!({"username": "olga", "password": "a long password", "role": "operator"});
     site.node.post("/users", user).await;
@@ -102,6 +102,17 @@ async fn pages_close_when_the_role_or_the_share_ends() {
     .await;
     page.closed().await;
     site.request("GET /", "").await.problem(403).await;
+
+    change("PUT", "/users/olga/groups", json!({"groups": ["staff"]})).await;
+    change(
+        "POST",
+        &format!("{}/share", site.path()),
+        json!({"group": "staff"}),
+    )
+    .await;
+    let (mut page, _program) = open_page(&site, UPGRADE, SWITCHED).await;
+    change("PUT", "/users/olga/groups", json!({"groups": []})).await;
+    page.closed().await;
 }
 
 #[tokio::test]

@@ -54,6 +54,18 @@ impl Site {
         Self::start_on(Node::single(settings).await, fields).await
     }
 
+    /// Starts a session of a template with these ports. All of them lead to the same program.
+    pub(crate) async fn start_with_ports(ports: Value) -> Self {
+        let settings = NodeSettings {
+            stale_after: Duration::from_mins(10),
+            ..NodeSettings::default()
+        };
+        let node = Node::single(settings).await;
+        let manifest = json!({"metadata": {"name": "ports"}, "spec": {"command": ["a"], "ports": ports}});
+        node.post("/templates", manifest).await;
+        Self::start_on(node, json!({"template": "ports"})).await
+    }
+
     pub(crate) async fn start_on(node: Node, fields: Value) -> Self {
         let program = TcpListener::bind("127.0.0.1:0").await.unwrap();
         node.register("a").await;
@@ -242,7 +254,7 @@ async fn serve_agent(mut agent: Agent, port: u16, faults: Arc<Faults>) {
 async fn open_stream(request: Value, port: u16) {
     let target = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
     let stream = reply(&request, &StreamReply::Opened).await;
-    let _ = regent_stream::copy(stream, target, |_, _| {}).await;
+    let _ = regent_stream::copy_to_program(stream, target).await;
 }
 
 async fn refuse_stream(request: Value) {

@@ -1,0 +1,180 @@
+// Tests against scripted nodes, with a clock that the test moves.
+
+package regent
+
+import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"path"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+)
+
+// hang answers nothing until the client gives up.
+func hang(request *http.Request) {
+	io.Copy(io.Discard, request.Body)
+	<-request.Context().Done()
+	panic(http.ErrAbortHandler)
+}
+
+func grant(w http.ResponseWriter, token int, waited bool) {
+	fmt.Fprintf(w, `{"token": %d, "ttlMs": 100000, "waited": %t, "newField": 1}`, token, waited)
+}
+
+// scripted returns an elector with a TTL of 100 s, whose leadership therefore lasts for 88 s, and its clock.
+func scripted(t *testing.T, nodes ...http.HandlerFunc) (*Elector, *atomic.Int64) {
+	config := Config{Token: "secret\n", TLS: &tls.Config{RootCAs: x509.NewCertPool()}}
+	for _, node := range nodes {
+		server := httptest.NewTLSServer(node)
+		t.Cleanup(server.Close)
+		t.Cleanup(server.CloseClientConnections)
+		config.URLs = append(config.URLs, server.URL+"/")
+		config.TLS.RootCAs.AddCert(server.Certificate())
+	}
+	client, clock := must(NewClient(config)), new(atomic.Int64)
+	client.now = clock.Load
+	return must(NewElector(client, Election{Lease: "a/b", TTL: 100 * time.Second})), clock
+}
+
+// grantsOnly grants the lease, and answers no other request.
+func grantsOnly(w http.ResponseWriter, request *http.Request) {
+	if request.URL.EscapedPath() != "/api/v1/leases/a%2Fb/acquire" {
+		hang(request)
+	}
+	grant(w, 7, false)
+}
+
+func TestSuspendEndsTheLeadership(t *testing.T) {
+	for name, hasEnded := range map[string]func(*Leadership) bool{
+		"IsValid": func(l *Leadership) bool { return !l.IsValid() },
+		"Err":     func(l *Leadership) bool { return l.Context().Err() != nil },
+		"Done": func(l *Leadership) bool {
+			select {
+			case <-l.Context().Done():
+				return true
+			default:
+				return false
+			}
+		},
+	} {
+		elector, clock := scripted(t, grantsOnly)
+		leadership := must(elector.Campaign(t.Context()))
+		if clock.Store(87_999); hasEnded(leadership) {
+			t.Error(name, "reports the end too early")
+		}
+		if clock.Store(88_000); !hasEnded(leadership) || context.Cause(leadership.Context()) != ErrLapsed {
+			t.Error(name, "does not report the lapse")
+		}
+	}
+}
+
+func TestSuspendCancelsWorkThatAlreadyWaits(t *testing.T) {
+	elector, clock := scripted(t, grantsOnly)
+	work, cancel := context.WithTimeout(must(elector.Campaign(t.Context())).Context(), 15*time.Second)
+	defer cancel()
+	clock.Store(88_000)
+	if <-work.Done(); context.Cause(work) != ErrLapsed {
+		t.Fatal("the work ended with", context.Cause(work))
+	}
+}
+
+func TestValidityCountsFromSending(t *testing.T) {
+	var clock *atomic.Int64
+	elector, clock := scripted(t, func(w http.ResponseWriter, request *http.Request) {
+		clock.Store(10_000)
+		grantsOnly(w, request)
+	})
+	leadership := must(elector.Campaign(t.Context()))
+	if clock.Store(88_000); leadership.IsValid() {
+		t.Fatal("the validity counts from the response")
+	}
+}
+
+func TestRenewFailsBeforeThePromiseCanBreak(t *testing.T) {
+	elector, clock := scripted(t, grantsOnly)
+	backend := must(NewBackend(elector, 30*time.Second))
+	must(backend.TryAcquire(t.Context()))
+	clock.Store(57_999)
+	check(backend.Renew(t.Context()))
+	clock.Store(58_000)
+	if err := backend.Renew(t.Context()); !errors.Is(err, ErrLapsed) || backend.Leadership().IsValid() {
+		t.Fatal("Renew returned", err)
+	}
+}
+
+func TestCampaignRetriesAndRenewsBeforeItLeads(t *testing.T) {
+	var calls atomic.Int64
+	keys := make(chan string, 5)
+	node := func(w http.ResponseWriter, request *http.Request) {
+		if path.Base(request.URL.Path) == "acquire" {
+			keys <- request.Header.Get("Idempotency-Key")
+		}
+		switch calls.Add(1) {
+		case 1:
+			http.Error(w, "<html>", http.StatusBadGateway)
+		case 2:
+			fmt.Fprint(w, "{}")
+		case 3:
+			http.Error(w, `{"code": "lease_held"}`, http.StatusConflict)
+		case 4:
+			grant(w, 7, true)
+		case 5:
+			http.Error(w, `{"code": "lease_lost"}`, http.StatusConflict)
+		default:
+			grant(w, 8, true)
+		}
+	}
+	elector, _ := scripted(t, node, node)
+	leadership := must(elector.Campaign(t.Context()))
+	if leadership.Token() != 8 || calls.Load() != 7 {
+		t.Fatal("token", leadership.Token(), "after", calls.Load(), "calls")
+	}
+	if key := <-keys; key != <-keys || key != <-keys || key != <-keys || key == <-keys {
+		t.Fatal("the key must change only after the grant was withdrawn")
+	}
+	check(leadership.Resign(t.Context()))
+}
+
+func TestInvalidSettingsAreRefused(t *testing.T) {
+	for _, url := range []string{"", "node:8000", "ftp://node", "http://", "http://a,http://b", "http://a?b", "http://u:p@a"} {
+		if _, err := NewClient(Config{URLs: []string{url}, Token: "t"}); err == nil {
+			t.Errorf("accepted the URL %q", url)
+		}
+	}
+	for _, config := range []Config{{Token: "t"}, {URLs: []string{"http://a"}}, {URLs: []string{"http://a"}, Token: "a\nb"}} {
+		if _, err := NewClient(config); err == nil {
+			t.Errorf("accepted %+v", config)
+		}
+	}
+	for _, election := range []Election{{}, {Lease: "a", TTL: 5}, {Lease: "a", TTL: 2 * time.Hour},
+		{Lease: "a", StopTimeout: -1}, {Lease: "a", StopTimeout: 3 * time.Second}} {
+		if _, err := NewElector(nil, election); err == nil {
+			t.Errorf("accepted %+v", election)
+		}
+	}
+	// StreamSpace renews every 10 s by default.
+	for ttl, isSafe := range map[time.Duration]bool{15 * time.Second: false, 25 * time.Second: true} {
+		if _, err := NewBackend(must(NewElector(nil, Election{Lease: "a", TTL: ttl})), 10*time.Second); (err == nil) != isSafe {
+			t.Errorf("TTL %v: %v", ttl, err)
+		}
+	}
+}
+
+func TestReadmeShowsTheExamples(t *testing.T) {
+	words := func(text string) string { return strings.Join(strings.Fields(text), " ") }
+	examples := words(string(must(os.ReadFile("example_test.go"))))
+	for _, block := range strings.Split(string(must(os.ReadFile("README.md"))), "```go")[1:] {
+		if code, _, _ := strings.Cut(block, "```"); !strings.Contains(examples, words(code)) {
+			t.Error("example_test.go lacks:", code)
+		}
+	}
+}

@@ -1,0 +1,75 @@
+package regent_test
+
+import (
+	"context"
+	"fmt"
+	"log"
+	"os"
+	"strings"
+	"time"
+
+	"regent.example/regent"
+)
+
+func Example() {
+	ctx := context.Background()
+	client, err := regent.NewClient(regent.Config{
+		URLs:  strings.Split(os.Getenv("REGENT_URL"), ","),
+		Token: os.Getenv("REGENT_TOKEN"),
+	})
+	if err != nil {
+		log.Fatal(err)
+	}
+	elector, err := regent.NewElector(client, regent.Election{Lease: "jobs/nightly"})
+	if err != nil {
+		log.Fatal(err)
+	}
+
+	leadership, err := elector.Campaign(ctx) // waits until this program leads
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer leadership.Resign(ctx)
+	work(leadership.Context(), leadership.Token()) // must return when the context is cancelled
+	// Output: working
+}
+
+func work(ctx context.Context, token uint64) {
+	if ctx.Err() == nil && token > 0 {
+		fmt.Println("working")
+	}
+}
+
+func ExampleBackend() {
+	ctx := context.Background()
+	client, err := regent.NewClient(regent.Config{
+		URLs:  strings.Split(os.Getenv("REGENT_URL"), ","),
+		Token: os.Getenv("REGENT_TOKEN"),
+	})
+	if err != nil {
+		log.Fatal(err)
+	}
+
+	elector, err := regent.NewElector(client, regent.Election{
+		Lease:       "streamspace/docker-1", // one lease for all replicas of an agent
+		Holder:      "replica-a",            // InstanceID
+		TTL:         15 * time.Second,       // LeaseDuration
+		StopTimeout: time.Second,            // time that the agent needs to stop its work
+	})
+	if err != nil {
+		log.Fatal(err)
+	}
+	backend, err := regent.NewBackend(elector, 2*time.Second) // RenewDeadline
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer backend.Close()
+
+	fmt.Println(backend.TryAcquire(ctx))
+	fmt.Println(backend.Renew(ctx))
+	fmt.Println(backend.GetLeader(ctx))
+	// Output:
+	// true <nil>
+	// <nil>
+	// replica-a <nil>
+}

@@ -1,0 +1,3 @@
+module regent.example/regent
+
+go 1.24

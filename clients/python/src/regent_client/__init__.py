@@ -1,0 +1,32 @@
+"""Client of Regent: leader election, and sessions with their programs, files, logs and ports."""
+
+from . import errors
+from ._blocking import Client, Connection, Leadership, Process, Session, Sessions
+from ._client import AsyncClient
+from ._events import Event
+from ._leadership import AsyncLeadership
+from ._ports import AsyncConnection
+from ._process import AsyncProcess, ExecResult, Output
+from ._sessions import AsyncSession, AsyncSessions
+from .errors import ApiError, RegentError
+
+__all__ = [
+    "ApiError",
+    "AsyncClient",
+    "AsyncConnection",
+    "AsyncLeadership",
+    "AsyncProcess",
+    "AsyncSession",
+    "AsyncSessions",
+    "Client",
+    "Connection",
+    "Event",
+    "ExecResult",
+    "Leadership",
+    "Output",
+    "Process",
+    "RegentError",
+    "Session",
+    "Sessions",
+    "errors",
+]

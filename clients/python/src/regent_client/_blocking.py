@@ -1,0 +1,244 @@
+"""The blocking client: each method runs its asyncio counterpart on one event loop in a background thread.
+
+The thread also renews leases and forwards ports while the caller computes. It works inside another event loop, such as
+that of a notebook.
+"""
+
+import asyncio
+import atexit
+import contextlib
+import functools
+import os
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
+
+from ._client import AsyncClient
+from ._config import StrPath
+from ._events import Event
+from ._leadership import AsyncLeadership
+from ._ports import AsyncConnection
+from ._process import AsyncProcess, Output
+from ._sessions import AsyncSession, AsyncSessions
+from ._transport import close_all_pools
+from .errors import ApiError
+
+# Time at the exit of the interpreter for interrupted calls to stop their sessions.
+EXIT_TIMEOUT = 5.0
+
+A = TypeVar("A")
+R = TypeVar("R")
+S = TypeVar("S")
+P = ParamSpec("P")
+
+# By process id, because a forked child has no threads.
+_loops: dict[int, asyncio.AbstractEventLoop] = {}
+
+
+def _run(awaitable: Awaitable[R]) -> R:
+    if os.getpid() not in _loops:
+        loop = asyncio.new_event_loop()
+        if _loops.setdefault(os.getpid(), loop) is loop:
+            threading.Thread(target=loop.run_forever, name="regent-client", daemon=True).start()
+        else:
+            loop.close()
+
+    async def call() -> R:
+        return await awaitable
+
+    future = asyncio.run_coroutine_threadsafe(call(), _loops[os.getpid()])
+    try:
+        return future.result()
+    finally:
+        future.cancel()  # after Ctrl-C
+
+
+@atexit.register
+def _finish() -> None:
+    async def finish() -> None:
+        if interrupted := [task for task in asyncio.all_tasks() if task.cancelling()]:
+            await asyncio.wait(interrupted, timeout=EXIT_TIMEOUT)
+        await close_all_pools()
+
+    if os.getpid() in _loops:
+        _run(finish())
+
+
+def _iterate(source: AsyncIterator[R]) -> Iterator[R]:
+    async def step() -> R | None:
+        return await anext(source, None)
+
+    while (item := _run(step())) is not None:
+        yield item
+
+
+class _Wrapper(Generic[A]):
+    def __init__(self, inner: A) -> None:
+        self._inner = inner
+
+
+def _converting(
+    method: Callable[Concatenate[A, P], R], convert: Callable[[R], S]
+) -> Callable[Concatenate[_Wrapper[A], P], S]:
+    """Derives a method, with the signature and the documentation of the asyncio one."""
+
+    def call(self: _Wrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> S:
+        return convert(method(self._inner, *args, **kwargs))
+
+    functools.update_wrapper(call, method)
+    return call
+
+
+def _call(method: Callable[Concatenate[A, P], Awaitable[R]]) -> Callable[Concatenate[_Wrapper[A], P], R]:
+    return _converting(method, _run)
+
+
+def _context(
+    method: Callable[Concatenate[A, P], AbstractAsyncContextManager[R]], wrap: Callable[[R], S]
+) -> Callable[Concatenate[_Wrapper[A], P], AbstractContextManager[S]]:
+    @contextlib.contextmanager
+    def enter(manager: AbstractAsyncContextManager[R]) -> Iterator[S]:
+        value, pid = _run(manager.__aenter__()), os.getpid()
+        try:
+            yield wrap(value)
+        finally:
+            if pid == os.getpid():  # a forked child must not release the lease of its parent
+                _run(manager.__aexit__(None, None, None))
+
+    return _converting(method, enter)
+
+
+class Leadership(_Wrapper[AsyncLeadership]):
+    """A held lease. Call `is_valid` directly before each action, and pass `token` to the target of the action."""
+
+    @property
+    def name(self) -> str:
+        return self._inner.name
+
+    @property
+    def token(self) -> int:
+        return self._inner.token
+
+    @property
+    def error(self) -> ApiError | None:
+        """The reason, once the lease is certainly lost."""
+        return self._inner.error
+
+    is_valid = _converting(AsyncLeadership.is_valid, bool)
+    wait_invalid = _call(AsyncLeadership.wait_invalid)
+
+
+class Process(_Wrapper[AsyncProcess]):
+    """Iterate over it to receive the output. Afterwards, `exit_code` is set."""
+
+    @property
+    def exit_code(self) -> int | None:
+        return self._inner.exit_code
+
+    def __iter__(self) -> Iterator[Output]:
+        return _iterate(self._inner)
+
+    write = _call(AsyncProcess.write)
+    write_eof = _call(AsyncProcess.write_eof)
+    signal = _call(AsyncProcess.signal)
+    resize = _call(AsyncProcess.resize)
+
+
+class Connection(_Wrapper[AsyncConnection]):
+    """A TCP connection to a port of a session."""
+
+    read = _call(AsyncConnection.read)
+    write = _call(AsyncConnection.write)
+    write_eof = _call(AsyncConnection.write_eof)
+
+
+class Session(_Wrapper[AsyncSession]):
+    """A session. `record` is its JSON as last read. As a context manager, it stops the session at the end."""
+
+    @property
+    def name(self) -> str:
+        return self._inner.name
+
+    @property
+    def state(self) -> str:
+        return self._inner.state
+
+    @property
+    def record(self) -> dict[str, Any]:
+        return self._inner.record
+
+    def __repr__(self) -> str:
+        return repr(self._inner)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.stop()
+
+    refresh = _call(AsyncSession.refresh)
+    wait = _call(AsyncSession.wait)
+    stop = _call(AsyncSession.stop)
+    hibernate = _call(AsyncSession.hibernate)
+    wake = _call(AsyncSession.wake)
+    restart = _call(AsyncSession.restart)
+    exec = _call(AsyncSession.exec)
+    exec_stream = _context(AsyncSession.exec_stream, Process)
+    read_file = _call(AsyncSession.read_file)
+    write_file = _call(AsyncSession.write_file)
+    download = _call(AsyncSession.download)
+    upload = _call(AsyncSession.upload)
+    logs = _call(AsyncSession.logs)
+    follow_logs = _converting(AsyncSession.follow_logs, _iterate)
+    connect = _context(AsyncSession.connect, Connection)
+    forward = _context(AsyncSession.forward, int)
+
+
+def _session(call: Awaitable[AsyncSession]) -> Session:
+    return Session(_run(call))
+
+
+def _sessions(call: Awaitable[Sequence[AsyncSession]]) -> list[Session]:
+    return [Session(session) for session in _run(call)]
+
+
+def _events(source: AsyncIterator[Event]) -> Iterator[Event]:
+    return _iterate(source)
+
+
+class Sessions(_Wrapper[AsyncSessions]):
+    create = _converting(AsyncSessions.create, _session)
+    get = _converting(AsyncSessions.get, _session)
+    list = _converting(AsyncSessions.list, _sessions)
+
+
+class Client(_Wrapper[AsyncClient]):
+    """Blocking counterpart of `AsyncClient`, with the same arguments. Threads can share it."""
+
+    def __init__(
+        self,
+        urls: str | Sequence[str] | None = None,
+        token: str | None = None,
+        *,
+        context: str | None = None,
+        ca_file: StrPath | None = None,
+        cert_file: StrPath | None = None,
+        key_file: StrPath | None = None,
+        timeout: float = 20,
+    ) -> None:
+        self._inner = AsyncClient(
+            urls, token, context=context, ca_file=ca_file, cert_file=cert_file, key_file=key_file, timeout=timeout
+        )
+        self.sessions = Sessions(self._inner.sessions)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    close = _call(AsyncClient.close)
+    lead = _context(AsyncClient.lead, Leadership)
+    events = _context(AsyncClient.events, _events)
+    request = _call(AsyncClient.request)

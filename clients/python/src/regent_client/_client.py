@@ -1,0 +1,65 @@
+"""The asyncio client. `Client` runs the same code for programs without asyncio."""
+
+import os
+import socket
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AbstractAsyncContextManager
+from typing import Any, Self
+
+from . import _config, _events, _leadership
+from ._config import StrPath
+from ._events import Event
+from ._leadership import AsyncLeadership
+from ._sessions import AsyncSessions
+from ._transport import Transport, route
+
+
+class AsyncClient:
+    """Client of one cluster. Pass the URLs of all nodes, so that it continues when one fails.
+
+    Missing arguments come from `REGENT_URL`, `REGENT_TOKEN`, `REGENT_CA_FILE` and so on, and then from the stored
+    login of `regent login`. A call starts no further attempt after `timeout` seconds.
+    """
+
+    def __init__(
+        self,
+        urls: str | Sequence[str] | None = None,
+        token: str | None = None,
+        *,
+        context: str | None = None,
+        ca_file: StrPath | None = None,
+        cert_file: StrPath | None = None,
+        key_file: StrPath | None = None,
+        timeout: float = 20,
+    ) -> None:
+        config = _config.resolve(urls, token, context, ca=ca_file, cert=cert_file, key=key_file)
+        self._transport = Transport(config, timeout)
+        self.sessions = AsyncSessions(self._transport)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Closes all connections. Sessions continue to run."""
+        await self._transport.close()
+
+    def lead(
+        self, name: str, *, ttl: float = 5, holder: str | None = None, timeout: float | None = None
+    ) -> AbstractAsyncContextManager[AsyncLeadership]:
+        """Waits for the lease `name`, renews it during the `with` block, and releases it afterwards.
+
+        Raises `LeaseHeld` if another candidate still leads after `timeout` seconds; 0 tries once. The block is not
+        interrupted when the lease is lost: check `is_valid` before each action.
+        """
+        return _leadership.lead(self._transport, name, holder or f"{socket.gethostname()}/{os.getpid()}", ttl, timeout)
+
+    def events(self, *kinds: str, after: str | None = None) -> AbstractAsyncContextManager[AsyncIterator[Event]]:
+        """Subscribes to events, such as `session` or `session.failed`: new ones, or those after an id or `oldest`."""
+        return _events.subscribe(self._transport, route("events", kinds=",".join(kinds) or None), after)
+
+    async def request(self, method: str, path: str, body: object = None) -> Any:
+        """Calls any other part of the API, such as `request("GET", "/templates")`, with the same retries."""
+        return await self._transport.call(method.upper(), f"/api/v1/{path.lstrip('/')}", body)

@@ -1,0 +1,106 @@
+"""Finds the nodes, the token and the TLS settings, by the rules of the command line (docs/login.md).
+
+Invariant: a stored token is used only if its context contains all URLs of the client.
+"""
+
+import json
+import os
+import ssl
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from yarl import URL
+
+from .errors import ConfigError
+
+DEFAULT_URL = "http://127.0.0.1:8000"
+
+StrPath = str | os.PathLike[str]
+
+
+@dataclass(frozen=True)
+class Config:
+    urls: list[str]
+    token: str | None = field(repr=False)
+    tls: ssl.SSLContext | None
+
+
+def resolve(
+    urls: str | Sequence[str] | None, token: str | None, context: str | None, **files: StrPath | None
+) -> Config:
+    """Prefers arguments to variables, and variables to the stored context."""
+    if urls is None:
+        urls = os.environ.get("REGENT_URL") or None
+    nodes = [] if urls is None else _parse_urls(urls)
+    if token is None:
+        token = os.environ.get("REGENT_TOKEN") or None
+    # A script that sets both must not depend on the file of the user who runs it.
+    stored = {} if nodes and token is not None and not context else _stored_context(context, nodes)
+    if token is None and stored.get("urls"):
+        token = (stored.get("login") or {}).get("token")
+    nodes = nodes or _parse_urls(stored.get("urls") or DEFAULT_URL)
+    ca, cert, key = (
+        files[kind] or os.environ.get(f"REGENT_{kind.upper()}_FILE") or stored.get(f"{kind}File")
+        for kind in ("ca", "cert", "key")
+    )
+    tls = _tls(ca, cert, key) if any(node.startswith("https:") for node in nodes) else None
+    return Config(nodes, token and token.strip(), tls)
+
+
+def _parse_urls(urls: str | Sequence[str]) -> list[str]:
+    nodes = []
+    for text in filter(None, map(str.strip, urls.split(",") if isinstance(urls, str) else urls)):
+        try:
+            url = URL(text if "://" in text else f"http://{text}")
+        except ValueError:
+            url = URL()
+        if url.scheme not in ("http", "https") or not url.host or url.user or url.query or url.fragment:
+            raise ConfigError(f"{text!r} is not the URL of a node: write it like https://node-1:8000")
+        nodes.append(str(url).rstrip("/"))
+    if not nodes:
+        raise ConfigError("the list of URLs is empty: pass the URL of a node")
+    return nodes
+
+
+def _stored_context(name: str | None, urls: list[str]) -> dict[str, Any]:
+    folders = (os.environ.get("XDG_CONFIG_HOME", ""), os.path.expanduser("~/.config"))
+    folder = next(filter(os.path.isabs, folders), None)
+    stored = _read_private(Path(folder, "regent/contexts.json")) if folder else {}
+    preferred = name or stored.get("current")
+    matching: list[tuple[bool, bool, str, dict[str, Any]]] = [
+        (candidate != preferred, not context.get("login"), candidate, context)
+        for candidate, context in stored.get("contexts", {}).items()
+        if set(urls) <= set(context.get("urls", ())) and (candidate == preferred or (urls and not name))
+    ]
+    if name and not matching:
+        raise ConfigError(f"there is no context {name}{' with these URLs' * bool(urls)}: see `regent context list`")
+    return min(matching)[-1] if matching else {}
+
+
+def _read_private(path: Path) -> dict[str, Any]:
+    try:
+        with path.open("rb") as file:
+            info = os.fstat(file.fileno())
+            if sys.platform != "win32" and (info.st_mode & 0o077 or info.st_uid not in (0, os.geteuid())):
+                raise ConfigError(f"other users can read {path}: run chown and chmod 600 on it")
+            return dict(json.load(file))
+    except (FileNotFoundError, NotADirectoryError):
+        return {}
+    except (OSError, ValueError, TypeError) as error:
+        raise ConfigError(f"cannot read {path} ({error}): delete it and run `regent login`") from error
+
+
+def _tls(ca: StrPath | None, cert: StrPath | None, key: StrPath | None) -> ssl.SSLContext:
+    if bool(cert) != bool(key):
+        raise ConfigError("a client certificate requires its key: set both cert_file and key_file, or neither")
+    try:
+        context = ssl.create_default_context(cafile=ca)
+        if cert:
+            context.load_cert_chain(cert, key)
+    except OSError as error:
+        names = ", ".join(str(file) for file in (ca, cert, key) if file)
+        raise ConfigError(f"cannot load {names}: {error}") from error
+    return context

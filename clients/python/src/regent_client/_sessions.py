@@ -1,0 +1,291 @@
+"""Sessions: their life cycle, and the entry points to their programs, files, logs and ports."""
+
+import asyncio
+import contextlib
+import errno
+import math
+import posixpath
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
+from pathlib import Path
+from typing import Any, Self
+
+from . import _archive, _logs, _ports, _process
+from ._config import StrPath
+from ._ports import AsyncConnection
+from ._process import AsyncProcess, ExecResult
+from ._transport import ATTEMPT_TIMEOUT, Transport, backoff, close_websocket, new_key, read_chunk, route
+from .errors import Busy, NotFound, RegentError, SessionEnded, StreamError, UnsafeArchive
+
+FINAL_STATES = ("terminated", "failed", "lost")
+# A node holds a create for this time if the session does not run earlier. Then the client polls.
+CREATE_WAIT = 2
+MAX_BUFFERED_BYTES = 64 << 20
+MAX_LINKS_FOLLOWED = 8
+# Limit of the HTTP server of a node.
+MAX_TARGET_BYTES = 65_534
+
+
+class AsyncSessions:
+    def __init__(self, transport: Transport) -> None:
+        self._transport = transport
+
+    async def create(
+        self,
+        /,
+        template: str,
+        *,
+        wait: bool = True,
+        timeout: float | None = 300,
+        name: str | None = None,
+        env: Mapping[str, str] | None = None,
+        args: Sequence[str] | None = None,
+        cpu: str | None = None,
+        memory: str | None = None,
+        tags: Sequence[str] | None = None,
+        **fields: Any,
+    ) -> "AsyncSession":
+        """Creates a session and waits until it runs. Stops it if that wait times out or is cancelled.
+
+        `fields` are further fields of `POST /sessions`: `idle_timeout="1h"` sets `idleTimeout`.
+        """
+        resources = {kind: amount for kind, amount in (("cpu", cpu), ("memory", memory)) if amount is not None}
+        fields = {"name": name, "env": env and dict(env), "args": args, "tags": tags, "resources": resources, **fields}
+        body = {_camel_case(field): value for field, value in fields.items() if value is not None}
+        body["template"], key = template, new_key()
+
+        async def post(node: int) -> Any:
+            if wait:
+                with contextlib.suppress(Busy):  # a node limits the number of requests that wait
+                    target = route("sessions", wait=f"{CREATE_WAIT}s")
+                    return await self._transport.attempt(node, "POST", target, body, key, ATTEMPT_TIMEOUT + CREATE_WAIT)
+            return await self._transport.attempt(node, "POST", route("sessions"), body, key, ATTEMPT_TIMEOUT)
+
+        created = asyncio.create_task(self._transport.retry(post, "write"))
+        try:
+            async with asyncio.timeout(timeout):
+                session = AsyncSession(self._transport, await asyncio.shield(created))
+                if wait and not session._has_reached("running"):
+                    await session.wait(timeout=None)
+                return session
+        except (asyncio.CancelledError, TimeoutError) as error:
+            # The caller never learns the name, and could not stop the session.
+            with contextlib.suppress(RegentError):
+                await AsyncSession(self._transport, await created).stop()
+            if isinstance(error, TimeoutError):
+                raise TimeoutError(f"the session of {template} did not run within {timeout} s") from None
+            raise
+
+    async def get(self, name: str) -> "AsyncSession":
+        return AsyncSession(self._transport, await self._transport.call("GET", route("sessions", name)))
+
+    async def list(
+        self, *, user: str | None = None, state: str | None = None, tag: str | None = None
+    ) -> Sequence["AsyncSession"]:
+        sessions, cursor = [], None
+        while True:
+            page = await self._transport.call("GET", route("sessions", user=user, state=state, tag=tag, cursor=cursor))
+            sessions += [AsyncSession(self._transport, record) for record in page["sessions"]]
+            if not (cursor := page.get("nextCursor")):
+                return sessions
+
+
+class AsyncSession:
+    """A session. `record` is its JSON as last read. As a context manager, it stops the session at the end."""
+
+    def __init__(self, transport: Transport, record: dict[str, Any]) -> None:
+        self.name: str = record["name"]
+        self.record = record
+        self._transport = transport
+
+    def __repr__(self) -> str:
+        return f"<session {self.name}: {self.state}>"
+
+    @property
+    def state(self) -> str:
+        """State as last read. Newer clusters may have further states."""
+        return str(self.record["state"])
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.stop()
+
+    async def refresh(self) -> None:
+        self.record = await self._transport.call("GET", self._route())
+
+    async def wait(self, state: str = "running", *, timeout: float | None = 300) -> None:
+        """Waits for a state. Raises `SessionEnded` if the session ends otherwise, and `TimeoutError`.
+
+        A program that has already exited with code 0 counts as `running`.
+        """
+        try:
+            async with asyncio.timeout(timeout):
+                for delay in backoff(0.02, 0.5):
+                    await self.refresh()
+                    if self._has_reached(state):
+                        return
+                    await asyncio.sleep(delay)
+        except TimeoutError:
+            raise TimeoutError(f"{self._describe()}, and not {state} after {timeout} s") from None
+
+    def _has_reached(self, state: str) -> bool:
+        if self.state == state:
+            return state != "running" or not self.record.get("agentOffline")
+        if state == "running" and self.state == "terminated" and (self.record.get("exit") or {}).get("code") == 0:
+            return True
+        if self.state in FINAL_STATES:
+            raise SessionEnded("\n".join(filter(None, [self._describe(), self.record.get("lastOutput")])))
+        return False
+
+    def _describe(self) -> str:
+        return ": ".join(filter(None, [f"session {self.name} is {self.state}", self.record.get("reason")]))
+
+    async def stop(self) -> None:
+        """Stops the session and deletes its files, except a persistent home. Returns before it has ended."""
+        with contextlib.suppress(NotFound):
+            await self._transport.call("DELETE", self._route())
+
+    async def hibernate(self) -> None:
+        await self._transport.call("PUT", self._route("hibernate"))
+
+    async def wake(self) -> None:
+        await self._transport.call("PUT", self._route("wake"))
+
+    async def restart(self) -> None:
+        await self._transport.call("POST", self._route("restart"))
+
+    async def exec(
+        self,
+        command: Sequence[str],
+        *,
+        stdin: bytes | None = None,
+        cwd: str | None = None,
+        env: Mapping[str, str] | None = None,
+        timeout: float | None = None,
+        max_bytes: int = MAX_BUFFERED_BYTES,
+    ) -> ExecResult:
+        """Runs a program to its end. An exit code other than 0 is no error."""
+        async with self.exec_stream(command, stdin=stdin is not None, cwd=cwd, env=env, timeout=timeout) as process:
+            return await process._communicate(stdin, max_bytes)
+
+    @contextlib.asynccontextmanager
+    async def exec_stream(
+        self,
+        command: Sequence[str],
+        *,
+        stdin: bool = False,
+        tty: bool = False,
+        cwd: str | None = None,
+        env: Mapping[str, str] | None = None,
+        timeout: float | None = None,
+    ) -> AsyncGenerator[AsyncProcess, None]:
+        """Starts a program, at most once. It ends with the `with` block."""
+        if isinstance(command, str):
+            raise TypeError(f"the command is a list of words; for a shell, write ['sh', '-c', {command!r}]")
+        variables = [f"{name}={value}" for name, value in (env or {}).items()]
+        limit = None if timeout is None else f"{math.ceil(timeout * 1000)}ms"
+        target = self._route("exec", command=command, stdin=stdin, tty=tty, cwd=cwd, env=variables, timeout=limit)
+        if len(target) > MAX_TARGET_BYTES:
+            raise ValueError("the command and its variables are too long for a URL: pass large data through stdin")
+        websocket = await self._transport.websocket(target, "once", _process.SILENCE_TIMEOUT)
+        try:
+            yield AsyncProcess(websocket)
+        finally:
+            await close_websocket(websocket, _ports.CLOSE_TIMEOUT)
+
+    async def read_file(self, path: str, *, max_bytes: int = MAX_BUFFERED_BYTES) -> bytes:
+        """Returns the content of a file. Follows links inside the session."""
+        for _ in range(MAX_LINKS_FOLLOWED):
+            async with await self._transport.download(self._route("files", path=path, result=True)) as response:
+                archive = _archive.Reader(lambda: read_chunk(response), max_bytes + _archive.CHUNK_BYTES)
+                entry = await archive.next()
+                if entry and entry.issym():
+                    path = posixpath.join(posixpath.dirname(path), entry.linkname)
+                    continue
+                if entry and entry.isdir():
+                    raise IsADirectoryError(errno.EISDIR, "is a folder; use download", path)
+                if not entry or not entry.isreg():
+                    raise UnsafeArchive(f"{path!r} is no regular file")
+                if entry.size > max_bytes:
+                    raise StreamError(f"{path!r} has more than {max_bytes} bytes: use download or max_bytes")
+                content = b"".join([chunk async for chunk in archive.content(entry)])
+                if await archive.next():
+                    raise UnsafeArchive(f"the session sent more than the file {path!r}")
+                return content
+        raise OSError(errno.ELOOP, "too many links", path)
+
+    async def write_file(self, path: str, data: bytes, *, mode: int = 0o644) -> None:
+        """Creates or replaces a file, and creates missing folders."""
+        await self._upload(path, lambda name: _archive.pack_bytes(name, data, mode))
+
+    async def download(self, path: str, local: StrPath, *, max_bytes: int = 4 << 30, max_files: int = 200_000) -> None:
+        """Copies a file or folder so that it has the path `local`. Skips links that lead out of the folder."""
+        async with await self._transport.download(self._route("files", path=path, result=True)) as response:
+            await _archive.extract(_archive.Reader(lambda: read_chunk(response), max_bytes), Path(local), max_files)
+
+    async def upload(self, local: StrPath, path: str) -> None:
+        """Copies a file or folder so that it has this path in the session. Merges with an existing folder."""
+        source = Path(local).resolve(strict=True)
+        await self._upload(path, lambda name: _archive.pack_path(name, source))
+
+    async def _upload(self, path: str, pack: Callable[[str], AsyncIterator[bytes]]) -> None:
+        folder, name = posixpath.split(path)
+        if name in ("", ".", ".."):
+            raise ValueError(f"{path!r} does not end with a name: name the file or folder to create")
+        target, local_errors = self._route("files", path=folder or "."), []
+
+        async def body() -> AsyncGenerator[bytes, None]:
+            try:
+                async for chunk in pack(name):
+                    yield chunk
+            except OSError as error:
+                local_errors.append(error)
+                raise
+
+        async def attempt(node: int) -> None:
+            try:
+                headers = {"Content-Type": "application/x-tar"}
+                (await self._transport.open(node, "PUT", target, None, headers, data=body())).release()
+            finally:
+                if local_errors:  # aiohttp reports them as a broken connection
+                    raise local_errors[0]
+
+        await self.refresh()  # finds a node that answers, because an upload has no timeout
+        await self._transport.retry(attempt, "write")
+
+    async def logs(self, *, tail: int | None = None, since: str | None = None, previous: bool = False) -> bytes:
+        """Returns the output of the session's program. `since` is a time or a duration, such as `5m`."""
+        target, text = self._route("logs", tail=tail, since=since, previous=previous), bytearray()
+        async with await self._transport.download(target) as response:
+            while chunk := await read_chunk(response, _logs.SILENCE_TIMEOUT):
+                text += chunk
+                if len(text) > MAX_BUFFERED_BYTES:
+                    raise StreamError(f"the log has more than {MAX_BUFFERED_BYTES} bytes: use tail or follow_logs")
+        return bytes(text)
+
+    def follow_logs(self, *, tail: int | None = None, since: str | None = None) -> AsyncIterator[bytes]:
+        """Yields pieces of the log until the session ends. Continues after the loss of a node."""
+
+        async def has_ended() -> bool:
+            await self.refresh()
+            return self.state in FINAL_STATES
+
+        return _logs.follow(self._transport, self.name, has_ended, tail, since)
+
+    def connect(self, port: int = 0) -> AbstractAsyncContextManager[AsyncConnection]:
+        """Connects to a TCP port of the session; 0 is the main port of its template."""
+        return _ports.connect(self._transport, self._route("ports", str(port)))
+
+    def forward(self, port: int = 0, *, local_port: int = 0) -> AbstractAsyncContextManager[int]:
+        """Forwards a port of 127.0.0.1 to the session, and yields its number. All local users can connect to it."""
+        return _ports.forward(self._transport, self._route("ports", str(port)), local_port)
+
+    def _route(self, *segments: str, **query: object) -> str:
+        return route("sessions", self.name, *segments, **query)
+
+
+def _camel_case(name: str) -> str:
+    first, *others = name.split("_")
+    return first + "".join(word.capitalize() for word in others)

@@ -1,0 +1,276 @@
+"""Sends requests, and retries them on other nodes.
+
+Invariant: a request is repeated only if the cluster cannot apply it twice. That is the case if the earlier attempts
+were certainly not applied, if the request is idempotent, or if it carries an idempotency key.
+"""
+
+import asyncio
+import contextlib
+import json
+import logging
+import random
+import secrets
+import socket
+import urllib.request
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping
+from typing import Any, Literal, NamedTuple, TypeVar
+from urllib.parse import quote, urlencode
+
+import aiohttp
+from yarl import URL
+
+from . import errors
+from ._config import Config
+from .errors import ApiError, RegentError, Unreachable
+
+CONNECT_TIMEOUT = 2.0
+# Short enough that a frozen node leaves time for the next one.
+ATTEMPT_TIMEOUT = 6.0
+# Timeout of opening a stream. A node waits up to 30 s for a session that it wakes.
+OPEN_TIMEOUT = 45.0
+MAX_ROUNDS_WITHOUT_CONNECTION = 4
+MAX_PROBLEM_BYTES = 1 << 20
+
+T = TypeVar("T")
+WebSocket = aiohttp.ClientWebSocketResponse
+log = logging.getLogger("regent_client")
+
+
+class NotConnected(Unreachable):
+    """The node certainly did not receive the request."""
+
+
+class Transport:
+    def __init__(self, config: Config, timeout: float) -> None:
+        self.urls = config.urls
+        self.timeout = timeout
+        # Index of the node that answered last.
+        self.preferred = 0
+        self._headers = {"Authorization": f"Bearer {config.token}"} if config.token else {}
+        self._options: list[dict[str, Any]] = [{"ssl": config.tls or True, "proxy": _proxy(u)} for u in self.urls]
+        self._pools: dict[asyncio.AbstractEventLoop, tuple[_Pool, AsyncGenerator[_Pool, None]]] = {}
+
+    async def call(self, method: str, target: str, body: object = None) -> Any:
+        key = new_key() if method == "POST" else None
+        return await self.retry(
+            lambda node: self.attempt(node, method, target, body, key, min(ATTEMPT_TIMEOUT, self.timeout)),
+            "read" if method == "GET" else "write",
+        )
+
+    async def retry(self, attempt: Callable[[int], Awaitable[T]], kind: Literal["read", "write", "once"]) -> T:
+        """Asks one node after the other until one succeeds, the error is permanent, or the timeout is over."""
+        deadline = now() + self.timeout
+        maybe_applied, rounds_without_connection = False, 0
+        for delay in backoff():
+            failures = []
+            for node in self.nodes():
+                try:
+                    result = await attempt(node)
+                except RegentError as error:
+                    maybe_applied |= kind != "read" and is_maybe_applied(error)
+                    if not is_retryable(error):
+                        raise
+                    log.debug("request to %s failed: %s", self.urls[node], error)
+                    failures.append(error)
+                    self.preferred = (node + 1) % len(self.urls)
+                    if now() >= deadline or (maybe_applied and kind == "once"):
+                        deadline = 0
+                        break
+                else:
+                    self.preferred = node
+                    return result
+            connected = [error for error in failures if not isinstance(error, NotConnected)]
+            rounds_without_connection = 0 if connected else rounds_without_connection + 1
+            if now() + delay >= deadline or rounds_without_connection == MAX_ROUNDS_WITHOUT_CONNECTION:
+                break
+            await asyncio.sleep(delay)
+        reasons = "; ".join(map(str, failures))
+        if maybe_applied:
+            raise errors._outcome_unknown(f"the request may have been applied: {reasons}")
+        answers = [error for error in failures if isinstance(error, ApiError)]
+        raise answers[-1] if answers else Unreachable(f"no node answered; check the URLs: {reasons}")
+
+    def nodes(self) -> list[int]:
+        return [(self.preferred + offset) % len(self.urls) for offset in range(len(self.urls))]
+
+    async def attempt(self, node: int, method: str, target: str, body: object, key: str | None, timeout: float) -> Any:
+        async with self._exchange(node, timeout):
+            headers = {"Idempotency-Key": key} if key else {}
+            async with await self.open(node, method, target, None, headers, json=body) as response:
+                content = await response.read()
+        try:
+            return json.loads(content) if content else None
+        except ValueError:
+            raise errors._from_response(self.urls[node], response.status, content) from None
+
+    async def open(
+        self, node: int, method: str, target: str, timeout: float | None, headers: Mapping[str, str], **body: Any
+    ) -> aiohttp.ClientResponse:
+        """Returns a successful response before its body is read."""
+        async with self._exchange(node, timeout):
+            url, http = URL(self.urls[node] + target, encoded=True), (await self._pool()).http
+            return await http.request(method, url, headers={**self._headers, **headers}, **self._options[node], **body)
+
+    async def download(self, target: str, headers: Mapping[str, str] | None = None) -> aiohttp.ClientResponse:
+        return await self.retry(lambda node: self.open(node, "GET", target, OPEN_TIMEOUT, headers or {}), "read")
+
+    async def websocket(self, target: str, kind: Literal["read", "once"], silence: float | None) -> WebSocket:
+        async def connect(node: int) -> WebSocket:
+            async with self._exchange(node, OPEN_TIMEOUT):
+                websocket: WebSocket = await (await self._pool()).websockets.ws_connect(
+                    URL(self.urls[node] + target, encoded=True),
+                    headers=self._headers,
+                    timeout=aiohttp.ClientWSTimeout(ws_receive=silence, ws_close=None),
+                    **self._options[node],
+                )
+                return websocket
+
+        return await self.retry(connect, kind)
+
+    @contextlib.asynccontextmanager
+    async def _exchange(self, node: int, timeout: float | None) -> AsyncGenerator[None, None]:
+        try:
+            async with asyncio.timeout(timeout):
+                yield
+        except TimeoutError:
+            raise Unreachable(f"{self.urls[node]} did not answer in time") from None
+        except aiohttp.ClientError as error:
+            raise Unreachable(f"the connection to {self.urls[node]} broke: {type(error).__name__}") from error
+
+    async def _pool(self) -> "_Pool":
+        loop = asyncio.get_running_loop()
+        if loop not in self._pools:
+            for closed in [other for other in list(self._pools) if other.is_closed()]:
+                self._pools.pop(closed, None)
+            owner = _own_pool()
+            self._pools[loop] = await anext(owner), owner
+        return self._pools[loop][0]
+
+    async def close(self) -> None:
+        if entry := self._pools.pop(asyncio.get_running_loop(), None):
+            await entry[1].aclose()
+
+
+class _Pool(NamedTuple):
+    http: aiohttp.ClientSession
+    # Never reuses a connection. If an idle one were broken, nothing would show that no program was started.
+    websockets: aiohttp.ClientSession
+
+
+# Keeps the garbage collector from finalising a pool before its owner has closed it.
+_open_pools: dict[_Pool, asyncio.AbstractEventLoop] = {}
+
+
+async def _own_pool() -> AsyncGenerator[_Pool, None]:
+    """Owns the connections of one event loop. asyncio closes the generator when it is collected or the loop ends."""
+
+    def session(force_close: bool) -> aiohttp.ClientSession:
+        return aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(limit=0, force_close=force_close),
+            timeout=aiohttp.ClientTimeout(connect=CONNECT_TIMEOUT),
+            cookie_jar=aiohttp.DummyCookieJar(),
+            middlewares=[_classify],
+        )
+
+    async with session(False) as http, session(True) as websockets:
+        pool = _Pool(http, websockets)
+        _open_pools[pool] = asyncio.get_running_loop()
+        try:
+            yield pool
+        finally:
+            del _open_pools[pool]
+
+
+async def close_all_pools() -> None:
+    for pool, loop in list(_open_pools.items()):
+        if loop is asyncio.get_running_loop():
+            await pool.http.close()
+            await pool.websockets.close()
+
+
+async def _classify(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
+    """Raises the errors of this package, so that aiohttp neither repeats a request nor follows a redirect."""
+    node = str(request.url.origin())
+    try:
+        response = await send(request)
+    except aiohttp.ClientConnectorCertificateError as error:
+        raise NotConnected(f"{node}: {error.certificate_error}; set ca_file or REGENT_CA_FILE") from error
+    except (aiohttp.ClientConnectorError, aiohttp.ClientHttpProxyError) as error:
+        raise NotConnected(f"{node}: {error}") from error
+    except aiohttp.ConnectionTimeoutError:
+        raise NotConnected(f"{node} accepted no connection in time") from None
+    except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
+        raise Unreachable(f"the connection to {node} broke: {error}") from error
+    if response.status < 300:
+        return response
+    async with response:
+        body = b""
+        while len(body) < MAX_PROBLEM_BYTES and (chunk := await response.content.readany()):
+            body += chunk
+    raise errors._from_response(node, response.status, body)
+
+
+def is_retryable(error: RegentError) -> bool:
+    if not isinstance(error, ApiError):
+        return isinstance(error, Unreachable)
+    if not error.code:
+        return error.status >= 500
+    return error.status in (503, 504) and error.code not in ("no_agents_available", "leases_frozen")
+
+
+def is_maybe_applied(error: RegentError) -> bool:
+    if not isinstance(error, ApiError):
+        return not isinstance(error, NotConnected)
+    return error.status in (500, 504) if error.code else error.status >= 500
+
+
+def route(*segments: str, **query: object) -> str:
+    """Returns the path and query of a request. Omits parameters that are `None` or `False`; repeats lists."""
+    if invalid := {"", ".", ".."}.intersection(segments):
+        raise ValueError(f"{invalid.pop()!r} is not a valid name")
+    given = {k: "true" if v is True else v for k, v in query.items() if v is not None and v is not False}
+    path = "/".join(["/api/v1", *(quote(segment, safe="") for segment in segments)])
+    return f"{path}?{urlencode(given, doseq=True)}" if given else path
+
+
+def backoff(initial: float = 0.05, maximum: float = 1.0) -> Iterator[float]:
+    """Yields delays with full jitter."""
+    while True:
+        yield random.uniform(0, initial)
+        initial = min(initial * 2, maximum)
+
+
+def new_key() -> str:
+    return secrets.token_hex(16)
+
+
+def now() -> float:
+    return asyncio.get_running_loop().time()
+
+
+async def read_chunk(response: aiohttp.ClientResponse, silence: float | None = None) -> bytes:
+    """Returns the next bytes of a body, or none at its end."""
+    try:
+        async with asyncio.timeout(silence):
+            return await response.content.readany()
+    except (aiohttp.ClientError, OSError) as error:
+        raise errors.StreamError(f"the response of {response.url.origin()} is incomplete: {error!r}") from error
+
+
+async def close_websocket(websocket: WebSocket, timeout: float) -> None:
+    """Closes the connection even if the node reads nothing more."""
+    connection = websocket.get_extra_info("socket")
+    try:
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(websocket.close(), timeout)
+    finally:
+        if connection:
+            with contextlib.suppress(OSError):
+                connection.shutdown(socket.SHUT_RDWR)
+
+
+def _proxy(node: str) -> str | None:
+    url = URL(node)
+    host = url.host or ""
+    is_direct = host in ("localhost", "::1") or host.startswith("127.") or urllib.request.proxy_bypass(host)
+    return None if is_direct else urllib.request.getproxies().get(url.scheme)

@@ -1,0 +1,72 @@
+"""Sandbox for LangChain's Deep Agents. Requires the extra `deepagents`."""
+
+from deepagents.backends.protocol import ExecuteResponse, FileDownloadResponse, FileUploadResponse
+from deepagents.backends.sandbox import BaseSandbox
+
+from . import RegentError, Session
+from .errors import Forbidden, InvalidRequest, NotFound
+
+# The command arrives on standard input, because a URL limits its size.
+SHELL = ["sh", "-c", 'eval "$(cat)" 2>&1']
+
+
+class RegentSandbox(BaseSandbox):
+    """Runs the commands of an agent in a session, which needs `sh` and `python3`. The caller stops the session."""
+
+    def __init__(self, session: Session, *, timeout: int = 1800, max_output_bytes: int = 4 << 20) -> None:
+        self._session = session
+        self._timeout = timeout
+        self._max_output_bytes = max_output_bytes
+
+    @property
+    def id(self) -> str:
+        return self._session.name
+
+    def execute(self, command: str, *, timeout: int | None = None) -> ExecuteResponse:
+        limit = self._timeout if timeout is None else timeout
+        output, truncated = bytearray(), False
+        with self._session.exec_stream(SHELL, stdin=True, timeout=limit or None) as process:
+            process.write(command.encode())
+            process.write_eof()
+            for _, data in process:
+                room = self._max_output_bytes - len(output)
+                output += data[:room]
+                truncated |= len(data) > room
+        return ExecuteResponse(output.decode(errors="replace"), process.exit_code, truncated)
+
+    def upload_files(self, files: list[tuple[str, bytes]]) -> list[FileUploadResponse]:
+        responses = [FileUploadResponse(path) for path, _ in files]
+        for response, (path, content) in zip(responses, files, strict=True):
+            try:
+                self._session.write_file(_absolute(path), content)
+            except (RegentError, OSError, ValueError) as error:
+                response.error = _error_code(error)
+        return responses
+
+    def download_files(self, paths: list[str]) -> list[FileDownloadResponse]:
+        responses = [FileDownloadResponse(path) for path in paths]
+        for response in responses:
+            try:
+                response.content = self._session.read_file(_absolute(response.path))
+            except (RegentError, OSError, ValueError) as error:
+                response.error = _error_code(error)
+        return responses
+
+
+def _absolute(path: str) -> str:
+    if not path.startswith("/"):
+        raise ValueError(f"{path!r} is not absolute")
+    return path
+
+
+def _error_code(error: Exception) -> str:
+    match error:
+        case NotFound(code="file_not_found"):
+            return "file_not_found"
+        case Forbidden():
+            return "permission_denied"
+        case IsADirectoryError():
+            return "is_directory"
+        case ValueError() | InvalidRequest():
+            return "invalid_path"
+    return str(error)

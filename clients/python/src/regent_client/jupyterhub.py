@@ -1,0 +1,105 @@
+"""Spawner for JupyterHub. Requires the extra `jupyterhub`.
+
+The Hub forwards a port of its loopback address to each server, so its proxy must run on the same machine.
+"""
+
+import contextlib
+import functools
+from typing import Any
+
+from jupyterhub.spawner import Spawner
+from traitlets import Bool, Dict, Unicode, default
+
+from . import AsyncClient, AsyncSession, RegentError
+from ._sessions import FINAL_STATES
+from .errors import NotFound, SessionEnded
+
+# `$PORT` is known only inside the session.
+SCRIPT = 'export JUPYTERHUB_SERVICE_URL="http://127.0.0.1:$PORT$JUPYTERHUB_SERVICE_PREFIX"; exec "$@"'
+
+
+class RegentSpawner(Spawner):
+    """Runs each server as a session. The Hub finds the cluster like `AsyncClient()`."""
+
+    template = Unicode("jupyterhub", help="Template with a port and the command `[sh, -c]`.").tag(config=True)
+    as_user = Bool(
+        False,
+        help="""Create each session for the Regent user with the name of the Hub user. Needs an operator's token.
+        Otherwise all sessions belong to one Regent user, and have no persistent home, because they would share it.""",
+    ).tag(config=True)
+    session_fields = Dict(help="Further arguments of `sessions.create`, such as `tags`.").tag(config=True)
+
+    _session_name: str | None = None
+    _forward: tuple[contextlib.AsyncExitStack, int] | None = None
+
+    @default("env_keep")
+    def _default_env_keep(self) -> list[str]:
+        return []  # the paths of the Hub mean nothing in a session
+
+    @functools.cached_property
+    def _client(self) -> AsyncClient:
+        return AsyncClient()
+
+    def get_state(self) -> dict[str, Any]:
+        return {**super().get_state(), **({"session": self._session_name} if self._session_name else {})}
+
+    def load_state(self, state: dict[str, Any]) -> None:
+        super().load_state(state)
+        self._session_name = state.get("session")
+
+    def clear_state(self) -> None:
+        super().clear_state()
+        self._session_name = None
+
+    async def start(self) -> str:
+        fields: dict[str, Any] = {
+            "cpu": f"{round(self.cpu_limit * 1000)}m" if self.cpu_limit else None,
+            "memory": str(self.mem_limit) if self.mem_limit else None,
+            **self.session_fields,
+            **({"user": self.user.name} if self.as_user else {"persistent_home": False}),
+        }
+        args = [SCRIPT, "sh", *self.cmd, *self.get_args()]
+        session = await self._client.sessions.create(self.template, wait=False, args=args, env=self.get_env(), **fields)
+        # From here on, the Hub can stop the session if the start fails or takes too long.
+        self._session_name = session.name
+        await session.wait(timeout=self.start_timeout)
+        return await self.get_url()
+
+    async def get_url(self) -> str:
+        """Opens the forward. The Hub also calls this after its own restart, and then updates its proxy."""
+        if self._forward is None:
+            stack = contextlib.AsyncExitStack()
+            self._forward = stack, await stack.enter_async_context(self._session().forward())
+        return f"http://127.0.0.1:{self._forward[1]}{self.server.base_url}"
+
+    async def poll(self) -> int | None:
+        if self._session_name is None:
+            return 0
+        session = self._session()
+        try:
+            await session.refresh()
+            if session.state not in FINAL_STATES:
+                return None
+        except NotFound:
+            pass
+        except RegentError as error:
+            self.log.warning("failed to read session %s; assuming that it runs: %s", session.name, error)
+            return None
+        await self._close_forward()
+        return int((session.record.get("exit") or {}).get("code") or 0)
+
+    async def stop(self, now: bool = False) -> None:
+        await self._close_forward()
+        if self._session_name is not None:
+            await self._session().stop()
+            # The next server of the user may need the same home.
+            with contextlib.suppress(NotFound, SessionEnded):
+                await self._session().wait("terminated")
+
+    def _session(self) -> AsyncSession:
+        return AsyncSession(self._client._transport, {"name": self._session_name})
+
+    async def _close_forward(self) -> None:
+        forward, self._forward = self._forward, None
+        if forward:
+            await forward[0].aclose()

@@ -1,0 +1,141 @@
+"""Sandbox for the OpenAI Agents SDK. Requires the extra `openai-agents`."""
+
+import contextlib
+import io
+import shlex
+import time
+import uuid
+from pathlib import Path
+from typing import Any, Literal
+
+from agents.sandbox import ExecResult, Manifest, User
+from agents.sandbox import errors as sdk_errors
+from agents.sandbox.session import BaseSandboxSession, SandboxSession, SandboxSessionState
+from agents.sandbox.session.sandbox_client import BaseSandboxClient
+from agents.sandbox.session.tar_workspace import shell_tar_exclude_args
+from agents.sandbox.snapshot import SnapshotBase, SnapshotSpec, resolve_snapshot
+
+from . import AsyncClient, AsyncSession, RegentError
+from ._sessions import FINAL_STATES
+from .errors import NotFound
+
+# Sessions do not run as root, and cannot create the SDK's default, /workspace.
+DEFAULT_ROOT = "/tmp/workspace"
+MAX_WORKSPACE_BYTES = 1 << 30
+TIMED_OUT = 124
+
+
+class RegentSandboxState(SandboxSessionState):
+    type: Literal["regent"] = "regent"
+    session_name: str
+
+
+class RegentSandboxSession(BaseSandboxSession):
+    def __init__(self, session: AsyncSession, state: RegentSandboxState) -> None:
+        self.session = session
+        self.state = state
+
+    async def _prepare_backend_workspace(self) -> None:
+        await self._checked(["mkdir", "-p", "--", self.state.manifest.root])
+
+    async def _shutdown_backend(self) -> None:
+        await self.session.stop()
+
+    async def running(self) -> bool:
+        with contextlib.suppress(NotFound):
+            await self.session.refresh()
+            return self.session.state not in (*FINAL_STATES, "terminating")
+        return False
+
+    async def _exec_internal(self, *command: str | Path, timeout: float | None = None) -> ExecResult:
+        manifest, started = self.state.manifest, time.monotonic()
+        try:
+            env = await manifest.environment.resolve()
+            result = await self.session.exec(list(map(str, command)), cwd=manifest.root, env=env, timeout=timeout)
+        except RegentError as error:
+            raise sdk_errors.ExecTransportError(command=command, cause=error, message=str(error)) from error
+        if result.exit_code == TIMED_OUT and timeout and time.monotonic() - started >= timeout:
+            raise sdk_errors.ExecTimeoutError(command=command, timeout_s=timeout)
+        return ExecResult(stdout=result.stdout, stderr=result.stderr, exit_code=result.exit_code)
+
+    async def read(self, path: Path, *, user: str | User | None = None) -> io.IOBase:
+        inside = await (self._check_read_with_exec(path, user=user) if user else self._validate_path_access(path))
+        try:
+            return io.BytesIO(await self.session.read_file(inside.as_posix()))
+        except (RegentError, OSError) as error:
+            if isinstance(error, NotFound) and error.code == "file_not_found":
+                raise sdk_errors.WorkspaceReadNotFoundError(path=path, cause=error) from error
+            raise sdk_errors.WorkspaceArchiveReadError(path=path, cause=error) from error
+
+    async def write(self, path: Path, data: io.IOBase, *, user: str | User | None = None) -> None:
+        inside, content = await self._validate_path_access(path, for_write=True), data.read()
+        # Unlike `write_file`, this keeps the mode of an existing file, such as a script that the model edits.
+        script = 'mkdir -p -- "${1%/*}/" && cat > "$1"'
+        command = self._prepare_exec_command("sh", "-c", script, "sh", inside.as_posix(), shell=False, user=user)
+        try:
+            await self._checked(command, content.encode() if isinstance(content, str) else content)
+        except (RegentError, sdk_errors.ExecNonZeroError) as error:
+            raise sdk_errors.WorkspaceArchiveWriteError(path=path, cause=error) from error
+
+    async def persist_workspace(self) -> io.IOBase:
+        excluded = shlex.split(" ".join(shell_tar_exclude_args(self._persist_workspace_skip_relpaths())))
+        return io.BytesIO(await self._checked(["tar", *excluded, "-C", self.state.manifest.root, "-cf", "-", "."]))
+
+    async def hydrate_workspace(self, data: io.IOBase) -> None:
+        await self._checked(["tar", "-C", self.state.manifest.root, "-xf", "-"], data.read())
+
+    async def _checked(self, command: list[str], stdin: bytes | None = None) -> bytes:
+        result = await self.session.exec(command, stdin=stdin, max_bytes=MAX_WORKSPACE_BYTES)
+        if result.exit_code != 0:
+            failed = ExecResult(stdout=b"", stderr=result.stderr, exit_code=result.exit_code)
+            raise sdk_errors.ExecNonZeroError(failed, command=command)
+        return result.stdout
+
+
+class RegentSandboxClient(BaseSandboxClient[None]):
+    """Gives each run a session of `template`, which needs `sh` and `tar`. `fields` are those of `sessions.create`."""
+
+    backend_id = "regent"
+    supports_default_options = True
+
+    def __init__(self, client: AsyncClient, template: str, **fields: Any) -> None:
+        self._client = client
+        self._template = template
+        self._fields = fields
+
+    async def create(
+        self,
+        *,
+        snapshot: SnapshotSpec | SnapshotBase | None = None,
+        manifest: Manifest | None = None,
+        options: None = None,
+    ) -> SandboxSession:
+        manifest, key = manifest or Manifest(), uuid.uuid4()
+        if "root" not in manifest.model_fields_set:
+            manifest = manifest.model_copy(update={"root": DEFAULT_ROOT})
+        self._validate_manifest_for_create(manifest)
+        stored = resolve_snapshot(snapshot, str(key))
+        session = await self._client.sessions.create(self._template, **self._fields)
+        state = RegentSandboxState(session_id=key, manifest=manifest, snapshot=stored, session_name=session.name)
+        return self._wrap_session(RegentSandboxSession(session, state))
+
+    async def resume(self, state: SandboxSessionState) -> SandboxSession:
+        """Continues in the same session if it still exists. Otherwise the SDK restores its snapshot in a new one."""
+        if not isinstance(state, RegentSandboxState):
+            raise TypeError(f"cannot resume a sandbox of type {state.type}")
+        state.assert_path_grants_rebound()
+        with contextlib.suppress(NotFound):
+            sandbox = RegentSandboxSession(await self._client.sessions.get(state.session_name), state)
+            if await sandbox.running():
+                sandbox._set_start_state_preserved(True)
+                return self._wrap_session(sandbox)
+        session = await self._client.sessions.create(self._template, **self._fields)
+        state.session_name, state.workspace_root_ready = session.name, False
+        return self._wrap_session(RegentSandboxSession(session, state))
+
+    async def delete(self, session: SandboxSession) -> SandboxSession:
+        await session._inner.shutdown()
+        return session
+
+    def deserialize_session_state(self, payload: dict[str, object]) -> SandboxSessionState:
+        return self._deserialize_session_state_payload(payload, RegentSandboxState)

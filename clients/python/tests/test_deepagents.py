@@ -1,0 +1,75 @@
+"""LangChain's own tests of a sandbox."""
+
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from deepagents.backends.protocol import (
+    ExecuteResponse,
+    FileDownloadResponse,
+    FileUploadResponse,
+    SandboxBackendProtocol,
+)
+from deepagents.backends.sandbox import BaseSandbox
+from langchain_tests.integration_tests import SandboxIntegrationTests
+
+from regent_client import Session
+from regent_client.deepagents import RegentSandbox
+
+# The tests and `BaseSandbox` disagree: its `glob` returns absolute paths and no folders, and its `write` overwrites.
+FAIL_WITHOUT_REGENT = [
+    "test_glob",
+    "test_glob_basic_pattern",
+    "test_glob_hidden_files_explicitly",
+    "test_glob_with_character_class",
+    "test_glob_with_directories",
+    "test_glob_with_question_mark",
+    "test_write_existing_file_fails",
+]
+
+pytestmark = pytest.mark.filterwarnings("ignore:Class-scoped fixtures defined as instance methods")
+
+
+class TestRegent(SandboxIntegrationTests):
+    @pytest.fixture(scope="class")
+    def sandbox(self, session: Session) -> Iterator[SandboxBackendProtocol]:
+        yield RegentSandbox(session)
+
+    @pytest.fixture(autouse=True)
+    def expect_failure(self, request: pytest.FixtureRequest) -> None:
+        if request.node.name in FAIL_WITHOUT_REGENT:
+            request.applymarker(pytest.mark.xfail(raises=AssertionError, strict=True, reason="also without Regent"))
+
+
+class LocalSandbox(BaseSandbox):
+    @property
+    def id(self) -> str:
+        return "local"
+
+    def execute(self, command: str, *, timeout: int | None = None) -> ExecuteResponse:
+        result = subprocess.run(command, shell=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+        return ExecuteResponse(result.stdout, result.returncode)
+
+    def upload_files(self, files: list[tuple[str, bytes]]) -> list[FileUploadResponse]:
+        for path, content in files:
+            Path(path).parent.mkdir(parents=True, exist_ok=True)
+            Path(path).write_bytes(content)
+        return [FileUploadResponse(path) for path, _ in files]
+
+    def download_files(self, paths: list[str]) -> list[FileDownloadResponse]:
+        return [FileDownloadResponse(path, Path(path).read_bytes()) for path in paths]
+
+
+@pytest.mark.parametrize("name", FAIL_WITHOUT_REGENT)
+def test_also_fails_without_regent(name: str, tmp_path: Path) -> None:
+    TestRegent().test_write_new_file(LocalSandbox(), str(tmp_path / "control"))
+    with pytest.raises(AssertionError):
+        getattr(TestRegent(), name)(LocalSandbox(), str(tmp_path / "test"))
+
+
+def test_output_and_time_are_limited(session: Session) -> None:
+    sandbox = RegentSandbox(session, max_output_bytes=8)
+    result = sandbox.execute("echo out; echo err >&2; seq 100000; exit 3 #" + "x" * 500_000)
+    assert (result.output, result.truncated, result.exit_code) == ("out\nerr\n", True, 3)
+    assert sandbox.execute("sleep 600", timeout=1).exit_code == 124

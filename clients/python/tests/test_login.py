@@ -1,0 +1,85 @@
+"""TLS, and the stored login of the command line."""
+
+import contextlib
+import json
+import os
+import socket
+import subprocess
+from pathlib import Path
+
+import pytest
+from cluster import REGENT, running, until
+
+from regent_client import AsyncClient, AsyncSession, Client, errors
+from regent_client._config import DEFAULT_URL, resolve
+
+
+@pytest.fixture(autouse=True)
+def contexts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    return tmp_path / "regent/contexts.json"
+
+
+def test_stored_token_reaches_only_its_own_nodes(contexts: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def found(urls: str | None = None, context: str | None = None) -> tuple[str, str | None]:
+        config = resolve(urls, None, context, ca=None, cert=None, key=None)
+        return ",".join(config.urls), config.token
+
+    assert found() == (DEFAULT_URL, None)
+    stored = {
+        "a": {"urls": ["http://one", "http://two"], "login": {"token": "A"}, "new": 1},
+        "b": {"urls": ["http://two", "http://three"], "login": {"token": "B"}, "caFile": None},
+        "c": {"urls": ["http://four"], "login": None},
+    }
+    contexts.parent.mkdir()
+    contexts.touch(0o600)
+    contexts.write_text(json.dumps({"current": "b", "contexts": stored}))
+    assert found() == ("http://two,http://three", "B")
+    assert found(context="a") == ("http://one,http://two", "A")
+    tokens = {"one": "A", "HTTP://Two:80/": "B", "one,three": None, "two:8000": None, "https://two": None, "four": None}
+    assert {urls: found(urls)[1] for urls in tokens} == tokens
+    for urls, context in [("three", "a"), (None, "d"), ("", None), ("ftp://one", None), ("one:port", None)]:
+        with pytest.raises(errors.ConfigError):
+            found(urls, context)
+    monkeypatch.setenv("REGENT_URL", "")
+    monkeypatch.setenv("REGENT_TOKEN", "T")
+    assert found() == ("http://two,http://three", "T")
+    contexts.chmod(0o644)
+    with pytest.raises(errors.ConfigError, match="chmod 600"):
+        found()
+    assert found("one") == ("http://one", "T")
+
+
+async def test_login_of_the_command_line_works_over_mutual_tls(tmp_path: Path) -> None:
+    def regent(*args: str | Path, **env: str) -> None:
+        subprocess.run([REGENT, *args], check=True, cwd=tmp_path, env={**os.environ, **env})
+
+    regent("cert", "cluster", "--out", ".", "--node", "1=127.0.0.1")
+    ca, cert, key = (tmp_path / "node-1" / name for name in ("ca.pem", "node.pem", "node.key"))
+    with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("127.0.0.1", 0)) as two:
+        http, peer = (f"127.0.0.1:{server.getsockname()[1]}" for server in (one, two))
+    server = f"server --node-id 1 --data data --http {http} --peer {peer} --members 1={peer} --tls-require-client-cert"
+    server += " --cluster-secret-file node-1/cluster.secret --bootstrap-token-file admin.token"
+    url, token = f"https://{http}", (tmp_path / "admin.token").read_text()
+    with running(REGENT, *server.split(), "--tls-ca", ca, "--tls-cert", cert, "--tls-key", key, cwd=tmp_path):
+        admin = Client(url, token, ca_file=ca, cert_file=cert, key_file=key)
+
+        def is_ready() -> bool:
+            with contextlib.suppress(errors.RegentError):
+                return bool(admin.request("GET", "/users"))
+            return False
+
+        until(is_ready)
+        with pytest.raises(errors.Unreachable, match="ca_file"):
+            Client(url, token).sessions.list()
+        with pytest.raises(errors.Unreachable):
+            Client(url, token, ca_file=ca, timeout=0.5).sessions.list()
+        admin.request("POST", "/users", {"username": "anna", "password": "password1", "role": "user"})
+        tls = ("--ca-file", ca, "--cert-file", cert, "--key-file", key)
+        regent("login", "anna", "--url", url, *tls, REGENT_PASSWORD="password1")
+        async with AsyncClient() as client, client.lead("user/anna/job") as leadership:
+            assert leadership.token
+            with pytest.raises(errors.Forbidden):
+                await client.request("DELETE", "/users/admin")
+            with pytest.raises(errors.NotFound, match="session_not_found"):
+                await AsyncSession(client._transport, {"name": "none"}).exec(["true"])

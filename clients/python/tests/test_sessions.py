@@ -1,0 +1,203 @@
+import asyncio
+import inspect
+import os
+import socket
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from cluster import Cluster, until
+
+import regent_client
+from regent_client import AsyncClient, Client, ExecResult, Session, errors
+from regent_client._logs import Position
+
+ECHO = """
+import socket
+server = socket.create_server(("127.0.0.1", 8080))
+print("listening", flush=True)
+while True:
+    with server.accept()[0] as client:
+        client.sendall(client.makefile("rb").read())
+"""
+
+
+@pytest.mark.parametrize("name", ["Client", "Connection", "Leadership", "Process", "Session", "Sessions"])
+def test_blocking_class_has_the_methods_of_the_asyncio_one(name: str) -> None:
+    blocking, other = getattr(regent_client, name), getattr(regent_client, f"Async{name}")
+    for member, value in vars(other).items():
+        if not member.startswith("_") or (member, name) == ("__init__", "Client"):
+            counterpart = getattr(blocking, member)
+            assert not callable(value) or inspect.signature(counterpart) == inspect.signature(value)
+
+
+def test_exec_passes_words_input_and_settings(session: Session) -> None:
+    assert session.record["agentId"] == "sandbox"
+    odd = "a b&c=%20+ü\n'"
+    script = 'printf %s "$1$V"; pwd >&2; exit 3'
+    result = session.exec(["sh", "-c", script, "sh", odd], cwd="/tmp", env={"V": odd})
+    assert result == ExecResult(3, 2 * odd.encode(), b"/tmp\n")
+    data = os.urandom(20 << 20)
+    assert session.exec(["cat"], stdin=data).stdout == data
+    assert session.exec(["cat"], stdin=b"").exit_code == 0
+    assert session.exec(["true"], stdin=data).exit_code == 0
+    assert session.exec(["no-such-program"]).exit_code == 127
+    assert session.exec(["sleep", "600"], timeout=0.2).exit_code == 124
+    with pytest.raises(errors.StreamError, match="more than 1000 bytes"):
+        session.exec(["yes"], max_bytes=1000)
+    with pytest.raises(TypeError, match="list of words"):
+        session.exec("ls -l")
+    with pytest.raises(errors.InvalidRequest):
+        session.exec([])
+    with pytest.raises(ValueError, match="stdin"):
+        session.exec(["echo", "x" * 100_000])
+
+
+def test_streamed_program_takes_signals_and_ends_with_the_block(session: Session) -> None:
+    with session.exec_stream(["cat"], stdin=True) as process:
+        process.write(b"one")
+        assert next(iter(process)) == ("stdout", b"one")
+        process.signal("SIGTERM")
+        assert (list(process), process.exit_code) == ([], 143)
+    with session.exec_stream(["sh", "-c", "echo $$; exec sleep 600"]) as process:
+        pid = next(iter(process)).data.decode().strip()
+    until(lambda: session.exec(["test", "-e", f"/proc/{pid}"]).exit_code)
+
+
+def test_threads_and_forked_children_share_a_client(session: Session) -> None:
+    with ThreadPoolExecutor(8) as pool:
+        outputs = pool.map(lambda number: int(session.exec(["echo", str(number)]).stdout), range(16))
+        assert list(outputs) == list(range(16))
+    if (child := os.fork()) == 0:
+        try:
+            session.refresh()
+            os._exit(session.exec(["sh", "-c", "exit 7"]).exit_code)
+        finally:
+            os._exit(1)
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 7
+    session.refresh()
+
+
+def test_folder_returns_unchanged(session: Session, tmp_path: Path) -> None:
+    source = tmp_path / "source"
+    (source / ("long" * 40) / "empty").mkdir(parents=True, mode=0o700)
+    for name, size in {"-dash": 0, "ü \n*": 512, os.fsdecode(b"\xff"): 1, "large": (3 << 20) + 1}.items():
+        (source / name).write_bytes(os.urandom(size))
+    (source / "large").chmod(0o755)
+    (source / "link").symlink_to("large")
+    session.upload(source, "a/b/copy")
+    session.download("a/b/copy", tmp_path / "copy")
+    subprocess.run(["diff", "-r", "--no-dereference", source, tmp_path / "copy"], check=True)
+    assert os.access(tmp_path / "copy/large", os.X_OK)
+    assert session.read_file("a/b/copy/link") == (source / "large").read_bytes()
+    session.exec(["ln", "large", "hard"], cwd="a/b/copy")
+    session.download("a/b/copy/.", tmp_path / "again")
+    assert (tmp_path / "again/hard").read_bytes() == (source / "large").read_bytes()
+
+
+def test_file_errors_name_their_cause(session: Session, tmp_path: Path) -> None:
+    session.write_file("/tmp/new/a&b #?.txt", b"content")
+    assert session.read_file("/tmp/new/a&b #?.txt") == b"content"
+    with pytest.raises(errors.StreamError, match="max_bytes"):
+        session.read_file("/tmp/new/a&b #?.txt", max_bytes=3)
+    with pytest.raises(IsADirectoryError):
+        session.read_file("/tmp/new")
+    with pytest.raises(errors.NotFound, match="file_not_found"):
+        session.read_file("missing")
+    with pytest.raises(errors.ApiError, match="Read-only"):
+        session.write_file("/usr/f", bytes(8 << 20))
+    with pytest.raises(FileNotFoundError):
+        session.upload(tmp_path / "missing", "f")
+    with pytest.raises(OSError, match="became shorter"):
+        session.upload("/sys/class/net/lo/mtu", "f")  # its size is a page, and its content a line
+    session.exec(["sh", "-c", "mkdir part && seq 99999 > part/a && echo > part/b && chmod 0 part/b"])
+    with pytest.raises(errors.Forbidden, match="part/b"):
+        session.download("part", tmp_path / "part")
+    assert not list(tmp_path.iterdir())
+    session.exec(["ln", "-s", "loop", "loop"])
+    with pytest.raises(OSError, match="too many links"):
+        session.read_file("loop")
+
+
+def test_ports_carry_both_directions_and_their_ends(session: Session) -> None:
+    with pytest.raises(errors.PortUnreachable), session.connect(1):
+        pass
+    with session.forward(1) as port, pytest.raises(ConnectionResetError):  # noqa: SIM117
+        with socket.create_connection(("127.0.0.1", port)) as refused:
+            refused.recv(1)
+    data = os.urandom(8 << 20)
+    with session.exec_stream(["python3", "-c", ECHO]) as server:
+        next(iter(server))
+        with session.connect(8080) as connection:
+            connection.write(data)
+            connection.write_eof()
+            assert b"".join(iter(connection.read, b"")) == data
+        with session.forward(8080) as port, socket.create_connection(("127.0.0.1", port)) as local:
+            local.sendall(data)
+            local.shutdown(socket.SHUT_WR)
+            assert b"".join(iter(lambda: local.recv(1 << 20), b"")) == data
+
+
+def test_life_cycle(client: Client) -> None:
+    with client.sessions.create("workspace", name="cycle", tags=["cycle"], idle_timeout="1h", memory="64Mi") as session:
+        assert (session.state, session.record["idleTimeout"]) == ("running", "1h")
+        assert [found.name for found in client.sessions.list(tag="cycle")] == ["cycle"]
+        with pytest.raises(errors.SessionExists):
+            client.sessions.create("workspace", name="cycle")
+        session.hibernate()
+        session.wait("hibernated")
+        session.wake()
+        session.wait()
+        session.restart()
+        session.wait()
+    session.wait("terminated")
+    session.stop()
+    with pytest.raises(errors.WrongState):
+        session.exec(["true"])
+    with pytest.raises(errors.SessionEnded):
+        session.wait()
+
+
+def test_failed_program_explains_itself(client: Client) -> None:
+    session = client.sessions.create("shell", args=["echo broken; exit 3"], wait=False)
+    assert b"".join(session.follow_logs()) == session.logs() == b"broken\n"
+    with pytest.raises(errors.SessionEnded, match=r"(?s)failed.*3.*broken"):
+        session.wait()
+    completed = client.sessions.create("shell", args=["true"])
+    completed.wait("terminated")
+    completed.wait()
+
+
+def test_errors_have_the_class_of_their_code(client: Client, cluster: Cluster) -> None:
+    with pytest.raises(errors.NotFound, match="template_not_found"):
+        client.sessions.create("missing")
+    with pytest.raises(errors.NoAgentsAvailable):
+        client.sessions.create("workspace", placement={"region": "moon"})
+    with pytest.raises(errors.InvalidRequest, match="idleTimeuot"):
+        client.sessions.create("workspace", idle_timeuot="1h")
+    with pytest.raises(errors.InvalidRequest):
+        client.sessions.get("../users")
+    with pytest.raises(errors.Unauthenticated, match="regent login"):
+        Client(cluster.urls, "wrong").sessions.list()
+
+
+async def test_abandoned_create_leaves_no_session(cluster: Cluster) -> None:
+    async with AsyncClient(cluster.urls, cluster.token) as client, client.events("session") as events:
+        queued = {"placement": {"region": "moon"}, "whenFull": "queue"}
+        with pytest.raises(TimeoutError, match="did not run"):
+            await client.sessions.create("workspace", name="late", timeout=0.1, **queued)  # type: ignore[arg-type]
+        creating = asyncio.create_task(client.sessions.create("workspace", name="cancelled", **queued))  # type: ignore[arg-type]
+        await anext(event async for event in events if event.subject == "cancelled")
+        creating.cancel()
+        await asyncio.wait([creating])
+        assert [(await client.sessions.get(name)).state for name in ("late", "cancelled")] == ["terminated"] * 2
+
+
+def test_log_continues_at_every_position() -> None:
+    lines = [(1, "one\n"), (2, "two\n"), (2, "three\n"), (3, "\n"), (4, "four")]
+    log = "".join(f"2026-01-01T00:00:0{second}.000000000Z {text}" for second, text in lines).encode()
+    for end in range(len(log) + 1):
+        position = Position()
+        first = b"".join(position.feed(log[index : index + 1]) for index in range(end))
+        assert first + position.feed(log[log.index(position.reconnect().encode()) :]) == b"one\ntwo\nthree\n\nfour"

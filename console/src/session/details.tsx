@@ -1,0 +1,201 @@
+// The first tab of a session: how to reach it, what it uses, its settings, and what happened to it.
+import { useEffect, useState } from 'preact/hooks';
+import { poll, send, stale } from '../api/client';
+import type { Session, SessionUsage, TimelineEntry } from '../api/types';
+import { to } from '../router';
+import { isOperator } from '../state/login';
+import { findTemplate, sizeOf, titleOf } from '../template';
+import { bytes, cores, quantity } from '../text';
+import { Chart } from '../ui/chart';
+import { Field, Form, attempt } from '../ui/dialog';
+import { Ago, Copy, Facts, Panel } from '../ui/show';
+import { hasEnded, isGuest, isPage, isTcp, open, portsOf, type Port } from './actions';
+import { exitText } from './status';
+
+const USAGE_INTERVAL_MS = 2_000;
+/** Measurements in the charts: about five minutes. */
+const SAMPLES = 100;
+/** Interval of reads for changes that cause no event, such as the last activity. */
+const REFRESH_INTERVAL_MS = 10_000;
+
+const ISOLATION: Record<string, string> = {
+  none: 'none (shared machine)',
+  sandbox: 'sandbox',
+  container: 'container',
+};
+
+/** `more` is the answer to `GET /sessions/{name}`, with fields that lists and events omit. */
+export function Details({ session, more }: { session: Session; more: Session | null }) {
+  const isOwner = !isGuest(session);
+  const isLive = !hasEnded(session);
+  const ports = portsOf(session);
+  const environment = Object.entries(more?.program?.env ?? {});
+  return (
+    <>
+      {session.filesKeptUntil && !session.persistentHome && isOwner && (
+        <p class="attention warning">
+          The files of this session are kept until {new Date(session.filesKeptUntil).toLocaleString()}. Restart continues with
+          them; Stop deletes them now.
+        </p>
+      )}
+      {more?.lastOutput && (
+        <Panel title="Last output">
+          <pre class="output" tabIndex={0}>{more.lastOutput}</pre>
+        </Panel>
+      )}
+      {isOwner && session.state === 'running' && <Charts session={session} />}
+      <div class="halves">
+        <div>
+          {isLive && ports.length > 0 && (
+            <Panel title="Ports">
+              <ul class="rows">
+                {ports.map((port, n) => <PortRow session={session} port={port} address={n === 0 ? more?.status.url : null} />)}
+              </ul>
+            </Panel>
+          )}
+          {isOwner && <Timeline session={session} />}
+          {isOwner && isLive && ports.some(isPage) && <Sharing session={session} />}
+        </div>
+        <div>
+          <About session={session} more={more} />
+          {environment.length > 0 && (
+            <Panel title="Environment variables">
+              <Facts facts={environment.map(([name, value]) => [name, <code>{value}</code>])} />
+            </Panel>
+          )}
+        </div>
+      </div>
+      {isOperator.value && (
+        <details>
+          <summary>Program and report of the agent</summary>
+          <pre class="panel output" tabIndex={0}>{JSON.stringify({ program: more?.program, agent: session.metadata }, null, 2)}</pre>
+        </details>
+      )}
+    </>
+  );
+}
+
+function Charts({ session }: { session: Session }) {
+  const [samples, setSamples] = useState<(SessionUsage & { time: number })[]>([]);
+  const [error, setError] = useState('');
+  useEffect(() => {
+    const add = (usage: SessionUsage) => {
+      setSamples((samples) => [...samples, { ...usage, time: Date.now() }].slice(-SAMPLES));
+      setError('');
+    };
+    return poll(stale(`/sessions/${session.name}/usage`), USAGE_INTERVAL_MS, add, (error) => setError(error.message));
+  }, [session.name]);
+  const points = (value: (usage: SessionUsage) => number) => samples.map((sample) => ({ time: sample.time, value: value(sample) }));
+  const { cpu, memory } = session.resources;
+  if (error) return <p class="attention warning">CPU and memory cannot be measured: {error}</p>;
+  return (
+    <section class="history" aria-label="Measured use">
+      <Chart title="CPU cores" points={points((usage) => usage.cpuMillis / 1000)} format={cores} limit={quantity(cpu)} />
+      <Chart title="Memory" points={points((usage) => usage.memoryBytes)} format={bytes} limit={quantity(memory)} />
+      <Chart title="Processes" points={points((usage) => usage.processes)} />
+    </section>
+  );
+}
+
+function PortRow({ session, port, address }: { session: Session; port: Port; address: string | null | undefined }) {
+  const number = port.containerPort;
+  // Only root can listen on lower ports.
+  const local = number < 1024 ? number + 10_000 : number;
+  const forward = `regent session port-forward ${session.name} ${local === number ? '' : `${local}:`}${number}`;
+  return (
+    <li>
+      <span><strong>{port.name || 'Port'}</strong> <span class="muted">{number}, {isTcp(port) ? (port.appProtocol ?? 'http') : port.protocol}</span></span>
+      {isPage(port) && (
+        <button type="button" class="link" onClick={() => open(session, port)} aria-label={`New tab for port ${number}`}>New tab</button>
+      )}
+      {address && <Copy text={address} />}
+      {!isTcp(port) && <small>Only TCP ports open through Regent.</small>}
+      {!isPage(port) && isTcp(port) && !isGuest(session) && (
+        <>
+          <Copy text={forward} />
+          <small>Run this on your machine, then connect to 127.0.0.1:{local}.</small>
+        </>
+      )}
+    </li>
+  );
+}
+
+function About({ session, more }: { session: Session; more: Session | null }) {
+  const [activity, setActivity] = useState<string | null>();
+  useEffect(
+    // Only the leader knows the last activity, so this read cannot be stale.
+    () => poll<Session>(`/sessions/${session.name}`, REFRESH_INTERVAL_MS, ({ status }) => setActivity(status.lastActivity)),
+    [session.name, session.state],
+  );
+  const agent = session.agentId;
+  const template = findTemplate(session.template);
+  return (
+    <Panel title="About">
+      <Facts
+        facts={[
+          ['Template', template ? titleOf(template) : session.template],
+          ['Owner', session.user],
+          ['Size', sizeOf(session.resources)],
+          ['Created', <Ago time={session.createdAt} />],
+          ['Last activity', <Ago time={activity} />],
+          ['Last exit', exitText(session.exit)],
+          ['Isolation', ISOLATION[more?.isolation ?? '']],
+          ['Agent', agent && (isOperator.value ? <a href={to(['agents', agent])}>{agent}</a> : agent)],
+          ['Home directory', session.persistentHome ? 'kept' : 'deleted on stop'],
+          ['Hibernates', session.idleTimeout ? `when unused for ${session.idleTimeout}` : 'on request'],
+          ['Stops after', session.maxSessionDuration ?? 'never'],
+          ['Restarts', `${session.restarts ?? 0} (policy: ${session.restart})`],
+          ['If its machine is lost', session.exclusive ? 'replace, and never run twice (exclusive)' : session.onHostLost],
+          ['Image', more?.program?.image],
+          ['Tags', session.tags.join(', ')],
+        ]}
+      />
+    </Panel>
+  );
+}
+
+function Timeline({ session }: { session: Session }) {
+  const [entries, setEntries] = useState<TimelineEntry[]>([]);
+  useEffect(() => {
+    const path = stale(`/sessions/${session.name}/timeline`);
+    return poll<{ entries: TimelineEntry[] }>(path, REFRESH_INTERVAL_MS, (body) => setEntries(body.entries));
+  }, [session.name, session.updatedAt]);
+  return (
+    <Panel title="Timeline">
+      <ol class="timeline" tabIndex={0} aria-label="Events, newest first">
+        {entries.toReversed().map(({ time, text }) => <li><Ago time={time} /> <span>{text}</span></li>)}
+      </ol>
+    </Panel>
+  );
+}
+
+function Sharing({ session }: { session: Session }) {
+  /** Empties the form after each use. */
+  const [round, setRound] = useState(0);
+  const { users = [], groups = [] } = session.sharedWith ?? {};
+  const guests = [...users.map((name) => ['user', name] as const), ...groups.map((name) => ['group', name] as const)];
+  const change = (action: string, kind: string, name?: string) => send('POST', `/sessions/${session.name}/${action}`, { [kind]: name });
+  return (
+    <Panel title="Sharing">
+      <ul class="rows">
+        {guests.map(([kind, name]) => (
+          <li key={`${kind} ${name}`}>
+            <span><strong>{name}</strong> <span class="muted">{kind}</span></span>
+            <button type="button" class="link" onClick={() => attempt(() => change('unshare', kind, name))} aria-label={`Remove ${kind} ${name}`}>
+              Remove
+            </button>
+          </li>
+        ))}
+        <li>
+          <Form key={round} action="Share" submit={({ kind, guest }) => change('share', kind!, guest)} onDone={() => setRound(round + 1)}>
+            <small>Guests can do everything that the pages of this session offer. Send them its address.</small>
+            <div class="columns">
+              <Field label="Share with" name="kind" options={['user', 'group']} />
+              <Field label="Name" name="guest" required />
+            </div>
+          </Form>
+        </li>
+      </ul>
+    </Panel>
+  );
+}

@@ -1,0 +1,177 @@
+//! Turns the log of a container engine into a [`LogStream`].
+//!
+//! Engines split long lines, take the times of the two outputs separately, and silently skip files that were rotated away
+//! while a follower was behind. Invariant: each line has one time, times never go back, and [`lost_lines`] marks a gap.
+
+use std::io;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream::{self, BoxStream, StreamExt as _};
+use regent_types::LogTime;
+use regent_types::stream::LogRequest;
+
+use crate::exec::LogStream;
+
+/// Timeout for the oldest line of a log. A file that was just rotated may have none.
+const OLDEST_LINE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Lines, or parts of long lines, with their times.
+pub type LogParts = BoxStream<'static, io::Result<(LogTime, Bytes)>>;
+
+/// Reads a log that `open` requests from the engine. The engine needs at least `rotation` to fill and rotate a file.
+pub async fn read<E: 'static>(
+    open: impl Fn(LogRequest) -> BoxFuture<'static, Result<LogParts, E>> + Send + 'static,
+    request: &LogRequest,
+    rotation: Duration,
+) -> Result<LogStream, E> {
+    let reader = Reader {
+        checked: LogTime::now(),
+        parts: open(request.clone()).await?,
+        open,
+        since: request.since,
+        rotation: request.follow.then_some(rotation),
+        last: None,
+        in_line: false,
+    };
+    let lines = stream::unfold(reader, |mut reader| async {
+        Some((reader.next().await?, reader))
+    });
+    Ok(lines.boxed())
+}
+
+/// Separates the time from the start of a line. Engines omit trailing zeros, and may use the time zone of their machine.
+pub fn split_time(line: &Bytes) -> Option<(LogTime, Bytes)> {
+    let end = line.iter().position(|byte| *byte == b' ')?;
+    let time = std::str::from_utf8(&line[..end]).ok()?.parse().ok()?;
+    Some((time, line.slice(end + 1..)))
+}
+
+/// Returns the line that marks a gap in a log. Ends an incomplete line first.
+pub fn lost_lines(time: LogTime, in_line: bool) -> String {
+    let end = if in_line { "\n" } else { "" };
+    format!("{end}{time} regent: lines were lost here: the log was rotated before they were read\n")
+}
+
+struct Reader<F> {
+    open: F,
+    parts: LogParts,
+    since: Option<LogTime>,
+    /// `None` unless the log is followed. The engine then opens all files at once.
+    rotation: Option<Duration>,
+    /// Time at which the log was last known to have no gap.
+    checked: LogTime,
+    last: Option<LogTime>,
+    in_line: bool,
+}
+
+impl<F: Fn(LogRequest) -> BoxFuture<'static, Result<LogParts, E>>, E> Reader<F> {
+    async fn next(&mut self) -> Option<io::Result<Bytes>> {
+        loop {
+            let asked = LogTime::now();
+            let (time, text) = match self.parts.next().await? {
+                Ok(part) => part,
+                Err(error) => return Some(Err(error)),
+            };
+            // Engines ignore the fraction of `since`.
+            if self.last.is_none() && Some(time) < self.since {
+                continue;
+            }
+            // A gap looks like a pause of the program, after which the next line was already waiting.
+            if let Some((last, rotation)) = self.last.zip(self.rotation)
+                && (self.checked..asked).contains(&time)
+                && time.unix_ns() - last.unix_ns() >= rotation.as_nanos().cast_signed()
+                && self.restart_if_behind(last).await
+            {
+                return Some(Ok(lost_lines(last, std::mem::take(&mut self.in_line)).into()));
+            }
+            let time = *self.last.insert(self.last.map_or(time, |last| last.max(time)));
+            let continues = std::mem::replace(&mut self.in_line, !text.ends_with(b"\n"));
+            return Some(Ok(if continues {
+                text
+            } else {
+                [time.as_str().as_bytes(), b" ", &text].concat().into()
+            }));
+        }
+    }
+
+    /// Continues with the oldest line of the engine if that is later than `last`. Returns whether it is.
+    async fn restart_if_behind(&mut self, last: LogTime) -> bool {
+        let whole = LogRequest {
+            follow: true,
+            ..LogRequest::default()
+        };
+        self.checked = LogTime::now();
+        // A removed container has no other lines than those that are still arriving.
+        let Ok(mut parts) = (self.open)(whole).await else {
+            return false;
+        };
+        let Ok(Some(Ok(oldest))) = tokio::time::timeout(OLDEST_LINE_TIMEOUT, parts.next()).await else {
+            return false;
+        };
+        let is_behind = oldest.0 > last;
+        if is_behind {
+            self.parts = stream::iter([Ok(oldest)]).chain(parts).boxed();
+        }
+        is_behind
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    fn at(ms: i128) -> LogTime {
+        LogTime::from_unix_ns(ms * 1_000_000)
+    }
+
+    fn parts(parts: &[(i128, &'static str)]) -> LogParts {
+        let parts = parts.iter().map(|&(ms, text)| Ok((at(ms), Bytes::from(text))));
+        stream::iter(parts.collect::<Vec<_>>()).boxed()
+    }
+
+    /// Returns the text of a followed log, whose engine now has only the parts `kept`.
+    async fn text(sent: &[(i128, &'static str)], kept: &[(i128, &'static str)]) -> String {
+        let mut reader = Reader {
+            open: |_| std::future::ready(Ok::<_, ()>(parts(kept))).boxed(),
+            parts: parts(sent),
+            since: Some(at(2)),
+            rotation: Some(Duration::from_millis(10)),
+            checked: at(0),
+            last: None,
+            in_line: false,
+        };
+        let mut text = Vec::new();
+        while let Some(bytes) = reader.next().await {
+            text.extend(bytes.unwrap());
+        }
+        String::from_utf8(text).unwrap()
+    }
+
+    #[tokio::test]
+    async fn each_line_has_one_time_that_never_goes_back() {
+        let sent = [(1, "old\n"), (3, "lo"), (3, "ng\n"), (1, "error\n"), (50, "end")];
+        let expected = format!("{0} long\n{0} error\n{1} end", at(3), at(50));
+        assert_eq!(text(&sent, &sent).await, expected);
+    }
+
+    #[tokio::test]
+    async fn skipped_file_is_marked() {
+        let log = text(&[(2, "a"), (90, "d\n")], &[(60, "c\n"), (90, "d\n")]).await;
+        let gap = lost_lines(at(2), true);
+        assert_eq!(log, format!("{} a{gap}{} c\n{} d\n", at(2), at(60), at(90)));
+    }
+
+    #[test]
+    fn times_of_lines_have_one_format() {
+        let (time, text) = split_time(&"2026-01-31T09:15:00.5+01:00 a b\n".into()).unwrap();
+        assert_eq!(
+            (time.as_str(), &*text),
+            ("2026-01-31T08:15:00.500000000Z", &b"a b\n"[..])
+        );
+        assert_eq!(split_time(&"rpc error: no such container".into()), None);
+    }
+}

@@ -1,0 +1,75 @@
+//! Serves `/sessions/{name}/usage`: the agent measures a session, and sends the result through a stream.
+//!
+//! Invariant: a measurement writes nothing to the log, does not count as use, and does not wake the session. It needs no
+//! audit, because no byte of the client reaches the session, and only three numbers leave it.
+
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use axum::response::Response;
+use regent_state::Permission;
+use regent_state::record::Session;
+use regent_types::observe::SessionUsage;
+use regent_types::session::SessionState;
+use regent_types::stream::StreamTarget;
+use regent_types::{Code, SessionName};
+use tokio::io::AsyncReadExt as _;
+
+use super::event_limits::Streams;
+use crate::api::error::{ApiError, Result, find};
+use crate::api::openapi::ReadProblems;
+use crate::api::query::{Name, Query, Read};
+use crate::api::response;
+use crate::relay::broker::SessionTarget;
+use crate::relay::reasons::{agent_offline, describe};
+use crate::request::ReadRequest;
+
+static MEASUREMENTS: Streams = Streams::new("measurements in progress");
+/// Timeout for the result, which the agent sends together with its reply.
+const RESULT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum size of the result. It has fewer than 120 bytes.
+const MAX_RESULT_BYTES: u64 = 4 << 10;
+
+/// Measure a session
+///
+/// CPU, memory and processes, measured now by its agent. Takes one or two seconds. Answers 409 unless the session runs. Does
+/// not wake the session, and does not count as its use.
+#[utoipa::path(get, path = "/api/v1/sessions/{name}/usage", tag = "sessions",
+    params(("name" = String, Path, description = "Session name"), Read),
+    responses((status = 200, description = "The usage", body = SessionUsage), ReadProblems))]
+pub(super) async fn get(
+    request: ReadRequest,
+    Name(name): Name<SessionName>,
+    Query(read): Query<Read>,
+) -> Result<Response> {
+    let app = request.app();
+    // The state is not kept during the measurement.
+    let (target, revision) = {
+        let snapshot = request.view(read).await?;
+        let session = find::<Session>(snapshot.state(), &name)?;
+        snapshot.authorize(Permission::ReadSession(session))?;
+        if session.state.kind() != SessionState::Running {
+            let detail = format!("{}; only a running session can be measured", describe(session));
+            return Err(ApiError::new(Code::WrongState, detail));
+        }
+        let now = app.node().cluster_now();
+        if let Some(offline) = agent_offline(snapshot.state(), session, now, Duration::ZERO) {
+            return Err(offline.into());
+        }
+        let target = SessionTarget {
+            session: name,
+            created_at: session.created_at.0,
+            generation: session.generation,
+            target: StreamTarget::Usage,
+        };
+        (target, snapshot.revision())
+    };
+    let _permit = MEASUREMENTS.open(request.caller())?;
+    let mut stream = app.streams().open(&target).await?.take(MAX_RESULT_BYTES);
+    let mut result = Vec::new();
+    // An incomplete result is no valid JSON.
+    let _ = tokio::time::timeout(RESULT_TIMEOUT, stream.read_to_end(&mut result)).await;
+    let usage: SessionUsage = serde_json::from_slice(&result)
+        .map_err(|_| ApiError::new(Code::AgentUnreachable, "the agent sent no measurement; try again"))?;
+    Ok(response::json(StatusCode::OK, revision, &usage))
+}

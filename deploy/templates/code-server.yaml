@@ -1,0 +1,20 @@
+# VS Code in the browser, for agents with the runtime `process`. `code-server` and its `node` must be in the PATH of the agent:
+#   micromamba create --prefix /opt/code-server --channel conda-forge code-server
+metadata:
+  name: code-server
+spec:
+  displayName: code-server
+  description: A code editor with a terminal, in the browser.
+  category: Development
+  tags: [editor, vscode]
+  icon: icons/code.svg
+  command: [sh, -ec]
+  args:
+    - |
+      # Regent has already authenticated the user. The path of a socket has at most 107 bytes, so it cannot be in the home.
+      mkdir -p "$HOME/project"
+      exec code-server --auth none --bind-addr "127.0.0.1:$PORT" --disable-telemetry --disable-update-check \
+        --disable-workspace-trust --session-socket "$(mktemp -u /tmp/code-server.XXXXXXXX)" "$HOME/project"
+  ports:
+    - {name: http, containerPort: 8080}
+  defaultResources: {cpu: "1", memory: 2Gi}

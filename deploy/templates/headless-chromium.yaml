@@ -1,0 +1,21 @@
+# A browser for scripts, for agents with the runtime `process`. Their machines need Debian's package chromium.
+#   regent session port-forward NAME 9222
+# Clients of the DevTools protocol then connect to 127.0.0.1:9222.
+metadata:
+  name: headless-chromium
+spec:
+  displayName: Headless Chromium
+  description: A browser without a window, controlled through the DevTools protocol.
+  category: Automation
+  tags: [browser, testing]
+  icon: icons/globe.svg
+  command: [sh, -ec]
+  args:
+    - |
+      # Chromium cannot build its own sandbox inside that of the session. TMPDIR must be short enough for the path of a socket.
+      rm -f "$HOME"/profile/Singleton*
+      TMPDIR=/tmp exec chromium --headless --no-sandbox --remote-debugging-port="$PORT" --user-data-dir="$HOME/profile" about:blank
+  ports:
+    # Chromium refuses other host names.
+    - {name: devtools, containerPort: 9222, host: "localhost:9222"}
+  defaultResources: {cpu: "1", memory: 2Gi}

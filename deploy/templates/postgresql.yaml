@@ -1,0 +1,28 @@
+# PostgreSQL, for agents with the runtime `process`. Their machines need Debian's package postgresql.
+#   regent session port-forward NAME 5432
+#   psql -h 127.0.0.1 -U postgres
+metadata:
+  name: postgresql
+spec:
+  displayName: PostgreSQL
+  description: An empty SQL database. Connect through port-forward, as the user postgres.
+  category: Data
+  tags: [database, sql]
+  icon: icons/database.svg
+  command: [sh, -ec]
+  args:
+    - |
+      PATH=$PATH:$(printf '%s\n' /usr/lib/postgresql/*/bin | sort -V | tail -n 1)
+      # PostgreSQL refuses user id 0, which sessions have if `regent dev` runs as root.
+      as=
+      [ "$(id -u)" != 0 ] || as='unshare --map-user=65534 --map-group=65534'
+
+      # Regent has already authenticated the user, so the database needs no password.
+      if [ ! -d "$HOME/data" ]; then
+        rm -rf "$HOME/data.new"
+        $as initdb --username postgres --auth trust --encoding UTF8 --no-locale --no-instructions "$HOME/data.new"
+        mv "$HOME/data.new" "$HOME/data"
+      fi
+      exec $as postgres -D "$HOME/data" -h 127.0.0.1 -p "$PORT" -k ''
+  ports:
+    - {name: sql, containerPort: 5432, appProtocol: tcp}
