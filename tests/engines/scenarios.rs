@@ -202,7 +202,7 @@ pub(crate) async fn image_that_changes_its_user_serves_https(target: &impl Targe
     let cluster = TestCluster::with_single_agent(target, flags).await;
     let spec = json!({
         "baseImage": "regent-test-root:1", "env": [{ "name": "PUID", "value": "1234" }],
-        "ports": [{ "containerPort": 8443, "appProtocol": "https" }],
+        "ports": [{ "containerPort": 443, "appProtocol": "https" }],
         "defaultResources": { "cpu": "500m", "memory": "128Mi" }, "shmSize": "96Mi",
     });
     cluster.create_template("root", spec).await;

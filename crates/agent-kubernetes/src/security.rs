@@ -56,6 +56,10 @@ pub(crate) fn contexts(
         pod["runAsNonRoot"] = true.into();
         container["runAsNonRoot"] = true.into();
     }
+    if add.iter().any(|name| name == RESTRICTED_CAPABILITY) {
+        // Capabilities have no effect for other users than root. Docker and containerd 2 set this for every container.
+        pod["sysctls"] = json!([{ "name": "net.ipv4.ip_unprivileged_port_start", "value": "0" }]);
+    }
     if let Some(user) = user {
         pod["runAsUser"] = user.into();
         // Makes the volumes writable for the user.
