@@ -18,6 +18,24 @@ faults *ARGS:
 fault-proofs:
     cargo test --locked --test faults -- --ignored --skip long --nocapture
 
+# Upgrade and downgrade a cluster under load, between this tree and OLD: a git revision, or the path of its binary.
+upgrade-test OLD NEW="target/debug/regent":
+    #!/usr/bin/env bash
+    set -euo pipefail
+    old={{quote(OLD)}}
+    if [ ! -f "$old" ]; then
+        commit=$(git rev-parse --verify "$old^{commit}")
+        tree=target/upgrade/$commit
+        old=$tree/target/debug/regent
+        if [ ! -f "$old" ]; then
+            mkdir -p "$tree"
+            git archive "$commit" | tar -x -C "$tree"
+            (cd "$tree" && cargo build --locked --target-dir target)
+        fi
+    fi
+    [ {{quote(NEW)}} != target/debug/regent ] || cargo build --locked --target-dir target
+    tests/upgrade/rolling "$old" {{quote(NEW)}}
+
 # Simulate clusters with random faults: `just simulate --seeds 1000`, or one of them again: `just simulate --seed 17`.
 simulate *ARGS:
     cargo run --release --locked -p regent-simulation --bin simulate -- {{ARGS}}
@@ -45,12 +63,23 @@ properties ROUNDS="20":
 
 # Compare etcd and Regent on this machine: rates, latencies, CPU and memory (benches/load/README.md).
 bench-etcd *ARGS:
-    cargo run --release --locked --manifest-path benches/load/Cargo.toml -- {{ARGS}}
+    etcd=$(benches/install etcd) && PATH="$etcd:$PATH" \
+        cargo run --release --locked --manifest-path benches/load/Cargo.toml -- {{ARGS}}
 
-# Compare the time to elect a leader with etcd's, on slow disks and networks; needs etcd and strace.
+# Compare Nomad and Regent on this machine: starts, memory, restarts and a lost machine; needs root and busybox-static.
+bench-nomad *ARGS:
+    cargo build --release --locked
+    nomad=$(benches/install nomad) && benches/nomad --regent target/release/regent --nomad "$nomad/nomad" {{ARGS}}
+
+# Draw the chart of the README from the last results of bench-etcd and bench-nomad.
+bench-chart:
+    benches/chart --etcd benches/load/target/report/bench.json --nomad target/nomad.json > target/bench.svg
+    mv target/bench.svg docs/images/bench.svg
+
+# Compare the time to elect a leader with etcd's, on slow disks and networks; needs strace.
 bench-elections *ARGS:
     cargo build --release --locked
-    benches/elections --regent target/release/regent {{ARGS}}
+    etcd=$(benches/install etcd) && PATH="$etcd:$PATH" benches/elections --regent target/release/regent {{ARGS}}
 
 # Measure how fast sessions recover from the loss of their program or machine; needs bubblewrap and slirp4netns.
 bench-failover:
@@ -68,6 +97,14 @@ dev *ARGS:
 # Test the Kubernetes runtime and manifests on a real cluster, and record the result for CI (tests/suite); 8 minutes.
 test-kubernetes:
     tests/suite kubernetes
+
+# Build the files of a release in target/packages, for amd64 and arm64 or one of them (docs/releasing.md).
+release *ARCHITECTURES:
+    deploy/release/build {{ARCHITECTURES}}
+
+# Generate deploy/kubernetes and deploy/kubernetes-join from the Helm chart; needs helm.
+manifests:
+    deploy/helm/manifests
 
 # Check licences, sources and advisories of all dependencies (needs cargo-deny).
 deny:

@@ -23,9 +23,10 @@ const (
 	// Makes the test program run as a replica of this name.
 	replicaVariable = "REGENT_TEST_REPLICA"
 
+	// The proportions of StreamSpace's defaults.
 	replicaTTL           = 3 * time.Second
 	replicaRetryInterval = 100 * time.Millisecond
-	replicaRenewInterval = time.Second
+	replicaRenewInterval = 2 * time.Second
 	replicaStopTimeout   = 300 * time.Millisecond
 )
 
@@ -207,6 +208,9 @@ func TestBackendHandsOverAfterTheStopTimeout(t *testing.T) {
 	}
 	check(<-closed)
 	check(b.Release(ctx))
+	if b.Leadership().IsValid() || b.Leadership().Context().Err() == nil {
+		t.Fatal("work that still runs must find an ended leadership")
+	}
 	if _, err := a.TryAcquire(ctx); err != ErrClosed {
 		t.Fatal("closed backend:", err)
 	}

@@ -19,6 +19,7 @@ import (
 	"io"
 	"log/slog"
 	mathrand "math/rand/v2"
+	"net"
 	"net/http"
 	"net/url"
 	"slices"
@@ -35,6 +36,8 @@ const (
 	maxBackoff = time.Second
 	// Maximum size of a response. A lease with a full queue is smaller.
 	maxResponseBytes = 16 << 20
+	// Timeout of connecting, and of the TLS handshake. Package http continues both after a request has ended.
+	connectTimeout = 6 * time.Second
 	// Time after which an unused connection is closed.
 	idleTimeout = 30 * time.Second
 )
@@ -65,16 +68,20 @@ type Client struct {
 
 // NewClient checks the configuration. It sends no request.
 func NewClient(config Config) (*Client, error) {
+	// HTTP/2 would keep using a connection to a dead node after a timeout.
+	tlsConfig := cmp.Or(config.TLS.Clone(), &tls.Config{})
+	tlsConfig.NextProtos = []string{"http/1.1"}
 	client := &Client{
 		token:  strings.TrimSpace(config.Token),
 		logger: cmp.Or(config.Logger, slog.Default()),
 		now:    bootMillis,
 		http: &http.Client{
-			// HTTP/2 would keep using a connection to a dead node after a timeout.
 			Transport: &http.Transport{
-				Proxy:           http.ProxyFromEnvironment,
-				TLSClientConfig: config.TLS.Clone(),
-				IdleConnTimeout: idleTimeout,
+				Proxy:               http.ProxyFromEnvironment,
+				DialContext:         (&net.Dialer{Timeout: connectTimeout}).DialContext,
+				TLSClientConfig:     tlsConfig,
+				TLSHandshakeTimeout: connectTimeout,
+				IdleConnTimeout:     idleTimeout,
 			},
 			CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 		},

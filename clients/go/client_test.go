@@ -9,6 +9,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"net/http/httptest"
 	"os"
@@ -99,15 +100,70 @@ func TestValidityCountsFromSending(t *testing.T) {
 	}
 }
 
-func TestRenewFailsBeforeThePromiseCanBreak(t *testing.T) {
+// waitingContext reports that a call has begun to wait.
+type waitingContext struct {
+	context.Context
+	onWait func()
+}
+
+func (c waitingContext) Done() <-chan struct{} {
+	c.onWait()
+	return c.Context.Done()
+}
+
+// StreamSpace renews after two thirds of the TTL, so that one late renewal leaves too little time for the next promise.
+func TestRenewWaitsForARenewalOrTheEnd(t *testing.T) {
+	for _, want := range []error{nil, ErrLapsed, context.Canceled} {
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		recovered, recoverNode := context.WithCancel(t.Context())
+		defer recoverNode()
+		elector, clock := scripted(t, func(w http.ResponseWriter, request *http.Request) {
+			if path.Base(request.URL.Path) == "renew" {
+				<-recovered.Done()
+			}
+			grant(w, 7, false)
+		})
+		backend := must(NewBackend(elector, 67*time.Second))
+		must(backend.TryAcquire(ctx))
+		leadership := backend.Leadership()
+		clock.Store(20_999)
+		check(backend.Renew(waitingContext{ctx, func() { t.Fatal("Renew waits although the time suffices") }}))
+		clock.Store(21_000)
+		onWait := map[error]func(){nil: recoverNode, ErrLapsed: func() { clock.Store(88_000) }, context.Canceled: cancel}[want]
+		err := backend.Renew(waitingContext{ctx, onWait})
+		if !errors.Is(err, want) || leadership.IsValid() != (want == nil) || want == nil && recovered.Err() == nil {
+			t.Errorf("Renew returned %v, want %v", err, want)
+		}
+		leadership.end(ErrResigned)
+	}
+}
+
+// Regression: the leader worked on while TryAcquire asked a cluster that it could not reach.
+func TestTryAcquireReportsTheEndWithoutARequest(t *testing.T) {
 	elector, clock := scripted(t, grantsOnly)
-	backend := must(NewBackend(elector, 30*time.Second))
+	backend := must(NewBackend(elector, time.Second))
 	must(backend.TryAcquire(t.Context()))
-	clock.Store(57_999)
-	check(backend.Renew(t.Context()))
-	clock.Store(58_000)
-	if err := backend.Renew(t.Context()); !errors.Is(err, ErrLapsed) || backend.Leadership().IsValid() {
-		t.Fatal("Renew returned", err)
+	clock.Store(88_000)
+	if must(backend.TryAcquire(t.Context())) || !must(backend.TryAcquire(t.Context())) {
+		t.Fatal("the first call must report the end, and the second one acquire")
+	}
+	backend.Leadership().end(ErrResigned)
+}
+
+// Regressions: each request to a frozen node left a connection open, and the default TLS settings offered HTTP/2.
+func TestHandshakeWithAFrozenNodeEnds(t *testing.T) {
+	listener := must(net.Listen("tcp", "127.0.0.1:0"))
+	defer listener.Close()
+	client := must(NewClient(Config{URLs: []string{"https://" + listener.Addr().String()}, Token: "t"}))
+	ctx, cancel := context.WithCancel(t.Context())
+	go client.attempt(ctx, request{lease: "a", timeout: waitTimeout}, 0)
+	connection := must(listener.Accept())
+	cancel()
+	defer connection.Close()
+	check(connection.SetDeadline(time.Now().Add(waitTimeout)))
+	if hello, err := io.ReadAll(connection); err != nil || strings.Contains(string(hello), "\x02h2\x08") {
+		t.Fatalf("the handshake %q ended with %v", hello, err)
 	}
 }
 
@@ -162,7 +218,7 @@ func TestInvalidSettingsAreRefused(t *testing.T) {
 		}
 	}
 	// StreamSpace renews every 10 s by default.
-	for ttl, isSafe := range map[time.Duration]bool{15 * time.Second: false, 25 * time.Second: true} {
+	for ttl, isSafe := range map[time.Duration]bool{14 * time.Second: false, 15 * time.Second: true} {
 		if _, err := NewBackend(must(NewElector(nil, Election{Lease: "a", TTL: ttl})), 10*time.Second); (err == nil) != isSafe {
 			t.Errorf("TTL %v: %v", ttl, err)
 		}

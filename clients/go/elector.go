@@ -123,8 +123,7 @@ func (e *Elector) acquire(ctx context.Context, acquire request, minimum time.Dur
 	if err != nil {
 		return nil, err
 	}
-	leadership := &Leadership{client: e.client, election: e.election, token: grant.Token}
-	leadership.ctx, leadership.end = context.WithCancelCause(context.WithoutCancel(ctx))
+	leadership := e.newLeadership(ctx, grant.Token)
 	ready := make(chan struct{})
 	go leadership.renew(grant, minimum, ready)
 	select {
@@ -137,4 +136,10 @@ func (e *Elector) acquire(ctx context.Context, acquire request, minimum time.Dur
 		go leadership.Resign(context.Background()) // if this fails, the lease expires
 		return nil, ctx.Err()
 	}
+}
+
+func (e *Elector) newLeadership(ctx context.Context, token uint64) *Leadership {
+	leadership := &Leadership{client: e.client, election: e.election, token: token}
+	leadership.ctx, leadership.end = context.WithCancelCause(context.WithoutCancel(ctx))
+	return leadership
 }

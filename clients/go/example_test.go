@@ -29,7 +29,7 @@ func Example() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	defer leadership.Resign(ctx)
+	defer leadership.Resign(context.Background())
 	work(leadership.Context(), leadership.Token()) // must return when the context is cancelled
 	// Output: working
 }
@@ -59,7 +59,7 @@ func ExampleBackend() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	backend, err := regent.NewBackend(elector, 2*time.Second) // RenewDeadline
+	backend, err := regent.NewBackend(elector, 10*time.Second) // RenewDeadline
 	if err != nil {
 		log.Fatal(err)
 	}

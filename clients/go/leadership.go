@@ -43,7 +43,12 @@ func (l *Leadership) Token() uint64 { return l.token }
 
 // IsValid reports whether this program may act now. Call it directly before each action. It reads the clock, so it is correct
 // immediately after the program was frozen or the machine was suspended.
-func (l *Leadership) IsValid() bool { return l.lastsFor(0) }
+func (l *Leadership) IsValid() bool {
+	if !l.isRenewedFor(0) {
+		l.end(ErrLapsed)
+	}
+	return l.ctx.Err() == nil
+}
 
 // Context returns a context that is cancelled when the leadership ends, at least [Election.StopTimeout] before the lease can
 // expire. It has the values of the context of the campaign.
@@ -65,14 +70,7 @@ func (l *Leadership) Resign(ctx context.Context) error {
 	return nil
 }
 
-// lastsFor reports whether the leadership needs no renewal for this time. Otherwise it ends the leadership.
-func (l *Leadership) lastsFor(duration time.Duration) bool {
-	if !l.isRenewedFor(duration) {
-		l.end(ErrLapsed)
-	}
-	return l.ctx.Err() == nil
-}
-
+// isRenewedFor reports whether the leadership needs no renewal for this time.
 func (l *Leadership) isRenewedFor(duration time.Duration) bool {
 	deadline := l.deadline.Load()
 	return l.client.now()+duration.Milliseconds() < deadline

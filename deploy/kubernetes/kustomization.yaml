@@ -6,6 +6,7 @@
 #   kubectl apply -k deploy/kubernetes
 #
 # The agent's pods start once the secret with its token exists. docs/operations/install-kubernetes.md has the commands.
+# The other files are generated from the Helm chart: adapt them with an overlay, or in a copy.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

@@ -12,6 +12,7 @@ mod connections;
 mod data_directory;
 mod dev_cleanup;
 mod exclusive;
+mod frozen;
 mod getting_started;
 mod hold_process;
 mod http_certificate;

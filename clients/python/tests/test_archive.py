@@ -48,6 +48,7 @@ HOSTILE = {
     "huge size": TOP + entry("d/f", size=1 << 60),
     "too large": TOP + entry("d/f", data=bytes(2 << 20)),
     "too many": TOP + b"".join(entry(f"d/{number}") for number in range(200)),
+    "too many long names": TOP + b"".join(entry(f"d/{number}", LINK, "x/" * 2000) for number in range(30)),
     "too deep": b"".join(entry("d/" * depth, FOLDER) for depth in range(1, 150)),
     "name too long": TOP + entry("d/" + "n" * 300),
     "huge name": entry("x", tarfile.GNUTYPE_LONGNAME, size=1 << 40),

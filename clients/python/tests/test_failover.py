@@ -4,13 +4,14 @@ import asyncio
 import os
 import signal
 from collections.abc import AsyncIterator
+from pathlib import Path
 
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer as Server
 from cluster import Cluster, proxy_to
 
-from regent_client import AsyncClient, Session, errors
+from regent_client import AsyncClient, Session, _sessions, errors
 
 REFUSING = "http://127.0.0.1:1"
 
@@ -34,6 +35,12 @@ async def test_exec_with_a_lost_response_is_not_repeated(cluster: Cluster, sessi
             await remote.exec(["true"])
         assert len(lossy.writers) == 4, "one connection for the read and one for the program"
         assert (await remote.exec(["true"])).exit_code == 0
+
+
+async def test_delete_with_a_lost_response_is_not_repeated(cluster: Cluster) -> None:
+    async with proxy_to(cluster.urls[0], "responses") as lossy:
+        with pytest.raises(errors.OutcomeUnknown):
+            await AsyncClient([lossy.url, *cluster.urls], cluster.token).request("DELETE", "/leases/a?now=true")
 
 
 async def test_broken_connection_is_not_an_exit_code(cluster: Cluster, session: Session) -> None:
@@ -114,6 +121,39 @@ async def test_new_states_fields_and_codes_are_tolerated(newer_cluster: str) -> 
     for path in ("redirect", "page"):
         with pytest.raises(errors.ApiError, match="unexpected response"):
             await client.request("GET", path)
+
+
+async def test_failed_wait_stops_the_session_and_stalled_copies_end(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_sessions, "COPY_SILENCE_TIMEOUT", 0.1)
+    requests, finished = [], asyncio.Event()
+
+    async def answer(request: web.Request) -> web.StreamResponse:
+        requests.append(call := f"{request.method} {request.path.removeprefix('/api/v1/')}")
+        if call == "GET sessions/new":
+            return web.json_response({"code": "busy", "status": 429}, status=429)
+        if not call.endswith("files"):
+            return web.json_response({"name": "new" if request.method == "POST" else "old", "state": "pending"})
+        response = web.StreamResponse()
+        if request.method == "GET":
+            await response.prepare(request)
+        await finished.wait()
+        return response
+
+    application = web.Application()
+    application.router.add_route("*", "/{path:.*}", answer)
+    async with Server(application) as server, AsyncClient(str(server.make_url("")), "token") as client:
+        with pytest.raises(errors.Busy):
+            await client.sessions.create("any")
+        assert requests[-1] == "DELETE sessions/new"
+        await client.request("GET", "/a b/ü%2F?c=d e")
+        assert requests[-1] == "GET a b/ü/"
+        session = await client.sessions.get("old")
+        for copy in (session.read_file("f"), session.download("f", tmp_path / "f"), session.write_file("f", b"")):
+            with pytest.raises(errors.StreamError, match="no progress"):
+                await copy
+        finished.set()
 
 
 def test_client_works_in_one_event_loop_after_another(cluster: Cluster) -> None:

@@ -1,4 +1,4 @@
-"""Elections. The Go client's tests let candidates of all languages compete under faults."""
+"""Elections. tests/faults/electors.rs lets candidates of all languages compete under faults."""
 
 import asyncio
 import os

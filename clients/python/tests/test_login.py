@@ -1,10 +1,12 @@
 """TLS, and the stored login of the command line."""
 
+import asyncio
 import contextlib
 import json
 import os
 import socket
 import subprocess
+import traceback
 from pathlib import Path
 
 import pytest
@@ -12,6 +14,7 @@ from cluster import REGENT, running, until
 
 from regent_client import AsyncClient, AsyncSession, Client, errors
 from regent_client._config import DEFAULT_URL, resolve
+from regent_client._transport import _proxy
 
 
 @pytest.fixture(autouse=True)
@@ -48,6 +51,31 @@ def test_stored_token_reaches_only_its_own_nodes(contexts: Path, monkeypatch: py
     with pytest.raises(errors.ConfigError, match="chmod 600"):
         found()
     assert found("one") == ("http://one", "T")
+
+
+def test_token_avoids_a_proxy_that_is_excluded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("http_proxy", "proxy:3128")
+    monkeypatch.setenv("no_proxy", ".inside, 10.0.0.0/8,fd00::/8,node:8000")
+    for host in ("localhost", "127.0.0.2", "[::1]", "a.inside", "10.1.2.3:8000", "[fd00::1]", "node:8000"):
+        assert _proxy(f"http://{host}") is None, host
+    for host in ("11.1.2.3", "node:8001", "127.example.org"):
+        assert _proxy(f"http://{host}") == "http://proxy:3128", host
+
+
+async def test_errors_show_no_passwords(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.closing(writer):
+            await reader.readuntil(b"\r\n\r\n")
+            writer.write(b"HTTP/1.1 407 No\r\nContent-Length: 0\r\n\r\n")
+
+    async with await asyncio.start_server(refuse, "127.0.0.1", 0) as server:
+        secret_url = f"http://user:secret@127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        monkeypatch.setenv("https_proxy", secret_url)
+        monkeypatch.setenv("no_proxy", "")
+        for url, cause in {"https://node": "407", secret_url: "password"}.items():
+            with pytest.raises(errors.RegentError, match=cause) as raised:
+                await AsyncClient(url, "token").sessions.list()
+            assert "secret@" not in "".join(traceback.format_exception(raised.value))
 
 
 async def test_login_of_the_command_line_works_over_mutual_tls(tmp_path: Path) -> None:

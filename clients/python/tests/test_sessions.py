@@ -48,6 +48,8 @@ def test_exec_passes_words_input_and_settings(session: Session) -> None:
         session.exec(["yes"], max_bytes=1000)
     with pytest.raises(TypeError, match="list of words"):
         session.exec("ls -l")
+    with pytest.raises(TypeError, match="encode"):
+        session.exec(["cat"], stdin="text")  # type: ignore[arg-type]
     with pytest.raises(errors.InvalidRequest):
         session.exec([])
     with pytest.raises(ValueError, match="stdin"):
@@ -101,6 +103,8 @@ def test_file_errors_name_their_cause(session: Session, tmp_path: Path) -> None:
     assert session.read_file("/tmp/new/a&b #?.txt") == b"content"
     with pytest.raises(errors.StreamError, match="max_bytes"):
         session.read_file("/tmp/new/a&b #?.txt", max_bytes=3)
+    with pytest.raises(TypeError, match="encode"):
+        session.write_file("f", "text")  # type: ignore[arg-type]
     with pytest.raises(IsADirectoryError):
         session.read_file("/tmp/new")
     with pytest.raises(errors.NotFound, match="file_not_found"):

@@ -4,6 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use bollard::Docker;
+use bollard::container::LogOutput;
 use bollard::query_parameters::LogsOptionsBuilder;
 use bytes::Bytes;
 use futures::{FutureExt as _, Stream, StreamExt as _, stream};
@@ -47,12 +48,55 @@ fn parts(docker: &Docker, container: &str, request: &LogRequest) -> LogParts {
         .since(i32::try_from(seconds).unwrap_or(i32::MAX))
         .tail(&tail)
         .build();
-    let parts = docker.logs(container, Some(options)).map(|output| {
+    let followed_since = request.follow.then(LogTime::now);
+    let mut last_lines = [LastLine::default(), LastLine::default()];
+    let parts = docker.logs(container, Some(options)).map(move |output| {
         let part = output.map_err(|error| io::Error::other(message(&error)))?;
-        split_time(&part.into_bytes())
-            .ok_or_else(|| io::Error::other("the engine sent a line without a time"))
+        let last = &mut last_lines[usize::from(matches!(part, LogOutput::StdErr { .. }))];
+        let (time, text) = split_time(&part.into_bytes())
+            .ok_or_else(|| io::Error::other("the engine sent a line without a time"))?;
+        let is_repeated = followed_since.is_some_and(|since| time >= since && last.is_repeated(time, &text));
+        Ok((!is_repeated).then_some((time, text)))
     });
-    restore_line_ends(parts).boxed()
+    restore_line_ends(parts.filter_map(|part| std::future::ready(part.transpose()))).boxed()
+}
+
+/// Latest line of one output. After a rotation, Docker 20.10 sends the first lines of the new file twice.
+#[derive(Default)]
+struct LastLine {
+    time: Option<LogTime>,
+    first_part: Bytes,
+    parts: usize,
+    is_complete: bool,
+    /// Number of its parts that the engine is about to send again.
+    repeating: usize,
+}
+
+impl LastLine {
+    /// Returns whether the engine has sent this part before, and records it otherwise.
+    fn is_repeated(&mut self, time: LogTime, text: &Bytes) -> bool {
+        // Times also go back if the clock is corrected. The last line is then in the future.
+        if Some(time) < self.time && self.time <= Some(LogTime::now()) {
+            self.repeating = self.parts;
+            return true;
+        }
+        if Some(time) != self.time {
+            *self = Self {
+                time: Some(time),
+                first_part: text.clone(),
+                ..Self::default()
+            };
+        } else if self.repeating == 0 && self.is_complete && *text == self.first_part {
+            self.repeating = self.parts;
+        }
+        if self.repeating > 0 {
+            self.repeating -= 1;
+            return true;
+        }
+        self.parts += 1;
+        self.is_complete = text.len() < PART_BYTES;
+        false
+    }
 }
 
 /// Adds the line break that the driver `local` omits after the last part of a long line. That part is shorter than the others,
@@ -86,6 +130,31 @@ fn restore_line_ends(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn repeated_lines_are_recognised() {
+        let full = "x".repeat(PART_BYTES);
+        let future = LogTime::now().unix_ns() * 2;
+        let mut last = LastLine::default();
+        for (n, (ns, text, is_repeated)) in [
+            (1, "a\n", false),
+            (1, "a\n", true),
+            (2, &full, false),
+            (2, &full, false),
+            (1, "a\n", true),
+            (2, &full, true),
+            (2, &full, true),
+            (2, "end", false),
+            (future, "b\n", false),
+            (3, "after a correction of the clock\n", false),
+        ]
+        .into_iter()
+        .enumerate()
+        {
+            let (time, text) = (LogTime::from_unix_ns(ns), Bytes::from(text.to_owned()));
+            assert_eq!(last.is_repeated(time, &text), is_repeated, "part {n}");
+        }
+    }
 
     #[tokio::test]
     async fn long_lines_end_and_an_incomplete_one_does_not() {

@@ -174,11 +174,30 @@ fn issue_cluster(args: ClusterArgs) -> anyhow::Result<Vec<WrittenFile>> {
     }
     let mut files = Vec::new();
     let ca = args.out.join("ca");
+    let secret_file = args.out.join("cluster.secret");
+    // The manual advises to store the CA offline. Running nodes would reject files from another one.
+    let mut folders = std::fs::read_dir(&args.out).into_iter().flatten().flatten();
+    let has_nodes = folders.any(|folder| {
+        folder.file_name().to_string_lossy().starts_with("node-") && folder.path().join("node.pem").exists()
+    });
+    let refuse = |missing: &Path| {
+        UsageError(format!(
+            "{} has files of a cluster, but {} is missing: put it back, or choose another directory for a new cluster",
+            args.out.display(),
+            missing.display()
+        ))
+    };
+    if has_nodes && !secret_file.exists() {
+        return Err(refuse(&secret_file).into());
+    }
     if Authority::find_key(&ca).is_none() {
+        if has_nodes || ca.join("ca.pem").exists() {
+            return Err(refuse(&ca.join("ca.key")).into());
+        }
         files.extend(write_ca(&ca, CA_DAYS)?);
     }
     let authority = Authority::open(&ca)?;
-    let secret = read_or_create_secret(&args.out.join("cluster.secret"), "")?;
+    let secret = read_or_create_secret(&secret_file, "")?;
     let token_file = args.out.join("admin.token");
     let token = read_or_create_secret(&token_file, "regent_")?;
     files.push(WrittenFile::new(

@@ -113,6 +113,11 @@ async fn add_cluster(bundle: &mut Bundle, client: &Client, global: &GlobalOption
         .with_timeout(REQUEST_TIMEOUT)
         .with_consistency(Consistency::Stale);
     let cluster = client.cluster().await;
+    if let Err(error) = &cluster {
+        output::note(&format!(
+            "the bundle lacks the status of the cluster; check --url and the token: {error}"
+        ));
+    }
     bundle.json("cluster.json", &value_or_error(&cluster))?;
     for (name, url) in nodes(&client, cluster.as_ref().ok()) {
         let node = cluster_client::connect_to(&url, global)?;

@@ -278,7 +278,10 @@ impl LeaseWatch {
 }
 
 fn force_release(name: &LeaseName, reason: Option<&str>) -> ApiRequest {
-    ApiRequest::delete(["leases", name.as_str()]).query(reason.map(|reason| ("reason", reason.to_owned())))
+    ApiRequest::delete(["leases", name.as_str()])
+        .query(reason.map(|reason| ("reason", reason.to_owned())))
+        // A second attempt could take the lease from the next holder.
+        .retry_policy(RetryPolicy::OnlyIfNotApplied)
 }
 
 /// Returns the holder after an event, or `None` if the event does not concern the holder: changes of the queue and

@@ -88,7 +88,7 @@ impl Client {
             let timeout = self
                 .timeout()
                 .saturating_sub(started.elapsed())
-                .min(ATTEMPT_TIMEOUT);
+                .min(ATTEMPT_TIMEOUT + request.duration);
             let (server, attempts, result) = if request.method == Method::GET {
                 let (server, result) = self.hedged(&request, server, timeout).await;
                 (server, count, result)

@@ -93,3 +93,26 @@ pub(crate) fn load(path: &Path) -> Result<(SnapshotMeta, State), SnapshotError> 
     let (header, state) = format::read(path, &mut BufReader::with_capacity(BUFFER, file))?;
     Ok((header.meta(), state))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Otherwise no test would notice that a later version cannot read the records of a table.
+    #[test]
+    fn every_table_has_a_record_in_a_frozen_backup() {
+        let frozen = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/frozen");
+        let mut missing: Vec<_> = State::new().empty_tables().collect();
+        for item in std::fs::read_dir(frozen).unwrap() {
+            let folder = item.unwrap().path();
+            if folder.is_dir() {
+                let (_, state) = load(&folder.join("state.backup")).unwrap();
+                missing.retain(|kind| state.empty_tables().any(|empty| empty == *kind));
+            }
+        }
+        assert!(
+            missing.is_empty(),
+            "add {missing:?} to tests/frozen/freeze, and write a new folder with it"
+        );
+    }
+}

@@ -22,7 +22,7 @@ pub(crate) enum CodecError {
         expected: u8,
     },
     /// The record was written before the formats were reset.
-    #[error("a build before release 0.1 wrote it in an older format; start with an empty data folder")]
+    #[error("the format of a build before release 0.1, which no release supports")]
     Unreleased,
     /// The bytes do not match the format.
     #[error("malformed record")]

@@ -3,12 +3,12 @@
 //! Each subject keeps its other state to itself; see `cluster_clock`, `propose`, `read` and `monitor`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 use regent_state::Leadership;
 use regent_types::NodeId;
-use tokio::sync::watch;
+use tokio::sync::{SetOnce, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -57,7 +57,7 @@ pub(crate) struct NodeContext {
     pub(crate) member_table: MemberTable,
     pub(crate) peers: Arc<Peers>,
     /// openraft; set once the cluster is formed.
-    pub(crate) raft: OnceLock<Raft>,
+    pub(crate) raft: SetOnce<Raft>,
     pub(crate) log: LogProgress,
     pub(crate) published: PublishedState,
     pub(crate) heartbeats: Heartbeats,

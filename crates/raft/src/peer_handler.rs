@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use regent_types::NodeId;
+use tokio::sync::SetOnce;
 
 use crate::context::NodeContext;
 use crate::health::elections;
@@ -113,8 +114,8 @@ impl PeerHandler for NodePeerHandler {
         Box::pin(async move { self.respond(from, request).await })
     }
 
-    fn raft(&self) -> Option<Raft> {
-        self.context.raft.get().cloned()
+    fn raft(&self) -> &SetOnce<Raft> {
+        &self.context.raft
     }
 
     fn accept_stream(&self, header: Bytes) -> Result<StreamHandler, String> {
@@ -137,10 +138,8 @@ impl PeerHandler for NodePeerHandler {
 
     fn accept_connection(&self, from: NodeId) -> Option<AcceptedConnection> {
         let accepted = self.context.peers.get(from)?.accept();
-        if let Some(raft) = self
-            .raft()
-            .filter(|_| self.context.leadership.borrow().own.is_some())
-        {
+        let is_leading = self.context.leadership.borrow().own.is_some();
+        if is_leading && let Some(raft) = self.context.raft.get().cloned() {
             // The peer may have been restarted: send it the missing entries without waiting for the end of the backoff.
             tokio::spawn(async move { raft.trigger().reset_backoff([from.0]).await });
         }

@@ -2,12 +2,12 @@
 //! necessary, and starts openraft.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use openraft::error::{InitializeError, RaftError};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{SetOnce, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -81,7 +81,7 @@ async fn start(options: Options, service: Arc<dyn PeerService>) -> Result<Node, 
         timing: options.timing,
         identity: identity.clone(),
         member_table,
-        raft: OnceLock::new(),
+        raft: SetOnce::new(),
         log: log.progress(),
         published,
         heartbeats: Heartbeats::default(),

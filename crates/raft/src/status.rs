@@ -52,6 +52,8 @@ pub struct MemberStatus {
     pub digest: Option<String>,
     /// True if the reporting node has recent contact with the member.
     pub reachable: bool,
+    /// Error of the last handshake with the member, if an operator must fix it. An example is another peer protocol.
+    pub handshake_error: Option<String>,
     /// Milliseconds since the last contact; 0 for the reporting node, `None` if there was none.
     pub lag_ms: Option<u64>,
 }

@@ -104,6 +104,12 @@ impl Readiness {
         if status.leader.is_none() {
             reasons.push("no leader is known".to_owned());
         }
+        if !reasons.is_empty() {
+            reasons.extend(status.members.iter().filter_map(|member| {
+                let error = member.handshake_error.as_ref()?;
+                Some(format!("the handshake with node {} failed: {error}", member.id))
+            }));
+        }
         if node.view().state.cluster_id().is_none() {
             reasons.push("the cluster is not initialised yet".to_owned());
         }

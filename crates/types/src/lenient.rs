@@ -23,6 +23,12 @@ pub(crate) fn or_unknown<'de, D: Deserializer<'de>, T: DeserializeOwned + Fallba
     Ok(T::deserialize(Value::deserialize(from)?).unwrap_or(T::UNKNOWN))
 }
 
+/// Removes a field from an object and deserializes it as [`or_unknown`] does. Returns `None` if it is missing or null.
+pub(crate) fn take<T: DeserializeOwned + Fallback>(object: Option<&mut Value>, field: &str) -> Option<T> {
+    let value = object?.as_object_mut()?.remove(field)?;
+    (!value.is_null()).then(|| T::deserialize(value).unwrap_or(T::UNKNOWN))
+}
+
 /// Deserializes resources without unknown fields.
 pub(crate) fn resources<'de, D: Deserializer<'de>, T: DeserializeOwned>(from: D) -> Result<T, D::Error> {
     retaining(&["cpu", "memory"], from)

@@ -3,7 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
 use crate::auth::{Role, redacted_debug};
@@ -65,12 +66,30 @@ pub struct IdentityProvider {
     /// Unique name.
     pub name: ProviderName,
     /// The fields of `ProviderSpec`, without the client secret.
-    #[serde(flatten)]
+    #[serde(flatten, deserialize_with = "lenient_spec")]
     // That schema forbids other fields, so it cannot be extended.
     #[cfg_attr(feature = "openapi", schema(value_type = Object))]
     pub spec: ProviderSpec,
     /// True if a client secret is stored.
     pub has_client_secret: bool,
+}
+
+/// Deserializes the settings in a response without the fields of newer versions.
+fn lenient_spec<'de, D: Deserializer<'de>>(from: D) -> Result<ProviderSpec, D::Error> {
+    /// A flattened struct receives only the fields that it knows.
+    #[derive(Deserialize)]
+    struct Known {
+        #[serde(flatten)]
+        spec: ProviderSpec,
+    }
+    let mut value = Value::deserialize(from)?;
+    let rules = value.get_mut("rules").and_then(Value::as_array_mut);
+    for rule in rules.into_iter().flatten().filter_map(Value::as_object_mut) {
+        rule.retain(|field, _| matches!(field.as_str(), "claims" | "role"));
+    }
+    Known::deserialize(value)
+        .map(|known| known.spec)
+        .map_err(D::Error::custom)
 }
 
 /// Response to `GET /identity-providers`.

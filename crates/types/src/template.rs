@@ -3,9 +3,12 @@
 
 use std::collections::BTreeMap;
 
+use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::Value;
 
 use crate::duration::HumanDuration;
+use crate::lenient::{self, Fallback};
 pub use crate::port::AppProtocol;
 use crate::session::{HostLostPolicy, Resources, RestartPolicy};
 use crate::{Cpu, Memory, TemplateName, Time, UserName};
@@ -425,6 +428,7 @@ pub struct Template {
     /// `true` if Regent created the template.
     pub built_in: bool,
     /// Manifest of the template.
+    #[serde(deserialize_with = "lenient_manifest")]
     pub manifest: Manifest,
     /// Time of creation.
     pub created_at: Time,
@@ -433,6 +437,40 @@ pub struct Template {
     /// Only in responses to writes, and only if there are any: keys that have no effect, and settings that were added.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+}
+
+/// Deserializes a manifest in a response, with fallbacks for the values of newer versions. Nodes and agents reject them.
+fn lenient_manifest<'de, D: Deserializer<'de>>(from: D) -> Result<Manifest, D::Error> {
+    let mut value = Value::deserialize(from)?;
+    let restart = lenient::take(value.get_mut("spec"), "restart");
+    let on_host_lost = lenient::take(value.get_mut("spec"), "onHostLost");
+    let hibernate = lenient::take(value.get_mut("spec"), "hibernate");
+    let network: Option<Network> = lenient::take(value.get_mut("spec"), "network");
+    let protocols: Vec<Option<AppProtocol>> = value
+        .pointer_mut("/spec/ports")
+        .and_then(Value::as_array_mut)
+        .into_iter()
+        .flatten()
+        .map(|port| lenient::take(Some(port), "appProtocol"))
+        .collect();
+    let mut manifest = Manifest::deserialize(value).map_err(D::Error::custom)?;
+    manifest.spec.restart = restart;
+    manifest.spec.on_host_lost = on_host_lost;
+    manifest.spec.hibernate = hibernate;
+    manifest.spec.network = network.unwrap_or_default();
+    for (port, protocol) in manifest.spec.ports.iter_mut().zip(protocols) {
+        port.app_protocol = protocol.unwrap_or_default();
+    }
+    Ok(manifest)
+}
+
+impl Fallback for HibernateMode {
+    const UNKNOWN: Self = Self::Restart;
+}
+
+/// A client that writes the template back must not open its network.
+impl Fallback for Network {
+    const UNKNOWN: Self = Self::None;
 }
 
 /// Response to `GET /templates`.

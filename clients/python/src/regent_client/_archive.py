@@ -24,6 +24,8 @@ CHUNK_BYTES = 1 << 20
 MAX_EXTENDED_HEADER_BYTES = 64 << 10
 MAX_RESULT_BYTES = 16 << 10
 MAX_DEPTH = 128
+# Names stay in memory until the end, so longer ones count as several entries.
+NAME_CHARS_PER_ENTRY = 512
 END = bytes(2 * BLOCK)
 
 
@@ -138,7 +140,8 @@ async def _extract_into(archive: Reader, root: Path, max_files: int) -> None:
     try:
         count = 0
         while entry := await archive.next():
-            if (count := count + 1) > max_files:
+            count += 1 + len(entry.name + entry.linkname) // NAME_CHARS_PER_ENTRY
+            if count > max_files:
                 raise StreamError(f"the archive has more than {max_files} entries: raise max_files")
             if top is None:
                 top = [part for part in entry.name.split("/") if part not in ("", ".")]

@@ -5,6 +5,7 @@ import socket
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Self
+from urllib.parse import quote
 
 from . import _config, _events, _leadership
 from ._config import StrPath
@@ -61,5 +62,9 @@ class AsyncClient:
         return _events.subscribe(self._transport, route("events", kinds=",".join(kinds) or None), after)
 
     async def request(self, method: str, path: str, body: object = None) -> Any:
-        """Calls any other part of the API, such as `request("GET", "/templates")`, with the same retries."""
-        return await self._transport.call(method.upper(), f"/api/v1/{path.lstrip('/')}", body)
+        """Calls any other part of the API, such as `request("GET", "/templates")`, with retries.
+
+        A `DELETE` that may have been applied is not repeated, because it could hit the next holder of a lease.
+        """
+        method, target = method.upper(), quote(f"/api/v1/{path.lstrip('/')}", safe="/?&=%+")
+        return await self._transport.call(method, target, body, once=method == "DELETE")

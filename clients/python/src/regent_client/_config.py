@@ -53,11 +53,13 @@ def resolve(
 def _parse_urls(urls: str | Sequence[str]) -> list[str]:
     nodes = []
     for text in filter(None, map(str.strip, urls.split(",") if isinstance(urls, str) else urls)):
+        if "@" in text:
+            raise ConfigError("the URL of a node must not contain a user or a password: pass a token")
         try:
             url = URL(text if "://" in text else f"http://{text}")
         except ValueError:
             url = URL()
-        if url.scheme not in ("http", "https") or not url.host or url.user or url.query or url.fragment:
+        if url.scheme not in ("http", "https") or not url.host or url.query or url.fragment:
             raise ConfigError(f"{text!r} is not the URL of a node: write it like https://node-1:8000")
         nodes.append(str(url).rstrip("/"))
     if not nodes:

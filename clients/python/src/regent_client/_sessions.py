@@ -14,14 +14,16 @@ from . import _archive, _logs, _ports, _process
 from ._config import StrPath
 from ._ports import AsyncConnection
 from ._process import AsyncProcess, ExecResult
-from ._transport import ATTEMPT_TIMEOUT, Transport, backoff, close_websocket, new_key, read_chunk, route
-from .errors import Busy, NotFound, RegentError, SessionEnded, StreamError, UnsafeArchive
+from ._transport import ATTEMPT_TIMEOUT, Transport, backoff, close_websocket, log, new_key, now, read_chunk, route
+from .errors import ApiError, Busy, NotFound, RegentError, SessionEnded, StreamError, Unreachable, UnsafeArchive
 
 FINAL_STATES = ("terminated", "failed", "lost")
 # A node holds a create for this time if the session does not run earlier. Then the client polls.
 CREATE_WAIT = 2
 MAX_BUFFERED_BYTES = 64 << 20
 MAX_LINKS_FOLLOWED = 8
+# Time without progress after which a copy fails. A session can stop the program that copies its files.
+COPY_SILENCE_TIMEOUT = 120.0
 # Limit of the HTTP server of a node.
 MAX_TARGET_BYTES = 65_534
 
@@ -45,7 +47,7 @@ class AsyncSessions:
         tags: Sequence[str] | None = None,
         **fields: Any,
     ) -> "AsyncSession":
-        """Creates a session and waits until it runs. Stops it if that wait times out or is cancelled.
+        """Creates a session and waits until it runs. Stops it if that wait fails or is cancelled.
 
         `fields` are further fields of `POST /sessions`: `idle_timeout="1h"` sets `idleTimeout`.
         """
@@ -68,10 +70,14 @@ class AsyncSessions:
                 if wait and not session._has_reached("running"):
                     await session.wait(timeout=None)
                 return session
-        except (asyncio.CancelledError, TimeoutError) as error:
+        except (asyncio.CancelledError, TimeoutError, ApiError, Unreachable) as error:
             # The caller never learns the name, and could not stop the session.
             with contextlib.suppress(RegentError):
-                await AsyncSession(self._transport, await created).stop()
+                session = AsyncSession(self._transport, await created)
+                try:
+                    await session.stop()
+                except RegentError as failure:
+                    log.warning("failed to stop session %s; stop it yourself: %s", session.name, failure)
             if isinstance(error, TimeoutError):
                 raise TimeoutError(f"the session of {template} did not run within {timeout} s") from None
             raise
@@ -167,6 +173,8 @@ class AsyncSession:
         max_bytes: int = MAX_BUFFERED_BYTES,
     ) -> ExecResult:
         """Runs a program to its end. An exit code other than 0 is no error."""
+        if stdin is not None:
+            _require_bytes(stdin)
         async with self.exec_stream(command, stdin=stdin is not None, cwd=cwd, env=env, timeout=timeout) as process:
             return await process._communicate(stdin, max_bytes)
 
@@ -199,7 +207,9 @@ class AsyncSession:
         """Returns the content of a file. Follows links inside the session."""
         for _ in range(MAX_LINKS_FOLLOWED):
             async with await self._transport.download(self._route("files", path=path, result=True)) as response:
-                archive = _archive.Reader(lambda: read_chunk(response), max_bytes + _archive.CHUNK_BYTES)
+                archive = _archive.Reader(
+                    lambda: read_chunk(response, COPY_SILENCE_TIMEOUT), max_bytes + _archive.CHUNK_BYTES
+                )
                 entry = await archive.next()
                 if entry and entry.issym():
                     path = posixpath.join(posixpath.dirname(path), entry.linkname)
@@ -218,12 +228,14 @@ class AsyncSession:
 
     async def write_file(self, path: str, data: bytes, *, mode: int = 0o644) -> None:
         """Creates or replaces a file, and creates missing folders."""
+        _require_bytes(data)
         await self._upload(path, lambda name: _archive.pack_bytes(name, data, mode))
 
     async def download(self, path: str, local: StrPath, *, max_bytes: int = 4 << 30, max_files: int = 200_000) -> None:
         """Copies a file or folder so that it has the path `local`. Skips links that lead out of the folder."""
         async with await self._transport.download(self._route("files", path=path, result=True)) as response:
-            await _archive.extract(_archive.Reader(lambda: read_chunk(response), max_bytes), Path(local), max_files)
+            archive = _archive.Reader(lambda: read_chunk(response, COPY_SILENCE_TIMEOUT), max_bytes)
+            await _archive.extract(archive, Path(local), max_files)
 
     async def upload(self, local: StrPath, path: str) -> None:
         """Copies a file or folder so that it has this path in the session. Merges with an existing folder."""
@@ -236,9 +248,11 @@ class AsyncSession:
             raise ValueError(f"{path!r} does not end with a name: name the file or folder to create")
         target, local_errors = self._route("files", path=folder or "."), []
 
-        async def body() -> AsyncGenerator[bytes, None]:
+        async def body(silence: asyncio.Timeout) -> AsyncGenerator[bytes, None]:
             try:
                 async for chunk in pack(name):
+                    with contextlib.suppress(RuntimeError):  # the attempt has ended
+                        silence.reschedule(now() + COPY_SILENCE_TIMEOUT)
                     yield chunk
             except OSError as error:
                 local_errors.append(error)
@@ -246,13 +260,16 @@ class AsyncSession:
 
         async def attempt(node: int) -> None:
             try:
-                headers = {"Content-Type": "application/x-tar"}
-                (await self._transport.open(node, "PUT", target, None, headers, data=body())).release()
+                async with asyncio.timeout(COPY_SILENCE_TIMEOUT) as silence:
+                    headers = {"Content-Type": "application/x-tar"}
+                    (await self._transport.open(node, "PUT", target, None, headers, data=body(silence))).release()
+            except TimeoutError:
+                raise StreamError(f"the upload of {path!r} made no progress for {COPY_SILENCE_TIMEOUT} s") from None
             finally:
                 if local_errors:  # aiohttp reports them as a broken connection
                     raise local_errors[0]
 
-        await self.refresh()  # finds a node that answers, because an upload has no timeout
+        await self.refresh()  # finds a node that answers, because an upload has a long timeout
         await self._transport.retry(attempt, "write")
 
     async def logs(self, *, tail: int | None = None, since: str | None = None, previous: bool = False) -> bytes:
@@ -284,6 +301,12 @@ class AsyncSession:
 
     def _route(self, *segments: str, **query: object) -> str:
         return route("sessions", self.name, *segments, **query)
+
+
+def _require_bytes(data: object) -> None:
+    """Fails early, because the task that sends the data cannot raise to the caller."""
+    if not isinstance(data, bytes | bytearray | memoryview):
+        raise TypeError(f"expected bytes, not {type(data).__name__}: call encode() on text")
 
 
 def _camel_case(name: str) -> str:

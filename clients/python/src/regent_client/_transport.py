@@ -6,6 +6,7 @@ were certainly not applied, if the request is idempotent, or if it carries an id
 
 import asyncio
 import contextlib
+import ipaddress
 import json
 import logging
 import random
@@ -50,11 +51,11 @@ class Transport:
         self._options: list[dict[str, Any]] = [{"ssl": config.tls or True, "proxy": _proxy(u)} for u in self.urls]
         self._pools: dict[asyncio.AbstractEventLoop, tuple[_Pool, AsyncGenerator[_Pool, None]]] = {}
 
-    async def call(self, method: str, target: str, body: object = None) -> Any:
+    async def call(self, method: str, target: str, body: object = None, *, once: bool = False) -> Any:
         key = new_key() if method == "POST" else None
         return await self.retry(
             lambda node: self.attempt(node, method, target, body, key, min(ATTEMPT_TIMEOUT, self.timeout)),
-            "read" if method == "GET" else "write",
+            "once" if once else "read" if method == "GET" else "write",
         )
 
     async def retry(self, attempt: Callable[[int], Awaitable[T]], kind: Literal["read", "write", "once"]) -> T:
@@ -195,7 +196,9 @@ async def _classify(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerT
         response = await send(request)
     except aiohttp.ClientConnectorCertificateError as error:
         raise NotConnected(f"{node}: {error.certificate_error}; set ca_file or REGENT_CA_FILE") from error
-    except (aiohttp.ClientConnectorError, aiohttp.ClientHttpProxyError) as error:
+    except aiohttp.ClientHttpProxyError as error:  # its text contains the password of the proxy
+        raise NotConnected(f"{node}: the proxy answered {error.status}; check HTTPS_PROXY and NO_PROXY") from None
+    except aiohttp.ClientConnectorError as error:
         raise NotConnected(f"{node}: {error}") from error
     except aiohttp.ConnectionTimeoutError:
         raise NotConnected(f"{node} accepted no connection in time") from None
@@ -253,6 +256,8 @@ async def read_chunk(response: aiohttp.ClientResponse, silence: float | None = N
     try:
         async with asyncio.timeout(silence):
             return await response.content.readany()
+    except TimeoutError:
+        raise errors.StreamError(f"the response of {response.url.origin()} made no progress for {silence} s") from None
     except (aiohttp.ClientError, OSError) as error:
         raise errors.StreamError(f"the response of {response.url.origin()} is incomplete: {error!r}") from error
 
@@ -270,7 +275,13 @@ async def close_websocket(websocket: WebSocket, timeout: float) -> None:
 
 
 def _proxy(node: str) -> str | None:
-    url = URL(node)
-    host = url.host or ""
-    is_direct = host in ("localhost", "::1") or host.startswith("127.") or urllib.request.proxy_bypass(host)
-    return None if is_direct else urllib.request.getproxies().get(url.scheme)
+    """Reads the proxy variables. As for the command line, `NO_PROXY` may list networks, and loopback is direct."""
+    url, proxies = URL(node), urllib.request.getproxies()
+    proxy = proxies.get(url.scheme)
+    if not proxy or url.host == "localhost" or urllib.request.proxy_bypass(f"{url.host}:{url.port}"):
+        return None
+    for network in ("127.0.0.0/8", "::1", *proxies.get("no", "").split(",")):
+        with contextlib.suppress(ValueError):
+            if ipaddress.ip_address(url.host or "") in ipaddress.ip_network(network.strip(), strict=False):
+                return None
+    return proxy if "://" in proxy else f"http://{proxy}"

@@ -57,6 +57,18 @@ fn cert_cluster_creates_files_for_nodes_and_renews_certificates() {
     load(&folder.path().join("node-2"), 2).unwrap();
 }
 
+/// The command made another CA or secret, and replaced the files of the node.
+#[test]
+fn cert_cluster_refuses_a_folder_whose_secrets_were_moved() {
+    for moved in ["ca", "ca/ca.key", "cluster.secret"] {
+        let folder = tempfile::tempdir().unwrap();
+        issue_cluster(args(folder.path(), &["1=a"])).unwrap();
+        std::fs::rename(folder.path().join(moved), folder.path().join("offline")).unwrap();
+        let error = issue_cluster(args(folder.path(), &["1=a"])).unwrap_err();
+        assert!(error.to_string().contains("put it back"), "{moved}: {error}");
+    }
+}
+
 #[test]
 fn client_certificate_is_rejected_as_node_certificate() {
     let folder = tempfile::tempdir().unwrap();

@@ -238,6 +238,16 @@ async fn rejected_requests_are_not_retried() {
     }
 }
 
+/// The second attempt took the lease from the next holder.
+#[tokio::test]
+async fn forced_release_is_not_retried() {
+    let node = ScriptedNode::start([problem(Code::OutcomeUnknown), problem(Code::LeaseNotFound)]).await;
+    let (client, lease) = (client(&[&node.url]), "job".parse().unwrap());
+    let released = client.force_release_lease_now(&lease, None).await;
+    assert_eq!(released.unwrap_err().code(), Some(Code::OutcomeUnknown));
+    assert_eq!(node.requests().len(), 1);
+}
+
 #[tokio::test]
 async fn conditional_changes_are_not_retried_but_deletions_are() {
     let node = ScriptedNode::start([problem(Code::OutcomeUnknown), problem(Code::Changed)]).await;

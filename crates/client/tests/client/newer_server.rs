@@ -5,7 +5,9 @@ use regent_client::types::agent::{AgentStatus, Isolation, SchedulingState};
 use regent_client::types::auth::Role;
 use regent_client::types::command::CommandStatus;
 use regent_client::types::event::Change;
-use regent_client::types::session::{CreateSession, SessionState};
+use regent_client::types::provider::{IdentityProvider, ProviderSpec};
+use regent_client::types::session::{CreateSession, HostLostPolicy, RestartPolicy, SessionState};
+use regent_client::types::template::{AppProtocol, HibernateMode, Manifest, Network, Template};
 use regent_client::types::{Code, Cpu};
 use regent_client::{Client, EventFilter, SessionFilter};
 use serde_json::{Value, json};
@@ -171,4 +173,37 @@ async fn new_field_is_ignored() {
     assert_eq!(client.all_users().await.unwrap()[0].quota.sessions, Some(3));
     let template = client.template(&"t".parse().unwrap()).await.unwrap();
     assert_eq!(template.manifest.spec.default_resources.cpu, Some(Cpu(1_000)));
+}
+
+#[test]
+fn new_value_in_a_template_fails_only_requests() {
+    let spec = json!({
+        "restart": "daily", "onHostLost": "clone", "hibernate": "disk", "network": "intranet",
+        "ports": [{ "containerPort": 1, "appProtocol": "grpc" }, { "containerPort": 2 }],
+    });
+    let manifest = json!({ "metadata": { "name": "t" }, "spec": spec });
+    let template =
+        json!({ "name": "t", "builtIn": false, "manifest": manifest, "createdAt": TIME, "updatedAt": TIME });
+    let spec = serde_json::from_value::<Template>(template)
+        .unwrap()
+        .manifest
+        .spec;
+    assert_eq!(spec.restart, Some(RestartPolicy::Unknown));
+    assert_eq!(spec.on_host_lost, Some(HostLostPolicy::Unknown));
+    assert_eq!(spec.hibernate, Some(HibernateMode::Restart));
+    assert_eq!(spec.network, Network::None);
+    assert_eq!(spec.ports[0].app_protocol, AppProtocol::Tcp);
+    assert_eq!(spec.ports[1].app_protocol, AppProtocol::Http);
+    assert!(serde_json::from_value::<Manifest>(manifest).is_err());
+}
+
+#[test]
+fn new_field_of_a_provider_fails_only_requests() {
+    let spec = json!({ "issuer": "i", "userClaim": "sub", "rules": [{ "claims": {}, "role": "user" }] });
+    let mut provider = with_new_fields(spec);
+    assert!(serde_json::from_value::<ProviderSpec>(provider.clone()).is_err());
+    provider["name"] = "p".into();
+    provider["hasClientSecret"] = false.into();
+    let provider: IdentityProvider = serde_json::from_value(provider).unwrap();
+    assert_eq!(provider.spec.rules[0].role, Role::User);
 }

@@ -206,6 +206,7 @@ impl Monitor {
         } else {
             peer.as_ref().and_then(|peer| peer.silence())
         };
+        let handshake_error = peer.as_ref().and_then(|peer| peer.handshake_error());
         let voter = voters.contains(&id);
         let mut role = report.map_or(Role::Unknown, |report| report.role);
         // openraft reports a voter as a learner until it has contact with a leader.
@@ -237,6 +238,7 @@ impl Monitor {
                 .and_then(|report| report.checkpoints.last())
                 .map(|last| format!("{}:{:016x}", last.index, last.digest)),
             reachable,
+            handshake_error,
             lag_ms: silence.map(millis),
         }
     }

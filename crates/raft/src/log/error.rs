@@ -3,6 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
+use super::record::RecordError;
 use crate::folder::FolderError;
 
 /// Reason why the log failed.
@@ -18,6 +19,16 @@ pub enum LogError {
         /// Data folder of the log.
         place: String,
         /// Description of the damage, with the index if known.
+        what: String,
+    },
+    /// Another version of Regent wrote the data folder in a format that this one cannot read.
+    #[error(
+        "another version of Regent wrote {place}: {what}; keep the folder, and use the version that wrote it"
+    )]
+    Format {
+        /// The data folder.
+        place: String,
+        /// The record and its format version.
         what: String,
     },
     /// The data folder cannot be used.
@@ -62,6 +73,16 @@ pub enum LogError {
 }
 
 impl LogError {
+    /// Returns the error for a record that cannot be decoded.
+    pub(super) fn invalid(place: String, record: &str, error: &RecordError) -> Self {
+        if let RecordError::Version(found) = error {
+            let what = format!("{record} has format version {found}, which this build does not support");
+            return Self::Format { place, what };
+        }
+        let what = format!("{record} is invalid: {error}");
+        Self::Damaged { place, what }
+    }
+
     /// Returns the error and its causes as one line.
     pub(super) fn describe(&self) -> String {
         let mut text = self.to_string();

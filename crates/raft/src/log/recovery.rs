@@ -95,16 +95,11 @@ fn value<T: DeserializeOwned>(engine: &dyn Engine, name: &str) -> Result<Option<
     };
     record::decode_value(&bytes)
         .map(Some)
-        .map_err(|error| LogError::Damaged {
-            place: engine.place(),
-            what: format!("{name}: {error}"),
-        })
+        .map_err(|error| LogError::invalid(engine.place(), name, &error))
 }
 
 /// Decodes the record stored at `index`.
 pub(super) fn decode(engine: &dyn Engine, index: u64, record: &[u8]) -> Result<Entry, LogError> {
-    record::decode_entry(index, record).map_err(|error| LogError::Damaged {
-        place: engine.place(),
-        what: format!("the record at index {index} is invalid: {error}"),
-    })
+    record::decode_entry(index, record)
+        .map_err(|error| LogError::invalid(engine.place(), &format!("the record at index {index}"), &error))
 }

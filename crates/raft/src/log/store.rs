@@ -179,10 +179,7 @@ impl Log {
         };
         record::decode_value(&bytes)
             .map(Some)
-            .map_err(|error| LogError::Damaged {
-                place: engine.place(),
-                what: format!("metadata {name:?} is invalid: {error}"),
-            })
+            .map_err(|error| LogError::invalid(engine.place(), &format!("metadata {name:?}"), &error))
     }
 
     /// Stores a metadata value of at most [`MAX_METADATA`] bytes. The value is durable when this returns.

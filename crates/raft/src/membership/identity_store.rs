@@ -14,6 +14,7 @@ use tokio::time::timeout;
 
 use super::identity::NodeIdentity;
 use super::manifest::{ClusterManifest, IdentityRecord};
+use crate::codec::CodecError;
 use crate::error::StartError;
 use crate::log::{Log, LogError};
 
@@ -32,9 +33,16 @@ pub(crate) fn load(log: &Log, data: &Path) -> Result<Option<IdentityRecord>, Log
         }
         return Err(damaged("the identity record is missing".to_owned()));
     };
-    IdentityRecord::decode(&bytes)
-        .map(Some)
-        .map_err(|error| damaged(format!("the identity record is invalid: {error}")))
+    match IdentityRecord::decode(&bytes) {
+        Ok(record) => Ok(Some(record)),
+        Err(error @ (CodecError::Version { .. } | CodecError::Unreleased)) => Err(LogError::Format {
+            place: data.display().to_string(),
+            what: format!("the identity record has {error}"),
+        }),
+        Err(error @ (CodecError::Empty | CodecError::Malformed(_))) => {
+            Err(damaged(format!("the identity record is invalid: {error}")))
+        }
+    }
 }
 
 /// Like [`load`], but fails if the data folder belongs to another node.
@@ -100,6 +108,26 @@ impl IdentityStore {
             let mut ended = log.ended();
             drop(log);
             let _ = timeout(limit, ended.changed()).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::log::MemoryDisk;
+
+    /// The remedy for damage is to give up the folder.
+    #[tokio::test]
+    async fn folder_of_another_version_is_not_called_damaged() {
+        let log = Log::open(MemoryDisk::default().engine()).unwrap();
+        for (bytes, expected) in [
+            (&b"RGNT\x09"[..], "format version 9"),
+            (&b"\x01"[..], "before release 0.1"),
+        ] {
+            log.put_metadata(IDENTITY, bytes).await.unwrap();
+            let error = load(&log, Path::new("data")).unwrap_err().to_string();
+            assert!(error.contains(expected) && !error.contains("damaged"), "{error}");
         }
     }
 }

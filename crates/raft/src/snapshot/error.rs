@@ -17,7 +17,11 @@ pub enum SnapshotError {
         what: String,
     },
     /// The file has a format version that this build does not support.
-    #[error("the snapshot {} has format version {found}, but this build supports version {supported}", path.display())]
+    #[error(
+        "the snapshot {} has format version {found}, but this build supports version {supported}: use the version of \
+         Regent that wrote it",
+        path.display()
+    )]
     Version {
         /// The snapshot file.
         path: PathBuf,
@@ -25,6 +29,18 @@ pub enum SnapshotError {
         found: u16,
         /// Version that this build supports.
         supported: u16,
+    },
+    /// The checksums match, but the content is not in the format of this build.
+    #[error(
+        "the snapshot {} has valid checksums, but this build cannot read its content ({what}); probably a build before \
+         release 0.1 wrote it: use the version of Regent that wrote it",
+        path.display()
+    )]
+    Content {
+        /// The snapshot file.
+        path: PathBuf,
+        /// Error of the decoder.
+        what: String,
     },
     /// The cluster's feature level is higher than this program supports.
     #[error(transparent)]

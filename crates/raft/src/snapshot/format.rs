@@ -32,7 +32,8 @@ use super::error::SnapshotError;
 use crate::codec;
 use crate::config::{LogId, SnapshotMeta, StoredMembership};
 
-/// Version of this format. A new format gets the next number, and old versions stay readable.
+/// Version of this format. A new format gets the next number, and old versions stay readable. The first four fields
+/// never change, so that every program can tell another version from damage.
 const VERSION: u16 = 1;
 
 pub(super) const MAGIC: &[u8; 8] = b"RGNTSTAT";
@@ -131,6 +132,8 @@ pub(crate) fn read(path: &Path, input: &mut impl Read) -> Result<(Header, State)
     })?;
     let mut reader = RecordReader::default();
     let mut raw = Vec::new();
+    // After an invalid record, the remaining checksums decide whether the file is damaged or has another format.
+    let mut invalid = None;
     // Decode the records here, and build the state from them in another thread.
     let (read, built) = thread::scope(|scope| {
         let (queue, records) = mpsc::sync_channel(QUEUED_FRAMES);
@@ -140,27 +143,36 @@ pub(crate) fn read(path: &Path, input: &mut impl Read) -> Result<(Header, State)
             Ok::<_, CodecError>(builder)
         });
         let read = input.frames(|input, number, raw_len, packed| {
+            if invalid.is_some() {
+                return Ok(());
+            }
             raw.resize(raw_len, 0);
             let unpacked = unpacker.decompress_to_buffer(packed, &mut raw);
             if unpacked.ok() != Some(raw_len) {
                 return Err(input.damaged(format!("frame {number} cannot be decompressed")));
             }
-            let records = reader.read(&raw);
-            let records = records.map_err(|error| input.damaged(format!("frame {number}: {error}")))?;
-            // Fails only if building the state has failed, which is reported below.
-            queue
-                .send(records)
-                .map_err(|_| input.damaged(format!("frame {number} follows an invalid record")))
+            invalid = match reader.read(&raw) {
+                // Fails only if building the state has failed, which is reported below.
+                Ok(records) => queue
+                    .send(records)
+                    .err()
+                    .map(|_| format!("frame {number} follows an invalid record")),
+                Err(error) => Some(format!("frame {number}: {error}")),
+            };
+            Ok(())
         });
         drop(queue);
         let built = building.join();
         (read, built.unwrap_or_else(|panic| resume_unwind(panic)))
     });
-    let builder = built.map_err(|error| input.damaged(error.to_string()))?;
     read?;
+    let builder = built.map_err(|error| input.unreadable(error.to_string()))?;
+    if let Some(what) = invalid {
+        return Err(input.unreadable(what));
+    }
     let state = builder
         .finish(&reader)
-        .map_err(|error| input.damaged(error.to_string()))?;
+        .map_err(|error| input.unreadable(error.to_string()))?;
     if (state.revision_base(), state.feature_level()) != (header.revision_base, header.feature_level) {
         return Err(input.damaged("the header does not match the state".to_owned()));
     }
@@ -266,13 +278,6 @@ impl<'a, R: Read> SnapshotReader<'a, R> {
         let version = u16::from_le_bytes(version);
         let length = self.u32()?;
         let checksum = self.u32()?;
-        if version != VERSION {
-            return Err(SnapshotError::Version {
-                path: self.path.to_owned(),
-                found: version,
-                supported: VERSION,
-            });
-        }
         if length > MAX_HEADER_BYTES {
             return Err(self.damaged(format!("the header has an invalid length of {length} bytes")));
         }
@@ -281,7 +286,14 @@ impl<'a, R: Read> SnapshotReader<'a, R> {
         if header_checksum(version, &body) != checksum {
             return Err(self.damaged("checksum mismatch in the header".to_owned()));
         }
-        codec::decode_body(&body).map_err(|error| self.damaged(format!("the header is invalid: {error}")))
+        if version != VERSION {
+            return Err(SnapshotError::Version {
+                path: self.path.to_owned(),
+                found: version,
+                supported: VERSION,
+            });
+        }
+        codec::decode_body(&body).map_err(|error| self.unreadable(format!("the header is invalid: {error}")))
     }
 
     fn trailer(&mut self, frames: u64) -> Result<(), SnapshotError> {
@@ -325,6 +337,13 @@ impl<'a, R: Read> SnapshotReader<'a, R> {
             path: self.path.to_owned(),
             what: "cannot read the snapshot",
             source,
+        }
+    }
+
+    fn unreadable(&self, what: String) -> SnapshotError {
+        SnapshotError::Content {
+            path: self.path.to_owned(),
+            what,
         }
     }
 

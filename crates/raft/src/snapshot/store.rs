@@ -82,9 +82,9 @@ impl SnapshotStore {
                     store.set_aside(&damaged)?;
                     return Ok((store, Some(RestoredSnapshot { meta, state })));
                 }
-                // The snapshot is intact, but this program must not run on its feature level. Do not fall
-                // back to an older snapshot.
-                Err(error @ SnapshotError::Level(_)) => return Err(error),
+                // The snapshot is intact, but this program does not support its feature level or format. Do not
+                // fall back to an older snapshot.
+                Err(error @ (SnapshotError::Level(_) | SnapshotError::Version { .. })) => return Err(error),
                 Err(error) => {
                     warn!(%error, "failed to read snapshot; trying an older one");
                     unusable.push(error.to_string());

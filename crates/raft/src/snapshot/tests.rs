@@ -213,6 +213,26 @@ fn snapshot_of_a_higher_feature_level_is_refused_and_kept() {
     assert_eq!(files(data.path(), "snapshot").len(), 2);
 }
 
+#[test]
+fn snapshot_of_another_format_is_refused_and_kept() {
+    let data = tempfile::tempdir().unwrap();
+    let (store, _) = SnapshotStore::open(data.path(), None, Offload::Threads).unwrap();
+    store.write(&state(5, 10), &meta(5)).unwrap();
+    let path = files(data.path(), "snapshot").remove(0);
+    let mut bytes = fs::read(&path).unwrap();
+    bytes[8..10].copy_from_slice(&99_u16.to_le_bytes());
+    let flipped = format::read(&path, &mut &bytes[..]);
+    assert!(matches!(flipped, Err(SnapshotError::Damaged { .. })));
+
+    let body = u32::from_le_bytes(bytes[10..14].try_into().unwrap()) as usize;
+    let checksum = format::header_checksum(99, &bytes[18..18 + body]);
+    bytes[14..18].copy_from_slice(&checksum.to_le_bytes());
+    fs::write(&path, bytes).unwrap();
+    let error = SnapshotStore::open(data.path(), None, Offload::Threads).unwrap_err();
+    assert!(error.to_string().contains("has format version 99"), "{error}");
+    assert!(path.exists());
+}
+
 #[tokio::test]
 async fn received_snapshot_is_verified_before_installation() {
     let from = tempfile::tempdir().unwrap();

@@ -67,6 +67,8 @@ pub(crate) enum ConnectionState {
         refuses: bool,
         /// Error of the last attempt.
         why: String,
+        /// True if the handshake failed for a reason that an operator must fix.
+        is_fault: bool,
     },
     /// The peer rejected this node permanently; see [`NodeIdentity::is_permanent`].
     Refused(Refusal),
@@ -105,6 +107,7 @@ impl Channel {
             since: Instant::now(),
             refuses: false,
             why: "not connected yet".to_owned(),
+            is_fault: false,
         });
         let retry_now = Arc::new(Notify::new());
         let task = ChannelTask {
@@ -203,6 +206,7 @@ impl ChannelTask {
                         since: Instant::now(),
                         refuses: false,
                         why: error.to_string(),
+                        is_fault: false,
                     });
                     if matches!(error, ConnectionError::Closed) && self.queue.is_closed() {
                         return;
@@ -229,6 +233,7 @@ impl ChannelTask {
                     };
                     let refuses =
                         refused || error.is_closed_port() && self.connected_to.as_ref() == Some(&addr);
+                    let is_fault = error.is_fault();
                     self.state.send_replace(match error {
                         ConnectionError::Refused(refusal) if self.identity.is_permanent(&refusal) => {
                             ConnectionState::Refused(refusal)
@@ -237,6 +242,7 @@ impl ChannelTask {
                             since,
                             refuses,
                             why: text,
+                            is_fault,
                         },
                     });
                 }

@@ -29,6 +29,7 @@ use tokio::time::timeout;
 
 use super::connection::{Connection, ConnectionError};
 use super::wire::{Hello, Nonce, PROTOCOL, Purpose, decode, encode};
+use crate::codec::CodecError;
 use crate::membership::identity::NodeIdentity;
 use crate::membership::manifest::Incarnation;
 use crate::membership::refusal::Refusal;
@@ -101,15 +102,17 @@ pub(crate) async fn dial(
         ));
         connection.writer.send(hello.clone()).await?;
 
-        let challenge = match decode::<ServerReply>(&connection.first().await?)? {
-            ServerReply::Challenge(challenge) => challenge,
-            ServerReply::Protocol(theirs) => {
+        let challenge = match decode::<ServerReply>(&connection.first().await?) {
+            Ok(ServerReply::Challenge(challenge)) => challenge,
+            // The reply of a server with another protocol starts with its own version.
+            Ok(ServerReply::Protocol(theirs)) | Err(CodecError::Version { found: theirs, .. }) => {
                 return Err(Refusal::Protocol {
                     theirs,
                     ours: PROTOCOL,
                 }
                 .into());
             }
+            Err(error) => return Err(error.into()),
         };
         let secret = identity.secret();
         connection
@@ -278,6 +281,24 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[tokio::test]
+    async fn reply_in_another_protocol_names_both_versions() {
+        let (listener, addr) = server().await;
+        let (client, other) = (identity(2), PROTOCOL + 1);
+        let newer_server = async {
+            let stream = Stream::from_tcp(listener.accept().await.unwrap().0).unwrap();
+            let mut connection = Connection::new(stream, NodeId(2), HANDSHAKE_MAX_FRAME);
+            connection.first().await.unwrap();
+            let reply = bytes::Bytes::from(crate::codec::encode(other, &ServerReply::Protocol(other)));
+            connection.writer.send(reply).await.unwrap();
+        };
+        let (dialed, ()) = tokio::join!(dial(&client, NodeId(1), &addr, Purpose::Control), newer_server);
+        assert!(matches!(
+            dialed,
+            Err(ConnectionError::Refused(Refusal::Protocol { theirs, ours: PROTOCOL })) if theirs == other
+        ));
     }
 
     #[tokio::test]

@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use regent_panics::{Panicked, contain};
 use regent_types::NodeId;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SetOnce, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -41,6 +41,10 @@ const MAX_CONCURRENT_REQUESTS: usize = 512;
 /// Interval of checking that a connected peer is still a member.
 const MEMBERSHIP_CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(500);
 
+/// Maximum time that a connection for entries or a snapshot waits for openraft to start. Below the shortest replication
+/// timeout, so that the leader has not given up on the connection.
+const RAFT_START_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
+
 /// Maximum number of distinct rejections remembered, so that each is logged only once.
 const MAX_LOGGED_ERRORS: usize = 64;
 
@@ -50,8 +54,8 @@ pub(crate) trait PeerHandler: Send + Sync + 'static {
     fn handle(self: Arc<Self>, from: NodeId, request: Request) -> BoxFuture<'static, Response>;
     /// Accepts a byte stream for the node's service.
     fn accept_stream(&self, header: Bytes) -> Result<StreamHandler, String>;
-    /// Returns openraft once it is running.
-    fn raft(&self) -> Option<Raft>;
+    /// Returns openraft, which is set once it is running.
+    fn raft(&self) -> &SetOnce<Raft>;
     /// Returns the data folder, where received snapshots are stored.
     fn data(&self) -> &Path;
     /// Returns where blocking file operations run.
@@ -191,16 +195,23 @@ async fn serve_purpose(
         Purpose::Identity | Purpose::Control | Purpose::Work => {
             serve_requests(connection, purpose, handler).await
         }
-        Purpose::Log => match handler.raft() {
+        Purpose::Log => match wait_for_raft(handler.raft()).await {
             Some(raft) => replicate::serve(connection, raft, move || handler.record_contact(peer)).await,
             None => Refusal::ClusterNotFormed.into(),
         },
         Purpose::Stream => tunnel::serve(connection, |header| handler.accept_stream(header)).await,
-        Purpose::Snapshot => match handler.raft() {
+        Purpose::Snapshot => match wait_for_raft(handler.raft()).await {
             Some(raft) => snapshot::receive(connection, &raft, handler.data(), handler.offload()).await,
             None => Refusal::ClusterNotFormed.into(),
         },
     }
+}
+
+/// Waits until openraft has applied the stored log. The leader connects as soon as it hears from a restarted node, which is
+/// earlier. After a refusal, the node would get its missing entries only at the end of the leader's backoff.
+async fn wait_for_raft(raft: &SetOnce<Raft>) -> Option<Raft> {
+    let started = tokio::time::timeout(RAFT_START_TIMEOUT, raft.wait()).await;
+    started.ok().cloned()
 }
 
 async fn serve_requests(

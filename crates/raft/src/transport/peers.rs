@@ -91,6 +91,15 @@ impl Peer {
         refuses && Arc::strong_count(&self.accepted) == 1
     }
 
+    /// Returns the error of the last handshake with the peer, if an operator must fix it.
+    pub(crate) fn handshake_error(&self) -> Option<String> {
+        match &*self.control.state().borrow() {
+            ConnectionState::Down { why, is_fault, .. } => is_fault.then(|| why.clone()),
+            ConnectionState::Refused(refusal) => Some(refusal.to_string()),
+            ConnectionState::Up => None,
+        }
+    }
+
     /// Returns the time since the last contact, or `None` if there was none.
     pub(crate) fn silence(&self) -> Option<Duration> {
         self.last_contact.elapsed()

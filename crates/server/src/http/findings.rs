@@ -91,6 +91,13 @@ pub(super) fn find(
             (true, true, 0) => "; the cluster cannot tolerate another failed voter",
             _ => "",
         };
+        if let Some(error) = &member.handshake_error {
+            found.push(format!(
+                "node {} at {} is unreachable{warning}. The handshake failed: {error}",
+                member.id, member.peer
+            ));
+            continue;
+        }
         found.push(format!(
             "node {} at {} is unreachable{warning}. Start it or repair its network; if its machine or data is lost, add \
              another node (`regent cluster add`) and remove this one (`regent cluster remove {0}`)",

@@ -286,6 +286,12 @@ impl Tables {
         Some(old)
     }
 
+    /// Returns the tables without records.
+    pub fn empty_tables(&self) -> impl Iterator<Item = RecordKind> {
+        let all = RecordKind::ALL.iter().copied();
+        all.filter(|kind| self.records(*kind).next().is_none())
+    }
+
     /// Returns all records, in the order of the tables.
     pub(crate) fn all(&self) -> impl Iterator<Item = AnyRecord> {
         RecordKind::ALL.iter().flat_map(|kind| self.records(*kind))

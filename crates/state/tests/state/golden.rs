@@ -1,8 +1,7 @@
 //! Checks that the encoding of operations does not change.
 //!
 //! Logs and snapshots outlive the program that wrote them. `golden/requests.txt` contains one encoded example of each
-//! operation, in hexadecimal. `REGENT_UPDATE_GOLDEN=1` adds missing lines. Existing lines must not change after a
-//! release.
+//! operation, in hexadecimal. `REGENT_UPDATE_GOLDEN=1` adds missing lines. Existing lines must not change.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

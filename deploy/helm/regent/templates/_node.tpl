@@ -1,0 +1,155 @@
+{{/* Pod template and claim of a StatefulSet. Takes the root and a joined node, or `false` for the first nodes. */}}
+{{- define "regent.node" -}}
+{{- $joined := last . -}}
+{{- $ := first . -}}
+{{- $name := include "regent.name" $ -}}
+{{- $values := $.Values.nodes -}}
+selector:
+  matchLabels:
+    app.kubernetes.io/name: {{ $name }}
+    {{- with $joined }}
+    regent.dev/node: {{ quote .id }}
+    {{- end }}
+template:
+  metadata:
+    labels:
+      app.kubernetes.io/name: {{ $name }}
+      {{- with $joined }}
+      regent.dev/node: {{ quote .id }}
+      {{- end }}
+    {{- with $values.podAnnotations }}
+    annotations: {{- toYaml . | nindent 6 }}
+    {{- end }}
+  spec:
+    # Nodes do not use the Kubernetes API.
+    automountServiceAccountToken: false
+    {{- include "regent.podSettings" (list $ $values) | nindent 4 }}
+    # Longer than the graceful shutdown of a node.
+    terminationGracePeriodSeconds: 20
+    # The loss of a machine with two nodes would end the quorum.
+    affinity:
+      podAntiAffinity:
+        {{- if eq $values.antiAffinity "required" }}
+        requiredDuringSchedulingIgnoredDuringExecution:
+          - topologyKey: kubernetes.io/hostname
+            labelSelector:
+              matchLabels:
+                app.kubernetes.io/name: {{ $name }}
+        {{- else }}
+        preferredDuringSchedulingIgnoredDuringExecution:
+          - weight: 100
+            podAffinityTerm:
+              topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels:
+                  app.kubernetes.io/name: {{ $name }}
+        {{- end }}
+    securityContext:
+      {{- include "regent.podSecurity" $ | nindent 6 }}
+      # Change permissions of new volumes only. A later change would open the data folder to the group, and then the
+      # node refuses to start.
+      fsGroupChangePolicy: OnRootMismatch
+    containers:
+      - name: node
+        {{- include "regent.image" $ | nindent 8 }}
+        # All settings of the node.
+        args:
+          - server
+          - --node-id={{ if $joined }}{{ $joined.id }}{{ else }}from-hostname{{ end }}
+          - --data=/data/node
+          - --http=0.0.0.0:8000
+          - --peer=0.0.0.0:7000
+          {{- if $joined }}
+          # Used by the first start only.
+          - --join=https://{{ $name }}-api.{{ $.Release.Namespace }}:8000
+          - --join-token-file=/etc/regent/join
+          {{- else }}
+          - --members={{ include "regent.members" $ }}
+          {{- end }}
+          - --advertise-peer=$(POD_NAME).{{ $name }}:7000
+          - --advertise-http=https://$(POD_NAME).{{ $name }}:8000
+          {{- if not $joined }}
+          - --cluster-secret-file=/etc/regent/cluster.secret
+          - --bootstrap-token-file=/etc/regent/admin.token
+          {{- end }}
+          {{- with $.Values.sessions.domain }}
+          - --session-domain={{ if $.Values.ingress.enabled }}https://{{ end }}{{ . }}
+          {{- else }}
+          # Opens sessions in browsers under NAME.apps.example.org.
+          #- --session-domain=apps.example.org
+          {{- end }}
+          {{- if $.Values.ingress.enabled }}
+          - --console-url=https://{{ $.Values.ingress.host }}
+          {{- with $.Values.ingress.trustedProxies }}
+          - --trusted-proxies={{ join "," . }}
+          {{- end }}
+          {{- end }}
+          # The node reloads these files when they change.
+          - --tls-cert=/etc/regent/{{ if not $joined }}$(POD_NAME)/{{ end }}node.pem
+          - --tls-key=/etc/regent/{{ if not $joined }}$(POD_NAME)/{{ end }}node.key
+          - --tls-ca=/etc/regent/ca.pem
+          {{- range $values.extraArgs }}
+          - {{ quote . }}
+          {{- end }}
+        env:
+          - name: POD_NAME
+            valueFrom:
+              fieldRef:
+                fieldPath: metadata.name
+        ports:
+          - {name: http, containerPort: 8000}
+          - {name: peer, containerPort: 7000}
+        # Restarts a node only if it does not respond at all. A node without a quorum passes this probe.
+        livenessProbe:
+          httpGet: {path: /livez, port: http, scheme: HTTPS}
+          initialDelaySeconds: 5
+          periodSeconds: 10
+          timeoutSeconds: 5
+          failureThreshold: 6
+        readinessProbe:
+          httpGet: {path: /readyz, port: http, scheme: HTTPS}
+          periodSeconds: 2
+          timeoutSeconds: 2
+          failureThreshold: 2
+        resources: {{- toYaml $values.resources | nindent 10 }}
+        securityContext: {{- include "regent.containerSecurity" $ | nindent 10 }}
+        volumeMounts:
+          - {name: data, mountPath: /data}
+          - {name: cluster, mountPath: /etc/regent, readOnly: true}
+    volumes:
+      # Owned by root and readable for the group in `fsGroup`.
+      - name: cluster
+        projected:
+          {{- include "regent.secretMode" $ | nindent 10 }}
+          sources:
+            {{- if $joined }}
+            - secret:
+                name: {{ include "regent.clusterSecret" $ }}
+                items: [{key: ca.pem, path: ca.pem}]
+            - secret:
+                name: {{ $joined.secret }}
+                items: [{key: tls.crt, path: node.pem}, {key: tls.key, path: node.key}]
+            - secret: {name: {{ $name }}-{{ $joined.id }}-join}
+            {{- else }}
+            - secret: {name: {{ include "regent.clusterSecret" $ }}}
+            # All pods of a StatefulSet have the same volumes. Each node reads the folder with its pod's name.
+            {{- range include "regent.nodes" $ | fromJsonArray }}
+            {{- if not .joined }}
+            - secret:
+                name: {{ .secret }}
+                items: [{key: tls.crt, path: {{ .pod }}/node.pem}, {key: tls.key, path: {{ .pod }}/node.key}]
+            {{- end }}
+            {{- end }}
+            {{- end }}
+volumeClaimTemplates:
+  - metadata:
+      name: data
+    spec:
+      accessModes: [ReadWriteOnce]
+      {{- with $values.storage.className }}
+      storageClassName: {{ quote . }}
+      {{- end }}
+      resources:
+        requests:
+          storage: {{ $values.storage.size }}
+{{- end }}

@@ -1,0 +1,199 @@
+{{- if .Values.agent.enabled -}}
+{{- $name := include "regent.name" . -}}
+{{- $agent := printf "%s-agent" $name -}}
+{{- $sessions := include "regent.sessionNamespace" . -}}
+{{- $servers := list -}}
+{{- range include "regent.nodes" . | fromJsonArray -}}
+  {{- if not .removed }}{{ $servers = append $servers (printf "https://%s.%s:8000" .pod $name) }}{{ end -}}
+{{- end -}}
+{{- if .Values.sessions.createNamespace -}}
+# Sessions have a separate namespace, because the agent can create pods there and a pod can mount every secret of its
+# namespace. A compromised agent can access the sessions and its own token, but no secrets of the nodes.
+apiVersion: v1
+kind: Namespace
+metadata:
+  name: {{ quote $sessions }}
+  labels:
+    # Must match the agent's `--kubernetes-pod-security`: `restricted` (default) or `baseline`.
+    pod-security.kubernetes.io/enforce: {{ .Values.sessions.podSecurity }}
+  {{- if .Values.sessions.keepNamespace }}
+  annotations:
+    helm.sh/resource-policy: keep
+  {{- end }}
+{{- end }}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ $agent }}
+  namespace: {{ quote .Release.Namespace }}
+---
+# The replicas elect their leader through the control plane and need no Kubernetes permission for it. The tests run the
+# agent with exactly this Role.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: {{ $agent }}
+  namespace: {{ quote $sessions }}
+rules:
+  # Each session is a Deployment. `watch` detects a deletion by another client.
+  - apiGroups: [apps]
+    resources: [deployments]
+    verbs: [get, list, watch, create, patch, delete]
+  # Ports and homes of sessions.
+  - apiGroups: [""]
+    resources: [services, persistentvolumeclaims]
+    verbs: [get, list, create, patch, delete]
+  # Network policies keep the sessions of different users apart. The agent starts no session without them.
+  - apiGroups: [networking.k8s.io]
+    resources: [networkpolicies]
+    verbs: [get, list, create, patch, delete]
+  # Status of the sessions' pods. `delete` shortens the grace period of a pod that is being deleted.
+  - apiGroups: [""]
+    resources: [pods]
+    verbs: [list, watch, delete]
+  # Connections to ports of sessions. Kubernetes 1.35 and later also require `create`.
+  - apiGroups: [""]
+    resources: [pods/portforward]
+    verbs: [get, create]
+  # Logs of sessions, and programs that users start in them.
+  - apiGroups: [""]
+    resources: [pods/log]
+    verbs: [get]
+  - apiGroups: [""]
+    resources: [pods/exec]
+    verbs: [get, create]
+  # The fence, which stores the highest fencing token. `resourceNames` cannot restrict it: RBAC ignores them for
+  # `create`, and the name contains the agent's id.
+  - apiGroups: [""]
+    resources: [configmaps]
+    verbs: [get, create, patch]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: {{ $agent }}
+  namespace: {{ quote $sessions }}
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: Role
+  name: {{ $agent }}
+subjects:
+  - kind: ServiceAccount
+    name: {{ $agent }}
+    namespace: {{ quote .Release.Namespace }}
+---
+# Denies all connections to the agent's pods, also those from sessions.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ $agent }}
+  namespace: {{ quote .Release.Namespace }}
+spec:
+  podSelector:
+    matchLabels:
+      app.kubernetes.io/name: {{ $agent }}
+  policyTypes: [Ingress]
+---
+# Allows the agent to connect to sessions with a runtime class. Kubernetes cannot forward ports into gVisor or Kata.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: allow-agent
+  namespace: {{ quote $sessions }}
+spec:
+  podSelector:
+    matchLabels:
+      regent.dev/direct: "true"
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - namespaceSelector:
+            matchLabels:
+              kubernetes.io/metadata.name: {{ quote .Release.Namespace }}
+          podSelector:
+            matchLabels:
+              app.kubernetes.io/name: {{ $agent }}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ $agent }}
+  namespace: {{ quote .Release.Namespace }}
+  labels:
+    app.kubernetes.io/name: {{ $agent }}
+spec:
+  replicas: {{ .Values.agent.replicas }}
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: {{ $agent }}
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: {{ $agent }}
+      {{- with .Values.agent.podAnnotations }}
+      annotations: {{- toYaml . | nindent 8 }}
+      {{- end }}
+    spec:
+      serviceAccountName: {{ $agent }}
+      {{- include "regent.podSettings" (list . .Values.agent) | nindent 6 }}
+      # Spread the replicas, so that the loss of one machine ends only one of them. Sessions run without the agent.
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              app.kubernetes.io/name: {{ $agent }}
+      securityContext: {{- include "regent.podSecurity" . | nindent 8 }}
+      containers:
+        - name: agent
+          {{- include "regent.image" . | nindent 10 }}
+          args:
+            - agent
+            - run
+            - --agent-id={{ .Values.agent.id }}
+            - --runtime=kubernetes
+            - --kubernetes-namespace={{ $sessions }}
+            {{- if ne .Values.sessions.podSecurity "restricted" }}
+            - --kubernetes-pod-security={{ .Values.sessions.podSecurity }}
+            {{- end }}
+            - --replica=$(POD_NAME)
+            - --servers={{ join "," $servers }}
+            - --ca-file=/etc/regent/ca.pem
+            - --token-file=/etc/regent/token
+            - --data=/data
+            {{- range .Values.agent.extraArgs }}
+            - {{ quote . }}
+            {{- end }}
+          env:
+            - name: POD_NAME
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.name
+          resources: {{- toYaml .Values.agent.resources | nindent 12 }}
+          securityContext: {{- include "regent.containerSecurity" . | nindent 12 }}
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            - {name: agent, mountPath: /etc/regent, readOnly: true}
+      volumes:
+        # Owned by root and readable for the group in `fsGroup`. The pod waits until the token exists.
+        - name: agent
+          {{- with .Values.existingSecrets.agent }}
+          secret:
+            secretName: {{ . }}
+          {{- else }}
+          projected:
+            sources:
+              - secret:
+                  name: {{ $agent }}-token
+                  items: [{key: token, path: token}]
+              - secret:
+                  name: {{ include "regent.clusterSecret" . }}
+                  items: [{key: ca.pem, path: ca.pem}]
+          {{- end }}
+            {{- include "regent.secretMode" . | nindent 12 }}
+        # Journal of this replica. It can be lost, because the agent finds running sessions by their labels.
+        - name: data
+          emptyDir: {}
+{{- end }}

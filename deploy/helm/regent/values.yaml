@@ -1,0 +1,111 @@
+image:
+  # Image of nodes and agent. Push it to a registry that your cluster can reach.
+  repository: regent
+  # [default: the chart's appVersion]
+  tag: ""
+  # [default: as in Kubernetes]
+  pullPolicy: ""
+  # Names of Secrets with registry credentials. Sessions do not use them.
+  pullSecrets: []
+
+nodes:
+  # Number of nodes at the first start: 1, 3 or 5. It cannot change later; use `joined` and `removed`.
+  replicas: 3
+  # Ids of nodes that join later, such as [4]. Each needs a Secret NAME-ID-join with a join token.
+  joined: []
+  # Ids of first nodes that no longer get a pod, such as [3].
+  removed: []
+  # With OnDelete, you restart joined nodes after an upgrade. Otherwise they restart together with another node, which
+  # can interrupt the quorum.
+  joinedUpdateStrategy: OnDelete
+  # `required` never puts two nodes on one machine. Use `preferred` to try Regent on fewer machines.
+  antiAffinity: required
+  # Claim of each node. Kubernetes refuses later changes of these values.
+  storage:
+    size: 8Gi
+    # [default: that of the cluster]
+    className: ""
+  # Further flags of `regent server`, such as [--log-format=json].
+  extraArgs: []
+  resources:
+    requests: {cpu: 100m, memory: 128Mi}
+    limits: {memory: 1Gi}
+  podAnnotations: {}
+  nodeSelector: {}
+  tolerations: []
+  priorityClassName: ""
+
+agent:
+  enabled: true
+  id: k8s
+  replicas: 3
+  # Further flags of `regent agent run`. Set the capacity for sessions here, such as [--cpu=64, --memory=256Gi].
+  extraArgs: []
+  # Image with sh, sed, base64 and curl for the Job that requests the agent's token. The Job reads the admin token.
+  tokenJobImage: quay.io/curl/curl:8.11.1
+  resources:
+    requests: {cpu: 50m, memory: 64Mi}
+    limits: {memory: 256Mi}
+  podAnnotations: {}
+  nodeSelector: {}
+  tolerations: []
+  priorityClassName: ""
+
+sessions:
+  # Namespace for sessions alone [default: NAMESPACE-NAME-sessions, or NAME-sessions if both are equal]
+  namespace: ""
+  # If false, create the namespace yourself, with the label pod-security.kubernetes.io/enforce.
+  createNamespace: true
+  # If false, `helm uninstall` deletes the namespace with all sessions and their homes.
+  keepNamespace: true
+  # `restricted`, or `baseline` to allow root inside containers.
+  podSecurity: restricted
+  # Opens sessions in browsers at https://SESSION.DOMAIN, such as apps.example.org. Needs a wildcard DNS record.
+  domain: ""
+
+# Certificates that the chart issues. Changes apply when `revision` increases.
+certificates:
+  # Increase it to renew the certificates of all nodes. The CA, which is valid for ten years, stays.
+  revision: 1
+  days: 1825
+  # Further names and addresses at which clients reach the nodes.
+  extraNames: []
+  extraAddresses: []
+
+# Names of your own Secrets, in place of generated ones. `helm template` and Argo CD need `cluster` and `nodes`.
+existingSecrets:
+  # Keys: cluster.secret, admin.token, ca.pem
+  cluster: ""
+  # One for each node id, such as {1: node-1, 2: node-2, 3: node-3}. Keys: tls.crt, tls.key
+  nodes: {}
+  # Replaces the Job that requests the agent's token. Keys: token, ca.pem
+  agent: ""
+
+# The Service NAME-api, for clients.
+service:
+  type: ClusterIP
+  annotations: {}
+
+# Routes `host` and the wildcard of `sessions.domain` to the nodes, over TLS.
+ingress:
+  enabled: false
+  className: ""
+  # Host name of the API and the console, such as regent.example.org.
+  host: ""
+  # Secret with a certificate for both names [default: the controller's certificate]
+  tlsSecret: ""
+  # Secret with the cluster's CA as ca.crt, for the controller. Required with `existingSecrets.cluster`.
+  caSecret: ""
+  # Addresses or networks of the controller's pods. Without them, all users share one limit of failed logins.
+  trustedProxies: []
+  # Added to the annotations for ingress-nginx, which they can override.
+  annotations: {}
+
+# Only nodes can connect to the peer port. The policies of the agent and the sessions always exist.
+networkPolicy:
+  enabled: true
+  # Peers of a NetworkPolicy that can connect to the API, besides the pods of this release [default: all]
+  apiFrom: []
+
+# DNS settings of all pods of the release.
+dnsConfig: {}

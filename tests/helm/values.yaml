@@ -1,0 +1,15 @@
+# Adapts the chart to the test cluster, which has one machine and small volumes, and enables the optional objects.
+image: {tag: old}
+nodes:
+  antiAffinity: preferred
+  storage: {size: 1Gi, className: manual}
+  # For busy machines.
+  extraArgs: [--election-timeout=3s]
+agent:
+  replicas: 2
+  tokenJobImage: regent-test-curl:1
+  extraArgs: [--kubernetes-home-size=1Gi, --lease-ttl=15s]
+sessions: {domain: apps.example.org}
+ingress: {enabled: true, host: regent.example.org, trustedProxies: [192.0.2.0/24]}
+networkPolicy:
+  apiFrom: [{ipBlock: {cidr: 198.18.0.0/15}}]
