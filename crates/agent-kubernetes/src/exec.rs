@@ -152,13 +152,17 @@ async fn start_shell(
     if let Some((pid, output)) = take_pid(connection.output).await? {
         return Ok(Some((pid, Connection { output, ..connection })));
     }
-    // Only a status proves that the program is not running.
-    exit_code(connection.status.await).map_err(|error| RuntimeError::Engine {
-        what: format!("cannot start a program in pod {pod}"),
+    // Only a failure shows that the program has not run. The caller would start it again.
+    let error = match exit_code(connection.status.await) {
+        Ok(0) => "the container engine lost the output".to_owned(),
+        Ok(_) => return Ok(None),
+        Err(error) => error,
+    };
+    Err(RuntimeError::Engine {
+        what: format!("cannot run a program in pod {pod}"),
         retryable: false,
         source: error.into(),
-    })?;
-    Ok(None)
+    })
 }
 
 async fn start(
@@ -169,7 +173,8 @@ async fn start(
 ) -> Result<Connection, RuntimeError> {
     let params = AttachParams {
         container: Some(CONTAINER.to_owned()),
-        stdin: request.stdin,
+        // containerd discards the output of a terminal that has no input.
+        stdin: request.stdin || request.tty,
         stdout: true,
         // A terminal has one output.
         stderr: !request.tty,

@@ -40,7 +40,8 @@ fi
 exit 1
 "#;
 /// Prints its process id, copies one line of input into a new pipe, and keeps that open until the end of the input.
-const HOLD: &str = r#"exec 3<&0; : | /bin/sh -c 'exec 4> "/proc/$$/fd/0" <&3; echo "$$"
+/// Keeps both ends open, because the line can arrive before its reader.
+const HOLD: &str = r#"exec 3<&0; : | /bin/sh -c 'exec 4<> "/proc/$$/fd/0" <&3; echo "$$"
 IFS= read -r line && printf "%s\n" "$line" >&4 && read -r line'"#;
 
 /// Returns the command that starts the writer of the pipe.

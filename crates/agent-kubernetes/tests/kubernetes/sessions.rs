@@ -34,7 +34,7 @@ async fn exit_cause_is_reported_and_stored() {
     for generation in 1..=OUT_OF_MEMORY_ATTEMPTS {
         greedy.generation = generation;
         runtime.start(&greedy).await.unwrap();
-        let exit = exit_of(&mut events, &greedy.session).await;
+        let exit = exit_of(&mut events, &greedy).await;
         if exit != Exit::Signal(9) || generation == OUT_OF_MEMORY_ATTEMPTS {
             assert_eq!(exit, Exit::OutOfMemory);
             break;
@@ -44,7 +44,7 @@ async fn exit_cause_is_reported_and_stored() {
     let killed = shell(session("killed"), SLEEP);
     runtime.start(&killed).await.unwrap();
     kill_container(&namespace, &killed.session).await;
-    assert_eq!(exit_of(&mut events, &killed.session).await, Exit::Signal(9));
+    assert_eq!(exit_of(&mut events, &killed).await, Exit::Signal(9));
 
     // The exits are stored in the Deployments, so they are still known after the pods are deleted. `list` sorts by name.
     eventually("the pod to be deleted", async || {
@@ -96,12 +96,14 @@ async fn kill_container(namespace: &TestNamespace, session: &SessionName) {
 }
 
 /// Waits for the exit event of a session.
-async fn exit_of(
-    events: &mut futures::stream::BoxStream<'static, RuntimeEvent>,
-    wanted: &SessionName,
-) -> Exit {
+async fn exit_of(events: &mut futures::stream::BoxStream<'static, RuntimeEvent>, wanted: &StartSpec) -> Exit {
     event(events, |event| match event {
-        RuntimeEvent::Exited { session, exit, .. } if session == wanted => Some(*exit),
+        RuntimeEvent::Exited {
+            session,
+            generation,
+            exit,
+            ..
+        } if (session, *generation) == (&wanted.session, wanted.generation) => Some(*exit),
         _ => None,
     })
     .await
@@ -191,7 +193,7 @@ async fn deleted_pod_is_replaced_and_deleted_deployment_reported() {
         .await
         .unwrap();
     assert_eq!(
-        exit_of(&mut events, &spec.session).await,
+        exit_of(&mut events, &spec).await,
         Exit::Removed,
         "an earlier exit was reported"
     );
@@ -229,7 +231,7 @@ async fn persistent_home_survives_sessions_until_it_is_deleted() {
             format!("touch /config/{generation} || exit 5; test -f /config/{before} && exit 3; exit 4");
         spec.args = vec!["-c".to_owned(), line];
         runtime.start(&spec).await.unwrap();
-        assert_eq!(exit_of(&mut events, &spec.session).await, Exit::Code(code));
+        assert_eq!(exit_of(&mut events, &spec).await, Exit::Code(code));
         runtime
             .stop(&spec.session_ref(), Stop { delete_home, ..GRACE })
             .await
@@ -282,7 +284,7 @@ async fn hibernated_session_keeps_its_home() {
     let pods = namespace.all::<Pod>().await;
     assert!(pods.iter().all(|pod| pod.metadata.deletion_timestamp.is_some()));
     runtime.wake(&spec.session_ref()).await.unwrap();
-    assert_eq!(exit_of(&mut events, &spec.session).await, Exit::Code(3));
+    assert_eq!(exit_of(&mut events, &spec).await, Exit::Code(3));
 }
 
 #[tokio::test(flavor = "multi_thread")]
