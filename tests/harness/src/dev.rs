@@ -227,7 +227,7 @@ impl Dev {
     async fn agent_command(&self, id: &str, flags: &[&str]) -> Vec<String> {
         let client = self.client();
         let id = AgentId::new(id).unwrap();
-        let register = serde_json::json!({ "agentId": id, "platform": "process" });
+        let register = serde_json::json!({ "agentId": id });
         client
             .register_agent(&serde_json::from_value(register).unwrap())
             .await
