@@ -60,7 +60,8 @@ folder=${trimmed%/*}/ name=${trimmed##*/}
 case $name in '' | . | ..) folder=$path name=. ;; esac
 
 if [ "$action" = pack ]; then
-  run ls -d "$path"
+  # The ls of busybox fails on a dangling link.
+  exists "$path" || run ls -d "$path"
   [ "$path" = "$trimmed" ] || [ ! -L "$trimmed" ] || name=$name/.
   cd -P "$folder" || fail "cannot read $folder: Permission denied"
   case $(tar --version 2>&1) in *'GNU tar'*) gnu=--no-unquote ;; *) gnu= ;; esac
