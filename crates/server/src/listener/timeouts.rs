@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use hyper::rt::Timer;
 use parking_lot::Mutex;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Sleep, sleep, sleep_until};
 
@@ -99,11 +99,9 @@ impl AsyncRead for StreamWithTimeouts {
     ) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         if let Some(limit) = self.buffer.read_limit() {
-            let mut part = ReadBuf::new(buf.initialize_unfilled_to(limit.min(buf.remaining())));
-            ready!(Pin::new(&mut self.io).poll_read(cx, &mut part))?;
-            let bytes = part.filled().len();
-            self.buffer.count(bytes)?;
-            buf.advance(bytes);
+            let mut limited = (&mut self.io).take(limit as u64);
+            ready!(Pin::new(&mut limited).poll_read(cx, buf))?;
+            self.buffer.count(buf.filled().len() - before)?;
         } else {
             ready!(Pin::new(&mut self.io).poll_read(cx, buf))?;
         }

@@ -4,9 +4,10 @@
 //! They are not part of the state: no result depends on whether two records share a value.
 
 use std::borrow::Borrow;
-use std::hash::{DefaultHasher, Hash, Hasher as _};
+use std::hash::{BuildHasher as _, Hash};
 use std::sync::Arc;
 
+use foldhash::quality::FixedState;
 use regent_types::{AgentId, TemplateName, UserName};
 
 use crate::record::{Session, SessionOptions, Tags};
@@ -34,10 +35,8 @@ impl<V: Clone> Recent<V> {
         if self.0.is_empty() {
             self.0.resize(SLOTS, None);
         }
-        let mut hasher = DefaultHasher::new();
-        value.hash(&mut hasher);
         #[allow(clippy::cast_possible_truncation)] // only the lower bits are used
-        let slot = &mut self.0[hasher.finish() as usize % SLOTS];
+        let slot = &mut self.0[FixedState::default().hash_one(value) as usize % SLOTS];
         match slot {
             Some(known) if Borrow::<T>::borrow(known) == value => known.clone(),
             _ => slot.insert(new()).clone(),
