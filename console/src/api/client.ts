@@ -38,6 +38,8 @@ export interface Call {
   body?: unknown;
   headers?: Record<string, string>;
   signal?: AbortSignal;
+  /** Repeats the request only if it was certainly not executed. */
+  once?: boolean;
 }
 
 /** Sends a request. Throws an `ApiProblem` if the API refuses it. */
@@ -73,6 +75,9 @@ export async function request(path: string, call: Call = {}): Promise<Response> 
       failure = new Error('No node answers. Check your network, or ask an operator.');
     }
     nodes.failed(node);
+    if (call.once && !(failure instanceof ApiProblem && NOT_EXECUTED.includes(failure.code))) {
+      throw new Error('The change may or may not have happened. Check the result before you try again.');
+    }
     if (Date.now() > deadline) throw failure;
     // The second node usually works, so the first retry does not wait.
     if (attempt > 0) await pause(Math.random() * Math.min(MAX_BACKOFF_MS, 100 * 2 ** attempt), call.signal);

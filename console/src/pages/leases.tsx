@@ -1,6 +1,6 @@
 // Leases with holder, remaining time and queue.
 import { useEffect, useState } from 'preact/hooks';
-import { parse, pause, request, send } from '../api/client';
+import { parse, pause, request } from '../api/client';
 import type { Lease } from '../api/types';
 import { leaseChanges } from '../state/live';
 import { duration, plural } from '../text';
@@ -75,7 +75,8 @@ function ReleaseButton({ lease }: { lease: Lease }) {
     const next = lease.candidates[0] ? `${lease.candidates[0].holder} gets it` : 'Any program can acquire it';
     const text = `${lease.holder} loses the lease ${lease.name}. ${next} within ${duration(lease.ttlMs)}, when its TTL is over.`;
     if (await ask('Take this lease away?', text, 'Release lease')) {
-      await attempt(() => send('DELETE', `/leases/${encodeURIComponent(lease.name)}`));
+      // A second attempt could take the lease from the next holder.
+      await attempt(() => request(`/leases/${encodeURIComponent(lease.name)}`, { method: 'DELETE', once: true }));
     }
   };
   return <button type="button" onClick={release} disabled={lease.revoked} aria-label={`Release ${lease.name}`}>Release</button>;

@@ -1,0 +1,26 @@
+import { afterEach, expect, test, vi } from 'vitest';
+import { request } from './client';
+
+/** Fails the first request with a problem of this code, or without a response. */
+function failOnce(code: string | null) {
+  const fetch = vi.fn(async () => new Response('{}'));
+  const headers = { 'content-type': 'application/problem+json' };
+  if (code) fetch.mockResolvedValueOnce(new Response(JSON.stringify({ code, detail: code }), { status: 503, headers }));
+  else fetch.mockRejectedValueOnce(new TypeError('connection reset'));
+  vi.stubGlobal('fetch', fetch);
+  return fetch;
+}
+
+afterEach(() => vi.unstubAllGlobals());
+
+test.each(['outcome_unknown', null])('a change that must happen once is not repeated after %s', async (code) => {
+  const fetch = failOnce(code);
+  await expect(request('/leases/a', { method: 'DELETE', once: true })).rejects.toThrow('may or may not');
+  expect(fetch).toHaveBeenCalledTimes(1);
+});
+
+test('a change that must happen once is repeated if it was not executed', async () => {
+  const fetch = failOnce('no_leader');
+  await request('/leases/a', { method: 'DELETE', once: true });
+  expect(fetch).toHaveBeenCalledTimes(2);
+});
