@@ -465,8 +465,8 @@ async fn cluster_recovers_from_the_data_of_one_node() {
     let new_id = recovered["made"]["clusterId"].as_str().unwrap();
     eventually("node 3 to reject the new cluster", || async {
         let text = fs::read_to_string(&log).ok()?;
-        text.contains("handshake with peer failed; retrying peer=1")
-            .then_some(())?;
+        text.lines()
+            .find(|line| line.contains("retrying peer=1") && line.contains("different clusters"))?;
         past.dev.client_of(2).readyz().await.is_err().then_some(())
     })
     .await;
@@ -547,6 +547,12 @@ async fn check_scheduled_backups(past: &mut OldCluster) {
 
 /// Checks that a node without a quorum creates a backup only with `--stale`.
 fn check_stale_backup(past: &OldCluster) {
+    // Directly after the loss, the node still tries to write the event.
+    let early = past.path("early.backup");
+    succeed(
+        &past.dev,
+        &["cluster", "backup", early.to_str().unwrap(), "--stale"],
+    );
     let file = past.path("alone.backup");
     let path = file.to_str().unwrap();
     fail(&past.dev, &["cluster", "backup", path], &["quorum"]);

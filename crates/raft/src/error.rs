@@ -166,6 +166,9 @@ pub enum ChangeError {
     /// The change was started, but its outcome is unknown. Check the membership later.
     #[error("the membership change was started, but not completed in time")]
     Unknown,
+    /// Another change ran at the same time.
+    #[error("another change of the membership is in progress; try again")]
+    Concurrent,
     /// The change was not started, for this reason.
     #[error("{0}")]
     Refused(String),

@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::engine::Watermark;
 use super::error::LogError;
-use super::record;
+use super::record::{self, RecordError};
 
 /// Distance between the two slots in bytes: one disk sector, so that an interrupted write damages only one
 /// slot.
@@ -50,16 +50,29 @@ impl WatermarkFile {
             .map_err(failed("cannot open the watermark"))?;
         let mut newest: Option<(u64, Watermark)> = None;
         let mut written = false;
+        let mut errors = Vec::new();
         for slot in 0..2_usize {
             let mut bytes = [0; SLOT_BYTES];
             let len = read_up_to(&file, &mut bytes, (slot * SLOT_BYTES) as u64)
                 .map_err(failed("cannot read the watermark"))?;
             written |= bytes[..len].iter().any(|byte| *byte != 0);
-            if let Some(found) = decode(&bytes)
-                && newest.as_ref().is_none_or(|(sequence, _)| *sequence < found.0)
-            {
-                newest = Some(found);
+            match decode(&bytes) {
+                Ok(found) if newest.as_ref().is_none_or(|(sequence, _)| *sequence < found.0) => {
+                    newest = Some(found);
+                }
+                Ok(_) => {}
+                Err(error) => errors.push(error),
             }
+        }
+        // No checksum covers the version, so a single unknown one can be damage.
+        if let [error @ RecordError::Version(_), second] = errors.as_slice()
+            && error == second
+        {
+            return Err(LogError::invalid(
+                path.display().to_string(),
+                "the watermark",
+                error,
+            ));
         }
         if written && newest.is_none() {
             return Err(LogError::Damaged {
@@ -108,13 +121,15 @@ impl WatermarkFile {
     }
 }
 
-fn decode(slot: &[u8]) -> Option<(u64, Watermark)> {
-    let (len, rest) = slot.split_first_chunk()?;
-    let value = rest.get(..usize::from(u16::from_le_bytes(*len)))?;
-    // Reject the maximum: no next number could follow it, so it was never written.
-    record::decode_value(value)
-        .ok()
-        .filter(|(sequence, _)| *sequence < u64::MAX)
+fn decode(slot: &[u8; SLOT_BYTES]) -> Result<(u64, Watermark), RecordError> {
+    let [low, high, rest @ ..] = slot;
+    let value = rest.get(..usize::from(u16::from_le_bytes([*low, *high])));
+    let (sequence, watermark) = record::decode_value(value.ok_or(RecordError::Payload)?)?;
+    // No next number could follow the maximum, so it was never written.
+    if sequence == u64::MAX {
+        return Err(RecordError::Payload);
+    }
+    Ok((sequence, watermark))
 }
 
 fn read_up_to(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
@@ -156,6 +171,18 @@ mod tests {
             WatermarkFile::open(&path),
             Err(LogError::Damaged { .. })
         ));
+    }
+
+    #[test]
+    fn newer_format_is_not_reported_as_damage() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("mark");
+        let (mark, _) = WatermarkFile::open(&path).unwrap();
+        for slot in [0, SLOT_BYTES as u64] {
+            mark.write(&watermark(1)).unwrap();
+            mark.file.write_all_at(&[200], slot + 2).unwrap();
+        }
+        assert!(matches!(WatermarkFile::open(&path), Err(LogError::Format { .. })));
     }
 
     #[test]

@@ -129,10 +129,14 @@ pub(crate) async fn dial(
             }
             .into());
         }
-        identity.check_server(to, challenge.incarnation)?;
 
         connection.send(&identity.members_text()).await?;
-        connection.receive::<Result<(), Refusal>>().await??;
+        let verdict = connection.receive::<Result<(), Refusal>>().await?;
+        // A node of another cluster also has an unknown data folder, but has not lost its data.
+        if !matches!(verdict, Err(Refusal::Cluster { .. })) {
+            identity.check_server(to, challenge.incarnation)?;
+        }
+        verdict?;
         connection.set_max_frame(purpose.max_frame());
         Ok(connection)
     };

@@ -433,3 +433,19 @@ async fn single_node_forms_a_cluster() -> Test {
     assert_eq!(cluster.leader().await, 1);
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_promotions_both_succeed() -> Test {
+    let cluster = Cluster::start().await;
+    let leader = &cluster.nodes[&cluster.leader().await];
+    let id = NodeId(cluster.follower().await);
+    leader.remove_member(id, soon()).await?;
+    leader
+        .add_learner(id, &cluster.members[&id], "http://unused", soon())
+        .await?;
+
+    let promote = || leader.promote([id].into(), soon());
+    assert_eq!(tokio::join!(promote(), promote()), (Ok(()), Ok(())));
+    assert!(leader.raft_membership().unwrap().voters.contains(&id));
+    Ok(())
+}

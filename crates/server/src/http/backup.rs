@@ -32,6 +32,8 @@ const CHUNK_BYTES: usize = 256 << 10;
 const MAX_CHUNKS: usize = 4;
 /// Timeout after which a stalled reader is disconnected.
 const READER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time for which a stale backup waits for its event. A node notices the loss of its quorum only after some seconds.
+const STALE_AUDIT_TIMEOUT: Duration = Duration::from_secs(3);
 /// `Retry-After` in seconds when too many backups are in progress.
 const RETRY_AFTER: u64 = 10;
 
@@ -60,16 +62,10 @@ pub(super) async fn get(request: ReadRequest, Query(read): Query<Read>) -> Resul
     };
     let backup = snapshot.view.backup();
     let name = format!("regent-{cluster}-{}.backup", backup.revision());
-    if let Err(failure) = request.audit(AuditedRequest::Backup).await {
-        // Without a quorum the event cannot be written, but a stale backup must still work. Other errors reject
-        // the request.
-        let is_unavailable = matches!(
-            failure.code(),
-            Code::NoLeader | Code::NoQuorum | Code::NotServing | Code::OutcomeUnknown
-        );
-        if !(is_stale && is_unavailable) {
-            return Err(failure);
-        }
+    if is_stale {
+        try_audit(&request).await?;
+    } else {
+        request.audit(AuditedRequest::Backup).await?;
     }
 
     let (sender, receiver) = mpsc::channel(MAX_CHUNKS);
@@ -94,6 +90,19 @@ pub(super) async fn get(request: ReadRequest, Query(read): Query<Read>) -> Resul
     );
     response::stream(&mut response, snapshot.revision());
     Ok(response)
+}
+
+/// Records the request if the cluster has a quorum. Other failures reject the request.
+async fn try_audit(request: &ReadRequest) -> Result<()> {
+    let audit = request.audit(AuditedRequest::Backup);
+    let Ok(Err(failure)) = tokio::time::timeout(STALE_AUDIT_TIMEOUT, audit).await else {
+        return Ok(());
+    };
+    let is_unavailable = matches!(
+        failure.code(),
+        Code::NoLeader | Code::NoQuorum | Code::NotServing | Code::OutcomeUnknown
+    );
+    if is_unavailable { Ok(()) } else { Err(failure) }
 }
 
 /// Writes the backup. An error is sent as the last chunk, which aborts the response.

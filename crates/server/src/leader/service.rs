@@ -155,7 +155,9 @@ impl LeaderService {
                 Ok(()) => Ok(LeaderResponse::Done),
                 Err(ChangeError::NotLeader) => Err(not_leading()),
                 Err(ChangeError::Unknown) => Ok(LeaderResponse::Pending),
-                Err(ChangeError::Refused(reason)) => Ok(LeaderResponse::Refused(reason)),
+                Err(error @ (ChangeError::Concurrent | ChangeError::Refused(_))) => {
+                    Ok(LeaderResponse::Refused(error.to_string()))
+                }
             },
         }
     }
