@@ -4,7 +4,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::process::Command;
 
 use regent_harness::sessions::Scenarios;
-use regent_harness::{Dev, eventually, has_sandbox, lacks};
+use regent_harness::{Dev, eventually, has_sandbox, lacks, on_path};
 use regent_types::AgentId;
 use regent_types::session::SessionState;
 use serde_json::json;
@@ -108,7 +108,9 @@ async fn sandboxed_sessions_have_programs_files_and_terminals() {
         .dev
         .cli_output(&["session", "exec", "who", "--", "sh", "-c", script]);
     assert_eq!(who, "admin who /home/admin\n");
-    scenarios.odd_inputs_have_the_known_results("who").await;
+    if !lacks("ps", on_path("ps")) {
+        scenarios.odd_inputs_have_the_known_results("who").await;
+    }
     scenarios.files_are_copied().await;
     scenarios.shell_works_in_a_terminal().await;
 }

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use regent_harness::sessions::Scenarios;
-use regent_harness::{Dev, session_state};
+use regent_harness::{Dev, lacks, on_path, session_state};
 use regent_types::session::{CreateSession, SessionState};
 use serde_json::{Value, json};
 
@@ -19,7 +19,9 @@ pub(crate) fn create(dev: &Dev, args: &[&str]) -> Value {
 #[tokio::test]
 async fn programs_run_in_sessions_with_their_exit_codes() {
     let scenarios = Scenarios::with_processes();
-    scenarios.programs_run(|_| Command::new("true")).await;
+    if !lacks("ps", on_path("ps")) {
+        scenarios.programs_run(|_| Command::new("true")).await;
+    }
     scenarios.files_are_copied().await;
 }
 

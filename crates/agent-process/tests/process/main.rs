@@ -16,6 +16,8 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::future::{BoxFuture, FutureExt};
+use nix::sys::signal::{self, Signal};
+use nix::unistd::Pid;
 use regent_agent_process::{ProcessOptions, ProcessRuntime, SandboxOptions};
 use regent_harness::eventually;
 use regent_runtime::lifeline::{Lifeline, ProcessId};
@@ -128,13 +130,13 @@ impl Data {
 
 impl Drop for Data {
     fn drop(&mut self) {
-        for pid in self.processes() {
-            let _ = Command::new("kill")
-                .args(["-9", &pid.to_string()])
-                .stderr(Stdio::null())
-                .status();
-        }
+        self.processes().into_iter().for_each(kill);
     }
+}
+
+/// Kills a process if it still exists.
+fn kill(pid: u32) {
+    let _ = signal::kill(Pid::from_raw(pid.cast_signed()), Signal::SIGKILL);
 }
 
 /// Returns the running processes with this text in their environment or arguments. Does not use the code under test.
@@ -383,13 +385,7 @@ async fn adopted_session_is_watched_for_its_exit() {
     let runtime = data.open();
     let mut events = runtime.watch();
     assert_eq!(runtime.list().await.unwrap()[0].pid, Some(pid));
-    assert!(
-        Command::new("kill")
-            .args(["-9", &pid.to_string()])
-            .status()
-            .unwrap()
-            .success()
-    );
+    kill(pid);
     assert_eq!(
         next_exit(&mut events).await,
         ("adopt-1".to_owned(), Exit::Signal(9))
@@ -434,12 +430,7 @@ async fn reused_pid_is_neither_adopted_nor_killed() {
     drop(runtime);
     let program = ProcessId::of(pid).unwrap();
     // Simulates a reboot: shim and program are gone, and other processes use their pids.
-    for pid in data.processes() {
-        Command::new("kill")
-            .args(["-9", &pid.to_string()])
-            .status()
-            .unwrap();
-    }
+    data.processes().into_iter().for_each(kill);
     eventually("killed", async || {
         (!program.is_alive() && data.processes().is_empty()).then_some(())
     })
