@@ -96,7 +96,7 @@ impl Node {
             let ids = learners.iter().map(|id| id.0).collect();
             match self.change(ChangeMembers::AddVoterIds(ids), deadline).await {
                 Err(ChangeError::Concurrent) if Instant::now() + RETRY_DELAY < deadline => {
-                    sleep(RETRY_DELAY).await
+                    sleep(RETRY_DELAY).await;
                 }
                 result => return result,
             }
