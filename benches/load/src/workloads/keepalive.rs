@@ -248,16 +248,14 @@ impl Stream for EtcdStream {
     }
 
     async fn release(self) -> anyhow::Result<()> {
-        for leases in self.leases.chunks(CONCURRENCY) {
-            let revoked = leases.iter().map(async |id| {
-                let asked = LeaseRevokeRequest { id: *id };
-                self.channel
-                    .once::<_, LeaseRevokeResponse>(REVOKE_PATH, &asked)
-                    .await
-            });
-            for revoked in futures_util::future::join_all(revoked).await {
-                revoked?;
-            }
+        // One at a time: etcd revokes only some hundred leases per second, so concurrent requests would time out.
+        for id in self.leases {
+            let asked = LeaseRevokeRequest { id };
+            // Fails if the lease has expired in the meantime.
+            let _ = self
+                .channel
+                .once::<_, LeaseRevokeResponse>(REVOKE_PATH, &asked)
+                .await;
         }
         Ok(())
     }
