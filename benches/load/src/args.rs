@@ -18,8 +18,6 @@ const IDLE_STREAMS: usize = 400;
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time without load before the memory of an idle cluster is read.
 const IDLE_TIME: Duration = Duration::from_secs(10);
-/// Time for which connected agents are observed. Covers three heartbeats.
-const AGENTS_TIME: Duration = Duration::from_secs(30);
 
 /// Compare etcd and Regent on this machine, with the same workloads on the same file system
 ///
@@ -33,7 +31,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "ARG", allow_hyphen_values = true)]
     pub(crate) regent_arg: Vec<String>,
     /// Run only these workloads, separated by commas: write, read, local-read, lease, watch, keepalive, stalls,
-    /// transfer, memory, restart, growth, sessions, burst, starts, streams, agents, disk, folder
+    /// transfer, memory, restart, growth, process-sessions, starts, streams, folder
     #[arg(long, value_delimiter = ',', value_name = "WORK")]
     pub(crate) only: Vec<String>,
     /// Measure only this system
@@ -58,7 +56,7 @@ pub(crate) struct Args {
     /// Number of times that the leader is killed, frozen, or asked to transfer its leadership
     #[arg(long, default_value_t = 20, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1_000))]
     pub(crate) trials: u16,
-    /// Number of connected agents
+    /// Maximum number of connected agents in the workload `growth`
     #[arg(long, default_value_t = 10_000, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=50_000))]
     pub(crate) agents: u32,
     /// Number of writes in the workload `folder`
@@ -85,15 +83,12 @@ pub(crate) struct Args {
     /// Folder for temporary data. Must not be in memory [default: target/data]
     #[arg(long, value_name = "DIR")]
     pub(crate) data: Option<PathBuf>,
-    /// Folder for bench.json, bench.md and bench.svg [default: target/report]
+    /// Folder for bench.json and bench.md [default: target/report]
     #[arg(long, value_name = "DIR")]
     pub(crate) out: Option<PathBuf>,
     /// Run every workload once and very briefly, to check that it works
     #[arg(long, conflicts_with_all = ["rounds", "seconds", "warm_up", "records", "leases", "streams", "keepalives", "watched", "trials", "agents", "writes"])]
     pub(crate) smoke: bool,
-    /// Tools that must be installed, separated by commas. With `etcd`, a missing etcd-server is an error
-    #[arg(long, env = "REGENT_REQUIRE", value_delimiter = ',')]
-    pub(crate) require: Vec<String>,
 }
 
 impl Args {
@@ -129,13 +124,11 @@ impl Args {
             many: self.records.unwrap_or(MANY_RECORDS) as usize,
             trials: self.trials.into(),
             agents: self.agents as usize,
-            disk_writes: if self.smoke { 2_000 } else { 100_000 },
             folder_writes: self.writes,
             real_sessions: if self.smoke { 2 } else { 30 },
             starts: if self.smoke { 3 } else { 100 },
             idle_streams: if self.smoke { 20 } else { IDLE_STREAMS },
             quiet: if self.smoke { second / 2 } else { IDLE_TIME },
-            agents_for: if self.smoke { 2 * second } else { AGENTS_TIME },
             leases: self.leases as usize,
             streams: self.streams as usize,
             keepalives: self.keepalives,

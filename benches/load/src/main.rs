@@ -1,8 +1,8 @@
 //! Measures etcd and Regent alternately, with the same workloads on the same machine and file system.
 //!
 //! This file controls the order of the measurements. [`cluster`] starts and stops three members of each system,
-//! [`works`] contains the workloads, [`load`] runs the clients, [`measure`] defines values and goals, and
-//! [`report`] and [`plot`] present the results.
+//! [`workloads`] contains the workloads, [`load`] runs the clients, [`measure`] defines values and goals, and
+//! [`report`] presents the results.
 
 mod args;
 mod cluster;
@@ -15,7 +15,6 @@ mod machine;
 mod measure;
 mod output;
 mod pace;
-mod plot;
 mod process;
 mod report;
 mod rpc;
@@ -82,9 +81,7 @@ async fn run(args: &Args) -> anyhow::Result<ExitCode> {
             "--only: there is no work {only:?}"
         );
     }
-    let Some(systems) = systems(args) else {
-        return Ok(ExitCode::FAILURE);
-    };
+    let systems = systems(args)?;
     let data = args.data.clone().unwrap_or_else(|| own("target/data"));
     std::fs::create_dir_all(&data)?;
     let bench = Bench {
@@ -131,10 +128,7 @@ async fn run(args: &Args) -> anyhow::Result<ExitCode> {
     say(format!("\n{}", report.text()));
     let out = args.out.clone().unwrap_or_else(|| own("target/report"));
     report.write(&out)?;
-    say(format!(
-        "\nbench.json, bench.md and bench.svg are in {}",
-        out.display()
-    ));
+    say(format!("\nbench.json and bench.md are in {}", out.display()));
     Ok(if report.failures().is_empty() {
         ExitCode::SUCCESS
     } else {
@@ -154,18 +148,15 @@ fn rows(works: &[Work], args: &Args) -> Vec<Row> {
     rows
 }
 
-/// Returns the systems to measure in this order, or `None` if a required one is missing.
-fn systems(args: &Args) -> Option<Vec<System>> {
+/// Returns the systems to measure in this order.
+fn systems(args: &Args) -> anyhow::Result<Vec<System>> {
     let mut systems = vec![System::Etcd, System::Regent];
     systems.retain(|system| args.system.is_none_or(|only| only == *system));
-    if systems.contains(&System::Etcd) && Etcd::program().is_none() {
-        say("SKIPPED: etcd-server is not installed");
-        if args.require.iter().any(|required| required.trim() == "etcd") {
-            return None;
-        }
-        systems.retain(|system| *system != System::Etcd);
-    }
-    Some(systems)
+    ensure!(
+        !systems.contains(&System::Etcd) || Etcd::program().is_some(),
+        "etcd is not installed; install the package etcd-server, or pass --system regent"
+    );
+    Ok(systems)
 }
 
 /// Copies Regent's executable, so that a build during the benchmark cannot replace it.

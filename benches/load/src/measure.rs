@@ -66,14 +66,6 @@ pub(crate) enum Metric {
     SessionMb,
     /// CPU usage of the agent process, in cores.
     AgentCores,
-    /// Memory of all members per connected agent, in KB (10^3 bytes).
-    AgentKb,
-    /// The same, including the record of the agent.
-    AgentKbAll,
-    /// New log entries per minute.
-    LogEntries,
-    /// Bytes that all members wrote to disk per byte of data.
-    DiskFactor,
     /// Size of the largest data folder, relative to its limit.
     FolderShare,
     /// GiB per second of one download through a stream.
@@ -124,10 +116,6 @@ impl Metric {
             Self::AgentMb => "agent MB",
             Self::SessionMb => "MB a session",
             Self::AgentCores => "agent cores",
-            Self::AgentKb => "KB a connection",
-            Self::AgentKbAll => "KB an agent",
-            Self::LogEntries => "log entries/min",
-            Self::DiskFactor => "bytes/byte",
             Self::FolderShare => "folder/bound",
             Self::OneDownload => "GiB/s",
             Self::ManyDownloads => "GiB/s, 8 downloads",

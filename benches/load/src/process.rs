@@ -176,14 +176,6 @@ impl Usage {
     }
 }
 
-/// Returns the number of bytes that a process has written to disks since its start.
-pub(crate) fn written(pid: u32) -> anyhow::Result<u64> {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/io"))
-        .with_context(|| format!("cannot read the I/O counters of process {pid}"))?;
-    let value = text.lines().find_map(|line| line.strip_prefix("write_bytes:"));
-    Ok(value.context("no write_bytes")?.trim().parse()?)
-}
-
 /// Raises the limit of open files to the maximum, for this process and its children.
 pub(crate) fn many_files() -> anyhow::Result<()> {
     let mut limit = getrlimit(Resource::Nofile);

@@ -59,7 +59,7 @@ impl Report {
     }
 
     /// Returns median and range of a value, or `None` if it was not measured.
-    pub(crate) fn spread(&self, row: &Row, system: System, metric: Metric) -> Option<Spread> {
+    fn spread(&self, row: &Row, system: System, metric: Metric) -> Option<Spread> {
         let of_row = self
             .measured
             .iter()
@@ -243,7 +243,7 @@ impl Spread {
 }
 
 /// Returns the result of a goal. Medians decide.
-pub(crate) fn result(goal: &Goal, etcd: Option<Spread>, regent: Option<Spread>) -> &'static str {
+fn result(goal: &Goal, etcd: Option<Spread>, regent: Option<Spread>) -> &'static str {
     let Some(regent) = regent else {
         return "not measured";
     };
@@ -332,7 +332,7 @@ fn or_dash(value: Option<f64>) -> String {
 }
 
 /// Formats a number with about three digits.
-pub(crate) fn number(value: f64) -> String {
+fn number(value: f64) -> String {
     match value.abs() {
         v if v >= 10_000.0 => {
             let whole = format!("{value:.0}");

@@ -1,10 +1,9 @@
 //! Workloads, which are the same for etcd and Regent. A [`Work`] knows its rows in the report and their goals, and
 //! measures them on a running cluster.
 
-mod agents;
-mod burst;
-mod disk;
+mod folder;
 mod growth;
+mod idle_agents;
 mod keepalive;
 mod lease;
 mod memory;
@@ -13,7 +12,6 @@ mod process_sessions;
 mod read;
 mod restart;
 mod result;
-mod sessions;
 mod settings;
 mod stalls;
 mod starts;
@@ -52,20 +50,12 @@ pub(crate) enum Work {
     Growth { part: usize },
     /// Time until restarted members with many records serve.
     Restart,
-    /// Time from the request for a session until its agent has the command.
-    Sessions { clients: usize },
-    /// Time until thousands of new sessions run.
-    Burst,
     /// Time until the process of a session runs, and the resource usage of ten such sessions.
     ProcessSessions,
     /// Time until the program of a session answers, and the memory that each session costs.
     Starts { isolation: &'static str },
     /// Speed and memory of streams to a program in a session, and of other paths to it.
     Streams,
-    /// Many idle agents.
-    Agents,
-    /// Bytes written to disk per byte of data.
-    Disk,
     /// Size of a data folder after many writes.
     Folder,
 }
@@ -112,15 +102,10 @@ impl Work {
             Self::Growth { part: 100 },
             Self::Growth { part: 10 },
             Self::Growth { part: 1 },
-            Self::Sessions { clients: 16 },
-            Self::Sessions { clients: 64 },
-            Self::Burst,
             Self::ProcessSessions,
             Self::Starts { isolation: "none" },
             Self::Starts { isolation: "sandbox" },
             Self::Streams,
-            Self::Agents,
-            Self::Disk,
             Self::Folder,
         ]
     }
@@ -139,12 +124,9 @@ impl Work {
             Self::Memory { .. } => "memory",
             Self::Growth { .. } => "growth",
             Self::Restart => "restart",
-            Self::Sessions { .. } | Self::ProcessSessions => "sessions",
-            Self::Burst => "burst",
+            Self::ProcessSessions => "process-sessions",
             Self::Starts { .. } => "starts",
             Self::Streams => "streams",
-            Self::Agents => "agents",
-            Self::Disk => "disk",
             Self::Folder => "folder",
         }
     }
@@ -160,13 +142,10 @@ impl Work {
             Self::Stalls { .. } | Self::Transfer => Place::Own("faults"),
             Self::Memory { .. } | Self::Restart => Place::Own("many records"),
             Self::Growth { .. } => Place::Own("growth"),
-            Self::Sessions { .. } => Place::Own("sessions"),
-            Self::Burst => Place::Own("burst"),
             Self::ProcessSessions => Place::Own("process sessions"),
             Self::Starts { isolation } => Place::Own(isolation),
             Self::Streams => Place::Own("streams"),
-            Self::Agents => Place::Own("agents"),
-            Self::Disk | Self::Folder => Place::Own("disk"),
+            Self::Folder => Place::Own("folder"),
         }
     }
 
@@ -181,15 +160,11 @@ impl Work {
             | Self::Stalls { .. }
             | Self::Transfer
             | Self::Memory { .. }
-            | Self::Restart
-            | Self::Disk => false,
+            | Self::Restart => false,
             Self::Growth { .. }
-            | Self::Sessions { .. }
-            | Self::Burst
             | Self::ProcessSessions
             | Self::Starts { .. }
             | Self::Streams
-            | Self::Agents
             | Self::Folder => true,
         }
     }
@@ -302,20 +277,6 @@ impl Work {
                     row(title, &[(Metric::Ready, Bound::AtMostTimes(1.0))])
                 })
                 .collect(),
-            Self::Sessions { clients } => {
-                vec![row(
-                    format!("session until its agent has it, {}", many(clients)),
-                    &[],
-                )]
-            }
-            Self::Burst => {
-                let title = format!(
-                    "{} sessions on {} agents until all run",
-                    burst::SESSIONS,
-                    burst::AGENTS
-                );
-                vec![row(title, &[(Metric::Ready, Bound::AtMost(10_000.0))])]
-            }
             Self::ProcessSessions => {
                 let goals = [
                     (Metric::MemberMb, Bound::AtMost(1073.7)),
@@ -371,15 +332,6 @@ impl Work {
                     })
                     .collect()
             }
-            Self::Agents => {
-                let mut goals = shown(&[Metric::AgentKb, Metric::AgentKbAll, Metric::Cores]);
-                goals.push((Metric::LogEntries, Bound::AtMost(0.0)));
-                vec![row(format!("{} agents connected", settings.agents), &goals)]
-            }
-            Self::Disk => vec![row(
-                "written to disk, 64 clients".to_owned(),
-                &shown(&[Metric::DiskFactor]),
-            )],
             Self::Folder => {
                 let goals = [
                     (Metric::FolderShare, Bound::AtMost(1.0)),
@@ -411,14 +363,10 @@ impl Work {
             Self::Memory { full } => memory::run(cluster, full, settings).await,
             Self::Growth { part } => growth::run(cluster, part, settings).await,
             Self::Restart => restart::run(cluster, settings).await,
-            Self::Sessions { clients } => sessions::run(cluster, clients, settings).await,
-            Self::Burst => burst::run(cluster).await,
             Self::ProcessSessions => process_sessions::run(cluster, settings).await,
             Self::Starts { isolation } => starts::run(cluster, isolation, settings).await,
             Self::Streams => streams::run(cluster, settings).await,
-            Self::Agents => agents::run(cluster, settings).await,
-            Self::Disk => disk::run(cluster, settings).await,
-            Self::Folder => disk::folder(cluster, settings).await,
+            Self::Folder => folder::run(cluster, settings).await,
         }
     }
 }

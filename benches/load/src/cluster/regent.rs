@@ -162,7 +162,7 @@ impl Regent {
     }
 
     /// Connects simulated agents until there are `count`.
-    pub(crate) async fn add_agents(&mut self, count: usize) -> anyhow::Result<()> {
+    async fn add_agents(&mut self, count: usize) -> anyhow::Result<()> {
         while self.agents.len() < count {
             let id = format!("bench-{}", self.agents.len() + 1);
             let key = self.register_agent(&id, Agent::REGION).await?;

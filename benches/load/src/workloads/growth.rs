@@ -8,7 +8,7 @@ use super::memory::member_mb;
 use super::observe::{data_mb, metric_value, snapshot_bytes};
 use super::result::RowResult;
 use super::settings::Settings;
-use super::{agents, read, restart, write};
+use super::{idle_agents, read, restart, write};
 use crate::cluster::regent::{Regent, call};
 use crate::cluster::{Cluster, MEMBERS};
 use crate::measure::Metric;
@@ -34,8 +34,8 @@ pub(super) async fn run(
         bail!("etcd has no sessions and agents");
     };
     let registered = count(settings, part) / SESSIONS_PER_IDLE_AGENT;
-    agents::register_all(regent, registered).await?;
-    let connected = agents::Connected::start(regent, registered.min(settings.agents / part)).await?;
+    idle_agents::register_all(regent, registered).await?;
+    let connected = idle_agents::Connected::start(regent, registered.min(settings.agents / part)).await?;
     cluster.settle(settings.settle).await;
     let before = snapshots(regent).await?;
     // Rate, latencies and CPU usage are those of the writes.

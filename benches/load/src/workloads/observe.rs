@@ -77,7 +77,7 @@ pub(super) async fn caught_up(cluster: &Cluster) -> anyhow::Result<()> {
 }
 
 /// Returns the sum of a metric of a node as an integer, or `None` if the metric does not exist.
-pub(super) async fn metric(regent: &Regent, member: usize, name: &str) -> anyhow::Result<Option<u64>> {
+async fn metric(regent: &Regent, member: usize, name: &str) -> anyhow::Result<Option<u64>> {
     #[expect(
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,

@@ -22,18 +22,15 @@ pub(crate) struct Settings {
     pub(crate) many: usize,
     /// Number of injected faults.
     pub(crate) trials: usize,
-    /// Number of connected agents, and the time for which they are observed.
+    /// Number of connected agents in the workload `growth`.
     pub(crate) agents: usize,
-    #[serde(serialize_with = "crate::load::as_seconds")]
-    pub(crate) agents_for: Duration,
     /// Number of sessions that run as processes.
     pub(crate) real_sessions: usize,
     /// Number of sessions that several clients start together.
     pub(crate) starts: usize,
     /// Number of idle streams per node.
     pub(crate) idle_streams: usize,
-    /// Number of writes in the workloads `disk` and `folder`.
-    pub(crate) disk_writes: u64,
+    /// Number of writes in the workload `folder`.
     pub(crate) folder_writes: u64,
     /// Time without load before the memory of an idle cluster is read.
     #[serde(serialize_with = "crate::load::as_seconds")]

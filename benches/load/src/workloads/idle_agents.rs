@@ -1,10 +1,10 @@
-//! Many idle agents: one socket each, spread over the nodes, with heartbeats at the requested interval. Measures
-//! memory per agent, CPU usage of all agents, and whether heartbeats create log entries.
+//! Idle agents for the workload `growth`: one socket each, spread over the nodes, with heartbeats at the requested
+//! interval.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use futures_util::{SinkExt as _, StreamExt as _};
@@ -16,15 +16,9 @@ use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest as _;
 use tokio_tungstenite::tungstenite::protocol::WebSocketConfig;
 
-use super::observe::metric;
-use super::result::RowResult;
-use super::settings::Settings;
 use crate::cluster::agent::{Frame, frame};
 use crate::cluster::regent::{Regent, call};
-use crate::cluster::{Cluster, MEMBERS, until};
-use crate::load;
-use crate::measure::{Metric, Values};
-use crate::process::Usage;
+use crate::cluster::{MEMBERS, until};
 
 /// Number of concurrent registrations and connections.
 const CONCURRENCY: usize = 64;
@@ -32,39 +26,6 @@ const CONCURRENCY: usize = 64;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Buffer size of a socket in bytes. Small, because an agent receives little.
 const BUFFER: usize = 4 << 10;
-
-pub(super) async fn run(cluster: &Cluster, settings: &Settings) -> anyhow::Result<Vec<RowResult>> {
-    let Cluster::Regent(regent) = cluster else {
-        bail!("etcd has no agents");
-    };
-    let count = settings.agents;
-    let resident = || Usage::of_all(&cluster.pids()).resident_mb;
-    cluster.settle(settings.settle).await;
-    let before = resident();
-    register_all(regent, count).await?;
-    cluster.settle(settings.settle).await;
-    let registered = resident();
-    let agents = Connected::start(regent, count).await?;
-    cluster.settle(settings.settle).await;
-    let logged = last_log_index(regent).await?;
-    let begin = Instant::now();
-    let used = load::measure_usage(cluster, begin, begin + settings.agents_for).await?;
-    let entries = last_log_index(regent).await? - logged;
-    let connected = resident();
-    let failure = agents.failure(regent).await?;
-    let mut values = Values::new();
-    let kb = |mb: f64| mb.max(0.0) * 1000.0 / count as f64;
-    values.insert(Metric::AgentKb, kb(connected - registered));
-    values.insert(Metric::AgentKbAll, kb(connected - before));
-    values.insert(Metric::LogEntries, entries as f64 * 60.0 / used.seconds);
-    used.write(&mut values);
-    agents.stop(regent).await?;
-    Ok(vec![RowResult {
-        row: 0,
-        values,
-        failure,
-    }])
-}
 
 /// Connected agents without sessions.
 pub(super) struct Connected {
@@ -245,13 +206,4 @@ async fn online(regent: &Regent) -> anyhow::Result<u64> {
         return Ok(0);
     };
     Ok(value.parse()?)
-}
-
-async fn last_log_index(regent: &Regent) -> anyhow::Result<u64> {
-    let mut last = 0;
-    for member in 0..MEMBERS {
-        let index = metric(regent, member, "regent_raft_last_log_index").await?;
-        last = last.max(index.context("no regent_raft_last_log_index")?);
-    }
-    Ok(last)
 }

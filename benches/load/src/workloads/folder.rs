@@ -1,5 +1,4 @@
-//! Disk usage of small writes: bytes that all members write per byte of data, and the size of a data folder after
-//! very many writes.
+//! Size of a data folder during very many writes.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -7,18 +6,15 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use tokio::task::JoinSet;
 
-use super::observe::{data_mb, folder_bytes, snapshot_bytes};
+use super::observe::{folder_bytes, snapshot_bytes};
 use super::result::RowResult;
 use super::settings::Settings;
-use super::write::{ALL_MEMBERS, channels, patches, puts};
+use super::write::{ALL_MEMBERS, patches};
 use crate::cluster::Cluster;
 use crate::load::Client;
 use crate::measure::{Metric, Values};
-use crate::process;
 
 const CLIENTS: usize = 64;
-/// Size of a value in bytes.
-const VALUE: u64 = 256;
 /// Limit of a data folder: this number of snapshots, plus a fixed size.
 const SNAPSHOTS: u64 = 3;
 const FIXED_BYTES: u64 = 512 << 20;
@@ -26,25 +22,6 @@ const FIXED_BYTES: u64 = 512 << 20;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) async fn run(cluster: &mut Cluster, settings: &Settings) -> anyhow::Result<Vec<RowResult>> {
-    cluster.prepare(settings.records).await?;
-    cluster.settle(settings.settle).await;
-    let before = written(cluster)?;
-    let rate = write(cluster, settings.disk_writes, settings).await?;
-    cluster.settle(settings.settle).await;
-    let bytes = written(cluster)? - before;
-    let mut values = Values::new();
-    values.insert(Metric::Rate, rate);
-    let factor = bytes as f64 / (VALUE * settings.disk_writes) as f64;
-    values.insert(Metric::DiskFactor, factor);
-    values.insert(Metric::DataMb, data_mb(cluster)?);
-    Ok(vec![RowResult {
-        row: 0,
-        values,
-        failure: None,
-    }])
-}
-
-pub(super) async fn folder(cluster: &mut Cluster, settings: &Settings) -> anyhow::Result<Vec<RowResult>> {
     cluster.prepare(settings.records).await?;
     let folders: Vec<PathBuf> = cluster
         .members()
@@ -97,25 +74,14 @@ impl LargestFolder {
     }
 }
 
-/// Returns the number of bytes that all members have written to disk.
-fn written(cluster: &Cluster) -> anyhow::Result<u64> {
-    cluster.pids().into_iter().map(process::written).sum()
-}
-
 /// Performs a number of writes, all of which must succeed. Returns the writes per second.
 async fn write(cluster: &Cluster, writes: u64, settings: &Settings) -> anyhow::Result<f64> {
-    let timeout = settings.plan.timeout;
+    let Cluster::Regent(regent) = cluster else {
+        bail!("the limit of a data folder applies only to Regent");
+    };
     let started = Instant::now();
-    match cluster {
-        Cluster::Etcd(etcd) => {
-            let clients = puts(&channels(etcd, CLIENTS).await?, CLIENTS, 0..etcd.records)?;
-            all(clients, writes, timeout).await?;
-        }
-        Cluster::Regent(regent) => {
-            let clients = patches(regent, &ALL_MEMBERS, CLIENTS, 0..regent.sessions.len()).await?;
-            all(clients, writes, timeout).await?;
-        }
-    }
+    let clients = patches(regent, &ALL_MEMBERS, CLIENTS, 0..regent.sessions.len()).await?;
+    all(clients, writes, settings.plan.timeout).await?;
     Ok(writes as f64 / started.elapsed().as_secs_f64())
 }
 
