@@ -86,9 +86,9 @@ bench-failover:
     cargo build --release --locked
     benches/failover --regent target/release/regent
 
-# Measure single steps of a write: apply, encode, decode, log.
-bench-micro *ARGS:
-    cargo bench --locked -p regent-micro --features jemalloc {{ARGS}}
+# Measure the memory that a node needs for each session.
+bench-memory:
+    cargo run --release --locked -p regent-memory --features jemalloc
 
 # Start three nodes and an agent on this machine.
 dev *ARGS:

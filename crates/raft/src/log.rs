@@ -35,7 +35,7 @@ pub use self::error::LogError;
 pub use self::memory::MemoryDisk;
 pub(crate) use self::progress::{LogPosition, LogProgress, SyncTimes};
 #[cfg(feature = "testing")]
-pub(crate) use self::record::{decode_entry, encode_entry};
+pub(crate) use self::record::encode_entry;
 pub(crate) use self::store::Log;
 
 /// sled does not support two databases in one process, but tests run as threads of one process.

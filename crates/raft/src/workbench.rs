@@ -1,4 +1,4 @@
-//! Direct access to the log without a node, for benchmarks and crash tests. Not part of the public API.
+//! Direct access to the log without a node, for crash tests. Not part of the public API.
 
 use std::io;
 use std::path::Path;
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::{Entry, LeaderId, LogId, Payload, Proposal, TypeConfig, Vote};
 use crate::error::StartError;
-use crate::log::{Log, LogError, MemoryDisk, decode_entry, encode_entry};
+use crate::log::{Log, LogError, MemoryDisk, encode_entry};
 use crate::offload::Offload;
 use crate::snapshot::SnapshotStore;
 
@@ -178,23 +178,6 @@ pub async fn inspect(data: &Path) -> Result<LogContents, StartError> {
     contents.snapshot = newest.map(|id| id.index);
     bench.close().await;
     Ok(contents)
-}
-
-/// Encodes an entry in the log's format.
-#[must_use]
-pub fn encode_record(term: u64, index: u64, body: Bytes) -> Vec<u8> {
-    encode_entry(&entry(term, index, body))
-}
-
-/// Decodes and verifies the output of [`encode_record`].
-///
-/// # Errors
-/// The record is damaged or has a different index.
-pub fn decode_record(index: u64, bytes: &[u8]) -> io::Result<Bytes> {
-    match decode_entry(index, bytes).map_err(io::Error::other)?.payload {
-        Payload::Normal(proposal) => Ok(proposal.body),
-        Payload::Blank | Payload::Membership(_) => Ok(Bytes::new()),
-    }
 }
 
 fn entry(term: u64, index: u64, body: Bytes) -> Entry {

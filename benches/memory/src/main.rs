@@ -4,9 +4,16 @@
 
 #![allow(clippy::expect_used, clippy::print_stdout)]
 
+mod sessions;
+
 use std::process::Command;
 
-use regent_micro::{Labelling, running_sessions};
+use sessions::{Labelling, running_sessions};
+
+/// The allocator of images and releases.
+#[cfg(feature = "jemalloc")]
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 const SESSIONS: usize = 100_000;
 const VARIANTS: [(&str, &str, Labelling); 3] = [
