@@ -115,6 +115,8 @@ fuzz TARGET="all" SECONDS="60":
     #!/usr/bin/env bash
     set -euo pipefail
     cargo run --quiet --locked -p regent-decoders --example seeds -- tests/fuzz/corpus
+    # The fuzzer has a workspace of its own, and must use the same versions as the program.
+    cp Cargo.lock tests/fuzz
     targets={{TARGET}}
     [ "$targets" != all ] || targets=$(cargo +nightly fuzz list --fuzz-dir tests/fuzz)
     for target in $targets; do
