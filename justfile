@@ -10,7 +10,7 @@ fix:
     cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 
 # Cause random faults in a cluster of real processes and check the results: --seconds N --seed S --nodes N
-# --changing members|versions (docs/testing-faults.md).
+# (docs/testing-faults.md).
 faults *ARGS:
     REGENT_TEST_FAULTS="{{ARGS}}" cargo test --locked --test faults long -- --ignored --nocapture
 

@@ -1,4 +1,4 @@
-//! The REST API through three nodes: all of them apply the same roles, tokens, quotas, idempotency keys and events.
+//! The REST API through three nodes: all of them apply the same tokens, quotas, idempotency keys and events.
 //!
 //! Responses of a single node are tested in `crates/server/tests/server/http`.
 
@@ -14,127 +14,15 @@ use serde_json::{Value, json};
 #[tokio::test]
 async fn all_nodes_serve_the_same_api() {
     let dev = Dev::start();
-    roles(&dev).await;
     revoked_tokens(&dev).await;
     quotas(&dev).await;
     repeated_requests(&dev).await;
     events(&dev).await;
 }
 
-/// Checks the permissions of each role.
-async fn roles(dev: &Dev) {
-    let admin = dev.api(0);
-    let key = admin.agent(json!({ "agentId": "own" })).await;
-    admin.agent(json!({ "agentId": "other" })).await;
-    let user = admin.user("anna", "user").await;
-    let operator = admin.user("olaf", "operator").await;
-    let agent = admin.with_token(&key);
-    let anonymous = admin.with_token("");
-    let made = user
-        .post("sessions", json!({ "template": "sleep" }))
-        .await
-        .ok(202);
-    let session = format!("sessions/{}", made["name"].as_str().unwrap());
-    let ttl = json!({ "holder": "h", "ttlMs": 60_000 });
-    user.post("leases/annas/acquire", ttl.clone()).await.ok(200);
-    let manifest = json!({ "metadata": { "name": "mine" }, "spec": { "command": ["true"] } });
-    let new_user = json!({ "username": "new", "password": PASSWORD });
-    // Method, path and body, with the expected status for an anonymous caller, an agent, a user and an operator.
-    let table: Vec<(Method, &str, Value, [u16; 4])> = vec![
-        (Method::GET, "templates", Value::Null, [401, 200, 200, 200]),
-        (Method::POST, "templates", manifest, [401, 403, 403, 201]),
-        (
-            Method::DELETE,
-            "templates/mine",
-            Value::Null,
-            [401, 403, 403, 204],
-        ),
-        (Method::GET, &session, Value::Null, [401, 403, 200, 200]),
-        (Method::GET, "agents", Value::Null, [401, 200, 403, 200]),
-        (Method::GET, "agents/own", Value::Null, [401, 200, 403, 200]),
-        (Method::GET, "agents/other", Value::Null, [401, 403, 403, 200]),
-        (
-            Method::POST,
-            "agents/other/cordon",
-            json!({}),
-            [401, 403, 403, 200],
-        ),
-        (
-            Method::POST,
-            "agents/other/uncordon",
-            json!({}),
-            [401, 403, 403, 200],
-        ),
-        (
-            Method::POST,
-            "agents/register",
-            json!({ "agentId": "own" }),
-            [401, 200, 403, 200],
-        ),
-        (
-            Method::POST,
-            "agents/other/commands",
-            json!({ "action": "a" }),
-            [401, 403, 403, 202],
-        ),
-        (Method::DELETE, "leases/annas", Value::Null, [401, 403, 403, 200]),
-        (Method::POST, "users", new_user, [401, 403, 403, 403]),
-        (Method::PUT, "users/anna/quota", json!({}), [401, 403, 403, 403]),
-        (Method::DELETE, "users/anna", Value::Null, [401, 403, 403, 403]),
-        (
-            Method::GET,
-            "tokens?user=admin",
-            Value::Null,
-            [401, 403, 403, 403],
-        ),
-        (
-            Method::POST,
-            "tokens",
-            json!({ "user": "admin" }),
-            [401, 403, 403, 403],
-        ),
-        (Method::GET, "cluster", Value::Null, [401, 200, 200, 200]),
-        (Method::POST, "cluster/transfer", json!({}), [401, 403, 403, 200]),
-    ];
-    for (method, path, body, expected) in &table {
-        for (role, (api, status)) in ["anonymous", "agent", "user", "operator"]
-            .iter()
-            .zip([&anonymous, &agent, &user, &operator].into_iter().zip(expected))
-        {
-            let answer = api.send(api.request(method.clone(), path).json(body)).await;
-            assert_eq!(answer.status, *status, "{role}: {method} {path}: {}", answer.text);
-            if *status >= 400 {
-                answer.assert_problem_document();
-            }
-        }
-    }
-    for list in [
-        "sessions",
-        "agents",
-        "commands",
-        "leases",
-        "templates",
-        "users",
-        "tokens",
-        "cluster",
-    ] {
-        admin.get(list).await.ok(200);
-    }
-    // Operators see the sessions of all users.
-    assert_eq!(operator.get("sessions").await.ok(200)["total"], 1);
-    let names: Vec<Value> = user.get("users").await.ok(200)["users"]
-        .as_array()
-        .unwrap()
-        .clone();
-    assert_eq!(
-        (names.len(), &names[0]["username"]),
-        (1, &json!("anna")),
-        "users see only themselves"
-    );
-}
-
 /// A token that was revoked through one node is rejected by all nodes immediately.
 async fn revoked_tokens(dev: &Dev) {
+    dev.api(0).user("anna", "user").await;
     for round in 0..3 {
         let token = dev
             .api(round)

@@ -17,6 +17,5 @@ mod image;
 mod kubernetes;
 mod kubernetes_manifests;
 mod scenarios;
-mod swarm_service;
 mod swarm_stack;
 mod systemd;

@@ -71,7 +71,6 @@ fn leaders(agent: &Value) -> Vec<String> {
 #[tokio::test]
 #[ignore = "minutes: tests/suite engines"]
 async fn fault_4_swarm_stack_elects_one_leader_after_each_failure() {
-    let _guard = crate::swarm_service::SWARM_LOCK.lock().await;
     let Some(engine) = Engine::own("fault_4_swarm_stack_elects_one_leader_after_each_failure") else {
         return;
     };

@@ -23,8 +23,8 @@ use regent_types::cluster::Cluster as ClusterView;
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::node_table::{NodeInfo, NodeTable, Version};
-use crate::plan::{Change, Plan};
+use crate::node_table::{NodeInfo, NodeTable};
+use crate::plan::Plan;
 use crate::proxy::{LinkDelay, Proxy};
 use crate::workload::sessions::{HOST_LOST, effects_file};
 
@@ -89,14 +89,10 @@ impl Cluster {
             std::fs::write(folder.join(name), secret).unwrap();
             restrict(&folder.join(name));
         }
-        let mut founders = vec![Version::Released; plan.nodes];
-        if let Change::Versions { new } = plan.change {
-            founders[..new].fill(Version::Next);
-        }
         let mut cluster = Self {
             network,
             link_delay: LinkDelay::default(),
-            nodes: NodeTable::new(&founders, plan.node_hosts()),
+            nodes: NodeTable::new(plan.nodes, plan.node_hosts()),
             folder: folder.to_owned(),
             seeded_fault,
             processes: Mutex::default(),
@@ -270,7 +266,7 @@ impl Cluster {
         REPLICAS.iter().position(|name| *name == leader.name.as_str())
     }
 
-    /// Starts a host's node in its current version.
+    /// Starts a host's node.
     pub(crate) fn start_node(&self, node: usize) {
         let info = self.nodes.at(node).expect("the host has a node");
         let listen = if self.plan.proxied {
@@ -289,9 +285,6 @@ impl Cluster {
             .arg(self.data(node));
         // The traffic stays in network namespaces on this machine.
         server.arg("--plaintext");
-        if info.version == Version::Next {
-            server.env("REGENT_TEST_NEXT_VERSION", "1");
-        }
         if info.founder {
             let members = (0..self.plan.nodes).map(|node| format!("{}={}", node + 1, self.peer(node)));
             server

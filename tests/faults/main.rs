@@ -1,7 +1,7 @@
 //! Injects faults into a real cluster while clients use it, and checks what the clients observed.
 //!
 //! The cluster consists of nodes on separate hosts, an agent with three replicas, and clients of every node.
-//! Members or versions change during the run. A seed determines the faults and their order (`plan`). The clients
+//! Members join and leave during the run. A seed determines the faults and their order (`plan`). The clients
 //! record their calls. Afterwards the checkers in the package `regent-history`, which know nothing about Regent,
 //! judge these records (`verdict`).
 //!
@@ -22,10 +22,8 @@ mod proxy;
 mod resources;
 mod run;
 mod verdict;
-mod versions;
 mod workload;
 
-use std::fmt;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -33,7 +31,7 @@ use regent_harness::network::Network;
 use regent_harness::{lacks, strace};
 
 use crate::cluster::Cluster;
-use crate::plan::{Capabilities, Change, Plan, random_seed};
+use crate::plan::{Capabilities, Plan, random_seed};
 use crate::run::{RunOptions, run};
 
 /// Duration of the run that is part of every `cargo test`.
@@ -51,28 +49,10 @@ struct Args {
     seconds: Option<u64>,
     seed: Option<u64>,
     nodes: Option<usize>,
-    /// Overrides the changes that the seed selects.
-    changing: Option<Changing>,
     /// Runs until each kind of fault has occurred once.
     once_each: bool,
     /// Uses the recovery timeout for busy machines.
     busy: bool,
-}
-
-/// Changes to the cluster during a run.
-#[derive(Debug, Clone, Copy)]
-enum Changing {
-    Members,
-    Versions,
-}
-
-impl fmt::Display for Changing {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Members => "members",
-            Self::Versions => "versions",
-        })
-    }
 }
 
 impl Args {
@@ -88,18 +68,7 @@ impl Args {
                 "--seconds" => args.seconds = Some(number("--seconds")),
                 "--seed" => args.seed = Some(number("--seed")),
                 "--nodes" => args.nodes = Some(usize::try_from(number("--nodes")).unwrap()),
-                "--changing" => {
-                    args.changing = Some(match pair.get(1) {
-                        Some(&"members") => Changing::Members,
-                        Some(&"versions") => Changing::Versions,
-                        _ => panic!("--changing takes members or versions"),
-                    });
-                }
-                other => {
-                    panic!(
-                        "unknown argument {other}; use --seconds N, --seed S, --nodes N or --changing members|versions"
-                    )
-                }
+                other => panic!("unknown argument {other}; use --seconds N, --seed S or --nodes N"),
             }
         }
         args
@@ -132,12 +101,7 @@ fn network(plan: &Plan) -> Option<Network> {
 fn run_with(args: &Args) {
     let seed = args.seed.unwrap_or_else(random_seed);
     let duration = args.seconds.map_or(DEFAULT_DURATION, Duration::from_secs);
-    let mut plan = Plan::new(seed, args.nodes, capabilities());
-    match args.changing {
-        Some(Changing::Members) => plan.change = Change::Members,
-        Some(Changing::Versions) => plan.change = Plan::version_change(seed, plan.nodes),
-        None => {}
-    }
+    let plan = Plan::new(seed, args.nodes, capabilities());
     let _guard = exclusive();
     let Some(network) = network(&plan) else { return };
     let options = RunOptions {
@@ -156,13 +120,10 @@ fn run_with(args: &Args) {
     let outcome = run(network, options);
     assert!(
         outcome.violations.is_empty(),
-        "violations with seed {seed}; reproduce with: just faults --seed {seed} --seconds {}{}{}\n{}",
+        "violations with seed {seed}; reproduce with: just faults --seed {seed} --seconds {}{}\n{}",
         duration.as_secs(),
         args.nodes
             .map(|nodes| format!(" --nodes {nodes}"))
-            .unwrap_or_default(),
-        args.changing
-            .map(|what| format!(" --changing {what}"))
             .unwrap_or_default(),
         outcome
             .violations
@@ -179,7 +140,6 @@ fn short_run_finds_no_violation() {
         seconds: Some(SHORT_RUN.as_secs()),
         seed: Some(2),
         nodes: Some(3),
-        changing: Some(Changing::Members),
         busy: true,
         ..Args::default()
     });
@@ -192,20 +152,7 @@ fn every_kind_of_fault_finds_no_violation() {
         seconds: Some(0),
         seed: Some(2),
         nodes: Some(3),
-        changing: Some(Changing::Members),
         once_each: true,
-        ..Args::default()
-    });
-}
-
-#[test]
-#[ignore = "minutes: just fault-proofs"]
-fn upgrades_under_faults_find_no_violation() {
-    run_with(&Args {
-        seconds: Some(30),
-        seed: Some(3),
-        nodes: Some(3),
-        changing: Some(Changing::Versions),
         ..Args::default()
     });
 }

@@ -17,8 +17,8 @@ use rustix::process::Signal;
 use tokio::task::JoinHandle;
 
 use crate::cluster::{Cluster, REPLICAS, SNAPSHOT_INTERVAL, replica_name};
+use crate::members;
 use crate::plan::{Fault, Target};
-use crate::{members, versions};
 
 /// Interval at which a flapping link changes.
 const FLAP_INTERVAL: Duration = Duration::from_millis(150);
@@ -261,11 +261,6 @@ impl ActiveFault {
                     async move { members::replace(&cluster, node).await },
                 ));
             }
-            Fault::SwitchVersion(target) => {
-                cluster.require_change(versions::SWITCHED);
-                let node = self.resolve(*target).await;
-                self.nodes = vec![versions::switch_version(&cluster, node).await?];
-            }
         }
         Ok(())
     }
@@ -369,8 +364,7 @@ impl ActiveFault {
             | Fault::LoseAgentHost
             | Fault::Join
             | Fault::Leave(_)
-            | Fault::Replace(_)
-            | Fault::SwitchVersion(_) => {}
+            | Fault::Replace(_) => {}
         }
         Ok(())
     }

@@ -5,14 +5,6 @@
 
 use parking_lot::{Mutex, MutexGuard};
 
-/// Version that a node runs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Version {
-    Released,
-    /// The same binary, which claims to be the next version (see `tests/upgrade`).
-    Next,
-}
-
 /// Membership of a node in the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Membership {
@@ -29,7 +21,6 @@ pub(crate) struct NodeInfo {
     pub(crate) id: u64,
     /// Whether the node was one of the first members of the cluster.
     pub(crate) founder: bool,
-    pub(crate) version: Version,
     pub(crate) membership: Membership,
 }
 
@@ -43,18 +34,17 @@ struct Hosts {
 
 impl NodeTable {
     /// Creates a table with the founders on the first hosts.
-    pub(crate) fn new(founders: &[Version], hosts: usize) -> Self {
-        let founder = |(version, id): (&Version, u64)| {
+    pub(crate) fn new(founders: usize, hosts: usize) -> Self {
+        let founder = |id: u64| {
             Some(NodeInfo {
                 id,
                 founder: true,
-                version: *version,
                 membership: Membership::Member,
             })
         };
         let mut all = Hosts {
-            hosts: founders.iter().zip(1..).map(founder).collect(),
-            next: u64::try_from(founders.len()).unwrap() + 1,
+            hosts: (1..).take(founders).map(founder).collect(),
+            next: u64::try_from(founders).unwrap() + 1,
         };
         all.hosts.resize(hosts, None);
         Self(Mutex::new(all))
@@ -95,7 +85,6 @@ impl NodeTable {
         all.hosts[host] = Some(NodeInfo {
             id: all.next,
             founder: false,
-            version: Version::Released,
             membership: Membership::Joining,
         });
         all.next += 1;

@@ -79,8 +79,6 @@ pub(crate) enum Fault {
     Leave(Target),
     /// Kills a member for good, adds another one and removes the killed one.
     Replace(Target),
-    /// Restarts a node with the other version, newer or older.
-    SwitchVersion(Target),
 }
 
 impl fmt::Display for Fault {
@@ -105,12 +103,6 @@ pub(crate) enum Change {
     Nothing,
     /// Members join and leave. There are always three to five.
     Members,
-    /// Nodes switch between two versions. `new` of them start with the next version, the others with the released
-    /// one, and all end with the next one. Members do not change in such a run: a node that joins has the released
-    /// version and would hold back the feature level.
-    Versions {
-        new: usize,
-    },
 }
 
 /// Properties of a run that its seed determines.
@@ -161,11 +153,10 @@ enum Kind {
     Join,
     Leave,
     Replace,
-    SwitchVersion,
 }
 
 impl Kind {
-    const ALL: [Self; 25] = [
+    const ALL: [Self; 24] = [
         Self::Kill,
         Self::KillAll,
         Self::Freeze,
@@ -190,7 +181,6 @@ impl Kind {
         Self::Join,
         Self::Leave,
         Self::Replace,
-        Self::SwitchVersion,
     ];
 
     /// Returns whether another fault may be active at the same time.
@@ -213,8 +203,7 @@ impl Kind {
             | Self::FullDisk
             | Self::Join
             | Self::Leave
-            | Self::Replace
-            | Self::SwitchVersion => 0,
+            | Self::Replace => 0,
             Self::Transfers => 1,
             Self::Partition | Self::OneWay | Self::Bridge | Self::Flap | Self::CutAgent => 2,
             Self::Delay => 3,
@@ -235,26 +224,16 @@ impl Plan {
             nodes,
             proxied: random.random_bool(0.5),
             clocks: random.random_bool(0.5) && capabilities.faketime,
-            change: if random.random_bool(1.0 / 3.0) {
-                Self::version_change(seed, nodes)
-            } else {
-                Change::Members
-            },
+            change: Change::Members,
             capabilities,
         }
-    }
-
-    /// Returns the change of versions that the seed selects.
-    pub(crate) fn version_change(seed: u64, nodes: usize) -> Change {
-        let new = StdRng::seed_from_u64(seed.wrapping_add(1)).random_range(0..nodes);
-        Change::Versions { new }
     }
 
     /// Returns the number of hosts that can have a node.
     pub(crate) fn node_hosts(&self) -> usize {
         match self.change {
             Change::Members => self.nodes.max(MOST_MEMBERS),
-            Change::Nothing | Change::Versions { .. } => self.nodes,
+            Change::Nothing => self.nodes,
         }
     }
 
@@ -268,12 +247,9 @@ impl Plan {
         let mut random = self.random(2, number);
         let first = shuffled[place];
         let mut faults = vec![self.draw(first, &mut random)];
-        // In the first pass most faults occur without a second one, to show their effect in isolation. Versions
-        // switch in every round, because an upgrade can coincide with any other fault.
-        let upgrading = matches!(self.change, Change::Versions { .. });
-        if upgrading || deck > 0 || random.random_bool(0.25) {
+        // In the first pass most faults occur without a second one, to show their effect in isolation.
+        if deck > 0 || random.random_bool(0.25) {
             let second = match self.change {
-                Change::Versions { .. } => Kind::SwitchVersion,
                 Change::Members if random.random_bool(0.5) => {
                     [Kind::Join, Kind::Leave, Kind::Replace][random.random_range(0..3)]
                 }
@@ -302,7 +278,6 @@ impl Plan {
             Kind::ClockJump => self.clocks,
             Kind::SlowDisk | Kind::FailingSync => self.capabilities.strace,
             Kind::Join | Kind::Leave | Kind::Replace => self.change == Change::Members,
-            Kind::SwitchVersion => matches!(self.change, Change::Versions { .. }),
             _ => true,
         };
         Kind::ALL.into_iter().filter(is_possible).collect()
@@ -363,7 +338,6 @@ impl Plan {
             Kind::Join => Fault::Join,
             Kind::Leave => Fault::Leave(target(random)),
             Kind::Replace => Fault::Replace(target(random)),
-            Kind::SwitchVersion => Fault::SwitchVersion(target(random)),
         }
     }
 

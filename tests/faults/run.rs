@@ -20,7 +20,7 @@ use crate::workload::reports::{self, Reports};
 use crate::workload::sessions::Sessions;
 use crate::workload::watches::Watches;
 use crate::workload::{Run, join_all};
-use crate::{members, resources, verdict, versions};
+use crate::{members, resources, verdict};
 
 /// Checker name in violations by a cluster that does not recover in time.
 pub(crate) const RECOVERY: &str = "recovery";
@@ -165,11 +165,6 @@ async fn run_cluster(cluster: Arc<Cluster>, options: RunOptions) -> Vec<Violatio
         started.elapsed().as_secs(),
         longest.as_millis()
     );
-    if let Change::Versions { .. } = options.plan.change {
-        cluster.require_change(versions::RAISED);
-        let finished = versions::finish(&cluster).await;
-        violations.extend(finished.map_err(|what| Violation::new(RECOVERY, what)).err());
-    }
     eprintln!("seed {}: {:?}", options.plan.seed, cluster.changes());
     run.stop();
     join_all(clients).await;
