@@ -137,8 +137,7 @@ async fn start_without_quorum(dev: &mut Dev) -> UnixDatagram {
     assert_eq!(api.get("/health").await.body["status"], "unavailable");
     assert_eq!(api.metric("regent_ready", "").await, 0);
     let refused = api.get("sessions").await;
-    assert_eq!(refused.status, 503, "{}", refused.text);
-    refused.assert_problem_document();
+    refused.problem(503, refused.body["code"].as_str().unwrap());
     let nothing = manager.recv(&mut [0; 256]).unwrap_err();
     assert_eq!(nothing.kind(), std::io::ErrorKind::WouldBlock);
     manager

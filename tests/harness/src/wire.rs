@@ -37,26 +37,25 @@ impl HttpResponse {
     /// Returns the body. Panics if the response has another status.
     #[track_caller]
     pub fn ok(self, status: u16) -> Value {
+        self.is(status).body
+    }
+
+    /// Like [`HttpResponse::ok`], but returns the whole response.
+    #[track_caller]
+    pub fn is(self, status: u16) -> Self {
         assert_eq!(self.status, status, "{}", self.text);
-        self.body
+        self
     }
 
     /// Returns the body of an error. Panics unless it is a problem document with this status and code.
     #[track_caller]
-    pub fn problem(self, status: u16, code: &str) -> Value {
+    pub fn problem(&self, status: u16, code: &str) -> Value {
         assert_eq!(
             (self.status, self.body["code"].as_str()),
             (status, Some(code)),
             "{}",
             self.text
         );
-        self.assert_problem_document();
-        self.body
-    }
-
-    /// Panics unless the body is a complete problem document.
-    #[track_caller]
-    pub fn assert_problem_document(&self) {
         assert_eq!(
             self.header("content-type"),
             "application/problem+json",
@@ -64,7 +63,7 @@ impl HttpResponse {
             self.text
         );
         assert_eq!(self.body["status"], self.status, "{}", self.text);
-        for member in ["type", "title", "detail", "code", "requestId"] {
+        for member in ["title", "detail", "requestId"] {
             assert!(
                 self.body[member].as_str().is_some_and(|text| !text.is_empty()),
                 "no {member}: {}",
@@ -72,6 +71,8 @@ impl HttpResponse {
             );
         }
         assert_eq!(self.body["requestId"], self.header("x-request-id"));
+        assert_eq!(self.body["type"], format!("urn:regent:problem:{code}"));
+        self.body.clone()
     }
 
     /// Returns the invalid fields that a problem document lists.
@@ -95,15 +96,25 @@ pub struct Api {
 impl Dev {
     /// Returns the REST API of a node with the admin's token.
     pub fn api(&self, node: usize) -> Api {
-        Api {
-            http: reqwest::Client::builder().timeout(WAIT_TIMEOUT).build().unwrap(),
-            base: self.file.nodes[node].http.clone(),
-            token: self.file.admin_token.clone(),
-        }
+        Api::new(&self.file.nodes[node].http, &self.file.admin_token)
     }
 }
 
 impl Api {
+    /// Returns the API of the node at a URL such as `http://127.0.0.1:8000`.
+    pub fn new(origin: &str, token: &str) -> Self {
+        Self {
+            http: reqwest::Client::builder().timeout(WAIT_TIMEOUT).build().unwrap(),
+            base: origin.to_owned(),
+            token: token.to_owned(),
+        }
+    }
+
+    /// Returns the URL of the node, without a path.
+    pub fn origin(&self) -> &str {
+        &self.base
+    }
+
     /// Returns the same API with another token. An empty token sends no credentials.
     pub fn with_token(&self, token: &str) -> Self {
         Self {
@@ -156,20 +167,31 @@ impl Api {
         }
     }
 
+    /// Sends a request with a JSON body. `null` sends no body.
+    pub async fn call(&self, method: Method, path: &str, body: Value) -> HttpResponse {
+        let request = self.request(method, path);
+        self.send(if body.is_null() {
+            request
+        } else {
+            request.json(&body)
+        })
+        .await
+    }
+
     pub async fn get(&self, path: &str) -> HttpResponse {
         self.send(self.request(Method::GET, path)).await
     }
 
     pub async fn post(&self, path: &str, body: Value) -> HttpResponse {
-        self.send(self.request(Method::POST, path).json(&body)).await
+        self.call(Method::POST, path, body).await
     }
 
     pub async fn put(&self, path: &str, body: Value) -> HttpResponse {
-        self.send(self.request(Method::PUT, path).json(&body)).await
+        self.call(Method::PUT, path, body).await
     }
 
     pub async fn patch(&self, path: &str, body: Value) -> HttpResponse {
-        self.send(self.request(Method::PATCH, path).json(&body)).await
+        self.call(Method::PATCH, path, body).await
     }
 
     pub async fn delete(&self, path: &str) -> HttpResponse {

@@ -39,7 +39,7 @@ async fn connected_agent_starts_a_session() {
 
     agent.send("ack", command_ids(&command)).await;
     node.until(
-        &format!("/commands/{}", command["commandId"].as_str().unwrap()),
+        &format!("commands/{}", command["commandId"].as_str().unwrap()),
         "acknowledged",
         |c| c["status"] == "acknowledged",
     )
@@ -48,7 +48,7 @@ async fn connected_agent_starts_a_session() {
     done["result"] = json!({"url": "http://127.0.0.1:9/", "metadata": {"pid": 7}});
     agent.send("complete", done).await;
     let session = node
-        .until(&format!("/sessions/{name}"), "it runs", |s| {
+        .until(&format!("sessions/{name}"), "it runs", |s| {
             s["state"] == "running"
         })
         .await;
@@ -62,7 +62,7 @@ async fn unauthorized_agents_are_rejected_before_the_upgrade() {
     let node = Node::single(NodeSettings::default()).await;
     node.register("a").await;
     node.register("b").await;
-    let made = node.post("/agents/b/token", json!({})).await;
+    let made = node.post("agents/b/token", json!({})).await.ok(201);
     let of_b = made["token"]
         .as_str()
         .or(made["secret"].as_str())
@@ -101,11 +101,11 @@ async fn streamspace_fault_1_reconnected_agent_receives_sessions() {
     );
     for _ in 0..3 {
         let mut agent = node.agent("a").await;
-        assert_eq!(node.get("/agents/a").await["status"], "online");
+        assert_eq!(node.get("agents/a").await.ok(200)["status"], "online");
         node.create_session().await;
         assert_eq!(agent.expect("command").await["action"], "start_session");
         agent.close().await;
-        node.until("/agents/a", "it is offline", |a| a["status"] == "offline")
+        node.until("agents/a", "it is offline", |a| a["status"] == "offline")
             .await;
     }
 }
@@ -120,7 +120,7 @@ async fn streamspace_fault_3_any_timestamp_format_is_accepted() {
     let node = Node::single(settings).await;
     node.register("a").await;
     let mut agent = node.agent("a").await;
-    let token = node.get("/agents/a").await["token"].clone();
+    let token = node.get("agents/a").await.ok(200)["token"].clone();
     let mut last_heartbeat = Value::Null;
     // Takes longer than the stale time in total, so an ignored heartbeat would disconnect the agent.
     for timestamp in [
@@ -139,7 +139,7 @@ async fn streamspace_fault_3_any_timestamp_format_is_accepted() {
         }
     }
     assert_eq!(
-        node.get("/agents/a").await["token"],
+        node.get("agents/a").await.ok(200)["token"],
         token,
         "the agent stayed connected"
     );
@@ -176,13 +176,13 @@ async fn streamspace_fault_5_old_socket_does_not_end_the_new_one() {
         (json!(1), json!(2))
     );
     let session = nodes[0]
-        .until(&format!("/sessions/{name}"), "it runs", |s| {
+        .until(&format!("sessions/{name}"), "it runs", |s| {
             s["state"] == "running"
         })
         .await;
     assert_eq!(session["agentId"], "a");
     for node in &nodes {
-        let agent = node.get("/agents/a").await;
+        let agent = node.get("agents/a").await.ok(200);
         assert_eq!(
             (agent["status"].clone(), agent["node"].clone()),
             (json!("online"), json!(3))
@@ -193,7 +193,7 @@ async fn streamspace_fault_5_old_socket_does_not_end_the_new_one() {
     // The host may have failed. The session was shown as running, without a reason.
     nodes[0]
         .until(
-            &format!("/sessions/{name}"),
+            &format!("sessions/{name}"),
             "it says that the agent is offline",
             |s| {
                 s["state"] == "running"
@@ -222,7 +222,7 @@ async fn second_process_with_the_same_agent_id_is_rejected() {
         refused.reason.contains("another process uses this agent id"),
         "{refused:?}"
     );
-    assert_eq!(nodes[0].get("/agents/a").await["epoch"], epoch);
+    assert_eq!(nodes[0].get("agents/a").await.ok(200)["epoch"], epoch);
 
     // The first process ends.
     reading.abort();
@@ -244,10 +244,11 @@ async fn streamspace_fault_6_each_command_has_its_own_frame() {
             expected.push(node.create_session().await);
         } else {
             node.post(
-                "/agents/a/commands",
+                "agents/a/commands",
                 json!({"action": "note", "payload": {"n": n}}),
             )
-            .await;
+            .await
+            .ok(202);
         }
     }
     let mut started = Vec::new();
@@ -279,15 +280,16 @@ async fn streamspace_fault_7_commands_arrive_after_reconnects() {
         let mut agent = node.agent("a").await;
         let command = node
             .post(
-                "/agents/a/commands",
+                "agents/a/commands",
                 json!({"action": "note", "payload": {"n": n}}),
             )
-            .await;
+            .await
+            .ok(202);
         let got = agent.work(json!({"n": n})).await;
         assert_eq!(got["commandId"], command["commandId"]);
         let id = command["commandId"].as_str().unwrap();
         let done = node
-            .until(&format!("/commands/{id}"), "it is done", |c| {
+            .until(&format!("commands/{id}"), "it is done", |c| {
                 c["status"] == "completed"
             })
             .await;
@@ -306,14 +308,20 @@ async fn streamspace_fault_8_unacknowledged_command_is_resent() {
     let node = Node::single(NodeSettings::default()).await;
     node.register("a").await;
     let mut agent = node.agent("a").await;
-    let queued = node.post("/agents/a/commands", json!({"action": "note"})).await;
-    let path = format!("/commands/{}", queued["commandId"].as_str().unwrap());
+    let queued = node
+        .post("agents/a/commands", json!({"action": "note"}))
+        .await
+        .ok(202);
+    let path = format!("commands/{}", queued["commandId"].as_str().unwrap());
     assert_eq!(agent.expect("command").await["attempt"], 1);
-    assert_eq!(node.get(&path).await["status"], "sent");
+    assert_eq!(node.get(&path).await.ok(200)["status"], "sent");
     drop(agent);
-    node.until("/agents/a", "it is offline", |a| a["status"] == "offline")
+    node.until("agents/a", "it is offline", |a| a["status"] == "offline")
         .await;
-    let waiting = node.post("/agents/a/commands", json!({"action": "note"})).await;
+    let waiting = node
+        .post("agents/a/commands", json!({"action": "note"}))
+        .await
+        .ok(202);
     assert_eq!(
         (waiting["status"].clone(), waiting["error"].clone()),
         (json!("pending"), Value::Null)
@@ -335,12 +343,12 @@ async fn streamspace_fault_8_unacknowledged_command_is_resent() {
     let second = agent.work(json!({})).await;
     assert_eq!(second["commandId"], waiting["commandId"]);
     node.until(
-        &format!("/commands/{}", waiting["commandId"].as_str().unwrap()),
+        &format!("commands/{}", waiting["commandId"].as_str().unwrap()),
         "it is done",
         |c| c["status"] == "completed",
     )
     .await;
-    let command = node.get(&path).await;
+    let command = node.get(&path).await.ok(200);
     assert_eq!(
         (command["status"].clone(), command["error"].clone()),
         (json!("completed"), Value::Null)
@@ -355,7 +363,7 @@ async fn streamspace_fault_12_draining_survives_reconnects() {
     let mut agent = node.agent("a").await;
     node.create_session().await;
     agent.work(json!({})).await;
-    node.post("/agents/a/drain", json!({})).await;
+    node.post("agents/a/drain", json!({})).await.ok(200);
     agent
         .send(
             "heartbeat",
@@ -363,7 +371,7 @@ async fn streamspace_fault_12_draining_survives_reconnects() {
         )
         .await;
     let shown = node
-        .until("/agents/a", "the capacity is taken up", |a| {
+        .until("agents/a", "the capacity is taken up", |a| {
             a["capacity"]["maxSessions"] == 77
         })
         .await;
@@ -372,16 +380,14 @@ async fn streamspace_fault_12_draining_survives_reconnects() {
     agent.close().await;
     node.register("a").await;
     let _agent = node.agent("a").await;
-    let shown = node.get("/agents/a").await;
+    let shown = node.get("agents/a").await.ok(200);
     assert_eq!(
         (shown["status"].clone(), shown["scheduling"].clone()),
         (json!("online"), json!("draining"))
     );
-    let (status, problem) = node.call("POST", "/sessions", json!({"template": "demo"})).await;
-    assert_eq!(
-        (status, problem["code"].clone()),
-        (503, json!("no_agents_available"))
-    );
+    node.post("sessions", json!({"template": "demo"}))
+        .await
+        .problem(503, "no_agents_available");
 }
 
 #[tokio::test]
@@ -399,7 +405,7 @@ async fn streamspace_v2_agent_uses_its_own_protocol() {
             r#"{"type":"heartbeat","payload":{"status":"online","activeSessions":0,"capacity":null}}"#.into(),
         )
         .await;
-    node.until("/agents/k8s", "it is online", |a| a["status"] == "online")
+    node.until("agents/k8s", "it is online", |a| a["status"] == "online")
         .await;
     let ping = loop {
         let frame = agent.next().await.unwrap();
@@ -435,13 +441,12 @@ async fn streamspace_v2_agent_uses_its_own_protocol() {
     agent
         .send_text(json!({"type": "vnc_ready", "payload": {"sessionId": name}}).to_string())
         .await;
-    node.until(&format!("/sessions/{name}"), "it runs", |s| {
+    node.until(&format!("sessions/{name}"), "it runs", |s| {
         s["state"] == "running"
     })
     .await;
 
-    node.call("DELETE", &format!("/sessions/{name}"), Value::Null)
-        .await;
+    node.delete(&format!("sessions/{name}")).await.ok(202);
     let frame = loop {
         let frame = agent.next().await.unwrap();
         if frame["type"] == "command" {
@@ -451,7 +456,7 @@ async fn streamspace_v2_agent_uses_its_own_protocol() {
     assert_eq!(frame["payload"]["action"], "stop_session");
     let id = frame["payload"]["commandId"].clone();
     agent.send_text(json!({"type": "command_error", "payload": {"commandId": id, "error": "deployments.apps \"x\" not found"}}).to_string()).await;
-    node.until(&format!("/sessions/{name}"), "it is over", |s| {
+    node.until(&format!("sessions/{name}"), "it is over", |s| {
         s["state"] == "terminated"
     })
     .await;
@@ -465,7 +470,7 @@ async fn silent_agent_is_pinged_and_can_still_send_hello() {
     assert_eq!(agent.next().await.unwrap()["type"], "ping");
     agent.send_text(r#"{"type":"pong"}"#.into()).await;
     let before = node
-        .until("/agents/a", "it is online", |a| a["status"] == "online")
+        .until("agents/a", "it is online", |a| a["status"] == "online")
         .await;
     agent.send("hello", json!({"protocol": 3, "sessions": []})).await;
     let welcome = agent.expect("welcome").await;
@@ -495,7 +500,9 @@ async fn malformed_frames_do_not_affect_other_agents() {
         .send_text(r#"{"type":"tomorrow","payload":{"a":[1,2]}}"#.to_owned())
         .await;
     agent.send_binary(vec![0, 159, 146, 150]).await;
-    node.post("/agents/a/commands", json!({"action": "note"})).await;
+    node.post("agents/a/commands", json!({"action": "note"}))
+        .await
+        .ok(202);
     assert_eq!(agent.work(json!({})).await["action"], "note");
 
     // Too many consecutive malformed frames close the connection.
@@ -503,9 +510,11 @@ async fn malformed_frames_do_not_affect_other_agents() {
         agent.send_text("nonsense".to_owned()).await;
     }
     assert_eq!(agent.closed().await.code, 1008);
-    node.until("/agents/a", "it is offline", |a| a["status"] == "offline")
+    node.until("agents/a", "it is offline", |a| a["status"] == "offline")
         .await;
-    node.post("/agents/b/commands", json!({"action": "note"})).await;
+    node.post("agents/b/commands", json!({"action": "note"}))
+        .await
+        .ok(202);
     assert_eq!(other.work(json!({})).await["action"], "note");
 }
 
@@ -521,7 +530,7 @@ async fn oversized_frame_closes_the_connection() {
         )
         .await;
     agent.closed().await;
-    node.until("/agents/a", "it is offline", |a| a["status"] == "offline")
+    node.until("agents/a", "it is offline", |a| a["status"] == "offline")
         .await;
 }
 
@@ -535,11 +544,11 @@ async fn silent_agent_is_offline_after_the_stale_time() {
     node.register("a").await;
     let mut agent = node.agent("a").await;
     // The socket stays open but idle, like that of a paused process.
-    node.until("/agents/a", "it is offline", |a| a["status"] == "offline")
+    node.until("agents/a", "it is offline", |a| a["status"] == "offline")
         .await;
     agent.closed().await;
     node.agent("a").await;
-    assert_eq!(node.get("/agents/a").await["status"], "online");
+    assert_eq!(node.get("agents/a").await.ok(200)["status"], "online");
 }
 
 /// An idle cluster writes no log entries, neither for heartbeats nor for reconcilers.
@@ -554,15 +563,15 @@ async fn heartbeats_of_idle_agents_write_no_log_entries() {
     let mut agent = node.agent("a").await;
     node.create_session().await;
     agent.work(json!({})).await;
-    node.until("/sessions", "it runs", |s| s["sessions"][0]["state"] == "running")
+    node.until("sessions", "it runs", |s| s["sessions"][0]["state"] == "running")
         .await;
     // The cluster records its first member shortly after the start.
-    node.until("/cluster", "its member is written down", |c| {
+    node.until("cluster", "its member is written down", |c| {
         c["members"][0]["since"].is_string()
     })
     .await;
     let index = |cluster: &Value| cluster["members"][0]["appliedIndex"].clone();
-    let before = index(&node.get("/cluster").await);
+    let before = index(&node.get("cluster").await.ok(200));
     let mut last_heartbeat = Value::Null;
     for _ in 0..20 {
         let frame = r#"{"type":"heartbeat","payload":{"activeSessions":1,"capacity":{"maxSessions":100,"cpu":"64","memory":"256Gi"}}}"#;
@@ -570,7 +579,7 @@ async fn heartbeats_of_idle_agents_write_no_log_entries() {
             .heartbeat_until_seen(&mut agent, "a", frame, &last_heartbeat)
             .await;
     }
-    assert_eq!(index(&node.get("/cluster").await), before);
+    assert_eq!(index(&node.get("cluster").await.ok(200)), before);
     assert!(before.as_u64() > Some(0), "{before}");
 }
 
@@ -599,7 +608,7 @@ async fn stopping_node_disconnects_its_agents() {
     nodes[1].stop().await;
     assert_eq!(reading.await.unwrap().code, 1001);
     let shown = nodes[0]
-        .until("/agents/a", "it is offline", |a| a["status"] == "offline")
+        .until("agents/a", "it is offline", |a| a["status"] == "offline")
         .await;
     assert_eq!(shown["replicas"], json!([]));
     let mut agent = nodes[2].agent("a").await;
@@ -618,7 +627,7 @@ async fn idle_session_hibernates_and_long_session_ends() {
     assert_eq!(agent.work(json!({})).await["action"], "start_session");
     assert_eq!(agent.work(json!({})).await["action"], "hibernate_session");
     let asleep = node
-        .until(&format!("/sessions/{name}"), "it sleeps", |s| {
+        .until(&format!("sessions/{name}"), "it sleeps", |s| {
             s["state"] == "hibernated"
         })
         .await;
@@ -627,7 +636,7 @@ async fn idle_session_hibernates_and_long_session_ends() {
         "{asleep}"
     );
     assert_eq!(agent.work(json!({})).await["action"], "stop_session");
-    node.until(&format!("/sessions/{name}"), "it is over", |s| {
+    node.until(&format!("sessions/{name}"), "it is over", |s| {
         s["state"] == "terminated"
     })
     .await;
@@ -637,11 +646,14 @@ async fn idle_session_hibernates_and_long_session_ends() {
 async fn queued_session_starts_when_an_agent_connects() {
     let node = Node::single(NodeSettings::default()).await;
     let name = node.create_session_with(json!({"whenFull": "queue"})).await;
-    assert_eq!(node.get(&format!("/sessions/{name}")).await["state"], "pending");
+    assert_eq!(
+        node.get(&format!("sessions/{name}")).await.ok(200)["state"],
+        "pending"
+    );
     node.register("a").await;
     let mut agent = node.agent("a").await;
     assert_eq!(agent.work(json!({})).await["payload"]["sessionId"], name.as_str());
-    node.until(&format!("/sessions/{name}"), "it runs", |s| {
+    node.until(&format!("sessions/{name}"), "it runs", |s| {
         s["state"] == "running"
     })
     .await;

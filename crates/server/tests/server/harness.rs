@@ -5,25 +5,37 @@
 
 use std::collections::BTreeMap;
 use std::net::TcpListener;
+use std::ops::Deref;
 use std::time::Duration;
 
 use futures::{SinkExt, StreamExt};
+use regent_harness::wire::Api;
 use regent_harness::{WAIT_TIMEOUT, eventually, eventually_matches};
 use regent_server::{Options, Server};
 use regent_types::NodeId;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
+use tokio::task::JoinHandle;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 use tokio_tungstenite::tungstenite::{Error, Message};
 use tokio_tungstenite::{MaybeTlsStream, WebSocketStream, connect_async};
 
 pub(crate) const TOKEN: &str = "regent_the_first_token_of_this_test";
 
+/// A running node. It dereferences to its REST API with the token of the admin.
 pub(crate) struct Node {
-    pub(crate) server: Option<Server>,
+    server: Option<Server>,
     pub(crate) http: String,
-    client: reqwest::Client,
+    api: Api,
     _data: tempfile::TempDir,
+}
+
+impl Deref for Node {
+    type Target = Api;
+
+    fn deref(&self) -> &Api {
+        &self.api
+    }
 }
 
 /// Settings of the nodes in a test.
@@ -43,6 +55,17 @@ impl Default for NodeSettings {
 }
 
 impl Node {
+    /// Starts a cluster of one node with the default settings, and waits until it is ready.
+    pub(crate) async fn start() -> Self {
+        Self::start_with(|_| {}).await
+    }
+
+    pub(crate) async fn start_with(change: impl FnOnce(&mut Options)) -> Self {
+        let node = Self::launch(change).await;
+        node.wait_until_ready().await;
+        node
+    }
+
     /// Starts a cluster of one node and waits until it is ready.
     pub(crate) async fn single(settings: NodeSettings) -> Self {
         Self::cluster(1, settings).await.remove(0)
@@ -60,87 +83,62 @@ impl Node {
             .collect();
         let mut nodes = Vec::new();
         for (listener, id) in listeners.into_iter().zip(1..) {
-            let data = tempfile::tempdir().unwrap();
-            let mut options = Options::single(data.path().to_owned(), b"a secret of sixteen bytes".to_vec());
-            options.node = NodeId(id);
-            options.members = members.clone();
-            options.heartbeat = settings.heartbeat;
-            options.stale_after = settings.stale_after;
-            options.session_domain = Some("apps.test".parse().unwrap());
-            options.bootstrap_token = (id == 1).then(|| TOKEN.to_owned());
-            options.memory = Some(regent_server::MemoryDisk::default());
-            options.dev = true;
-            options.peer_listener = Some(listener);
-            let server = Server::start(options).await.unwrap();
-            let http = server.http_addr().to_string();
-            nodes.push(Self {
-                server: Some(server),
-                http,
-                client: reqwest::Client::builder().timeout(WAIT_TIMEOUT).build().unwrap(),
-                _data: data,
+            let node = Self::launch(|options| {
+                options.node = NodeId(id);
+                options.members = members.clone();
+                options.heartbeat = settings.heartbeat;
+                options.stale_after = settings.stale_after;
+                options.session_domain = Some("apps.test".parse().unwrap());
+                options.bootstrap_token.take_if(|_| id != 1);
+                options.peer_listener = Some(listener);
             });
+            nodes.push(node.await);
         }
         for node in &nodes {
-            eventually("the node is ready", async || {
-                let response = node
-                    .client
-                    .get(format!("http://{}/readyz", node.http))
-                    .send()
-                    .await
-                    .ok()?;
-                response.status().is_success().then_some(())
-            })
-            .await;
+            node.wait_until_ready().await;
         }
         nodes
     }
 
-    pub(crate) async fn call(&self, method: &str, path: &str, body: Value) -> (u16, Value) {
-        self.call_as(TOKEN, method, path, body).await
-    }
-
-    pub(crate) async fn call_as(&self, token: &str, method: &str, path: &str, body: Value) -> (u16, Value) {
-        let method = reqwest::Method::from_bytes(method.as_bytes()).unwrap();
-        let mut request = self
-            .client
-            .request(method, format!("http://{}/api/v1{path}", self.http))
-            .bearer_auth(token);
-        if !body.is_null() {
-            request = request
-                .header("content-type", "application/json")
-                .body(body.to_string());
+    async fn launch(change: impl FnOnce(&mut Options)) -> Self {
+        let data = tempfile::tempdir().unwrap();
+        let mut options = Options::single(data.path().to_owned(), b"a secret of sixteen bytes".to_vec());
+        options.memory = Some(regent_server::MemoryDisk::default());
+        options.dev = true;
+        options.bootstrap_token = Some(TOKEN.to_owned());
+        change(&mut options);
+        let server = Server::start(options).await.unwrap();
+        let http = server.http_addr().to_string();
+        Self {
+            server: Some(server),
+            api: Api::new(&format!("http://{http}"), TOKEN),
+            http,
+            _data: data,
         }
-        let response = request.send().await.unwrap();
-        let status = response.status().as_u16();
-        let text = response.text().await.unwrap();
-        (status, serde_json::from_str(&text).unwrap_or(Value::String(text)))
     }
 
-    pub(crate) async fn get(&self, path: &str) -> Value {
-        let (status, body) = self.call("GET", path, Value::Null).await;
-        assert_eq!(status, 200, "GET {path}: {body}");
-        body
-    }
-
-    pub(crate) async fn post(&self, path: &str, body: Value) -> Value {
-        let (status, answer) = self.call("POST", path, body).await;
-        assert!((200..300).contains(&status), "POST {path}: {status} {answer}");
-        answer
+    async fn wait_until_ready(&self) {
+        let anonymous = self.with_token("");
+        eventually("the node is ready", async || {
+            (anonymous.get("/readyz").await.status == 200).then_some(())
+        })
+        .await;
     }
 
     /// Reads a record until it matches.
     pub(crate) async fn until(&self, path: &str, what: &str, matches: impl Fn(&Value) -> bool) -> Value {
-        let read = async || self.call("GET", path, Value::Null).await.1;
+        let read = async || self.get(path).await.body;
         eventually_matches(&format!("{path}: {what}"), read, matches).await
     }
 
     pub(crate) async fn register(&self, agent: &str) -> Value {
         let capacity = json!({"maxSessions": 100, "cpu": "64 cores", "memory": "256Gi"});
         self.post(
-            "/agents/register",
+            "agents/register",
             json!({"agentId": agent, "platform": "process", "capacity": capacity}),
         )
         .await
+        .ok(201)
     }
 
     pub(crate) async fn create_session(&self) -> String {
@@ -152,7 +150,7 @@ impl Node {
         body.as_object_mut()
             .unwrap()
             .extend(fields.as_object().unwrap().clone());
-        let session = self.post("/sessions", body).await;
+        let session = self.post("sessions", body).await.ok(202);
         session["name"].as_str().unwrap().to_owned()
     }
 
@@ -171,6 +169,23 @@ impl Node {
             .await;
         agent.welcome = agent.expect("welcome").await;
         agent
+    }
+
+    /// Registers and connects an agent without a `hello`, as StreamSpace does. Returns once it is online.
+    pub(crate) async fn idle_agent(&self, id: &str) -> IdleAgent {
+        let capacity = json!({ "maxSessions": 10, "cpu": "8", "memory": "16Gi" });
+        let body = json!({ "agentId": id, "platform": "process", "region": "here", "capacity": capacity });
+        let token = self.api.agent(body).await;
+        let mut agent = self.dial(id, &token).await.unwrap();
+        agent
+            .send("heartbeat", json!({ "status": "online", "activeSessions": 0 }))
+            .await;
+        let task = tokio::spawn(async move { while let Some(Ok(_)) = agent.socket.next().await {} });
+        self.until(&format!("agents/{id}"), "online", |agent| {
+            agent["status"] == "online"
+        })
+        .await;
+        IdleAgent(task)
     }
 
     /// Opens an agent's socket without sending a frame, or returns the status and body of the error.
@@ -208,7 +223,7 @@ impl Node {
     ) -> Value {
         eventually("a later heartbeat in the agent's record", async || {
             agent.send_text(frame.to_owned()).await;
-            let last_heartbeat = self.get(&format!("/agents/{id}")).await["lastHeartbeat"].clone();
+            let last_heartbeat = self.get(&format!("agents/{id}")).await.ok(200)["lastHeartbeat"].clone();
             (last_heartbeat.is_string() && last_heartbeat != *before).then_some(last_heartbeat)
         })
         .await
@@ -216,6 +231,15 @@ impl Node {
 
     pub(crate) async fn stop(&mut self) {
         self.server.take().unwrap().shutdown().await;
+    }
+}
+
+/// An agent that stays connected and ignores all commands.
+pub(crate) struct IdleAgent(JoinHandle<()>);
+
+impl Drop for IdleAgent {
+    fn drop(&mut self) {
+        self.0.abort();
     }
 }
 

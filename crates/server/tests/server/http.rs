@@ -12,7 +12,6 @@ mod limits;
 mod roles;
 mod sessions;
 mod sign_in;
-mod support;
 mod surface;
 mod users;
 mod waiting;

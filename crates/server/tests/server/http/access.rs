@@ -3,40 +3,32 @@
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::support::TestNode;
+use crate::harness::Node;
 
-async fn put_template(node: &TestNode, rules: Value) {
+async fn put_template(node: &Node, rules: Value) {
     let mut spec = json!({ "command": ["true"], "env": [{ "name": "PW", "value": "hunter2" }] });
     spec.as_object_mut()
         .unwrap()
         .extend(rules.as_object().unwrap().clone());
     let manifest = json!({ "metadata": { "name": "t" }, "spec": spec });
-    assert!(
-        node.put("/api/v1/templates/t", manifest)
-            .await
-            .status
-            .is_success()
-    );
+    assert!(node.put("/api/v1/templates/t", manifest).await.status < 300);
 }
 
 /// Regression: `GET /sessions/{name}` showed the secrets of the template to any user who had created a session.
 #[tokio::test]
 async fn template_secrets_stay_out_of_sessions() {
-    let node = TestNode::start().await;
-    let (_agent, mal) = (node.agent("a").await, node.user("mal", "user").await);
+    let node = Node::start().await;
+    let (_agent, mal) = (node.idle_agent("a").await, node.user("mal", "user").await);
     let create = async |field: &str, value: Value| {
         let body = json!({ "template": "t", field: value });
-        node.call(Method::POST, "/api/v1/sessions", &mal, body).await
+        mal.post("/api/v1/sessions", body).await
     };
     put_template(&node, json!({})).await;
     let created = create("env", json!({ "OWN": "a" })).await.is(202);
     let path = format!("/api/v1/sessions/{}", created.body["name"].as_str().unwrap());
-    let session = node.call(Method::GET, &path, &mal, Value::Null).await.is(200);
+    let session = mal.get(&path).await.is(200);
     assert_eq!(session.body["program"]["env"], json!({ "OWN": "a" }));
-    let commands = node
-        .call(Method::GET, "/api/v1/commands", &mal, Value::Null)
-        .await
-        .is(200);
+    let commands = mal.get("/api/v1/commands").await.is(200);
     assert_eq!(commands.body["commands"][0]["action"], "start_session");
     assert!(!format!("{created:?} {session:?} {commands:?}").contains("hunter2"));
 
@@ -49,17 +41,17 @@ async fn template_secrets_stay_out_of_sessions() {
     put_template(&node, json!({ "allowEnv": false, "allowedGroups": ["staff"] })).await;
     create("env", json!({ "A": "b" }))
         .await
-        .is_problem(404, "template_not_found");
+        .problem(404, "template_not_found");
     let user = node
         .put("/api/v1/users/mal/groups", json!({ "groups": ["staff"] }))
         .await;
-    assert_eq!(user.is(200).body["groups"], json!(["staff"]));
+    assert_eq!(user.ok(200)["groups"], json!(["staff"]));
     create("tags", json!([])).await.is(202);
 }
 
 #[tokio::test]
 async fn guest_sees_no_details_of_a_shared_session() {
-    let node = TestNode::start().await;
+    let node = Node::start().await;
     let bob = node.user("bob", "user").await;
     let body = json!({
         "name": "web", "template": "sleep", "whenFull": "queue", "tags": ["private"], "env": { "A": "private" },
@@ -74,11 +66,8 @@ async fn guest_sees_no_details_of_a_shared_session() {
         shared.body["sharedWith"],
         json!({ "users": ["bob"], "groups": ["private"] })
     );
-    let get = async || {
-        node.call(Method::GET, "/api/v1/sessions/web", &bob, Value::Null)
-            .await
-    };
-    let seen = get().await.is(200).body;
+    let get = async || bob.get("/api/v1/sessions/web").await;
+    let seen = get().await.ok(200);
     assert!(
         seen["state"] == "pending" && !seen.to_string().contains("private"),
         "{seen}"

@@ -3,11 +3,11 @@
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::support::TestNode;
+use crate::harness::Node;
 
 #[tokio::test]
 async fn registering_an_agent_again_updates_it() {
-    let node = TestNode::start().await;
+    let node = Node::start().await;
     // The body that StreamSpace's Kubernetes agent sends.
     let body = json!({ "agentId": "k8s", "platform": "kubernetes", "region": "eu",
         "capacity": { "maxSessions": 100, "cpu": "64 cores", "memory": "256Gi", "storage": "1Ti" },
@@ -24,31 +24,28 @@ async fn registering_an_agent_again_updates_it() {
     node.post("/api/v1/agents/register", body).await.is(200);
     node.post("/api/v1/agents/register", json!({ "agentId": "a b" }))
         .await
-        .is_problem(400, "invalid_request");
+        .problem(400, "invalid_request");
     node.delete("/api/v1/agents/k8s").await;
     node.get("/api/v1/agents/k8s")
         .await
-        .is_problem(404, "agent_not_found");
+        .problem(404, "agent_not_found");
 }
 
 /// StreamSpace fault 14: a bootstrap key was valid for every agent id.
 #[tokio::test]
 async fn agent_token_is_valid_only_for_its_own_agent() {
-    let node = TestNode::start().await;
+    let node = Node::start().await;
     node.post("/api/v1/agents/register", json!({ "agentId": "one" }))
         .await
         .is(201);
     node.post("/api/v1/agents/register", json!({ "agentId": "two" }))
         .await
         .is(201);
-    let token = node
-        .post("/api/v1/agents/one/token", Value::Null)
-        .await
-        .is(201)
-        .body;
+    let token = node.post("/api/v1/agents/one/token", Value::Null).await.ok(201);
     assert_eq!(token["role"], "agent");
     let token = token["token"].as_str().unwrap();
-    let call = async |method: Method, path: &str, body: Value| node.call(method, path, token, body).await;
+    let call =
+        async |method: Method, path: &str, body: Value| node.with_token(token).call(method, path, body).await;
     call(
         Method::POST,
         "/api/v1/agents/register",
@@ -62,31 +59,29 @@ async fn agent_token_is_valid_only_for_its_own_agent() {
         json!({ "agentId": "two" }),
     )
     .await
-    .is_problem(403, "forbidden");
+    .problem(403, "forbidden");
     call(Method::GET, "/api/v1/agents/one", Value::Null).await.is(200);
     call(Method::GET, "/api/v1/agents/two", Value::Null)
         .await
-        .is_problem(403, "forbidden");
-    let list = call(Method::GET, "/api/v1/agents", Value::Null)
-        .await
-        .is(200)
-        .body;
+        .problem(403, "forbidden");
+    let list = call(Method::GET, "/api/v1/agents", Value::Null).await.ok(200);
     assert_eq!(
         (list["total"].as_u64(), &list["agents"][0]["agentId"]),
         (Some(1), &json!("one"))
     );
     call(Method::POST, "/api/v1/agents/one/cordon", Value::Null)
         .await
-        .is_problem(403, "forbidden");
+        .problem(403, "forbidden");
     call(Method::POST, "/api/v1/sessions", json!({ "template": "demo" }))
         .await
-        .is_problem(403, "forbidden");
+        .problem(403, "forbidden");
     call(Method::GET, "/api/v1/users", Value::Null)
         .await
-        .is_problem(403, "forbidden");
+        .problem(403, "forbidden");
     // StreamSpace agents send their token in a different header.
     let request = node
-        .request(Method::GET, "/api/v1/agents/one", "")
+        .with_token("")
+        .request(Method::GET, "/api/v1/agents/one")
         .header("x-agent-api-key", token);
     node.send(request).await.is(200);
 }
@@ -94,8 +89,8 @@ async fn agent_token_is_valid_only_for_its_own_agent() {
 /// StreamSpace fault 12: registering, or a heartbeat, overwrote `draining`.
 #[tokio::test]
 async fn registering_does_not_change_scheduling() {
-    let node = TestNode::start().await;
-    let _agent = node.agent("dev").await;
+    let node = Node::start().await;
+    let _agent = node.idle_agent("dev").await;
     let drained = node
         .post("/api/v1/agents/dev/drain", json!({ "deadline": "10m" }))
         .await
@@ -104,23 +99,17 @@ async fn registering_does_not_change_scheduling() {
     node.post("/api/v1/agents/register", json!({ "agentId": "dev" }))
         .await
         .is(200);
-    let shown = node.get("/api/v1/agents/dev").await.is(200).body;
+    let shown = node.get("/api/v1/agents/dev").await.ok(200);
     assert_eq!(
         (&shown["scheduling"], &shown["status"]),
         (&json!("draining"), &json!("online"))
     );
     assert_eq!(
-        node.post("/api/v1/agents/dev/drain", Value::Null)
-            .await
-            .is(200)
-            .body["scheduling"],
+        node.post("/api/v1/agents/dev/drain", Value::Null).await.ok(200)["scheduling"],
         "draining"
     );
     assert_eq!(
-        node.post("/api/v1/agents/dev/cordon", Value::Null)
-            .await
-            .is(200)
-            .body["scheduling"],
+        node.post("/api/v1/agents/dev/cordon", Value::Null).await.ok(200)["scheduling"],
         "cordoned"
     );
     let open = node
@@ -131,30 +120,30 @@ async fn registering_does_not_change_scheduling() {
     let late = node
         .post("/api/v1/agents/dev/drain", json!({ "deadline": "soon" }))
         .await;
-    late.is_problem(400, "invalid_request");
+    late.problem(400, "invalid_request");
     assert_eq!(late.fields(), ["deadline"]);
 }
 
 #[tokio::test]
 async fn agent_with_active_sessions_needs_force_to_delete() {
-    let node = TestNode::start().await;
-    let _agent = node.agent("dev").await;
+    let node = Node::start().await;
+    let _agent = node.idle_agent("dev").await;
     let session = node
         .post("/api/v1/sessions", json!({ "template": "demo" }))
         .await
         .is(202);
     node.delete("/api/v1/agents/dev")
         .await
-        .is_problem(409, "wrong_state");
+        .problem(409, "wrong_state");
     let gone = node.delete("/api/v1/agents/dev?force=true").await;
-    assert!(gone.status.is_success(), "{gone:?}");
+    assert!(gone.status < 300, "{gone:?}");
     let path = format!("/api/v1/sessions/{}", session.body["name"].as_str().unwrap());
     assert_eq!(node.get(&path).await.body["state"], "lost");
 }
 
 #[tokio::test]
 async fn commands_are_queued_cancelled_and_retried() {
-    let node = TestNode::start().await;
+    let node = Node::start().await;
     node.post("/api/v1/agents/register", json!({ "agentId": "away" }))
         .await
         .is(201);
@@ -162,8 +151,7 @@ async fn commands_are_queued_cancelled_and_retried() {
     let queued = node
         .post(path, json!({ "action": "ping", "payload": { "n": 1 } }))
         .await
-        .is(202)
-        .body;
+        .ok(202);
     assert_eq!(
         (&queued["status"], &queued["error"], &queued["run"]),
         (&json!("pending"), &Value::Null, &json!(1))
@@ -172,7 +160,7 @@ async fn commands_are_queued_cancelled_and_retried() {
     let command = format!("/api/v1/commands/{}", queued["commandId"].as_str().unwrap());
     node.post(&format!("{command}/retry"), Value::Null)
         .await
-        .is_problem(409, "wrong_state");
+        .problem(409, "wrong_state");
     let cancelled = node.post(&format!("{command}/cancel"), Value::Null).await.is(200);
     assert_eq!(cancelled.body["status"], "cancelled");
     let retried = node.post(&format!("{command}/retry"), Value::Null).await.is(202);
@@ -187,11 +175,11 @@ async fn commands_are_queued_cancelled_and_retried() {
     let start = node
         .post(path, json!({ "action": "start_session", "sessionId": "a-b" }))
         .await;
-    start.is_problem(400, "invalid_request");
+    start.problem(400, "invalid_request");
     node.post(path, json!({ "action": "not a word" }))
         .await
-        .is_problem(400, "invalid_request");
+        .problem(400, "invalid_request");
     node.post("/api/v1/agents/none/commands", json!({ "action": "ping" }))
         .await
-        .is_problem(404, "agent_not_found");
+        .problem(404, "agent_not_found");
 }

@@ -6,18 +6,18 @@ use reqwest::header::{
 };
 use reqwest::{Method, Response};
 
-use super::support::TestNode;
+use crate::harness::Node;
 
 /// Files of the console, compressed with gzip.
 const CONSOLE: &[(&str, &[u8])] = &[("assets/a.js", PAGE), ("index.html", PAGE)];
 /// The text `<!doctype html>page`.
 const PAGE: &[u8] = b"\x1f\x8b\x08\x00\x00\x00\x00\x00\x02\x03\xb3\x51\x4c\xc9\x4f\x2e\xa9\x2c\x48\x55\xc8\x28\xc9\xcd\xb1\x2b\x48\x4c\x4f\x05\x00\x44\xec\x89\xac\x13\x00\x00\x00";
 
-async fn start() -> TestNode {
-    TestNode::start_with(|options| options.console = CONSOLE).await
+async fn start() -> Node {
+    Node::start_with(|options| options.console = CONSOLE).await
 }
 
-async fn send(node: &TestNode, method: Method, path: &str, headers: &[(HeaderName, &str)]) -> Response {
+async fn send(node: &Node, method: Method, path: &str, headers: &[(HeaderName, &str)]) -> Response {
     let client = reqwest::Client::builder()
         .redirect(reqwest::redirect::Policy::none())
         .build()
@@ -56,7 +56,7 @@ async fn console_files_are_cached_until_they_change() {
     let page = send(&node, Method::GET, "/console/sessions/a", &[]).await;
     let headers = page.headers().clone();
     assert_eq!(text(&headers, &CACHE_CONTROL), "no-cache");
-    assert!(text(&headers, &CONTENT_SECURITY_POLICY).contains(&node.url("").replacen("http", "ws", 1)));
+    assert!(text(&headers, &CONTENT_SECURITY_POLICY).contains(&node.origin().replacen("http", "ws", 1)));
     assert_eq!(page.text().await.unwrap(), "<!doctype html>page");
 
     let again = [(IF_NONE_MATCH, text(&headers, &ETAG))];
@@ -73,8 +73,8 @@ async fn console_files_are_cached_until_they_change() {
 #[tokio::test]
 async fn only_pages_of_members_can_use_the_api() {
     let node = start().await;
-    let member = node.url("");
-    for (origin, allowed) in [(member.as_str(), member.as_str()), ("http://a.apps.test", "")] {
+    let member = node.origin();
+    for (origin, allowed) in [(member, member), ("http://a.apps.test", "")] {
         let answer = send(&node, Method::GET, "/api/v1/cluster", &[(ORIGIN, origin)]).await;
         assert_eq!(text(answer.headers(), &ACCESS_CONTROL_ALLOW_ORIGIN), allowed);
         let preflight = [(ORIGIN, origin), (ACCESS_CONTROL_REQUEST_METHOD, "POST")];

@@ -5,7 +5,7 @@ use regent_harness::WAIT_TIMEOUT;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::support::TestNode;
+use crate::harness::Node;
 
 /// A client of an event stream.
 pub(crate) struct Watch {
@@ -65,7 +65,7 @@ impl Watch {
     }
 }
 
-async fn register(node: &TestNode, id: &str) {
+async fn register(node: &Node, id: &str) {
     node.post("/api/v1/agents/register", json!({ "agentId": id }))
         .await
         .is(201);
@@ -73,8 +73,8 @@ async fn register(node: &TestNode, id: &str) {
 
 #[tokio::test]
 async fn event_stream_resumes_after_the_last_id() {
-    let node = TestNode::start().await;
-    let mut watch = Watch::open(node.as_admin(Method::GET, "/api/v1/events")).await;
+    let node = Node::start().await;
+    let mut watch = Watch::open(node.request(Method::GET, "/api/v1/events")).await;
     register(&node, "one").await;
     register(&node, "two").await;
     let (first_id, first) = watch.next().await;
@@ -89,14 +89,14 @@ async fn event_stream_resumes_after_the_last_id() {
     assert_eq!(second["subject"], "two");
     drop(watch);
 
-    let after = node.as_admin(Method::GET, &format!("/api/v1/events?after={first_id}"));
+    let after = node.request(Method::GET, &format!("/api/v1/events?after={first_id}"));
     assert_eq!(
         Watch::open(after).await.next().await,
         (second_id.clone(), second.clone())
     );
     // A browser repeats its original query and adds the last id it received, which takes precedence.
     let resumed = node
-        .as_admin(Method::GET, "/api/v1/events?after=0.0")
+        .request(Method::GET, "/api/v1/events?after=0.0")
         .header("last-event-id", first_id);
     assert_eq!(Watch::open(resumed).await.next().await, (second_id, second));
 }
@@ -104,10 +104,10 @@ async fn event_stream_resumes_after_the_last_id() {
 /// An event contained the current number of the agent's sessions, which differed between nodes.
 #[tokio::test]
 async fn event_does_not_change_after_it_was_written() {
-    let node = TestNode::start().await;
+    let node = Node::start().await;
     let watch = async || {
         let mut watch =
-            Watch::open(node.as_admin(Method::GET, "/api/v1/events?after=0.0&kinds=agent,token")).await;
+            Watch::open(node.request(Method::GET, "/api/v1/events?after=0.0&kinds=agent,token")).await;
         let mut events = Vec::new();
         while !events
             .last()
@@ -128,28 +128,19 @@ async fn event_does_not_change_after_it_was_written() {
 
 #[tokio::test]
 async fn events_are_filtered_by_kind_and_permission() {
-    let node = TestNode::start().await;
-    let _agent = node.agent("dev").await;
+    let node = Node::start().await;
+    let _agent = node.idle_agent("dev").await;
     let (alice, bob) = (node.user("alice", "user").await, node.user("bob", "user").await);
     let path = "/api/v1/events?kinds=session.created,template";
-    let mut all = Watch::open(node.as_admin(Method::GET, path)).await;
-    let mut own = Watch::open(node.request(Method::GET, "/api/v1/events?kinds=session", &bob)).await;
-    node.call(
-        Method::POST,
-        "/api/v1/sessions",
-        &alice,
-        json!({ "template": "demo" }),
-    )
-    .await
-    .is(202);
-    node.call(
-        Method::POST,
-        "/api/v1/sessions",
-        &bob,
-        json!({ "template": "demo" }),
-    )
-    .await
-    .is(202);
+    let mut all = Watch::open(node.request(Method::GET, path)).await;
+    let mut own = Watch::open(bob.request(Method::GET, "/api/v1/events?kinds=session")).await;
+    alice
+        .post("/api/v1/sessions", json!({ "template": "demo" }))
+        .await
+        .is(202);
+    bob.post("/api/v1/sessions", json!({ "template": "demo" }))
+        .await
+        .is(202);
     assert_eq!(all.next().await.1["record"]["user"], "alice");
     assert_eq!(all.next().await.1["kind"], "session.created");
     assert_eq!(
@@ -161,7 +152,7 @@ async fn events_are_filtered_by_kind_and_permission() {
 
 #[tokio::test]
 async fn resuming_after_an_unknown_event_returns_410() {
-    let node = TestNode::start().await;
+    let node = Node::start().await;
     let revision: u64 = node
         .get("/api/v1/sessions")
         .await
@@ -171,34 +162,28 @@ async fn resuming_after_an_unknown_event_returns_410() {
     let ahead = node
         .get(&format!("/api/v1/events?after={}.0", revision + (1 << 40)))
         .await;
-    ahead.is_problem(410, "gone");
+    ahead.problem(410, "gone");
     for bad in ["after=x", "after=1", "after=1.-1", "kinds=nonsense", "colour=red"] {
         node.get(&format!("/api/v1/events?{bad}"))
             .await
-            .is_problem(400, "invalid_request");
+            .problem(400, "invalid_request");
     }
 }
 
 #[tokio::test]
 async fn revoked_token_ends_its_event_stream() {
-    let node = TestNode::start().await;
+    let node = Node::start().await;
     let alice = node.user("alice", "user").await;
-    let response = node
-        .request(Method::GET, "/api/v1/events", &alice)
-        .send()
-        .await
-        .unwrap();
-    node.call(Method::POST, "/api/v1/auth/logout", &alice, Value::Null)
-        .await
-        .is(204);
+    let response = alice.request(Method::GET, "/api/v1/events").send().await.unwrap();
+    alice.post("/api/v1/auth/logout", Value::Null).await.is(204);
     let ended = tokio::time::timeout(WAIT_TIMEOUT, response.bytes()).await;
     assert!(ended.is_ok(), "the stream continues with a revoked token");
 }
 
 #[tokio::test]
 async fn stopping_node_ends_its_event_streams() {
-    let node = TestNode::start().await;
-    let response = node.as_admin(Method::GET, "/api/v1/events").send().await.unwrap();
+    let mut node = Node::start().await;
+    let response = node.request(Method::GET, "/api/v1/events").send().await.unwrap();
     node.stop().await;
     assert!(
         tokio::time::timeout(WAIT_TIMEOUT, response.bytes()).await.is_ok(),

@@ -11,14 +11,14 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
 
-use super::support::TestNode;
+use crate::harness::Node;
 
 const LIVEZ: &[u8] = b"GET /livez HTTP/1.1\r\nhost: node\r\nconnection: close\r\n\r\n";
 
 #[tokio::test]
 async fn connections_are_limited_per_address() {
     let limit = NonZeroUsize::new(3).unwrap();
-    let node = TestNode::start_with(|options| options.limits.connections_per_address = Some(limit)).await;
+    let node = Node::start_with(|options| options.limits.connections_per_address = Some(limit)).await;
     let mut silent = Vec::new();
     for _ in 0..limit.get() {
         silent.push(connect(&node, "127.0.0.2").await);
@@ -47,18 +47,12 @@ async fn connections_are_limited_per_address() {
 #[tokio::test]
 async fn request_rate_is_limited_except_for_admins() {
     let limit = NonZeroU32::new(5).unwrap();
-    let node = TestNode::start_with(|options| options.limits.requests_per_second = limit).await;
-    let token = node.user("eager", "user").await;
-    let ask = |token: String| {
-        let node = &node;
-        async move {
-            node.call(Method::GET, "/api/v1/sessions", &token, Value::Null)
-                .await
-        }
-    };
-    let replies = join_all((0..100).map(|_| ask(token.clone()))).await;
+    let node = Node::start_with(|options| options.limits.requests_per_second = limit).await;
+    let user = node.user("eager", "user").await;
+    let ask = || user.get("/api/v1/sessions");
+    let replies = join_all((0..100).map(|_| ask())).await;
     let limited = replies.iter().find(|reply| reply.status == 429).unwrap();
-    limited.is_problem(429, "busy");
+    limited.problem(429, "busy");
     assert_eq!(limited.header("retry-after"), "1");
     assert!(
         limited.body["detail"]
@@ -71,7 +65,7 @@ async fn request_rate_is_limited_except_for_admins() {
         reply.is(200);
     }
     // Requests succeed again after a pause.
-    let served = async { while ask(token.clone()).await.status != 200 {} };
+    let served = async { while ask().await.status != 200 {} };
     timeout(WAIT_TIMEOUT, served)
         .await
         .expect("a successful response after a pause");
@@ -79,7 +73,7 @@ async fn request_rate_is_limited_except_for_admins() {
 
 #[tokio::test]
 async fn oversized_request_head_is_rejected_early() {
-    let node = TestNode::start().await;
+    let node = Node::start().await;
     let mut stream = connect(&node, "127.0.0.1").await;
     stream
         .write_all(b"GET /livez HTTP/1.1\r\nhost: node\r\nx: ")
@@ -104,7 +98,7 @@ async fn oversized_request_head_is_rejected_early() {
 /// Strangers could make a node hold 128 KiB for each of their connections.
 #[tokio::test]
 async fn large_buffers_are_limited_per_address() {
-    let node = TestNode::start().await;
+    let node = Node::start().await;
     let large = format!(
         "GET /livez HTTP/1.1\r\nhost: node\r\nx: {}\r\n\r\n",
         "x".repeat(30_000)
@@ -140,8 +134,7 @@ async fn large_buffers_are_limited_per_address() {
 /// Idle connections are closed in every phase of a request, without affecting other clients.
 #[tokio::test]
 async fn silent_connections_are_closed() {
-    let node =
-        TestNode::start_with(|options| options.limits.request_head_timeout = Duration::from_secs(2)).await;
+    let node = Node::start_with(|options| options.limits.request_head_timeout = Duration::from_secs(2)).await;
     let http2 = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
     let begun: [&[u8]; 5] = [
         b"",
@@ -164,10 +157,10 @@ async fn silent_connections_are_closed() {
     }
 }
 
-async fn connect(node: &TestNode, from: &str) -> TcpStream {
+async fn connect(node: &Node, from: &str) -> TcpStream {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind(format!("{from}:0").parse().unwrap()).unwrap();
-    let to = node.url("").trim_start_matches("http://").parse().unwrap();
+    let to = node.origin().trim_start_matches("http://").parse().unwrap();
     socket.connect(to).await.unwrap()
 }
 

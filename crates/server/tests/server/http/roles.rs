@@ -6,11 +6,12 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::path::Path;
 
+use regent_harness::wire::PASSWORD;
 use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::issuer::Key;
-use super::support::{TestAgent, TestNode};
+use crate::harness::{IdleAgent, Node};
 
 /// Columns of the table. The records in the requests belong to `owner` and are on `its agent`.
 const CALLERS: [&str; 7] = [
@@ -29,7 +30,7 @@ const TABLE_START: &str = "| request | no token |";
 /// Options: `shows TEXT` permits the request only if the response contains the text. `ends` replaces the records after a
 /// success. A number is a status that follows the check of the permission, besides 2xx and 409.
 const CASES: &str = r#"
-POST /auth/login | | {"username":"$user","password":"a good password"}
+POST /auth/login | | {"username":"$user","password":"$password"}
 POST /auth/logout | | | ends
 GET /auth/me
 GET /auth/providers
@@ -118,11 +119,11 @@ POST /templates | | {"metadata":{"name":"$template"},"spec":{"command":["true"]}
 PUT /templates/$template | | {"metadata":{"name":"$template"},"spec":{"command":["true"]}}
 DELETE /templates/$template | | | ends
 GET /users | | | shows $user
-POST /users | | {"username":"$user","password":"a good password"}
+POST /users | | {"username":"$user","password":"$password"}
 PUT /users/$user/quota | | {}
 PUT /users/$user/role | | {"role":"user"}
 PUT /users/$user/groups | | {"groups":["$reserved"]}
-PUT /users/$user/password | | {"password":"a good password","currentPassword":"a good password"}
+PUT /users/$user/password | | {"password":"$password","currentPassword":"$password"}
 DELETE /users/$user | | | ends
 GET /tokens?limit=1000 | | | shows $token
 POST /tokens | | {"user":"$user"}
@@ -158,7 +159,7 @@ GET //openapi.json
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_role_gets_what_the_documents_say() {
-    let node = TestNode::start().await;
+    let node = Node::start().await;
     node.user("bob", "user").await;
     node.user("olga", "operator").await;
     let mut records = Records::create(&node, 0).await;
@@ -243,9 +244,11 @@ impl Case {
     }
 
     /// Returns whether the caller was permitted.
-    async fn send(&self, node: &TestNode, records: &Records, caller: usize) -> bool {
+    async fn send(&self, node: &Node, records: &Records, caller: usize) -> bool {
         let (method, path) = (Method::from_bytes(self.method.as_bytes()).unwrap(), &self.path);
-        let mut request = node.request(method, &records.fill(path), &records.tokens[caller]);
+        let mut request = node
+            .with_token(&records.tokens[caller])
+            .request(method, &records.fill(path));
         if ["/connect", "/streams/", "/ports/", "/exec"]
             .iter()
             .any(|part| path.contains(part))
@@ -285,14 +288,14 @@ struct Records {
     number: usize,
     fields: Vec<(&'static str, String)>,
     tokens: [String; CALLERS.len()],
-    _connection: TestAgent,
+    _connection: IdleAgent,
 }
 
 impl Records {
-    async fn create(node: &TestNode, number: usize) -> Self {
+    async fn create(node: &Node, number: usize) -> Self {
         let post = async |path: &str, body: Value| {
             let reply = node.post(&format!("/api/v1{path}"), body).await;
-            assert!(reply.status.is_success(), "{reply:?}");
+            assert!(reply.status < 300, "{reply:?}");
             reply.body
         };
         let text = |value: &Value| value.as_str().unwrap().to_owned();
@@ -303,7 +306,7 @@ impl Records {
 
         let owner = node.user(&user, "user").await;
         let token = post("/tokens", json!({ "user": user })).await;
-        let connection = node.agent(&agent).await;
+        let connection = node.idle_agent(&agent).await;
         post("/agents/register", json!({ "agentId": agent, "region": agent })).await;
         let key = post(&format!("/agents/{agent}/token"), Value::Null).await;
         for (name, region) in [(&session, &*agent), (&ended, "nowhere")] {
@@ -316,7 +319,7 @@ impl Records {
         let commands = node.get(&format!("/api/v1/commands?session={session}")).await;
         let acquire = format!("/api/v1/leases/{lease}/acquire");
         let request = json!({ "holder": "a", "ttlMs": 3_600_000 });
-        let grant = node.call(Method::POST, &acquire, &owner, request).await.is(200);
+        let grant = owner.post(&acquire, request).await.is(200);
         let reserve = format!("/api/v1/lease-prefixes/{prefix}");
         node.put(&reserve, json!({ "users": [user] })).await.is(200);
         let (provider, signer) = (format!("provider{number}"), Key::new("a"));
@@ -342,12 +345,13 @@ impl Records {
             text(&post("/agents/other/token", Value::Null).await["token"]),
             text(&key["token"]),
             token_of("bob").await,
-            owner,
+            owner.token().to_owned(),
             token_of("olga").await,
             token_of("admin").await,
         ];
         let fields = vec![
             ("$user", user),
+            ("$password", PASSWORD.to_owned()),
             ("$agent", agent),
             ("$session", session),
             ("$ended", ended),
@@ -378,7 +382,7 @@ impl Records {
 
 /// Creates a template that is reserved for the owner and forbids `exec`, an ended session of it, and an ended session that is
 /// shared with the other user.
-async fn restricted_records(node: &TestNode, user: &str, number: usize) -> Vec<(&'static str, String)> {
+async fn restricted_records(node: &Node, user: &str, number: usize) -> Vec<(&'static str, String)> {
     let [reserved, closed, shared] = ["reserved", "closed", "shared"].map(|word| format!("{word}{number}"));
     let groups = json!({ "groups": [reserved] });
     node.put(&format!("/api/v1/users/{user}/groups"), groups)

@@ -3,12 +3,12 @@
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::support::TestNode;
+use crate::harness::Node;
 
 #[tokio::test]
 async fn session_is_created_updated_and_terminated() {
-    let node = TestNode::start().await;
-    let _agent = node.agent("dev").await;
+    let node = Node::start().await;
+    let _agent = node.idle_agent("dev").await;
     let body = json!({ "template": "demo", "resources": { "cpu": "500m", "memory": "1Gi" }, "idleTimeout": "30m",
         "tags": ["a", "b"] });
     let made = node.post("/api/v1/sessions", body).await.is(202);
@@ -27,7 +27,7 @@ async fn session_is_created_updated_and_terminated() {
     let etag = shown.header("etag").to_owned();
     let patch = async |etag: &str, body: Value| {
         node.send(
-            node.as_admin(Method::PATCH, &path)
+            node.request(Method::PATCH, &path)
                 .header("if-match", etag)
                 .json(&body),
         )
@@ -39,16 +39,16 @@ async fn session_is_created_updated_and_terminated() {
     assert_eq!(patched.body["tags"][0].as_str().unwrap().len(), 256);
     assert!(patched.body["idleTimeout"].is_null());
     assert_ne!(patched.header("etag"), etag);
-    patch(&etag, json!({ "tags": [] }))
-        .await
-        .is_problem(412, "changed");
+    patch(&etag, json!({ "tags": [] })).await.problem(412, "changed");
     patch("nonsense", json!({ "tags": [] }))
         .await
-        .is_problem(400, "invalid_request");
+        .problem(400, "invalid_request");
 
     node.post(&format!("{path}/heartbeat"), Value::Null).await.is(204);
-    node.wait(&path, |session| session["status"]["lastActivity"].is_string())
-        .await;
+    node.until(&path, "activity", |session| {
+        session["status"]["lastActivity"].is_string()
+    })
+    .await;
     let stale = node.get(&format!("{path}?consistency=stale")).await.is(200);
     assert!(
         stale.body["status"]["lastActivity"].is_null(),
@@ -57,7 +57,7 @@ async fn session_is_created_updated_and_terminated() {
 
     node.put(&format!("{path}/wake"), Value::Null)
         .await
-        .is_problem(409, "wrong_state");
+        .problem(409, "wrong_state");
     let ended = node.delete(&path).await.is(202);
     let again = node.delete(&path).await.is(202);
     assert_eq!(ended.body["commandId"], again.body["commandId"]);
@@ -68,72 +68,61 @@ async fn session_is_created_updated_and_terminated() {
 /// another.
 #[tokio::test]
 async fn users_can_access_only_their_own_sessions() {
-    let node = TestNode::start().await;
-    let _agent = node.agent("dev").await;
+    let node = Node::start().await;
+    let _agent = node.idle_agent("dev").await;
     let (alice, bob) = (node.user("alice", "user").await, node.user("bob", "user").await);
-    let made = node
-        .call(
-            Method::POST,
-            "/api/v1/sessions",
-            &alice,
-            json!({ "template": "demo" }),
-        )
+    let made = alice
+        .post("/api/v1/sessions", json!({ "template": "demo" }))
         .await
         .is(202);
     let path = format!("/api/v1/sessions/{}", made.body["name"].as_str().unwrap());
-    let as_bob = async |method: Method, path: &str, body: Value| node.call(method, path, &bob, body).await;
+    let as_bob = async |method: Method, path: &str, body: Value| bob.call(method, path, body).await;
 
     as_bob(Method::GET, &path, Value::Null)
         .await
-        .is_problem(403, "forbidden");
+        .problem(403, "forbidden");
     as_bob(Method::DELETE, &path, Value::Null)
         .await
-        .is_problem(403, "forbidden");
+        .problem(403, "forbidden");
     as_bob(Method::PATCH, &path, json!({ "tags": [] }))
         .await
-        .is_problem(403, "forbidden");
+        .problem(403, "forbidden");
     as_bob(Method::PUT, &format!("{path}/hibernate"), Value::Null)
         .await
-        .is_problem(403, "forbidden");
+        .problem(403, "forbidden");
     as_bob(Method::POST, &format!("{path}/heartbeat"), Value::Null)
         .await
-        .is_problem(403, "forbidden");
+        .problem(403, "forbidden");
     as_bob(Method::GET, "/api/v1/sessions?user=alice", Value::Null)
         .await
-        .is_problem(403, "forbidden");
+        .problem(403, "forbidden");
     let named = json!({ "template": "demo", "user": "alice" });
     as_bob(Method::POST, "/api/v1/sessions", named)
         .await
-        .is_problem(403, "forbidden");
+        .problem(403, "forbidden");
     assert_eq!(
-        as_bob(Method::GET, "/api/v1/sessions", Value::Null)
-            .await
-            .is(200)
-            .body["total"],
+        as_bob(Method::GET, "/api/v1/sessions", Value::Null).await.ok(200)["total"],
         0
     );
     let commands = as_bob(Method::GET, "/api/v1/commands", Value::Null).await.is(200);
     assert_eq!(commands.body["total"], 0);
-    let own = node
-        .call(Method::GET, "/api/v1/sessions", &alice, Value::Null)
-        .await
-        .is(200);
+    let own = alice.get("/api/v1/sessions").await.is(200);
     assert_eq!(own.body["total"], 1);
     as_bob(Method::GET, "/api/v1/agents", Value::Null)
         .await
-        .is_problem(403, "forbidden");
+        .problem(403, "forbidden");
 }
 
 #[tokio::test]
 async fn placement_error_lists_a_reason_per_agent() {
-    let node = TestNode::start().await;
+    let node = Node::start().await;
     let none = node.post("/api/v1/sessions", json!({ "template": "demo" })).await;
-    none.is_problem(503, "no_agents_available");
+    none.problem(503, "no_agents_available");
     node.post("/api/v1/agents/register", json!({ "agentId": "away" }))
         .await
         .is(201);
     let refused = node.post("/api/v1/sessions", json!({ "template": "demo" })).await;
-    refused.is_problem(503, "no_agents_available");
+    refused.problem(503, "no_agents_available");
     assert_eq!(refused.body["agents"][0]["agentId"], "away");
     assert!(
         refused.body["agents"][0]["reason"]
@@ -153,13 +142,13 @@ async fn placement_error_lists_a_reason_per_agent() {
     assert!(queued.body["agentId"].is_null());
     node.post("/api/v1/sessions", json!({ "template": "none" }))
         .await
-        .is_problem(404, "template_not_found");
+        .problem(404, "template_not_found");
 }
 
 #[tokio::test]
 async fn session_quota_is_enforced() {
-    let node = TestNode::start().await;
-    let _agent = node.agent("dev").await;
+    let node = Node::start().await;
+    let _agent = node.idle_agent("dev").await;
     let alice = node.user("alice", "user").await;
     let quota = node
         .put("/api/v1/users/alice/quota", json!({ "sessions": 1 }))
@@ -167,22 +156,18 @@ async fn session_quota_is_enforced() {
         .is(200);
     assert_eq!(quota.body["quota"]["sessions"], 1);
     let create = async || {
-        node.call(
-            Method::POST,
-            "/api/v1/sessions",
-            &alice,
-            json!({ "template": "demo" }),
-        )
-        .await
+        alice
+            .post("/api/v1/sessions", json!({ "template": "demo" }))
+            .await
     };
     create().await.is(202);
-    create().await.is_problem(403, "quota_exceeded");
+    create().await.problem(403, "quota_exceeded");
 }
 
 #[tokio::test]
 async fn lists_are_filtered_and_paged() {
-    let node = TestNode::start().await;
-    let _agent = node.agent("dev").await;
+    let node = Node::start().await;
+    let _agent = node.idle_agent("dev").await;
     for n in 0..5 {
         let tags = if n < 3 { json!(["red"]) } else { json!([]) };
         node.post("/api/v1/sessions", json!({ "template": "demo", "tags": tags }))
@@ -192,7 +177,7 @@ async fn lists_are_filtered_and_paged() {
     let mut names = Vec::new();
     let mut query = "/api/v1/sessions?limit=2".to_owned();
     loop {
-        let page = node.get(&query).await.is(200).body;
+        let page = node.get(&query).await.ok(200);
         assert_eq!(page["total"], 5);
         names.extend(
             page["sessions"]
@@ -220,9 +205,9 @@ async fn lists_are_filtered_and_paged() {
         .to_owned();
     node.get(&format!("/api/v1/commands?cursor={foreign}"))
         .await
-        .is_problem(400, "invalid_request");
+        .problem(400, "invalid_request");
 
-    let commands = node.get("/api/v1/commands?agent=dev&limit=3").await.is(200).body;
+    let commands = node.get("/api/v1/commands?agent=dev&limit=3").await.ok(200);
     assert_eq!(commands["total"], 5);
     let first = &commands["commands"][0];
     assert_eq!(
@@ -233,11 +218,11 @@ async fn lists_are_filtered_and_paged() {
 
 #[tokio::test]
 async fn repeated_create_returns_the_same_session() {
-    let node = TestNode::start().await;
-    let _agent = node.agent("dev").await;
+    let node = Node::start().await;
+    let _agent = node.idle_agent("dev").await;
     let create = async || {
         let request = node
-            .as_admin(Method::POST, "/api/v1/sessions")
+            .request(Method::POST, "/api/v1/sessions")
             .header("idempotency-key", "once");
         node.send(request.json(&json!({ "template": "demo" })))
             .await
@@ -251,24 +236,24 @@ async fn repeated_create_returns_the_same_session() {
 /// A retry with another `wait` created a second session.
 #[tokio::test]
 async fn waiting_create_is_bounded_and_can_be_repeated() {
-    let node = TestNode::start().await;
+    let node = Node::start().await;
     let create = async |query: &str| {
-        let request = node.as_admin(Method::POST, &format!("/api/v1/sessions{query}"));
+        let request = node.request(Method::POST, &format!("/api/v1/sessions{query}"));
         let body = json!({ "template": "demo", "name": "a", "whenFull": "queue" });
         node.send(request.header("idempotency-key", "once").json(&body))
             .await
     };
     for query in ["?wait=6m", "?wait=soon", "?wait=-1s"] {
-        create(query).await.is_problem(400, "invalid_request");
+        create(query).await.problem(400, "invalid_request");
     }
     assert_eq!(node.get("/api/v1/sessions").await.body["total"], 0);
     for query in ["?wait=20ms", "", "?wait=1ms"] {
-        assert_eq!(create(query).await.is(202).body["state"], "pending");
+        assert_eq!(create(query).await.ok(202)["state"], "pending");
     }
     let (waited, _) = tokio::join!(create("?wait=5m"), node.delete("/api/v1/sessions/a"));
-    assert_eq!(waited.is(202).body["state"], "terminated");
+    assert_eq!(waited.ok(202)["state"], "terminated");
     for (query, total) in [("live=true", 0), ("live=false", 1), ("live=true&user=admin", 0)] {
-        let list = node.get(&format!("/api/v1/sessions?{query}")).await.is(200).body;
+        let list = node.get(&format!("/api/v1/sessions?{query}")).await.ok(200);
         assert_eq!(list["total"], total, "{query}");
         assert_eq!(list["sessions"].as_array().unwrap().len(), total, "{query}");
     }
@@ -276,23 +261,19 @@ async fn waiting_create_is_bounded_and_can_be_repeated() {
 
 #[tokio::test]
 async fn timeline_hides_an_earlier_session_of_the_name() {
-    let node = TestNode::start().await;
+    let node = Node::start().await;
     let alice = node.user("alice", "user").await;
     let body = json!({ "template": "demo", "name": "a", "user": "alice", "whenFull": "queue" });
     let texts = async || -> Vec<String> {
-        let timeline = node.get("/api/v1/sessions/a/timeline").await.is(200).body;
+        let timeline = node.get("/api/v1/sessions/a/timeline").await.ok(200);
         let entries = timeline["entries"].as_array().unwrap().iter();
         entries
             .map(|entry| entry["text"].as_str().unwrap().to_owned())
             .collect()
     };
-    node.call(Method::POST, "/api/v1/sessions", &alice, body.clone())
-        .await
-        .is(202);
+    alice.post("/api/v1/sessions", body.clone()).await.is(202);
     let tags = json!({ "tags": ["b"] });
-    node.call(Method::PATCH, "/api/v1/sessions/a", &alice, tags)
-        .await
-        .is(200);
+    alice.patch("/api/v1/sessions/a", tags).await.is(200);
     node.delete("/api/v1/sessions/a").await.is(202);
     let first = texts().await;
     assert_eq!(first.len(), 3, "{first:?}");

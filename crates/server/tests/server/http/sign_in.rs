@@ -3,40 +3,41 @@
 use std::collections::BTreeMap;
 
 use regent_harness::eventually;
+use regent_harness::wire::HttpResponse;
 use reqwest::{Method, Url};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 use super::issuer::{Issuer, Key, base64, changed, unsigned};
-use super::support::{Reply, TestNode};
+use crate::harness::Node;
 
 const PROVIDER: &str = "/api/v1/identity-providers/corp";
 
-async fn start() -> (TestNode, Issuer) {
-    let (node, issuer) = (TestNode::start().await, Issuer::start().await);
+async fn start() -> (Node, Issuer) {
+    let (node, issuer) = (Node::start().await, Issuer::start().await);
     node.put(PROVIDER, issuer.spec(json!({}))).await.is(200);
     (node, issuer)
 }
 
-async fn auth(node: &TestNode, path: &str, body: Value) -> Reply {
-    node.call(Method::POST, &format!("/api/v1/auth/{path}"), "", body)
+async fn auth(node: &Node, path: &str, body: Value) -> HttpResponse {
+    node.with_token("")
+        .post(&format!("/api/v1/auth/{path}"), body)
         .await
 }
 
-async fn exchange(node: &TestNode, jwt: &str) -> Reply {
+async fn exchange(node: &Node, jwt: &str) -> HttpResponse {
     auth(node, "jwt", json!({ "jwt": jwt })).await
 }
 
-async fn me(node: &TestNode, login: &Reply) -> Reply {
+async fn me(node: &Node, login: &HttpResponse) -> HttpResponse {
     let token = login.body["token"].as_str().unwrap();
-    node.call(Method::GET, "/api/v1/auth/me", token, Value::Null)
-        .await
+    node.with_token(token).get("/api/v1/auth/me").await
 }
 
 /// Begins a code flow. Returns the query of the login page, and the body that finishes the flow.
-async fn begin(node: &TestNode) -> (BTreeMap<String, String>, Value) {
-    let body = json!({ "provider": "corp", "origin": node.url("") });
-    let begun = auth(node, "oidc", body.clone()).await.is(200).body;
+async fn begin(node: &Node) -> (BTreeMap<String, String>, Value) {
+    let body = json!({ "provider": "corp", "origin": node.origin() });
+    let begun = auth(node, "oidc", body.clone()).await.ok(200);
     let url = Url::parse(begun["url"].as_str().unwrap()).unwrap();
     let query: BTreeMap<_, _> = url.query_pairs().into_owned().collect();
     let rest = json!({ "verifier": begun["verifier"], "state": query["state"], "code": "one" });
@@ -47,7 +48,7 @@ async fn begin(node: &TestNode) -> (BTreeMap<String, String>, Value) {
 async fn jwt_creates_a_user_with_role_and_groups() {
     let (node, issuer) = start().await;
     let first = exchange(&node, &issuer.jwt(json!({}))).await.is(200);
-    let user = me(&node, &first).await.is(200).body;
+    let user = me(&node, &first).await.ok(200);
     assert_eq!(user["username"], "carol@example.org");
     assert_eq!(
         (&user["role"], &user["groups"]),
@@ -102,7 +103,7 @@ async fn invalid_jwts_are_refused_without_a_write() {
         let values = values.as_array().unwrap().iter();
         jwts.extend(values.map(|value| issuer.jwt(json!({ claim: value }))));
     }
-    let revision = |reply: Reply| reply.header("x-regent-index").parse::<usize>().unwrap();
+    let revision = |reply: HttpResponse| reply.header("x-regent-index").parse::<usize>().unwrap();
     let before = revision(node.get("/api/v1/users").await);
     for jwt in &jwts {
         let reply = exchange(&node, jwt).await;
@@ -151,10 +152,8 @@ async fn providers_of_one_issuer_use_their_own_keys_and_audiences() {
         .await
         .is(401);
     let device = auth(&node, "device", json!({ "provider": "corp" })).await;
-    device.is_problem(502, "provider_unreachable");
-    let offered = node
-        .call(Method::GET, "/api/v1/auth/providers", "", Value::Null)
-        .await;
+    device.problem(502, "provider_unreachable");
+    let offered = node.with_token("").get("/api/v1/auth/providers").await;
     assert_eq!(offered.body, json!({ "providers": [{ "name": "corp" }] }));
 }
 
@@ -259,7 +258,8 @@ async fn code_flow_works_once_for_the_browser_that_began_it() {
 
     // Neither the same code nor a new one works again, also after a logout.
     let token = login.body["token"].as_str().unwrap();
-    node.call(Method::POST, "/api/v1/auth/logout", token, Value::Null)
+    node.with_token(token)
+        .post("/api/v1/auth/logout", Value::Null)
         .await
         .is(204);
     for code in ["one", "two"] {
@@ -287,8 +287,7 @@ async fn old_code_flow_is_refused() {
 #[tokio::test]
 async fn browsers_are_not_sent_to_foreign_addresses() {
     let node =
-        TestNode::start_with(|options| options.console_url = Some("https://regent.example/".to_owned()))
-            .await;
+        Node::start_with(|options| options.console_url = Some("https://regent.example/".to_owned())).await;
     let issuer = Issuer::start().await;
     node.put(PROVIDER, issuer.spec(json!({}))).await.is(200);
     let (_, flow) = begin(&node).await;
@@ -297,7 +296,7 @@ async fn browsers_are_not_sent_to_foreign_addresses() {
     for origin in [
         "https://evil.example",
         "https://regent.example.evil.example",
-        &node.url("@evil.example"),
+        &format!("{}@evil.example", node.origin()),
     ] {
         assert_eq!(from(origin).await.is(400).fields(), ["origin"]);
         let finish = changed(flow.clone(), json!({ "origin": origin }));
@@ -313,10 +312,7 @@ async fn browsers_are_not_sent_to_foreign_addresses() {
 #[tokio::test]
 async fn device_flow_follows_the_provider() {
     let (node, issuer) = start().await;
-    let begun = auth(&node, "device", json!({ "provider": "corp" }))
-        .await
-        .is(200)
-        .body;
+    let begun = auth(&node, "device", json!({ "provider": "corp" })).await.ok(200);
     assert_eq!(
         (&begun["userCode"], &begun["intervalMs"]),
         (&json!("AB-CD"), &json!(5_000))
@@ -345,17 +341,17 @@ async fn client_secret_is_never_shown() {
     let (node, issuer) = start().await;
     let applied = node.put(PROVIDER, issuer.spec(json!({}))).await.is(200);
     assert_eq!(applied.body["hasClientSecret"], true);
-    let events = node.as_admin(Method::GET, "/api/v1/events?after=oldest&kinds=provider");
+    let events = node.request(Method::GET, "/api/v1/events?after=oldest&kinds=provider");
     let (mut events, mut shown) = (events.send().await.unwrap(), String::new());
     while !shown.contains("hasClientSecret") || !shown.ends_with('\n') {
         shown.push_str(&String::from_utf8_lossy(&events.chunk().await.unwrap().unwrap()));
     }
-    let list = node.get("/api/v1/identity-providers").await.is(200).body;
+    let list = node.get("/api/v1/identity-providers").await.ok(200);
     serde_json::from_value::<regent_types::provider::IdentityProviderList>(list.clone()).unwrap();
     let all = format!(
         "{shown} {} {list} {}",
         applied.body,
-        node.get(PROVIDER).await.is(200).body
+        node.get(PROVIDER).await.ok(200)
     );
     assert!(!all.contains("hunter2"), "{all}");
 }

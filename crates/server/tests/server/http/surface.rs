@@ -4,82 +4,82 @@
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::support::TestNode;
+use crate::harness::Node;
 
 #[tokio::test]
 async fn every_error_is_a_problem_document() {
-    let node = TestNode::start().await;
-    node.get("/api/v1/nonsense")
-        .await
-        .is_problem(404, "route_not_found");
-    node.get("/").await.is_problem(404, "route_not_found");
+    let node = Node::start().await;
+    node.get("/api/v1/nonsense").await.problem(404, "route_not_found");
+    node.get("/").await.problem(404, "route_not_found");
     let wrong_method = node.put("/api/v1/sessions", Value::Null).await;
-    wrong_method.is_problem(405, "method_not_allowed");
+    wrong_method.problem(405, "method_not_allowed");
     assert!(wrong_method.header("allow").contains("POST"));
-    node.call(Method::GET, "/api/v1/sessions", "", Value::Null)
+    node.with_token("")
+        .get("/api/v1/sessions")
         .await
-        .is_problem(401, "unauthenticated");
-    node.call(Method::GET, "/api/v1/sessions", "wrong", Value::Null)
+        .problem(401, "unauthenticated");
+    node.with_token("wrong")
+        .get("/api/v1/sessions")
         .await
-        .is_problem(401, "unauthenticated");
+        .problem(401, "unauthenticated");
     node.get("/api/v1/sessions/Not_A_Name")
         .await
-        .is_problem(400, "invalid_request");
+        .problem(400, "invalid_request");
     node.get("/api/v1/sessions/%FF")
         .await
-        .is_problem(400, "invalid_request");
+        .problem(400, "invalid_request");
     node.get("/api/v1/sessions/none-such")
         .await
-        .is_problem(404, "session_not_found");
+        .problem(404, "session_not_found");
     node.get("/api/v1/agents/none")
         .await
-        .is_problem(404, "agent_not_found");
+        .problem(404, "agent_not_found");
     node.get("/api/v1/commands/none")
         .await
-        .is_problem(404, "command_not_found");
+        .problem(404, "command_not_found");
     node.get("/api/v1/leases/none")
         .await
-        .is_problem(404, "lease_not_found");
+        .problem(404, "lease_not_found");
     node.get("/api/v1/templates/none")
         .await
-        .is_problem(404, "template_not_found");
+        .problem(404, "template_not_found");
     node.delete("/api/v1/users/none")
         .await
-        .is_problem(404, "user_not_found");
+        .problem(404, "user_not_found");
     node.delete("/api/v1/tokens/none")
         .await
-        .is_problem(404, "token_not_found");
+        .problem(404, "token_not_found");
     node.get("/api/v1/sessions/none-such/logs")
         .await
-        .is_problem(404, "session_not_found");
+        .problem(404, "session_not_found");
     node.get("/api/v1/no-such-route")
         .await
-        .is_problem(404, "route_not_found");
+        .problem(404, "route_not_found");
 }
 
 #[tokio::test]
 async fn invalid_body_is_rejected_with_its_field() {
-    let node = TestNode::start().await;
+    let node = Node::start().await;
     let raw = async |body: &str, kind: &'static str| {
         let request = node
-            .as_admin(Method::POST, "/api/v1/sessions")
+            .request(Method::POST, "/api/v1/sessions")
             .header("content-type", kind);
         node.send(request.body(body.to_owned())).await
     };
     for body in ["", "{", "nonsense", "{\"template\":\"demo\"} x"] {
         raw(body, "application/json")
             .await
-            .is_problem(400, "invalid_request");
+            .problem(400, "invalid_request");
     }
     let wrong_type = raw(
         r#"{"template":"demo","resources":{"cpu":true}}"#,
         "application/json",
     )
     .await;
-    wrong_type.is_problem(400, "invalid_request");
+    wrong_type.problem(400, "invalid_request");
     assert_eq!(wrong_type.fields(), ["resources.cpu"]);
     let unknown = raw(r#"{"template":"demo","colour":"red"}"#, "application/json").await;
-    unknown.is_problem(400, "invalid_request");
+    unknown.problem(400, "invalid_request");
     assert!(
         unknown.body["detail"].as_str().unwrap().contains("colour"),
         "{unknown:?}"
@@ -89,29 +89,29 @@ async fn invalid_body_is_rejected_with_its_field() {
         "application/json",
     )
     .await;
-    zero.is_problem(400, "invalid_request");
+    zero.problem(400, "invalid_request");
     assert_eq!(zero.fields(), ["resources.memory"]);
     raw(r#"{"template":"demo"}"#, "text/plain")
         .await
-        .is_problem(415, "unsupported_media_type");
+        .problem(415, "unsupported_media_type");
     let large = format!(r#"{{"template":"{}"}}"#, "x".repeat(1 << 20));
-    raw(&large, "application/json").await.is_problem(413, "too_large");
+    raw(&large, "application/json").await.problem(413, "too_large");
 }
 
 #[tokio::test]
 async fn body_without_content_length_is_bounded() {
-    let node = TestNode::start().await;
+    let node = Node::start().await;
     let chunks = (0..40).map(|_| Ok::<_, std::io::Error>(vec![b' '; 64 << 10]));
     let body = reqwest::Body::wrap_stream(futures::stream::iter(chunks));
     let request = node
-        .as_admin(Method::POST, "/api/v1/sessions")
+        .request(Method::POST, "/api/v1/sessions")
         .header("content-type", "application/json");
-    node.send(request.body(body)).await.is_problem(413, "too_large");
+    node.send(request.body(body)).await.problem(413, "too_large");
 }
 
 #[tokio::test]
 async fn unknown_query_parameters_are_rejected() {
-    let node = TestNode::start().await;
+    let node = Node::start().await;
     for query in [
         "colour=red",
         "state=sleeping",
@@ -125,12 +125,12 @@ async fn unknown_query_parameters_are_rejected() {
         "state=running&state=failed",
     ] {
         let reply = node.get(&format!("/api/v1/sessions?{query}")).await;
-        reply.is_problem(400, "invalid_request");
+        reply.problem(400, "invalid_request");
         assert_eq!(reply.fields().len(), 1, "{query}: {reply:?}");
     }
     node.post("/api/v1/agents/x/cordon?now=1", Value::Null)
         .await
-        .is_problem(400, "invalid_request");
+        .problem(400, "invalid_request");
     node.get("/api/v1/sessions?state=running&limit=10&consistency=stale")
         .await
         .is(200);
@@ -138,17 +138,17 @@ async fn unknown_query_parameters_are_rejected() {
 
 #[tokio::test]
 async fn responses_contain_request_id_and_revision() {
-    let node = TestNode::start().await;
+    let node = Node::start().await;
     let given = node
         .send(
-            node.as_admin(Method::GET, "/api/v1/sessions")
+            node.request(Method::GET, "/api/v1/sessions")
                 .header("x-request-id", "abc-1"),
         )
         .await;
     assert_eq!(given.header("x-request-id"), "abc-1");
     let made = node
         .send(
-            node.as_admin(Method::GET, "/api/v1/sessions")
+            node.request(Method::GET, "/api/v1/sessions")
                 .header("x-request-id", "a b"),
         )
         .await;
@@ -164,33 +164,33 @@ async fn responses_contain_request_id_and_revision() {
 
 #[tokio::test]
 async fn unknown_revision_is_rejected() {
-    let node = TestNode::start().await;
+    let node = Node::start().await;
     for consistency in ["linearizable", "stale"] {
         let reply = node
             .get(&format!(
                 "/api/v1/sessions?min_index=9000000000&consistency={consistency}"
             ))
             .await;
-        reply.is_problem(400, "invalid_request");
+        reply.problem(400, "invalid_request");
         assert_eq!(reply.fields(), ["min_index"]);
     }
 }
 
 #[tokio::test]
 async fn health_and_metrics_are_served() {
-    let node = TestNode::start().await;
-    let open = async |path: &str| node.call(Method::GET, path, "", Value::Null).await;
+    let node = Node::start().await;
+    let open = async |path: &str| node.with_token("").get(path).await;
     open("/livez").await.is(200);
-    assert_eq!(open("/readyz").await.is(200).body["status"], "ready");
-    assert_eq!(open("/health").await.is(200).body["status"], "ok");
-    assert!(open("/version").await.is(200).body["version"].is_string());
-    let cluster = node.get("/api/v1/cluster").await.is(200).body;
+    assert_eq!(open("/readyz").await.ok(200)["status"], "ready");
+    assert_eq!(open("/health").await.ok(200)["status"], "ok");
+    assert!(open("/version").await.ok(200)["version"].is_string());
+    let cluster = node.get("/api/v1/cluster").await.ok(200);
     assert_eq!(cluster["leader"], 1);
     assert_eq!(cluster["members"][0]["role"], "leader");
     assert!(cluster["clusterId"].is_string());
     node.get("/api/v1/agents/no-such-agent").await;
     let metrics = open("/metrics").await.is(200);
-    let text = metrics.body.as_str().unwrap();
+    let text = &metrics.text;
     // StreamSpace fault 18: no metrics. Labels contain routes, never requested paths.
     assert!(text.contains("route=\"/api/v1/agents/{id}\""), "{text}");
     assert!(!text.contains("no-such-agent"));
@@ -199,12 +199,8 @@ async fn health_and_metrics_are_served() {
 
 #[tokio::test]
 async fn openapi_document_matches_the_served_routes() {
-    let node = TestNode::start().await;
-    let document = node
-        .call(Method::GET, "/openapi.json", "", Value::Null)
-        .await
-        .is(200)
-        .body;
+    let node = Node::start().await;
+    let document = node.with_token("").get("/openapi.json").await.ok(200);
     assert!(document["openapi"].as_str().unwrap().starts_with("3."));
     let create = &document["paths"]["/api/v1/sessions"]["post"];
     let problem = &create["responses"]["503"]["content"]["application/problem+json"]["schema"]["$ref"];
@@ -230,48 +226,46 @@ async fn openapi_document_matches_the_served_routes() {
 
 #[tokio::test]
 async fn repeated_post_returns_the_original_result() {
-    let node = TestNode::start().await;
+    let node = Node::start().await;
     let create = async |key: &str, name: &str| {
         let body = json!({ "metadata": { "name": name }, "spec": { "command": ["true"] } });
         let request = node
-            .as_admin(Method::POST, "/api/v1/templates")
+            .request(Method::POST, "/api/v1/templates")
             .header("idempotency-key", key);
         node.send(request.json(&body)).await
     };
     let first = create("k1", "one").await.is(201);
     let again = create("k1", "one").await.is(201);
     assert_eq!(first.body, again.body);
-    create("k1", "two")
-        .await
-        .is_problem(422, "idempotency_key_reused");
-    create("k2", "one").await.is_problem(409, "already_exists");
+    create("k1", "two").await.problem(422, "idempotency_key_reused");
+    create("k2", "one").await.problem(409, "already_exists");
     create(&"k".repeat(129), "three")
         .await
-        .is_problem(400, "invalid_request");
+        .problem(400, "invalid_request");
 }
 
 #[tokio::test]
 async fn templates_are_created_replaced_and_deleted() {
-    let node = TestNode::start().await;
+    let node = Node::start().await;
     let manifest = |image: &str| {
         json!({ "apiVersion": "stream.space/v1alpha1", "kind": "Template", "metadata": { "name": "browser" },
             "spec": { "baseImage": image, "ports": [{ "containerPort": 3000 }] } })
     };
     node.put("/api/v1/templates/other", manifest("a"))
         .await
-        .is_problem(400, "invalid_request");
+        .problem(400, "invalid_request");
     let made = node.put("/api/v1/templates/browser", manifest("a")).await.is(201);
     let etag = made.header("etag").to_owned();
     node.put("/api/v1/templates/browser", manifest("b")).await.is(200);
     let stale = node
-        .as_admin(Method::PUT, "/api/v1/templates/browser")
+        .request(Method::PUT, "/api/v1/templates/browser")
         .header("if-match", etag);
     node.send(stale.json(&manifest("c")))
         .await
-        .is_problem(412, "changed");
+        .problem(412, "changed");
     let shown = node.get("/api/v1/templates/browser").await.is(200);
     assert_eq!(shown.body["manifest"]["spec"]["baseImage"], "b");
-    let list = node.get("/api/v1/templates?limit=1").await.is(200).body;
+    let list = node.get("/api/v1/templates?limit=1").await.ok(200);
     assert_eq!(list["templates"].as_array().unwrap().len(), 1);
     assert!(
         list["total"].as_u64().unwrap() > 1 && list["nextCursor"].is_string(),
@@ -288,16 +282,12 @@ async fn templates_are_created_replaced_and_deleted() {
     assert_eq!(made.body["manifest"]["spec"]["env"], secret["spec"]["env"]);
     let alice = node.user("alice", "user").await;
     for path in ["/api/v1/templates/browser", "/api/v1/templates"] {
-        let shown = node
-            .call(Method::GET, path, &alice, Value::Null)
-            .await
-            .is(200)
-            .body;
+        let shown = alice.get(path).await.ok(200);
         let shown = shown.to_string();
         assert!(shown.contains("PASSWORD") && !shown.contains("s3cret"), "{shown}");
     }
     node.delete("/api/v1/templates/browser").await.is(204);
     node.get("/api/v1/templates/browser")
         .await
-        .is_problem(404, "template_not_found");
+        .problem(404, "template_not_found");
 }

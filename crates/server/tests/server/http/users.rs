@@ -1,23 +1,27 @@
 //! Tests of `/users`, `/tokens` and `/auth`.
 
+use regent_harness::wire::{HttpResponse, PASSWORD};
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::support::{ADMIN_PASSWORD, TestNode};
+use crate::harness::Node;
 
-async fn with_password() -> TestNode {
-    TestNode::start_with(|options| options.admin_password = Some(ADMIN_PASSWORD.to_owned())).await
+/// Password of the first admin.
+const ADMIN_PASSWORD: &str = "correct horse";
+
+async fn with_password() -> Node {
+    Node::start_with(|options| options.admin_password = Some(ADMIN_PASSWORD.to_owned())).await
 }
 
-async fn login(node: &TestNode, user: &str, password: &str) -> super::support::Reply {
+async fn login(node: &Node, user: &str, password: &str) -> HttpResponse {
     let body = json!({ "username": user, "password": password });
-    node.call(Method::POST, "/api/v1/auth/login", "", body).await
+    node.with_token("").post("/api/v1/auth/login", body).await
 }
 
 #[tokio::test]
 async fn logout_revokes_the_login_token() {
     let node = with_password().await;
-    let good = login(&node, "admin", ADMIN_PASSWORD).await.is(200).body;
+    let good = login(&node, "admin", ADMIN_PASSWORD).await.ok(200);
     assert_eq!(
         (&good["user"]["username"], &good["user"]["role"]),
         (&json!("admin"), &json!("admin"))
@@ -25,31 +29,32 @@ async fn logout_revokes_the_login_token() {
     assert!(good["expiresAt"].as_str().unwrap().ends_with('Z'));
     let token = good["token"].as_str().unwrap();
     assert!(token.starts_with("regent_") && token.len() == 50, "{token}");
-    node.call(Method::GET, "/api/v1/users", token, Value::Null)
-        .await
-        .is(200);
-    node.call(Method::POST, "/api/v1/auth/logout", token, Value::Null)
+    node.with_token(token).get("/api/v1/users").await.is(200);
+    node.with_token(token)
+        .post("/api/v1/auth/logout", Value::Null)
         .await
         .is(204);
-    node.call(Method::GET, "/api/v1/users", token, Value::Null)
+    node.with_token(token)
+        .get("/api/v1/users")
         .await
-        .is_problem(401, "unauthenticated");
+        .problem(401, "unauthenticated");
     let stale = "/api/v1/users?consistency=stale";
-    node.call(Method::GET, stale, token, Value::Null)
+    node.with_token(token)
+        .get(stale)
         .await
-        .is_problem(401, "unauthenticated");
+        .problem(401, "unauthenticated");
 
     let wrong = login(&node, "admin", "another one").await;
     let unknown = login(&node, "nobody", "another one").await;
-    wrong.is_problem(401, "unauthenticated");
-    unknown.is_problem(401, "unauthenticated");
+    wrong.problem(401, "unauthenticated");
+    unknown.problem(401, "unauthenticated");
     assert_eq!(
         wrong.body["detail"], unknown.body["detail"],
         "the error must not reveal which users exist"
     );
     login(&node, "not a name!", "x")
         .await
-        .is_problem(401, "unauthenticated");
+        .problem(401, "unauthenticated");
 }
 
 #[tokio::test]
@@ -62,95 +67,83 @@ async fn failed_logins_are_limited() {
             limited = Some(reply);
             break;
         }
-        reply.is_problem(401, "unauthenticated");
+        reply.problem(401, "unauthenticated");
     }
     let limited = limited.expect("failed logins were not limited");
-    limited.is_problem(429, "busy");
+    limited.problem(429, "busy");
     assert!(limited.header("retry-after").parse::<u64>().unwrap() >= 1);
     login(&node, "admin", ADMIN_PASSWORD).await.is(200);
 }
 
 #[tokio::test]
 async fn only_admins_create_users() {
-    let node = TestNode::start().await;
+    let node = Node::start().await;
     let alice = node.user("alice", "user").await;
-    let as_alice =
-        async |method: Method, path: &str, body: Value| node.call(method, path, &alice, body).await;
-    let list = as_alice(Method::GET, "/api/v1/users", Value::Null)
-        .await
-        .is(200)
-        .body;
+    let as_alice = async |method: Method, path: &str, body: Value| alice.call(method, path, body).await;
+    let list = as_alice(Method::GET, "/api/v1/users", Value::Null).await.ok(200);
     assert_eq!(
         (list["total"].as_u64(), &list["users"][0]["username"]),
         (Some(1), &json!("alice"))
     );
-    let bob = json!({ "username": "bob", "password": "a good password" });
+    let bob = json!({ "username": "bob", "password": PASSWORD });
     as_alice(Method::POST, "/api/v1/users", bob.clone())
         .await
-        .is_problem(403, "forbidden");
+        .problem(403, "forbidden");
     node.post("/api/v1/users", bob.clone()).await.is(201);
     node.post("/api/v1/users", bob)
         .await
-        .is_problem(409, "already_exists");
+        .problem(409, "already_exists");
     as_alice(Method::DELETE, "/api/v1/users/bob", Value::Null)
         .await
-        .is_problem(403, "forbidden");
+        .problem(403, "forbidden");
     as_alice(Method::PUT, "/api/v1/users/alice/quota", json!({}))
         .await
-        .is_problem(403, "forbidden");
+        .problem(403, "forbidden");
     for (body, field) in [
         (json!({ "username": "c", "password": "short" }), "password"),
+        (json!({ "username": "c d", "password": PASSWORD }), "username"),
         (
-            json!({ "username": "c d", "password": "a good password" }),
-            "username",
-        ),
-        (
-            json!({ "username": "c", "password": "a good password", "role": "agent" }),
+            json!({ "username": "c", "password": PASSWORD, "role": "agent" }),
             "role",
         ),
         (
-            json!({ "username": "c", "password": "a good password", "role": "king" }),
+            json!({ "username": "c", "password": PASSWORD, "role": "king" }),
             "role",
         ),
     ] {
         let reply = node.post("/api/v1/users", body.clone()).await;
-        reply.is_problem(400, "invalid_request");
+        reply.problem(400, "invalid_request");
         assert_eq!(reply.fields(), [field], "{body}");
     }
     node.delete("/api/v1/users/alice").await.is(204);
     as_alice(Method::GET, "/api/v1/users", Value::Null)
         .await
-        .is_problem(401, "unauthenticated");
+        .problem(401, "unauthenticated");
 }
 
 #[tokio::test]
 async fn changing_own_password_requires_the_current_one() {
-    let node = TestNode::start().await;
+    let node = Node::start().await;
     let alice = node.user("alice", "user").await;
-    let session = login(&node, "alice", "a good password").await.is(200).body["token"]
+    let session = login(&node, "alice", PASSWORD).await.ok(200)["token"]
         .as_str()
         .unwrap()
         .to_owned();
-    let change = async |body: Value| {
-        node.call(Method::PUT, "/api/v1/users/alice/password", &alice, body)
-            .await
-    };
+    let change = async |body: Value| alice.put("/api/v1/users/alice/password", body).await;
     let bare = change(json!({ "password": "a new password" })).await;
-    bare.is_problem(400, "invalid_request");
+    bare.problem(400, "invalid_request");
     assert_eq!(bare.fields(), ["currentPassword"]);
     let wrong = json!({ "password": "a new password", "currentPassword": "not this one" });
-    change(wrong).await.is_problem(403, "forbidden");
-    change(json!({ "password": "a new password", "currentPassword": "a good password" }))
+    change(wrong).await.problem(403, "forbidden");
+    change(json!({ "password": "a new password", "currentPassword": PASSWORD }))
         .await
         .is(204);
-    login(&node, "alice", "a good password")
+    login(&node, "alice", PASSWORD)
         .await
-        .is_problem(401, "unauthenticated");
+        .problem(401, "unauthenticated");
     login(&node, "alice", "a new password").await.is(200);
-    let old = node
-        .call(Method::GET, "/api/v1/sessions", &session, Value::Null)
-        .await;
-    old.is_problem(401, "unauthenticated");
+    let old = node.with_token(&session).get("/api/v1/sessions").await;
+    old.problem(401, "unauthenticated");
     node.put(
         "/api/v1/users/alice/password",
         json!({ "password": "an admin's one" }),
@@ -158,30 +151,25 @@ async fn changing_own_password_requires_the_current_one() {
     .await
     .is(204);
     login(&node, "alice", "an admin's one").await.is(200);
-    let as_alice = async || {
-        node.call(Method::GET, "/api/v1/sessions", &alice, Value::Null)
-            .await
-    };
+    let as_alice = async || alice.get("/api/v1/sessions").await;
     as_alice().await.is(200);
     let body = json!({ "password": "the next one", "revokeTokens": true });
     node.put("/api/v1/users/alice/password", body).await.is(204);
-    as_alice().await.is_problem(401, "unauthenticated");
+    as_alice().await.problem(401, "unauthenticated");
 }
 
 #[tokio::test]
 async fn token_secret_is_returned_once() {
-    let node = TestNode::start().await;
+    let node = Node::start().await;
     let alice = node.user("alice", "user").await;
-    let as_alice =
-        async |method: Method, path: &str, body: Value| node.call(method, path, &alice, body).await;
+    let as_alice = async |method: Method, path: &str, body: Value| alice.call(method, path, body).await;
     let create = async || {
-        let request = node
-            .request(Method::POST, "/api/v1/tokens", &alice)
+        let request = alice
+            .request(Method::POST, "/api/v1/tokens")
             .header("idempotency-key", "k");
         node.send(request.json(&json!({ "description": "ci", "expiresIn": "1h" })))
             .await
-            .is(201)
-            .body
+            .ok(201)
     };
     let first = create().await;
     let again = create().await;
@@ -191,10 +179,7 @@ async fn token_secret_is_returned_once() {
         "a repeated request returns no secret"
     );
     assert!(first["expiresAt"].is_string());
-    let list = as_alice(Method::GET, "/api/v1/tokens", Value::Null)
-        .await
-        .is(200)
-        .body;
+    let list = as_alice(Method::GET, "/api/v1/tokens", Value::Null).await.ok(200);
     assert_eq!(list["total"], 2);
     assert!(
         list["tokens"]
@@ -205,14 +190,12 @@ async fn token_secret_is_returned_once() {
     );
     as_alice(Method::GET, "/api/v1/tokens?user=admin", Value::Null)
         .await
-        .is_problem(403, "forbidden");
+        .problem(403, "forbidden");
     as_alice(Method::POST, "/api/v1/tokens", json!({ "user": "admin" }))
         .await
-        .is_problem(403, "forbidden");
+        .problem(403, "forbidden");
     let secret = first["token"].as_str().unwrap();
-    node.call(Method::GET, "/api/v1/sessions", secret, Value::Null)
-        .await
-        .is(200);
+    node.with_token(secret).get("/api/v1/sessions").await.is(200);
     as_alice(
         Method::DELETE,
         &format!("/api/v1/tokens/{}", first["id"].as_str().unwrap()),
@@ -220,7 +203,8 @@ async fn token_secret_is_returned_once() {
     )
     .await
     .is(204);
-    node.call(Method::GET, "/api/v1/sessions", secret, Value::Null)
+    node.with_token(secret)
+        .get("/api/v1/sessions")
         .await
-        .is_problem(401, "unauthenticated");
+        .problem(401, "unauthenticated");
 }

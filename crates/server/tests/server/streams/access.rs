@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::hibernation::{EVENTS, EXEC, PORT, SWITCHED, UPGRADE, connect, download, next_text, open_page};
@@ -14,7 +15,7 @@ const PAGE: &str = "Accept: text/html\r\n";
 #[tokio::test]
 async fn accesses_are_audited_without_a_write_per_request() {
     let site = Site::start().await;
-    let mut events = call(&site, "/events?kinds=session.accessed").await;
+    let mut events = call(&site, "events?kinds=session.accessed").await;
     events.head().await;
     for _ in 0..2 {
         open_page(&site, "", CLOSING).await;
@@ -50,12 +51,12 @@ async fn streams_end_with_their_session_or_agent() {
         let mut exec = (connect(&site, EXEC).await, site.accept().await);
         let mut page = open_page(&site, UPGRADE, SWITCHED).await;
         let path = if deletes_agent {
-            "/agents/a?force=true".to_owned()
+            "agents/a?force=true".to_owned()
         } else {
             site.path()
         };
-        let (status, answer) = site.node.call("DELETE", &path, json!(null)).await;
-        assert!(status < 300, "{answer}");
+        let answer = site.node.delete(&path).await;
+        assert!(answer.status < 300, "{answer:?}");
         assert!(next_text(&mut exec.0).await.contains("exitCode"));
         for wire in [&mut exec.1, &mut page.0, &mut page.1] {
             wire.closed().await;
@@ -68,18 +69,23 @@ async fn streams_end_with_their_session_or_agent() {
 async fn pages_close_when_role_share_or_group_ends() {
     let mut site = Site::start().await;
     let user = json!({"username": "olga", "password": "a long password", "role": "operator"});
-    site.node.post("/users", user).await;
-    let token = site.node.post("/tokens", json!({"user": "olga"})).await;
+    site.node.post("users", user).await.ok(201);
+    let token = site.node.post("tokens", json!({"user": "olga"})).await.ok(201);
     site.cookie = site.enter(token["token"].as_str().unwrap()).await;
     let change = async |method, path: &str, body| {
-        let (status, answer) = site.node.call(method, path, body).await;
-        assert!(status < 300, "{answer}");
+        let answer = site.node.call(method, path, body).await;
+        assert!(answer.status < 300, "{answer:?}");
     };
     let (mut page, _program) = open_page(&site, UPGRADE, SWITCHED).await;
-    change("PUT", "/users/olga/role", json!({"role": "user"})).await;
+    change(Method::PUT, "users/olga/role", json!({"role": "user"})).await;
     page.closed().await;
 
-    change("POST", &format!("{}/share", site.path()), json!({"user": "olga"})).await;
+    change(
+        Method::POST,
+        &format!("{}/share", site.path()),
+        json!({"user": "olga"}),
+    )
+    .await;
     let (name, secret) = (&site.session, token["token"].as_str().unwrap());
     let unlisted =
         format!("GET / HTTP/1.1\r\nHost: {name}--9229.apps.test\r\nAuthorization: Bearer {secret}\r\n\r\n");
@@ -95,7 +101,7 @@ async fn pages_close_when_role_share_or_group_ends() {
     site.reaches("running").await;
     let (mut page, _program) = open_page(&site, "", EVENTS).await;
     change(
-        "POST",
+        Method::POST,
         &format!("{}/unshare", site.path()),
         json!({"user": "olga"}),
     )
@@ -103,15 +109,15 @@ async fn pages_close_when_role_share_or_group_ends() {
     page.closed().await;
     site.request("GET /", "").await.problem(403).await;
 
-    change("PUT", "/users/olga/groups", json!({"groups": ["staff"]})).await;
+    change(Method::PUT, "users/olga/groups", json!({"groups": ["staff"]})).await;
     change(
-        "POST",
+        Method::POST,
         &format!("{}/share", site.path()),
         json!({"group": "staff"}),
     )
     .await;
     let (mut page, _program) = open_page(&site, UPGRADE, SWITCHED).await;
-    change("PUT", "/users/olga/groups", json!({"groups": []})).await;
+    change(Method::PUT, "users/olga/groups", json!({"groups": []})).await;
     page.closed().await;
 }
 
@@ -124,7 +130,7 @@ async fn node_without_a_leader_ends_and_refuses_streams() {
     let mut others = Node::cluster(2, settings).await;
     let site = Site::start_on(others.remove(0), json!({})).await;
     let (mut page, _program) = open_page(&site, UPGRADE, SWITCHED).await;
-    let mut events = call(&site, "/events").await;
+    let mut events = call(&site, "events").await;
     events.head().await;
     others[0].stop().await;
     // Its entry cannot be written.
@@ -232,7 +238,7 @@ async fn service_workers_cannot_cover_entry_links() {
 /// Sends a request to the API. HTTP/1.0 has no chunks.
 async fn call(site: &Site, path: &str) -> Wire {
     site.send(&format!(
-        "GET /api/v1{path} HTTP/1.0\r\nAuthorization: Bearer {TOKEN}\r\n\r\n"
+        "GET /api/v1/{path} HTTP/1.0\r\nAuthorization: Bearer {TOKEN}\r\n\r\n"
     ))
     .await
 }

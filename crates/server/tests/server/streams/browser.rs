@@ -48,7 +48,7 @@ async fn short_request_counts_as_activity() {
     program.head().await;
     program.send(EMPTY).await;
     client.head().await;
-    let path = format!("/sessions/{}", site.session);
+    let path = format!("sessions/{}", site.session);
     site.node
         .until(&path, "it was used", |session| {
             session["status"]["lastActivity"].is_string()
@@ -139,17 +139,13 @@ async fn early_response_to_an_upload_reaches_the_client() {
 #[tokio::test]
 async fn revoked_token_ends_a_request_without_an_answer() {
     let mut site = Site::start().await;
-    let token = site.node.post("/tokens", json!({"user": "admin"})).await;
+    let token = site.node.post("tokens", json!({"user": "admin"})).await.ok(201);
     let (id, secret) = (token["id"].as_str().unwrap(), token["token"].as_str().unwrap());
     site.cookie = site.enter(secret).await;
     let mut client = site.request("GET /", "").await;
     let mut program = site.accept().await;
     program.head().await;
-    let (status, _) = site
-        .node
-        .call("DELETE", &format!("/tokens/{id}"), json!(null))
-        .await;
-    assert_eq!(status, 204);
+    site.node.delete(&format!("tokens/{id}")).await.ok(204);
     assert!(client.head().await.starts_with("HTTP/1.1 401"));
     program.closed().await;
 }
@@ -159,8 +155,8 @@ async fn failed_wake_is_reported_and_not_repeated_at_once() {
     let site = Site::start().await;
     site.hibernate().await;
     site.faults.fails_to_wake.store(true, Ordering::Relaxed);
-    let commands = format!("/commands?session={}", site.session);
-    let before = site.node.get(&commands).await["total"].as_u64().unwrap();
+    let commands = format!("commands?session={}", site.session);
+    let before = site.node.get(&commands).await.ok(200)["total"].as_u64().unwrap();
     let token = format!("Authorization: Bearer {TOKEN}\r\n");
     let problem = site.request("GET /", &token).await.problem(503).await;
     assert!(problem.contains("no memory"), "{problem}");
@@ -168,7 +164,7 @@ async fn failed_wake_is_reported_and_not_repeated_at_once() {
         let page = site.request("GET /", "Accept: text/html\r\n").await.head().await;
         assert!(page.starts_with("HTTP/1.1 503"), "{page}");
     }
-    assert_eq!(site.node.get(&commands).await["total"], before + 1);
+    assert_eq!(site.node.get(&commands).await.ok(200)["total"], before + 1);
 }
 
 #[tokio::test]
@@ -180,7 +176,7 @@ async fn request_waits_for_the_restart_of_its_program() {
     program.head().await;
     program.send(EMPTY).await;
     assert!(client.head().await.starts_with("HTTP/1.1 200"));
-    assert_eq!(site.node.get(&site.path()).await["generation"], 2);
+    assert_eq!(site.node.get(&site.path()).await.ok(200)["generation"], 2);
 }
 
 #[tokio::test]

@@ -52,11 +52,10 @@ async fn silent_streams_of_a_page_do_not_use_a_session() {
         open_page(&site, UPGRADE, SWITCHED).await,
         open_page(&site, "", EVENTS).await,
     ];
-    let (status, answer) = site
-        .node
-        .call("PATCH", &site.path(), json!({"idleTimeout": "2s"}))
-        .await;
-    assert_eq!(status, 200, "{answer}");
+    site.node
+        .patch(&site.path(), json!({"idleTimeout": "2s"}))
+        .await
+        .ok(200);
     site.reaches("hibernated").await;
     for (mut client, _program) in streams {
         client.closed().await;
@@ -95,7 +94,7 @@ async fn open_pages_do_not_wake_a_session() {
             .hangs_in_hibernation
             .store(state == "hibernating", Ordering::Relaxed);
         site.node
-            .call("PUT", &format!("{}/hibernate", site.path()), json!(null))
+            .put(&format!("{}/hibernate", site.path()), json!(null))
             .await;
         site.reaches(state).await;
         for headers in [
@@ -107,7 +106,7 @@ async fn open_pages_do_not_wake_a_session() {
             let problem = site.request("GET /", headers).await.problem(409).await;
             assert!(problem.contains(state), "{headers}: {problem}");
         }
-        assert_eq!(site.node.get(&site.path()).await["state"], state);
+        assert_eq!(site.node.get(&site.path()).await.ok(200)["state"], state);
     }
 }
 
@@ -144,7 +143,7 @@ async fn clients_learn_that_the_agent_is_offline() {
     let site = Site::start().await;
     site.agent.abort();
     site.node
-        .until("/agents/a", "it is offline", |agent| agent["status"] == "offline")
+        .until("agents/a", "it is offline", |agent| agent["status"] == "offline")
         .await;
     for mut client in [site.request("GET /", "").await, download(&site).await] {
         let problem = client.problem(503).await;
@@ -175,7 +174,7 @@ pub(super) async fn open_page(site: &Site, headers: &str, answer: &str) -> (Wire
 }
 
 pub(super) async fn connect(site: &Site, path: &str) -> Socket {
-    let url = format!("ws://{}/api/v1{}/{path}", site.node.http, site.path());
+    let url = format!("ws://{}/api/v1/{}/{path}", site.node.http, site.path());
     let mut request = url.into_client_request().unwrap();
     request
         .headers_mut()
@@ -186,7 +185,7 @@ pub(super) async fn connect(site: &Site, path: &str) -> Socket {
 pub(super) async fn download(site: &Site) -> Wire {
     let (host, path) = (&site.node.http, site.path());
     site.send(&format!(
-        "GET /api/v1{path}/{FILES} HTTP/1.1\r\nHost: {host}\r\nAuthorization: Bearer {TOKEN}\r\n\r\n"
+        "GET /api/v1/{path}/{FILES} HTTP/1.1\r\nHost: {host}\r\nAuthorization: Bearer {TOKEN}\r\n\r\n"
     ))
     .await
 }

@@ -96,7 +96,7 @@ async fn wrong_protocol_of_a_port_is_named() {
 #[tokio::test]
 async fn program_sees_only_its_host_and_foreign_origins() {
     let site = Site::start_with_ports(json!([{"containerPort": 1, "host": "localhost:1"}])).await;
-    let url = site.node.get(&site.path()).await["status"]["url"].clone();
+    let url = site.node.get(&site.path()).await.ok(200)["status"]["url"].clone();
     let (scheme, _) = url.as_str().unwrap().split_once(':').unwrap();
     let own = format!("{scheme}://{}--1.apps.test", site.session);
     let (longer, inner) = (format!("{own}.other"), "http://localhost:1");
@@ -138,9 +138,9 @@ async fn tcp_port_has_no_address_for_browsers() {
 
     let port = json!({"name": "db", "containerPort": 5432, "protocol": "TCP", "appProtocol": "tcp"});
     let manifest = json!({"metadata": {"name": "db"}, "spec": {"command": ["a"], "ports": [port]}});
-    site.node.post("/templates", manifest).await;
+    site.node.post("templates", manifest).await.ok(201);
     let path = format!(
-        "/sessions/{}",
+        "sessions/{}",
         site.node.create_session_with(json!({"template": "db"})).await
     );
     let session = site
@@ -151,6 +151,5 @@ async fn tcp_port_has_no_address_for_browsers() {
         (&session["ports"], &session["status"]["url"]),
         (&json!([port]), &json!(null))
     );
-    let (status, _) = site.node.call("POST", &format!("{path}/open"), json!({})).await;
-    assert_eq!(status, 409);
+    site.node.post(&format!("{path}/open"), json!({})).await.is(409);
 }

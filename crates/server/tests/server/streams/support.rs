@@ -62,7 +62,7 @@ impl Site {
         };
         let node = Node::single(settings).await;
         let manifest = json!({"metadata": {"name": "ports"}, "spec": {"command": ["a"], "ports": ports}});
-        node.post("/templates", manifest).await;
+        node.post("templates", manifest).await.ok(201);
         Self::start_on(node, json!({"template": "ports"})).await
     }
 
@@ -77,7 +77,7 @@ impl Site {
         let port = program.local_addr().unwrap().port();
         let agent = tokio::spawn(serve_agent(agent, port, faults.clone()));
         let session = node.create_session_with(fields).await;
-        node.until(&format!("/sessions/{session}"), "it runs", |s| {
+        node.until(&format!("sessions/{session}"), "it runs", |s| {
             s["state"] == "running"
         })
         .await;
@@ -95,7 +95,7 @@ impl Site {
 
     /// Returns the path of the session in the API.
     pub(crate) fn path(&self) -> String {
-        format!("/sessions/{}", self.session)
+        format!("sessions/{}", self.session)
     }
 
     pub(crate) async fn reaches(&self, state: &str) {
@@ -106,16 +106,14 @@ impl Site {
 
     pub(crate) async fn hibernate(&self) {
         let path = format!("{}/hibernate", self.path());
-        let (status, answer) = self.node.call("PUT", &path, json!(null)).await;
-        assert_eq!(status, 202, "{answer}");
+        self.node.put(&path, json!(null)).await.ok(202);
         self.reaches("hibernated").await;
     }
 
     /// Returns the path of a new entry link.
     pub(crate) async fn link(&self, token: &str) -> String {
-        let path = format!("/sessions/{}/open", self.session);
-        let (status, link) = self.node.call_as(token, "POST", &path, json!({})).await;
-        assert_eq!(status, 200, "{link}");
+        let path = format!("sessions/{}/open", self.session);
+        let link = self.node.with_token(token).post(&path, json!({})).await.ok(200);
         let link = link["url"].as_str().unwrap();
         link[link.find("/.regent/").unwrap()..].to_owned()
     }

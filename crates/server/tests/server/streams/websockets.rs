@@ -22,7 +22,7 @@ fn frame(first: u8, content: &[u8]) -> Vec<u8> {
 /// Opens a WebSocket, and returns it and the connection of the program.
 async fn open(site: &Site, path: &str) -> (Wire, Wire) {
     let key = "Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==";
-    let line = format!("GET /api/v1{}/{path} HTTP/1.1", site.path());
+    let line = format!("GET /api/v1/{}/{path} HTTP/1.1", site.path());
     let request = format!("{line}\r\nHost: node\r\nAuthorization: Bearer {TOKEN}\r\n{UPGRADE}{key}\r\n\r\n");
     let mut client = site.send(&request).await;
     assert!(client.head().await.starts_with("HTTP/1.1 101"));
