@@ -94,17 +94,13 @@ bench-memory:
 dev *ARGS:
     cargo run -- dev {{ARGS}}
 
-# Test the Kubernetes runtime and manifests on a real cluster, and record the result for CI (tests/suite); 8 minutes.
+# Test the Kubernetes runtime on a real cluster, and record the result for CI (tests/suite); 8 minutes.
 test-kubernetes:
     tests/suite kubernetes
 
 # Build the files of a release in target/packages, for amd64 and arm64 or one of them (docs/releasing.md).
 release *ARCHITECTURES:
     deploy/release/build {{ARCHITECTURES}}
-
-# Generate deploy/kubernetes and deploy/kubernetes-join from the Helm chart; needs helm.
-manifests:
-    deploy/helm/manifests
 
 # Check licences, sources and advisories of all dependencies (needs cargo-deny).
 deny:

@@ -15,7 +15,6 @@ mod deployment;
 mod docker;
 mod image;
 mod kubernetes;
-mod kubernetes_manifests;
 mod scenarios;
 mod swarm_stack;
 mod systemd;

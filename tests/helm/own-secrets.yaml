@@ -1,0 +1,7 @@
+# Values with which the chart renders without a cluster. deploy/kubernetes/agent.yaml has them too.
+existingSecrets:
+  cluster: regent-cluster
+  nodes: {1: regent-0, 2: regent-1, 3: regent-2, 4: regent-4}
+  agent: regent-agent
+# Would add an annotation that only Helm reads.
+sessions: {keepNamespace: false}
