@@ -45,5 +45,7 @@ mod streamspace_compatibility;
 mod survival;
 mod templates;
 mod tls;
+mod trace_settings;
+#[cfg(feature = "otlp")]
 mod traces;
 mod transfer;

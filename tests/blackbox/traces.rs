@@ -1,7 +1,6 @@
 //! Traces that nodes and agents export to an OpenTelemetry collector, and a collector that does not respond.
 
 use std::net::TcpListener;
-use std::process::Command;
 use std::sync::Arc;
 
 use axum::Router;
@@ -17,7 +16,7 @@ use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 use parking_lot::Mutex;
 use prost::Message as _;
 use regent_client::CommandFilter;
-use regent_harness::{Dev, eventually, is_alive, regent, send, session_state};
+use regent_harness::{Dev, eventually, is_alive, send, session_state};
 use regent_types::session::SessionState;
 use regent_types::{CommandId, SessionName};
 use rustix::process::Signal;
@@ -295,28 +294,4 @@ async fn unresponsive_collector_does_not_delay_the_cluster() {
     let pid = dev.file.nodes[2].pid;
     send(pid, Signal::TERM);
     eventually("the end of a node", || async { (!is_alive(pid)).then_some(()) }).await;
-}
-
-#[test]
-fn invalid_otlp_endpoint_is_rejected_at_startup() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("regent.toml");
-    std::fs::write(&file, "otlp-endpoint = \"collector:4318\"\n").unwrap();
-    let file = file.to_str().unwrap();
-    for arguments in [
-        &["dev", "--otlp-endpoint", "collector:4318"][..],
-        &["server", "--config", file],
-        &["agent", "run", "--config", file],
-    ] {
-        let output = Command::new(regent()).args(arguments).output().unwrap();
-        let error = String::from_utf8(output.stderr).unwrap();
-        assert_eq!(output.status.code(), Some(2), "{arguments:?}: {error}");
-        for text in [
-            "collector:4318",
-            "http://127.0.0.1:4318",
-            "not an http or https URL",
-        ] {
-            assert!(error.contains(text), "{arguments:?}: {error}");
-        }
-    }
 }

@@ -53,6 +53,8 @@
 //! The claim of a home that is not persistent belongs to the Deployment of its first generation. A newer generation of the
 //! same user removes that owner reference and keeps the claim. From then on only a stop deletes it.
 
+#![cfg(feature = "enabled")]
+
 mod api;
 mod backend;
 mod exec;

@@ -26,7 +26,7 @@ use tokio::time::Instant;
 use crate::agent::config::RuntimeKind;
 #[cfg(feature = "docker")]
 use crate::agent::runtimes;
-use crate::otlp_endpoint::OtlpEndpoint;
+use crate::otlp_endpoint::{self, OtlpEndpoint};
 use crate::shutdown_signals::ShutdownSignals;
 use crate::usage_error::UsageError;
 use crate::{output, secrets};
@@ -84,6 +84,7 @@ pub(crate) async fn run(args: DevArgs) -> anyhow::Result<ExitCode> {
         )
         .into());
     }
+    otlp_endpoint::check_support(args.otlp_endpoint.as_ref())?;
     // Installed first, so that a signal during the start ends all processes that were started.
     let mut shutdown = ShutdownSignals::new()?;
     let temporary = match &args.data {

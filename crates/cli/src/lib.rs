@@ -33,6 +33,7 @@ mod server;
 mod settings;
 mod shutdown_signals;
 mod tokio_runtime;
+#[cfg_attr(not(feature = "otlp"), path = "no_traces.rs")]
 mod traces;
 mod unknown_variables;
 mod usage_error;

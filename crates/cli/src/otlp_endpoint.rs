@@ -5,6 +5,8 @@ use std::str::FromStr;
 use reqwest::Url;
 use serde::{Deserialize, Serialize};
 
+use crate::usage_error::UsageError;
+
 /// Path of traces below a collector's base URL (OTLP 1, "OTLP/HTTP Request").
 const TRACES: &str = "/v1/traces";
 
@@ -13,6 +15,19 @@ const TRACES: &str = "/v1/traces";
 #[serde(try_from = "String")]
 pub(crate) struct OtlpEndpoint(String);
 
+/// Rejects the setting if this build cannot export traces.
+pub(crate) fn check_support(endpoint: Option<&OtlpEndpoint>) -> Result<(), UsageError> {
+    if endpoint.is_none() || cfg!(feature = "otlp") {
+        return Ok(());
+    }
+    Err(UsageError(
+        "this binary was built without the export of traces: remove --otlp-endpoint, use a release, or build with \
+         `--features otlp`"
+            .to_owned(),
+    ))
+}
+
+#[cfg_attr(not(feature = "otlp"), allow(dead_code))]
 impl OtlpEndpoint {
     /// Returns the URL for traces. The setting may already contain its path.
     pub(crate) fn traces(&self) -> String {
