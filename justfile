@@ -34,7 +34,7 @@ upgrade-test OLD NEW="target/debug/regent":
         fi
     fi
     [ {{quote(NEW)}} != target/debug/regent ] || cargo build --locked --target-dir target
-    tests/upgrade/rolling "$old" {{quote(NEW)}}
+    tests/suites/upgrade.py "$old" {{quote(NEW)}}
 
 # Simulate clusters with random faults: `just simulate --seeds 1000`, or one of them again: `just simulate --seed 17`.
 simulate *ARGS:
@@ -63,28 +63,28 @@ properties ROUNDS="20":
 
 # Compare etcd and Regent on this machine: rates, latencies, CPU and memory (benches/load/README.md).
 bench-etcd *ARGS:
-    etcd=$(benches/install etcd) && PATH="$etcd:$PATH" \
+    etcd=$(benches/install.sh etcd) && PATH="$etcd:$PATH" \
         cargo run --release --locked --manifest-path benches/load/Cargo.toml -- {{ARGS}}
 
 # Compare Nomad and Regent on this machine: starts, memory, restarts and a lost machine; needs root and busybox-static.
 bench-nomad *ARGS:
     cargo build --release --locked
-    nomad=$(benches/install nomad) && benches/nomad --regent target/release/regent --nomad "$nomad/nomad" {{ARGS}}
+    nomad=$(benches/install.sh nomad) && benches/nomad.py --regent target/release/regent --nomad "$nomad/nomad" {{ARGS}}
 
 # Draw the chart of the README from the last results of bench-etcd and bench-nomad.
 bench-chart:
-    benches/chart --etcd benches/load/target/report/bench.json --nomad target/nomad.json > target/bench.svg
+    benches/chart.py --etcd benches/load/target/report/bench.json --nomad target/nomad.json > target/bench.svg
     mv target/bench.svg docs/images/bench.svg
 
 # Compare the time to elect a leader with etcd's, on slow disks and networks; needs strace.
 bench-elections *ARGS:
     cargo build --release --locked
-    etcd=$(benches/install etcd) && PATH="$etcd:$PATH" benches/elections --regent target/release/regent {{ARGS}}
+    etcd=$(benches/install.sh etcd) && PATH="$etcd:$PATH" benches/elections.py --regent target/release/regent {{ARGS}}
 
 # Measure how fast sessions recover from the loss of their program or machine; needs bubblewrap and slirp4netns.
 bench-failover:
     cargo build --release --locked
-    benches/failover --regent target/release/regent
+    benches/failover.py --regent target/release/regent
 
 # Measure the memory that a node needs for each session.
 bench-memory:
@@ -94,29 +94,29 @@ bench-memory:
 dev *ARGS:
     cargo run -- dev {{ARGS}}
 
-# Test the Kubernetes runtime on a real cluster, and record the result for CI (tests/suite); 8 minutes.
+# Test the Kubernetes runtime on a real cluster, and record the result for CI (tests/suites/run.sh); 8 minutes.
 test-kubernetes:
-    tests/suite kubernetes
+    tests/suites/run.sh kubernetes
 
 # Build the files of a release in target/packages, for amd64 and arm64 or one of them (docs/releasing.md).
 release *ARCHITECTURES:
-    deploy/release/build {{ARCHITECTURES}}
+    deploy/release/build.sh {{ARCHITECTURES}}
 
 # Check licences, sources and advisories of all dependencies (needs cargo-deny).
 deny:
     cargo deny check
 
-# Fuzz one decoder, or all of them one after the other (tests/fuzz/README.md).
+# Fuzz one decoder, or all of them one after the other (tests/decoders/fuzz/README.md).
 fuzz TARGET="all" SECONDS="60":
     #!/usr/bin/env bash
     set -euo pipefail
-    cargo run --quiet --locked -p regent-decoders --example seeds -- tests/fuzz/corpus
+    cargo run --quiet --locked -p regent-decoders --example seeds -- tests/decoders/fuzz/corpus
     # The fuzzer has a workspace of its own, and must use the same versions as the program.
-    cp Cargo.lock tests/fuzz
+    cp Cargo.lock tests/decoders/fuzz
     targets={{TARGET}}
-    [ "$targets" != all ] || targets=$(cargo +nightly fuzz list --fuzz-dir tests/fuzz)
+    [ "$targets" != all ] || targets=$(cargo +nightly fuzz list --fuzz-dir tests/decoders/fuzz)
     for target in $targets; do
         # An input of at most 64 KiB fails if it allocates 256 MiB in one piece or takes 10 s.
-        cargo +nightly fuzz run --fuzz-dir tests/fuzz "$target" -- -max_total_time={{SECONDS}} \
+        cargo +nightly fuzz run --fuzz-dir tests/decoders/fuzz "$target" -- -max_total_time={{SECONDS}} \
             -max_len=65536 -timeout=10 -malloc_limit_mb=256 -print_final_stats=1
     done

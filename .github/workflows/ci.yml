@@ -22,4 +22,4 @@ jobs:
       - uses: actions/checkout@9c091bb21b7c1c1d1991bb908d89e4e9dddfe3e0 # v7.0.0
         with:
           persist-credentials: false
-      - run: .github/in-debian .ci/run
+      - run: .github/in-debian.sh .ci/run

@@ -22,7 +22,7 @@ jobs:
       - uses: actions/checkout@9c091bb21b7c1c1d1991bb908d89e4e9dddfe3e0 # v7.0.0
         with:
           persist-credentials: false
-      - run: .github/in-debian .ci/run
+      - run: .github/in-debian.sh .ci/run
 
   build:
     name: Build and test the files
@@ -35,7 +35,7 @@ jobs:
         with:
           persist-credentials: false
       - name: Compare the tag with the version
-        run: deploy/release/version "$GITHUB_REF_NAME"
+        run: deploy/release/version.sh "$GITHUB_REF_NAME"
       - name: Install the tools
         run: |
           sudo apt-get update -q
@@ -44,7 +44,7 @@ jobs:
           rustup toolchain install "$rust" --profile minimal
           rustup default "$rust"
       - name: Build
-        run: REGENT_IMAGE_REPOSITORY="ghcr.io/${GITHUB_REPOSITORY,,}" deploy/release/build
+        run: REGENT_IMAGE_REPOSITORY="ghcr.io/${GITHUB_REPOSITORY,,}" deploy/release/build.sh
       - uses: actions/upload-artifact@043fb46d1a93c77aae656e7c1c64a875d1fc6a0a # v7.0.1
         with:
           name: packages
@@ -52,7 +52,7 @@ jobs:
           if-no-files-found: error
           overwrite: true
       - name: Install and start each file
-        run: .github/in-debian env REGENT_TEST_PACKAGES=target/packages tests/suite release
+        run: .github/in-debian.sh env REGENT_TEST_PACKAGES=target/packages tests/suites/run.sh release
 
   github:
     name: Publish the image, the chart and the files

@@ -36,7 +36,7 @@ func TestMain(m *testing.M) {
 	}
 	binary := os.Getenv("REGENT_TEST_BINARY")
 	if binary == "" {
-		log.Fatal("set REGENT_TEST_BINARY to the path of regent, or run tests/suite go")
+		log.Fatal("set REGENT_TEST_BINARY to the path of regent, or run tests/suites/run.sh go")
 	}
 	folder := must(os.MkdirTemp("", "regent-go-"))
 	dev := command(binary, "dev", "--http-port", "0", "--data", folder)

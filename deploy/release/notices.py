@@ -35,7 +35,7 @@ licences, Regent uses the most permissive one.
 
 The GNU C Library (glibc) is linked statically and is under the GNU LGPL 2.1 or later. You may change glibc, link Regent
 with your version, and reverse engineer Regent to debug that change. To link it, install your glibc and run
-`deploy/image/build --binary-only` in Regent's source. If you pass this program on, include this file, and make the source
+`deploy/image/build.sh --binary-only` in Regent's source. If you pass this program on, include this file, and make the source
 of Regent and of this version of glibc available.
 
 Components under the Mozilla Public License 2.0 are unchanged. Their source is at the place that is named below.
@@ -53,7 +53,7 @@ class Component:
 
 
 def main(target: str, compiler: str, out: str) -> None:
-    version = run("deploy/release/version")
+    version = run("deploy/release/version.sh")
     found = [*system_libraries(compiler), rust_library(), *crates(target), *npm_packages()]
 
     licences = PREFACE.format(version=version, target=target)

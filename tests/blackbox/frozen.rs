@@ -1,5 +1,5 @@
-//! Opens the data folder and the backup of every release in `tests/frozen`, and compares the responses of the API with
-//! those of that release. The script `freeze` in that folder describes the files.
+//! Opens the data folder and the backup of every release in `tests/blackbox/frozen`, and compares the responses of the API with
+//! those of that release. The script `freeze.sh` in that folder describes the files.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -42,10 +42,10 @@ async fn backup_of_every_release_is_restored() {
 }
 
 fn releases() -> Vec<PathBuf> {
-    let items = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/frozen")).unwrap();
+    let items = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/blackbox/frozen")).unwrap();
     let paths = items.map(|item| item.unwrap().path());
     let releases: Vec<PathBuf> = paths.filter(|path| path.is_dir()).collect();
-    assert!(!releases.is_empty(), "tests/frozen has no release");
+    assert!(!releases.is_empty(), "tests/blackbox/frozen has no release");
     releases
 }
 

@@ -51,8 +51,8 @@ async fn wait_for_end_of_all(what: &str, processes: &BTreeSet<Process>) {
 
 #[tokio::test]
 async fn program_runs_only_while_its_lease_is_held() {
-    let dev = Dev::start_with(&["--nodes", "1"]);
-    let second = Dev::start_with(&["--nodes", "1"]);
+    let dev = Dev::single();
+    let second = Dev::single();
     tokio::join!(
         stops_program_without_renewals(second),
         returns_exit_code_of_program(&dev),

@@ -69,7 +69,7 @@ fn mode(path: &Path) -> u32 {
 
 #[tokio::test]
 async fn login_is_stored_until_logout() {
-    let dev = Dev::start_with(&["--nodes", "1"]);
+    let dev = Dev::single();
     let (shell, url, admin) = (Shell::new(), dev.file.nodes[0].http.clone(), dev.api(0));
     admin.user("anna", "user").await;
     shell.expect(&format!("login --url {url}"), 2, "regent login USER");
@@ -123,7 +123,7 @@ async fn login_is_stored_until_logout() {
 
 #[tokio::test]
 async fn flags_share_sessions_reserve_agents_and_keep_tokens() {
-    let dev = Dev::start_with(&["--nodes", "1"]);
+    let dev = Dev::single();
     let (shell, admin) = (Shell::new(), dev.api(0));
     let run = |token: &str, line: &str| {
         let mut command = shell.command(line);

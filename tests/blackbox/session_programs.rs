@@ -26,12 +26,6 @@ async fn programs_run_in_sessions_with_their_exit_codes() {
 }
 
 #[tokio::test]
-#[ignore = "130 copies: tests/suite streams"]
-async fn paths_of_copies_work_as_with_cp() {
-    Scenarios::with_processes().paths_work_as_with_cp(|_| None).await;
-}
-
-#[tokio::test]
 async fn shell_in_a_session_works_in_a_terminal() {
     let scenarios = Scenarios::with_processes();
     scenarios.shell_works_in_a_terminal().await;

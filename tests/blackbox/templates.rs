@@ -42,7 +42,7 @@ fn icon_server() -> String {
 
 #[tokio::test]
 async fn catalogue_applies_despite_its_invalid_files() {
-    let dev = Dev::start_with(&["--nodes", "1"]);
+    let dev = Dev::single();
     let (folder, server) = (dev.path().join("catalogue"), icon_server());
     fs::create_dir_all(folder.join("web")).unwrap();
     let icons = [

@@ -1,4 +1,4 @@
-"""Elections. tests/faults/electors.rs lets candidates of all languages compete under faults."""
+"""Elections. tests/suites/electors.rs lets candidates of all languages compete under faults."""
 
 import asyncio
 import os

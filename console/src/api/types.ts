@@ -1,4 +1,4 @@
-// Types of the REST API, generated from its OpenAPI document by `console/check`.
+// Types of the REST API, generated from its OpenAPI document by `console/check.sh`.
 import type { components } from '#schema';
 
 type Schemas = components['schemas'];

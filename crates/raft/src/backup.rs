@@ -101,7 +101,7 @@ mod tests {
     /// Otherwise no test would notice that a later version cannot read the records of a table.
     #[test]
     fn every_table_has_a_record_in_a_frozen_backup() {
-        let frozen = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/frozen");
+        let frozen = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/blackbox/frozen");
         let mut missing: Vec<_> = State::new().empty_tables().collect();
         for item in std::fs::read_dir(frozen).unwrap() {
             let folder = item.unwrap().path();
@@ -112,7 +112,7 @@ mod tests {
         }
         assert!(
             missing.is_empty(),
-            "add {missing:?} to tests/frozen/freeze, and write a new folder with it"
+            "add {missing:?} to tests/blackbox/frozen/freeze.sh, and write a new folder with it"
         );
     }
 }

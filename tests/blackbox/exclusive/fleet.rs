@@ -25,24 +25,24 @@ use tokio::time::sleep;
 /// Host of the nodes and of the test.
 const CONTROL_HOST: usize = 0;
 /// Flags for the shortest host timeout. A busy machine can then cause additional restarts, but never an overlap.
-pub(super) const SHORT: &[&str] = &["--host-timeout", "5s"];
+pub(crate) const SHORT: &[&str] = &["--host-timeout", "5s"];
 
 /// Pause between two requests for a state. Many cases poll at the same time.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Nodes of a cluster. One suffices unless nodes fail, and leaves more processor time for the agents.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Nodes {
+pub(crate) enum Nodes {
     One,
     /// An agent is offline after 4 s of silence instead of 30 s.
     OneWithShortHeartbeats,
     Three,
 }
 
-pub(super) struct Fleet {
-    pub(super) dev: Dev,
-    pub(super) client: Client,
-    pub(super) copies: Copies,
+pub(crate) struct Fleet {
+    pub(crate) dev: Dev,
+    pub(crate) client: Client,
+    pub(crate) copies: Copies,
     network: Network,
     used_hosts: Cell<usize>,
 }
@@ -50,7 +50,7 @@ pub(super) struct Fleet {
 impl Fleet {
     /// Starts the nodes, with room for this number of agents. Moves the thread into the nodes' network namespace. Returns
     /// `None` if the test is skipped.
-    pub(super) async fn start(agents: usize, nodes: Nodes) -> Option<Self> {
+    pub(crate) async fn start(agents: usize, nodes: Nodes) -> Option<Self> {
         let network = Network::new(agents + 1);
         // The sessions of an agent with root run as other users.
         let is_executable = std::fs::metadata(regent()).unwrap().mode() & 0o005 == 0o005;
@@ -93,12 +93,12 @@ impl Fleet {
     }
 
     /// Starts the agents of a case. The spare one is cordoned until [`Pair::allow_move`].
-    pub(super) async fn pair(&self, case: &str, flags: &[&str]) -> Pair<'_> {
+    pub(crate) async fn pair(&self, case: &str, flags: &[&str]) -> Pair<'_> {
         self.pair_with_prefix(case, flags, Vec::new()).await
     }
 
     /// Like [`Fleet::pair`], with words before the command of the first agent.
-    pub(super) async fn pair_with_prefix(&self, case: &str, flags: &[&str], prefix: Vec<String>) -> Pair<'_> {
+    pub(crate) async fn pair_with_prefix(&self, case: &str, flags: &[&str], prefix: Vec<String>) -> Pair<'_> {
         let label = format!("case={case}");
         let flags = [flags, &["--label", &label]].concat();
         let (first, spare) = (format!("{case}-first"), format!("{case}-spare"));
@@ -116,7 +116,7 @@ impl Fleet {
     }
 
     /// Starts an agent on a host of its own, and waits until it is online.
-    pub(super) async fn machine(&self, id: &str, flags: &[&str], mut command: Vec<String>) -> Machine<'_> {
+    pub(crate) async fn machine(&self, id: &str, flags: &[&str], mut command: Vec<String>) -> Machine<'_> {
         let host = self.used_hosts.replace(self.used_hosts.get() + 1);
         let register = serde_json::from_value(json!({ "agentId": id, "platform": "process" })).unwrap();
         let id = self.client.register_agent(&register).await.unwrap().agent_id;
@@ -163,29 +163,29 @@ impl Fleet {
     }
 
     /// Returns the folder that contains the data folder of an agent.
-    pub(super) fn folder_of(&self, agent: &str) -> PathBuf {
+    pub(crate) fn folder_of(&self, agent: &str) -> PathBuf {
         self.dev.path().join(agent)
     }
 }
 
 /// Agents of one case. Its sessions start on the first, and can move only to the spare one.
-pub(super) struct Pair<'a> {
-    pub(super) fleet: &'a Fleet,
+pub(crate) struct Pair<'a> {
+    pub(crate) fleet: &'a Fleet,
     /// Name of the case and of its exclusive session.
-    pub(super) case: String,
-    pub(super) first: Machine<'a>,
-    pub(super) spare: Machine<'a>,
+    pub(crate) case: String,
+    pub(crate) first: Machine<'a>,
+    pub(crate) spare: Machine<'a>,
 }
 
 impl Pair<'_> {
     /// Returns the request for a session on this pair.
-    pub(super) fn request(&self, name: &str, mut settings: Value) -> CreateSession {
+    pub(crate) fn request(&self, name: &str, mut settings: Value) -> CreateSession {
         settings["placement"] = json!({ "labels": { "case": self.case } });
         request(name, settings)
     }
 
     /// Creates a session, and waits until it runs.
-    pub(super) async fn create(&self, name: &str, settings: Value) -> Session {
+    pub(crate) async fn create(&self, name: &str, settings: Value) -> Session {
         self.fleet
             .client
             .create_session(&self.request(name, settings))
@@ -195,28 +195,28 @@ impl Pair<'_> {
     }
 
     /// Creates the exclusive session, and waits until it runs.
-    pub(super) async fn create_exclusive(&self) -> Session {
+    pub(crate) async fn create_exclusive(&self) -> Session {
         self.create(&self.case, json!({ "exclusive": true })).await
     }
 
-    pub(super) async fn allow_move(&self) {
+    pub(crate) async fn allow_move(&self) {
         self.fleet.client.uncordon_agent(&self.spare.id).await.unwrap();
     }
 
     /// Waits until the exclusive session runs and matches, and checks all of its copies.
-    pub(super) async fn runs(&self, matches: impl Fn(&Session) -> bool) -> Session {
+    pub(crate) async fn runs(&self, matches: impl Fn(&Session) -> bool) -> Session {
         runs(&self.fleet.client, &self.fleet.copies, &self.case, matches).await
     }
 
     /// Lets the exclusive session move, and waits until it has.
-    pub(super) async fn moves(&self) -> Session {
+    pub(crate) async fn moves(&self) -> Session {
         self.allow_move().await;
         self.runs(|session| session.agent_id.as_ref() == Some(&self.spare.id))
             .await
     }
 
     /// Waits until the first agent is back and has no program of the moved session, and checks all copies again.
-    pub(super) async fn first_returns(&self) {
+    pub(crate) async fn first_returns(&self) {
         self.first.becomes(AgentStatus::Online).await;
         eventually(&format!("the old shim of {} to end", self.case), async || {
             let is_back = self.runs(|_| true).await.agent_id.as_ref() == Some(&self.first.id);
@@ -227,50 +227,50 @@ impl Pair<'_> {
 }
 
 /// An agent and its host.
-pub(super) struct Machine<'a> {
+pub(crate) struct Machine<'a> {
     fleet: &'a Fleet,
-    pub(super) id: AgentId,
+    pub(crate) id: AgentId,
     host: usize,
     data: PathBuf,
-    pub(super) command: Vec<String>,
+    pub(crate) command: Vec<String>,
 }
 
 impl Machine<'_> {
-    pub(super) fn start_agent(&self) {
+    pub(crate) fn start_agent(&self) {
         self.fleet.dev.reap(self.id.as_str());
         self.fleet.dev.spawn(self.id.as_str(), &self.command);
     }
 
-    pub(super) fn agent(&self) -> u32 {
+    pub(crate) fn agent(&self) -> u32 {
         self.fleet.dev.pid_of(self.id.as_str()).unwrap()
     }
 
     /// Returns the shim of the machine's only session.
-    pub(super) fn shim(&self) -> Option<u32> {
+    pub(crate) fn shim(&self) -> Option<u32> {
         processes_mentioning(&format!("\0shim\0{}/", self.data.display())).pop()
     }
 
     /// Returns the watchdog of the machine's only exclusive session.
-    pub(super) fn watchdog(&self) -> Option<u32> {
+    pub(crate) fn watchdog(&self) -> Option<u32> {
         processes_mentioning(&format!("\0guard\0sandbox\0{}/", self.data.display())).pop()
     }
 
-    pub(super) fn cut(&self, cut: Cut) {
+    pub(crate) fn cut(&self, cut: Cut) {
         self.fleet.network.cut(self.host, &[CONTROL_HOST], cut);
     }
 
-    pub(super) fn heal(&self) {
+    pub(crate) fn heal(&self) {
         self.fleet.network.heal(self.host);
     }
 
     /// Kills the agent and its sessions. No packet tells the nodes.
-    pub(super) fn power_off(&self) {
+    pub(crate) fn power_off(&self) {
         self.cut(Cut::Both);
         send(self.agent(), Signal::KILL);
         regent_harness::end_processes_mentioning(&format!("{}/", self.data.display()));
     }
 
-    pub(super) async fn becomes(&self, status: AgentStatus) {
+    pub(crate) async fn becomes(&self, status: AgentStatus) {
         eventually(&format!("agent {} to be {status:?}", self.id), async || {
             sleep(POLL_INTERVAL).await;
             (self.fleet.client.agent(&self.id).await.ok()?.status == status).then_some(())
@@ -278,13 +278,13 @@ impl Machine<'_> {
         .await;
     }
 
-    pub(super) fn lease(&self) -> LeaseName {
+    pub(crate) fn lease(&self) -> LeaseName {
         LeaseName::of_host(&self.id)
     }
 }
 
 /// Creates the template `copies` from the `spec` of its manifest.
-pub(super) async fn apply_template(client: &Client, mut spec: Value) {
+pub(crate) async fn apply_template(client: &Client, mut spec: Value) {
     spec["defaultResources"] = json!({ "cpu": "200m", "memory": "64Mi" });
     let manifest = json!({ "metadata": { "name": "copies" }, "spec": spec });
     client
@@ -294,7 +294,7 @@ pub(super) async fn apply_template(client: &Client, mut spec: Value) {
 }
 
 /// Returns the request for a session of the template `copies`.
-pub(super) fn request(name: &str, mut settings: Value) -> CreateSession {
+pub(crate) fn request(name: &str, mut settings: Value) -> CreateSession {
     settings["template"] = json!("copies");
     settings["name"] = json!(name);
     settings["args"] = json!([name]);
@@ -303,7 +303,7 @@ pub(super) fn request(name: &str, mut settings: Value) -> CreateSession {
 }
 
 /// Waits until a session is running, matches, and its program writes lines. Checks the copies of an exclusive session.
-pub(super) async fn runs(
+pub(crate) async fn runs(
     client: &Client,
     copies: &Copies,
     name: &str,

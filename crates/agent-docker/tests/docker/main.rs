@@ -1,6 +1,6 @@
 //! Tests of the Docker runtime on a real engine.
 //!
-//! `tests/docker/engine` starts a separate engine that ends with the tests, so an engine that the machine uses is never
+//! `tests/support/docker/engine.sh` starts a separate engine that ends with the tests, so an engine that the machine uses is never
 //! touched. Each test uses an agent id of its own, so all tests run in parallel. Without an engine every test prints
 //! SKIPPED; it fails instead if `REGENT_REQUIRE` lists `docker`.
 #![allow(
@@ -29,6 +29,7 @@ mod programs;
 mod pull;
 mod registry;
 mod sessions;
+mod suites;
 
 use futures::future::{BoxFuture, FutureExt as _};
 use regent_runtime::{Runtime, StartSpec, conformance};

@@ -1,6 +1,5 @@
 //! Networks of users: their number, their subnets and their removal.
 
-use std::collections::BTreeSet;
 use std::process::Command;
 
 use futures::{StreamExt as _, stream};
@@ -10,48 +9,14 @@ use regent_harness::eventually;
 use regent_runtime::{Runtime as _, StartSpec};
 use regent_types::{FencingToken, UserId};
 
-use crate::agent::{PAGE, SLEEP, TestAgent, page, spec, stop, with_port};
+use crate::agent::{PAGE, SLEEP, TestAgent, spec, stop, with_port};
 
 /// Returns a session of the user with this id. All users have the same name, like a deleted user and a later one.
-fn of_user(agent: &TestAgent<'_>, user: u64, script: &str) -> StartSpec {
+pub(crate) fn of_user(agent: &TestAgent<'_>, user: u64, script: &str) -> StartSpec {
     StartSpec {
         user_id: UserId(user),
         ..spec(&agent.id, &format!("{}-{user}", agent.id), script)
     }
-}
-
-/// The engine's default address pools end after about 30 networks.
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "minutes: tests/suite engines"]
-async fn hundred_users_get_a_network_each() {
-    // Not the shared engine, whose other tests would wait for these networks.
-    let Some(engine) = Engine::own("hundred_users_get_a_network_each") else {
-        return;
-    };
-    let agent = TestAgent::new(&engine, "crowd");
-    let runtime = agent.open().await;
-    let specs: Vec<_> = (1..=100)
-        .map(|user| with_port(of_user(&agent, user, PAGE), 8080))
-        .collect();
-    let start = async |spec| runtime.start(spec).await.unwrap().url.unwrap();
-    let urls: Vec<_> = stream::iter(&specs).map(start).buffered(4).collect().await;
-    assert_eq!(urls.iter().collect::<BTreeSet<_>>().len(), 100);
-    assert_eq!(agent.networks().len(), 100);
-    for spec in &specs {
-        assert_eq!(page(&runtime, spec).await, spec.session.as_str());
-    }
-    let try_all = "for url; do timeout 10 wget -q -O - $url & done; wait";
-    let first = agent.container("crowd-1");
-    let mut command = vec!["exec", &first, "sh", "-c", try_all, "sh"];
-    command.extend(urls.iter().map(String::as_str));
-    assert_eq!(
-        engine.docker(&command),
-        "crowd-1",
-        "a user reaches only their own session"
-    );
-    let stops = stream::iter(&specs).for_each_concurrent(4, |spec| stop(&runtime, spec));
-    stops.await;
-    assert_eq!(agent.networks(), [""; 0]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -2,7 +2,9 @@
 
 #![allow(clippy::unwrap_used)] // clippy.toml allows it only in test functions
 
+mod control_session;
 mod gateway;
+mod replica_session;
 mod survival;
 
 use std::collections::BTreeSet;

@@ -98,7 +98,7 @@ macro_rules! properties {
 /// The fuzz targets belong to a separate workspace, so the compiler does not check this.
 #[test]
 fn every_decoder_has_a_fuzz_target() {
-    let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/fuzz_targets");
+    let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/fuzz_targets");
     let mut files: Vec<String> = std::fs::read_dir(folder)
         .unwrap()
         .map(|file| {

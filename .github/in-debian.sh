@@ -1,0 +1,25 @@
+#!/usr/bin/env bash
+# Runs a command on a runner of GitHub as root in Debian 12, which .ci/run and tests/suites/run.sh need.
+#
+#   .github/in-debian.sh COMMAND...
+#
+# The container is privileged, because tests start their own Docker engines, systemd and Kubernetes. Use it only on a
+# machine that is discarded afterwards.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+
+rust=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
+# Debian has no micromamba, and its Node.js is too old for the console.
+tools=$RUNNER_TEMP/tools
+"$CONDA/bin/conda" create --yes --quiet --prefix "$tools" --override-channels --channel conda-forge micromamba 'nodejs=20'
+# Sandboxes need user namespaces, which Ubuntu restricts.
+sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+
+# /tmp is a volume, because container engines cannot keep their files on an overlay.
+docker run --rm --init --privileged --cgroupns host --volume /tmp --volume "$tools:$tools:ro" \
+  --volume "$PWD:/src" --workdir /src --env CI --env "TOOLS=$tools" "rust:$rust-bookworm" bash -euc '
+    git config --global safe.directory /src
+    rustup component add clippy rustfmt
+    apt-get update -q
+    ln -s "$TOOLS"/bin/{micromamba,node,npm,npx} /usr/local/bin
+    exec "$@"' bash "$@"

@@ -1,0 +1,10 @@
+//! End-to-end tests of agents on Docker and Kubernetes, and of the deployments in `deploy/`.
+//!
+//! They run the real binary, real nodes and real containers. Scenarios that every runtime must pass are written once in
+//! `scenarios` against [`cluster::Target`]; `docker` and the suites `engines` and `kubernetes` call them.
+
+pub(crate) mod cluster;
+pub(crate) mod deployment;
+mod docker;
+pub(crate) mod image;
+pub(crate) mod scenarios;

@@ -1,0 +1,302 @@
+//! Scenarios that every runtime must pass: StreamSpace's tests 3.1 and 3.2, a leader that is killed during starts,
+//! parallel starts, and connections to sessions.
+
+use std::time::Instant;
+
+use regent_harness::sessions::Scenarios;
+use regent_harness::{eventually, session_state};
+use regent_types::agent::AgentStatus;
+use regent_types::session::{Session, SessionState};
+use serde_json::json;
+
+use crate::engines::cluster::{Target, TestCluster, session_request};
+use crate::engines::deployment::page_template;
+
+/// Number of sessions in StreamSpace's tests.
+const SESSIONS: usize = 5;
+
+/// StreamSpace's test 3.1: the agent is killed and restarted while five sessions run. All sessions keep running without
+/// a restart, and a new one starts immediately.
+pub(crate) async fn agent_restart_keeps_sessions(target: &impl Target) {
+    let mut cluster = TestCluster::with_single_agent(target, &[]).await;
+    let began = Instant::now();
+    let sessions = run_sessions(&cluster, SESSIONS).await;
+    eprintln!("{SESSIONS} sessions ready after {:?}", began.elapsed());
+    let before: Vec<_> = sessions
+        .iter()
+        .map(|session| only_container(target, session))
+        .collect();
+    cluster.dev.kill_agent(cluster.processes[0]);
+    cluster
+        .dev
+        .agent_status(&cluster.agent, AgentStatus::Offline)
+        .await;
+    let restarted = Instant::now();
+    cluster.dev.restart_agent(cluster.processes[0]);
+    cluster.dev.agent_online(&cluster.agent).await;
+    eprintln!("agent online again after {:?}", restarted.elapsed());
+    run_sessions(&cluster, 1).await;
+    eprintln!("new session runs {:?} after the restart", restarted.elapsed());
+    for (session, before) in sessions.iter().zip(before) {
+        let now = cluster.client.session(&session.name).await.unwrap();
+        assert_eq!(
+            (now.state, now.generation),
+            (SessionState::Running, session.generation),
+            "{}",
+            now.reason
+        );
+        assert_eq!(
+            only_container(target, session),
+            before,
+            "{} was started again",
+            session.name
+        );
+    }
+    // The restarted agent must also be able to stop the old sessions.
+    stop_sessions(&cluster, target, &sessions).await;
+}
+
+/// StreamSpace's test 3.2: commands sent while the agent is offline wait, and are executed when it is back.
+pub(crate) async fn commands_for_an_offline_agent_are_executed_later(target: &impl Target) {
+    let mut cluster = TestCluster::with_single_agent(target, &[]).await;
+    let sessions = run_sessions(&cluster, SESSIONS).await;
+    cluster.dev.kill_agent(cluster.processes[0]);
+    cluster
+        .dev
+        .agent_status(&cluster.agent, AgentStatus::Offline)
+        .await;
+    let (stopped, hibernated) = sessions.split_at(3);
+    for session in stopped {
+        cluster.client.stop_session(&session.name).await.unwrap();
+    }
+    for session in hibernated {
+        cluster.client.hibernate_session(&session.name).await.unwrap();
+    }
+    let restarted = Instant::now();
+    cluster.dev.restart_agent(cluster.processes[0]);
+    for session in stopped {
+        session_state(&cluster.client, &session.name, SessionState::Terminated).await;
+        assert_eq!(
+            target.leftovers(&session.name),
+            Vec::<String>::new(),
+            "{}",
+            session.name
+        );
+    }
+    for session in hibernated {
+        session_state(&cluster.client, &session.name, SessionState::Hibernated).await;
+        cluster.client.wake_session(&session.name).await.unwrap();
+    }
+    eprintln!(
+        "all commands executed {:?} after the restart",
+        restarted.elapsed()
+    );
+    for session in hibernated {
+        session_state(&cluster.client, &session.name, SessionState::Running).await;
+    }
+    stop_sessions(&cluster, target, hibernated).await;
+}
+
+/// The leader is killed during ten starts, when some sessions run that the control plane does not know about yet. The
+/// next leader must adopt them all and start none twice.
+pub(crate) async fn killed_leader_does_not_cause_duplicate_starts(target: &impl Target) {
+    let mut cluster = TestCluster::with_replicas(target).await;
+    let before = cluster.leader_elected(None, 3).await;
+    let sessions = cluster.create_sessions("sleeper", 10).await;
+    eventually("the first container", || async {
+        sessions
+            .iter()
+            .any(|session| !target.running(&session.name).is_empty())
+            .then_some(())
+    })
+    .await;
+    let leader = cluster.leader(&before);
+    let killed = Instant::now();
+    cluster.dev.kill_agent(leader);
+    let after = cluster.leader_elected(before.token, 2).await;
+    eprintln!("next replica leads {:?} after the kill", killed.elapsed());
+    assert_ne!(cluster.leader(&after), leader);
+    for session in &sessions {
+        let now = session_state(&cluster.client, &session.name, SessionState::Running).await;
+        assert_eq!(
+            now.generation, 1,
+            "{} was started again: {}",
+            now.name, now.reason
+        );
+        only_container(target, session);
+    }
+    eprintln!("all ten sessions run {:?} after the kill", killed.elapsed());
+    // The killed replica comes back as a standby and does not replace the new leader.
+    cluster.dev.restart_agent(leader);
+    let again = cluster.leader_elected(before.token, 3).await;
+    assert_eq!(again.token, after.token);
+    // StreamSpace's failover figure: time from the leader's death to the next completed command, without other load.
+    let killed = Instant::now();
+    cluster.dev.kill_agent(cluster.leader(&again));
+    cluster.client.stop_session(&sessions[0].name).await.unwrap();
+    session_state(&cluster.client, &sessions[0].name, SessionState::Terminated).await;
+    eprintln!(
+        "stop completed {:?} after the leader was killed",
+        killed.elapsed()
+    );
+    stop_sessions(&cluster, target, &sessions[1..]).await;
+}
+
+/// Twenty sessions start in parallel while another start does not finish. It must not delay other starts or stops.
+pub(crate) async fn slow_start_does_not_delay_others(target: &impl Target) {
+    let cluster = TestCluster::with_single_agent(target, &["--parallel", "8"]).await;
+    cluster.create_template("slow", target.endless_start()).await;
+    let slow = cluster
+        .client
+        .create_session(&session_request("slow"))
+        .await
+        .unwrap();
+    eventually("the reason of the slow start", || async {
+        let session = cluster.client.session(&slow.name).await.ok()?;
+        (session.state == SessionState::Starting && session.reason.contains(target.endless_start_reason()))
+            .then_some(())
+    })
+    .await;
+    let began = Instant::now();
+    let sessions = run_sessions(&cluster, 20).await;
+    eprintln!("twenty sessions run after {:?}, eight at a time", began.elapsed());
+    stop_sessions(&cluster, target, &sessions[..5]).await;
+    let agent = cluster.client.agent(&cluster.agent).await.unwrap();
+    assert_eq!(agent.status, AgentStatus::Online);
+    let still_starting = cluster.client.session(&slow.name).await.unwrap();
+    assert_eq!(
+        still_starting.state,
+        SessionState::Starting,
+        "the slow start finished too early: {}",
+        still_starting.reason
+    );
+    stop_sessions(&cluster, target, &sessions[5..]).await;
+}
+
+/// Browsers open a session through every node, also through those to which its agent is not connected.
+pub(crate) async fn session_opens_through_every_node(target: &impl Target) {
+    let cluster = TestCluster::with_single_agent(target, &[]).await;
+    let template = serde_json::from_str(&page_template("regent-test:1")).unwrap();
+    cluster.client.create_template(&template).await.unwrap();
+    let created = cluster
+        .client
+        .create_session(&session_request("page"))
+        .await
+        .unwrap();
+    let session = session_state(&cluster.client, &created.name, SessionState::Running).await;
+    let browser = reqwest::Client::new();
+    for node in &cluster.dev.file.nodes {
+        let request = browser
+            .get(&node.http)
+            .header("host", format!("{}.localhost", session.name))
+            .bearer_auth(&cluster.dev.file.admin_token);
+        let page = request.send().await.unwrap().text().await.unwrap();
+        assert_eq!(page.trim(), session.name.as_str(), "through node {}", node.id);
+    }
+    stop_sessions(&cluster, target, &[session]).await;
+}
+
+/// The image of `tests/support/docker/add-root-init.sh` runs from a template that says nothing about security, if `flags` let the agent
+/// allow it. Its server has no capabilities left.
+pub(crate) async fn image_that_changes_its_user_serves_https(target: &impl Target, flags: &[&str]) {
+    let cluster = TestCluster::with_single_agent(target, flags).await;
+    let spec = json!({
+        "baseImage": "regent-test-root:1", "env": [{ "name": "PUID", "value": "1234" }],
+        "ports": [{ "containerPort": 443, "appProtocol": "https" }],
+        "defaultResources": { "cpu": "500m", "memory": "128Mi" }, "shmSize": "96Mi",
+    });
+    cluster.create_template("root", spec).await;
+    let created = cluster.create_sessions("root", 1).await;
+    let session = session_state(&cluster.client, &created[0].name, SessionState::Running).await;
+    let page = eventually("the page", || async {
+        let request = reqwest::Client::new()
+            .get(format!("{}/page", cluster.dev.file.nodes[0].http))
+            .header("host", format!("{}.localhost", session.name))
+            .bearer_auth(&cluster.dev.file.admin_token);
+        request
+            .send()
+            .await
+            .ok()?
+            .error_for_status()
+            .ok()?
+            .text()
+            .await
+            .ok()
+    })
+    .await;
+    assert_eq!(page, "user 1234, CapEff:\t0000000000000000, shm 96");
+    stop_sessions(&cluster, target, &[session]).await;
+}
+
+/// Users start programs in sessions, also in a terminal, and copy files.
+pub(crate) async fn programs_run_in_sessions(target: &impl Target) {
+    let scenarios = session_scenarios(target).await;
+    scenarios
+        .programs_run(|session| target.engine_exec(session))
+        .await;
+    scenarios.files_are_copied().await;
+    scenarios.shell_works_in_a_terminal().await;
+}
+
+/// Users restart sessions, read the logs of failed ones, and follow those of running ones.
+pub(crate) async fn logs_survive_failures(target: &impl Target) {
+    let mut scenarios = session_scenarios(target).await;
+    scenarios.usage_is_measured().await;
+    scenarios.restarts_keep_the_home("/config").await;
+    scenarios.log_has_the_bytes_of_the_program().await;
+    scenarios.failed_session_shows_its_last_output().await;
+    scenarios.followed_log_survives_wake_and_failures(2).await;
+}
+
+pub(crate) async fn session_scenarios(target: &impl Target) -> Scenarios {
+    let mut cluster = TestCluster::with_single_agent(target, &[]).await;
+    // The agent of `regent dev` could run this template, too.
+    cluster.dev.kill_agent(0);
+    cluster
+        .dev
+        .agent_status(&cluster.dev.agent_id(), AgentStatus::Offline)
+        .await;
+    let mut spec = target.sleeper();
+    spec["defaultResources"] = json!({ "cpu": "300m", "memory": "32Mi" });
+    cluster.create_template("script", spec).await;
+    Scenarios {
+        dev: cluster.dev,
+        agent: cluster.agent,
+        process: cluster.processes[0],
+        template: "script",
+        folder: "/tmp",
+    }
+}
+
+/// Creates `count` sessions of the template `sleeper` and waits until they run.
+pub(crate) async fn run_sessions(cluster: &TestCluster, count: usize) -> Vec<Session> {
+    let mut sessions = Vec::new();
+    for session in cluster.create_sessions("sleeper", count).await {
+        sessions.push(session_state(&cluster.client, &session.name, SessionState::Running).await);
+    }
+    sessions
+}
+
+/// Stops sessions and checks that nothing is left of them.
+pub(crate) async fn stop_sessions(cluster: &TestCluster, target: &impl Target, sessions: &[Session]) {
+    for session in sessions {
+        cluster.client.stop_session(&session.name).await.unwrap();
+    }
+    for session in sessions {
+        session_state(&cluster.client, &session.name, SessionState::Terminated).await;
+        assert_eq!(
+            target.leftovers(&session.name),
+            Vec::<String>::new(),
+            "{}",
+            session.name
+        );
+    }
+}
+
+/// Returns the only container or pod of a session, which must have been started once.
+fn only_container(target: &impl Target, session: &Session) -> String {
+    let running = target.running(&session.name);
+    assert_eq!(running.len(), 1, "{} runs as {running:?}", session.name);
+    assert_eq!(running[0].1, 1, "{} was started more than once", session.name);
+    running[0].0.clone()
+}

@@ -1,0 +1,141 @@
+//! Injects faults into a real cluster while clients use it, and checks what the clients observed.
+//!
+//! The cluster consists of nodes on separate hosts, an agent with three replicas, and clients of every node.
+//! Members join and leave during the run. A seed determines the faults and their order (`plan`). The clients
+//! record their calls. Afterwards the checkers in the package `regent-history`, which know nothing about Regent,
+//! judge these records (`verdict`).
+//!
+//! `cargo test` includes one short run. `just faults --seconds N --seed S` runs for any time. `just fault-proofs`
+//! tests the checkers: each proof breaks one rule on purpose, and the responsible checker must report a violation.
+
+pub(crate) mod cluster;
+mod members;
+pub(crate) mod nemesis;
+mod node_table;
+pub(crate) mod plan;
+mod proxy;
+mod resources;
+pub(crate) mod run;
+pub(crate) mod verdict;
+mod workload;
+
+use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
+use regent_harness::network::Network;
+use regent_harness::{lacks, strace};
+
+use crate::faults::cluster::Cluster;
+use crate::faults::plan::{Capabilities, Plan, random_seed};
+use crate::faults::run::{RunOptions, run};
+
+/// Duration of the run that is part of every `cargo test`.
+const SHORT_RUN: Duration = Duration::from_secs(45);
+/// Default duration of `just faults`.
+const DEFAULT_DURATION: Duration = Duration::from_mins(5);
+/// Time within which all nodes must serve again after the last fault was healed.
+pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same limit on a machine with other load, as during `cargo test`.
+const BUSY_RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Arguments of `just faults`.
+#[derive(Debug, Default)]
+pub(crate) struct Args {
+    pub(crate) seconds: Option<u64>,
+    pub(crate) seed: Option<u64>,
+    pub(crate) nodes: Option<usize>,
+    /// Runs until each kind of fault has occurred once.
+    pub(crate) once_each: bool,
+    /// Uses the recovery timeout for busy machines.
+    pub(crate) busy: bool,
+}
+
+impl Args {
+    pub(crate) fn parse(text: &str) -> Self {
+        let mut args = Self::default();
+        let words: Vec<&str> = text.split_whitespace().collect();
+        for pair in words.chunks(2) {
+            let number = |what: &str| {
+                let value = pair.get(1).and_then(|value| value.parse::<u64>().ok());
+                value.unwrap_or_else(|| panic!("{what} takes a number"))
+            };
+            match pair[0] {
+                "--seconds" => args.seconds = Some(number("--seconds")),
+                "--seed" => args.seed = Some(number("--seed")),
+                "--nodes" => args.nodes = Some(usize::try_from(number("--nodes")).unwrap()),
+                other => panic!("unknown argument {other}; use --seconds N, --seed S or --nodes N"),
+            }
+        }
+        args
+    }
+}
+
+/// Waits for other runs in this process. Each run needs all processors of a small machine.
+pub(crate) fn exclusive() -> MutexGuard<'static, ()> {
+    static RUNNING: Mutex<()> = Mutex::new(());
+    RUNNING.lock()
+}
+
+/// Returns which optional tools this machine has.
+pub(crate) fn capabilities() -> Capabilities {
+    Capabilities {
+        strace: !strace::is_missing(),
+        faketime: !lacks("faketime", cluster::has_faketime()),
+    }
+}
+
+/// Creates the network of a plan, or returns `None` if the machine does not support network namespaces.
+pub(crate) fn network(plan: &Plan) -> Option<Network> {
+    let network = Network::new(Cluster::host_count(plan)).inspect_err(|why| eprintln!("{why}"));
+    if lacks("netns", network.is_ok()) {
+        return None;
+    }
+    network.ok()
+}
+
+pub(crate) fn run_with(args: &Args) {
+    let seed = args.seed.unwrap_or_else(random_seed);
+    let duration = args.seconds.map_or(DEFAULT_DURATION, Duration::from_secs);
+    let plan = Plan::new(seed, args.nodes, capabilities());
+    let _guard = exclusive();
+    let Some(network) = network(&plan) else { return };
+    let options = RunOptions {
+        min_rounds: if args.once_each { plan.once_each() } else { 1 },
+        plan,
+        duration,
+        rounds: None,
+        seeded_fault: None,
+        recovery_timeout: if args.busy {
+            BUSY_RECOVERY_TIMEOUT
+        } else {
+            RECOVERY_TIMEOUT
+        },
+        stop_on: None,
+    };
+    let outcome = run(network, options);
+    assert!(
+        outcome.violations.is_empty(),
+        "violations with seed {seed}; reproduce with: just faults --seed {seed} --seconds {}{}\n{}",
+        duration.as_secs(),
+        args.nodes
+            .map(|nodes| format!(" --nodes {nodes}"))
+            .unwrap_or_default(),
+        outcome
+            .violations
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
+            .join("\n")
+    );
+}
+
+#[test]
+fn short_run_finds_no_violation() {
+    run_with(&Args {
+        seconds: Some(SHORT_RUN.as_secs()),
+        seed: Some(2),
+        nodes: Some(3),
+        busy: true,
+        ..Args::default()
+    });
+}

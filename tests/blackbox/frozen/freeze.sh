@@ -1,0 +1,153 @@
+#!/usr/bin/env bash
+# Writes the frozen files of a release: tests/blackbox/frozen/freeze.sh BINARY FOLDER. Needs curl, jq, openssl and the sandbox.
+#
+#   data.tar.gz     data folder of one of two voters: a snapshot, and log entries with all records
+#   state.backup    backup of the same state
+#   data.json       responses of the API for that state, by path
+#   restored.json   the part of these responses that neither a restore nor time changes
+#
+# One of two voters has no quorum. It proposes nothing, so its records never expire. tests/blackbox/frozen.rs opens the files.
+set -euo pipefail
+regent=$(realpath "${1:?usage: freeze.sh BINARY FOLDER}")
+mkdir "${2:?usage: freeze.sh BINARY FOLDER}" # fails if it exists: frozen files never change
+out=$(realpath "$2")
+work=$(mktemp -d /tmp/frozen.XXXXXX)
+cd "$work"
+umask 077
+finish() {
+    local status=$?
+    jobs -p | xargs -r kill -9 2>/dev/null || true
+    if ((status)); then echo "failed; the logs are in $work" >&2; else rm -rf "$work"; fi
+}
+trap finish EXIT
+trap 'exit 1' INT TERM
+
+host=127.$((RANDOM % 250 + 1)).$((RANDOM % 250)).1
+export REGENT_URL=http://$host:8001 REGENT_TOKEN=frozen-token-of-the-admin
+echo "$REGENT_TOKEN" >token
+echo frozen-secret-of-the-cluster >secret
+
+# api METHOD PATH [BODY]
+api() {
+    curl -sS --fail-with-body --noproxy '*' -X "$1" "$REGENT_URL/api/v1/$2" -H "Authorization: Bearer $REGENT_TOKEN" \
+        -H "Idempotency-Key: $(openssl rand -hex 8)" ${3:+--json "$3"}
+}
+write() { api "$@" >response || { echo "$1 $2: $(cat response)" >&2 && return 1; }; }
+holds() { { api GET "$1" || true; } 2>/dev/null | jq -en "input | $2" >/dev/null 2>&1; }
+# await PATH CONDITION
+await() {
+    for _ in $(seq 150); do
+        if holds "$@"; then return; fi
+        sleep 0.2
+    done
+    echo "timed out waiting for $2: $(api GET "$1")" >&2 && return 1
+}
+# node ID FOLDER FLAGS...
+node() {
+    "$regent" server --node-id "$1" --data "$2" --http "$host:800$1" --peer "$host:700$1" --election-timeout 3s "${@:3}" \
+        >>"$2.log" 2>&1 &
+}
+# session NAME FIELDS CONDITION
+session() {
+    write POST sessions "$(jq -n "{name: \"$1\", user: \"alice\", template: \"plain\"} + {$2}")"
+    await "sessions/$1" "$3"
+}
+base64url() { openssl base64 -A | tr '+/' '-_' | tr -d =; }
+
+# A restore leaves a snapshot and a record of its own.
+node 1 first --members "1=$host:7001" --cluster-secret-file secret --bootstrap-token-file token
+await users .total
+"$regent" cluster backup first.backup >/dev/null
+kill $! && wait $!
+"$regent" cluster restore first.backup --data data --node-id 1 --peer "$host:7001" --http "$REGENT_URL" --keep-tokens \
+    --old-cluster-is-dead >/dev/null
+node 1 data --members "1=$host:7001" --cluster-secret-file secret
+first=$!
+await users .total
+"$regent" cluster add 2>/dev/null >join
+node 2 second --join "$REGENT_URL" --join-token-file join
+second=$!
+await cluster '[.members[] | select(.voter)] | length == 2'
+
+write POST users '{"username": "alice", "password": "frozen-password", "role": "user",
+    "quota": {"sessions": 20, "cpu": "16", "memory": "16Gi"}}'
+write PUT users/alice/groups '{"groups": ["staff"]}'
+write POST auth/login '{"username": "alice", "password": "frozen-password"}'
+write POST tokens '{"user": "alice", "description": "expires", "expiresIn": "1h"}'
+write POST tokens '{"user": "alice", "description": "stays", "permanent": true}'
+write POST tokens '{"join": "agent:worker-*", "description": "for agents", "expiresIn": "1h"}'
+
+openssl genrsa -out key.pem 2048 2>/dev/null
+modulus=$(openssl rsa -in key.pem -noout -modulus | cut -d= -f2 | basenc --base16 -d | base64url)
+write PUT identity-providers/company '{"issuer": "https://id.example.org", "audiences": ["regent"], "userClaim": "sub",
+    "keys": {"keys": [{"kty": "RSA", "kid": "1", "alg": "RS256", "e": "AQAB", "n": "'"$modulus"'"}]}, "groupsClaim": "groups",
+    "clientId": "regent", "clientSecret": "frozen", "rules": [{"claims": {"groups": "ops"}, "role": "operator"}]}'
+jwt=$(printf '{"alg": "RS256", "kid": "1"}' | base64url).$(jq -cjn '(now | floor) as $now |
+    {iss: "https://id.example.org", aud: "regent", sub: "bob", groups: ["ops"], iat: $now, exp: ($now + 300)}' | base64url)
+write POST auth/jwt '{"jwt": "'"$jwt.$(printf %s "$jwt" | openssl dgst -sha256 -sign key.pem | base64url)"'"}'
+
+write POST templates '{"metadata": {"name": "plain"},
+    "spec": {"command": ["sleep"], "args": ["600"], "defaultResources": {"cpu": "10m", "memory": "64Mi"}}}'
+write POST templates '{"metadata": {"name": "full", "labels": {"a": "b"}}, "spec": {"displayName": "Full",
+    "icon": "data:image/gif;base64,R0lGODlhAQABAAAAACw=", "command": ["sh", "-c"], "args": ["exec sleep 600"],
+    "env": [{"name": "A", "value": "b"}], "defaultResources": {"cpu": "10m", "memory": "64Mi"}, "allowExec": false,
+    "allowedUsers": ["alice"], "allowedGroups": ["staff"], "persistentHome": true, "idleTimeout": "2h",
+    "restart": "on-failure", "maxRestarts": 3, "onHostLost": "replace", "exclusive": true, "hibernate": "restart"}}'
+write POST templates '{"metadata": {"name": "image"}, "spec": {"baseImage": "example.org/image:1", "network": "none",
+    "ports": [{"name": "web", "containerPort": 8443, "appProtocol": "https"}], "security": {"runtime": "runsc"}}}'
+
+write POST agents/register '{"agentId": "away", "platform": "docker", "region": "eu", "labels": {"gpu": "yes"},
+    "capacity": {"maxSessions": 5, "cpu": "4", "memory": "8Gi"}, "allowedUsers": ["alice"], "allowedGroups": ["staff"]}'
+write POST agents/away/commands '{"action": "waits", "payload": {"a": 1}, "expiresIn": "1h"}'
+write POST agents/away/commands '{"action": "cancelled"}'
+write POST "commands/$(jq -r .commandId response)/cancel"
+write POST agents/away/cordon
+write POST agents/register '{"agentId": "worker", "platform": "process", "region": "eu", "labels": {"disk": "fast"}}'
+api POST agents/worker/token | jq -r .token >agent.token
+"$regent" agent run --agent-id worker --servers "$REGENT_URL" --token-file agent.token --data agent --isolation sandbox \
+    --home-storage shared --lifeline "$$:$(cut -d' ' -f22 /proc/$$/stat)" >agent.log 2>&1 &
+agent=$!
+await agents/worker '.status == "online"'
+
+session running 'template: "full", env: {B: "c"}, tags: ["one", "two"], maxSessionDuration: "8h",
+    placement: {platform: "process", region: "eu", labels: {disk: "fast"}}' '.state == "running"'
+write POST sessions/running/share '{"user": "bob"}'
+write POST sessions/running/share '{"group": "staff"}'
+session hibernated 'tags: ["kept"]' '.state == "running"'
+write PUT sessions/hibernated/hibernate
+await sessions/hibernated '.state == "hibernated"'
+session terminated 'persistentHome: true' '.state == "running"'
+write DELETE sessions/terminated
+await sessions/terminated '.state == "terminated"'
+session failed 'template: "full", args: ["echo last words; exit 3"]' '.state == "failed"'
+session pending 'template: "image", whenFull: "queue"' '.state == "pending"'
+
+write PUT lease-prefixes/jobs%2F '{"users": ["admin", "alice"], "agents": ["worker"]}'
+write POST leases/jobs%2Fnightly/acquire '{"holder": "first", "ttlMs": 3600000}'
+api POST leases/jobs%2Fnightly/acquire '{"holder": "second", "ttlMs": 60000, "waitMs": 60000}' >/dev/null 2>&1 &
+await leases/jobs%2Fnightly '.candidates | length == 1'
+write POST agents/worker/commands '{"action": "unknown"}'
+await "commands/$(jq -r .commandId response)" '.status == "failed"'
+
+kill -9 "$second"
+await users '.code == "no_quorum"'
+"$regent" cluster backup --stale "$out/state.backup"
+for path in users tokens identity-providers templates agents sessions commands leases lease-prefixes; do
+    api GET "$path?consistency=stale" | jq --arg path "$path" '{($path): .}'
+done >responses
+api GET cluster | jq '{cluster: {clusterId, formerClusterIds, featureLevel, members: [.members[] | {id, voter, since}]}}' >>responses
+# These values are in the memory of a node, and not in its data.
+jq -s 'add | del(.. | objects | .remainingMs, .lastHeartbeat, .lastActivity)' responses >all
+# With `min_index`, a node that has just started responds only after it has applied its log.
+revision=$(curl -fsS --noproxy '*' -o /dev/null -w '%header{x-regent-index}' "$REGENT_URL/api/v1/cluster" \
+    -H "Authorization: Bearer $REGENT_TOKEN")
+jq --arg query "?consistency=stale&min_index=$revision" 'with_entries(.key += $query)' all >"$out/data.json"
+jq '{users: (.users | del(.users[].used)), "identity-providers": ."identity-providers", templates,
+    "lease-prefixes": ."lease-prefixes",
+    agents: {agents: [.agents.agents[] | {agentId, platform, region, labels, capacity, allowedUsers, allowedGroups}]},
+    "sessions/hibernated": (.sessions.sessions[] | select(.name == "hibernated") | {name, user, template, tags, createdAt})
+}' all >"$out/restored.json"
+kill "$first" && wait "$first"
+kill "$agent"
+tar --owner=0 --group=0 --numeric-owner -czf "$out/data.tar.gz" data
+chmod 644 "$out"/*

@@ -1,0 +1,7 @@
+//! Runs the program `simulate`: short seeds that must pass, and broken rules that it must detect.
+
+#![allow(clippy::unwrap_used)] // all code in this program is test code
+
+mod faults;
+mod seeds;
+mod suites;

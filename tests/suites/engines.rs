@@ -1,0 +1,6 @@
+//! The suite `engines`: the agent on Docker, and Compose, Swarm and systemd as `deploy/` ships them.
+
+mod compose;
+mod docker;
+mod swarm;
+mod systemd;

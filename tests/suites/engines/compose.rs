@@ -1,0 +1,249 @@
+//! `deploy/compose`: three nodes and an agent, started and removed by docker-compose.
+
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+
+use regent_client::{Client, Trust};
+use regent_harness::docker::Engine;
+use regent_harness::{eventually, lacks};
+
+use crate::engines::deployment::{
+    ADMIN_TOKEN, assert_session_opens, assert_tls_only, cluster_folder, create_running_session, deploy,
+    group_of, manual_commands, node_flags, register_agent, run_regent, stop_session, wait_for_members,
+    wait_for_voter, wait_until_serving,
+};
+use crate::engines::image;
+
+/// Code blocks of `docs/operations/install-compose.md`: section, and index within the section.
+const MANUAL_BLOCKS: [(&str, usize); 4] = [
+    ("## Start the cluster", 0),
+    ("## Replace a node that lost its volume", 0),
+    ("## Replace a node that lost its volume", 1),
+    ("## Recover when one volume is left", 0),
+];
+
+/// A docker-compose project on a test engine.
+struct Project<'a> {
+    engine: &'a Engine,
+    cluster: PathBuf,
+    name: String,
+}
+
+impl Project<'_> {
+    /// Returns a command with the environment variables that the manual uses.
+    fn command(&self, program: &str) -> Command {
+        let socket = self.engine.host.trim_start_matches("unix://");
+        let mut command = Command::new(program);
+        command
+            .env("COMPOSE_PROJECT_NAME", &self.name)
+            .env("DOCKER_HOST", &self.engine.host)
+            .env("DOCKER_SOCKET", socket)
+            .env("DOCKER_GROUP", group_of(socket))
+            .env("REGENT_CLUSTER", &self.cluster)
+            .env("REGENT_PORT", "0")
+            .env("XDG_CONFIG_HOME", regent_harness::NO_LOGINS)
+            .stdin(Stdio::null());
+        command
+    }
+
+    fn compose(&self, args: &[&str]) -> String {
+        let file = deploy("compose/compose.yaml");
+        output_of(self.command("docker-compose").arg("--file").arg(file).args(args))
+    }
+
+    /// Runs one of [`MANUAL_BLOCKS`]. Aliases and the token that earlier blocks set also apply.
+    fn run_manual(&self, index: usize) -> String {
+        let block = |index: usize| {
+            let (section, index) = MANUAL_BLOCKS[index];
+            manual_commands("install-compose.md", section, index)
+        };
+        let before = (0..index).map(block).collect::<Vec<_>>().join("\n");
+        let is_setting = |line: &&str| {
+            ["alias ", "export REGENT_TOKEN"]
+                .iter()
+                .any(|start| line.trim().starts_with(start))
+        };
+        let settings: Vec<&str> = before.lines().filter(is_setting).collect();
+        let folder = self
+            .cluster
+            .parent()
+            .expect("the cluster folder is in a temporary folder");
+        // Use Debian's client. Some machines have a client from another package as well.
+        let prelude = format!(
+            "regent() {{ {} \"$@\"; }}\ndocker() {{ /usr/bin/docker \"$@\"; }}",
+            regent_harness::regent()
+        );
+        let script = [&prelude, &settings.join("\n"), &block(index)]
+            .map(String::as_str)
+            .join("\n");
+        output_of(self.command("sh").args(["-euc", &script]).current_dir(folder))
+    }
+
+    fn container(&self, service: &str) -> String {
+        self.compose(&["ps", "-q", service])
+    }
+
+    /// Lists the containers, volumes and networks of this project.
+    fn leftovers(&self) -> String {
+        let label = format!("label=com.docker.compose.project={}", self.name);
+        [["ps", "-a"], ["volume", "ls"], ["network", "ls"]]
+            .map(|list| {
+                self.engine
+                    .docker(&[&list[..], &["-q", "--filter", &label]].concat())
+            })
+            .concat()
+    }
+}
+
+/// Runs a command and returns its output.
+fn output_of(command: &mut Command) -> String {
+    let output = command.output().unwrap();
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{command:?}: {error}");
+    String::from_utf8(output.stdout).unwrap().trim().to_owned()
+}
+
+/// Returns whether docker-compose is missing, and reports the test as skipped then.
+fn is_compose_missing() -> bool {
+    let version = Command::new("docker-compose")
+        .arg("version")
+        .stdout(Stdio::null())
+        .status();
+    lacks("docker-compose", version.is_ok_and(|status| status.success()))
+}
+
+#[tokio::test]
+#[ignore = "minutes: tests/suites/run.sh engines"]
+async fn compose_runs_a_cluster_and_removes_it() {
+    if is_compose_missing() {
+        return;
+    }
+    let Some(engine) = Engine::shared("compose_runs_a_cluster_and_removes_it") else {
+        return;
+    };
+    image::build(&engine.host);
+    let folder = tempfile::tempdir().unwrap();
+    let project = Project {
+        engine,
+        cluster: cluster_folder(folder.path(), &node_flags()),
+        name: format!("compose{}", std::process::id()),
+    };
+    project.compose(&["up", "--detach", "node-1", "node-2", "node-3"]);
+    let containers = ["node-1", "node-2", "node-3"].map(|node| project.container(node));
+    for node in &containers {
+        wait_until_serving(engine, node, 3).await;
+        assert_tls_only(engine, node);
+    }
+    assert_serves_host_by_tls(&project).await;
+
+    register_agent(engine, &containers[0], "docker", &project.cluster);
+    project.compose(&["up", "--detach"]);
+    assert_eq!(
+        containers[0],
+        project.container("node-1"),
+        "a running node was replaced"
+    );
+    let session = create_running_session(engine, &containers[1]).await;
+    assert_session_opens(engine, &containers[2], &project.cluster, &session).await;
+    // After the loss of a node the others serve, and the session keeps running.
+    engine.docker(&["kill", &containers[0]]);
+    wait_until_serving(engine, &containers[1], 2).await;
+    run_regent(engine, &containers[1], &["session", "get", &session]).unwrap();
+    engine.docker(&["start", &containers[0]]);
+    wait_until_serving(engine, &containers[0], 3).await;
+    stop_session(engine, &containers[2], &session).await;
+
+    // Replace the certificates with the same command. The nodes load them without a restart.
+    cluster_folder(folder.path(), &node_flags());
+    for node in &containers {
+        engine.docker(&["kill", "--signal", "HUP", node]);
+        eventually("new certificates", || async {
+            let logs = engine.docker_output(&["logs", node]).stderr;
+            String::from_utf8_lossy(&logs)
+                .contains("loaded new certificates")
+                .then_some(())
+        })
+        .await;
+    }
+    assert_serves_host_by_tls(&project).await;
+
+    project.compose(&["down", "--volumes"]);
+    assert_eq!(project.leftovers(), "");
+}
+
+#[tokio::test]
+#[ignore = "minutes: tests/suites/run.sh engines"]
+async fn compose_replaces_a_lost_node_and_recovers_from_one_volume() {
+    if is_compose_missing() {
+        return;
+    }
+    let Some(engine) = Engine::shared("compose_replaces_a_lost_node_and_recovers_from_one_volume") else {
+        return;
+    };
+    image::build(&engine.host);
+    let folder = tempfile::tempdir().unwrap();
+    std::os::unix::fs::symlink(deploy(""), folder.path().join("deploy")).unwrap();
+    let project = Project {
+        engine,
+        cluster: cluster_folder(folder.path(), &node_flags()),
+        // The project name in the manual.
+        name: "compose".to_owned(),
+    };
+    project.compose(&["up", "--detach", "node-1", "node-2", "node-3"]);
+    let node = project.container("node-1");
+    let old = wait_until_serving(engine, &node, 3).await;
+    // Nodes can join once all members have reported their feature level, a few seconds after the first start.
+    eventually("a join token", || async {
+        run_regent(engine, &node, &["cluster", "add"]).ok()
+    })
+    .await;
+    register_agent(engine, &node, "docker", &project.cluster);
+
+    lose_node(&project, "node-3");
+    project.run_manual(1);
+    wait_for_voter(engine, &node, 4).await;
+    project.run_manual(2);
+    let replaced = wait_for_members(engine, &node, &[1, 2, 4]).await;
+    assert_eq!(replaced["clusterId"], old["clusterId"]);
+    assert_eq!(project.container("node-3"), "", "the lost node was started again");
+
+    // Lose all volumes but one.
+    lose_node(&project, "node-2");
+    let label = "label=com.docker.compose.service=node-4";
+    engine.docker(&["rm", "--force", &engine.docker(&["ps", "-q", "--filter", label])]);
+    engine.docker(&["volume", "rm", "compose_node-4"]);
+    project.run_manual(3);
+    let node = project.container("node-1");
+    let recovered = wait_for_members(engine, &node, &[1]).await;
+    assert_ne!(recovered["clusterId"], old["clusterId"]);
+    assert_tls_only(engine, &node);
+    run_regent(engine, &node, &["agent", "get", "docker"]).unwrap();
+
+    project.compose(&["down", "--volumes", "--remove-orphans"]);
+    engine.docker(&["volume", "rm", "compose_recovered"]);
+}
+
+/// Removes the container and volume of a node, like a failed disk.
+fn lose_node(project: &Project<'_>, node: &str) {
+    let container = project.container(node);
+    project.engine.docker(&["rm", "--force", &container]);
+    project
+        .engine
+        .docker(&["volume", "rm", &format!("{}_{node}", project.name)]);
+}
+
+/// Asserts that the published port accepts clients that trust the cluster's CA, and rejects plain text.
+async fn assert_serves_host_by_tls(project: &Project<'_>) {
+    let address = project.compose(&["port", "node-1", "8000"]);
+    let trust = Trust {
+        ca: Some(project.cluster.join("ca/ca.pem")),
+        ..Trust::default()
+    };
+    let client = |scheme: &str| {
+        let url = format!("{scheme}://{address}");
+        Client::with_trust([url], Some(ADMIN_TOKEN.to_owned()), &trust).unwrap()
+    };
+    client("https").cluster().await.unwrap();
+    let error = client("http").cluster().await.unwrap_err().to_string();
+    assert!(error.contains("requires TLS"), "{error}");
+}

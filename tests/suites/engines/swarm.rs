@@ -1,0 +1,162 @@
+//! `deploy/swarm`: three nodes and an agent with three replicas, of which exactly one leads. StreamSpace elected a
+//! leader by the Swarm's task ids, and no task became leader (fault 4).
+
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use regent_harness::docker::Engine;
+use regent_harness::eventually;
+use serde_json::Value;
+
+use crate::engines::deployment::{
+    assert_session_opens, assert_tls_only, cluster_folder, create_running_session, deploy, group_of,
+    node_flags, regent_json, register_agent, run_regent, stop_session, wait_for_members, wait_for_voter,
+    wait_until_serving, write_secret,
+};
+use crate::engines::image;
+
+/// Runs `docker stack deploy` with these files and additional variables.
+fn deploy_stack(engine: &Engine, cluster: &Path, files: &[&str], variables: &[(&str, &str)]) {
+    let socket = engine.host.trim_start_matches("unix://");
+    let files = files
+        .iter()
+        .flat_map(|file| ["-c".into(), deploy(file).into_os_string()]);
+    let output = Command::new("/usr/bin/docker")
+        .args(["stack", "deploy"])
+        .args(files)
+        .arg("regent")
+        .env("DOCKER_HOST", &engine.host)
+        .env("DOCKER_SOCKET", socket)
+        .env("DOCKER_GROUP", group_of(socket))
+        .env("REGENT_CLUSTER", cluster)
+        .envs(variables.iter().copied())
+        .stdin(Stdio::null())
+        .output()
+        .unwrap();
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+}
+
+/// Waits for the container of a task and returns its id.
+async fn container(engine: &Engine, task: &str) -> String {
+    eventually("a container of the task", || async {
+        let filter = format!("name=regent_{task}.");
+        let id = engine.docker(&["ps", "-q", "--filter", &filter]);
+        (!id.is_empty() && !id.contains('\n')).then_some(id)
+    })
+    .await
+}
+
+/// Waits until three replicas are connected and one of them leads with a newer token. Returns the agent.
+async fn leader_elected(engine: &Engine, node: &str, token: u64) -> Value {
+    eventually("one leader among three replicas", || async {
+        let agent = regent_json(engine, node, &["agent", "get", "swarm"]).ok()?;
+        let replicas = agent["replicas"].as_array()?.len();
+        (replicas == 3 && leaders(&agent).len() == 1 && agent["token"].as_u64()? > token).then_some(agent)
+    })
+    .await
+}
+
+fn leaders(agent: &Value) -> Vec<String> {
+    let replicas = agent["replicas"].as_array().unwrap().iter();
+    let leading = replicas.filter(|replica| replica["leader"] == true);
+    leading
+        .map(|replica| replica["name"].as_str().unwrap().to_owned())
+        .collect()
+}
+
+#[tokio::test]
+#[ignore = "minutes: tests/suites/run.sh engines"]
+async fn fault_4_swarm_stack_elects_one_leader_after_each_failure() {
+    let Some(engine) = Engine::own("fault_4_swarm_stack_elects_one_leader_after_each_failure") else {
+        return;
+    };
+    image::build(&engine.host);
+    let folder = tempfile::tempdir().unwrap();
+    let cluster = cluster_folder(folder.path(), &node_flags());
+    engine.docker(&[
+        "swarm",
+        "init",
+        "--advertise-addr",
+        "127.0.0.1",
+        "--listen-addr",
+        "127.0.0.1:0",
+    ]);
+    let machine = engine.docker(&["node", "ls", "-q"]);
+    for label in ["node-1", "node-2", "node-3", "agent"] {
+        engine.docker(&[
+            "node",
+            "update",
+            "--label-add",
+            &format!("regent.{label}=yes"),
+            &machine,
+        ]);
+    }
+    let first = ["swarm/stack.yaml"];
+    deploy_stack(&engine, &cluster, &first, &[]);
+    let node = container(&engine, "node-1").await;
+    wait_until_serving(&engine, &node, 3).await;
+    assert_tls_only(&engine, &node);
+
+    register_agent(&engine, &node, "swarm", &cluster);
+    let all = ["swarm/stack.yaml", "swarm/agent.yaml"];
+    deploy_stack(&engine, &cluster, &all, &[]);
+    let before = leader_elected(&engine, &node, 0).await;
+    let session = create_running_session(&engine, &node).await;
+
+    let leader = leaders(&before).remove(0);
+    let slot = leader.trim_start_matches("slot-").to_owned();
+    let task = container(&engine, &format!("agent.{slot}")).await;
+    assert_session_opens(&engine, &node, &cluster, &session).await;
+    engine.docker(&["kill", &task]);
+    leader_elected(&engine, &node, before["token"].as_u64().unwrap()).await;
+    let now: Value = regent_json(&engine, &node, &["session", "get", &session]).unwrap();
+    assert_eq!(
+        (&now["state"], &now["generation"]),
+        (&"running".into(), &1.into())
+    );
+
+    // The Swarm replaces the killed container of a node, and the new one uses the same volume.
+    engine.docker(&["kill", &container(&engine, "node-2").await]);
+    wait_until_serving(&engine, &node, 3).await;
+    stop_session(&engine, &node, &session).await;
+
+    // New certificates for one node replace only that node's task.
+    let old = container(&engine, "node-2").await;
+    cluster_folder(folder.path(), &node_flags()[1..2]);
+    deploy_stack(&engine, &cluster, &all, &[("REGENT_NODE_2_FILES", "2")]);
+    eventually("another task of the node", || async {
+        (container(&engine, "node-2").await != old).then_some(())
+    })
+    .await;
+    wait_until_serving(&engine, &node, 3).await;
+    assert_eq!(container(&engine, "node-1").await, node);
+    let secrets = engine.docker(&["service", "inspect", "regent_node-2"]);
+    assert!(secrets.contains("regent-node-2-key.2"), "{secrets}");
+    assert_tls_only(&engine, &node);
+
+    replace_lost_node(&engine, &node, &machine, folder.path()).await;
+    engine.docker(&["stack", "rm", "regent"]);
+}
+
+/// Replaces node 3 by node 4 after node 3 lost its volume.
+async fn replace_lost_node(engine: &Engine, node: &str, machine: &str, folder: &Path) {
+    let lost = container(engine, "node-3").await;
+    let cluster = cluster_folder(folder, &["4=node-4".to_owned()]);
+    let token = run_regent(engine, node, &["cluster", "add"]).unwrap();
+    write_secret(&cluster.join("node-4/join"), &token);
+    engine.docker(&["node", "update", "--label-add", "regent.node-4=yes", machine]);
+    let all = ["swarm/stack.yaml", "swarm/join.yaml", "swarm/agent.yaml"];
+    deploy_stack(engine, &cluster, &all, &[("REGENT_NODE_2_FILES", "2")]);
+    eventually("the lost node's task to stop", || async {
+        let running = engine.docker(&["ps", "-q", "--no-trunc"]);
+        (!running.contains(&lost)).then_some(())
+    })
+    .await;
+    wait_for_voter(engine, node, 4).await;
+    run_regent(engine, node, &["cluster", "remove", "3"]).unwrap();
+    wait_for_members(engine, node, &[1, 2, 4]).await;
+}

@@ -1,0 +1,294 @@
+#!/usr/bin/env bash
+# Operates the Helm chart on the test cluster, from install to uninstall. All cases use the release of the first.
+#
+#   tests/support/kubernetes/cluster.sh run -- tests/suites/helm/cases.sh DIR [CASE...]
+#
+# DIR contains the result of tests/suites/helm/images.sh. Needs helm, coredns and REGENT_TEST_BINARY.
+# shellcheck disable=SC2329 # Cases are called by their names.
+set -euo pipefail
+shopt -s inherit_errexit
+root=$(cd "$(dirname "$0")/../../.." && pwd)
+cd "$1"
+shift
+
+# Not the default names, so that a fixed name in a template fails.
+namespace=team
+name=demo-regent
+sessions=team-demo-regent-sessions
+# Deadline of each wait, in seconds.
+patience=300
+
+main() {
+  [ $# != 0 ] || set -- upgrade_keeps_writes_and_secrets lost_pod_keeps_writes number_of_nodes_cannot_change \
+    revision_renews_certificates second_release_uses_existing_secrets reinstall_keeps_the_cluster \
+    new_node_replaces_a_lost_claim uninstall_keeps_only_data
+  prepare
+  local case
+  for case in install_leads_to_a_session "$@"; do
+    echo "== $case ($SECONDS s)"
+    "$case"
+  done
+  echo "== passed ($SECONDS s)"
+}
+
+install_leads_to_a_session() {
+  chart install demo --create-namespace
+  # Runs the commands of the notes. They use a fixed port and leave a process behind, so they get namespaces.
+  helm get notes demo | sed -n 's/^    //p' > notes.sh
+  timeout "$patience" nsenter --target "$INIT" --net unshare --pid --fork --kill-child bash -e notes.sh > notes.out
+  grep -x 'hello from a pod' notes.out
+  session_pod=$(uids --namespace "$sessions" pods)
+  [ -n "$session_pod" ] || fail "the session has no pod"
+  connect "$name" "$name-cluster"
+
+  REGENT_TOKEN=$(secret "$name-agent-token" token) refuses forbidden regent token create --user admin
+  # Sends what an ingress controller would send: the public host name, over TLS that the Secret of the Ingress verifies.
+  secret "$name-ingress-ca" ca.crt > ingress-ca.pem
+  equal "$(kubectl get ingress "$name" -o jsonpath='{.spec.rules[*].host}')" 'regent.example.org *.apps.example.org'
+  curl -sS -m 60 --cacert ingress-ca.pem --resolve "peer.regent.internal:8000:$address" -D headers -o /dev/null \
+    -H 'Host: first.apps.example.org' -H 'Accept: text/html' https://peer.regent.internal:8000/
+  grep -i '^location: https://regent.example.org/' headers || fail "no redirect to the console: $(cat headers)"
+}
+
+upgrade_keeps_writes_and_secrets() {
+  local before
+  before=$(secrets)
+  under_load chart upgrade demo --set image.tag=new
+  equal "$(kubectl get pods -l "app.kubernetes.io/name=$name" -o jsonpath='{..spec.containers[*].image}')" \
+    'regent:new regent:new regent:new'
+  equal "$(secrets)" "$before"
+  session_survived
+}
+
+lost_pod_keeps_writes() {
+  under_load kill_leader
+  session_survived
+}
+
+kill_leader() {
+  local pod container
+  pod=$name-$(($(eventually regent cluster status -o json | jq -e .leader) - 1))
+  container=$(kubectl get pod "$pod" -o jsonpath='{.status.containerStatuses[0].containerID}')
+  # Deleting the pod alone would let the node stop gracefully.
+  ctr --namespace k8s.io tasks kill --signal KILL "${container#containerd://}"
+  kubectl delete pod "$pod"
+  eventually is_ready "$pod"
+}
+
+number_of_nodes_cannot_change() {
+  refuses 'nodes.replicas cannot change' chart upgrade demo --set nodes.replicas=5
+}
+
+revision_renews_certificates() {
+  local before
+  before=$(secrets | grep -v "^$name-[0-9]")
+  chart upgrade demo --set 'certificates.revision=2,certificates.extraNames={new.example.org}'
+  equal "$(secrets | grep -v "^$name-[0-9]")" "$before"
+  # A change of the pod makes the kubelet update its files immediately.
+  kubectl annotate pods -l "app.kubernetes.io/name=$name" regent.dev/certificates=new
+  local pod
+  for pod in $(kubectl get pods -l "app.kubernetes.io/name=$name" -o jsonpath='{..status.podIP}'); do
+    eventually curl -fsS -m 10 --cacert "$REGENT_CA_FILE" --resolve "new.example.org:8000:$pod" -o /dev/null \
+      https://new.example.org:8000/readyz
+  done
+}
+
+second_release_uses_existing_secrets() {
+  regent cert cluster --out own --node 1=other-regent-0.other-regent,other-regent-api > /dev/null
+  kubectl create secret generic own-cluster --from-file=own/{cluster.secret,admin.token,ca/ca.pem}
+  kubectl create secret tls own-node --cert=own/node-1/node.pem --key=own/node-1/node.key
+  chart install other --set nodes.replicas=1,agent.replicas=1,ingress.enabled=false \
+    --set existingSecrets.cluster=own-cluster,existingSecrets.nodes.1=own-node
+  equal "$(secrets | grep -o '^other[^ ]*')" other-regent-agent-token
+  (
+    connect other-regent own-cluster
+    eventually agent_is_online
+    listed=$(eventually regent session list -o name)
+    equal "$listed" ''
+  )
+  session_survived
+  helm uninstall other > /dev/null
+  kubectl delete secret own-cluster own-node
+  kubectl delete pvc,configmap -l app.kubernetes.io/name=other-regent --timeout "${patience}s"
+}
+
+reinstall_keeps_the_cluster() {
+  local before
+  before=$(secrets | grep -v agent-token)
+  uninstall
+  kubectl get secret "$name-cluster" -o json | jq 'del(.metadata.resourceVersion, .metadata.uid)' > cluster.json
+  kubectl delete secret "$name-cluster"
+  refuses "its Secret $name-cluster is missing" chart install demo
+  kubectl create -f cluster.json
+  refuses 'nodes.replicas cannot change' chart install demo --set nodes.replicas=1
+
+  # Without `certificates.revision=2`, which must not bring back or replace any certificate.
+  chart install demo
+  equal "$(secrets | grep -v agent-token)" "$before"
+  connect "$name" "$name-cluster"
+  no_write_is_lost
+  session_survived
+}
+
+new_node_replaces_a_lost_claim() {
+  eventually regent cluster add | kubectl create secret generic "$name-4-join" --from-file=join=/dev/stdin
+  chart upgrade demo --set 'nodes.joined={4},nodes.removed={3}'
+  kubectl delete pvc "data-$name-2"
+  eventually voters_are '[1,2,3,4]'
+  eventually remove_node_3
+  no_write_is_lost
+  session_survived
+}
+
+uninstall_keeps_only_data() {
+  uninstall
+  equal "$(uids --namespace "$sessions" pods)" "$session_pod"
+  # The commands of the manual that delete everything.
+  kubectl delete pvc,secret,configmap -l "app.kubernetes.io/name=$name"
+  kubectl delete secret "$name-4-join" --ignore-not-found
+  kubectl delete namespace "$sessions" --timeout "${patience}s"
+  eventually is_left 'configmap/kube-root-ca.crt serviceaccount/default'
+}
+
+# ---------------------------------------------------------------------------------------------------
+
+prepare() {
+  # shellcheck source=/dev/null
+  . "$(dirname "$REGENT_TEST_KUBECONFIG")/env"
+  export CONTAINERD_ADDRESS KUBECONFIG=$PWD/kubeconfig HELM_NAMESPACE=$namespace
+  export HOME=$PWD XDG_CONFIG_HOME=$PWD XDG_CACHE_HOME=$PWD PATH=$PWD/bin:$PATH NO_PROXY='*' no_proxy='*'
+  install -m 0600 "$REGENT_TEST_KUBECONFIG" "$KUBECONFIG"
+  kubectl config set-context --current --namespace "$namespace" > /dev/null
+  mkdir -p bin
+  ln -sf "$REGENT_TEST_BINARY" bin/regent
+  ctr --namespace k8s.io images import images.tar > /dev/null
+
+  trap finish EXIT
+  trap 'exit 143' TERM
+  # The test cluster has no name server, but nodes must find each other again after their addresses change.
+  printf '. {\n kubernetes cluster.local {\n  kubeconfig %s regent-test\n }\n}\n' "$KUBECONFIG" > Corefile
+  nsenter --target "$INIT" --net coredns -conf Corefile > coredns.log 2>&1 &
+  echo "dnsConfig: {nameservers: [$NODE_ADDRESS], searches: [$namespace.svc.cluster.local, svc.cluster.local, cluster.local]}" > dns.yaml
+  : > acknowledged
+}
+
+finish() {
+  local status=$? pod
+  if [ "$status" != 0 ]; then
+    kubectl get pods --all-namespaces || true
+    kubectl get events --field-selector type=Warning | tail -n 10 || true
+    for pod in $(kubectl get pods -o name); do kubectl logs --prefix --tail 5 "$pod" || true; done
+  fi >&2
+  jobs -p | xargs -r kill 2> /dev/null || true
+  wait
+}
+
+# chart install|upgrade RELEASE [OPTIONS...]
+chart() {
+  local values=(--reuse-values)
+  [ "$1" = upgrade ] || values=(--values "$root/tests/suites/helm/values.yaml" --values dns.yaml)
+  helm "$1" "$2" "$root/deploy/helm/regent" "${values[@]}" --wait --wait-for-jobs --timeout "${patience}s" "${@:3}" > /dev/null
+}
+
+# Without `--wait`, which in Helm 4.2 can fail long before its timeout while pods still terminate.
+uninstall() {
+  helm uninstall demo > /dev/null
+  eventually has_no_pods
+}
+
+# connect NAME CLUSTER-SECRET: points `regent` to a release. This machine cannot resolve the name of its Service, so
+# `regent` gets a hosts file of its own.
+connect() {
+  address=$(kubectl get service "$1-api" -o jsonpath='{.spec.clusterIP}')
+  secret "$2" ca.pem > "$1-ca.pem"
+  REGENT_TOKEN=$(secret "$2" admin.token)
+  export REGENT_TOKEN REGENT_CA_FILE=$PWD/$1-ca.pem REGENT_URL=https://$1-api:8000
+  hosts=$PWD/$1.hosts
+  echo "$address $1-api" > "$hosts"
+}
+
+regent() {
+  # shellcheck disable=SC2016
+  unshare --mount sh -c 'mount --bind "$0" /etc/hosts && exec timeout 120 regent "$@"' "$hosts" "$@"
+}
+
+# Runs a command while a client creates tokens through the Service, and checks that all acknowledged ones exist.
+under_load() {
+  local writer
+  rm -f stop
+  write "$(wc -l < acknowledged)" &
+  writer=$!
+  await_writes
+  "$@"
+  await_writes
+  touch stop
+  wait "$writer"
+  no_write_is_lost
+}
+
+# write PREFIX
+write() {
+  local number failed=0
+  for ((number = 1; ; number++)); do
+    [ ! -e stop ] || break
+    if curl -fs -m 10 --cacert "$REGENT_CA_FILE" --resolve "$name-api:8000:$address" -o /dev/null \
+      -H "Authorization: Bearer $REGENT_TOKEN" -X POST "$REGENT_URL/api/v1/agents/load-$1-$number/token"; then
+      echo "load-$1-$number" >> acknowledged
+    else
+      failed=$((failed + 1))
+    fi
+    # Leaves processor time for the cluster.
+    sleep 0.1
+  done
+  echo "$failed of $((number - 1)) writes failed; the client does not retry"
+}
+
+await_writes() { eventually has_writes $(($(wc -l < acknowledged) + 10)); }
+has_writes() { [ "$(wc -l < acknowledged)" -ge "$1" ]; }
+
+no_write_is_lost() {
+  eventually regent token list -o json | sed -n 's/.*"agent \(load-[0-9-]*\)".*/\1/p' | sort -u > stored
+  equal "$(sort acknowledged | comm -23 - stored)" ''
+}
+
+session_survived() {
+  equal "$(eventually regent session exec first -- echo alive)" alive
+  equal "$(uids --namespace "$sessions" pods)" "$session_pod"
+}
+
+# An attempt that fails may still have removed the node, so only the result counts.
+remove_node_3() { regent cluster remove 3 > /dev/null || true; voters_are '[1,2,4]'; }
+agent_is_online() { regent agent get k8s -o json | jq -e '.replicas | any(.leader)' > /dev/null; }
+voters_are() { equal "$(regent cluster status -o json | jq -c '[.members[] | select(.voter).id] | sort')" "$1"; }
+is_ready() { equal "$(kubectl get pod "$1" -o jsonpath='{.status.containerStatuses[0].ready}')" true; }
+has_no_pods() { equal "$(uids pods)" ''; }
+is_left() { equal "$(kubectl get all,pvc,secret,configmap,sa,role,rolebinding,netpol,ingress,pdb -o name | xargs)" "$1"; }
+
+uids() { kubectl get "$@" -o jsonpath='{.items[*].metadata.uid}'; }
+secret() { kubectl get secret "$1" -o json | jq -er --arg key "$2" '.data[$key] | @base64d'; }
+
+# Prints name and content of each Secret, except those in which Helm stores releases.
+secrets() {
+  kubectl get secrets --field-selector 'type!=helm.sh/release.v1' -o json | jq -r '.items[] | "\(.metadata.name) \(.data)"'
+}
+
+# Repeats a command until it succeeds, and prints the output of that attempt.
+eventually() {
+  local deadline=$((SECONDS + patience)) output
+  until output=$("$@" 2> attempt.log); do
+    [ "$SECONDS" -lt "$deadline" ] || fail "timed out: $*: $output $(cat attempt.log)"
+    sleep 1
+  done
+  [ -z "$output" ] || echo "$output"
+}
+
+# refuses MESSAGE COMMAND...
+refuses() {
+  local output
+  if output=$("${@:2}" 2>&1) || [[ $output != *"$1"* ]]; then fail "expected the error \"$1\" from ${*:2}: $output"; fi
+}
+
+equal() { [ "$1" = "$2" ] || fail "expected \"$2\", but found \"$1\""; }
+fail() { echo "FAILED: $*" >&2; exit 1; }
+
+main "$@"; exit

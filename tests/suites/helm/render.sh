@@ -1,0 +1,38 @@
+#!/usr/bin/env bash
+# Checks the Helm chart without a cluster: lint, the copy in deploy/kubernetes, and the errors for wrong values.
+set -euo pipefail
+values=$(realpath "$(dirname "$0")/own-secrets.yaml")
+cd "$(dirname "$0")/../../../deploy/helm"
+
+render() { helm template "${release:-regent}" regent --namespace regent --kube-version 1.34.0 "$@"; }
+own() { render --values "$values" "$@"; }
+
+# refuses MESSAGE COMMAND...
+refuses() {
+  local output
+  if output=$("${@:2}" 2>&1) || [[ $output != *"$1"* ]]; then
+    printf 'expected the error "%s" from: %s\n%s\n' "$1" "${*:2}" "$output" >&2
+    exit 1
+  fi
+}
+
+helm lint --quiet --strict --kube-version 1.34.0 --values "$values" regent
+# After a change of the chart, apply the printed difference to the file.
+diff -u <(sed '1,/^$/d' ../kubernetes/agent.yaml) <(own --show-only templates/agent.yaml | sed '1d; /^# Source: /d; /^$/d')
+
+# GitOps tools render the chart again and again.
+first=$(own --set existingSecrets.agent=)
+diff <(echo "$first") <(own --set existingSecrets.agent=)
+refuses 'without access to the cluster' render
+
+own --set 'nodes.removed={1}' | grep -F 'ordinals: {start: 1}' > /dev/null
+refuses 'leaves a gap' own --set 'nodes.removed={2}'
+refuses 'not one of the first nodes' own --set 'nodes.removed={4}'
+refuses 'never reused' own --set 'nodes.joined={3}'
+refuses 'existingSecrets.nodes.5 is missing' own --set nodes.replicas=5
+refuses 'could read the Secrets' own --set sessions.namespace=regent
+refuses 'ingress.host is missing' own --set ingress.enabled=true,ingress.caSecret=ca
+refuses 'ingress.caSecret is missing' own --set ingress.enabled=true,ingress.host=regent.example.org
+refuses replicas own --set nodes.replicas=2
+refuses replicaCount own --set replicaCount=3
+release=1st refuses 'starts with a letter' own

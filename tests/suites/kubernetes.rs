@@ -1,0 +1,254 @@
+//! The scenarios on the Kubernetes cluster of `REGENT_TEST_KUBECONFIG`. Each test uses its own namespace.
+
+use std::process::{Command, Output, Stdio};
+
+use regent_harness::lacks;
+use regent_types::SessionName;
+use serde_json::{Value, json};
+
+use crate::engines::cluster::Target;
+use crate::engines::scenarios;
+
+/// Shell script that runs until SIGTERM and then exits immediately.
+const SLEEP: &str = "trap 'exit 0' TERM; sleep 100000 & wait";
+
+/// A namespace that is deleted when the value is dropped.
+struct Namespace {
+    kubeconfig: String,
+    name: String,
+}
+
+impl Namespace {
+    /// Creates a namespace, or reports the test as skipped if there is no cluster.
+    fn new(name: &str) -> Option<Self> {
+        let kubeconfig = std::env::var("REGENT_TEST_KUBECONFIG").ok();
+        let kubectl = Command::new("kubectl")
+            .arg("version")
+            .arg("--client")
+            .stdout(Stdio::null())
+            .status();
+        if lacks("kubernetes", kubeconfig.is_some() && kubectl.is_ok()) {
+            return None;
+        }
+        let namespace = Self {
+            kubeconfig: kubeconfig.expect("`lacks` checked it"),
+            name: format!("{name}-{}", std::process::id()),
+        };
+        namespace.kubectl(&["create", "namespace", &namespace.name]);
+        Some(namespace)
+    }
+
+    fn run(&self, args: &[&str]) -> Output {
+        Command::new("kubectl")
+            .args(["--kubeconfig", &self.kubeconfig, "--namespace", &self.name])
+            .args(args)
+            .stdin(Stdio::null())
+            .output()
+            .unwrap()
+    }
+
+    fn kubectl(&self, args: &[&str]) -> String {
+        let output = self.run(args);
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "kubectl {args:?}: {error}");
+        String::from_utf8(output.stdout).unwrap().trim().to_owned()
+    }
+
+    /// Lists the objects of a session.
+    fn objects_of(&self, kinds: &str, session: &SessionName) -> Value {
+        let label = format!("regent.dev/session={session}");
+        serde_json::from_str(&self.kubectl(&["get", kinds, "-l", &label, "-o", "json"])).unwrap()
+    }
+}
+
+impl Drop for Namespace {
+    fn drop(&mut self) {
+        let removed = self.run(&["delete", "namespace", &self.name, "--wait=false"]);
+        if !removed.status.success() {
+            eprintln!(
+                "failed to delete namespace {}: {}",
+                self.name,
+                String::from_utf8_lossy(&removed.stderr)
+            );
+        }
+    }
+}
+
+impl Target for Namespace {
+    fn agent_flags(&self) -> Vec<String> {
+        [
+            "--runtime",
+            "kubernetes",
+            "--kubernetes-kubeconfig",
+            &self.kubeconfig,
+            "--kubernetes-namespace",
+            &self.name,
+            "--kubernetes-home-size",
+            "1Gi",
+            "--kubernetes-run-as-user",
+            "1000",
+        ]
+        .map(str::to_owned)
+        .to_vec()
+    }
+
+    fn sleeper(&self) -> Value {
+        json!({
+            "baseImage": "regent-test:1", "command": ["sh", "-c"], "args": [SLEEP],
+            "defaultResources": { "cpu": "10m", "memory": "16Mi" }
+        })
+    }
+
+    fn endless_start(&self) -> Value {
+        json!({
+            "baseImage": "regent-test:1", "nodeSelector": { "regent.dev/no": "such-node" },
+            "defaultResources": { "cpu": "10m", "memory": "16Mi" }
+        })
+    }
+
+    fn endless_start_reason(&self) -> &'static str {
+        "nodes are available"
+    }
+
+    fn running(&self, session: &SessionName) -> Vec<(String, u32)> {
+        let pods = self.objects_of("pods", session);
+        let live = pods["items"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter(|pod| pod["metadata"]["deletionTimestamp"].is_null());
+        live.map(|pod| {
+            let restarts = pod["status"]["containerStatuses"][0]["restartCount"]
+                .as_u64()
+                .unwrap_or(0);
+            let id = pod["metadata"]["uid"].as_str().unwrap().to_owned();
+            (id, u32::try_from(restarts).unwrap() + 1)
+        })
+        .collect()
+    }
+
+    fn engine_exec(&self, session: &SessionName) -> Command {
+        let pods = self.objects_of("pods", session);
+        let pod = pods["items"][0]["metadata"]["name"].as_str().unwrap();
+        let mut command = Command::new("kubectl");
+        command
+            .env("KUBECONFIG", &self.kubeconfig)
+            .args(["-n", &self.name, "exec", pod, "--", "true"]);
+        command
+    }
+
+    fn leftovers(&self, session: &SessionName) -> Vec<String> {
+        let all = self.objects_of(
+            "deployments,replicasets,pods,services,persistentvolumeclaims,networkpolicies",
+            session,
+        );
+        let name = |object: &Value| format!("{} {}", object["kind"], object["metadata"]["name"]);
+        all["items"].as_array().unwrap().iter().map(name).collect()
+    }
+}
+
+#[tokio::test]
+async fn kubernetes_killed_leader_does_not_cause_duplicate_starts() {
+    let Some(namespace) = Namespace::new("killed") else {
+        return;
+    };
+    scenarios::killed_leader_does_not_cause_duplicate_starts(&namespace).await;
+}
+
+#[tokio::test]
+async fn kubernetes_session_opens_through_every_node() {
+    let Some(namespace) = Namespace::new("opens") else {
+        return;
+    };
+    scenarios::session_opens_through_every_node(&namespace).await;
+}
+
+#[tokio::test]
+async fn kubernetes_programs_run_in_sessions() {
+    let Some(namespace) = Namespace::new("programs") else {
+        return;
+    };
+    scenarios::programs_run_in_sessions(&namespace).await;
+}
+
+#[tokio::test]
+async fn kubernetes_image_that_changes_its_user_serves_https() {
+    let Some(namespace) = Namespace::new("root") else {
+        return;
+    };
+    namespace.kubectl(&[
+        "label",
+        "namespace",
+        &namespace.name,
+        "pod-security.kubernetes.io/enforce=baseline",
+    ]);
+    let flags = [
+        "--kubernetes-pod-security",
+        "baseline",
+        "--kubernetes-allow-capability",
+        "start-as-root",
+    ];
+    scenarios::image_that_changes_its_user_serves_https(&namespace, &flags).await;
+}
+
+#[tokio::test]
+async fn kubernetes_paths_of_copies_work_as_with_cp() {
+    let Some(namespace) = Namespace::new("copies") else {
+        return;
+    };
+    let scenarios = scenarios::session_scenarios(&namespace).await;
+    scenarios.paths_work_as_with_cp(|_| None).await;
+}
+
+#[tokio::test]
+async fn kubernetes_logs_survive_failures() {
+    let Some(namespace) = Namespace::new("logs") else {
+        return;
+    };
+    scenarios::logs_survive_failures(&namespace).await;
+}
+
+#[tokio::test]
+async fn kubernetes_slow_start_does_not_delay_others() {
+    let Some(namespace) = Namespace::new("parallel") else {
+        return;
+    };
+    scenarios::slow_start_does_not_delay_others(&namespace).await;
+}
+
+#[tokio::test]
+async fn kubernetes_service_account_token_logs_in() {
+    let Some(namespace) = Namespace::new("jwt") else {
+        return;
+    };
+    let raw = |path| serde_json::from_str::<Value>(&namespace.kubectl(&["get", "--raw", path])).unwrap();
+    let spec = json!({
+        "issuer": raw("/.well-known/openid-configuration")["issuer"], "keys": raw("/openid/v1/jwks"),
+        "audiences": ["regent"], "userClaim": "sub",
+        "rules": [{
+            "claims": { "/kubernetes.io/namespace": namespace.name, "/kubernetes.io/serviceaccount/name": "nightly" },
+            "role": "user",
+        }],
+    });
+    let dev = regent_harness::Dev::single();
+    let (client, spec) = (dev.client(), serde_json::from_value(spec).unwrap());
+    client
+        .apply_provider(&"pods".parse().unwrap(), &spec)
+        .await
+        .unwrap();
+    for account in ["nightly", "other"] {
+        namespace.kubectl(&["create", "serviceaccount", account]);
+    }
+    let jwt = |account, audience| namespace.kubectl(&["create", "token", account, "--audience", audience]);
+
+    let login = client.login_with_jwt(&jwt("nightly", "regent")).await.unwrap();
+    let user = client.with_token(&login.token).unwrap().me().await.unwrap();
+    assert_eq!(
+        user.username.as_str(),
+        format!("system-serviceaccount-{}-nightly", namespace.name)
+    );
+    for refused in [jwt("other", "regent"), jwt("nightly", "vault")] {
+        let error = client.login_with_jwt(&refused).await.unwrap_err();
+        assert_eq!(error.code(), Some(regent_types::Code::Unauthenticated), "{error}");
+    }
+}

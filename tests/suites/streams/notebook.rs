@@ -1,0 +1,63 @@
+//! The template `notebook`: the page of Jupyter runs code in a kernel, over a WebSocket.
+
+use std::cell::RefCell;
+
+use regent_harness::{Dev, eventually, eventually_or};
+use serde_json::{Value, json};
+
+use super::browser::{Browser, ENTER, PROGRAMS as BROWSER, SHIFT};
+use super::{client_without_agent, lacks_programs, link, start_session};
+
+const CELL: &str = ".jp-Notebook .cm-content";
+/// Creates a notebook with a Python kernel and an empty cell.
+pub(crate) const CREATE: &str = "const headers = {'x-xsrftoken': document.cookie.match(/_xsrf=([^;]*)/)[1]};
+    const cells = [{cell_type: 'code', execution_count: null, metadata: {}, outputs: [], source: ''}];
+    const metadata = {kernelspec: {name: 'python3', display_name: 'Python 3'}};
+    const content = {nbformat: 4, nbformat_minor: 4, metadata, cells};
+    const body = JSON.stringify({type: 'notebook', content});
+    return fetch('/api/contents/test.ipynb', {method: 'PUT', headers, body}).then(answer => answer.status);";
+/// Returns the name of the kernel and its status, such as `Python 3 (ipykernel): idle`.
+const KERNEL: &str = "const name = document.querySelector('.jp-Toolbar-kernelName')?.innerText;
+    return name + ': ' + document.querySelector('.jp-Notebook-ExecutionIndicator')?.dataset.status";
+const OUTPUTS: &str =
+    "return [...document.querySelectorAll('.jp-OutputArea-output')].map(output => output.innerText)";
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a browser: tests/suites/run.sh streams"]
+async fn notebook_runs_code_in_its_kernel() {
+    if lacks_programs(&BROWSER) || lacks_programs(&["jupyter"]) {
+        return;
+    }
+    let dev = Dev::start();
+    let client = client_without_agent(&dev).await;
+    let session = start_session(&client, "notebook").await;
+
+    let browser = Browser::start(&[]).await;
+    browser.open(&link(&client, &session).await).await;
+    // Until the notebook listens, the browser shows a page that loads itself again.
+    eventually("the page of the notebook", || async {
+        (browser.run("return document.title").await.ok()? == "Home").then_some(())
+    })
+    .await;
+    assert_eq!(browser.run(CREATE).await.unwrap(), 201);
+    run_cell(&browser, "/notebooks/test.ipynb").await;
+}
+
+/// Opens the notebook at a path, and calculates a sum in its first cell.
+pub(crate) async fn run_cell(browser: &Browser, path: &str) {
+    let origin = browser.run("return location.origin").await.unwrap();
+    browser.open(&format!("{}{path}", origin.as_str().unwrap())).await;
+    let kernel = RefCell::new(Value::Null);
+    eventually_or("a kernel", &|| kernel.borrow().to_string(), || async {
+        *kernel.borrow_mut() = browser.run(KERNEL).await.unwrap_or_else(Value::String);
+        let kernel = kernel.borrow();
+        let is_ready = |kernel: &str| kernel.starts_with("Python") && kernel.ends_with(": idle");
+        kernel.as_str().is_some_and(is_ready).then_some(())
+    })
+    .await;
+    browser.type_into(CELL, &format!("1+1{SHIFT}{ENTER}")).await;
+    eventually("the result of the code", || async {
+        (browser.run(OUTPUTS).await.ok()? == json!(["2"])).then_some(())
+    })
+    .await;
+}

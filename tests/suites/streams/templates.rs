@@ -1,0 +1,247 @@
+//! The programs of `deploy/templates`, each started and used. Those from Debian also run in a sandbox.
+
+use std::net::SocketAddr;
+use std::process::{Command, Stdio};
+
+use futures::{SinkExt as _, StreamExt as _};
+use regent_harness::{Dev, eventually, has_sandbox, lacks, regent, session_state};
+use regent_types::SessionName;
+use regent_types::session::SessionState;
+use serde_json::{Value, json};
+use tokio_tungstenite::tungstenite::client::IntoClientRequest as _;
+
+use super::browser::{Browser, PROGRAMS as BROWSER};
+use super::notebook::{CREATE, run_cell};
+use super::{deployed, lacks_programs, link};
+
+/// Starts a cluster with all shipped templates, which must apply without a warning.
+fn cluster() -> Dev {
+    let dev = Dev::single();
+    let folder = deployed("templates");
+    let (code, applied, warnings) =
+        dev.cli(&["template", "apply", "-o", "json", "-f", folder.to_str().unwrap()]);
+    assert_eq!((code, warnings.as_str()), (0, ""));
+    for template in serde_json::from_str::<Vec<Value>>(&applied).unwrap() {
+        assert!(template["manifest"]["spec"]["icon"].is_string(), "{template}");
+    }
+    dev
+}
+
+async fn start(dev: &Dev, template: &str, env: &Value) -> SessionName {
+    let request = serde_json::from_value(json!({ "template": template, "env": env })).unwrap();
+    let session = dev.client().create_session(&request).await.unwrap();
+    session_state(&dev.client(), &session.name, SessionState::Running)
+        .await
+        .name
+}
+
+/// Starts a session without isolation, and one in a sandbox.
+async fn start_both(dev: &mut Dev, template: &str, env: &Value) -> Vec<SessionName> {
+    let mut sessions = vec![start(dev, template, env).await];
+    if !lacks("sandbox", has_sandbox()) {
+        dev.cli_output(&["agent", "cordon", dev.agent_id().as_str()]);
+        dev.add_agent("box", &["--isolation", "sandbox"]).await;
+        dev.agent_online(&"box".parse().unwrap()).await;
+        sessions.push(start(dev, template, env).await);
+    }
+    sessions
+}
+
+/// Returns the output of a program if it succeeds.
+fn output(command: &mut Command) -> Option<String> {
+    let output = command.stdin(Stdio::null()).output().unwrap();
+    eprint!("{}", String::from_utf8_lossy(&output.stderr));
+    (output.status.success()).then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a browser: tests/suites/run.sh streams"]
+async fn jupyterlab_runs_code_in_its_kernel() {
+    if lacks_programs(&BROWSER) || lacks_programs(&["jupyter"]) {
+        return;
+    }
+    let dev = cluster();
+    let session = start(&dev, "jupyterlab", &json!({})).await;
+    let browser = Browser::start(&[]).await;
+    browser.open(&link(&dev.client(), &session).await).await;
+    holds(&browser, "return document.querySelector('.jp-Launcher') !== null").await;
+    assert_eq!(browser.run(CREATE).await.unwrap(), 201);
+    run_cell(&browser, "/lab/tree/test.ipynb").await;
+}
+
+/// Lets code-server run a task when it opens, and show Markdown as a preview. Typing would race with views that take the focus.
+const PROJECT: &str = r#"user=.local/share/code-server/User; mkdir -p $user project/.vscode
+    echo '{"task.allowAutomaticTasks": "on", "workbench.startupEditor": "none",
+        "workbench.editorAssociations": {"*.md": "vscode.markdown.preview.editor"}}' > $user/settings.json
+    echo '{"version": "2.0.0", "tasks": [{"label": "a", "type": "shell", "command": "expr 6 + 36 > answer",
+        "runOptions": {"runOn": "folderOpen"}}]}' > project/.vscode/tasks.json
+    echo Hello > project/README.md"#;
+
+/// Previews need a service worker. Its scope is below `/`, so sessions allow it.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a browser: tests/suites/run.sh streams"]
+async fn code_server_runs_a_task_and_shows_a_preview() {
+    if lacks_programs(&BROWSER) || lacks_programs(&["code-server"]) {
+        return;
+    }
+    let dev = cluster();
+    let session = start(&dev, "code-server", &json!({})).await;
+    let exec = |script| {
+        dev.cli(&["session", "exec", session.as_str(), "--", "sh", "-c", script])
+            .1
+    };
+    exec(PROJECT);
+    let browser = Browser::start(&[]).await;
+    browser.open(&link(&dev.client(), &session).await).await;
+    let preview = "return document.querySelector('iframe.webview.ready') !== null
+        || document.querySelector('.explorer-item[aria-label*=README]').click()";
+    holds(&browser, preview).await;
+    let worker = "return navigator.serviceWorker.getRegistrations().then(all => all.some(one => one.active))";
+    holds(&browser, worker).await;
+    eventually("the file from the terminal", || async {
+        (exec("cat project/answer") == "42\n").then_some(())
+    })
+    .await;
+}
+
+/// Waits until a script in the page returns `true`.
+async fn holds(browser: &Browser, script: &str) {
+    eventually(script, || async {
+        (browser.run(script).await.ok()? == true).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL: tests/suites/run.sh streams"]
+async fn postgresql_keeps_its_tables_over_a_restart() {
+    if lacks_programs(&["psql"]) {
+        return;
+    }
+    let mut dev = cluster();
+    for session in start_both(&mut dev, "postgresql", &json!({})).await {
+        let address = forward(&dev, &session, 5432).await;
+        let sql = async |sql: &str| {
+            let url = format!("postgresql://postgres@{address}/postgres");
+            eventually(sql, || async {
+                output(Command::new("psql").args(["-XqAt", "-c", sql, &url]))
+            })
+            .await
+        };
+        sql("create table if not exists t as select 42").await;
+        let (code, _, error) = dev.cli(&["session", "restart", session.as_str(), "--wait"]);
+        assert_eq!(code, 0, "{error}");
+        assert_eq!(sql("select * from t").await, "42");
+    }
+}
+
+/// Starts `port-forward`, which ends with the cluster. Returns its local address.
+async fn forward(dev: &Dev, session: &SessionName, port: u16) -> SocketAddr {
+    let (name, port) = (session.as_str(), format!(":{port}"));
+    let url = format!("REGENT_URL={}", dev.file.nodes[0].http);
+    let token = format!("REGENT_TOKEN={}", dev.file.admin_token);
+    let command = [
+        "env",
+        &url,
+        &token,
+        regent(),
+        "session",
+        "port-forward",
+        name,
+        &port,
+    ];
+    dev.spawn(name, &command.map(str::to_owned));
+    eventually("the address of the forwarded port", || async {
+        let log = std::fs::read_to_string(dev.path().join(format!("{name}.again.log"))).ok()?;
+        log.split_once("forwarding ")?.1.split(' ').next()?.parse().ok()
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an SSH server: tests/suites/run.sh streams"]
+async fn ssh_accepts_only_the_given_key() {
+    if lacks_programs(&["ssh"]) || lacks("sshd", std::path::Path::new("/usr/sbin/sshd").exists()) {
+        return;
+    }
+    let mut dev = cluster();
+    let [own, other] = ["own", "other"].map(|name| dev.path().join(name));
+    for key in [&own, &other] {
+        output(
+            Command::new("ssh-keygen")
+                .args(["-q", "-t", "ed25519", "-N", "", "-f"])
+                .arg(key),
+        )
+        .unwrap();
+    }
+    let env = json!({ "AUTHORIZED_KEYS": std::fs::read_to_string(own.with_extension("pub")).unwrap() });
+    for session in start_both(&mut dev, "ssh", &env).await {
+        let inside =
+            |script| dev.cli_output(&["session", "exec", session.as_str(), "--", "sh", "-c", script]);
+        let ssh = |key| {
+            let mut ssh = Command::new("ssh");
+            ssh.env("REGENT_URL", &dev.file.nodes[0].http)
+                .env("REGENT_TOKEN", &dev.file.admin_token);
+            ssh.arg(format!(
+                "-oProxyCommand={} session port-forward --stdio %h 22",
+                regent()
+            ));
+            ssh.args([
+                "-F/dev/null",
+                "-oStrictHostKeyChecking=no",
+                "-oUserKnownHostsFile=/dev/null",
+            ]);
+            ssh.args(["-oBatchMode=yes", "-oIdentitiesOnly=yes", "-tt", "-i"])
+                .arg(key);
+            output(ssh.args(["-l", inside("id -un").trim(), session.as_str(), "echo $HOME"]))
+        };
+        let home = eventually("a login", || async { ssh(&own) }).await;
+        assert!(home.ends_with(inside("echo $HOME").trim()), "{home}");
+        assert_eq!(ssh(&other), None);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a browser: tests/suites/run.sh streams"]
+async fn headless_chromium_evaluates_a_script() {
+    if lacks_programs(&["chromium"]) {
+        return;
+    }
+    let mut dev = cluster();
+    for session in start_both(&mut dev, "headless-chromium", &json!({})).await {
+        let (node, host) = (&dev.file.nodes[0].http, format!("{session}.localhost"));
+        let bearer = format!("Bearer {}", dev.file.admin_token);
+        let page = eventually("a page of the browser", || async {
+            let list = reqwest::Client::new()
+                .get(format!("{node}/json/list"))
+                .header("host", &host);
+            let list: Vec<Value> = list
+                .header("authorization", &bearer)
+                .send()
+                .await
+                .ok()?
+                .json()
+                .await
+                .ok()?;
+            list.into_iter().find(|target| target["type"] == "page")
+        })
+        .await;
+        let id = page["id"].as_str().unwrap();
+        assert_eq!(
+            page["webSocketDebuggerUrl"],
+            format!("ws://localhost:9222/devtools/page/{id}")
+        );
+        let url = format!("{}/devtools/page/{id}", node.replacen("http", "ws", 1));
+        let mut request = url.into_client_request().unwrap();
+        request.headers_mut().insert("host", host.parse().unwrap());
+        request
+            .headers_mut()
+            .insert("authorization", bearer.parse().unwrap());
+        let (mut socket, _) = tokio_tungstenite::connect_async(request).await.unwrap();
+        let call = json!({ "id": 1, "method": "Runtime.evaluate", "params": { "expression": "6 * 7" } });
+        socket.send(call.to_string().into()).await.unwrap();
+        let answer: Value =
+            serde_json::from_slice(&socket.next().await.unwrap().unwrap().into_data()).unwrap();
+        assert_eq!(answer["result"]["result"]["value"], 42, "{answer}");
+    }
+}
