@@ -5,8 +5,7 @@
 //! - A crash at any moment loses no confirmed write.
 //! - Damaged files are detected, and the error names them.
 //!
-//! strace records the file operations of the nodes and makes system calls fail. If strace or a required
-//! permission is missing, a test prints this and passes, unless `REGENT_REQUIRE` lists the requirement.
+//! strace records the file operations of the nodes and makes system calls fail.
 
 mod crash_points;
 mod disk;

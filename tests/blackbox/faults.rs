@@ -5,8 +5,8 @@
 //! record their calls. Afterwards the checkers in the package `regent-history`, which know nothing about Regent,
 //! judge these records (`verdict`).
 //!
-//! `cargo test` includes one short run. `just faults --seconds N --seed S` runs for any time. `just fault-proofs`
-//! tests the checkers: each proof breaks one rule on purpose, and the responsible checker must report a violation.
+//! CI includes one short run. `just faults --seconds N --seed S` runs for any time. The suite `faults` tests the
+//! checkers: each proof breaks one rule on purpose, and the responsible checker must report a violation.
 
 pub(crate) mod cluster;
 mod members;
@@ -21,21 +21,20 @@ mod workload;
 
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
 use regent_harness::network::Network;
-use regent_harness::{lacks, strace};
+use regent_harness::{require_programs, strace};
 
 use crate::faults::cluster::Cluster;
-use crate::faults::plan::{Capabilities, Plan, random_seed};
+use crate::faults::plan::{Plan, random_seed};
 use crate::faults::run::{RunOptions, run};
 
-/// Duration of the run that is part of every `cargo test`.
+/// Duration of the run in CI.
 const SHORT_RUN: Duration = Duration::from_secs(45);
 /// Default duration of `just faults`.
 const DEFAULT_DURATION: Duration = Duration::from_mins(5);
 /// Time within which all nodes must serve again after the last fault was healed.
 pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same limit on a machine with other load, as during `cargo test`.
+/// The same limit on a machine with other load, as in CI.
 const BUSY_RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Arguments of `just faults`.
@@ -70,35 +69,18 @@ impl Args {
     }
 }
 
-/// Waits for other runs in this process. Each run needs all processors of a small machine.
-pub(crate) fn exclusive() -> MutexGuard<'static, ()> {
-    static RUNNING: Mutex<()> = Mutex::new(());
-    RUNNING.lock()
-}
-
-/// Returns which optional tools this machine has.
-pub(crate) fn capabilities() -> Capabilities {
-    Capabilities {
-        strace: !strace::is_missing(),
-        faketime: !lacks("faketime", cluster::has_faketime()),
-    }
-}
-
-/// Creates the network of a plan, or returns `None` if the machine does not support network namespaces.
-pub(crate) fn network(plan: &Plan) -> Option<Network> {
-    let network = Network::new(Cluster::host_count(plan)).inspect_err(|why| eprintln!("{why}"));
-    if lacks("netns", network.is_ok()) {
-        return None;
-    }
-    network.ok()
+/// Creates the network of a plan. Panics if this machine lacks a tool for one of the faults.
+pub(crate) fn network(plan: &Plan) -> Network {
+    strace::require();
+    require_programs(&[cluster::FAKETIME]);
+    Network::new(Cluster::host_count(plan))
 }
 
 pub(crate) fn run_with(args: &Args) {
     let seed = args.seed.unwrap_or_else(random_seed);
     let duration = args.seconds.map_or(DEFAULT_DURATION, Duration::from_secs);
-    let plan = Plan::new(seed, args.nodes, capabilities());
-    let _guard = exclusive();
-    let Some(network) = network(&plan) else { return };
+    let plan = Plan::new(seed, args.nodes);
+    let network = network(&plan);
     let options = RunOptions {
         min_rounds: if args.once_each { plan.once_each() } else { 1 },
         plan,
@@ -130,6 +112,7 @@ pub(crate) fn run_with(args: &Args) {
 }
 
 #[test]
+#[ignore = "needs root, strace and libfaketime"]
 fn short_run_finds_no_violation() {
     run_with(&Args {
         seconds: Some(SHORT_RUN.as_secs()),

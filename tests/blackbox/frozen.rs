@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use regent_client::Client;
-use regent_harness::{eventually_or, free_address, lifeline, regent_command, restrict};
+use regent_harness::{eventually_or, free_address, lifeline, regent_command, restrict, unpack};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -18,8 +18,7 @@ const TOKEN: &str = "frozen-token-of-the-admin";
 async fn data_folder_of_every_release_is_read() {
     for release in releases() {
         let mut node = Node::new();
-        let archive = release.join("data.tar.gz");
-        node.run(Command::new("tar").args(["--no-same-owner", "-xzf"]).arg(archive));
+        unpack(&release.join("data.tar.gz"), node.folder.path());
         node.start();
         node.expect(&release.join("data.json")).await;
     }

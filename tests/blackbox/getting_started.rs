@@ -6,12 +6,15 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-use regent_harness::{NO_LOGINS, WAIT_TIMEOUT, lacks, regent};
+use regent_harness::{NO_LOGINS, WAIT_TIMEOUT, regent, require_namespaces, require_programs};
 
 const HEADING: &str = "# First cluster with TLS\n";
 
 #[test]
+#[ignore = "needs root, bash and ip"]
 fn documented_script_starts_a_session_over_tls() {
+    require_namespaces();
+    require_programs(&["bash", "ip"]);
     // The end of the first process in a PID namespace ends all others.
     let isolated = ["--net", "--pid", "--fork", "--kill-child", "--mount-proc", "--"];
     let unshare = |program: &str| {
@@ -20,12 +23,6 @@ fn documented_script_starts_a_session_over_tls() {
         command.args(isolated).arg(program).stdin(Stdio::null());
         command
     };
-    let can = unshare("true")
-        .output()
-        .is_ok_and(|output| output.status.success());
-    if lacks("netns", can) {
-        return;
-    }
     let docs = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/operations/first-cluster.md");
     let script = script(&std::fs::read_to_string(docs).unwrap());
     let folder = tempfile::Builder::new().prefix("regent-test-").tempdir().unwrap();

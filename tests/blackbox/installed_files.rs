@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use regent_harness::lacks;
+use regent_harness::require_programs;
 
 /// Units with their maximum exposure level in `systemd-analyze security`, from 0 to 100. The agent needs more access, since
 /// it builds sandboxes and its sessions can run any program.
@@ -34,7 +34,9 @@ fn each_shell_has_a_completion_script() {
 }
 
 #[test]
+#[ignore = "needs bash"]
 fn bash_completes_a_subcommand() {
+    require_programs(&["bash"]);
     let (_, script, _) = regent(&["completion", "bash"]);
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("regent");
@@ -80,14 +82,9 @@ fn each_command_has_a_man_page() {
 }
 
 #[test]
+#[ignore = "needs systemd"]
 fn systemd_units_are_valid_and_hardened() {
-    let installed = Command::new("systemd-analyze")
-        .arg("--version")
-        .stdout(Stdio::null())
-        .status();
-    if lacks("systemd", installed.is_ok_and(|status| status.success())) {
-        return;
-    }
+    require_programs(&["systemd-analyze"]);
     let folder = tempfile::tempdir().unwrap();
     let units = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy/systemd");
     for (unit, exposure) in UNITS {

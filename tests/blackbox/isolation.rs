@@ -4,7 +4,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::process::Command;
 
 use regent_harness::sessions::Scenarios;
-use regent_harness::{Dev, eventually, has_sandbox, lacks, on_path};
+use regent_harness::{Dev, eventually, require_sandbox};
 use regent_types::AgentId;
 use regent_types::session::SessionState;
 use serde_json::json;
@@ -50,7 +50,7 @@ async fn agent_without_a_working_sandbox_does_not_start() {
 
 #[tokio::test]
 async fn agent_without_isolation_is_shown_and_avoided() {
-    let dev = Dev::start();
+    let dev = Dev::single();
     dev.assert_table(&["agent", "list"], &["ISOLATION"], &["none"]);
     let api = dev.api(0);
     let template =
@@ -87,13 +87,10 @@ async fn agent_without_isolation_is_shown_and_avoided() {
 }
 
 #[tokio::test]
+#[ignore = "needs the sandbox, script, BusyBox, find and tar"]
 async fn sandboxed_sessions_have_programs_files_and_terminals() {
-    // The sessions of an agent with root run as other users.
-    let mode = std::fs::metadata(regent_harness::regent()).unwrap().mode();
-    if lacks("sandbox", has_sandbox() && mode & 0o005 == 0o005) {
-        return;
-    }
-    let mut scenarios = Scenarios::with_processes();
+    require_sandbox_for_regent();
+    let mut scenarios = Scenarios::with_processes(Dev::single());
     let dev = &mut scenarios.dev;
     dev.cli_output(&["agent", "cordon", "dev"]);
     scenarios.process = dev.add_agent("sandbox", &["--isolation", "sandbox"]).await;
@@ -108,9 +105,19 @@ async fn sandboxed_sessions_have_programs_files_and_terminals() {
         .dev
         .cli_output(&["session", "exec", "who", "--", "sh", "-c", script]);
     assert_eq!(who, "admin who /home/admin\n");
-    if !lacks("ps", on_path("ps")) {
-        scenarios.odd_inputs_have_the_known_results("who").await;
-    }
+    scenarios.odd_inputs_have_the_known_results("who").await;
     scenarios.files_are_copied().await;
     scenarios.shell_works_in_a_terminal().await;
+}
+
+/// Panics unless sandboxes work and can run the binary under test.
+pub(crate) fn require_sandbox_for_regent() {
+    require_sandbox();
+    // The sessions of an agent with root run as other users.
+    let mode = std::fs::metadata(regent_harness::regent()).unwrap().mode();
+    assert_eq!(
+        mode & 0o005,
+        0o005,
+        "this test needs a binary that all users can run; build with umask 022"
+    );
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use regent_client::clock::boot_ms;
 use regent_client::guard::validity_ms;
 use regent_client::{LeaderElector, LeadershipStatus};
-use regent_harness::{Dev, eventually, lacks, on_path, regent, send};
+use regent_harness::{Dev, eventually, regent, require_namespaces, require_programs, send};
 use regent_types::LeaseName;
 use rustix::process::Signal;
 
@@ -59,7 +59,6 @@ async fn program_runs_only_while_its_lease_is_held() {
         passes_lease_name_and_token(&dev),
         forwards_signals(&dev),
         ends_whole_process_group(&dev),
-        reaps_orphans_as_process_1(&dev),
         runs_one_program_at_a_time(&dev),
         waits_for_manually_acquired_lease(&dev),
         survives_upgrade_while_waiting(&dev),
@@ -69,11 +68,17 @@ async fn program_runs_only_while_its_lease_is_held() {
         stops_program_if_watchdog_is_killed(&dev),
         stops_program_without_hold_and_watchdog(&dev, "both-killed", Signal::KILL),
         stops_program_without_hold_and_watchdog(&dev, "both-frozen", Signal::STOP),
-        pid_namespace_ends_daemons(&dev),
-        lets_program_read_from_the_terminal(&dev),
         keeps_lease_for_at_least_the_given_time(&dev),
         survives_logout_without_temporary_directory(&dev),
     );
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn pid_namespaces_leave_no_process_behind() {
+    require_namespaces();
+    let dev = Dev::single();
+    tokio::join!(reaps_orphans_as_process_1(&dev), pid_namespace_ends_daemons(&dev));
 }
 
 /// Machines with different clocks ran the same cron job one after the other.
@@ -196,10 +201,6 @@ async fn ends_whole_process_group(dev: &Dev) {
 /// In a container `hold` is process 1 and the parent of all orphans. Zombies accumulated there.
 async fn reaps_orphans_as_process_1(dev: &Dev) {
     let isolated = ["--pid", "--fork", "--kill-child", "--mount-proc", "--"];
-    let can = Command::new("unshare").args(isolated).arg("true").output();
-    if lacks("netns", can.is_ok_and(|output| output.status.success())) {
-        return;
-    }
     let program = r"
         (sh -c 'echo $$ > $OUT' &)
         until [ -s $OUT ]; do sleep 0.01; done
@@ -393,12 +394,6 @@ async fn stops_program_without_hold_and_watchdog(dev: &Dev, name: &str, signal: 
 }
 
 async fn pid_namespace_ends_daemons(dev: &Dev) {
-    let can = Command::new("unshare")
-        .args(["--pid", "--fork", "--mount-proc", "true"])
-        .output();
-    if lacks("netns", can.is_ok_and(|output| output.status.success())) {
-        return;
-    }
     let flags = ["--pid-namespace"];
     for (program, code) in [("exit $(($$ + 40))", 42), ("kill -TERM $$", 128 + 15)] {
         let mut hold = Hold::start(dev, "namespace", &flags, &["sh", "-c", program]);
@@ -427,10 +422,11 @@ async fn pid_namespace_ends_daemons(dev: &Dev) {
     wait_for_end_of_all("the daemon to end", &processes).await;
 }
 
-async fn lets_program_read_from_the_terminal(dev: &Dev) {
-    if lacks("script", on_path("script")) {
-        return;
-    }
+#[tokio::test]
+#[ignore = "needs script"]
+async fn program_reads_from_the_terminal() {
+    require_programs(&["script"]);
+    let dev = Dev::single();
     let out = dev.path().join("terminal");
     let inner = format!(
         r#"{} lease hold tty -- sh -c 'read a; echo "program $a" >> "$OUT"'; read b; echo "script $b" >> "$OUT""#,

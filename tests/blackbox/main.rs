@@ -51,6 +51,7 @@ mod streamspace_compatibility;
 mod suites;
 mod survival;
 mod templates;
+mod test_rules;
 mod tls;
 mod trace_settings;
 #[cfg(feature = "otlp")]

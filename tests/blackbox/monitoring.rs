@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use regent_harness::tls::Cluster;
-use regent_harness::{Dev, eventually, free_address, lacks, new_session};
+use regent_harness::{Dev, eventually, free_address, new_session, require_programs, unpack};
 use regent_types::session::SessionState;
 use serde_json::Value;
 
@@ -18,10 +18,9 @@ const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy");
 const CA_FILE: &str = "/etc/prometheus/regent-ca.pem";
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Prometheus"]
 async fn every_metric_exists_and_a_dead_node_raises_alerts() {
-    if lacks("prometheus", has("prometheus") && has("promtool")) {
-        return;
-    }
+    require_programs(&["prometheus", "promtool"]);
     let rules = Path::new(DEPLOY).join("prometheus/regent-rules.yml");
     let checked = Command::new("promtool")
         .args(["check", "rules"])
@@ -107,10 +106,9 @@ async fn every_metric_exists_and_a_dead_node_raises_alerts() {
 
 /// The shipped configuration scrapes only nodes with a certificate of the configured CA.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Prometheus"]
 async fn shipped_configuration_scrapes_over_tls() {
-    if lacks("prometheus", has("prometheus")) {
-        return;
-    }
+    require_programs(&["prometheus", "promtool"]);
     let mut cluster = Cluster::new(1);
     cluster.start_all();
     cluster.ready(0).await;
@@ -167,10 +165,9 @@ fn every_alert_has_a_runbook() {
 
 /// Runs Prometheus's unit tests of the alert rules.
 #[test]
+#[ignore = "needs Prometheus"]
 fn every_alert_fires_only_when_it_should() {
-    if lacks("prometheus", has("promtool")) {
-        return;
-    }
+    require_programs(&["prometheus", "promtool"]);
     let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/blackbox/monitoring/rules.yml");
     let checked = Command::new("promtool")
         .args(["test", "rules"])
@@ -250,14 +247,7 @@ async fn debug_bundle_contains_no_secrets() {
     assert!(stderr.contains("exists"), "{stderr}");
 
     let unpacked = tempfile::tempdir().unwrap();
-    let tar = Command::new("tar")
-        .arg("-xzf")
-        .arg(&out)
-        .arg("-C")
-        .arg(unpacked.path())
-        .status()
-        .unwrap();
-    assert!(tar.success());
+    unpack(&out, unpacked.path());
     let mut files = Vec::new();
     gather_files(unpacked.path(), &mut files);
     let names: Vec<String> = files
@@ -329,15 +319,6 @@ fn gather_files(folder: &Path, files: &mut Vec<PathBuf>) {
             files.push(path);
         }
     }
-}
-
-fn has(tool: &str) -> bool {
-    Command::new(tool)
-        .arg("--version")
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .status()
-        .is_ok()
 }
 
 /// Collects the queries of all dashboard panels recursively.

@@ -1,9 +1,9 @@
 //! Sends generated requests for all operations in the OpenAPI document, using schemathesis. No response may be a server
 //! error, except 503 for a temporary condition.
 
-use std::process::{Command, Stdio};
+use std::process::Command;
 
-use regent_harness::{Dev, lacks};
+use regent_harness::{Dev, require_programs};
 
 /// Examples per operation: enough to make each field invalid, and few enough to finish within a minute.
 const EXAMPLES: &str = "15";
@@ -30,16 +30,10 @@ const LAST: [&str; 3] = [
 ];
 
 #[tokio::test]
+#[ignore = "needs schemathesis"]
 async fn generated_requests_cause_no_server_error() {
-    let installed = Command::new("schemathesis")
-        .arg("--version")
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .status();
-    if lacks("schemathesis", installed.is_ok_and(|status| status.success())) {
-        return;
-    }
-    let dev = Dev::start();
+    require_programs(&["schemathesis"]);
+    let dev = Dev::single();
     let mut first: Vec<&str> = EXCLUDED
         .iter()
         .flat_map(|(path, _reason)| ["--exclude-path", *path])
@@ -50,16 +44,13 @@ async fn generated_requests_cause_no_server_error() {
     assert!(cluster["leader"].is_number(), "{cluster}");
     let last: Vec<&str> = LAST.iter().flat_map(|path| ["--include-path", *path]).collect();
     run(&dev, &last).await;
-    for node in &dev.file.nodes {
-        let log = dev.path().join(format!("node-{}.log", node.id));
-        let log = std::fs::read_to_string(log).unwrap();
-        assert!(!log.contains("panicked"), "node {} panicked", node.id);
-    }
+    let log = std::fs::read_to_string(dev.path().join("node-1.log")).unwrap();
+    assert!(!log.contains("panicked"), "the node panicked");
 }
 
 /// Runs schemathesis with these filters. Panics with its report on failure.
 async fn run(dev: &Dev, filters: &[&str]) {
-    let node = &dev.file.nodes[1].http;
+    let node = &dev.file.nodes[0].http;
     let mut command = Command::new("schemathesis");
     command
         .args(["run", &format!("{node}/openapi.json"), "--url", node])

@@ -1,20 +1,20 @@
 //! Users read the logs of sessions, also of ended ones.
 
-use regent_harness::eventually;
 use regent_harness::sessions::Scenarios;
+use regent_harness::{Dev, eventually};
 use regent_types::agent::AgentStatus;
 use regent_types::session::SessionState;
 
 #[tokio::test]
 async fn followed_log_survives_wake_and_failures() {
-    Scenarios::with_processes()
+    Scenarios::with_processes(Dev::start())
         .followed_log_survives_wake_and_failures(1)
         .await;
 }
 
 #[tokio::test]
 async fn failed_session_shows_its_last_output() {
-    Scenarios::with_processes()
+    Scenarios::with_processes(Dev::single())
         .failed_session_shows_its_last_output()
         .await;
 }
@@ -22,7 +22,7 @@ async fn failed_session_shows_its_last_output() {
 /// A program that prints as fast as it can neither fills the disk nor disturbs the agent.
 #[tokio::test]
 async fn log_of_a_busy_program_stays_small() {
-    let scenarios = Scenarios::with_processes();
+    let scenarios = Scenarios::with_processes(Dev::single());
     let dev = &scenarios.dev;
     let session = scenarios.start("busy", "exec yes", SessionState::Running).await;
     let log = session.metadata["log"].as_str().unwrap();
@@ -44,7 +44,7 @@ async fn log_of_a_busy_program_stays_small() {
 
 #[tokio::test]
 async fn log_of_a_process_has_its_bytes_in_order_or_marks_a_gap() {
-    let scenarios = Scenarios::with_processes();
+    let scenarios = Scenarios::with_processes(Dev::single());
     scenarios.log_has_the_bytes_of_the_program().await;
     scenarios.slow_reader_is_told_of_lost_lines().await;
     let script = "seq 100; printf wrong >&2; exit 3";

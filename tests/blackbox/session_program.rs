@@ -55,11 +55,11 @@ pub(crate) async fn start(dev: &Dev) -> Session {
     session_state(&client, &created.name, SessionState::Running).await
 }
 
-/// The program. It returns at once if no session started it.
+/// The program. It is no test, so `.config/nextest.toml` leaves it out.
 #[tokio::test]
 #[ignore = "program of sessions that other tests start"]
 async fn serve() {
-    let Ok(port) = std::env::var("PORT") else { return };
+    let port = std::env::var("PORT").expect("only sessions run this program");
     // First, because the kernel could choose this port for the other listener.
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port.parse().unwrap()))
         .await

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use regent_harness::sessions::Scenarios;
-use regent_harness::{Dev, lacks, on_path, session_state};
+use regent_harness::{Dev, session_state};
 use regent_types::session::{CreateSession, SessionState};
 use serde_json::{Value, json};
 
@@ -18,24 +18,45 @@ pub(crate) fn create(dev: &Dev, args: &[&str]) -> Value {
 
 #[tokio::test]
 async fn programs_run_in_sessions_with_their_exit_codes() {
-    let scenarios = Scenarios::with_processes();
-    if !lacks("ps", on_path("ps")) {
-        scenarios.programs_run(|_| Command::new("true")).await;
-    }
-    scenarios.files_are_copied().await;
+    let scenarios = Scenarios::with_processes(Dev::start());
+    scenarios.programs_run(|_| Command::new("true")).await;
+    scenarios.children_do_not_keep_exec_open().await;
 }
 
 #[tokio::test]
+async fn folder_is_copied_into_a_session_and_back() {
+    let dev = Dev::single();
+    create(&dev, &["sleep", "--name", "box"]);
+    let (from, to) = (dev.path().join("from"), dev.path().join("to"));
+    std::fs::create_dir(&from).unwrap();
+    std::fs::write(from.join("file"), "text").unwrap();
+    dev.cli_output(&["session", "cp", from.to_str().unwrap(), "box:folder"]);
+    assert_eq!(
+        dev.cli_output(&["session", "exec", "box", "--", "cat", "folder/file"]),
+        "text"
+    );
+    dev.cli_output(&["session", "cp", "box:folder", to.to_str().unwrap()]);
+    assert_eq!(std::fs::read_to_string(to.join("file")).unwrap(), "text");
+}
+
+#[tokio::test]
+#[ignore = "needs find and tar"]
+async fn odd_files_are_copied_as_by_cp() {
+    Scenarios::with_processes(Dev::start()).files_are_copied().await;
+}
+
+#[tokio::test]
+#[ignore = "needs script and BusyBox"]
 async fn shell_in_a_session_works_in_a_terminal() {
-    let scenarios = Scenarios::with_processes();
-    scenarios.shell_works_in_a_terminal().await;
-    scenarios.children_do_not_keep_exec_open().await;
+    Scenarios::with_processes(Dev::single())
+        .shell_works_in_a_terminal()
+        .await;
 }
 
 /// The example of the client's documentation, and a program that fails.
 #[tokio::test]
 async fn client_starts_a_session_and_runs_programs() {
-    let dev = Dev::start();
+    let dev = Dev::single();
     let client = dev.client();
     let request = CreateSession::new("sleep".parse().unwrap()).env("GREETING", "hello");
     let session = client.start_session(&request).await.unwrap();
@@ -58,7 +79,7 @@ async fn client_starts_a_session_and_runs_programs() {
 /// A repeated request finds the session. Secrets in `env` are visible to the owner and to operators only.
 #[tokio::test]
 async fn sessions_have_names_and_parameters() {
-    let dev = Dev::start();
+    let dev = Dev::single();
     let script = "echo \"got $SECRET\"; exec sleep 1000";
     let args = [
         "shell-loop",
@@ -71,7 +92,7 @@ async fn sessions_have_names_and_parameters() {
     ];
     let first = create(&dev, &args);
     assert_eq!(create(&dev, &args)["createdAt"], first["createdAt"]);
-    let api = dev.api(1);
+    let api = dev.api(0);
     let session = api.get("sessions/web").await.ok(200);
     assert_eq!(session["program"]["env"]["SECRET"], "hunter2");
     assert_eq!(session["program"]["args"], json!([script]));

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 #[tokio::test]
 async fn sessions_are_measured_described_and_awaited() {
-    let scenarios = Scenarios::with_processes();
+    let scenarios = Scenarios::with_processes(Dev::single());
     let dev = &scenarios.dev;
     scenarios.usage_is_measured().await;
     measurement_is_no_use(dev).await;
@@ -21,7 +21,7 @@ async fn sessions_are_measured_described_and_awaited() {
 
 async fn measurement_is_no_use(dev: &Dev) {
     let body = json!({ "template": "sleep", "name": "a" });
-    let created = dev.api(1).post("sessions?wait=1m", body).await.ok(202);
+    let created = dev.api(0).post("sessions?wait=1m", body).await.ok(202);
     assert_eq!(created["state"], "running");
     let described = dev.cli_output(&["session", "describe", "a"]);
     for part in [

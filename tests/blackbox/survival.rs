@@ -47,7 +47,7 @@ fn crash(dev: &Dev, session: &str) {
 
 #[tokio::test]
 async fn files_outlive_the_program_until_the_session_is_stopped() {
-    let dev = Dev::start();
+    let dev = Dev::single();
     apply_template(
         &dev,
         &json!({ "command": ["sh", "-c", WORK], "restart": "on-failure", "maxRestarts": 2 }),
@@ -91,7 +91,7 @@ async fn files_outlive_the_program_until_the_session_is_stopped() {
 
 #[tokio::test]
 async fn failed_health_check_restarts_the_program() {
-    let dev = Dev::start();
+    let dev = Dev::single();
     // The check fails only after it has passed, and a new generation repairs the fault.
     let script = "rm -f sick; exec sleep 100000";
     let check = json!({ "command": ["test", "!", "-e", "sick"], "interval": "100ms", "timeout": "1m", "startPeriod": "0s" });
@@ -113,7 +113,7 @@ async fn failed_health_check_restarts_the_program() {
 
 #[tokio::test]
 async fn sessions_of_a_lost_machine_move_or_wait_and_say_so() {
-    let mut dev = Dev::start();
+    let mut dev = Dev::single();
     apply_template(&dev, &json!({ "command": ["sh", "-c", WORK] }));
     let spare = dev.agent_id();
     dev.cli_output(&["agent", "cordon", spare.as_str()]);
@@ -174,7 +174,7 @@ async fn sessions_of_a_lost_machine_move_or_wait_and_say_so() {
 /// Regression: the programs of a deleted agent ran on beside their replacements.
 #[tokio::test]
 async fn deleted_agent_ends_its_programs() {
-    let mut dev = Dev::start();
+    let mut dev = Dev::single();
     apply_template(&dev, &json!({ "command": ["sh", "-c", WORK] }));
     dev.cli_output(&["agent", "cordon", dev.agent_id().as_str()]);
     for (id, is_away) in [("near", false), ("far", true)] {

@@ -6,7 +6,7 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use regent_harness::{Dev, eventually, free_address, lacks, on_path, regent};
+use regent_harness::{Dev, eventually, free_address, regent, require_programs};
 
 /// Programs that the scripts need.
 const PROGRAMS: [&str; 6] = ["node", "python3", "chromium", "Xtigervnc", "xterm", "pgbench"];
@@ -44,9 +44,7 @@ fn bookmarks_work_and_pages_gain_nothing_from_visitors() {
 #[tokio::test]
 #[ignore = "needs a browser: tests/suites/run.sh console"]
 async fn sign_in_through_a_provider_survives_its_node() {
-    if lacks_programs() {
-        return;
-    }
+    require_programs(&PROGRAMS);
     // The script serves a load balancer at this address.
     let (mut dev, url) = (Dev::start(), format!("http://{}", free_address()));
     for node in 0..dev.file.nodes.len() {
@@ -65,15 +63,10 @@ async fn sign_in_through_a_provider_survives_its_node() {
     run_on(&dev, "sign_in.mjs", &env);
 }
 
-fn lacks_programs() -> bool {
-    PROGRAMS.iter().any(|program| lacks(program, on_path(program)))
-}
-
 /// Runs a script with a new cluster.
 fn run(script: &str, flags: &[&str]) {
-    if !lacks_programs() {
-        run_on(&Dev::start_with(flags), script, &[]);
-    }
+    require_programs(&PROGRAMS);
+    run_on(&Dev::start_with(flags), script, &[]);
 }
 
 /// Runs a script. Panics with its output if it fails.

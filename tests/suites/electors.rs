@@ -12,14 +12,14 @@ use std::time::Duration;
 use regent_client::clock::boot_ms;
 use regent_client::{Client, LeaderElector};
 use regent_harness::network::{Cut, Network};
-use regent_harness::{eventually, lacks, until};
+use regent_harness::{eventually, until};
 use regent_history::lease::{self, Tenure};
 use regent_types::LeaseName;
 use rustix::process::Signal;
 
 use crate::faults::cluster::Cluster;
 use crate::faults::nemesis::ActiveFault;
-use crate::faults::plan::{Capabilities, Change, Fault, Plan, Target};
+use crate::faults::plan::{Change, Fault, Plan, Target};
 
 /// Lease, TTL and interval of actions of all candidates, also of those in `electors/`.
 const LEASE: &str = "electors";
@@ -31,36 +31,23 @@ const NODES: usize = 3;
 const NODE_FAULT_DURATION: Duration = Duration::from_millis(1_500);
 /// Maximum number of rounds until each language has led. The queue usually lets them take turns.
 const MAX_ROUNDS: usize = 12;
-/// Marks the process of the candidate in Rust.
-const CANDIDATE_VARIABLE: &str = "REGENT_TEST_CANDIDATE";
 
 #[test]
 #[ignore = "needs Go and Python: tests/suites/run.sh electors"]
 fn candidates_in_three_languages_never_overlap() {
-    let go = std::env::var("REGENT_TEST_GO_CANDIDATE").unwrap_or_default();
-    let python = std::env::var("REGENT_TEST_PYTHON").unwrap_or_default();
-    if lacks("electors", !go.is_empty() && !python.is_empty()) {
-        return;
-    }
+    let [go, python] = ["REGENT_TEST_GO_CANDIDATE", "REGENT_TEST_PYTHON"]
+        .map(|name| std::env::var(name).expect("this test needs tests/suites/run.sh electors"));
     let plan = Plan {
         seed: 0,
         nodes: NODES,
         proxied: true,
         clocks: false,
         change: Change::Nothing,
-        capabilities: Capabilities {
-            strace: false,
-            faketime: false,
-        },
     };
-    let _guard = crate::faults::exclusive();
-    let network = Network::new(host_of(LANGUAGES.len())).inspect_err(|why| eprintln!("{why}"));
-    if lacks("netns", network.is_ok()) {
-        return;
-    }
+    let network = Network::new(host_of(LANGUAGES.len()));
     let folder = tempfile::Builder::new().prefix("regent-electors-").tempdir();
     let folder = folder.unwrap().keep();
-    let cluster = Cluster::start(network.unwrap(), &folder, plan, None);
+    let cluster = Cluster::start(network, &folder, plan, None);
 
     let this = std::env::current_exe().unwrap().display().to_string();
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/suites/electors/candidate.py");
@@ -103,7 +90,6 @@ fn start_candidate(cluster: &Cluster, candidate: usize, program: &[&str]) {
     command
         .args(["--pdeathsig", "KILL"])
         .args(program)
-        .env(CANDIDATE_VARIABLE, "1")
         .env("REGENT_URL", urls.collect::<Vec<_>>().join(","))
         .env("REGENT_TOKEN", cluster.token());
     cluster.spawn(LANGUAGES[candidate], host_of(candidate), &command);
@@ -219,13 +205,11 @@ fn parse_action(line: &str) -> Option<(u64, u64)> {
     Some((token.parse().ok()?, time.parse().ok()?))
 }
 
+/// The candidate in Rust. It is no test, so `.config/nextest.toml` leaves it out.
 #[tokio::test]
 #[ignore = "a process of candidates_in_three_languages_never_overlap"]
 async fn rust_candidate() {
-    if std::env::var_os(CANDIDATE_VARIABLE).is_none() {
-        return;
-    }
-    let urls = std::env::var("REGENT_URL").unwrap();
+    let urls = std::env::var("REGENT_URL").expect("only that test runs this program");
     let client = Client::new(urls.split(','), std::env::var("REGENT_TOKEN").ok()).unwrap();
     let elector = LeaderElector::new(client, LeaseName::new(LEASE).unwrap(), "rust").ttl(TTL);
     loop {

@@ -11,7 +11,7 @@ use regent_history::{fencing, lease, monotonic, register, retry};
 
 use crate::faults::plan::{Change, Fault, Plan, Round, Target};
 use crate::faults::run::{Outcome, RunOptions, run};
-use crate::faults::{Args, RECOVERY_TIMEOUT, capabilities, exclusive, network, run_with};
+use crate::faults::{Args, RECOVERY_TIMEOUT, network, run_with};
 
 /// Timeout of a proof. Far above the usual time, because some violations are visible only in few rounds.
 const DETECTION_TIMEOUT: Duration = Duration::from_mins(6);
@@ -132,16 +132,14 @@ impl Proof {
     fn assert_detected(&self) {
         let started = std::time::Instant::now();
         let rounds = self.rounds().collect();
-        let Some(outcome) = run_rounds(rounds, |options| RunOptions {
+        let outcome = run_rounds(rounds, |options| RunOptions {
             duration: DETECTION_TIMEOUT,
             seeded_fault: Some(self.seeded_fault),
             // A cluster with a broken rule need not recover.
             recovery_timeout: Duration::from_secs(1),
             stop_on: Some(self.checker),
             ..options
-        }) else {
-            return;
-        };
+        });
         let (fault, checker) = (self.seeded_fault, self.checker);
         let seen = outcome
             .violations
@@ -162,16 +160,15 @@ impl Proof {
 }
 
 /// Runs a cluster of three nodes with these rounds.
-fn run_rounds(mut rounds: Vec<Round>, with: impl FnOnce(RunOptions) -> RunOptions) -> Option<Outcome> {
-    let _guard = exclusive();
+fn run_rounds(mut rounds: Vec<Round>, with: impl FnOnce(RunOptions) -> RunOptions) -> Outcome {
     let joins = rounds.iter().any(|round| round.faults.contains(&Fault::Join));
     let plan = Plan {
         proxied: false,
         clocks: false,
         change: if joins { Change::Members } else { Change::Nothing },
-        ..Plan::new(1, Some(3), capabilities())
+        ..Plan::new(1, Some(3))
     };
-    let network = network(&plan)?;
+    let network = network(&plan);
     for (round, number) in rounds.iter_mut().zip(0..) {
         round.number = number;
     }
@@ -184,80 +181,79 @@ fn run_rounds(mut rounds: Vec<Round>, with: impl FnOnce(RunOptions) -> RunOption
         recovery_timeout: RECOVERY_TIMEOUT,
         stop_on: None,
     };
-    Some(run(network, with(options)))
+    run(network, with(options))
 }
 
 #[test]
-#[ignore = "minutes: just fault-proofs"]
+#[ignore = "minutes: tests/suites/run.sh faults"]
 fn same_faults_without_a_broken_rule_pass() {
     let rounds = ALL.iter().flat_map(Proof::rounds).collect();
-    if let Some(outcome) = run_rounds(rounds, |options| options) {
-        assert!(outcome.violations.is_empty(), "{:#?}", outcome.violations);
-    }
+    let outcome = run_rounds(rounds, |options| options);
+    assert!(outcome.violations.is_empty(), "{:#?}", outcome.violations);
 }
 
 #[test]
-#[ignore = "minutes: just fault-proofs"]
+#[ignore = "minutes: tests/suites/run.sh faults"]
 fn acknowledgement_before_sync_is_detected() {
     ACKNOWLEDGED_BEFORE_SYNCED.assert_detected();
 }
 
 #[test]
-#[ignore = "minutes: just fault-proofs"]
+#[ignore = "minutes: tests/suites/run.sh faults"]
 fn unpersisted_vote_is_detected() {
     VOTE_NOT_PERSISTED.assert_detected();
 }
 
 #[test]
-#[ignore = "minutes: just fault-proofs"]
+#[ignore = "minutes: tests/suites/run.sh faults"]
 fn stale_read_is_detected() {
     STALE_READ.assert_detected();
 }
 
 #[test]
-#[ignore = "minutes: just fault-proofs"]
+#[ignore = "minutes: tests/suites/run.sh faults"]
 fn stale_read_on_a_joining_node_is_detected() {
     STALE_READ_OF_A_NEW_NODE.assert_detected();
 }
 
 #[test]
-#[ignore = "minutes: just fault-proofs"]
+#[ignore = "minutes: tests/suites/run.sh faults"]
 fn reused_lease_clock_is_detected() {
     LEASE_CLOCK_LIVES_ON.assert_detected();
 }
 
 #[test]
-#[ignore = "minutes: just fault-proofs"]
+#[ignore = "minutes: tests/suites/run.sh faults"]
 fn keepalive_by_a_deposed_leader_is_detected() {
     KEEPALIVE_UNCONFIRMED.assert_detected();
 }
 
 #[test]
-#[ignore = "minutes: just fault-proofs"]
+#[ignore = "minutes: tests/suites/run.sh faults"]
 fn lease_expiry_by_a_deposed_leader_is_detected() {
     FOREIGN_EXPIRY.assert_detected();
 }
 
 #[test]
-#[ignore = "minutes: just fault-proofs"]
+#[ignore = "minutes: tests/suites/run.sh faults"]
 fn retry_that_is_applied_twice_is_detected() {
     RETRY_APPLIED_TWICE.assert_detected();
 }
 
 #[test]
-#[ignore = "minutes: just fault-proofs"]
+#[ignore = "minutes: tests/suites/run.sh faults"]
 fn snapshot_without_a_table_is_detected() {
     SNAPSHOT_DROPS_TABLE.assert_detected();
 }
 
 #[test]
-#[ignore = "minutes: just fault-proofs"]
+#[ignore = "minutes: tests/suites/run.sh faults"]
 fn report_with_an_outdated_epoch_is_detected() {
     EPOCH_UNCHECKED.assert_detected();
 }
 
 #[test]
-#[ignore = "minutes: just fault-proofs"]
+#[ignore = "minutes: tests/suites/run.sh faults"]
 fn every_kind_of_fault_finds_no_violation() {
     run_with(&Args {
         seconds: Some(0),

@@ -2,7 +2,7 @@
 
 use std::process::{Command, Output, Stdio};
 
-use regent_harness::lacks;
+use regent_harness::require_programs;
 use regent_types::SessionName;
 use serde_json::{Value, json};
 
@@ -19,23 +19,15 @@ struct Namespace {
 }
 
 impl Namespace {
-    /// Creates a namespace, or reports the test as skipped if there is no cluster.
-    fn new(name: &str) -> Option<Self> {
-        let kubeconfig = std::env::var("REGENT_TEST_KUBECONFIG").ok();
-        let kubectl = Command::new("kubectl")
-            .arg("version")
-            .arg("--client")
-            .stdout(Stdio::null())
-            .status();
-        if lacks("kubernetes", kubeconfig.is_some() && kubectl.is_ok()) {
-            return None;
-        }
+    fn new(name: &str) -> Self {
+        require_programs(&["kubectl"]);
         let namespace = Self {
-            kubeconfig: kubeconfig.expect("`lacks` checked it"),
+            kubeconfig: std::env::var("REGENT_TEST_KUBECONFIG")
+                .expect("this test needs tests/suites/run.sh kubernetes"),
             name: format!("{name}-{}", std::process::id()),
         };
         namespace.kubectl(&["create", "namespace", &namespace.name]);
-        Some(namespace)
+        namespace
     }
 
     fn run(&self, args: &[&str]) -> Output {
@@ -148,34 +140,30 @@ impl Target for Namespace {
 }
 
 #[tokio::test]
-async fn kubernetes_killed_leader_does_not_cause_duplicate_starts() {
-    let Some(namespace) = Namespace::new("killed") else {
-        return;
-    };
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
+async fn killed_leader_does_not_cause_duplicate_starts() {
+    let namespace = Namespace::new("killed");
     scenarios::killed_leader_does_not_cause_duplicate_starts(&namespace).await;
 }
 
 #[tokio::test]
-async fn kubernetes_session_opens_through_every_node() {
-    let Some(namespace) = Namespace::new("opens") else {
-        return;
-    };
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
+async fn session_opens_through_every_node() {
+    let namespace = Namespace::new("opens");
     scenarios::session_opens_through_every_node(&namespace).await;
 }
 
 #[tokio::test]
-async fn kubernetes_programs_run_in_sessions() {
-    let Some(namespace) = Namespace::new("programs") else {
-        return;
-    };
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
+async fn programs_run_in_sessions() {
+    let namespace = Namespace::new("programs");
     scenarios::programs_run_in_sessions(&namespace).await;
 }
 
 #[tokio::test]
-async fn kubernetes_image_that_changes_its_user_serves_https() {
-    let Some(namespace) = Namespace::new("root") else {
-        return;
-    };
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
+async fn image_that_changes_its_user_serves_https() {
+    let namespace = Namespace::new("root");
     namespace.kubectl(&[
         "label",
         "namespace",
@@ -192,35 +180,31 @@ async fn kubernetes_image_that_changes_its_user_serves_https() {
 }
 
 #[tokio::test]
-async fn kubernetes_paths_of_copies_work_as_with_cp() {
-    let Some(namespace) = Namespace::new("copies") else {
-        return;
-    };
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
+async fn paths_of_copies_work_as_with_cp() {
+    let namespace = Namespace::new("copies");
     let scenarios = scenarios::session_scenarios(&namespace).await;
     scenarios.paths_work_as_with_cp(|_| None).await;
 }
 
 #[tokio::test]
-async fn kubernetes_logs_survive_failures() {
-    let Some(namespace) = Namespace::new("logs") else {
-        return;
-    };
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
+async fn logs_survive_failures() {
+    let namespace = Namespace::new("logs");
     scenarios::logs_survive_failures(&namespace).await;
 }
 
 #[tokio::test]
-async fn kubernetes_slow_start_does_not_delay_others() {
-    let Some(namespace) = Namespace::new("parallel") else {
-        return;
-    };
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
+async fn slow_start_does_not_delay_others() {
+    let namespace = Namespace::new("parallel");
     scenarios::slow_start_does_not_delay_others(&namespace).await;
 }
 
 #[tokio::test]
-async fn kubernetes_service_account_token_logs_in() {
-    let Some(namespace) = Namespace::new("jwt") else {
-        return;
-    };
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
+async fn service_account_token_logs_in() {
+    let namespace = Namespace::new("jwt");
     let raw = |path| serde_json::from_str::<Value>(&namespace.kubectl(&["get", "--raw", path])).unwrap();
     let spec = json!({
         "issuer": raw("/.well-known/openid-configuration")["issuer"], "keys": raw("/openid/v1/jwks"),

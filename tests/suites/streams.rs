@@ -15,7 +15,7 @@ mod templates;
 use std::path::{Path, PathBuf};
 
 use regent_client::Client;
-use regent_harness::{Dev, lacks, new_session, on_path, session_state};
+use regent_harness::{Dev, new_session, session_state};
 use regent_types::SessionName;
 use regent_types::session::{OpenSession, SessionState};
 use regent_types::template::Manifest;
@@ -23,11 +23,6 @@ use regent_types::template::Manifest;
 /// Returns the path of a file in `deploy`.
 fn deployed(file: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy").join(file)
-}
-
-/// Returns whether one of these programs is missing.
-fn lacks_programs(programs: &[&str]) -> bool {
-    programs.iter().any(|program| lacks(program, on_path(program)))
 }
 
 /// Starts a session of a template from `deploy/templates`, and waits until it runs.

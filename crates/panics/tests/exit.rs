@@ -1,5 +1,7 @@
 //! Tests panics in a child process. The child runs this test executable again.
 
+#![allow(clippy::unwrap_used, clippy::print_stderr, reason = "all of it is a test")]
+
 use std::process::Command;
 
 use regent_panics::{EXIT_CODE, Panicked, contain, exit_on_panic};
@@ -9,21 +11,28 @@ const PLACE: &str = "REGENT_TEST_PANIC";
 
 #[tokio::test]
 async fn only_uncontained_panics_end_the_process() {
-    if let Ok(place) = std::env::var(PLACE) {
-        exit_on_panic(|panic| eprintln!("{panic}"), || ());
-        let contained = contain(async {
-            tokio::task::yield_now().await;
-            panic!("in one request");
-        });
-        assert_eq!(
-            contained.await,
-            Err::<(), _>(Panicked("in one request".to_owned()))
-        );
-        if place == "task" {
-            let _ = tokio::spawn(async { panic!("in a task") }).await;
-        }
-        return;
+    match std::env::var(PLACE) {
+        Ok(place) => panic_in(&place).await,
+        Err(_) => check_exit_codes(),
     }
+}
+
+async fn panic_in(place: &str) {
+    exit_on_panic(|panic| eprintln!("{panic}"), || ());
+    let contained = contain(async {
+        tokio::task::yield_now().await;
+        panic!("in one request");
+    });
+    assert_eq!(
+        contained.await,
+        Err::<(), _>(Panicked("in one request".to_owned()))
+    );
+    if place == "task" {
+        let _ = tokio::spawn(async { panic!("in a task") }).await;
+    }
+}
+
+fn check_exit_codes() {
     let exit_code = |place| {
         let this = std::env::current_exe().unwrap();
         let child = Command::new(this).env(PLACE, place).output().unwrap();

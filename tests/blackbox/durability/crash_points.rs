@@ -41,13 +41,16 @@ pub(crate) fn rounds() -> usize {
 }
 
 #[tokio::test]
+#[ignore = "needs strace"]
 async fn crashed_or_damaged_log_loses_no_confirmed_write() {
-    if let Ok(task) = std::env::var(CHILD) {
-        return run_child(&task).await;
+    match std::env::var(CHILD) {
+        Ok(task) => run_child(&task).await,
+        Err(_) => crash_and_damage_the_log().await,
     }
-    if strace::is_missing() {
-        return;
-    }
+}
+
+async fn crash_and_damage_the_log() {
+    strace::require();
     // The in-memory log defines the expected contents.
     let states = expected().await;
     let work = Workspace::new();
@@ -100,10 +103,9 @@ async fn crashed_or_damaged_log_loses_no_confirmed_write() {
 }
 
 #[tokio::test]
+#[ignore = "needs strace"]
 async fn crashed_or_damaged_node_loses_no_acknowledged_write() {
-    if strace::is_missing() {
-        return;
-    }
+    strace::require();
     let mut dev = Dev::single();
     let ledger = Ledger::new(&dev);
     ledger.write_some(&[0], 1).await;
@@ -425,7 +427,7 @@ fn keep(image: &Image, place: &Path) {
 fn child_command() -> Vec<String> {
     let program = std::env::current_exe().unwrap().display().to_string();
     let test = "durability::crash_points::crashed_or_damaged_log_loses_no_confirmed_write";
-    [&program, "--exact", test, "--nocapture"]
+    [&program, "--exact", test, "--ignored", "--nocapture"]
         .map(str::to_owned)
         .to_vec()
 }

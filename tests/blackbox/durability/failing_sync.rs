@@ -14,10 +14,9 @@ use crate::durability::ledger::{Ledger, Outcome, same_digest_everywhere, serves}
 const WRITES: usize = 20;
 
 #[tokio::test]
+#[ignore = "needs strace"]
 async fn failing_disk_stops_only_its_own_node() {
-    if strace::is_missing() {
-        return;
-    }
+    strace::require();
     let mut dev = Dev::start();
     let ledger = Ledger::new(&dev);
     let load = ledger.load(&[0, 1, 2]);
@@ -54,10 +53,9 @@ async fn failing_disk_stops_only_its_own_node() {
 
 /// Two of three nodes are left, so every write needs both to sync it, and one of them cannot.
 #[tokio::test]
+#[ignore = "needs strace"]
 async fn failed_sync_acknowledges_nothing() {
-    if strace::is_missing() {
-        return;
-    }
+    strace::require();
     let mut dev = Dev::start();
     let ledger = Ledger::new(&dev);
     for leads in [false, true] {

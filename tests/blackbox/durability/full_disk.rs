@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use regent_harness::{Dev, eventually, is_alive, lacks};
+use regent_harness::{Dev, eventually, is_alive};
 use regent_types::template::Manifest;
 use rustix::process::Signal;
 use serde_json::json;
@@ -23,14 +23,11 @@ const MORE_ROOM: u64 = 64 << 20;
 const WRITES: usize = 20;
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn node_stops_on_full_disk_and_returns_with_more_space() {
     let folder = tempfile::Builder::new().prefix("regent-test-").tempdir().unwrap();
     let data = folder.path().join(format!("node-{}", SMALL + 1));
     let mount = Tmpfs::mount(&data, ROOM);
-    if lacks("mount", mount.is_some()) {
-        return;
-    }
-    let mount = mount.expect("the file system is mounted");
     let mut dev = Dev::start_in(folder, &[]);
     let ledger = Ledger::new(&dev);
     ledger.write_some(&[0, 1, 2], WRITES).await;
@@ -132,14 +129,14 @@ fn last_log_line(dev: &Dev, node: usize) -> String {
 struct Tmpfs(PathBuf);
 
 impl Tmpfs {
-    /// Returns `None` if this process is not allowed to mount.
-    fn mount(at: &Path, bytes: u64) -> Option<Self> {
+    fn mount(at: &Path, bytes: u64) -> Self {
         std::fs::create_dir(at).unwrap();
         let size = format!("size={bytes},mode=700");
-        run(Command::new("mount")
+        let is_mounted = run(Command::new("mount")
             .args(["-t", "tmpfs", "-o", &size, "regent-test"])
-            .arg(at))
-        .then(|| Self(at.to_owned()))
+            .arg(at));
+        assert!(is_mounted, "this test needs root, to mount a tmpfs");
+        Self(at.to_owned())
     }
 
     fn grow(&self, bytes: u64) {

@@ -8,10 +8,9 @@ use regent_harness::{Dev, eventually};
 use crate::durability::ledger::{Ledger, serves};
 
 #[tokio::test]
+#[ignore = "needs strace"]
 async fn hung_disk_is_reported_and_its_node_hands_over() {
-    if strace::is_missing() {
-        return;
-    }
+    strace::require();
     let dev = Dev::start();
     let ledger = Ledger::new(&dev);
     let victim = dev.leader().await;

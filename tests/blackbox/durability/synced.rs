@@ -28,10 +28,9 @@ struct Slow {
 }
 
 #[tokio::test]
+#[ignore = "needs strace"]
 async fn write_is_acknowledged_after_quorum_sync() {
-    if strace::is_missing() {
-        return;
-    }
+    strace::require();
     let dev = Dev::start();
     let wish: CreateSession = serde_json::from_value(json!({
         "template": "sleep", "whenFull": "queue", "placement": { "region": "nowhere" }

@@ -48,18 +48,22 @@ pub(crate) struct TestCluster {
 }
 
 impl TestCluster {
-    /// Starts a cluster with a single agent process.
+    /// Starts one node and a single agent process.
     pub(crate) async fn with_single_agent(target: &impl Target, flags: &[&str]) -> Self {
-        let mut dev = Dev::start();
+        Self::on(Dev::single(), target, flags).await
+    }
+
+    /// Adds a single agent process to a cluster.
+    pub(crate) async fn on(mut dev: Dev, target: &impl Target, flags: &[&str]) -> Self {
         let all = all_flags(target, flags);
         let all: Vec<&str> = all.iter().map(String::as_str).collect();
         let index = dev.add_agent(AGENT, &all).await;
         Self::ready(target, dev, vec![index]).await
     }
 
-    /// Starts a cluster with three replicas of the agent.
+    /// Starts one node and three replicas of the agent.
     pub(crate) async fn with_replicas(target: &impl Target) -> Self {
-        let mut dev = Dev::start();
+        let mut dev = Dev::single();
         let all = all_flags(target, &[]);
         let all: Vec<&str> = all.iter().map(String::as_str).collect();
         let processes = dev.add_replicas(AGENT, &REPLICAS, &all).await;

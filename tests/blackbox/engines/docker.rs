@@ -75,22 +75,23 @@ impl Target for Engine {
 }
 
 #[tokio::test]
+#[ignore = "needs root and Docker"]
 async fn docker_agent_restart_keeps_sessions() {
-    let Some(engine) = Engine::own("docker_agent_restart_keeps_sessions") else {
-        return;
-    };
+    let engine = Engine::start();
     scenarios::agent_restart_keeps_sessions(&engine).await;
 }
 
 /// `regent dev --runtime docker` runs, hibernates and wakes the demo. `dev` removes all containers, volumes and networks
 /// when it ends, even if the agent was killed before.
 #[tokio::test]
+#[ignore = "needs root and Docker"]
 async fn dev_runs_the_demo_in_docker_and_removes_it() {
-    let Some(engine) = Engine::own("dev_runs_the_demo_in_docker_and_removes_it") else {
-        return;
-    };
+    let engine = Engine::start();
     for kill_the_agent in [false, true] {
-        let mut dev = Dev::start_with_env(&["--runtime", "docker"], &[("DOCKER_HOST", &engine.host)]);
+        let mut dev = Dev::start_with_env(
+            &["--nodes", "1", "--runtime", "docker"],
+            &[("DOCKER_HOST", &engine.host)],
+        );
         let client = dev.client();
         let session = client.create_session(&new_session("demo")).await.unwrap();
         let running = session_state(&client, &session.name, SessionState::Running).await;

@@ -51,10 +51,9 @@ fn deployment_files_do_not_enable_plain_text() {
 }
 
 #[tokio::test]
+#[ignore = "needs root and Docker"]
 async fn image_runs_a_node_unprivileged_and_read_only() {
-    let Some(engine) = Engine::shared("image_runs_a_node_unprivileged_and_read_only") else {
-        return;
-    };
+    let engine = &Engine::start();
     build(&engine.host);
     let folder = tempfile::tempdir().unwrap();
     let config = cluster_folder(folder.path(), &node_flags()).join("node-1");

@@ -4,7 +4,7 @@
 use std::time::Instant;
 
 use regent_harness::sessions::Scenarios;
-use regent_harness::{eventually, session_state};
+use regent_harness::{Dev, eventually, session_state};
 use regent_types::agent::AgentStatus;
 use regent_types::session::{Session, SessionState};
 use serde_json::json;
@@ -175,7 +175,7 @@ pub(crate) async fn slow_start_does_not_delay_others(target: &impl Target) {
 
 /// Browsers open a session through every node, also through those to which its agent is not connected.
 pub(crate) async fn session_opens_through_every_node(target: &impl Target) {
-    let cluster = TestCluster::with_single_agent(target, &[]).await;
+    let cluster = TestCluster::on(Dev::start(), target, &[]).await;
     let template = serde_json::from_str(&page_template("regent-test:1")).unwrap();
     cluster.client.create_template(&template).await.unwrap();
     let created = cluster
@@ -196,7 +196,8 @@ pub(crate) async fn session_opens_through_every_node(target: &impl Target) {
     stop_sessions(&cluster, target, &[session]).await;
 }
 
-/// The image of `tests/support/docker/add-root-init.sh` runs from a template that says nothing about security, if `flags` let the agent
+/// The image of `tests/support/docker/add-root-init.sh` runs from a template that says nothing about security, if `flags`
+/// let the agent
 /// allow it. Its server has no capabilities left.
 pub(crate) async fn image_that_changes_its_user_serves_https(target: &impl Target, flags: &[&str]) {
     let cluster = TestCluster::with_single_agent(target, flags).await;
@@ -249,7 +250,7 @@ pub(crate) async fn logs_survive_failures(target: &impl Target) {
 }
 
 pub(crate) async fn session_scenarios(target: &impl Target) -> Scenarios {
-    let mut cluster = TestCluster::with_single_agent(target, &[]).await;
+    let mut cluster = TestCluster::on(Dev::start(), target, &[]).await;
     // The agent of `regent dev` could run this template, too.
     cluster.dev.kill_agent(0);
     cluster

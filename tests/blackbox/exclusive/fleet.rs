@@ -3,7 +3,6 @@
 //! Cases run side by side, each on a [`Pair`] of agents. At most half of the agents then fail, so replacements do not pause.
 
 use std::cell::{Cell, RefCell};
-use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
@@ -12,8 +11,7 @@ use regent_client::Client;
 use regent_harness::copies::Copies;
 use regent_harness::network::{Cut, Network};
 use regent_harness::{
-    Dev, WAIT_TIMEOUT, eventually, eventually_or, has_sandbox, lacks, lifeline, processes_mentioning, regent,
-    send,
+    Dev, WAIT_TIMEOUT, eventually, eventually_or, lifeline, processes_mentioning, regent, send,
 };
 use regent_types::agent::AgentStatus;
 use regent_types::session::{CreateSession, Session, SessionState};
@@ -48,16 +46,10 @@ pub(crate) struct Fleet {
 }
 
 impl Fleet {
-    /// Starts the nodes, with room for this number of agents. Moves the thread into the nodes' network namespace. Returns
-    /// `None` if the test is skipped.
-    pub(crate) async fn start(agents: usize, nodes: Nodes) -> Option<Self> {
+    /// Starts the nodes, with room for this number of agents. Moves the thread into the nodes' network namespace.
+    pub(crate) async fn start(agents: usize, nodes: Nodes) -> Self {
+        crate::isolation::require_sandbox_for_regent();
         let network = Network::new(agents + 1);
-        // The sessions of an agent with root run as other users.
-        let is_executable = std::fs::metadata(regent()).unwrap().mode() & 0o005 == 0o005;
-        if lacks("netns", network.is_ok()) || lacks("sandbox", has_sandbox() && is_executable) {
-            return None;
-        }
-        let network = network.unwrap();
         network.inside(CONTROL_HOST).enter();
         let count = if nodes == Nodes::Three { 3 } else { 1 };
         let mut dev = Dev::start_with(&["--nodes", &count.to_string()]);
@@ -83,13 +75,13 @@ impl Fleet {
         assert!(client.all_agents().await.unwrap().is_empty(), "{deleted:?}");
         let copies = Copies::record(&dev.path().join("copies"));
         apply_template(&client, json!({ "command": copies.command("bash") })).await;
-        Some(Self {
+        Self {
             dev,
             client,
             copies,
             network,
             used_hosts: Cell::new(1),
-        })
+        }
     }
 
     /// Starts the agents of a case. The spare one is cordoned until [`Pair::allow_move`].

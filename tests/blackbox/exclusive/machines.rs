@@ -31,10 +31,9 @@ impl Fault {
 }
 
 #[tokio::test]
+#[ignore = "needs root and the sandbox"]
 async fn session_moves_only_after_its_old_copy_has_ended() {
-    let Some(fleet) = Fleet::start(6, Nodes::One).await else {
-        return;
-    };
+    let fleet = Fleet::start(6, Nodes::One).await;
     tokio::join!(
         partition(&fleet, Cut::Both),
         process_faults(&fleet, [Fault::Frozen; 3]),

@@ -7,10 +7,9 @@ use rustix::process::Signal;
 use super::fleet::{Fleet, Nodes, Pair, SHORT};
 
 #[tokio::test]
+#[ignore = "needs root and the sandbox"]
 async fn agent_lost_waits_unless_the_machine_is_off() {
-    let Some(fleet) = Fleet::start(4, Nodes::OneWithShortHeartbeats).await else {
-        return;
-    };
+    let fleet = Fleet::start(4, Nodes::OneWithShortHeartbeats).await;
     tokio::join!(lost(&fleet), powered_off(&fleet));
 }
 

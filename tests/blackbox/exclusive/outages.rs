@@ -13,10 +13,9 @@ use tokio::time::sleep;
 use super::fleet::{Fleet, Nodes, Pair, SHORT, runs};
 
 #[tokio::test]
+#[ignore = "needs root and the sandbox"]
 async fn restarted_agent_continues_to_renew_the_lease() {
-    let Some(fleet) = Fleet::start(2, Nodes::One).await else {
-        return;
-    };
+    let fleet = Fleet::start(2, Nodes::One).await;
     let pair = with_all_policies(&fleet, &["--host-timeout", "15s"]).await;
     send(pair.first.agent(), Signal::KILL);
     pair.first.start_agent();
@@ -24,10 +23,9 @@ async fn restarted_agent_continues_to_renew_the_lease() {
 }
 
 #[tokio::test]
+#[ignore = "needs root and the sandbox"]
 async fn only_exclusive_stops_without_a_quorum() {
-    let Some(fleet) = Fleet::start(2, Nodes::Three).await else {
-        return;
-    };
+    let fleet = Fleet::start(2, Nodes::Three).await;
     let pair = fleet.pair("exclusive", SHORT).await;
     pair.create("wait", json!({})).await;
     let before = pair.create_exclusive().await;
@@ -40,10 +38,9 @@ async fn only_exclusive_stops_without_a_quorum() {
 }
 
 #[tokio::test]
+#[ignore = "needs root and the sandbox"]
 async fn nothing_moves_while_most_agents_are_offline() {
-    let Some(fleet) = Fleet::start(3, Nodes::OneWithShortHeartbeats).await else {
-        return;
-    };
+    let fleet = Fleet::start(3, Nodes::OneWithShortHeartbeats).await;
     let other = fleet.machine("other", &[], Vec::new()).await;
     send(other.agent(), Signal::KILL);
     let pair = fleet.pair("exclusive", SHORT).await;

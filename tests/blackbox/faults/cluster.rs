@@ -24,7 +24,7 @@ use rustix::process::Signal;
 use serde_json::json;
 
 use crate::faults::node_table::{NodeInfo, NodeTable};
-use crate::faults::plan::Plan;
+use crate::faults::plan::{Change, Plan};
 use crate::faults::proxy::{LinkDelay, Proxy};
 use crate::faults::workload::sessions::{HOST_LOST, effects_file};
 
@@ -42,12 +42,7 @@ pub(crate) const SNAPSHOT_INTERVAL: u64 = 400;
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Path of libfaketime on Debian.
-const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
-
-/// Returns whether this machine can change the wall clock of a process.
-pub(crate) fn has_faketime() -> bool {
-    Path::new(FAKETIME).is_file()
-}
+pub(crate) const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 
 /// Expected state of a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

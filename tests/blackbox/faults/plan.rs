@@ -115,15 +115,6 @@ pub(crate) struct Plan {
     /// Allows faults that move wall clocks.
     pub(crate) clocks: bool,
     pub(crate) change: Change,
-    /// Faults that need a missing tool are left out.
-    pub(crate) capabilities: Capabilities,
-}
-
-/// Optional tools of this machine.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Capabilities {
-    pub(crate) strace: bool,
-    pub(crate) faketime: bool,
 }
 
 /// A [`Fault`] without its parameters, so that the kinds can be shuffled.
@@ -215,7 +206,7 @@ impl Kind {
 
 impl Plan {
     /// Derives a plan from a seed. Without `nodes`, the cluster has three nodes, or sometimes five.
-    pub(crate) fn new(seed: u64, nodes: Option<usize>, capabilities: Capabilities) -> Self {
+    pub(crate) fn new(seed: u64, nodes: Option<usize>) -> Self {
         let mut random = StdRng::seed_from_u64(seed);
         let five = random.random_bool(0.2);
         let nodes = nodes.unwrap_or(if five { 5 } else { 3 });
@@ -223,9 +214,8 @@ impl Plan {
             seed,
             nodes,
             proxied: random.random_bool(0.5),
-            clocks: random.random_bool(0.5) && capabilities.faketime,
+            clocks: random.random_bool(0.5),
             change: Change::Members,
-            capabilities,
         }
     }
 
@@ -276,7 +266,6 @@ impl Plan {
         let is_possible = |kind: &Kind| match kind {
             Kind::Delay => self.proxied,
             Kind::ClockJump => self.clocks,
-            Kind::SlowDisk | Kind::FailingSync => self.capabilities.strace,
             Kind::Join | Kind::Leave | Kind::Replace => self.change == Change::Members,
             _ => true,
         };
@@ -362,13 +351,9 @@ pub(crate) fn random_seed() -> u64 {
 
 #[test]
 fn seed_determines_rounds_and_each_kind_occurs_once() {
-    let capabilities = Capabilities {
-        strace: true,
-        faketime: true,
-    };
     for seed in 0..50 {
-        let plan = Plan::new(seed, None, capabilities);
-        let again = Plan::new(seed, None, capabilities);
+        let plan = Plan::new(seed, None);
+        let again = Plan::new(seed, None);
         assert_eq!(plan, again);
         let kinds = plan.kinds().len() as u64;
         let mut firsts = Vec::new();

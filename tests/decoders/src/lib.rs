@@ -1,6 +1,6 @@
 //! Test functions for all decoders of untrusted or stored bytes.
 //!
-//! Fuzz targets (`tests/decoders/fuzz`) and property tests (`tests/properties.rs`) call the same functions. Each function
+//! Fuzz targets (`tests/decoders/fuzz`) and property tests (`tests/properties`) call the same functions. Each function
 //! accepts any bytes and panics if a decoder violates one of these rules:
 //!
 //! - It never panics. It rejects invalid input with a short message.

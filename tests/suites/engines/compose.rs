@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 
 use regent_client::{Client, Trust};
 use regent_harness::docker::Engine;
-use regent_harness::{eventually, lacks};
+use regent_harness::{eventually, require_programs};
 
 use crate::engines::deployment::{
     ADMIN_TOKEN, assert_session_opens, assert_tls_only, cluster_folder, create_running_session, deploy,
@@ -103,24 +103,11 @@ fn output_of(command: &mut Command) -> String {
     String::from_utf8(output.stdout).unwrap().trim().to_owned()
 }
 
-/// Returns whether docker-compose is missing, and reports the test as skipped then.
-fn is_compose_missing() -> bool {
-    let version = Command::new("docker-compose")
-        .arg("version")
-        .stdout(Stdio::null())
-        .status();
-    lacks("docker-compose", version.is_ok_and(|status| status.success()))
-}
-
 #[tokio::test]
 #[ignore = "minutes: tests/suites/run.sh engines"]
 async fn compose_runs_a_cluster_and_removes_it() {
-    if is_compose_missing() {
-        return;
-    }
-    let Some(engine) = Engine::shared("compose_runs_a_cluster_and_removes_it") else {
-        return;
-    };
+    require_programs(&["docker-compose"]);
+    let engine = &Engine::start();
     image::build(&engine.host);
     let folder = tempfile::tempdir().unwrap();
     let project = Project {
@@ -174,12 +161,8 @@ async fn compose_runs_a_cluster_and_removes_it() {
 #[tokio::test]
 #[ignore = "minutes: tests/suites/run.sh engines"]
 async fn compose_replaces_a_lost_node_and_recovers_from_one_volume() {
-    if is_compose_missing() {
-        return;
-    }
-    let Some(engine) = Engine::shared("compose_replaces_a_lost_node_and_recovers_from_one_volume") else {
-        return;
-    };
+    require_programs(&["docker-compose"]);
+    let engine = &Engine::start();
     image::build(&engine.host);
     let folder = tempfile::tempdir().unwrap();
     std::os::unix::fs::symlink(deploy(""), folder.path().join("deploy")).unwrap();

@@ -4,7 +4,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::process::{Command, Stdio};
 
 use regent_harness::docker::{Engine, OUT_OF_MEMORY_ATTEMPTS};
-use regent_harness::{eventually, lacks, regent, restrict, session_state};
+use regent_harness::{eventually, regent, require_programs, restrict, session_state};
 use regent_types::agent::AgentStatus;
 use regent_types::session::SessionState;
 use serde_json::json;
@@ -14,28 +14,22 @@ use crate::engines::scenarios;
 
 #[tokio::test]
 #[ignore = "minutes: tests/suites/run.sh engines"]
-async fn docker_session_opens_through_every_node() {
-    let Some(engine) = Engine::own("docker_session_opens_through_every_node") else {
-        return;
-    };
+async fn session_opens_through_every_node() {
+    let engine = Engine::start();
     scenarios::session_opens_through_every_node(&engine).await;
 }
 
 #[tokio::test]
 #[ignore = "minutes: tests/suites/run.sh engines"]
-async fn docker_programs_run_in_sessions() {
-    let Some(engine) = Engine::own("docker_programs_run_in_sessions") else {
-        return;
-    };
+async fn programs_run_in_sessions() {
+    let engine = Engine::start();
     scenarios::programs_run_in_sessions(&engine).await;
 }
 
 #[tokio::test]
 #[ignore = "minutes: tests/suites/run.sh engines"]
-async fn docker_image_that_changes_its_user_serves_https() {
-    let Some(engine) = Engine::own("docker_image_that_changes_its_user_serves_https") else {
-        return;
-    };
+async fn image_that_changes_its_user_serves_https() {
+    let engine = Engine::start();
     let build = r#"docker export "$(docker create regent-test:1 true)" | tar -x -C "$1"
         tests/support/docker/add-root-init.sh "$1"
         tar -c -C "$1" . | docker import --change 'ENTRYPOINT ["/start"]' - regent-test-root:1"#;
@@ -58,10 +52,8 @@ async fn docker_image_that_changes_its_user_serves_https() {
 
 #[tokio::test]
 #[ignore = "minutes: tests/suites/run.sh engines"]
-async fn docker_copies_work_as_with_cp_and_need_no_shell() {
-    let Some(engine) = Engine::own("docker_copies_work_as_with_cp_and_need_no_shell") else {
-        return;
-    };
+async fn copies_work_as_with_cp_and_need_no_shell() {
+    let engine = Engine::start();
     let scenarios = scenarios::session_scenarios(&engine).await;
     let docker_cp = |session: &str| {
         let container = engine.running(&session.parse().unwrap()).remove(0).0;
@@ -85,10 +77,8 @@ async fn docker_copies_work_as_with_cp_and_need_no_shell() {
 
 #[tokio::test]
 #[ignore = "minutes: tests/suites/run.sh engines"]
-async fn docker_slow_readers_and_children_are_handled() {
-    let Some(engine) = Engine::own("docker_slow_readers_and_children_are_handled") else {
-        return;
-    };
+async fn slow_readers_and_children_are_handled() {
+    let engine = Engine::start();
     let scenarios = scenarios::session_scenarios(&engine).await;
     scenarios.children_do_not_keep_exec_open().await;
     scenarios.slow_reader_is_told_of_lost_lines().await;
@@ -96,34 +86,29 @@ async fn docker_slow_readers_and_children_are_handled() {
 
 #[tokio::test]
 #[ignore = "minutes: tests/suites/run.sh engines"]
-async fn docker_logs_survive_failures() {
-    let Some(engine) = Engine::own("docker_logs_survive_failures") else {
-        return;
-    };
+async fn logs_survive_failures() {
+    let engine = Engine::start();
     scenarios::logs_survive_failures(&engine).await;
 }
 
 #[tokio::test]
 #[ignore = "minutes: tests/suites/run.sh engines"]
-async fn docker_commands_for_an_offline_agent_are_executed_later() {
-    let name = "docker_commands_for_an_offline_agent_are_executed_later";
-    let Some(engine) = Engine::own(name) else { return };
+async fn commands_for_an_offline_agent_are_executed_later() {
+    let engine = Engine::start();
     scenarios::commands_for_an_offline_agent_are_executed_later(&engine).await;
 }
 
 #[tokio::test]
 #[ignore = "minutes: tests/suites/run.sh engines"]
-async fn docker_killed_leader_does_not_cause_duplicate_starts() {
-    let name = "docker_killed_leader_does_not_cause_duplicate_starts";
-    let Some(engine) = Engine::own(name) else { return };
+async fn killed_leader_does_not_cause_duplicate_starts() {
+    let engine = Engine::start();
     scenarios::killed_leader_does_not_cause_duplicate_starts(&engine).await;
 }
 
 #[tokio::test]
 #[ignore = "minutes: tests/suites/run.sh engines"]
-async fn docker_slow_start_does_not_delay_others() {
-    let name = "docker_slow_start_does_not_delay_others";
-    let Some(engine) = Engine::own(name) else { return };
+async fn slow_start_does_not_delay_others() {
+    let engine = Engine::start();
     scenarios::slow_start_does_not_delay_others(&engine).await;
 }
 
@@ -131,9 +116,7 @@ async fn docker_slow_start_does_not_delay_others() {
 #[tokio::test]
 #[ignore = "minutes: tests/suites/run.sh engines"]
 async fn sessions_restart_after_an_engine_restart() {
-    let Some(engine) = Engine::own("sessions_restart_after_an_engine_restart") else {
-        return;
-    };
+    let engine = Engine::start();
     let cluster = TestCluster::with_single_agent(&engine, &[]).await;
     let sessions = scenarios::run_sessions(&cluster, 2).await;
     for (round, signal) in ["TERM", "KILL"].into_iter().enumerate() {
@@ -158,9 +141,7 @@ async fn sessions_restart_after_an_engine_restart() {
 #[tokio::test]
 #[ignore = "minutes: tests/suites/run.sh engines"]
 async fn user_sees_why_a_container_ended() {
-    let Some(engine) = Engine::own("user_sees_why_a_container_ended") else {
-        return;
-    };
+    let engine = Engine::start();
     let cluster = TestCluster::with_single_agent(&engine, &[]).await;
     let resources = json!({ "cpu": "10m", "memory": "16Mi" });
     let script = |script: &str| {
@@ -217,16 +198,8 @@ async fn user_sees_why_a_container_ended() {
 #[tokio::test]
 #[ignore = "minutes: tests/suites/run.sh engines"]
 async fn agent_runs_unprivileged_in_the_sockets_group() {
-    let name = "agent_runs_unprivileged_in_the_sockets_group";
-    let Some(engine) = Engine::own(name) else { return };
-    let has_setpriv = Command::new("setpriv")
-        .arg("--version")
-        .stdout(Stdio::null())
-        .status()
-        .is_ok();
-    if lacks("docker", has_setpriv) {
-        return;
-    }
+    let engine = Engine::start();
+    require_programs(&["setpriv"]);
     let mut cluster = TestCluster::with_single_agent(&engine, &[]).await;
     // Stop the agent and run the same command as the user `nobody`, which becomes the owner of the agent's files.
     let index = cluster.processes[0];

@@ -71,9 +71,7 @@ fn leaders(agent: &Value) -> Vec<String> {
 #[tokio::test]
 #[ignore = "minutes: tests/suites/run.sh engines"]
 async fn fault_4_swarm_stack_elects_one_leader_after_each_failure() {
-    let Some(engine) = Engine::own("fault_4_swarm_stack_elects_one_leader_after_each_failure") else {
-        return;
-    };
+    let engine = Engine::start();
     image::build(&engine.host);
     let folder = tempfile::tempdir().unwrap();
     let cluster = cluster_folder(folder.path(), &node_flags());

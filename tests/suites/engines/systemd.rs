@@ -4,7 +4,7 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::path::Path;
 use std::process::{Child, ChildStdin, Command, Stdio};
 
-use regent_harness::{eventually, lacks, regent};
+use regent_harness::{eventually, regent};
 use serde_json::Value;
 
 use crate::engines::deployment::{deploy, manual_commands};
@@ -35,8 +35,8 @@ impl Drop for Machine {
 }
 
 impl Machine {
-    /// Starts a machine, or reports the test as skipped if this host cannot run one.
-    fn start() -> Option<Self> {
+    /// Starts a machine. Panics if this host cannot run one.
+    fn start() -> Self {
         let folder = tempfile::Builder::new()
             .prefix("regent-systemd")
             .tempdir()
@@ -57,15 +57,14 @@ impl Machine {
             let mut error = String::new();
             let mut errors = script.stderr.take().expect("it is piped");
             errors.read_to_string(&mut error).unwrap();
-            eprintln!("{}", error.trim());
+            panic!("this test needs root and systemd: {error}");
         }
-        let machine = Self {
+        Self {
             pid: pid.trim().to_owned(),
             control: script.stdin.take(),
             script,
             _folder: folder,
-        };
-        (!lacks("systemd-machine", !machine.pid.is_empty())).then_some(machine)
+        }
     }
 
     /// Runs a shell script in the machine. Returns its output, or all output with errors if it fails.
@@ -119,9 +118,7 @@ impl Machine {
 #[tokio::test]
 #[ignore = "minutes: tests/suites/run.sh engines"]
 async fn systemd_runs_a_node_and_an_agent() {
-    let Some(machine) = Machine::start() else {
-        return;
-    };
+    let machine = Machine::start();
     machine.sh("mkdir -p deploy/systemd; ln -s /usr/local/bin/regent .");
     for file in [
         "node.toml",

@@ -7,7 +7,7 @@ use regent_harness::copies::{Copies, uptime};
 use regent_harness::disk::FreezableDisk;
 use regent_harness::docker::Engine;
 use regent_harness::network::Cut;
-use regent_harness::{Dev, lacks, send};
+use regent_harness::{Dev, send};
 use rustix::process::Signal;
 use serde_json::json;
 
@@ -17,9 +17,7 @@ use crate::exclusive::machines::{Fault, partition, process_faults};
 #[tokio::test]
 #[ignore = "minutes: tests/suites/run.sh failover"]
 async fn power_loss_partitions_and_a_late_start() {
-    let Some(fleet) = Fleet::start(8, Nodes::One).await else {
-        return;
-    };
+    let fleet = Fleet::start(8, Nodes::One).await;
     tokio::join!(
         power_loss(&fleet),
         partition(&fleet, Cut::Sending),
@@ -32,9 +30,7 @@ async fn power_loss_partitions_and_a_late_start() {
 #[ignore = "minutes: tests/suites/run.sh failover"]
 async fn every_fault_of_agent_shim_and_watchdog() {
     for agent in Fault::ALL {
-        let Some(fleet) = Fleet::start(18, Nodes::One).await else {
-            return;
-        };
+        let fleet = Fleet::start(18, Nodes::One).await;
         let faults = Fault::ALL.map(|shim| Fault::ALL.map(|watchdog| [agent, shim, watchdog]));
         join_all(
             faults
@@ -49,14 +45,8 @@ async fn every_fault_of_agent_shim_and_watchdog() {
 #[tokio::test]
 #[ignore = "minutes: tests/suites/run.sh failover"]
 async fn session_leaves_a_hung_disk() {
-    let Some(fleet) = Fleet::start(2, Nodes::One).await else {
-        return;
-    };
-    let disk = FreezableDisk::mount(&fleet.folder_of("disk-first"));
-    if lacks("loop", disk.is_some()) {
-        return;
-    }
-    let mut disk = disk.unwrap();
+    let fleet = Fleet::start(2, Nodes::One).await;
+    let mut disk = FreezableDisk::mount(&fleet.folder_of("disk-first"));
     let pair = fleet.pair_with_prefix("disk", SHORT, disk.prefix()).await;
     pair.create_exclusive().await;
     disk.freeze();
@@ -68,9 +58,7 @@ async fn session_leaves_a_hung_disk() {
 #[tokio::test]
 #[ignore = "minutes: tests/suites/run.sh failover"]
 async fn container_moves_only_after_it_has_ended() {
-    let Some(engine) = Engine::own("container_moves_only_after_it_has_ended") else {
-        return;
-    };
+    let engine = Engine::start();
     let mut dev = Dev::start_with(&["--nodes", "1"]);
     let (client, copies) = (dev.client(), Copies::record(&dev.path().join("copies")));
     let mount = json!({ "name": "copies", "hostPath": copies.folder(), "mountPath": copies.folder() });

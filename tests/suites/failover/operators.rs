@@ -11,9 +11,7 @@ use crate::exclusive::operators::without_agent;
 #[tokio::test]
 #[ignore = "minutes: tests/suites/run.sh failover"]
 async fn delete_drain_revoke_and_name_reuse_wait() {
-    let Some(fleet) = Fleet::start(12, Nodes::One).await else {
-        return;
-    };
+    let fleet = Fleet::start(12, Nodes::One).await;
     tokio::join!(
         deleted(&fleet),
         drained(&fleet, "drained", None),

@@ -19,9 +19,7 @@ const PAST_DEFAULT_TIMEOUT: Duration = Duration::from_secs(65);
 #[tokio::test]
 #[ignore = "minutes: tests/suites/run.sh failover"]
 async fn programs_survive_23_s_without_their_agent() {
-    let Some(fleet) = Fleet::start(2, Nodes::One).await else {
-        return;
-    };
+    let fleet = Fleet::start(2, Nodes::One).await;
     let pair = with_all_policies(&fleet, &[]).await;
     send(pair.first.agent(), Signal::KILL);
     sleep(Duration::from_secs(23)).await;
@@ -32,9 +30,7 @@ async fn programs_survive_23_s_without_their_agent() {
 #[tokio::test]
 #[ignore = "minutes: tests/suites/run.sh failover"]
 async fn programs_survive_a_change_of_replica() {
-    let Some(fleet) = Fleet::start(2, Nodes::One).await else {
-        return;
-    };
+    let fleet = Fleet::start(2, Nodes::One).await;
     let pair = with_all_policies(&fleet, &["--replica", "one"]).await;
     let second = pair
         .first
@@ -55,9 +51,7 @@ async fn programs_survive_a_change_of_replica() {
 #[tokio::test]
 #[ignore = "minutes: tests/suites/run.sh failover"]
 async fn programs_survive_a_frozen_node() {
-    let Some(fleet) = Fleet::start(2, Nodes::Three).await else {
-        return;
-    };
+    let fleet = Fleet::start(2, Nodes::Three).await;
     let _pair = with_all_policies(&fleet, &[]).await;
     // One of them is the leader, and one has the connection of the agent.
     for node in &fleet.dev.file.nodes {
@@ -70,9 +64,7 @@ async fn programs_survive_a_frozen_node() {
 #[tokio::test]
 #[ignore = "minutes: tests/suites/run.sh failover"]
 async fn programs_survive_30_s_without_a_quorum() {
-    let Some(fleet) = Fleet::start(2, Nodes::Three).await else {
-        return;
-    };
+    let fleet = Fleet::start(2, Nodes::Three).await;
     let _pair = with_all_policies(&fleet, &[]).await;
     without_quorum(&fleet, sleep(Duration::from_secs(30))).await;
     assert_uninterrupted(&fleet, &POLICIES, PAST_DEFAULT_TIMEOUT).await;
@@ -81,9 +73,7 @@ async fn programs_survive_30_s_without_a_quorum() {
 #[tokio::test]
 #[ignore = "minutes: tests/suites/run.sh failover"]
 async fn only_exclusive_restarts_after_120_s_without_a_quorum() {
-    let Some(fleet) = Fleet::start(2, Nodes::Three).await else {
-        return;
-    };
+    let fleet = Fleet::start(2, Nodes::Three).await;
     let pair = with_all_policies(&fleet, &[]).await;
     without_quorum(&fleet, async {
         sleep(Duration::from_mins(2)).await;
@@ -99,9 +89,7 @@ async fn only_exclusive_restarts_after_120_s_without_a_quorum() {
 #[tokio::test]
 #[ignore = "minutes: tests/suites/run.sh failover"]
 async fn nothing_moves_when_most_agents_lose_the_network() {
-    let Some(fleet) = Fleet::start(3, Nodes::One).await else {
-        return;
-    };
+    let fleet = Fleet::start(3, Nodes::One).await;
     let other = fleet.machine("other", &[], Vec::new()).await;
     let pair = with_all_policies(&fleet, &[]).await;
     other.cut(Cut::Both);

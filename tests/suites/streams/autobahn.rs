@@ -2,11 +2,9 @@
 
 use std::process::Command;
 
-use regent_harness::{Dev, lacks, new_session, session_state};
+use regent_harness::{Dev, new_session, require_programs, session_state};
 use regent_types::session::SessionState;
 use serde_json::json;
-
-use super::lacks_programs;
 
 /// Returns all bytes of each connection.
 const ECHO: &str = "import os, socket, socketserver
@@ -20,10 +18,9 @@ socketserver.ThreadingTCPServer(('127.0.0.1', int(os.environ['PORT'])), Echo).se
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the Autobahn test suite: tests/suites/run.sh streams"]
 async fn ports_pass_the_autobahn_suite() {
-    let python = std::env::var_os("REGENT_TEST_AUTOBAHN");
-    if lacks("autobahn", python.is_some()) || lacks_programs(&["python3"]) {
-        return;
-    }
+    let python =
+        std::env::var_os("REGENT_TEST_AUTOBAHN").expect("this test needs tests/suites/run.sh streams");
+    require_programs(&["python3"]);
     let dev = Dev::start();
     let client = dev.client();
     let ports = json!([{"containerPort": 7000, "appProtocol": "tcp"}]);
@@ -35,7 +32,7 @@ async fn ports_pass_the_autobahn_suite() {
 
     let node = dev.file.nodes[0].http.replacen("http", "ws", 1);
     let reports = concat!(env!("CARGO_TARGET_TMPDIR"), "/autobahn");
-    let output = Command::new(python.unwrap())
+    let output = Command::new(python)
         .arg(concat!(
             env!("CARGO_MANIFEST_DIR"),
             "/tests/suites/streams/autobahn.py"

@@ -2,12 +2,12 @@
 
 use std::cell::RefCell;
 
-use regent_harness::{Dev, eventually_or, session_state};
+use regent_harness::{Dev, eventually_or, require_programs, session_state};
 use regent_types::session::SessionState;
 use serde_json::Value;
 
 use super::browser::{Browser, ENTER, PROGRAMS as BROWSER};
-use super::{client_without_agent, lacks_programs, link, start_session};
+use super::{client_without_agent, link, start_session};
 
 /// Programs of the template.
 pub(crate) const PROGRAMS: [&str; 3] = ["Xtigervnc", "websockify", "xterm"];
@@ -20,9 +20,8 @@ const COLOUR: &str = "const canvas = document.querySelector('canvas');
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a browser: tests/suites/run.sh streams"]
 async fn hibernated_desktop_wakes_and_takes_input() {
-    if lacks_programs(&BROWSER) || lacks_programs(&PROGRAMS) {
-        return;
-    }
+    require_programs(&BROWSER);
+    require_programs(&PROGRAMS);
     let dev = Dev::start();
     let client = client_without_agent(&dev).await;
     let session = start_session(&client, "desktop").await;

@@ -2,11 +2,11 @@
 
 use std::cell::RefCell;
 
-use regent_harness::{Dev, eventually, eventually_or};
+use regent_harness::{Dev, eventually, eventually_or, require_programs};
 use serde_json::{Value, json};
 
 use super::browser::{Browser, ENTER, PROGRAMS as BROWSER, SHIFT};
-use super::{client_without_agent, lacks_programs, link, start_session};
+use super::{client_without_agent, link, start_session};
 
 const CELL: &str = ".jp-Notebook .cm-content";
 /// Creates a notebook with a Python kernel and an empty cell.
@@ -25,9 +25,8 @@ const OUTPUTS: &str =
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a browser: tests/suites/run.sh streams"]
 async fn notebook_runs_code_in_its_kernel() {
-    if lacks_programs(&BROWSER) || lacks_programs(&["jupyter"]) {
-        return;
-    }
+    require_programs(&BROWSER);
+    require_programs(&["jupyter"]);
     let dev = Dev::start();
     let client = client_without_agent(&dev).await;
     let session = start_session(&client, "notebook").await;

@@ -6,12 +6,12 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use regent_harness::tls::Cluster;
-use regent_harness::{end_processes_mentioning, eventually, free_address};
+use regent_harness::{end_processes_mentioning, eventually, free_address, require_programs};
 use regent_types::agent::AgentStatus;
 
 use super::browser::{Browser, PROGRAMS as BROWSER};
 use super::desktop::{self, set_colour, shows};
-use super::{deployed, lacks_programs, link, start_session};
+use super::{deployed, link, start_session};
 
 /// Names in the shipped configurations.
 const NAMES: [&str; 2] = ["regent.example.org", "*.apps.example.org"];
@@ -21,9 +21,7 @@ const IS_CONNECTED: &str = "return document.documentElement.classList.contains('
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a browser: tests/suites/run.sh streams"]
 async fn nginx_passes_desktop_to_another_node_after_a_crash() {
-    if lacks_programs(&["nginx"]) {
-        return;
-    }
+    require_programs(&["nginx"]);
     desktop_survives_crash_of_its_node(|folder, address, nodes| {
         let shipped = shipped("nginx.conf", "/etc/nginx", folder, nodes);
         let site = shipped.replace("listen 443", &format!("listen {address}"));
@@ -43,9 +41,7 @@ async fn nginx_passes_desktop_to_another_node_after_a_crash() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a browser: tests/suites/run.sh streams"]
 async fn caddy_passes_desktop_to_another_node_after_a_crash() {
-    if lacks_programs(&["caddy"]) {
-        return;
-    }
+    require_programs(&["caddy"]);
     desktop_survives_crash_of_its_node(|folder, address, nodes| {
         let site = shipped("Caddyfile", "/etc/caddy", folder, nodes);
         let (host, port) = address.rsplit_once(':').unwrap();
@@ -65,9 +61,8 @@ async fn caddy_passes_desktop_to_another_node_after_a_crash() {
 /// the certificates, the address of the proxy and those of the nodes. It returns the configuration, and the command
 /// without the path of the configuration.
 async fn desktop_survives_crash_of_its_node(configure: impl Fn(&Path, &str, &[String]) -> (String, Command)) {
-    if lacks_programs(&BROWSER) || lacks_programs(&desktop::PROGRAMS) {
-        return;
-    }
+    require_programs(&BROWSER);
+    require_programs(&desktop::PROGRAMS);
     let mut cluster = Cluster::new(3);
     // Sessions run as other users and must reach their home directories below this folder.
     std::fs::set_permissions(cluster.file(""), Permissions::from_mode(0o711)).unwrap();

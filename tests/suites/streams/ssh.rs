@@ -1,13 +1,12 @@
 //! The template `ssh`: ssh, scp, rsync and git reach a real sshd through `port-forward --stdio`.
 
-use std::path::Path;
 use std::process::Command;
 
-use regent_harness::{Dev, eventually, lacks, regent, session_state};
+use regent_harness::{Dev, eventually, regent, require_programs, session_state};
 use regent_types::SessionName;
 use regent_types::session::SessionState;
 
-use super::{deployed, lacks_programs};
+use super::deployed;
 
 /// Uses the session `box` with the settings in the file `config`.
 const SCRIPT: &str = r#"
@@ -30,9 +29,7 @@ const SCRIPT: &str = r#"
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs an SSH server: tests/suites/run.sh streams"]
 async fn ssh_tools_work_through_one_proxy_command() {
-    if lacks_programs(&["ssh", "rsync", "git"]) || lacks("sshd", Path::new("/usr/sbin/sshd").exists()) {
-        return;
-    }
+    require_programs(&["ssh", "rsync", "git", "/usr/sbin/sshd"]);
     let dev = Dev::start();
     let folder = tempfile::tempdir().unwrap();
     let shell = |script: &str| {

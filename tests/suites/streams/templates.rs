@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::process::{Command, Stdio};
 
 use futures::{SinkExt as _, StreamExt as _};
-use regent_harness::{Dev, eventually, has_sandbox, lacks, regent, session_state};
+use regent_harness::{Dev, eventually, regent, require_programs, require_sandbox, session_state};
 use regent_types::SessionName;
 use regent_types::session::SessionState;
 use serde_json::{Value, json};
@@ -12,7 +12,7 @@ use tokio_tungstenite::tungstenite::client::IntoClientRequest as _;
 
 use super::browser::{Browser, PROGRAMS as BROWSER};
 use super::notebook::{CREATE, run_cell};
-use super::{deployed, lacks_programs, link};
+use super::{deployed, link};
 
 /// Starts a cluster with all shipped templates, which must apply without a warning.
 fn cluster() -> Dev {
@@ -38,12 +38,11 @@ async fn start(dev: &Dev, template: &str, env: &Value) -> SessionName {
 /// Starts a session without isolation, and one in a sandbox.
 async fn start_both(dev: &mut Dev, template: &str, env: &Value) -> Vec<SessionName> {
     let mut sessions = vec![start(dev, template, env).await];
-    if !lacks("sandbox", has_sandbox()) {
-        dev.cli_output(&["agent", "cordon", dev.agent_id().as_str()]);
-        dev.add_agent("box", &["--isolation", "sandbox"]).await;
-        dev.agent_online(&"box".parse().unwrap()).await;
-        sessions.push(start(dev, template, env).await);
-    }
+    require_sandbox();
+    dev.cli_output(&["agent", "cordon", dev.agent_id().as_str()]);
+    dev.add_agent("box", &["--isolation", "sandbox"]).await;
+    dev.agent_online(&"box".parse().unwrap()).await;
+    sessions.push(start(dev, template, env).await);
     sessions
 }
 
@@ -57,9 +56,8 @@ fn output(command: &mut Command) -> Option<String> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a browser: tests/suites/run.sh streams"]
 async fn jupyterlab_runs_code_in_its_kernel() {
-    if lacks_programs(&BROWSER) || lacks_programs(&["jupyter"]) {
-        return;
-    }
+    require_programs(&BROWSER);
+    require_programs(&["jupyter"]);
     let dev = cluster();
     let session = start(&dev, "jupyterlab", &json!({})).await;
     let browser = Browser::start(&[]).await;
@@ -81,9 +79,8 @@ const PROJECT: &str = r#"user=.local/share/code-server/User; mkdir -p $user proj
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a browser: tests/suites/run.sh streams"]
 async fn code_server_runs_a_task_and_shows_a_preview() {
-    if lacks_programs(&BROWSER) || lacks_programs(&["code-server"]) {
-        return;
-    }
+    require_programs(&BROWSER);
+    require_programs(&["code-server"]);
     let dev = cluster();
     let session = start(&dev, "code-server", &json!({})).await;
     let exec = |script| {
@@ -115,9 +112,7 @@ async fn holds(browser: &Browser, script: &str) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs PostgreSQL: tests/suites/run.sh streams"]
 async fn postgresql_keeps_its_tables_over_a_restart() {
-    if lacks_programs(&["psql"]) {
-        return;
-    }
+    require_programs(&["psql"]);
     let mut dev = cluster();
     for session in start_both(&mut dev, "postgresql", &json!({})).await {
         let address = forward(&dev, &session, 5432).await;
@@ -161,9 +156,7 @@ async fn forward(dev: &Dev, session: &SessionName, port: u16) -> SocketAddr {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs an SSH server: tests/suites/run.sh streams"]
 async fn ssh_accepts_only_the_given_key() {
-    if lacks_programs(&["ssh"]) || lacks("sshd", std::path::Path::new("/usr/sbin/sshd").exists()) {
-        return;
-    }
+    require_programs(&["ssh", "/usr/sbin/sshd"]);
     let mut dev = cluster();
     let [own, other] = ["own", "other"].map(|name| dev.path().join(name));
     for key in [&own, &other] {
@@ -204,9 +197,7 @@ async fn ssh_accepts_only_the_given_key() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a browser: tests/suites/run.sh streams"]
 async fn headless_chromium_evaluates_a_script() {
-    if lacks_programs(&["chromium"]) {
-        return;
-    }
+    require_programs(&["chromium"]);
     let mut dev = cluster();
     for session in start_both(&mut dev, "headless-chromium", &json!({})).await {
         let (node, host) = (&dev.file.nodes[0].http, format!("{session}.localhost"));

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use regent_agent_docker::DockerRuntime;
+use regent_harness::docker::Engine;
 use regent_runtime::{Exit, ObservedState, Runtime as _, RuntimeError, StartSpec, Stop};
 use regent_types::{ClusterId, FencingToken};
 
@@ -11,8 +12,9 @@ use crate::agent::{SLEEP, TestAgent, next_exit, spec, stop};
 
 /// Several replicas believe that they are the leader. The engine rejects duplicate names of containers and bridges.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn concurrent_starts_create_one_container() {
-    let engine = engine!("concurrent_starts_create_one_container");
+    let engine = &Engine::start();
     let agent = TestAgent::new(engine, "races");
     let runtimes: Vec<DockerRuntime> = futures::future::join_all((0..4).map(|_| agent.open())).await;
     for round in 0..5 {
@@ -29,8 +31,9 @@ async fn concurrent_starts_create_one_container() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn agents_and_clusters_sharing_an_engine_are_isolated() {
-    let engine = engine!("agents_and_clusters_sharing_an_engine_are_isolated");
+    let engine = &Engine::start();
     let (own, mut other) = (TestAgent::new(engine, "apart"), TestAgent::new(engine, "apart"));
     other.cluster = ClusterId::new("other-cluster").unwrap();
     let another = TestAgent::new(engine, "apart-too");
@@ -59,8 +62,9 @@ async fn agents_and_clusters_sharing_an_engine_are_isolated() {
 /// A leader is deposed during a start. One container must run in any case, and its stop must leave nothing behind, not
 /// even an unlabelled volume.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn takeover_during_a_start_leaves_one_container() {
-    let engine = engine!("takeover_during_a_start_leaves_one_container");
+    let engine = &Engine::start();
     let agent = TestAgent::new(engine, "deposed");
     let (old, new) = (agent.open().await, agent.open().await);
     let volumes = || engine.docker(&["volume", "ls", "-q", "--filter", "name=deposed"]);
@@ -91,8 +95,9 @@ async fn takeover_during_a_start_leaves_one_container() {
 
 /// If the session exits during a hibernation, the hibernation fails and an event reports the exit.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn exit_during_hibernation_is_reported() {
-    let engine = engine!("exit_during_hibernation_is_reported");
+    let engine = &Engine::start();
     let agent = TestAgent::new(engine, "midway");
     let runtime = agent.open().await;
     for round in 0..6 {
@@ -125,8 +130,9 @@ async fn exit_during_hibernation_is_reported() {
 /// A deposed leader passed the fence just before the takeover and created a container. The new leader must find it, and
 /// a start of the same generation must adopt it.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn container_of_a_deposed_leader_is_adopted() {
-    let engine = engine!("container_of_a_deposed_leader_is_adopted");
+    let engine = &Engine::start();
     let agent = TestAgent::new(engine, "late");
     let (old, new) = (agent.open().await, agent.open().await);
     let spec = spec(&agent.id, "late-1", SLEEP);

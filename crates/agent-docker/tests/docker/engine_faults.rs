@@ -6,6 +6,7 @@ use regent_agent_docker::{DockerOptions, DockerRuntime};
 use regent_harness::docker::Engine;
 use regent_harness::eventually;
 use regent_runtime::{Exit, ObservedState, Runtime as _, RuntimeEvent, StartSpec, Stop};
+use rustix::process::Signal;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{UnixListener, UnixStream};
 
@@ -13,10 +14,9 @@ use crate::agent::{GRACE, SLEEP, TestAgent, next, next_exit, spec, stop};
 
 /// The engine blocks on one container because its shim hangs. `list` must still return all sessions.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn blocked_container_does_not_hide_others() {
-    let Some(engine) = Engine::own("blocked_container_does_not_hide_others") else {
-        return;
-    };
+    let engine = Engine::start();
     let agent = TestAgent::new(&engine, "stuck");
     let runtime = agent.open().await;
     let [stuck, other] = ["stuck-1", "stuck-2"].map(|name| spec(&agent.id, name, SLEEP));
@@ -39,13 +39,8 @@ async fn blocked_container_does_not_hide_others() {
         .nth(1)
         .unwrap()
         .to_owned();
-    let signal = |signal: &str| {
-        std::process::Command::new("kill")
-            .args([signal, &shim])
-            .status()
-            .unwrap()
-    };
-    signal("-STOP");
+    let signal = |signal| regent_harness::send(shim.parse().unwrap(), signal);
+    signal(Signal::STOP);
     let ending = stuck.session_ref();
     let stopping = runtime.stop(&ending, Stop::with_grace(GRACE));
     let looking = async {
@@ -63,7 +58,7 @@ async fn blocked_container_does_not_hide_others() {
         })
         .await;
         let listed = runtime.list().await.unwrap();
-        signal("-CONT");
+        signal(Signal::CONT);
         listed
     };
     let (stopped, listed) = tokio::join!(stopping, looking);
@@ -80,8 +75,9 @@ async fn blocked_container_does_not_hide_others() {
 /// A busy engine needs seconds to inspect a container. If the container does not run, its summary is no substitute, and
 /// the short timeout for running containers failed the whole action.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn slow_inspection_of_a_stopped_container_is_awaited() {
-    let engine = engine!("slow_inspection_of_a_stopped_container_is_awaited");
+    let engine = &Engine::start();
     let agent = TestAgent::new(engine, "slow-inspection");
     let runtime = agent.open().await;
     let spec = spec(&agent.id, "slow-inspection-1", SLEEP);
@@ -128,10 +124,9 @@ async fn delay_requests(proxy: UnixListener, engine: String, path: String) {
 /// Containers end when their engine stops. The runtime must reconnect and report that the control plane has to start
 /// the sessions again.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn sessions_recover_after_an_engine_restart() {
-    let Some(engine) = Engine::own("sessions_recover_after_an_engine_restart") else {
-        return;
-    };
+    let engine = Engine::start();
     let agent = TestAgent::new(&engine, "restarts");
     let runtime = agent.open().await;
     for (n, signal) in ["TERM", "KILL"].into_iter().enumerate() {
@@ -194,10 +189,9 @@ async fn sessions_recover_after_an_engine_restart() {
 
 /// The agent restarts together with the engine, so it has seen none of the exits.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn sessions_are_missing_after_a_restart_of_the_machine() {
-    let Some(engine) = Engine::own("sessions_are_missing_after_a_restart_of_the_machine") else {
-        return;
-    };
+    let engine = Engine::start();
     let agent = TestAgent::new(&engine, "reboots");
     let runtime = agent.open().await;
     let [mut running, halted] = ["reboots-1", "reboots-2"].map(|name| spec(&agent.id, name, SLEEP));
@@ -223,8 +217,9 @@ async fn sessions_are_missing_after_a_restart_of_the_machine() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn unreachable_engine_is_reported_with_a_hint() {
-    let engine = engine!("unreachable_engine_is_reported_with_a_hint");
+    let engine = &Engine::start();
     let agent = TestAgent::new(engine, "nowhere");
     let options = DockerOptions {
         host: "unix:///nowhere/docker.sock".to_owned(),

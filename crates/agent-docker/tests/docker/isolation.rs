@@ -1,12 +1,12 @@
 //! Separation of sessions from other users, the agent and its machine; container runtimes; image references.
 
 use std::net::{Ipv4Addr, TcpListener};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use futures::future::{BoxFuture, FutureExt as _};
 use regent_agent_docker::DockerOptions;
 use regent_harness::docker::Engine;
-use regent_harness::lacks;
+use regent_harness::require_programs;
 use regent_runtime::conformance::{self, Address, Surroundings};
 use regent_runtime::{Runtime as _, RuntimeError, StartSpec};
 use regent_types::template::Network;
@@ -61,11 +61,10 @@ impl Surroundings for Target<'_> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn docker_runtime_isolates_sessions() {
     // Deep folders make the engine run out of files for a moment, which would fail other tests.
-    let Some(engine) = Engine::own("docker_runtime_isolates_sessions") else {
-        return;
-    };
+    let engine = Engine::start();
     let agent = TestAgent::new(&engine, "isolates");
     write(agent.data.path(), "token", "secret");
     if let Err(violation) = conformance::check_isolation(&Target(&agent)).await {
@@ -74,11 +73,10 @@ async fn docker_runtime_isolates_sessions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, Docker and gVisor"]
 async fn allowed_runtime_runs_a_session_on_gvisor() {
-    let engine = engine!("allowed_runtime_runs_a_session_on_gvisor");
-    if lacks("runsc", Path::new("/usr/bin/runsc").exists()) {
-        return;
-    }
+    let engine = &Engine::start();
+    require_programs(&["/usr/bin/runsc"]);
     let agent = TestAgent::new(engine, "gvisor");
     let script = "dmesg > /tmp/index.html; exec httpd -f -p 127.0.0.1:8080 -h /tmp";
     let mut spec = with_port(spec(&agent.id, "gvisor-1", script), 8080);
@@ -106,8 +104,9 @@ async fn allowed_runtime_runs_a_session_on_gvisor() {
 
 /// All sessions of an agent mount the same files.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn session_cannot_change_the_files_of_the_relay() {
-    let engine = engine!("session_cannot_change_the_files_of_the_relay");
+    let engine = &Engine::start();
     let agent = TestAgent::new(engine, "relay-files");
     let runtime = agent.open().await;
     let spec = with_port(spec(&agent.id, "relay-files-1", PAGE), 8080);
@@ -121,8 +120,9 @@ async fn session_cannot_change_the_files_of_the_relay() {
 
 /// Regression: the agent sent the text as part of a URL, so a user chose its request to the engine.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn image_cannot_name_another_resource_of_the_engine() {
-    let engine = engine!("image_cannot_name_another_resource_of_the_engine");
+    let engine = &Engine::start();
     let agent = TestAgent::new(engine, "image-url");
     let spec = StartSpec {
         image: Some("../info#".to_owned()),

@@ -1,23 +1,7 @@
 //! Tests of the Docker runtime on a real engine.
 //!
-//! `tests/support/docker/engine.sh` starts a separate engine that ends with the tests, so an engine that the machine uses is never
-//! touched. Each test uses an agent id of its own, so all tests run in parallel. Without an engine every test prints
-//! SKIPPED; it fails instead if `REGENT_REQUIRE` lists `docker`.
-#![allow(
-    clippy::print_stdout,
-    clippy::unwrap_used,
-    reason = "helper functions are part of the tests"
-)]
-
-/// Returns the shared engine, or ends the test if no engine can be started.
-macro_rules! engine {
-    ($test:literal) => {
-        match regent_harness::docker::Engine::shared($test) {
-            Some(engine) => engine,
-            None => return,
-        }
-    };
-}
+//! Each test starts an engine of its own with `tests/support/docker/engine.sh`, and never touches that of the machine.
+#![allow(clippy::unwrap_used, reason = "helper functions are part of the tests")]
 
 mod agent;
 mod concurrency;
@@ -32,6 +16,7 @@ mod sessions;
 mod suites;
 
 use futures::future::{BoxFuture, FutureExt as _};
+use regent_harness::docker::Engine;
 use regent_runtime::{Runtime, StartSpec, conformance};
 use regent_types::SessionName;
 
@@ -75,15 +60,17 @@ impl conformance::Target for Target<'_> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn exclusive_sessions_end_before_their_deadline() {
-    let engine = engine!("exclusive_sessions_end_before_their_deadline");
+    let engine = &Engine::start();
     let agent = TestAgent::new(engine, "exclusive");
     conformance::check_exclusive(&Target(&agent)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn docker_runtime_passes_the_conformance_suite() {
-    let engine = engine!("docker_runtime_passes_the_conformance_suite");
+    let engine = &Engine::start();
     let agent = TestAgent::new(engine, "conforms");
     if let Err(violation) = conformance::check(&Target(&agent)).await {
         panic!("{violation}");

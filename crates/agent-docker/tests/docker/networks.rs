@@ -20,8 +20,9 @@ pub(crate) fn of_user(agent: &TestAgent<'_>, user: u64, script: &str) -> StartSp
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn subnets_avoid_networks_and_routes_until_none_is_left() {
-    let engine = engine!("subnets_avoid_networks_and_routes_until_none_is_left");
+    let engine = &Engine::start();
     let agent = TestAgent::new(engine, "subnets");
     engine.docker(&["network", "create", "--subnet", "10.99.0.0/23", "foreign"]);
     let route = ["route", "add", "10.99.2.128/25", "via", "192.0.2.2"];
@@ -43,8 +44,9 @@ async fn subnets_avoid_networks_and_routes_until_none_is_left() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn network_exists_as_long_as_a_container_needs_it() {
-    let engine = engine!("network_exists_as_long_as_a_container_needs_it");
+    let engine = &Engine::start();
     let agent = TestAgent::new(engine, "sweep");
     let runtime = agent.open().await;
     let [asleep, crashed] = [1, 2].map(|user| of_user(&agent, user, SLEEP));
@@ -75,8 +77,9 @@ async fn network_exists_as_long_as_a_container_needs_it() {
 
 /// A start has no container between the creation of its network and that of the container.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn stops_do_not_remove_the_network_of_a_start() {
-    let engine = engine!("stops_do_not_remove_the_network_of_a_start");
+    let engine = &Engine::start();
     let agent = TestAgent::new(engine, "overlap");
     let runtime = agent.open().await;
     let [started, missing] = [1, 2].map(|user| of_user(&agent, user, SLEEP));

@@ -1,6 +1,7 @@
 //! Connections to ports through the relay.
 
 use futures::future::join_all;
+use regent_harness::docker::Engine;
 use regent_harness::eventually;
 use regent_runtime::{Runtime as _, StartSpec};
 use regent_stream::BoxedDuplex;
@@ -11,8 +12,9 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use crate::agent::{PAGE, TestAgent, page, spec, stop, with_port};
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn port_opens_on_every_address_of_the_container() {
-    let engine = engine!("port_opens_on_every_address_of_the_container");
+    let engine = &Engine::start();
     let agent = TestAgent::new(engine, "addresses");
     let runtime = agent.open().await;
     for address in ["127.0.0.1", "$(hostname -i)"] {
@@ -26,8 +28,9 @@ async fn port_opens_on_every_address_of_the_container() {
 
 /// The image of the demo has no shell, and its user is not root.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn port_opens_without_a_shell_and_without_a_network() {
-    let engine = engine!("port_opens_without_a_shell_and_without_a_network");
+    let engine = &Engine::start();
     let agent = TestAgent::new(engine, "scratch");
     let runtime = agent.open().await;
     let mut spec = StartSpec {
@@ -46,8 +49,9 @@ async fn port_opens_without_a_shell_and_without_a_network() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn stalled_connections_do_not_affect_a_transfer() {
-    let engine = engine!("stalled_connections_do_not_affect_a_transfer");
+    let engine = &Engine::start();
     let agent = TestAgent::new(engine, "transfer");
     let runtime = agent.open().await;
     let script = "nc -ll -p 8081 -e yes & exec nc -ll -p 8080 -e sh -c 'cat; echo end'";
@@ -84,8 +88,9 @@ async fn stalled_connections_do_not_affect_a_transfer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn relay_ends_with_its_agent_and_is_replaced_if_killed() {
-    let engine = engine!("relay_ends_with_its_agent_and_is_replaced_if_killed");
+    let engine = &Engine::start();
     let agent = TestAgent::new(engine, "relays");
     let spec = StartSpec {
         memory_bytes: Some(16 << 20),

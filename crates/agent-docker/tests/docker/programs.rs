@@ -1,6 +1,7 @@
 //! Programs in containers without a working shell.
 
 use futures::StreamExt as _;
+use regent_harness::docker::Engine;
 use regent_runtime::Runtime as _;
 use regent_types::stream::ExecRequest;
 
@@ -8,8 +9,9 @@ use crate::agent::{SLEEP, TestAgent, spec, stop};
 
 /// Regression: a program was started twice if the output of its shell ended before the process id.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn program_starts_once_without_a_working_shell() {
-    let engine = engine!("program_starts_once_without_a_working_shell");
+    let engine = &Engine::start();
     let agent = TestAgent::new(engine, "no-shell");
     let runtime = agent.open().await;
     let session = spec(&agent.id, "no-shell-1", SLEEP);

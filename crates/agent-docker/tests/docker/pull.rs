@@ -7,6 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures::StreamExt as _;
 use regent_agent_docker::{DockerOptions, DockerRuntime, PullPolicy};
+use regent_harness::docker::Engine;
 use regent_runtime::{ObservedState, Runtime as _, RuntimeError, RuntimeEvent, StartSpec};
 use regent_types::FencingToken;
 
@@ -29,8 +30,9 @@ async fn start_and_collect_progress(runtime: &DockerRuntime, spec: &StartSpec) -
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn pull_uses_registry_credentials_and_retries() {
-    let engine = engine!("pull_uses_registry_credentials_and_retries");
+    let engine = &Engine::start();
     let registry = Registry::start(Some("puller:secret word")).await;
     let agent = TestAgent::new(engine, "pulls");
     let spec = StartSpec {
@@ -77,8 +79,9 @@ async fn pull_uses_registry_credentials_and_retries() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn missing_image_is_a_permanent_error() {
-    let engine = engine!("missing_image_is_a_permanent_error");
+    let engine = &Engine::start();
     let registry = Registry::start(None).await;
     let agent = TestAgent::new(engine, "pulls-none");
     let runtime = agent.open().await;
@@ -98,8 +101,9 @@ async fn missing_image_is_a_permanent_error() {
 
 /// If another replica takes over during the pull, the start must create nothing.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn slow_pull_times_out_and_takeover_fences_the_start() {
-    let engine = engine!("slow_pull_times_out_and_takeover_fences_the_start");
+    let engine = &Engine::start();
     let registry = Registry::start(None).await;
     let agent = TestAgent::new(engine, "pulls-late");
     let short_timeout = DockerOptions {
@@ -140,8 +144,9 @@ async fn slow_pull_times_out_and_takeover_fences_the_start() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn missing_image_is_rejected_if_pulls_are_disabled() {
-    let engine = engine!("missing_image_is_rejected_if_pulls_are_disabled");
+    let engine = &Engine::start();
     let agent = TestAgent::new(engine, "never");
     let runtime = agent
         .open_with(DockerOptions {

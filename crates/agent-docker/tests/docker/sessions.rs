@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use regent_agent_docker::DockerOptions;
+use regent_harness::docker::Engine;
 use regent_harness::docker::OUT_OF_MEMORY_ATTEMPTS;
 use regent_harness::eventually;
 use regent_runtime::{
@@ -16,8 +17,9 @@ use regent_types::template::{ManifestMount, ManifestSecurity};
 use crate::agent::{SLEEP, TestAgent, next, next_exit, page, spec, stop, with_port, write};
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn container_is_isolated_and_limits_apply() {
-    let engine = engine!("container_is_isolated_and_limits_apply");
+    let engine = &Engine::start();
     let agent = TestAgent::new(engine, "confined");
     let runtime = agent.open().await;
     let spec = StartSpec {
@@ -76,8 +78,9 @@ async fn container_is_isolated_and_limits_apply() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn sessions_of_one_user_reach_each_other_by_name() {
-    let engine = engine!("sessions_of_one_user_reach_each_other_by_name");
+    let engine = &Engine::start();
     let agent = TestAgent::new(engine, "ports");
     let runtime = agent.open().await;
     let script =
@@ -110,8 +113,9 @@ async fn sessions_of_one_user_reach_each_other_by_name() {
 
 /// Covers an exit of the program, an exceeded memory limit, a kill and a removal by another client.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn every_exit_is_reported_with_its_cause() {
-    let engine = engine!("every_exit_is_reported_with_its_cause");
+    let engine = &Engine::start();
     let agent = TestAgent::new(engine, "ends");
     let runtime = agent.open().await;
     let mut events = runtime.watch();
@@ -185,8 +189,9 @@ async fn every_exit_is_reported_with_its_cause() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn persistent_home_survives_sessions_until_it_is_deleted() {
-    let engine = engine!("persistent_home_survives_sessions_until_it_is_deleted");
+    let engine = &Engine::start();
     let agent = TestAgent::new(engine, "homes");
     let runtime = agent.open().await;
     let writes = "echo kept >> /config/file; cat /config/file > /tmp/seen; exec sleep 1000";
@@ -246,8 +251,9 @@ async fn persistent_home_survives_sessions_until_it_is_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn hibernation_keeps_files_and_pause_keeps_memory() {
-    let engine = engine!("hibernation_keeps_files_and_pause_keeps_memory");
+    let engine = &Engine::start();
     let agent = TestAgent::new(engine, "sleeps");
     let runtime = agent.open().await;
     let counts = "echo run >> /config/runs; cp /config/runs /tmp/index.html; exec httpd -f -p 8080 -h /tmp";
@@ -287,8 +293,9 @@ async fn hibernation_keeps_files_and_pause_keeps_memory() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn pruned_session_wakes_with_its_home() {
-    let engine = engine!("pruned_session_wakes_with_its_home");
+    let engine = &Engine::start();
     let agent = TestAgent::new(engine, "pruned");
     let runtime = agent.open().await;
     let mut events = runtime.watch();
@@ -321,8 +328,9 @@ async fn pruned_session_wakes_with_its_home() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn start_waits_for_health_check_and_failures_are_reported() {
-    let engine = engine!("start_waits_for_health_check_and_failures_are_reported");
+    let engine = &Engine::start();
     let agent = TestAgent::new(engine, "health");
     let runtime = agent.open().await;
     let mut events = runtime.watch();
@@ -354,8 +362,9 @@ async fn start_waits_for_health_check_and_failures_are_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn only_allowed_host_folders_are_mounted() {
-    let engine = engine!("only_allowed_host_folders_are_mounted");
+    let engine = &Engine::start();
     let agent = TestAgent::new(engine, "mounts");
     let shared = agent.data.path().join("shared");
     std::fs::create_dir(&shared).unwrap();

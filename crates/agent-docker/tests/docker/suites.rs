@@ -13,9 +13,7 @@ use crate::networks::of_user;
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "minutes: tests/suites/run.sh engines"]
 async fn hundred_users_get_a_network_each() {
-    let Some(engine) = Engine::own("hundred_users_get_a_network_each") else {
-        return;
-    };
+    let engine = Engine::start();
     let agent = TestAgent::new(&engine, "crowd");
     let runtime = agent.open().await;
     let specs: Vec<_> = (1..=100)

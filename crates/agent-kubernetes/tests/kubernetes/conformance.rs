@@ -6,9 +6,7 @@ use regent_runtime::{HibernateMode, Runtime, StartSpec};
 use regent_types::SessionName;
 
 use crate::exits_only::ExitsOnly;
-use crate::namespace::{
-    EVENT_TIMEOUT, SERVE_PORTS, SLEEP, TestNamespace, is_cluster_missing, shell, with_port,
-};
+use crate::namespace::{EVENT_TIMEOUT, SERVE_PORTS, SLEEP, TestNamespace, shell, with_port};
 
 struct Conformance<'a>(&'a TestNamespace);
 
@@ -59,10 +57,8 @@ impl Target for Conformance<'_> {
 
 /// The longest test. The test runner sorts by name, so this module's name makes it start first.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
 async fn runtime_passes_the_suite_with_the_deployed_role() {
-    if is_cluster_missing() {
-        return;
-    }
     let namespace = TestNamespace::new("conformance").await;
     if let Err(violation) = check(&Conformance(&namespace)).await {
         panic!("{violation}");
@@ -71,10 +67,8 @@ async fn runtime_passes_the_suite_with_the_deployed_role() {
 
 /// The test cluster enforces no network policies, so only the other rules of isolation apply.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
 async fn pods_contain_their_programs() {
-    if is_cluster_missing() {
-        return;
-    }
     let namespace = TestNamespace::new("containment").await;
     if let Err(violation) = check_containment(&Conformance(&namespace), &[], false).await {
         panic!("{violation}");

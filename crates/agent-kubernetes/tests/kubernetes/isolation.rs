@@ -23,18 +23,15 @@ use serde_json::{Value, json};
 use tokio::io::AsyncReadExt as _;
 
 use crate::namespace::{
-    AGENT, EVENT_TIMEOUT, GRACE, SERVE_PORTS, SLEEP, TestNamespace, exec, is_cluster_missing, session, shell,
-    with_port,
+    AGENT, EVENT_TIMEOUT, GRACE, SERVE_PORTS, SLEEP, TestNamespace, exec, session, shell, with_port,
 };
 
 /// Namespace of the sessions in `deploy/kubernetes/agent.yaml`.
 const SESSIONS: &str = "regent-sessions";
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
 async fn policies_connect_only_sessions_of_one_user() {
-    if is_cluster_missing() {
-        return;
-    }
     let namespace = TestNamespace::new("policies").await;
     let runtime = namespace.open().await;
     let of_user = |name: &str, user: &str, id| StartSpec {
@@ -79,10 +76,8 @@ async fn policies_connect_only_sessions_of_one_user() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
 async fn no_pod_is_created_without_the_shared_policies() {
-    if is_cluster_missing() {
-        return;
-    }
     let namespace = TestNamespace::new("closed").await;
     let runtime = namespace.open().await;
     let asleep = shell(session("asleep"), SLEEP);
@@ -137,10 +132,8 @@ async fn no_pod_is_created_without_the_shared_policies() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
 async fn session_sees_no_token_and_nothing_of_its_neighbour() {
-    if is_cluster_missing() {
-        return;
-    }
     let namespace = TestNamespace::new("neighbours").await;
     let runtime = namespace.open().await;
     let victim = shell(session("victim"), "exec sleep 4242");
@@ -183,10 +176,8 @@ async fn session_sees_no_token_and_nothing_of_its_neighbour() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
 async fn pod_with_a_runtime_class_accepts_only_the_agent() {
-    if is_cluster_missing() {
-        return;
-    }
     let namespace = TestNamespace::new("class").await;
     let classes = Api::<RuntimeClass>::all(namespace.admin.clone());
     let class = json!({ "metadata": { "name": namespace.name }, "handler": "runc" });

@@ -1,7 +1,6 @@
 //! Tests of the Kubernetes runtime on a real cluster, with only the permissions of `deploy/kubernetes/agent.yaml`.
 //!
-//! `tests/support/kubernetes/cluster.sh run -- cargo test -p regent-agent-kubernetes` provides the cluster. Each test uses its own
-//! namespace.
+//! The suite `kubernetes` provides the cluster. Each test uses its own namespace.
 
 #![allow(
     clippy::unwrap_used,

@@ -18,7 +18,7 @@ use kube::api::{Api, DeleteParams, ListParams, PostParams};
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Client, Config, Resource, ResourceExt};
 use regent_agent_kubernetes::{KubernetesOptions, KubernetesRuntime};
-use regent_harness::{eventually, lacks};
+use regent_harness::eventually;
 use regent_runtime::exec::StartedProgram;
 use regent_runtime::{ContainerSpec, PortSpec, Runtime as _, RuntimeEvent, StartSpec, Stop};
 use regent_types::stream::ExecRequest;
@@ -48,11 +48,6 @@ pub(crate) const GRACE: Stop = Stop {
 
 static NAMESPACES: AtomicU32 = AtomicU32::new(0);
 
-/// Returns whether there is no cluster, and reports the test as skipped then.
-pub(crate) fn is_cluster_missing() -> bool {
-    lacks("kubernetes", std::env::var_os("REGENT_TEST_KUBECONFIG").is_some())
-}
-
 /// A namespace that is deleted when the value is dropped.
 pub(crate) struct TestNamespace {
     pub(crate) admin: Client,
@@ -63,7 +58,10 @@ pub(crate) struct TestNamespace {
 impl TestNamespace {
     /// Creates a namespace with the deployed Role. `purpose` becomes part of its name.
     pub(crate) async fn new(purpose: &str) -> Self {
-        let path = PathBuf::from(std::env::var_os("REGENT_TEST_KUBECONFIG").unwrap());
+        let path = PathBuf::from(
+            std::env::var_os("REGENT_TEST_KUBECONFIG")
+                .expect("this test needs tests/suites/run.sh kubernetes"),
+        );
         let admin = client(&path).await;
         let number = NAMESPACES.fetch_add(1, Ordering::Relaxed);
         let name = format!("regent-test-{purpose}-{}-{number}", std::process::id());

@@ -8,13 +8,11 @@ use kube::Client;
 use kube::api::{Api, ListParams, PostParams};
 use regent_agent_kubernetes::{KubernetesOptions, KubernetesRuntime};
 
-use crate::namespace::{TestNamespace, is_cluster_missing};
+use crate::namespace::TestNamespace;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
 async fn role_grants_only_what_the_agent_needs() {
-    if is_cluster_missing() {
-        return;
-    }
     let namespace = TestNamespace::new("role").await;
     let agent = namespace.agent().await;
     let here = namespace.name.as_str();

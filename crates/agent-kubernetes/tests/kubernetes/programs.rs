@@ -5,19 +5,17 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use regent_runtime::Runtime as _;
 
-use crate::namespace::{SLEEP, TestNamespace, exec, is_cluster_missing, session, shell};
+use crate::namespace::{SLEEP, TestNamespace, exec, session, shell};
 
 /// Regression: a ping of the API server reset its connection to the engine while the end of the output was in flight. The
 /// API server then reported exit code 0.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
 async fn slow_reader_receives_all_output_and_the_exit_code() {
     /// More than all buffers on the way, so that they are full when the program exits.
     const SIZE: usize = 24 << 20;
     /// Pace of the reader. The buffers then last for about the five seconds between two pings.
     const TIME_PER_BYTE: Duration = Duration::from_micros(1);
-    if is_cluster_missing() {
-        return;
-    }
     let namespace = TestNamespace::new("slow").await;
     let runtime = namespace.open().await;
     let spec = shell(session("slow"), SLEEP);
@@ -37,10 +35,8 @@ async fn slow_reader_receives_all_output_and_the_exit_code() {
 }
 
 #[tokio::test]
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
 async fn silent_program_survives_keep_alive_messages() {
-    if is_cluster_missing() {
-        return;
-    }
     let namespace = TestNamespace::new("silent").await;
     let runtime = namespace.open().await;
     let spec = shell(session("silent"), SLEEP);

@@ -14,15 +14,11 @@ use regent_types::stream::PortTarget;
 use regent_types::{SessionName, UserName};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use crate::namespace::{
-    EVENT_TIMEOUT, GRACE, SLEEP, TestNamespace, event, is_cluster_missing, session, shell, with_port,
-};
+use crate::namespace::{EVENT_TIMEOUT, GRACE, SLEEP, TestNamespace, event, session, shell, with_port};
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
 async fn exit_cause_is_reported_and_stored() {
-    if is_cluster_missing() {
-        return;
-    }
     let namespace = TestNamespace::new("ends").await;
     let runtime = namespace.open().await;
     let mut events = runtime.watch();
@@ -110,10 +106,8 @@ async fn exit_of(events: &mut futures::stream::BoxStream<'static, RuntimeEvent>,
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
 async fn failed_pull_names_the_image() {
-    if is_cluster_missing() {
-        return;
-    }
     let namespace = TestNamespace::new("image").await;
     let runtime = namespace.open().await;
     let spec = StartSpec {
@@ -130,10 +124,8 @@ async fn failed_pull_names_the_image() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
 async fn unschedulable_session_reports_why_and_leaves_nothing() {
-    if is_cluster_missing() {
-        return;
-    }
     let namespace = TestNamespace::new("nodes").await;
     let options = KubernetesOptions {
         // Long enough for the scheduler of a busy machine to report the reason.
@@ -157,10 +149,8 @@ async fn unschedulable_session_reports_why_and_leaves_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
 async fn deleted_pod_is_replaced_and_deleted_deployment_reported() {
-    if is_cluster_missing() {
-        return;
-    }
     let namespace = TestNamespace::new("others").await;
     let runtime = namespace.open().await;
     let mut events = runtime.watch();
@@ -210,10 +200,8 @@ async fn deleted_pod_is_replaced_and_deleted_deployment_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
 async fn persistent_home_survives_sessions_until_it_is_deleted() {
-    if is_cluster_missing() {
-        return;
-    }
     let namespace = TestNamespace::new("home").await;
     let runtime = namespace.open().await;
     let mut events = runtime.watch();
@@ -263,10 +251,8 @@ async fn persistent_home_survives_sessions_until_it_is_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
 async fn hibernated_session_keeps_its_home() {
-    if is_cluster_missing() {
-        return;
-    }
     let namespace = TestNamespace::new("sleep").await;
     let runtime = namespace.open().await;
     let mut events = runtime.watch();
@@ -288,10 +274,8 @@ async fn hibernated_session_keeps_its_home() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
 async fn service_exposes_the_port_and_a_closed_port_is_reported() {
-    if is_cluster_missing() {
-        return;
-    }
     let namespace = TestNamespace::new("port").await;
     let runtime = namespace.open().await;
     let mut events = runtime.watch();
@@ -332,10 +316,8 @@ async fn service_exposes_the_port_and_a_closed_port_is_reported() {
 }
 
 #[tokio::test]
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
 async fn program_on_loopback_is_reached_through_the_api_server() {
-    if is_cluster_missing() {
-        return;
-    }
     let namespace = TestNamespace::new("loopback").await;
     let runtime = namespace.open().await;
     let serve = "echo hello > /tmp/index.html; exec httpd -f -p 127.0.0.1:8080 -h /tmp";
@@ -359,12 +341,10 @@ async fn program_on_loopback_is_reached_through_the_api_server() {
 
 /// Regression: the agent read nothing while it waited to send, and a program that did the same blocked both.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
 async fn forwarded_port_carries_both_directions_at_once() {
     /// More than all buffers on the way.
     const SIZE: u64 = 64 << 20;
-    if is_cluster_missing() {
-        return;
-    }
     let namespace = TestNamespace::new("echo").await;
     let runtime = namespace.open().await;
     let echo = shell(session("echo"), "exec nc -ll -p 8080 -e cat");

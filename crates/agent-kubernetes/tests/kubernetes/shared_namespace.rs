@@ -12,13 +12,11 @@ use regent_runtime::{PortSpec, Runtime as _, RuntimeError, RuntimeEvent, Session
 use regent_types::{ClusterId, FencingToken};
 use serde_json::json;
 
-use crate::namespace::{GRACE, SLEEP, TestNamespace, event, is_cluster_missing, session, shell};
+use crate::namespace::{GRACE, SLEEP, TestNamespace, event, session, shell};
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
 async fn takeover_marks_objects_and_fences_the_old_leader() {
-    if is_cluster_missing() {
-        return;
-    }
     let namespace = TestNamespace::new("takeover").await;
     let before = namespace.open().await;
     let mut spec = StartSpec {
@@ -97,10 +95,8 @@ fn tokens_of<K: kube::Resource>(objects: &[K]) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
 async fn clusters_sharing_a_namespace_are_isolated() {
-    if is_cluster_missing() {
-        return;
-    }
     let namespace = TestNamespace::new("shared").await;
     let ours = namespace.open().await;
     let theirs = KubernetesRuntime::connect(namespace.options()).await.unwrap();

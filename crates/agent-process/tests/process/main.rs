@@ -19,7 +19,7 @@ use futures::future::{BoxFuture, FutureExt};
 use nix::sys::signal::{self, Signal};
 use nix::unistd::Pid;
 use regent_agent_process::{ProcessOptions, ProcessRuntime, SandboxOptions};
-use regent_harness::eventually;
+use regent_harness::{eventually, require_programs};
 use regent_runtime::lifeline::{Lifeline, ProcessId};
 use regent_runtime::{
     ContainerSpec, Exit, ObservedState, PortSpec, Runtime, RuntimeError, RuntimeEvent, SessionRef, StartSpec,
@@ -553,6 +553,7 @@ async fn hibernate_stops_all_processes_and_wake_resumes_them() {
 /// The parent of a `vfork` is in uninterruptible sleep until its child continues, which a stopped child does
 /// not. A shell that is just starting a program is in this state.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python"]
 async fn hibernate_works_during_a_vfork() {
     const SPAWN: &str = "import os
 os.mkfifo('gate')
@@ -560,10 +561,7 @@ open_gate = [(os.POSIX_SPAWN_OPEN, 0, 'gate', os.O_RDONLY, 0)]
 child = os.posix_spawn('/bin/true', ['true'], os.environ, file_actions=open_gate)
 os.waitpid(child, 0)
 os._exit(6)";
-    if Command::new("python3").arg("-c").arg("").status().is_err() {
-        eprintln!("SKIPPED: hibernate_works_during_a_vfork lacks python3");
-        return;
-    }
+    require_programs(&["python3"]);
     let data = Data::new();
     let runtime = data.open();
     let mut events = runtime.watch();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use regent_harness::{eventually, lacks, on_path};
+use regent_harness::eventually;
 use regent_runtime::exec::StartedProgram;
 use regent_runtime::{Exit, ObservedState, Runtime, StartSpec, Stop, conformance};
 use regent_types::stream::ExecRequest;
@@ -13,9 +13,7 @@ use crate::{Data, GRACE, SLEEP, TIMEOUT, next_exit, spec};
 
 /// Runs the scenarios that hold in both modes.
 pub(crate) async fn check(data: &Data) {
-    if !lacks("setsid", on_path("setsid")) {
-        daemon_survives_the_agent_but_a_program_does_not(data).await;
-    }
+    daemon_survives_the_agent_but_a_program_does_not(data).await;
     largest_process_is_killed_at_the_memory_limit(data).await;
     shell_keeps_its_job_over_a_hibernation(data).await;
     session_ends_with_its_shim(data).await;

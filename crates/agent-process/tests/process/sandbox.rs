@@ -6,12 +6,12 @@ use std::fs;
 use std::net::{TcpListener, UdpSocket};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
-use std::process::{Command, Output};
+use std::process::Command;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt as _, ready};
 use regent_agent_process::{ProcessRuntime, SandboxOptions};
-use regent_harness::{has_sandbox, lacks, on_path};
+use regent_harness::{require_namespaces, require_programs, require_sandbox};
 use regent_runtime::conformance::{self, Address, Surroundings};
 use regent_runtime::{PortSpec, Runtime as _, RuntimeError, StartSpec, Stop};
 use regent_types::stream::PortTarget;
@@ -38,6 +38,7 @@ mkdir -p "$0/mounts/inner"; mount -t tmpfs tmpfs "$0/mounts/inner"; touch "$0/mo
 user=$1; shift; cd "$0"; exec setpriv --reuid "$user" --regid "$user" --clear-groups "$@""#;
 
 #[test]
+#[ignore = "needs root and the sandbox"]
 fn sandbox_of_an_agent_with_root_isolates() {
     on_test_machine(0, async || {
         check_all().await;
@@ -48,16 +49,19 @@ fn sandbox_of_an_agent_with_root_isolates() {
 }
 
 #[test]
+#[ignore = "needs root and the sandbox"]
 fn sandbox_of_an_agent_without_root_isolates() {
     on_test_machine(4242, check_all);
 }
 
 #[test]
+#[ignore = "needs root and the sandbox"]
 fn exclusive_sessions_end_in_time_with_root() {
     on_test_machine(0, async || conformance::check_exclusive(&data()).await.unwrap());
 }
 
 #[test]
+#[ignore = "needs root and the sandbox"]
 fn exclusive_sessions_end_in_time_without_root() {
     on_test_machine(4242, async || {
         conformance::check_exclusive(&data()).await.unwrap();
@@ -73,10 +77,8 @@ async fn check_all() {
     escapes_fail(&data).await;
     usual_tools_work(&data).await;
     exhausted_process_limit_harms_no_other_user(&data).await;
-    if !lacks("python3", on_path("python3")) {
-        packets_for_loopback_stay_inside(&data).await;
-        exhausted_quotas_harm_no_other_user(&data).await;
-    }
+    packets_for_loopback_stay_inside(&data).await;
+    exhausted_quotas_harm_no_other_user(&data).await;
     sessions_without_a_sandbox_prevent_the_start().await;
 }
 
@@ -90,6 +92,9 @@ fn on_test_machine(user: u32, test: impl AsyncFnOnce()) {
         tokio::runtime::Runtime::new().unwrap().block_on(test());
         return;
     }
+    require_namespaces();
+    require_sandbox();
+    require_programs(&["awk", "bash", "getent", "ip", "python3", "setpriv", "ssh"]);
     // The user may have no access to the build folder.
     let folder = tempfile::tempdir().unwrap();
     fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o1777)).unwrap();
@@ -105,13 +110,6 @@ fn on_test_machine(user: u32, test: impl AsyncFnOnce()) {
         command.env("PATH", "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin");
         command.env("REGENT_TEST_MACHINE", "1").output()
     };
-    let works = |words| machine(words).is_ok_and(|output: Output| output.status.success());
-    if lacks(
-        "sandbox",
-        has_sandbox() && works(&["unshare", "--user", "--map-root-user", "--net", "bash", "-c", ""]),
-    ) {
-        return;
-    }
     for (program, copy) in [
         (std::env::current_exe().unwrap(), "deps/test"),
         (regent(), "examples/shim"),
@@ -128,7 +126,7 @@ fn on_test_machine(user: u32, test: impl AsyncFnOnce()) {
         );
     }
     let name = std::thread::current().name().unwrap().to_owned();
-    let output = machine(&["deps/test", "--exact", &name, "--nocapture"]).unwrap();
+    let output = machine(&["deps/test", "--exact", &name, "--ignored", "--nocapture"]).unwrap();
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert!(output.status.success() && text.contains("1 passed"), "{text}");
 }
@@ -257,23 +255,16 @@ async fn usual_tools_work(data: &Data) {
     };
     assert_eq!(runtime.start(&spec).await.unwrap().port, Some(80));
     assert!(runtime.open(&spec.session, 1, PortTarget(Some(80))).await.is_ok());
-    for (tool, script, expected) in [
-        ("ssh", "ssh -G host 2>&1 | grep '^user '", "user alice\n"),
+    for (script, expected) in [
+        ("ssh -G host 2>&1 | grep '^user '", "user alice\n"),
         (
-            "python3",
             "env -u USER -u LOGNAME python3 -c 'import getpass; print(getpass.getuser())'",
             "alice\n",
         ),
-        (
-            "getent",
-            "getent ahostsv4 $(hostname) | grep -c '127.0.0.1.*STREAM'",
-            "1\n",
-        ),
-        ("awk", "awk 'BEGIN { print 1 }'", "1\n"),
+        ("getent ahostsv4 $(hostname) | grep -c '127.0.0.1.*STREAM'", "1\n"),
+        ("awk 'BEGIN { print 1 }'", "1\n"),
     ] {
-        if !lacks(tool, on_path(tool)) {
-            assert_eq!(run(&runtime, &spec, script).await, expected);
-        }
+        assert_eq!(run(&runtime, &spec, script).await, expected);
     }
     stop(&runtime, &spec).await;
     let hidden = StartSpec {

@@ -1,4 +1,4 @@
-//! Runs a few short seeds with every `cargo test`. `just simulate` runs thousands.
+//! Runs a few short seeds and the checks of availability. `just simulate` runs thousands.
 
 use std::process::{Command, Output};
 
@@ -60,12 +60,14 @@ fn same_seed_gives_the_same_run() {
 
 /// Syncs of 150 ms or a round trip of 60 ms left the cluster without a leader, and a frozen node cost an agent its lease.
 #[test]
+#[ignore = "takes minutes, together with the other long simulations"]
 fn slow_disks_and_default_ttls_tolerate_any_one_fault() {
     let run = simulate(&["--availability", "300:0"]);
     assert!(run.status.success(), "{}", text(&run));
 }
 
 #[test]
+#[ignore = "takes minutes, together with the other long simulations"]
 fn slow_disks_in_distant_zones_tolerate_any_one_fault() {
     let run = simulate(&["--availability", "1000:200"]);
     assert!(run.status.success(), "{}", text(&run));

@@ -20,8 +20,8 @@ pub struct FreezableDisk {
 }
 
 impl FreezableDisk {
-    /// Mounts a file system at a new folder. Returns `None` if the machine cannot.
-    pub fn mount(folder: &Path) -> Option<Self> {
+    /// Mounts a file system at a new folder.
+    pub fn mount(folder: &Path) -> Self {
         let mut script = Command::new("unshare")
             .args(["--mount", "sh", "-c", SCRIPT])
             .arg(folder)
@@ -30,10 +30,14 @@ impl FreezableDisk {
             // Ctrl-C must not end the script before it has thawed the file system.
             .process_group(0)
             .spawn()
-            .ok()?;
+            .unwrap();
         let answers = BufReader::new(script.stdout.take().unwrap());
         let mut disk = Self { script, answers };
-        disk.has_answered().then_some(disk)
+        assert!(
+            disk.has_answered(),
+            "this test needs root, a loop device and mkfs.ext4"
+        );
+        disk
     }
 
     /// Returns the words that run a command where it sees the file system.

@@ -5,7 +5,7 @@
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
-use std::sync::{Mutex, OnceLock};
+use std::sync::Mutex;
 
 use crate::network::Inside;
 
@@ -37,7 +37,8 @@ impl Drop for Engine {
 }
 
 impl Engine {
-    fn start() -> Result<Self, String> {
+    /// Starts an engine, and moves the test into its network namespace. Panics if this machine cannot run one.
+    pub fn start() -> Self {
         let folder = tempfile::Builder::new()
             .prefix("regent-docker")
             .tempdir()
@@ -48,7 +49,7 @@ impl Engine {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
-            .map_err(|error| error.to_string())?;
+            .unwrap();
         let mut output = BufReader::new(child.stdout.take().unwrap());
         let mut host = String::new();
         output.read_line(&mut host).unwrap();
@@ -56,30 +57,16 @@ impl Engine {
             let mut why = String::new();
             let mut errors = BufReader::new(child.stderr.take().unwrap());
             std::io::Read::read_to_string(&mut errors, &mut why).unwrap();
-            return Err(why.trim().to_owned());
+            panic!("this test needs Docker; see docs/testing.md: {why}");
         }
-        Ok(Self {
+        let engine = Self {
             host: host.trim().to_owned(),
             folder,
             control: Mutex::new(Some((child.stdin.take().unwrap(), output))),
             script: child,
-        })
-    }
-
-    /// Returns the engine that all tests of this process share. If the machine cannot run one, reports `test` as
-    /// skipped and returns `None`.
-    pub fn shared(test: &str) -> Option<&'static Self> {
-        static SHARED: OnceLock<Result<Engine, String>> = OnceLock::new();
-        usable(test, SHARED.get_or_init(Self::start).as_ref()).inspect(|engine| engine.enter())
-    }
-
-    /// Starts an engine for one test, for example for a test that stops it.
-    pub fn own(test: &str) -> Option<Self> {
-        usable(test, Self::start()).inspect(Self::enter)
-    }
-
-    fn enter(&self) {
-        Inside::of_process(self.script.id()).enter_with_runtime();
+        };
+        Inside::of_process(engine.script.id()).enter_with_runtime();
+        engine
     }
 
     /// Sends a command to the engine's script, and waits until it is done.
@@ -116,21 +103,5 @@ impl Engine {
             .stdin(Stdio::null())
             .output()
             .unwrap()
-    }
-}
-
-#[allow(clippy::print_stdout)] // tells the person who runs the tests
-fn usable<T, E: std::fmt::Display>(test: &str, engine: Result<T, E>) -> Option<T> {
-    match engine {
-        Ok(engine) => Some(engine),
-        Err(why) => {
-            let required = std::env::var("REGENT_REQUIRE").unwrap_or_default();
-            assert!(
-                !required.split(',').any(|need| need == "docker"),
-                "REGENT_REQUIRE lists docker, which is not available: {why}"
-            );
-            println!("SKIPPED: {test} lacks docker ({why})");
-            None
-        }
     }
 }

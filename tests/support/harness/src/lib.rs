@@ -6,6 +6,7 @@
 //!   a Docker engine, [`writers`] writes continuously, [`wire`] sends requests and frames without the client.
 //! - [`disk`] makes writes hang, and [`copies`] records when each copy of a session runs.
 //! - [`content`] is for large transfers, and [`sessions`] has scenarios for all runtimes.
+//! - A test that needs a tool calls [`require_programs`] or a similar function first.
 //! - Tests wait for a condition with [`eventually`].
 //!
 //! Dropping a value ends all processes that it started. Functions panic on errors, as tests do.
@@ -32,7 +33,7 @@ mod wait;
 pub mod wire;
 pub mod writers;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::LazyLock;
 
@@ -41,7 +42,7 @@ pub use dev::{
     session_state,
 };
 pub use process::{end_processes_mentioning, is_alive, lifeline, processes_mentioning, send};
-pub use tools::{has_sandbox, lacks, on_path};
+pub use tools::{require_namespaces, require_programs, require_sandbox};
 pub use wait::{WAIT_TIMEOUT, eventually, eventually_matches, eventually_or, until};
 
 /// Value of `XDG_CONFIG_HOME` under which no login can be read or stored.
@@ -58,6 +59,12 @@ pub fn regent_command() -> Command {
     }
     command.env("XDG_CONFIG_HOME", NO_LOGINS);
     command
+}
+
+/// Extracts a `.tar.gz` file into a folder.
+pub fn unpack(archive: &Path, folder: &Path) {
+    let content = flate2::read::GzDecoder::new(std::fs::File::open(archive).unwrap());
+    tar::Archive::new(content).unpack(folder).unwrap();
 }
 
 /// Returns the path of the `regent` binary that Cargo built with the running test.

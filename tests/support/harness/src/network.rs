@@ -46,8 +46,12 @@ pub struct Network {
 }
 
 impl Network {
-    /// Creates a network with this number of hosts. An error says what the machine lacks.
-    pub fn new(hosts: usize) -> Result<Self, String> {
+    /// Creates a network with this number of hosts.
+    pub fn new(hosts: usize) -> Self {
+        Self::create(hosts).unwrap_or_else(|why| panic!("this test needs root, ip and iptables: {why}"))
+    }
+
+    fn create(hosts: usize) -> Result<Self, String> {
         let count = COUNT.fetch_add(1, Ordering::Relaxed);
         let mut network = Self {
             name: format!("regent-test-{}-{count}", std::process::id()),

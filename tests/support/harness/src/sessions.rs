@@ -31,9 +31,8 @@ pub struct Scenarios {
 }
 
 impl Scenarios {
-    /// Starts a cluster that runs sessions as processes.
-    pub fn with_processes() -> Self {
-        let dev = Dev::start();
+    /// Runs sessions as processes on the agent of `regent dev`.
+    pub fn with_processes(dev: Dev) -> Self {
         Self {
             agent: dev.agent_id(),
             dev,
@@ -62,14 +61,25 @@ impl Scenarios {
         self.state(0, name, state).await
     }
 
+    /// Scenarios use the nodes 0 to 2 in turn. In a cluster of one node, all three mean that node.
+    fn node(&self, number: usize) -> usize {
+        number % self.dev.file.nodes.len()
+    }
+
     /// Waits until a node reports a state of a session.
     async fn state(&self, node: usize, name: &str, state: SessionState) -> Session {
-        session_state(&self.dev.client_of(node), &SessionName::new(name).unwrap(), state).await
+        session_state(
+            &self.dev.client_of(self.node(node)),
+            &SessionName::new(name).unwrap(),
+            state,
+        )
+        .await
     }
 
     /// Returns a subcommand of `regent session` that uses one node.
     fn command(&self, node: usize, args: &[&str]) -> Command {
-        self.dev.command_at(node, &[&["session"], args].concat())
+        self.dev
+            .command_at(self.node(node), &[&["session"], args].concat())
     }
 
     /// Runs a subcommand, and returns its exit code, stdout and stderr.
@@ -89,6 +99,13 @@ impl Scenarios {
         let (code, stdout, stderr) = self.run(node, args);
         assert_eq!(code, 0, "{args:?} through node {node}: {stderr}");
         stdout
+    }
+
+    /// Returns whether a process with this command line runs in a session. Works without `ps`.
+    fn has_process(&self, session: &str, command_line: &str) -> bool {
+        let script = r"for file in /proc/[0-9]*/cmdline; do tr '\0' ' ' < $file; echo; done";
+        let processes = self.succeed(0, &["exec", session, "--", "sh", "-c", script]);
+        processes.lines().any(|line| line.trim_end() == command_line)
     }
 
     /// Runs a program in a session.

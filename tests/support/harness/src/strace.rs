@@ -12,24 +12,24 @@ use std::process::{Child, Command, Stdio};
 
 use rustix::process::Signal;
 
-use crate::{lacks, send};
+use crate::{require_programs, send};
 
 /// Longest string that strace writes in full. The parser panics if a string was truncated.
 const STRING_LIMIT: &str = "4194304";
 
-/// Returns whether strace is missing or may not attach to processes, and reports the test as skipped in that case.
-pub fn is_missing() -> bool {
-    let works = || {
-        let mut sleep = Command::new("sleep").arg("60").spawn().ok()?;
-        let folder = tempfile::tempdir().ok()?;
-        let tracer = Tracer::attach(sleep.id(), &folder.path().join("trace"), &["-e", "trace=none"]);
-        let attached = tracer.is_some();
-        drop(tracer);
-        let _ = sleep.kill();
-        let _ = sleep.wait();
-        attached.then_some(())
-    };
-    lacks("strace", works().is_some())
+/// Panics unless strace is installed and may attach to processes.
+pub fn require() {
+    require_programs(&["strace"]);
+    let mut sleep = Command::new("sleep").arg("60").spawn().unwrap();
+    let folder = tempfile::tempdir().unwrap();
+    let is_attached =
+        Tracer::attach(sleep.id(), &folder.path().join("trace"), &["-e", "trace=none"]).is_some();
+    let _ = sleep.kill();
+    let _ = sleep.wait();
+    assert!(
+        is_attached,
+        "this test needs the permission to attach strace to a process"
+    );
 }
 
 /// strace that is attached to a process with all its threads. Dropping it detaches strace.

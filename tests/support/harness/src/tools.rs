@@ -1,35 +1,48 @@
-//! Skips tests if a tool that they need is not installed.
+//! Fails a test with a clear message if this machine lacks something that the test needs.
+//!
+//! Such a test is marked `#[ignore = "needs ..."]`, so it runs only on request. It never passes without running.
 
-/// Returns whether a tool is missing, and reports the test as skipped then.
-///
-/// Panics instead if `REGENT_REQUIRE` lists the tool.
-pub fn lacks(need: &str, is_there: bool) -> bool {
-    if is_there {
-        return false;
-    }
-    let required = std::env::var("REGENT_REQUIRE").unwrap_or_default();
-    assert!(
-        !required.split(',').any(|r| r.trim() == need),
-        "REGENT_REQUIRE lists {need}, which is not available"
-    );
-    eprintln!(
-        "SKIPPED: {} lacks {need}",
-        std::thread::current().name().unwrap_or("this test")
-    );
-    true
-}
+use std::path::Path;
+use std::process::Command;
 
-/// Returns whether a program is in a folder of `PATH`.
-pub fn on_path(program: &str) -> bool {
+/// Panics unless each program is in a folder of `PATH`, or exists at its absolute path.
+#[track_caller]
+pub fn require_programs(programs: &[&str]) {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&path).any(|folder| folder.join(program).is_file())
+    for program in programs {
+        let is_installed = Path::new(program).is_absolute() && Path::new(program).is_file()
+            || std::env::split_paths(&path).any(|folder| folder.join(program).is_file());
+        assert!(
+            is_installed,
+            "this test needs the program {program}; see docs/testing.md"
+        );
+    }
 }
 
-/// Returns whether this user can run the sandbox of the process runtime. Does not use the code under test.
-pub fn has_sandbox() -> bool {
-    let script = "bwrap --unshare-all --cap-add ALL --uid 0 --ro-bind / / --proc /proc --dev /dev --size 4096 --tmpfs /tmp \
-        sh -ec 'echo 0 >/proc/sys/net/ipv4/ip_unprivileged_port_start; unshare --user true' \
-        && slirp4netns --version && exec 3<>/dev/net/tun && { [ $(id -u) != 0 ] || [ -w /run ]; }";
-    let checked = std::process::Command::new("sh").args(["-c", script]).output();
-    checked.is_ok_and(|output| output.status.success())
+/// Panics unless this user can run the sandbox of the process runtime. Does not use the code under test.
+#[track_caller]
+pub fn require_sandbox() {
+    require_programs(&["bwrap", "slirp4netns"]);
+    require_success(
+        "user namespaces and /dev/net/tun",
+        "bwrap --unshare-all --cap-add ALL --uid 0 --ro-bind / / --proc /proc --dev /dev --size 4096 --tmpfs /tmp \
+            sh -ec 'echo 0 >/proc/sys/net/ipv4/ip_unprivileged_port_start; unshare --user true' \
+            && exec 3<>/dev/net/tun && { [ $(id -u) != 0 ] || [ -w /run ]; }",
+    );
+}
+
+/// Panics unless this user can create network, mount and PID namespaces.
+#[track_caller]
+pub fn require_namespaces() {
+    require_success("root and unshare", "unshare --net --pid --fork --mount-proc true");
+}
+
+#[track_caller]
+fn require_success(need: &str, script: &str) {
+    let output = Command::new("sh").args(["-c", script]).output().unwrap();
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        output.status.success(),
+        "this test needs {need}; see docs/testing.md: {error}"
+    );
 }

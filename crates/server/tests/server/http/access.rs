@@ -1,6 +1,5 @@
 //! Tests the parts of the rules for templates and sharing that the node decides. The stories of `regent-state` have the rest.
 
-use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::harness::Node;

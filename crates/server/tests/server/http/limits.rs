@@ -5,8 +5,6 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use regent_harness::WAIT_TIMEOUT;
-use reqwest::Method;
-use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;

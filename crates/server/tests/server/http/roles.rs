@@ -188,12 +188,13 @@ async fn every_role_gets_what_the_documents_say() {
     let start = page.find(TABLE_START).unwrap();
     let end = start + page[start..].find("\n\n").unwrap() + 1;
     if std::env::var_os("REGENT_UPDATE_GOLDEN").is_some() {
-        return std::fs::write(path, [&page[..start], &table, &page[end..]].concat()).unwrap();
+        std::fs::write(path, [&page[..start], &table, &page[end..]].concat()).unwrap();
+    } else {
+        for (found, documented) in table.lines().zip(page[start..].lines()) {
+            assert_eq!(found, documented, "the API differs from docs/security.md");
+        }
+        assert_eq!(table, page[start..end]);
     }
-    for (found, documented) in table.lines().zip(page[start..].lines()) {
-        assert_eq!(found, documented, "the API differs from docs/security.md");
-    }
-    assert_eq!(table, page[start..end]);
 }
 
 /// Returns `METHOD PATH` of each operation in the OpenAPI document.

@@ -13,7 +13,7 @@ use regent_types::session::SessionState;
 use rustix::process::Signal;
 
 use super::{IDLE, Scenarios};
-use crate::{send, until};
+use crate::{require_programs, send, until};
 
 /// Creates files of all types, modes and times, with odd names.
 const TREE: &str = r#"
@@ -80,6 +80,7 @@ struct Copies<'a> {
 impl Scenarios {
     /// Copies odd files in both directions, and checks errors and interruptions.
     pub async fn files_are_copied(&self) {
+        require_programs(&["find", "tar"]);
         let copies = self.copies("files").await;
         copies.tree_is_unchanged();
         copies.destinations_are_protected();

@@ -74,11 +74,7 @@ impl Scenarios {
         let args = ["exec", "--timeout", "1s", session, "--", "sh", "-c", script];
         assert_eq!(self.run(1, &args).0, 124);
         eventually("the child to end", || async {
-            let processes = self.succeed(0, &["exec", session, "--", "ps", "-A", "-o", "args"]);
-            processes
-                .lines()
-                .all(|line| line != "/bin/sleep 987654")
-                .then_some(())
+            (!self.has_process(session, "/bin/sleep 987654")).then_some(())
         })
         .await;
     }

@@ -82,12 +82,7 @@ impl Scenarios {
             let seconds = format!("{number}0{}", self.dev.pid());
             let args = [&["exec"], flags, &[SESSION, "--", "/bin/sleep", &seconds]].concat();
             let mut client = self.command(1, &args).stdin(endless_input()).spawn().unwrap();
-            let runs = || {
-                let processes = self.succeed(0, &["exec", SESSION, "--", "ps", "-A", "-o", "args"]);
-                processes
-                    .lines()
-                    .any(|line| line == format!("/bin/sleep {seconds}"))
-            };
+            let runs = || self.has_process(SESSION, &format!("/bin/sleep {seconds}"));
             eventually("the program to start", || async { runs().then_some(()) }).await;
             client.kill().unwrap();
             client.wait().unwrap();

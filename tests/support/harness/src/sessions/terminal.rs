@@ -6,14 +6,12 @@ use std::process::{Command, Stdio};
 use regent_types::session::SessionState;
 
 use super::{IDLE, Scenarios};
-use crate::{eventually, lacks, on_path, regent};
+use crate::{eventually, regent, require_programs};
 
 impl Scenarios {
     /// Checks the size of the terminal, Ctrl-P, Ctrl-C, Ctrl-D, and a program that uses the whole screen.
     pub async fn shell_works_in_a_terminal(&self) {
-        if lacks("script", on_path("script")) {
-            return;
-        }
+        require_programs(&["script", "busybox"]);
         self.start("shell", IDLE, SessionState::Running).await;
         let (dev, folder) = (&self.dev, self.folder);
         let (resize, screen) = (dev.path().join("resize"), dev.path().join("screen"));
@@ -26,7 +24,7 @@ impl Scenarios {
         let mut script = Command::new("script")
             .args(["-qefc", &inner, screen.to_str().unwrap()])
             .env("SHELL", "/bin/sh")
-            .env("REGENT_URL", &dev.file.nodes[1].http)
+            .env("REGENT_URL", &dev.file.nodes[self.node(1)].http)
             .env("REGENT_TOKEN", &dev.file.admin_token)
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
@@ -54,18 +52,16 @@ impl Scenarios {
         press("\x03");
         press("echo code-$?\n");
         shown("code-130").await;
-        if !lacks("busybox", on_path("busybox")) {
-            press("busybox vi note; echo saved-$?\n");
-            shown("- note 1/1").await;
-            press("ifirst line\x1b");
-            shown("- note [Modified]").await;
-            press(":wq\n");
-            shown("saved-0").await;
-            assert_eq!(
-                self.exec(0, "shell", &["cat", &format!("{folder}/note")]).1,
-                "first line\n"
-            );
-        }
+        press("busybox vi note; echo saved-$?\n");
+        shown("- note 1/1").await;
+        press("ifirst line\x1b");
+        shown("- note [Modified]").await;
+        press(":wq\n");
+        shown("saved-0").await;
+        assert_eq!(
+            self.exec(0, "shell", &["cat", &format!("{folder}/note")]).1,
+            "first line\n"
+        );
         // A Ctrl-D before the prompt is lost.
         press("PS1=la\"\"st-prompt\n");
         shown("last-prompt").await;
