@@ -1,22 +1,26 @@
-# Run the checks of CI without installing tools. Changes nothing.
+# Check format and lints, and run the tests that need no tool. Changes nothing.
 verify:
     cargo fmt --all --check
-    cargo clippy --workspace --all-targets --locked -- -D warnings
+    cargo clippy --workspace --all-targets --features regent/kubernetes,regent/otlp --locked -- -D warnings
     cargo test --workspace --locked
+
+# Run both tiers of tests, as CI does. Needs root and the tools of tests/support/install.sh.
+test *ARGS:
+    tests/run.sh {{ARGS}}
 
 # Apply automatic fixes: format and clippy.
 fix:
     cargo fmt --all
-    cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
+    cargo clippy --workspace --all-targets --features regent/kubernetes,regent/otlp --fix --allow-dirty --allow-staged
 
 # Cause random faults in a cluster of real processes and check the results: --seconds N --seed S --nodes N
 # (docs/testing-faults.md).
 faults *ARGS:
-    REGENT_TEST_FAULTS="{{ARGS}}" cargo test --locked --test faults long -- --ignored --nocapture
+    REGENT_TEST_FAULTS="{{ARGS}}" cargo test --locked --test blackbox suites::faults::long -- --ignored --nocapture
 
 # Run every kind of fault once, and prove that the checkers detect broken rules; about 15 minutes.
 fault-proofs:
-    cargo test --locked --test faults -- --ignored --skip long --nocapture
+    tests/suites/run.sh faults
 
 # Upgrade and downgrade a cluster under load, between this tree and OLD: a git revision, or the path of its binary.
 upgrade-test OLD NEW="target/debug/regent":
@@ -46,9 +50,9 @@ simulate-availability *ARGS="--seeds 10":
         cargo run --release --locked -p regent-simulation --bin simulate -- --availability $environment {{ARGS}} || exit; \
     done
 
-# Prove that the simulation detects broken rules; some minutes.
+# Prove that the simulation detects the broken rules that need many seeds; some minutes. CI checks the others.
 simulate-faults:
-    cargo test --release --locked -p regent-simulation --test faults -- --include-ignored
+    tests/suites/run.sh simulation
 
 # Run the property tests with new random seeds, and stop at the first failure.
 properties ROUNDS="20":

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Installs and starts each file of a release. `tests/suites/run.sh release` installs the tools and calls this script. Requires root.
+# Installs and starts each file of a release. `tests/suites/run.sh release` installs the tools and calls this script.
+# Requires root.
 #
 #   tests/suites/release.sh FOLDER|BINARY [CASE...]
 #
@@ -48,7 +49,8 @@ case_lint() {
   cd "$source"
   actionlint
   zizmor --quiet --offline --strict-collection .github/workflows
-  shellcheck .github/in-debian.sh deploy/image/build.sh deploy/release/{*.sh,deb/p*} tests/suites/{release,run}.sh
+  shellcheck .github/in-debian.sh deploy/image/build.sh deploy/release/{*.sh,deb/p*} \
+    tests/{run.sh,suites/{release,run}.sh,support/*.sh}
 }
 
 case_refusals() {

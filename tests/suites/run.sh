@@ -1,108 +1,149 @@
 #!/usr/bin/env bash
-# Runs a test suite that takes minutes, and records the content hash of what it covers once it is green. CI runs a suite
-# only if that content differs from the record, so commit the record together with the change. Suites without a record do
-# not run in CI.
+# Runs suites: tests that take minutes. After a suite has passed, passed.txt records a hash of the files that it covers. CI
+# runs a suite only if that hash differs, so commit passed.txt together with the change. GitHub runs all suites nightly.
 #
-#   tests/suites/run.sh NAME              run the suite and update tests/green/NAME
-#   tests/suites/run.sh --changed NAME    the same, but only if the covered files changed since the last green run
+#   tests/suites/run.sh NAME...      run these suites
+#   tests/suites/run.sh --changed    run the suites whose files changed since they passed
+#   tests/suites/run.sh --list       print the names of all suites
 #
 # Suites:
 #   bench        the load generator, briefly
+#   console      the web console in a real browser; makes the screenshots in docs/images
 #   electors     candidates in Rust, Go and Python compete for one lease under faults
 #   engines      the agent on Docker; compose, Swarm and systemd as deploy/ ships them
 #   failover     exclusive sessions under faults of machines, networks and nodes
+#   faults       every kind of fault on real processes, and broken rules that the checkers must detect; only nightly
 #   go           the Go client against a real cluster; REGENT_TEST_BINARY selects another build of regent
 #   helm         the Helm chart on a real cluster; takes REGENT_TEST_BINARY
 #   kubernetes   the agent's runtime on a real cluster
 #   python       the Python client and its adapters against a real cluster; takes REGENT_TEST_BINARY too
 #   release      packages the program, then installs and starts each file; lints the workflows. Takes REGENT_TEST_BINARY, or
 #                a folder with finished files as REGENT_TEST_PACKAGES
+#   simulation   broken rules that the simulation needs many seeds to detect; only nightly
 #   streams      the shipped templates, in a real browser and also behind nginx and Caddy; transfers of a GiB
-#   console      the web console in a real browser; makes the screenshots in docs/images
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
-usage() { sed -n '/^#   tests/s/^#   /usage: /p' "$0" >&2; exit 2; }
-
-only_changed=
-if [ "${1-}" = --changed ]; then
-  only_changed=yes
-  shift
-fi
-[ $# = 1 ] || usage
-name=$1
+records=tests/suites/passed.txt
 # Tests transfer a GiB, and not an eighth of it as in `cargo test`.
 export REGENT_FULL_TRANSFERS=1
 
-case $name in
-  kubernetes)
-    covers=(crates/agent-kubernetes crates/runtime/src/{lib,spec,exec,conformance}.rs crates/runtime/src/conformance
-      deploy/kubernetes tests/support/kubernetes tests/support/docker/add-root-init.sh
-      tests/blackbox/engines/{cluster,kubernetes,scenarios}.rs tests/support/harness/src/sessions{,.rs})
-    packages='kube|kube-client|kube-core|kube-runtime|k8s-openapi'
-    ;;
-  helm)
-    covers=(deploy/{helm,image/Containerfile} deploy/kubernetes tests/suites/helm tests/support/kubernetes/cluster.sh)
-    packages=
-    ;;
-  bench)
-    covers=(benches/load)
-    packages=
-    ;;
-  engines)
-    covers=(crates/agent-docker/src deploy/{compose,image,swarm,systemd} tests/docker tests/systemd tests/blackbox/engines
-      tests/support/harness/src/sessions{,.rs})
-    packages='bollard|bollard-stubs'
-    ;;
-  failover)
-    covers=(crates/agent/src/host_lease.rs crates/agent-process/src/{guard,sandbox}.rs crates/agent-docker/src/exclusive.rs
-      crates/runtime/src/{deadlines.rs,watchdog{,.rs}} crates/state/src/sessions/{exclusive,hosts}.rs
-      tests/blackbox/exclusive{,.rs} tests/support/harness/src/{copies,disk}.rs)
-    packages=
-    ;;
-  streams)
-    covers=(crates/server/src/{streams,relay} crates/stream crates/agent/src/{streams{,.rs},logs.rs} crates/runtime/src/saved_logs.rs crates/cli/src/{files{,.rs},commands/{copy.rs,port_forward{,.rs}}} deploy/{proxy,templates} tests/suites/streams)
-    packages='hyper|hyper-util|tokio-tungstenite|tungstenite'
-    ;;
-  console)
-    covers=(console crates/server/src/{sign_in,http/sign_in.rs} crates/server/src/{http/console,streams/browser}{,.rs} tests/suites/console)
-    packages=
-    ;;
-  go)
-    covers=(clients/{go,vectors} crates/types/src/lease.rs crates/server/src/{leases,http/leases.rs})
-    packages=
-    ;;
-  python)
-    covers=(clients/{python,vectors} crates/types/src/{event,exec,lease,problem,session}.rs
-      crates/server/src/streams/{exec,files,log,port}.rs)
-    packages=
-    ;;
-  release)
-    covers=(.github Cargo.lock console/package-lock.json deploy/{image,release,systemd} docs/operations/install-systemd.md
-      tests/release)
-    packages=
-    ;;
-  electors)
-    covers=(clients/go/{go.mod,client.go,clock_linux.go,elector.go,guard.go,leadership.go}
-      clients/python/src/regent_client/_{blocking,guard,leadership,transport}.py
-      crates/client/src/{acquire.rs,clock.rs,guard.rs,elector{,.rs}} tests/suites/electors{,.rs})
-    packages=
-    ;;
-  *) usage ;;
-esac
+main() {
+  local name
+  case ${1-} in
+    --list) names ;;
+    --changed)
+      for name in $(names); do
+        if has_changed "$name"; then run "$name"; fi
+      done
+      ;;
+    *)
+      [ $# != 0 ] || usage
+      for name; do names | grep -qxF -- "$name" || usage; done
+      for name; do run "$name"; done
+      ;;
+  esac
+}
+
+usage() {
+  sed -n '/^#   tests/s/^#   /usage: /p' "$0" >&2
+  echo "suites: $(names | xargs)" >&2
+  exit 2
+}
+
+names() { compgen -A function suite_ | sed 's/^suite_//'; }
+
+# Sets `covers` to the files of a suite, and `packages` to a pattern of the crates whose behaviour it shows. A path also covers
+# the module file beside it. Suites that cover nothing run only nightly.
+select_covered() {
+  covers=() packages=
+  case $1 in
+    bench) covers=(benches/load) ;;
+    console) covers=(console crates/server/src/{sign_in,http/{console,sign_in},streams/browser} tests/suites/console) ;;
+    electors)
+      covers=(clients/go/{go.mod,client.go,clock_linux.go,elector.go,guard.go,leadership.go}
+        clients/python/src/regent_client/_{blocking,guard,leadership,transport}.py
+        crates/client/src/{acquire,clock,elector,guard} tests/suites/electors)
+      ;;
+    engines)
+      covers=(crates/agent-docker/{src,tests/docker/suites} deploy/{compose,image,swarm,systemd} tests/{blackbox,suites}/engines
+        tests/support/{docker,harness/src/sessions,systemd})
+      packages='bollard|bollard-stubs'
+      ;;
+    failover)
+      covers=(crates/agent/src/host_lease crates/agent-docker/src/exclusive crates/agent-process/src/{guard,sandbox.rs,shim}
+        crates/runtime/src/{deadlines,watchdog} crates/state/src/sessions/{exclusive,hosts,lifecycle,placement}
+        tests/blackbox/exclusive tests/suites/failover tests/support/harness/src/{copies,disk})
+      ;;
+    go) covers=(clients/{go,vectors} crates/server/src/{leases,http/leases} crates/types/src/lease) ;;
+    helm) covers=(deploy/{helm,image/Containerfile,kubernetes} tests/suites/helm tests/support/kubernetes/cluster.sh) ;;
+    kubernetes)
+      covers=(crates/agent-kubernetes crates/runtime/src/{conformance,exec,lib,spec} deploy/kubernetes tests/suites/kubernetes
+        tests/blackbox/engines/{cluster,scenarios} tests/support/{docker/add-root-init.sh,harness/src/sessions,kubernetes})
+      packages='kube|kube-client|kube-core|kube-runtime|k8s-openapi'
+      ;;
+    python)
+      covers=(clients/{python,vectors} crates/server/src/streams/{exec,files,log,port}
+        crates/types/src/{event,exec,lease,problem,session})
+      ;;
+    release)
+      covers=(.github Cargo.lock console/package-lock.json deploy/{image,release,systemd} docs/operations/install-systemd.md
+        tests/suites/release.sh)
+      ;;
+    streams)
+      covers=(crates/agent/src/{logs,streams} crates/cli/src/{files,commands/{copy,port_forward}} crates/runtime/src/saved_logs
+        crates/server/src/{relay,streams} crates/stream deploy/{proxy,templates} tests/suites/streams)
+      packages='hyper|hyper-util|tokio-tungstenite|tungstenite'
+      ;;
+  esac
+}
+
+# Prints the line of a suite for passed.txt, or nothing if the suite covers no files.
+record_of() {
+  local covers packages path hash
+  select_covered "$1"
+  [ ${#covers[@]} != 0 ] || return 0
+  for path in "${covers[@]}"; do
+    [ -e "$path" ] || [ -e "$path.rs" ] || { echo "the suite $1 covers $path, which does not exist; update $0" >&2; exit 1; }
+  done
+  hash=$(
+    git ls-files -z --cached --others --exclude-standard -- "${covers[@]}" "${covers[@]/%/.rs}" | LC_ALL=C sort -z |
+      xargs -0 sha256sum
+    [ -z "$packages" ] || grep -E -A 1 "^name = \"($packages)\"" Cargo.lock
+  ) || exit
+  echo "$1 $(sha256sum <<< "$hash" | cut -d ' ' -f 1)"
+}
+
+has_changed() {
+  local record
+  record=$(record_of "$1") || exit
+  [ -n "$record" ] && ! grep -qxF "$record" "$records"
+}
+
+run() {
+  local record others
+  record=$(record_of "$1")
+  echo "== suite $1"
+  # In a subshell, so that its variables do not reach the next suite.
+  ("suite_$1")
+  [ -n "$record" ] || return 0
+  others=$(sed "/^$1 /d" "$records")
+  printf '%s\n' "$others" "$record" | LC_ALL=C sort > "$records"
+}
+
+# Runs the tests in Rust that a filter of nextest selects. Fails if it selects none.
+run_tests() { tests/run.sh --profile suites --test-threads "$1" --filterset "$2"; }
+
+# Builds target/debug/regent as the tests do, so that a build for them is used again.
+build() { tests/run.sh --test blackbox --no-run; }
+
+install_packages() { tests/support/install.sh "$@"; }
 
 suite_kubernetes() {
   tests/support/kubernetes/cluster.sh install
-  export REGENT_REQUIRE=kubernetes
-  # Both test programs use the same features, so that their dependencies are compiled once.
-  local test='cargo test --locked --workspace --features regent/kubernetes --test'
-  $test kubernetes --test engines --no-run
-  # Side by side, as both wait for pods most of the time. The test of programs runs last, because it needs both cores.
-  tests/support/kubernetes/cluster.sh run -- sh -c '
-    $0 kubernetes -- --test-threads 6 &
-    $0 engines kubernetes_ -- --test-threads 3 --skip programs_run && $0 engines kubernetes_programs_run
-    engines=$?
-    wait $! && exit $engines' "$test"
+  tests/run.sh --no-run
+  tests/support/kubernetes/cluster.sh run -- \
+    tests/run.sh --profile suites --test-threads 9 --filterset 'binary(kubernetes) or test(/^suites::kubernetes::/)'
 }
 
 suite_helm() {
@@ -118,7 +159,7 @@ suite_helm() {
   fi
   export PATH="$tools/conda/bin:$PATH"
   tests/suites/helm/render.sh
-  [ -n "${REGENT_TEST_BINARY-}" ] || cargo build --locked --features kubernetes
+  [ -n "${REGENT_TEST_BINARY-}" ] || build
   REGENT_TEST_BINARY=$(realpath "${REGENT_TEST_BINARY:-target/debug/regent}")
   export REGENT_TEST_BINARY
   # Not below target, because the paths of Docker's sockets must be short. It remains after a failure.
@@ -130,23 +171,25 @@ suite_helm() {
 }
 
 suite_engines() {
-  export REGENT_REQUIRE=docker,docker-compose,systemd,systemd-machine
+  install_packages bsdutils bubblewrap busybox-static docker-compose docker.io iproute2 iptables procps python3 slirp4netns \
+    systemd util-linux
   # Each test runs a whole deployment.
-  cargo test --locked --workspace --test engines -- --ignored --test-threads 2
-  cargo test --locked --workspace --test docker -- --ignored
+  run_tests 2 'test(/^suites::engines::/) or binary(docker) and test(/^suites::/)'
 }
 
 suite_failover() {
-  install_packages bubblewrap slirp4netns iproute2 iptables e2fsprogs docker.io busybox-static
-  export REGENT_REQUIRE=netns,sandbox,loop,docker
-  local test='cargo test --locked --workspace --test blackbox' outages status=0
-  $test --no-run
-  # The outages wait most of the time. The other tests run one by one beside them, because each starts many agents.
-  $test -- exclusive::outages --ignored --test-threads 6 &
-  outages=$!
-  $test -- exclusive::machines exclusive::operators --ignored --test-threads 1 || status=$?
-  wait $outages
-  return $status
+  install_packages bubblewrap slirp4netns iproute2 iptables e2fsprogs docker.io busybox-static python3
+  run_tests 7 'test(/^suites::failover::/)'
+}
+
+suite_faults() {
+  install_packages iproute2 iptables libfaketime strace
+  run_tests 1 'test(/^suites::faults::/)'
+}
+
+suite_simulation() {
+  # With optimisation, because it runs hundreds of seeds.
+  cargo nextest run --locked --release --package regent-simulation --profile suites --run-ignored all
 }
 
 suite_streams() {
@@ -174,25 +217,21 @@ suite_streams() {
   fi
   export REGENT_TEST_AUTOBAHN=$autobahn/bin/python
   export PATH="$jupyter/bin:$editor/bin:$PATH"
-  export REGENT_REQUIRE=chromium,chromedriver,Xtigervnc,websockify,xterm,nginx,caddy,jupyter,code-server,psql,ssh,sshd,sandbox
-  REGENT_REQUIRE+=,rsync,git,python3,autobahn
-  cargo test --locked --workspace --test streams -- --ignored --test-threads 2
-  cargo test --locked --workspace --test blackbox -- --ignored paths_of_copies
-  cargo test --locked --workspace --test blackbox -- session_failover programs_run
+  run_tests 2 'test(/^suites::streams::/) or test(/^session_(failover::|programs::programs_run)/)'
 }
 
 suite_console() {
   install_packages chromium python3 tigervnc-standalone-server xterm postgresql
-  export REGENT_CONSOLE=required REGENT_REQUIRE=node,python3,chromium,Xtigervnc,xterm,pgbench
-  # Also builds the program, from which console/check.sh reads the types of the API.
-  cargo test --locked --workspace --test console --no-run
+  export REGENT_CONSOLE=required
+  # The types of the API come from the program.
+  build
   console/check.sh
-  cargo test --locked --workspace --test console -- --ignored --test-threads 2
+  run_tests 2 'test(/^suites::console::/)'
 }
 
 suite_go() {
   install_go
-  [ -n "${REGENT_TEST_BINARY-}" ] || cargo build --locked
+  [ -n "${REGENT_TEST_BINARY-}" ] || build
   export REGENT_TEST_BINARY=${REGENT_TEST_BINARY:-$PWD/target/debug/regent}
   gofmt -d clients/go tests/suites/electors
   # Every command has -race, so that the standard library is compiled once.
@@ -203,7 +242,7 @@ suite_go() {
 
 suite_python() {
   install_packages python3-venv bubblewrap slirp4netns iproute2 util-linux
-  [ -n "${REGENT_TEST_BINARY-}" ] || cargo build --locked
+  [ -n "${REGENT_TEST_BINARY-}" ] || build
   REGENT_TEST_BINARY=$(realpath "${REGENT_TEST_BINARY:-target/debug/regent}")
   local tools=$PWD/target/python
   # Debian's interpreter, because sandboxes cannot read one in the home directory of root.
@@ -232,8 +271,8 @@ suite_electors() {
   go -C tests/suites/electors build -race -buildvcs=false -o "$tools/candidate" .
   # A data race ends the candidate, which fails the test.
   export GORACE=halt_on_error=1
-  export REGENT_REQUIRE=netns,electors REGENT_TEST_GO_CANDIDATE=$tools/candidate REGENT_TEST_PYTHON=$tools/bin/python
-  cargo test --locked --workspace --test faults -- electors::candidates --ignored
+  export REGENT_TEST_GO_CANDIDATE=$tools/candidate REGENT_TEST_PYTHON=$tools/bin/python
+  run_tests 1 'test(/^suites::electors::/)'
 }
 
 suite_release() {
@@ -249,8 +288,9 @@ suite_release() {
     "$tools/bin/pip" install -q --disable-pip-version-check 'cyclonedx-python-lib[json-validation]==11.*' 'zizmor==1.33.*'
     touch "$tools/complete"
   fi
-  [ -n "${REGENT_TEST_BINARY-}${REGENT_TEST_PACKAGES-}" ] || cargo build --locked
-  PATH=$tools/bin:$tools/conda/bin:$PATH tests/suites/release.sh "${REGENT_TEST_PACKAGES:-${REGENT_TEST_BINARY:-target/debug/regent}}"
+  [ -n "${REGENT_TEST_BINARY-}${REGENT_TEST_PACKAGES-}" ] || build
+  PATH=$tools/bin:$tools/conda/bin:$PATH \
+    tests/suites/release.sh "${REGENT_TEST_PACKAGES:-${REGENT_TEST_BINARY:-target/debug/regent}}"
 }
 
 # Installs Go from conda-forge into target/go, because Debian's is too old. The race detector needs a C compiler.
@@ -275,7 +315,8 @@ install_go() {
 
 # Whether every workload runs, not how fast.
 suite_bench() {
-  cargo build --locked
+  install_packages etcd-server
+  build
   local regent=$PWD/target/debug/regent
   (
     cd benches/load
@@ -286,38 +327,4 @@ suite_bench() {
   )
 }
 
-# Installs the Debian packages that are missing, or prints the command if that is not possible.
-install_packages() {
-  local package missing=()
-  for package in "$@"; do
-    dpkg-query -W -f '${db:Status-Status}' "$package" 2> /dev/null | grep -qx installed || missing+=("$package")
-  done
-  [ ${#missing[@]} != 0 ] || return 0
-  if [ "$(id -u)" != 0 ] || ! command -v apt-get > /dev/null; then
-    echo "missing packages; run: sudo apt-get install --no-install-recommends ${missing[*]}" >&2
-    exit 1
-  fi
-  export DEBIAN_FRONTEND=noninteractive
-  apt-get -o DPkg::Lock::Timeout=300 update -q
-  apt-get -o DPkg::Lock::Timeout=300 install -y -q --no-install-recommends "${missing[@]}"
-}
-
-# Content of the covered files, and versions of the packages whose behaviour the suite shows.
-covered() {
-  git ls-files -z --cached --others --exclude-standard -- "${covers[@]}" | LC_ALL=C sort -z | xargs -0 sha256sum
-  [ -z "$packages" ] || grep -E -A 1 "^name = \"($packages)\"" Cargo.lock
-}
-
-record=tests/green/$name
-if [ -n "$only_changed" ] && [ ! -e "$record" ]; then
-  echo "SKIPPED: $name has no green run on record; run tests/suites/run.sh $name and commit $record"
-  exit
-fi
-hash=$(covered | sha256sum | cut -d ' ' -f 1)
-if [ -n "$only_changed" ] && [ "$(cat "$record" 2> /dev/null)" = "$hash" ]; then
-  echo "$name: nothing it covers changed since its last green run"
-  exit
-fi
-"suite_$name"
-mkdir -p "$(dirname "$record")"
-echo "$hash" > "$record"
+main "$@"
