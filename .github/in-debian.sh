@@ -9,17 +9,23 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 rust=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
-# Debian has no micromamba, and its Node.js is too old for the console.
+# Debian has neither micromamba nor nextest, and its Node.js is too old for the console.
 tools=$RUNNER_TEMP/tools
-"$CONDA/bin/conda" create --yes --quiet --prefix "$tools" --override-channels --channel conda-forge micromamba 'nodejs=20'
+"$CONDA/bin/conda" create --yes --quiet --prefix "$tools" --override-channels --channel conda-forge \
+  cargo-nextest micromamba 'nodejs=20'
 # Sandboxes need user namespaces, which Ubuntu restricts.
 sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
 
+# The cache of the suites contains these downloads. The runner's user saves it, and must be able to read all files.
+mkdir -p target/registry
+trap 'sudo chmod -R a+rX target' EXIT
+
 # /tmp is a volume, because container engines cannot keep their files on an overlay.
 docker run --rm --init --privileged --cgroupns host --volume /tmp --volume "$tools:$tools:ro" \
+  --volume "$PWD/target/registry:/usr/local/cargo/registry" \
   --volume "$PWD:/src" --workdir /src --env CI --env "TOOLS=$tools" "rust:$rust-bookworm" bash -euc '
     git config --global safe.directory /src
     rustup component add clippy rustfmt
     apt-get update -q
-    ln -s "$TOOLS"/bin/{micromamba,node,npm,npx} /usr/local/bin
+    ln -s "$TOOLS"/bin/{cargo-nextest,micromamba,node,npm,npx} /usr/local/bin
     exec "$@"' bash "$@"

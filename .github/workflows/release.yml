@@ -24,6 +24,12 @@ jobs:
           persist-credentials: false
       - run: .github/in-debian.sh .ci/run
 
+  suites:
+    name: Suites
+    permissions:
+      contents: read
+    uses: ./.github/workflows/suites.yml
+
   build:
     name: Build and test the files
     runs-on: ubuntu-24.04
@@ -56,7 +62,7 @@ jobs:
 
   github:
     name: Publish the image, the chart and the files
-    needs: [ci, build]
+    needs: [ci, suites, build]
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     environment: release
