@@ -190,15 +190,6 @@ impl Bound {
         }
     }
 
-    /// For a picture.
-    pub(crate) fn short(self) -> String {
-        match self {
-            Self::AtLeastTimes(times) | Self::AtLeast(times) => format!("\u{2265} {times}"),
-            Self::AtMostTimes(times) | Self::AtMost(times) => format!("\u{2264} {times}"),
-            Self::Shown => "none".to_owned(),
-        }
-    }
-
     pub(crate) fn text(self) -> String {
         match self {
             Self::AtLeastTimes(times) => format!("at least {times} x"),
