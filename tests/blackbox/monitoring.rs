@@ -168,10 +168,11 @@ fn every_alert_has_a_runbook() {
 #[ignore = "needs Prometheus"]
 fn every_alert_fires_only_when_it_should() {
     require_programs(&["prometheus", "promtool"]);
-    let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/blackbox/monitoring/rules.yml");
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/blackbox/monitoring");
+    let tests = ["rules.yml", "long-rules.yml"].map(|file| folder.join(file));
     let checked = Command::new("promtool")
         .args(["test", "rules"])
-        .arg(&tests)
+        .args(&tests)
         .output()
         .unwrap();
     assert!(
@@ -180,7 +181,7 @@ fn every_alert_fires_only_when_it_should() {
         String::from_utf8_lossy(&checked.stdout),
         String::from_utf8_lossy(&checked.stderr)
     );
-    let tests = std::fs::read_to_string(tests).unwrap();
+    let tests = tests.map(|file| std::fs::read_to_string(file).unwrap()).concat();
     let rules = std::fs::read_to_string(Path::new(DEPLOY).join("prometheus/regent-rules.yml")).unwrap();
     for alert in rules
         .lines()
@@ -195,7 +196,7 @@ fn every_alert_fires_only_when_it_should() {
             });
             assert!(
                 is_there,
-                "tests/blackbox/monitoring/rules.yml has no case {expected:?} for {alert}"
+                "tests/blackbox/monitoring has no case {expected:?} for {alert}"
             );
         }
     }
