@@ -28,7 +28,7 @@ struct Trio {
 
 impl Trio {
     async fn start() -> Self {
-        let mut dev = Dev::single();
+        let mut dev = Dev::start();
         let flags = ["--label", "of=trio", "--lease-ttl", "2s"];
         let replicas = dev.add_replicas("trio", &NAMES, &flags).await;
         Self {

@@ -23,7 +23,7 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(100);
 
 #[tokio::test]
 async fn many_streams_do_not_disturb_their_agent() {
-    let dev = Dev::single();
+    let dev = Dev::start();
     let client = dev.client();
     let session = session_program::start(&dev).await.name;
     let browser = Browser::open(&dev.api(0), &session, &dev.api(0)).await;

@@ -3,25 +3,26 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// A test that returns early because a tool is missing shows `ok`.
+/// A test that returns early because a tool is missing shows `ok`. This check does not see the functions that a test calls.
 #[test]
 fn no_test_returns_early() {
-    let mut tests = 0;
-    for (path, text) in ["crates", "tests"]
-        .iter()
-        .flat_map(|folder| sources(&root().join(folder)))
-    {
-        for (name, body) in test_functions(&text) {
-            tests += 1;
-            let returns = ["return;", "return,", "return }", "return Ok(())"];
-            assert!(
-                name == "no_test_returns_early" || !returns.iter().any(|statement| body.contains(statement)),
-                "{}: {name} returns early; let it fail, and mark it as ignored if it needs a tool",
-                path.display()
-            );
-        }
-    }
-    assert!(tests > 1_000, "found only {tests} tests");
+    let files = ["crates", "tests"]
+        .map(|folder| sources(&root().join(folder)))
+        .concat();
+    let tests: Vec<_> = files.iter().flat_map(|(_, text)| test_functions(text)).collect();
+    assert!(tests.len() > 1_000, "found only {} tests", tests.len());
+    let returning = tests.iter().filter(|(_, body)| returns_success(body));
+    let names: Vec<&str> = returning.map(|(name, _)| *name).collect();
+    assert!(
+        names.is_empty(),
+        "let {names:?} fail instead, and mark them as ignored if they need a tool"
+    );
+}
+
+/// Returns whether a test has a `return` without a value or with `Ok(())`. Those with other values belong to closures.
+fn returns_success(body: &str) -> bool {
+    let statements = ["return;", "return,", "return }", "return Ok(())"];
+    statements.iter().any(|statement| body.contains(statement))
 }
 
 /// `test = false` and `doctest = false` save a program each, and would hide a test that is added later.

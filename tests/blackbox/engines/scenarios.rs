@@ -197,8 +197,7 @@ pub(crate) async fn session_opens_through_every_node(target: &impl Target) {
 }
 
 /// The image of `tests/support/docker/add-root-init.sh` runs from a template that says nothing about security, if `flags`
-/// let the agent
-/// allow it. Its server has no capabilities left.
+/// let the agent allow it. Its server has no capabilities left.
 pub(crate) async fn image_that_changes_its_user_serves_https(target: &impl Target, flags: &[&str]) {
     let cluster = TestCluster::with_single_agent(target, flags).await;
     let spec = json!({

@@ -70,7 +70,8 @@ async fn leader_replaces_damaged_snapshot_before_sending() -> Test {
     let mut cluster = Cluster::start_with(SnapshotPolicy { every: 30, keep: 5 }).await;
     let lagging = cluster.follower().await;
     let mut written = 0;
-    for attempt in 0..ATTEMPTS {
+    for attempt in 0.. {
+        assert!(attempt < ATTEMPTS, "no damaged snapshot was set aside");
         cluster.stop_node(lagging).await;
         cluster.write_many(&format!("missed-{attempt}"), 80).await;
         written += 80;
@@ -83,10 +84,10 @@ async fn leader_replaces_damaged_snapshot_before_sending() -> Test {
         cluster.start_node(lagging).await;
         assert_eq!(cluster.converge().await.len(), written);
         if damaged.iter().any(|path| path.with_extension("damaged").exists()) {
-            return Ok(());
+            break;
         }
     }
-    panic!("no damaged snapshot was set aside in {ATTEMPTS} attempts");
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

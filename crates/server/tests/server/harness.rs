@@ -133,12 +133,10 @@ impl Node {
 
     pub(crate) async fn register(&self, agent: &str) -> Value {
         let capacity = json!({"maxSessions": 100, "cpu": "64 cores", "memory": "256Gi"});
-        self.post(
-            "agents/register",
-            json!({"agentId": agent, "platform": "process", "capacity": capacity}),
-        )
-        .await
-        .ok(201)
+        let body = json!({"agentId": agent, "platform": "process", "capacity": capacity});
+        let response = self.post("agents/register", body).await;
+        assert!(response.status < 300, "{}", response.text);
+        response.body
     }
 
     pub(crate) async fn create_session(&self) -> String {

@@ -507,11 +507,7 @@ mod tests {
     #[test]
     fn documentation_lists_every_metric() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/operations/metrics.md");
-        let text = std::fs::read_to_string(path).unwrap();
-        let documented: BTreeSet<&str> = text
-            .lines()
-            .filter(|line| line.starts_with("| `regent_"))
-            .collect();
+        let mut text = std::fs::read_to_string(path).unwrap();
         let table: Vec<String> = METRICS
             .iter()
             .map(|(name, kind, labels, help)| {
@@ -524,10 +520,13 @@ mod tests {
             let begin = text.find("| `regent_").unwrap();
             let end = text.rfind("\n| `regent_").unwrap() + 1;
             let end = end + text[end..].find('\n').unwrap();
-            let updated = format!("{}{}{}", &text[..begin], table.join("\n"), &text[end..]);
-            std::fs::write(path, updated).unwrap();
-            return;
+            text.replace_range(begin..end, &table.join("\n"));
+            std::fs::write(path, &text).unwrap();
         }
+        let documented: BTreeSet<&str> = text
+            .lines()
+            .filter(|line| line.starts_with("| `regent_"))
+            .collect();
         let expected: BTreeSet<&str> = table.iter().map(String::as_str).collect();
         let missing: Vec<_> = expected.difference(&documented).collect();
         let stale: Vec<_> = documented.difference(&expected).collect();
