@@ -28,7 +28,8 @@ jobs:
     name: Suites
     permissions:
       contents: read
-    uses: ./.github/workflows/suites.yml
+    # actionlint does not know the syntax that zizmor suggests.
+    uses: ./.github/workflows/suites.yml # zizmor: ignore[self-repository]
 
   build:
     name: Build and test the files

@@ -17,10 +17,12 @@
 #   helm         the Helm chart on a real cluster; takes REGENT_TEST_BINARY
 #   kubernetes   the agent's runtime on a real cluster
 #   python       the Python client and its adapters against a real cluster; takes REGENT_TEST_BINARY too
+#   readme       the two commands of the README, with the default features; CI has all features
 #   release      packages the program, then installs and starts each file; lints the workflows. Takes REGENT_TEST_BINARY, or
 #                a folder with finished files as REGENT_TEST_PACKAGES
 #   simulation   broken rules that the simulation needs many seeds to detect; only nightly
 #   streams      the shipped templates, in a real browser and also behind nginx and Caddy; transfers of a GiB
+# shellcheck disable=SC2016,SC2030,SC2031 # Each suite sets its variables only in its own subshell.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
@@ -86,6 +88,10 @@ select_covered() {
       covers=(clients/{python,vectors} crates/server/src/streams/{exec,files,log,port}
         crates/types/src/{event,exec,lease,problem,session})
       ;;
+    readme)
+      covers=(.cargo Cargo.{lock,toml} crates/*/Cargo.toml crates/cli/src/{agent/runtimes,no_traces,otlp_endpoint}
+        tests/support/bare.sh)
+      ;;
     release)
       covers=(.github Cargo.lock console/package-lock.json deploy/{image,release,systemd} docs/operations/install-systemd.md
         tests/suites/release.sh)
@@ -108,7 +114,7 @@ record_of() {
   done
   hash=$(
     git ls-files -z --cached --others --exclude-standard -- "${covers[@]}" "${covers[@]/%/.rs}" | LC_ALL=C sort -z |
-      xargs -0 sha256sum
+      xargs -0 sha256sum || exit
     [ -z "$packages" ] || grep -E -A 1 "^name = \"($packages)\"" Cargo.lock
   ) || exit
   echo "$1 $(sha256sum <<< "$hash" | cut -d ' ' -f 1)"
@@ -180,6 +186,22 @@ suite_engines() {
 suite_failover() {
   install_packages bubblewrap slirp4netns iproute2 iptables e2fsprogs docker.io busybox-static python3
   run_tests 7 'test(/^suites::failover::/)'
+}
+
+suite_readme() {
+  local start=$SECONDS output pid
+  # Cargo replaces itself with the program.
+  exec {output}< <(exec cargo run --locked -- dev --http-port 0)
+  pid=$!
+  grep --max-count 1 '^ready ' <&"$output"
+  kill "$pid"
+  wait "$pid"
+  echo "cargo run -- dev: $((SECONDS - start)) s"
+  start=$SECONDS
+  unset REGENT_FULL_TRANSFERS
+  cargo test --workspace --locked --config "target.'cfg(unix)'.runner = '$PWD/tests/support/bare.sh'"
+  echo "cargo test --workspace: $((SECONDS - start)) s"
+  cargo clippy --workspace --all-targets --locked -- -D warnings
 }
 
 suite_faults() {
@@ -315,7 +337,7 @@ install_go() {
 
 # Whether every workload runs, not how fast.
 suite_bench() {
-  install_packages etcd-server
+  install_packages bubblewrap busybox-static etcd-server nginx slirp4netns socat
   build
   local regent=$PWD/target/debug/regent
   (
