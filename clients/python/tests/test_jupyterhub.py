@@ -15,7 +15,7 @@ from cluster import PATH, PATIENCE, Cluster, examples, running, until
 
 from regent_client import Client
 
-# An address of this machine that sandboxes reach, which excludes loopback. tests/suites/run.sh adds one to its own network.
+# An address of this machine that sandboxes reach, which excludes loopback. The suite `python` adds one.
 ADDRESS = os.environ.get("REGENT_TEST_ADDRESS")
 TOKEN = "token-of-the-test"
 CONFIG = """
