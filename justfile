@@ -4,7 +4,7 @@ verify:
     cargo clippy --workspace --all-targets --features regent/kubernetes,regent/otlp --locked -- -D warnings
     cargo test --workspace --locked
 
-# Run both tiers of tests, as CI does. Needs root and the tools of tests/support/install.sh.
+# Run both tiers of tests. Needs root and the tools of tests/support/install.sh.
 test *ARGS:
     tests/run.sh {{ARGS}}
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Runs both tiers of tests as CI does: with all runtimes, in one pool of cargo-nextest, and without retries.
+# Runs both tiers of tests: with all runtimes, in one pool of cargo-nextest, and without retries.
 #
-#   tests/run.sh [ARGUMENTS OF cargo nextest run]      for example: tests/run.sh lease_hold
+#   tests/run.sh [--second-tier] [ARGUMENTS OF cargo nextest run]      for example: tests/run.sh lease_hold
 #
 # A test fails if its tool is missing. Many need root. tests/support/install.sh installs all tools.
 set -euo pipefail
@@ -11,5 +11,10 @@ if ! cargo nextest --version > /dev/null 2>&1; then
   echo "cargo-nextest is missing; run tests/support/install.sh, or: cargo install cargo-nextest --locked" >&2
   exit 1
 fi
+ignored=all
+if [ "${1-}" = --second-tier ]; then
+  ignored=only
+  shift
+fi
 export PATH="$PWD/target/tools/bin:$PATH"
-exec cargo nextest run --locked --workspace --features regent/kubernetes,regent/otlp --run-ignored all "$@"
+exec cargo nextest run --locked --workspace --features regent/kubernetes,regent/otlp --run-ignored "$ignored" "$@"
