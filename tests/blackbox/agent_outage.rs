@@ -97,7 +97,7 @@ async fn kill_agent(dev: &mut Dev) {
         if n % 5 == 0 {
             queued.push(custom(dev, Some(session), n).await);
         }
-        let answer = dev.client_of(n % 3).stop_session(&session.name).await.unwrap();
+        let answer = dev.client_of(n % 3).delete_session(&session.name).await.unwrap();
         queued.push(answer.command_id.expect("a stop has a command"));
     }
     for (n, session) in hibernated.iter().enumerate() {

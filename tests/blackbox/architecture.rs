@@ -23,7 +23,7 @@ fn only_the_domain_has_import_cycles() {
     }
     let expected = [
         "state: agents leases leases::queue tokens",
-        "state: commands sessions::commands sessions::lifecycle sessions::requests",
+        "state: commands homes sessions::commands sessions::lifecycle sessions::requests",
     ];
     assert_eq!(Vec::from_iter(cycles), expected);
 }

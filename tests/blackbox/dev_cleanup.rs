@@ -15,7 +15,7 @@ async fn dev_leaves_no_processes_and_resumes_its_sessions() {
     let client = dev.client();
     let session = running_sessions(&client, "sleep", 1).await.remove(0);
     let stopped = running_sessions(&client, "sleep", 1).await.remove(0);
-    client.stop_session(&stopped.name).await.unwrap();
+    client.delete_session(&stopped.name).await.unwrap();
     session_state(&client, &stopped.name, SessionState::Terminated).await;
     let cluster = client.cluster().await.unwrap().cluster_id;
     let old_process = process_of(&session);

@@ -42,7 +42,7 @@ async fn kill_the_leader(dev: &mut Dev, leader: usize) {
     let writers = Writer::start_all(dev, "leader", tagged).await;
 
     // Some of these commands have reached the agent when the leader is killed, others have not.
-    let stops = stopped.iter().map(|session| client.stop_session(&session.name));
+    let stops = stopped.iter().map(|session| client.delete_session(&session.name));
     let stops = futures::future::try_join_all(stops).await.unwrap();
     dev.kill_node(leader);
     for writer in &writers {

@@ -99,12 +99,12 @@ impl OldCluster {
     }
 }
 
-fn flag<'a>(command: &'a [String], name: &str) -> &'a str {
+pub(crate) fn flag<'a>(command: &'a [String], name: &str) -> &'a str {
     let at = command.iter().position(|word| word == name);
     &command[at.unwrap_or_else(|| panic!("no {name}")) + 1]
 }
 
-fn set(command: &mut [String], name: &str, value: &str) {
+pub(crate) fn set(command: &mut [String], name: &str, value: &str) {
     let at = command.iter().position(|word| word == name).unwrap();
     value.clone_into(&mut command[at + 1]);
 }

@@ -75,9 +75,9 @@ async fn next_leader_takes_over_all_sessions() {
     let client = trio.dev.client();
     let sessions = running(&client, &on_trio(), 3).await;
     let processes: Vec<Process> = sessions.iter().map(process_of).collect();
-    for process in &processes {
+    for (session, process) in sessions.iter().zip(&processes) {
         let fence = environment(process.pid, "REGENT_FENCING_TOKEN");
-        assert_eq!(fence, first.token.map(|token| token.to_string()));
+        assert_eq!(fence, Some(session.id.to_string()));
     }
     let check_uninterrupted = async |sessions: &[Session], processes: &[Process]| {
         for (session, process) in sessions.iter().zip(processes) {
@@ -90,7 +90,7 @@ async fn next_leader_takes_over_all_sessions() {
     trio.dev.kill_agent(killed);
     let second = trio.led_after(first.token).await;
     check_uninterrupted(&sessions, &processes).await;
-    client.stop_session(&sessions[0].name).await.unwrap();
+    client.delete_session(&sessions[0].name).await.unwrap();
     session_state(&client, &sessions[0].name, SessionState::Terminated).await;
     let (sessions, processes) = (&sessions[1..], &processes[1..]);
     trio.dev.restart_agent(killed);

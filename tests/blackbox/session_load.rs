@@ -40,7 +40,7 @@ async fn many_streams_do_not_disturb_their_agent() {
         .map(|stream| tokio::spawn(echo_forever(stream)))
         .collect();
     let other = running_sessions(&client, "sleep", 1).await.remove(0).name;
-    client.stop_session(&other).await.unwrap();
+    client.delete_session(&other).await.unwrap();
     session_state(&client, &other, SessionState::Terminated).await;
     let after = (
         client.cluster().await.unwrap().term,

@@ -161,7 +161,7 @@ async fn sessions_have_names_and_parameters() {
     let second = create(&dev, &["sleep", "--name", "web"]);
     assert_eq!(
         (&second["template"], &second["generation"]),
-        (&json!("sleep"), &json!(2))
+        (&json!("sleep"), &json!(1))
     );
     let events = api
         .request(reqwest::Method::GET, "events?after=0.0")

@@ -78,15 +78,15 @@ async fn files_outlive_the_program_until_the_session_is_stopped() {
     session_state(&dev.client(), &name("w"), SessionState::Terminated).await;
     assert!(
         dev.cli_error(&["session", "restart", "w"])
-            .contains("was stopped")
+            .contains("was deleted")
     );
     create(&dev, &["work", "--name", "w", "--restart", "never"]);
-    has_starts(&dev, "w", "6\n").await;
+    has_starts(&dev, "w", "1\n").await;
 
     crash(&dev, "w");
     session_state(&dev.client(), &name("w"), SessionState::Failed).await;
     create(&dev, &["work", "--name", "w"]);
-    has_starts(&dev, "w", "6\n7\n").await;
+    has_starts(&dev, "w", "1\n1\n").await;
 }
 
 #[tokio::test]
@@ -131,7 +131,7 @@ async fn sessions_of_a_lost_machine_move_or_wait_and_say_so() {
     dev.agent_status(&id, AgentStatus::Offline).await;
     let moved = running_in(&dev, "moves", 2).await;
     assert_eq!(moved.agent_id.as_ref(), Some(&spare));
-    assert!(moved.reason.contains("without the files"), "{}", moved.reason);
+    assert!(moved.reason.contains("with an empty home"), "{}", moved.reason);
     has_starts(&dev, "moves", "2\n").await;
     assert!(
         dev.cli_output(&["session", "get", "waits"])
@@ -153,13 +153,13 @@ async fn sessions_of_a_lost_machine_move_or_wait_and_say_so() {
     .await;
     has_starts(&dev, "waits", "1\n").await;
 
-    // Back on its first agent, the session finds the home that it left there.
+    // Back on its first agent, the session does not get the outdated home that it left there.
     let drained_copy = process_of(&moved);
     dev.cli_output(&["agent", "drain", spare.as_str()]);
     let moved_back = running_in(&dev, "moves", 3).await;
     assert_eq!(moved_back.agent_id.as_ref(), Some(&id));
     assert!(!drained_copy.is_alive());
-    has_starts(&dev, "moves", "1\n3\n").await;
+    has_starts(&dev, "moves", "3\n").await;
 
     dev.kill_agent(agent);
     dev.agent_status(&id, AgentStatus::Offline).await;
@@ -167,7 +167,15 @@ async fn sessions_of_a_lost_machine_move_or_wait_and_say_so() {
     dev.cli_output(&["agent", "lost", "far"]);
     running_in(&dev, "moves", 4).await;
     session_state(&dev.client(), &name("waits"), SessionState::Lost).await;
-    assert_eq!(dev.cli(&["session", "restart", "waits", "--wait"]).0, 0);
+    assert!(
+        dev.cli_error(&["session", "restart", "waits"])
+            .contains("--empty-home")
+    );
+    assert_eq!(
+        dev.cli(&["session", "restart", "waits", "--empty-home", "--wait"])
+            .0,
+        0
+    );
     has_starts(&dev, "waits", "2\n").await;
 }
 

@@ -232,8 +232,8 @@ async fn command_trace_continues_after_a_node_crash() {
     // The frozen agent keeps the command in flight.
     send(dev.file.agents[0].pid, Signal::STOP);
     let client = dev.client_of(0);
-    let first = client.stop_session(&session).await.unwrap();
-    let second = client.stop_session(&session).await.unwrap();
+    let first = client.delete_session(&session).await.unwrap();
+    let second = client.delete_session(&session).await.unwrap();
     let command = first.command_id.unwrap();
     assert_eq!(second.command_id.as_ref(), Some(&command));
     let root = eventually("the root of the trace", || async {

@@ -1,6 +1,6 @@
 //! Containers of sessions: reading them from the engine, starting, stopping and removing them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use bollard::query_parameters::{
 };
 use futures::{StreamExt as _, TryStreamExt as _};
 use regent_runtime::watchdog::{CHILD_KILLED, FENCED};
-use regent_runtime::{Exit, Generation, Observed, ObservedState, RuntimeError, SessionRef};
+use regent_runtime::{Exit, Observed, ObservedState, RuntimeError, SessionRef, StartId};
 use regent_types::{FencingToken, SessionName, Time};
 use tokio::time::Instant;
 
@@ -97,7 +97,7 @@ impl SessionContainer {
     pub(crate) fn session_ref(&self, token: FencingToken) -> SessionRef {
         SessionRef {
             session: self.identity.session.clone(),
-            generation: self.identity.generation,
+            start_id: self.identity.start_id,
             token,
         }
     }
@@ -106,14 +106,14 @@ impl SessionContainer {
     /// time, so a marker that was left over does not apply to the next run.
     pub(crate) fn hibernation_marker(&self, scope: &Scope) -> String {
         let suffix = format!("asleep-{}", self.started_at());
-        scope.volume(&self.identity.session, self.identity.generation, &suffix)
+        scope.volume(&self.identity.session, self.identity.start_id, &suffix)
     }
 
     /// Describes the session to the agent.
     pub(crate) fn to_observed(&self, state: ObservedState) -> Observed {
         let inspected = &self.inspected;
         let record = names::record(inspected);
-        let mut metadata = record.map(|record| record.metadata).unwrap_or_default();
+        let mut metadata = BTreeMap::new();
         let host = inspected.host_config.clone().unwrap_or_default();
         let limit = |limit: Option<i64>, unit: &dyn Fn(i64) -> String| {
             limit
@@ -147,7 +147,8 @@ impl SessionContainer {
             .and_then(|pid| u32::try_from(pid).ok());
         Observed {
             session: self.identity.session.clone(),
-            generation: self.identity.generation,
+            start_id: self.identity.start_id,
+            notes: record.map(|record| record.notes).unwrap_or_default(),
             token: self.identity.token,
             state,
             pid: pid.filter(|pid| *pid > 0),
@@ -217,7 +218,7 @@ impl Backend {
     pub(crate) async fn running_container(
         &self,
         session: &SessionName,
-        requested: Generation,
+        requested: StartId,
         action: &'static str,
     ) -> Result<SessionContainer, RuntimeError> {
         let container = self.container(session, requested).await?;
@@ -225,22 +226,22 @@ impl Backend {
         Ok(container)
     }
 
-    /// Returns the container of exactly this generation, in any state.
+    /// Returns the container of exactly this start, in any state.
     pub(crate) async fn container(
         &self,
         session: &SessionName,
-        requested: Generation,
+        requested: StartId,
     ) -> Result<SessionContainer, RuntimeError> {
         let containers = self
             .list_containers(&self.require_scope()?, Some(session))
             .await?;
         let newest = containers
             .into_iter()
-            .max_by_key(|container| container.identity.generation);
+            .max_by_key(|container| container.identity.start_id);
         let container = newest.ok_or_else(|| RuntimeError::NotFound {
             session: session.clone(),
         })?;
-        RuntimeError::check_generation(session, container.identity.generation, requested)?;
+        RuntimeError::check_start(session, container.identity.start_id, requested)?;
         Ok(container)
     }
 

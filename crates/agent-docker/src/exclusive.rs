@@ -151,7 +151,6 @@ mod tests {
         };
         let exclusive = Exclusive {
             host_token: FencingToken(1),
-            fencing_token: FencingToken(2),
         };
         for (entrypoint, cmd, init, expected) in [
             ("", "", true, Some("entry default")),

@@ -10,7 +10,7 @@ use regent_runtime::exec::{
     EXPORTS, ProgramControl, ProgramOutput, StartedProgram, TERM, exports, in_shell, kill, lacks_shell,
     notify_at_end, take_pid,
 };
-use regent_runtime::{Generation, RuntimeError};
+use regent_runtime::{RuntimeError, StartId};
 use regent_types::SessionName;
 use regent_types::exec::{Channel, TerminalSize};
 use regent_types::stream::ExecRequest;
@@ -32,11 +32,11 @@ impl Backend {
     pub(crate) async fn exec(
         &self,
         session: &SessionName,
-        generation: Generation,
+        start_id: StartId,
         request: &ExecRequest,
     ) -> Result<StartedProgram, RuntimeError> {
         let container = self
-            .running_container(session, generation, "start a program in")
+            .running_container(session, start_id, "start a program in")
             .await?;
         let variables = exports(request).map(|exports| format!("{EXPORTS}={exports}"));
         let in_shell = ExecConfig {

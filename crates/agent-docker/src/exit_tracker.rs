@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use regent_runtime::{Exit, Generation};
+use regent_runtime::{Exit, StartId};
 use regent_types::SessionName;
 use tokio::time::Instant;
 
@@ -35,12 +35,10 @@ pub(crate) struct TrackedContainer {
 }
 
 impl ExitTracker {
-    /// Starts tracking a container, unless a newer generation of its session is tracked.
+    /// Starts tracking a container, unless a newer start of its session is tracked.
     pub(crate) fn track(&mut self, id: &str, identity: &ContainerIdentity) {
         let tracked = self.tracked.get(&identity.session);
-        if tracked
-            .is_none_or(|tracked| tracked.id != id && tracked.identity.generation <= identity.generation)
-        {
+        if tracked.is_none_or(|tracked| tracked.id != id && tracked.identity.start_id <= identity.start_id) {
             let container = TrackedContainer {
                 id: id.to_owned(),
                 identity: identity.clone(),
@@ -50,10 +48,10 @@ impl ExitTracker {
         }
     }
 
-    /// Stops tracking a session up to this generation.
-    pub(crate) fn untrack(&mut self, session: &SessionName, generation: Generation) {
+    /// Stops tracking a session up to this start.
+    pub(crate) fn untrack(&mut self, session: &SessionName, start_id: StartId) {
         let tracked = self.tracked.get(session);
-        if tracked.is_some_and(|tracked| tracked.identity.generation <= generation) {
+        if tracked.is_some_and(|tracked| tracked.identity.start_id <= start_id) {
             self.tracked.remove(session);
         }
     }
@@ -150,7 +148,7 @@ mod tests {
         let session = SessionName::new("s").unwrap();
         let identity = ContainerIdentity {
             session: session.clone(),
-            generation: 1,
+            start_id: StartId::new(1, 1),
             token: FencingToken(1),
         };
         let mut tracker = ExitTracker::default();

@@ -87,7 +87,7 @@ impl Backend {
         identity: &ContainerIdentity,
     ) -> Result<(), RuntimeError> {
         if !self
-            .is_marked_hibernated(scope, &identity.session, identity.generation)
+            .is_marked_hibernated(scope, &identity.session, identity.start_id)
             .await?
         {
             self.report_exit(id, identity, Exit::Removed);
@@ -98,17 +98,17 @@ impl Backend {
     fn report_exit(&self, id: &str, identity: &ContainerIdentity, exit: Exit) {
         let ContainerIdentity {
             session,
-            generation,
+            start_id,
             token,
         } = identity.clone();
         if !self.exits.lock().record_exit(id, &session, exit) {
             return;
         }
-        tracing::info!(%session, generation, %exit, "session ended");
+        tracing::info!(%session, start = %start_id, %exit, "session ended");
         // An error means that there is no subscriber. A later `list` returns the same exit.
         let _ = self.events.send(RuntimeEvent::Exited {
             session,
-            generation,
+            start_id,
             token,
             exit,
         });

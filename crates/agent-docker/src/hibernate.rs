@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use regent_runtime::{HibernateMode, Observed, RuntimeError, SessionRef, StartSpec};
+use regent_runtime::{HibernateMode, Observed, RuntimeError, SessionRef};
 
 use crate::backend::Backend;
 use crate::containers::{ContainerPhase, SessionContainer};
@@ -30,7 +30,7 @@ impl Backend {
         self.wait_for_engine().await?;
         self.check_fence(session.token).await?;
         let _expected_exit = self.expect_exit(&session.session);
-        let container = self.container(&session.session, session.generation).await?;
+        let container = self.container(&session.session, session.start_id).await?;
         let failed = || engine_error(format!("cannot hibernate session {}", session.session));
         match container.phase() {
             ContainerPhase::Exited(exit) => return Err(wrong_state(session, "hibernate", exit.to_string())),
@@ -67,7 +67,7 @@ impl Backend {
                 }
             }
         }
-        let container = self.container(&session.session, session.generation).await?;
+        let container = self.container(&session.session, session.start_id).await?;
         match container.phase() {
             ContainerPhase::Hibernated | ContainerPhase::Paused => Ok(self.observe(&container)),
             other => Err(wrong_state(
@@ -82,19 +82,16 @@ impl Backend {
         let scope = self.require_scope()?;
         self.wait_for_engine().await?;
         self.check_fence(session.token).await?;
-        let found = self.container(&session.session, session.generation).await;
+        let found = self.container(&session.session, session.start_id).await;
         let needs_start = match &found {
             // An interrupted wake may have created the container again.
             Ok(container) => container.phase() == ContainerPhase::Created,
             Err(error) => matches!(error, RuntimeError::NotFound { .. }),
         };
         if needs_start && let Some(spec) = self.pruned_session(&scope, session).await? {
-            let spec = StartSpec {
-                token: session.token,
-                ..spec
-            };
+            let spec = spec.for_wake(session.token);
             let started = Box::pin(self.start(&spec)).await?;
-            let container = self.container(&session.session, session.generation).await?;
+            let container = self.container(&session.session, session.start_id).await?;
             self.remove_old_markers(&scope, session, &container).await?;
             return Ok(started);
         }
@@ -121,7 +118,7 @@ impl Backend {
                 }
             }
         }
-        let container = self.container(&session.session, session.generation).await?;
+        let container = self.container(&session.session, session.start_id).await?;
         self.remove_old_markers(&scope, session, &container).await?;
         Ok(self.observe(&container))
     }

@@ -19,18 +19,18 @@
 //!
 //! Container labels are immutable, so the fencing token is kept in a file. The replicas of an agent run on one host and
 //! share that file ([`regent_runtime::fence`]). A new leader raises the token before its first action, and every action
-//! checks it first. Container names contain session and generation, and the engine rejects duplicate names, so two
-//! leaders cannot start the same generation twice.
+//! checks it first. Container names contain session and start, and the engine rejects duplicate names, so two
+//! leaders cannot start the same start twice.
 //!
 //! A deposed leader that passed the check just before the token was raised can still complete one action:
 //!
-//! - It can create a container for a generation that the control plane does not know. The next `list` returns that
+//! - It can create a container for a start that the control plane does not know. The next `list` returns that
 //!   container, and the reconciler adopts or removes it.
 //! - It can remove a network that was unused. A start that needs it fails and is retried.
 //! - It can stop, remove, pause or resume the container of its command.
 //!
-//! It cannot affect a newer generation that runs: containers are addressed by id, volumes of a session contain the
-//! generation that created them in their names, and the engine does not remove a home that a container uses.
+//! It cannot affect a newer start that runs: containers are addressed by id, volumes of a session contain the
+//! start that created them in their names, and the engine does not remove a home that a container uses.
 //!
 //! # State stored in the engine
 //!
@@ -47,6 +47,7 @@ mod exec;
 mod exit_tracker;
 mod exits;
 mod hibernate;
+mod homes;
 mod images;
 mod init;
 mod list;

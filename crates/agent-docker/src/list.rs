@@ -12,7 +12,7 @@ use crate::names::{self, VolumePurpose};
 use crate::pruned;
 
 impl Backend {
-    /// Lists all sessions, each with its newest generation.
+    /// Lists all sessions, each with its newest start.
     pub(crate) async fn list(&self) -> Result<Vec<Observed>, RuntimeError> {
         let Some(scope) = self.scope() else {
             return Ok(Vec::new());
@@ -21,7 +21,7 @@ impl Backend {
         for container in self.list_containers(&scope, None).await? {
             let is_newer = newest
                 .get(&container.identity.session)
-                .is_none_or(|other| other.identity.generation < container.identity.generation);
+                .is_none_or(|other| other.identity.start_id < container.identity.start_id);
             // A container that was created and never started belongs to an unfinished start, which is not a session
             // yet.
             let is_session = !matches!(
@@ -38,11 +38,11 @@ impl Backend {
         let engine_start = self.engine_start().await;
         for (session, container) in &newest {
             let mut observed = self.observe(container);
-            let (generation, purpose) = (observed.generation, VolumePurpose::HaltMarker);
+            let (start_id, purpose) = (observed.start_id, VolumePurpose::HaltMarker);
             let is_halted = || {
                 volumes
                     .iter()
-                    .any(|volume| names::is_volume_of(&volume.labels, session, generation, purpose))
+                    .any(|volume| names::is_volume_of(&volume.labels, session, start_id, purpose))
             };
             // A shutdown or a power failure leaves exit codes that look like the program's own.
             let is_of_earlier_engine = observed

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures::{FutureExt as _, Stream, StreamExt as _, stream};
 use regent_runtime::engine_log::{self, LogParts, split_time};
 use regent_runtime::exec::LogStream;
-use regent_runtime::{Generation, RuntimeError};
+use regent_runtime::{RuntimeError, StartId};
 use regent_types::stream::LogRequest;
 use regent_types::{LogTime, SessionName};
 
@@ -27,10 +27,10 @@ impl Backend {
     pub(crate) async fn logs(
         &self,
         session: &SessionName,
-        generation: Generation,
+        start_id: StartId,
         request: &LogRequest,
     ) -> Result<LogStream, RuntimeError> {
-        let container = self.container(session, generation).await?;
+        let container = self.container(session, start_id).await?;
         let docker = self.docker.clone();
         let open = move |request| std::future::ready(Ok(parts(&docker, &container.id, &request))).boxed();
         engine_log::read(open, request, MIN_ROTATION_INTERVAL).await

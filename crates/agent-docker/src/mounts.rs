@@ -12,7 +12,7 @@ use regent_runtime::{SessionRef, StartSpec};
 use regent_types::template::ManifestMount;
 
 use crate::names::RELAY_FOLDER;
-use crate::names::{HOME_OWNER, Scope, VolumePurpose};
+use crate::names::{Scope, VolumePurpose};
 use crate::options::DockerOptions;
 
 /// Paths in the container at which nothing can be mounted, because they enforce its isolation or hold the relay.
@@ -31,30 +31,27 @@ type Labels = HashMap<String, String>;
 pub(crate) type Volumes = Vec<(String, Labels)>;
 
 /// Returns the volumes to create and the mounts of the container. The error text says which mount is not allowed.
-/// `engine_socket` is the socket of the agent's own engine. `kept_home` is the home volume of an older generation.
+/// `engine_socket` is the socket of the agent's own engine. The home is not among the volumes.
 pub(crate) fn mounts(
     options: &DockerOptions,
     engine_socket: Option<&Path>,
     scope: &Scope,
     spec: &StartSpec,
-    kept_home: Option<&str>,
 ) -> Result<(Volumes, Vec<Mount>), String> {
     let session: SessionRef = spec.session_ref();
     let files = scope.volume_labels(&session, VolumePurpose::Files);
-    let home = if spec.persistent_home {
-        (scope.home(spec), scope.home_labels(&spec.user))
-    } else {
-        let mut labels = files.clone();
-        labels.insert(HOME_OWNER.to_owned(), spec.home_owner());
-        let new_home = || scope.volume(&spec.session, spec.generation, "home");
-        (kept_home.map_or_else(new_home, str::to_owned), labels)
-    };
     let home_path = spec.container.home_path(&options.home_path);
     if spec.container.mounts.len() - spec.container.other_mounts().count() > 1 {
         return Err("the template mounts the home folder more than once".to_owned());
     }
-    let mut mounts = vec![mount(MountType::VOLUME, &home.0, home_path, false, &home.1)?];
-    let mut volumes = vec![home];
+    let mut mounts = vec![mount(
+        MountType::VOLUME,
+        &scope.home(spec.home.id),
+        home_path,
+        false,
+        &Labels::new(),
+    )?];
+    let mut volumes = Vec::new();
     for requested in spec.container.other_mounts() {
         if let Some(host) = &requested.host_path {
             let folder = resolve_bind(options, engine_socket, host, requested)?;
@@ -66,8 +63,8 @@ pub(crate) fn mounts(
                 &files,
             )?);
         } else {
-            // The prefix avoids collisions with Regent's own volumes, such as `home` and `asleep-1`.
-            let name = scope.volume(&spec.session, spec.generation, &format!("v-{}", requested.name));
+            // The prefix avoids collisions with Regent's own volumes, such as `spec` and `asleep-1`.
+            let name = scope.volume(&spec.session, spec.start_id, &format!("v-{}", requested.name));
             mounts.push(mount(
                 MountType::VOLUME,
                 &name,

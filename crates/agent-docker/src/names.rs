@@ -1,6 +1,6 @@
 //! Names and labels of the containers, volumes and networks that belong to an agent.
 //!
-//! Labels are immutable, so they hold only what never changes. State that changes (hibernated, home to be deleted) is
+//! Labels are immutable, so they hold only what never changes. State that changes (hibernated, halted) is
 //! stored as the existence of a marker volume: the engine creates and removes volumes atomically, and all replicas see
 //! them.
 
@@ -8,13 +8,13 @@ use std::collections::HashMap;
 
 use bollard::models::ContainerInspectResponse;
 use regent_runtime::names::{MAX_LABEL, dns_label};
-use regent_runtime::{Generation, HibernateMode, SessionRef, StartSpec};
-use regent_types::{AgentId, ClusterId, FencingToken, SessionName, UserName};
+use regent_runtime::{HibernateMode, HomeReport, SessionRef, StartId, StartNotes, StartSpec};
+use regent_types::{AgentId, ClusterId, FencingToken, HomeId, SessionName, UserName};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 const SESSION: &str = "regent.session";
-const GENERATION: &str = "regent.generation";
+const START: &str = "regent.start";
 const TOKEN: &str = "regent.token";
 pub(crate) const AGENT: &str = "regent.agent";
 pub(crate) const CLUSTER: &str = "regent.cluster";
@@ -22,10 +22,8 @@ pub(crate) const CLUSTER: &str = "regent.cluster";
 const RECORD: &str = "regent.record";
 /// Label with the [`VolumePurpose`].
 const VOLUME: &str = "regent.volume";
-/// Label of a deletion marker with the name of the home volume to delete.
+/// Label of a home with its [`HomeReport`] as JSON.
 const HOME: &str = "regent.home";
-/// Label of a home that is not persistent, with name and id of its user.
-pub(crate) const HOME_OWNER: &str = "regent.home-owner";
 /// Label of a volume with the [`StartSpec`] as JSON. Monitoring tools export the labels of containers, and it may hold secrets.
 const SPEC: &str = "regent.spec";
 /// Label of the container that holds the files of the relay, with cluster and agent.
@@ -39,35 +37,31 @@ pub(crate) struct ContainerRecord {
     pub(crate) port: Option<String>,
     /// Command that starts the relay. It depends on the executable that the agent had at the start.
     pub(crate) relay: Option<Vec<String>>,
-    /// Volume of the persistent home.
-    pub(crate) home: Option<String>,
-    pub(crate) metadata: std::collections::BTreeMap<String, String>,
+    pub(crate) notes: StartNotes,
     /// Whether the exit code of the container is that of a watchdog.
     #[serde(default)]
     pub(crate) is_exclusive: bool,
 }
 
-/// Session and generation of a container, and the fencing token of its start. Read from its labels.
+/// Session and start of a container, and the fencing token of its start. Read from its labels.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct ContainerIdentity {
     pub(crate) session: SessionName,
-    pub(crate) generation: Generation,
+    pub(crate) start_id: StartId,
     pub(crate) token: FencingToken,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum VolumePurpose {
-    /// Files of one generation, removed together with it. A newer generation can take over the home.
+    /// Files of one start, removed together with it.
     Files,
     /// Marks one run of a container as ended by a hibernation.
     HibernationMarker,
-    /// Marks a persistent home for deletion after the containers are removed.
-    HomeDeletionMarker,
-    /// Marks a generation as ended by a halt.
+    /// Marks a start as ended by a halt.
     HaltMarker,
     /// Holds the start request, from which a wake creates a pruned container again.
     Spec,
-    /// A persistent home.
+    /// A home.
     Home,
 }
 
@@ -77,7 +71,6 @@ impl VolumePurpose {
         match self {
             Self::Files => "files",
             Self::HibernationMarker => "asleep",
-            Self::HomeDeletionMarker => "home-goes",
             Self::HaltMarker => "halted",
             Self::Spec => "spec",
             Self::Home => "home",
@@ -99,21 +92,20 @@ impl Scope {
         whole[whole.len() - 8..].to_owned()
     }
 
-    /// Returns the container name of one generation. The engine rejects a second container of this name.
-    pub(crate) fn container(&self, session: &SessionName, generation: Generation) -> String {
-        format!("regent-{session}-g{generation}-{}", self.tag())
+    /// Returns the container name of one start. The engine rejects a second container of this name.
+    pub(crate) fn container(&self, session: &SessionName, start_id: StartId) -> String {
+        format!("regent-{session}-{start_id}-{}", self.tag())
     }
 
-    /// Returns the name of a volume that belongs to one generation.
-    pub(crate) fn volume(&self, session: &SessionName, generation: Generation, suffix: &str) -> String {
+    /// Returns the name of a volume that belongs to one start.
+    pub(crate) fn volume(&self, session: &SessionName, start_id: StartId, suffix: &str) -> String {
         let suffix = dns_label(suffix, MAX_LABEL);
-        format!("{}.{suffix}", self.container(session, generation))
+        format!("{}.{suffix}", self.container(session, start_id))
     }
 
-    /// Returns the name of the persistent home that a user's sessions of one template share.
-    pub(crate) fn home(&self, spec: &StartSpec) -> String {
-        let owner = dns_label(&format!("{}/{}", spec.home_owner(), spec.template), 96);
-        format!("regent-home-{owner}-{}", self.tag())
+    /// Returns the name of a home. It is the same for all agents of a cluster, which may share a storage.
+    pub(crate) fn home(&self, home: HomeId) -> String {
+        format!("regent-home-{home}-{}", self.cluster)
     }
 
     /// Returns the name of the network that a user's sessions share.
@@ -182,7 +174,7 @@ impl Scope {
         let record = serde_json::to_string(record).expect("maps with text keys are valid JSON");
         labels.extend([
             (SESSION.to_owned(), spec.session.to_string()),
-            (GENERATION.to_owned(), spec.generation.to_string()),
+            (START.to_owned(), spec.start_id.to_string()),
             (TOKEN.to_owned(), spec.token.to_string()),
             ("regent.user".to_owned(), spec.user.to_string()),
             ("regent.template".to_owned(), spec.template.to_string()),
@@ -191,7 +183,7 @@ impl Scope {
         labels
     }
 
-    /// Returns the labels of a volume that belongs to one generation.
+    /// Returns the labels of a volume that belongs to one start.
     pub(crate) fn volume_labels(
         &self,
         session: &SessionRef,
@@ -200,16 +192,9 @@ impl Scope {
         let mut labels = self.labels();
         labels.extend([
             (SESSION.to_owned(), session.session.to_string()),
-            (GENERATION.to_owned(), session.generation.to_string()),
+            (START.to_owned(), session.start_id.to_string()),
             (VOLUME.to_owned(), purpose.as_str().to_owned()),
         ]);
-        labels
-    }
-
-    /// Returns the labels of the marker that requests the deletion of a persistent home.
-    pub(crate) fn delete_home_labels(&self, session: &SessionRef, home: &str) -> HashMap<String, String> {
-        let mut labels = self.volume_labels(session, VolumePurpose::HomeDeletionMarker);
-        labels.insert(HOME.to_owned(), home.to_owned());
         labels
     }
 
@@ -221,11 +206,12 @@ impl Scope {
         labels
     }
 
-    /// Returns the labels of a persistent home.
-    pub(crate) fn home_labels(&self, user: &UserName) -> HashMap<String, String> {
+    /// Returns the labels of a home.
+    pub(crate) fn home_labels(&self, home: &HomeReport) -> HashMap<String, String> {
         let mut labels = self.labels();
         labels.extend([
-            ("regent.user".to_owned(), user.to_string()),
+            ("regent.user".to_owned(), home.user.to_string()),
+            (HOME.to_owned(), serde_json::json!(home).to_string()),
             (VOLUME.to_owned(), VolumePurpose::Home.as_str().to_owned()),
         ]);
         labels
@@ -238,21 +224,21 @@ impl Scope {
     }
 }
 
-/// Reads the generation that an object belongs to.
-pub(crate) fn generation_of(labels: &HashMap<String, String>) -> Option<Generation> {
-    labels.get(GENERATION)?.parse().ok()
+/// Reads the start that an object belongs to.
+pub(crate) fn start_of(labels: &HashMap<String, String>) -> Option<StartId> {
+    labels.get(START)?.parse().ok()
 }
 
-/// Returns whether a volume has this purpose for one generation of a session.
+/// Returns whether a volume has this purpose for one start of a session.
 pub(crate) fn is_volume_of(
     labels: &HashMap<String, String>,
     session: &SessionName,
-    generation: Generation,
+    start_id: StartId,
     purpose: VolumePurpose,
 ) -> bool {
     labels.get(VOLUME).is_some_and(|own| own == purpose.as_str())
         && labels.get(SESSION).is_some_and(|own| own == session.as_str())
-        && generation_of(labels) == Some(generation)
+        && start_of(labels) == Some(start_id)
 }
 
 /// Reads the start request that a volume holds. Returns `None` for other volumes.
@@ -260,16 +246,16 @@ pub(crate) fn spec_of(labels: &HashMap<String, String>) -> Option<StartSpec> {
     serde_json::from_str(labels.get(SPEC)?).ok()
 }
 
-/// Reads the home volume that a deletion marker refers to. Returns `None` for other volumes.
-pub(crate) fn home_to_delete(labels: &HashMap<String, String>) -> Option<&String> {
-    labels.get(HOME)
+/// Reads the description of a home. Returns `None` for other volumes.
+pub(crate) fn home_of(labels: &HashMap<String, String>) -> Option<HomeReport> {
+    serde_json::from_str(labels.get(HOME)?).ok()
 }
 
 /// Reads the identity of a container. Returns `None` if Regent did not create it.
 pub(crate) fn identity(labels: &HashMap<String, String>) -> Option<ContainerIdentity> {
     Some(ContainerIdentity {
         session: SessionName::new(labels.get(SESSION)?).ok()?,
-        generation: generation_of(labels)?,
+        start_id: start_of(labels)?,
         token: FencingToken(labels.get(TOKEN)?.parse().ok()?),
     })
 }
@@ -288,7 +274,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_differ_by_session_generation_agent_and_cluster() {
+    fn names_differ_by_session_start_agent_and_cluster() {
         let scope = |agent: &str, cluster: &str| Scope {
             agent: AgentId::new(agent).unwrap(),
             cluster: ClusterId::new(cluster).unwrap(),
@@ -296,13 +282,13 @@ mod tests {
         let session = |name: &str| SessionName::new(name).unwrap();
         let one = scope("a", "c1");
         let mut names = vec![
-            one.container(&session("s-1"), 1),
-            one.container(&session("s-1"), 2),
-            one.container(&session("s-2"), 1),
-            scope("b", "c1").container(&session("s-1"), 1),
-            scope("a", "c2").container(&session("s-1"), 1),
-            one.volume(&session("s-1"), 1, "home"),
-            one.volume(&session("s-1"), 1, "Home"),
+            one.container(&session("s-1"), StartId::new(1, 1)),
+            one.container(&session("s-1"), StartId::new(1, 2)),
+            one.container(&session("s-2"), StartId::new(1, 1)),
+            scope("b", "c1").container(&session("s-1"), StartId::new(1, 1)),
+            scope("a", "c2").container(&session("s-1"), StartId::new(1, 1)),
+            one.volume(&session("s-1"), StartId::new(1, 1), "home"),
+            one.volume(&session("s-1"), StartId::new(1, 1), "Home"),
         ];
         for name in &names {
             assert!(

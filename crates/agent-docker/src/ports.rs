@@ -16,7 +16,7 @@ use http::Request;
 use http_body_util::Empty;
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use regent_runtime::{Generation, RuntimeError};
+use regent_runtime::{RuntimeError, StartId};
 use regent_stream::BoxedDuplex;
 use regent_types::SessionName;
 use regent_types::stream::PortTarget;
@@ -39,10 +39,10 @@ impl Backend {
     pub(crate) async fn open(
         &self,
         session: &SessionName,
-        generation: Generation,
+        start_id: StartId,
         target: PortTarget,
     ) -> Result<BoxedDuplex, RuntimeError> {
-        let container = self.running_container(session, generation, "connect to").await?;
+        let container = self.running_container(session, start_id, "connect to").await?;
         let connected = match target.0.or_else(|| main_port(&container.inspected)) {
             Some(port) => self.connect(&container.id, &container.inspected, port).await,
             None => Err("its template names no TCP port".to_owned()),

@@ -40,7 +40,6 @@ pub(crate) fn plan(
     spec: &StartSpec,
     image: &ImageReference,
     regent: &RegentImage,
-    kept_home: Option<&str>,
 ) -> Result<ContainerPlan, String> {
     spec.check_env()?;
     spec.check_exclusive()?;
@@ -55,13 +54,12 @@ pub(crate) fn plan(
     if let Some(port) = spec.port.as_ref().and_then(|port| port.container_port) {
         env.push(format!("PORT={port}"));
     }
-    let (volumes, mounts) = mounts(options, engine_info.socket.as_deref(), scope, spec, kept_home)?;
+    let (volumes, mounts) = mounts(options, engine_info.socket.as_deref(), scope, spec)?;
     let record = ContainerRecord {
         hibernate: spec.hibernate.unwrap_or(HibernateMode::Restart),
         port: spec.container.ports.first().map(port_name).transpose()?,
         relay: Some(regent.internal(&["relay"])),
-        home: spec.persistent_home.then(|| scope.home(spec)),
-        metadata: spec.metadata.clone(),
+        notes: spec.notes(),
         is_exclusive: spec.exclusive.is_some(),
     };
     let command = command(spec);
@@ -143,8 +141,8 @@ fn host_config(
         memory_swap: memory,
         shm_size: spec.shm_bytes().map(signed),
         pids_limit: Some(i64::from(options.pids_limit)),
-        // The control plane decides whether to start another generation after an exit. A restart by the engine would
-        // hide the exit, and the container could then run beside the next generation.
+        // The control plane decides whether to start another start after an exit. A restart by the engine would
+        // hide the exit, and the container could then run beside the next start.
         restart_policy: Some(RestartPolicy {
             name: Some(RestartPolicyNameEnum::NO),
             maximum_retry_count: None,
@@ -194,7 +192,7 @@ mod tests {
     use bollard::models::MountType;
     use regent_runtime::{ContainerSpec, PortSpec};
     use regent_types::template::{ManifestMount, ManifestSecurity};
-    use regent_types::{AgentId, ClusterId, FencingToken, SessionName, TemplateName, UserName};
+    use regent_types::{AgentId, ClusterId, FencingToken, SessionName, StartId, TemplateName, UserName};
 
     use super::*;
 
@@ -202,7 +200,7 @@ mod tests {
         StartSpec {
             network: regent_types::template::Network::Outbound,
             session: SessionName::new("alice-web-1").unwrap(),
-            generation: 3,
+            start_id: StartId::new(1, 3),
             token: FencingToken(7),
             agent: AgentId::new("a").unwrap(),
             user: UserName::new("Alice@example.org").unwrap(),
@@ -217,7 +215,12 @@ mod tests {
             ]),
             cpu_milli: Some(250),
             memory_bytes: Some(64 << 20),
-            persistent_home: false,
+            generation: 1,
+            home: regent_runtime::HomeSpec {
+                id: regent_types::HomeId(2),
+                may_create: true,
+                is_persistent: false,
+            },
             exclusive: None,
             port: Some(PortSpec {
                 container_port: Some(3000),
@@ -234,7 +237,7 @@ mod tests {
                 }],
                 ..ContainerSpec::default()
             },
-            metadata: BTreeMap::new(),
+            health_check: None,
         }
     }
 
@@ -265,7 +268,6 @@ mod tests {
             spec,
             &"web:1".parse().unwrap(),
             &regent,
-            None,
         )
     }
 
@@ -449,36 +451,6 @@ mod tests {
             asking(&[("home", "/a"), ("user-home", "/b")])
                 .unwrap_err()
                 .contains("more than once")
-        );
-    }
-
-    #[test]
-    fn persistent_home_depends_on_user_id_and_template() {
-        let names_of = |user_id, persistent_home| {
-            let spec = StartSpec {
-                user_id,
-                persistent_home,
-                ..spec()
-            };
-            let plan = planned(&options(), &spec).unwrap();
-            plan.volumes.into_iter().map(|(name, _)| name).collect::<Vec<_>>()
-        };
-        let names = |persistent_home| names_of(regent_types::UserId(1), persistent_home);
-        let later_user = names_of(regent_types::UserId(2), true);
-        assert_ne!(
-            names(true),
-            later_user,
-            "a new user with the name of a deleted one must not get the old home"
-        );
-        assert!(
-            names(true)[0].starts_with("regent-home-alice-example-org-1-web-"),
-            "{:?}",
-            names(true)
-        );
-        assert!(
-            names(false)[0].starts_with("regent-alice-web-1-g3-"),
-            "{:?}",
-            names(false)
         );
     }
 }

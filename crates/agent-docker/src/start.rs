@@ -22,10 +22,10 @@ use crate::names::{self, ContainerIdentity, Scope, VolumePurpose};
 use crate::readiness::HEALTH_CHECK_TIMEOUT;
 use crate::regent_image::REGENT_PATH;
 use crate::spec::{self, ContainerPlan};
-use crate::stop::{Homes, REPLACE_GRACE_PERIOD, reject_stale_generation};
+use crate::stop::{REPLACE_GRACE_PERIOD, reject_stale_start};
 use crate::volumes::NO_FORCE;
 
-/// Timeout for a concurrent start of the same generation. The engine reserves the name of a new container before it
+/// Timeout for a concurrent start of the same start. The engine reserves the name of a new container before it
 /// lists the container.
 const CONCURRENT_START_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -37,10 +37,10 @@ impl Backend {
         let mut deadline = None;
         loop {
             let mut containers = self.list_containers(&scope, Some(&spec.session)).await?;
-            reject_stale_generation(&containers, &spec.session, spec.generation)?;
+            reject_stale_start(&containers, &spec.session, spec.start_id)?;
             if let Some(index) = containers
                 .iter()
-                .position(|container| container.identity.generation == spec.generation)
+                .position(|container| container.identity.start_id == spec.start_id)
             {
                 let container = containers.swap_remove(index);
                 return match container.phase() {
@@ -54,17 +54,11 @@ impl Backend {
                     | ContainerPhase::Exited(_) => Ok(self.observe(&container)),
                 };
             }
-            // Only older generations can be left, possibly partly removed.
-            let kept_home = self.home_to_take_over(&scope, spec).await?;
-            self.remove_session(
-                &scope,
-                &spec.session,
-                spec.generation.saturating_sub(1),
-                REPLACE_GRACE_PERIOD,
-                Homes::Keep(kept_home.as_deref()),
-            )
-            .await?;
-            if let Some(id) = Box::pin(self.create_container(&scope, spec, kept_home.as_deref())).await? {
+            // Only older starts can be left, possibly partly removed.
+            let is_older = |start_id| start_id < spec.start_id;
+            self.remove_session(&scope, &spec.session, is_older, REPLACE_GRACE_PERIOD)
+                .await?;
+            if let Some(id) = Box::pin(self.create_container(&scope, spec)).await? {
                 return self.run_container(&scope, spec, &id).await;
             }
             // Counts from the first conflict, because the pull before it can take longer.
@@ -78,29 +72,11 @@ impl Backend {
         }
     }
 
-    /// Returns the home volume that an older generation of the same user has left.
-    async fn home_to_take_over(
-        &self,
-        scope: &Scope,
-        spec: &StartSpec,
-    ) -> Result<Option<String>, RuntimeError> {
-        let volumes = self.list_volumes(&scope.filter(Some(&spec.session))).await?;
-        let owner = spec.home_owner();
-        Ok(volumes
-            .into_iter()
-            .filter(|volume| volume.labels.get(names::HOME_OWNER) == Some(&owner))
-            .filter_map(|volume| Some((names::generation_of(&volume.labels)?, volume.name)))
-            .filter(|(generation, _)| *generation < spec.generation)
-            .min()
-            .map(|(_, name)| name))
-    }
-
     /// Creates the container and its volumes. Returns `None` if a container of the same name exists.
     async fn create_container(
         &self,
         scope: &Scope,
         spec: &StartSpec,
-        kept_home: Option<&str>,
     ) -> Result<Option<String>, RuntimeError> {
         let bad_spec = |reason: String| RuntimeError::InvalidSpec {
             session: spec.session.clone(),
@@ -131,16 +107,8 @@ impl Backend {
             )
         })?;
         let image = image.as_ref().unwrap_or(&regent.name);
-        let mut plan = spec::plan(
-            &self.options,
-            &self.engine_info,
-            scope,
-            spec,
-            image,
-            &regent,
-            kept_home,
-        )
-        .map_err(bad_spec)?;
+        let mut plan =
+            spec::plan(&self.options, &self.engine_info, scope, spec, image, &regent).map_err(bad_spec)?;
         if runs_regent {
             plan.container.entrypoint = Some(vec![REGENT_PATH.to_owned()]);
         } else {
@@ -187,14 +155,15 @@ impl Backend {
             Network::Outbound => Some(self.reserve_network(scope, spec).await?),
             Network::None => None,
         };
+        self.ensure_home(scope, spec).await?;
         for (name, labels) in plan.volumes {
             self.create_volume(&name, labels).await?;
         }
         if spec.hibernate != Some(HibernateMode::Pause) {
-            let name = scope.volume(&spec.session, spec.generation, VolumePurpose::Spec.as_str());
+            let name = scope.volume(&spec.session, spec.start_id, VolumePurpose::Spec.as_str());
             self.create_volume(&name, scope.spec_labels(spec)).await?;
         }
-        let name = scope.container(&spec.session, spec.generation);
+        let name = scope.container(&spec.session, spec.start_id);
         let options = CreateContainerOptionsBuilder::new().name(&name).build();
         match self.docker.create_container(Some(options), plan.container).await {
             Ok(created) => Ok(Some(created.id)),
@@ -239,7 +208,7 @@ impl Backend {
     ) -> Result<Observed, RuntimeError> {
         let identity = ContainerIdentity {
             session: spec.session.clone(),
-            generation: spec.generation,
+            start_id: spec.start_id,
             token: spec.token,
         };
         self.exits.lock().track(id, &identity);
@@ -279,11 +248,11 @@ impl Backend {
         Ok(self.observe(&container))
     }
 
-    /// Removes the container of a failed start, the volumes of its generation and its network. Keeps those in use, because
-    /// they may belong to a concurrent start of the same generation.
+    /// Removes the container of a failed start, the volumes of its start and its network. Keeps those in use, because
+    /// they may belong to a concurrent start of the same start.
     async fn roll_back(&self, scope: &Scope, session: &SessionRef, container: Option<&str>) {
         let rollback = async {
-            // After a takeover the generation belongs to the new leader.
+            // After a takeover the start belongs to the new leader.
             self.check_fence(session.token).await?;
             if let Some(id) = container {
                 let _expected_exit = self.expect_exit(&session.session);
@@ -291,14 +260,14 @@ impl Backend {
                     self.remove_container(&session.session, &container, Duration::ZERO)
                         .await?;
                 }
-                self.exits.lock().untrack(&session.session, session.generation);
+                self.exits.lock().untrack(&session.session, session.start_id);
             }
             // After a failed wake of a pruned container, the session stays hibernated.
             let is_wake = self
-                .is_marked_hibernated(scope, &session.session, session.generation)
+                .is_marked_hibernated(scope, &session.session, session.start_id)
                 .await?;
             for volume in self.list_volumes(&scope.filter(Some(&session.session))).await? {
-                if !is_wake && names::generation_of(&volume.labels) == Some(session.generation) {
+                if !is_wake && names::start_of(&volume.labels) == Some(session.start_id) {
                     match self.docker.remove_volume(&volume.name, NO_FORCE).await {
                         Err(error) if !is_missing(&error) && !is_conflict(&error) => {
                             return Err(engine_error(format!("cannot remove volume {}", volume.name))(

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bollard::models::{ContainerCpuStats, ContainerStatsResponse};
 use bollard::query_parameters::{StatsOptionsBuilder, TopOptionsBuilder};
 use futures::TryStreamExt as _;
-use regent_runtime::{Generation, RuntimeError, usage};
+use regent_runtime::{RuntimeError, StartId, usage};
 use regent_types::SessionName;
 use regent_types::observe::SessionUsage;
 
@@ -17,9 +17,9 @@ impl Backend {
     pub(crate) async fn usage(
         &self,
         session: &SessionName,
-        generation: Generation,
+        start_id: StartId,
     ) -> Result<SessionUsage, RuntimeError> {
-        let container = self.running_container(session, generation, "measure").await?;
+        let container = self.running_container(session, start_id, "measure").await?;
         // Without a stream, the engine takes two readings and answers once.
         let once = StatsOptionsBuilder::new().stream(false).build();
         let mut stats = std::pin::pin!(self.docker.stats(&container.id, Some(once)));

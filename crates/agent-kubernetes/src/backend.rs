@@ -9,7 +9,7 @@ use futures::stream::{self, StreamExt, TryStreamExt};
 use kube::ResourceExt;
 use kube::api::DynamicObject;
 use parking_lot::Mutex;
-use regent_runtime::{Generation, Observed, RuntimeError, RuntimeEvent, SessionRef};
+use regent_runtime::{Observed, RuntimeError, RuntimeEvent, SessionRef, StartId};
 use regent_types::{FencingToken, SessionName};
 use serde_json::json;
 use tokio::sync::broadcast;
@@ -46,7 +46,7 @@ pub(crate) struct Backend {
     highest_used_token: AtomicU64,
     /// Sessions that this process started or woke. Their exits are reported even if they happen before the monitor's
     /// first review of all sessions.
-    started_here: Mutex<BTreeMap<SessionName, Generation>>,
+    started_here: Mutex<BTreeMap<SessionName, StartId>>,
     pub(crate) events: broadcast::Sender<RuntimeEvent>,
     changes: broadcast::Sender<SessionName>,
 }
@@ -93,12 +93,12 @@ impl Backend {
         Some(FencingToken(self.highest_used_token.load(Ordering::Relaxed))).filter(|token| token.0 > 0)
     }
 
-    pub(crate) fn mark_started_here(&self, session: &SessionName, generation: Generation) {
-        self.started_here.lock().insert(session.clone(), generation);
+    pub(crate) fn mark_started_here(&self, session: &SessionName, start_id: StartId) {
+        self.started_here.lock().insert(session.clone(), start_id);
     }
 
-    pub(crate) fn is_started_here(&self, session: &SessionName, generation: Generation) -> bool {
-        self.started_here.lock().get(session) == Some(&generation)
+    pub(crate) fn is_started_here(&self, session: &SessionName, start_id: StartId) -> bool {
+        self.started_here.lock().get(session) == Some(&start_id)
     }
 
     pub(crate) fn unmark_started_here(&self, session: &SessionName) {
@@ -139,18 +139,18 @@ impl Backend {
         Ok(Some(Workload { record, pods }))
     }
 
-    /// Returns the current state of a session after an action. Fails if it is at another generation.
+    /// Returns the current state of a session after an action. Fails if it is at another start.
     pub(crate) async fn observe(&self, session: &SessionRef) -> Result<Observed, RuntimeError> {
         let workload = self.workload(&session.session).await?;
         let workload = workload.filter(|workload| !workload.record.is_being_deleted);
         let workload = workload.ok_or_else(|| RuntimeError::NotFound {
             session: session.session.clone(),
         })?;
-        RuntimeError::check_generation(&session.session, workload.record.generation, session.generation)?;
+        RuntimeError::check_start(&session.session, workload.record.start_id, session.start_id)?;
         Ok(workload.to_observed(&self.client.namespace))
     }
 
-    /// Lists the pods of a session in all generations.
+    /// Lists the pods of a session in all starts.
     pub(crate) async fn pods(&self, session: &SessionName) -> Result<Vec<PodStatus>, RuntimeError> {
         let selector = self.scope()?.session_selector(session);
         let pods = self.client.pods().list(&selector).await?;
@@ -181,7 +181,6 @@ impl Backend {
         tokio::try_join!(
             adopt(self.client.deployments(), &selector, token),
             adopt(self.client.services(), &selector, token),
-            adopt(self.client.claims(), &selector, token),
             adopt(self.client.policies(), &selector, token),
         )?;
         Ok(())

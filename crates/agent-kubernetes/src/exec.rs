@@ -14,7 +14,7 @@ use regent_runtime::exec::{
     CANNOT_EXECUTE, NOT_FOUND, ProgramControl, ProgramExit, ProgramOutput, StartedProgram, exports, in_shell,
     kill, lacks_shell, take_pid,
 };
-use regent_runtime::{Generation, RuntimeError};
+use regent_runtime::{RuntimeError, StartId};
 use regent_types::SessionName;
 use regent_types::exec::{Channel, TerminalSize};
 use regent_types::stream::ExecRequest;
@@ -44,10 +44,10 @@ impl Backend {
     pub(crate) async fn exec(
         &self,
         session: &SessionName,
-        generation: Generation,
+        start_id: StartId,
         request: &ExecRequest,
     ) -> Result<StartedProgram, RuntimeError> {
-        let workload = self.existing_workload(session, generation).await?;
+        let workload = self.existing_workload(session, start_id).await?;
         let pod = running_pod(&workload, session, "start a program in")?;
         let (client, pod) = (&self.client, &pod.name);
         let lacks_shell = || lacks_shell(session, "use a directory, variables or a timeout in");

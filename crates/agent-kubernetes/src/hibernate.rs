@@ -33,7 +33,7 @@ impl Backend {
         if workload.record.phase == SessionPhase::Started && !is_hibernated {
             return Ok(workload.to_observed(&self.client.namespace));
         }
-        self.mark_started_here(&session.session, session.generation);
+        self.mark_started_here(&session.session, session.start_id);
         if is_hibernated {
             // After an interrupted hibernation, the old pod may still be running and using the home.
             self.wait_until_pods_finished(session, HIBERNATE_GRACE_PERIOD)
@@ -79,7 +79,7 @@ impl Backend {
         let workload = workload.ok_or_else(|| RuntimeError::NotFound {
             session: session.session.clone(),
         })?;
-        RuntimeError::check_generation(&session.session, workload.record.generation, session.generation)?;
+        RuntimeError::check_start(&session.session, workload.record.start_id, session.start_id)?;
         let state = match (&workload.record.phase, workload.state()) {
             (SessionPhase::Stopping, _) => "is being stopped".to_owned(),
             (_, ObservedState::Exited(exit)) => exit.to_string(),

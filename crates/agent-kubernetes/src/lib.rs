@@ -4,7 +4,7 @@
 //! | modules | job |
 //! | --- | --- |
 //! | `runtime`, `options` | public API: [`KubernetesRuntime`] and its [`KubernetesOptions`] |
-//! | `start`, `stop`, `hibernate` | actions on sessions |
+//! | `start`, `stop`, `hibernate`, `homes` | actions on sessions and their homes |
 //! | `manifests`, `pod_template`, `security` | translate a start request into Kubernetes objects; pure |
 //! | `policies` | network policies that keep users apart |
 //! | `names` | names, labels and annotations |
@@ -47,11 +47,6 @@
 //! A pod that is deleted, evicted or lost with its node does not end the session, because Kubernetes replaces it. Until
 //! then the runtime reports the problem. If a node reboots and keeps the pod, the container did exit. If containerd
 //! reports an unknown exit, the session counts as missing and starts again. Any other exit ends the session.
-//!
-//! # Homes
-//!
-//! The claim of a home that is not persistent belongs to the Deployment of its first generation. A newer generation of the
-//! same user removes that owner reference and keeps the claim. From then on only a stop deletes it.
 
 #![cfg(feature = "enabled")]
 
@@ -62,6 +57,7 @@ mod fence;
 mod fenced_write;
 mod forward;
 mod hibernate;
+mod homes;
 mod input;
 mod logs;
 mod manifests;

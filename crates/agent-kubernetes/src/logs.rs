@@ -10,7 +10,7 @@ use kube::api::LogParams;
 use regent_runtime::engine_log::{self, LogParts, split_time};
 use regent_runtime::exec::LogStream;
 use regent_runtime::saved_logs::{MAX_SAVED_LINES, SavedLogs};
-use regent_runtime::{Generation, RuntimeError};
+use regent_runtime::{RuntimeError, StartId};
 use regent_types::stream::LogRequest;
 use regent_types::{LogTime, SessionName};
 
@@ -29,10 +29,10 @@ impl Backend {
     pub(crate) async fn logs(
         &self,
         session: &SessionName,
-        generation: Generation,
+        start_id: StartId,
         request: &LogRequest,
     ) -> Result<LogStream, RuntimeError> {
-        let workload = self.existing_workload(session, generation).await?;
+        let workload = self.existing_workload(session, start_id).await?;
         // The log of an exited program is saved. Its pod is being removed, and would repeat those lines.
         let has_exited = matches!(workload.record.phase, SessionPhase::Exited(_));
         let pod = workload
@@ -46,7 +46,7 @@ impl Backend {
     }
 
     /// Saves the log of an exited program, because its pod is about to be removed.
-    pub(crate) async fn save_log(&self, session: &SessionName, generation: Generation, pod: &str) {
+    pub(crate) async fn save_log(&self, session: &SessionName, start_id: StartId, pod: &str) {
         let request = LogRequest {
             tail: Some(MAX_SAVED_LINES),
             ..LogRequest::default()
@@ -66,7 +66,7 @@ impl Backend {
             }
             if !log.is_empty() {
                 return SavedLogs::new(&self.options.data)
-                    .save(session, generation, log)
+                    .save(session, start_id, log)
                     .await;
             }
         }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use regent_runtime::StartSpec;
+use regent_runtime::{HomeReport, StartSpec};
 use regent_types::template::Network;
 use serde_json::{Value, json};
 
@@ -22,22 +22,16 @@ pub(crate) struct SessionManifests {
     service: Option<Value>,
     /// `None` if the session has no network.
     policy: Option<Value>,
-    claim: Value,
-    has_persistent_home: bool,
-    pub(crate) home_owner: String,
 }
 
 impl SessionManifests {
     /// Builds the objects. The error text says which part of the start request is invalid or not allowed.
     pub(crate) fn new(scope: &Scope, options: &KubernetesOptions, spec: &StartSpec) -> Result<Self, String> {
         let name = scope.object(&spec.session);
-        let home = scope.home(&spec.home_owner(), &spec.template);
-        let claim_name = if spec.persistent_home { &home } else { &name };
         let ports = pod_template::ports(spec)?;
-        let agent_labels = scope.labels();
-        let mut session_labels = agent_labels.clone();
+        let mut session_labels = scope.labels();
         session_labels.insert(label::SESSION, spec.session.to_string());
-        session_labels.insert(label::GENERATION, spec.generation.to_string());
+        session_labels.insert(label::START, spec.start_id.to_string());
         let annotations = annotations(scope, spec);
 
         let metadata = json!({ "name": name, "labels": session_labels, "annotations": annotations });
@@ -55,29 +49,7 @@ impl SessionManifests {
                 "spec": { "type": "ClusterIP", "selector": session_labels, "ports": ports },
             })
         });
-        let (claim_labels, claim_annotations) = if spec.persistent_home {
-            (&agent_labels, without(annotation::SESSION, &annotations))
-        } else {
-            let mut annotations = annotations.clone();
-            annotations.insert(annotation::HOME_OWNER, spec.home_owner());
-            (&session_labels, annotations)
-        };
-        let mut claim = json!({
-            "apiVersion": "v1", "kind": "PersistentVolumeClaim",
-            "metadata": { "name": claim_name, "labels": claim_labels, "annotations": claim_annotations },
-            "spec": {
-                "accessModes": ["ReadWriteOnce"],
-                "resources": { "requests": { "storage": options.home_size } },
-            },
-        });
-        if let Some(class) = &options.storage_class {
-            claim["spec"]["storageClassName"] = class.as_str().into();
-        }
-        let pod = pod_template::pod(options, spec, &ports, claim_name)?;
-        let mut deployment_labels = session_labels.clone();
-        if spec.persistent_home {
-            deployment_labels.insert(label::HOME, home.clone());
-        }
+        let pod = pod_template::pod(options, spec, &ports, &scope.home(spec.home.id))?;
         let mut deployment_annotations = annotations.clone();
         let (phase, starting) = SessionPhase::Starting.annotation();
         let ready_timeout = spec
@@ -89,13 +61,13 @@ impl SessionManifests {
             (annotation::STARTED_TOKEN, spec.token.to_string()),
             (annotation::READY_TIMEOUT, ready_timeout.to_string()),
             (
-                annotation::METADATA,
-                serde_json::to_string(&spec.metadata).map_err(|error| error.to_string())?,
+                annotation::NOTES,
+                serde_json::to_string(&spec.notes()).map_err(|error| error.to_string())?,
             ),
         ]);
         let deployment = json!({
             "apiVersion": "apps/v1", "kind": "Deployment",
-            "metadata": { "name": name, "labels": deployment_labels, "annotations": deployment_annotations },
+            "metadata": { "name": name, "labels": session_labels, "annotations": deployment_annotations },
             "spec": {
                 "replicas": SessionPhase::Starting.replicas(),
                 "revisionHistoryLimit": 0,
@@ -118,20 +90,7 @@ impl SessionManifests {
             deployment,
             service,
             policy,
-            claim,
-            has_persistent_home: spec.persistent_home,
-            home_owner: spec.home_owner(),
         })
-    }
-
-    /// Returns the name and manifest of the home's claim.
-    pub(crate) fn claim(&self, owner: &SessionRecord) -> (&str, Value) {
-        let claim = if self.has_persistent_home {
-            self.claim.clone()
-        } else {
-            with_owner(&self.claim, owner)
-        };
-        (self.claim["metadata"]["name"].as_str().unwrap_or_default(), claim)
     }
 
     /// Returns the manifest of the network policy, or `None` if the session accepts no connections.
@@ -143,6 +102,23 @@ impl SessionManifests {
     pub(crate) fn service(&self, owner: &SessionRecord) -> Option<Value> {
         self.service.as_ref().map(|service| with_owner(service, owner))
     }
+}
+
+/// Returns the manifest of a home's claim.
+pub(crate) fn claim(scope: &Scope, options: &KubernetesOptions, home: &HomeReport) -> Value {
+    let annotations = json!({ annotation::USER: home.user, annotation::HOME: json!(home).to_string() });
+    let mut claim = json!({
+        "apiVersion": "v1", "kind": "PersistentVolumeClaim",
+        "metadata": { "name": scope.home(home.home_id), "labels": scope.labels(), "annotations": annotations },
+        "spec": {
+            "accessModes": ["ReadWriteOnce"],
+            "resources": { "requests": { "storage": options.home_size } },
+        },
+    });
+    if let Some(class) = &options.storage_class {
+        claim["spec"]["storageClassName"] = class.as_str().into();
+    }
+    claim
 }
 
 /// Makes the Deployment the owner of an object, so that Kubernetes deletes both together. `blockOwnerDeletion` stays
@@ -233,11 +209,11 @@ mod tests {
         let record = record(&spec());
         assert_eq!(record.session, spec().session);
         assert_eq!(
-            (record.generation, record.started_token, record.replicas),
-            (3, FencingToken(7), 1)
+            (record.start_id, record.started_token, record.replicas),
+            (spec().start_id, FencingToken(7), 1)
         );
         assert_eq!(record.phase, SessionPhase::Starting);
-        assert_eq!(record.metadata["colour"], "blue");
+        assert_eq!(record.notes, spec().notes());
         assert_eq!(record.metadata["cpuLimit"], "250m");
         assert_eq!(record.metadata["memoryLimit"], "67108864");
         let deployment = deployment(&spec());
@@ -274,26 +250,7 @@ mod tests {
         check::<Deployment>(&manifests.deployment);
         check::<Service>(&manifests.service(&owner).unwrap());
         check::<NetworkPolicy>(&manifests.policy(&owner).unwrap());
-        check::<PersistentVolumeClaim>(&manifests.claim(&owner).1);
-    }
-
-    #[test]
-    fn home_is_owned_by_the_deployment_unless_persistent() {
-        let temporary = manifests(&spec());
-        let (name, claim) = temporary.claim(&record(&spec()));
-        assert_eq!(name, temporary.name);
-        assert_eq!(claim["metadata"]["ownerReferences"][0]["uid"], "u1");
-        let spec = StartSpec {
-            persistent_home: true,
-            ..spec()
-        };
-        let persistent = manifests(&spec);
-        let owner = record(&spec);
-        let (name, claim) = persistent.claim(&owner);
-        assert_eq!(Some(name), owner.home.as_deref());
-        assert_eq!(claim["metadata"].get("ownerReferences"), None);
-        assert_eq!(claim["metadata"]["labels"].get(label::SESSION), None);
-        assert_eq!(claim["metadata"]["annotations"].get(annotation::SESSION), None);
+        check::<PersistentVolumeClaim>(&claim(&scope(), &options(), &spec.new_home().unwrap()));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use kube::api::{ApiResource, DynamicObject};
 use kube::runtime::watcher::Event;
-use regent_runtime::{Exit, Generation, RuntimeEvent};
+use regent_runtime::{Exit, RuntimeEvent, StartId};
 use regent_types::{FencingToken, SessionName};
 use tokio::time::Instant;
 
@@ -29,9 +29,9 @@ pub(crate) enum Finding {
     /// An event to report to the agent.
     Report(RuntimeEvent),
     /// The session exited, and its Deployment does not say so yet. Repeated until it does.
-    RecordExit(SessionName, Generation),
+    RecordExit(SessionName, StartId),
     /// The session runs, but its start or wake was interrupted before it could store that. Repeated until it is stored.
-    RecordRunning(SessionName, Generation),
+    RecordRunning(SessionName, StartId),
 }
 
 /// Cached objects of all sessions, and the status that was reported for each.
@@ -43,10 +43,10 @@ pub(crate) struct SessionMonitor {
     has_reviewed_all: bool,
 }
 
-/// Status that was reported for one generation of a session.
+/// Status that was reported for one start of a session.
 #[derive(Debug)]
 struct ReportedStatus {
-    generation: Generation,
+    start_id: StartId,
     token: FencingToken,
     is_exit_reported: bool,
     /// Whether a start or stop is in progress. If the Deployment disappears meanwhile, that action handles it, so no
@@ -63,7 +63,7 @@ struct ReportedStatus {
 impl ReportedStatus {
     fn new(record: &SessionRecord) -> Self {
         Self {
-            generation: record.generation,
+            start_id: record.start_id,
             token: record.started_token,
             is_exit_reported: false,
             is_removal_expected: false,
@@ -84,7 +84,7 @@ impl ReportedStatus {
         }
         Some(Finding::Report(RuntimeEvent::Exited {
             session: session.clone(),
-            generation: self.generation,
+            start_id: self.start_id,
             token: self.token,
             exit,
         }))
@@ -154,7 +154,7 @@ impl SessionMonitor {
         session: Option<&SessionName>,
         now: Instant,
         namespace: &str,
-        is_started_here: impl Fn(&SessionName, Generation) -> bool,
+        is_started_here: impl Fn(&SessionName, StartId) -> bool,
     ) -> Vec<Finding> {
         if !self.cache.is_loaded() {
             return Vec::new();
@@ -168,7 +168,7 @@ impl SessionMonitor {
         let mut findings = Vec::new();
         for session in sessions {
             let workload = workloads.remove(&session);
-            let reports_recorded_exit = |generation| !is_first || is_started_here(&session, generation);
+            let reports_recorded_exit = |start_id| !is_first || is_started_here(&session, start_id);
             findings.extend(self.review_session(&session, workload, now, namespace, reports_recorded_exit));
         }
         findings
@@ -180,7 +180,7 @@ impl SessionMonitor {
         workload: Option<Workload>,
         now: Instant,
         namespace: &str,
-        reports_recorded_exit: impl Fn(Generation) -> bool,
+        reports_recorded_exit: impl Fn(StartId) -> bool,
     ) -> Vec<Finding> {
         // A Deployment that another client is deleting counts as removed, even if its pod still exists.
         let workload = workload.filter(|workload| {
@@ -199,7 +199,7 @@ impl SessionMonitor {
             .reported
             .entry(session.clone())
             .or_insert_with(|| ReportedStatus::new(record));
-        if reported.generation != record.generation {
+        if reported.start_id != record.start_id {
             *reported = ReportedStatus::new(record);
         }
         reported.is_removal_expected =
@@ -209,14 +209,14 @@ impl SessionMonitor {
             (SessionPhase::Exited(exit), _) => {
                 let finding = reported.report_exit(session, exit.exit);
                 findings
-                    .extend(finding.filter(|_| !exit.is_halted && reports_recorded_exit(record.generation)));
+                    .extend(finding.filter(|_| !exit.is_halted && reports_recorded_exit(record.start_id)));
             }
             (
                 SessionPhase::Starting | SessionPhase::Started | SessionPhase::Waking,
                 Some(ContainerStatus::Exited(exit)),
             ) => {
                 findings.extend(reported.report_exit(session, exit.exit));
-                findings.push(Finding::RecordExit(session.clone(), record.generation));
+                findings.push(Finding::RecordExit(session.clone(), record.start_id));
             }
             (SessionPhase::Started, container) if record.replicas > 0 => {
                 let problem = problem_of(container, record.pod_creation_error.as_deref());
@@ -234,7 +234,7 @@ impl SessionMonitor {
                 let since = *reported.running_since.get_or_insert(now);
                 // An action that is still in progress would have stored the phase by then.
                 if now - since >= record.ready_timeout + PROBLEM_REPORT_DELAY {
-                    findings.push(Finding::RecordRunning(session.clone(), record.generation));
+                    findings.push(Finding::RecordRunning(session.clone(), record.start_id));
                 }
                 return findings;
             }
@@ -341,7 +341,7 @@ mod tests {
         let mut deployment = json!({
             "metadata": {
                 "name": "d", "uid": "u",
-                "labels": { label::SESSION: "s", label::GENERATION: "1" },
+                "labels": { label::SESSION: "s", label::START: "1-1" },
                 "annotations": { annotation::SESSION: "s", annotation::STARTED_TOKEN: "5" },
             },
             "spec": { "selector": {}, "template": {} },
@@ -363,7 +363,7 @@ mod tests {
             .unwrap()
             .extend(container.as_object().unwrap().clone());
         serde_json::from_value(json!({
-            "metadata": { "name": "p", "labels": { label::SESSION: "s", label::GENERATION: "1" } },
+            "metadata": { "name": "p", "labels": { label::SESSION: "s", label::START: "1-1" } },
             "status": { "phase": "Running", "containerStatuses": [status] },
         }))
         .unwrap()

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use regent_runtime::names::{MAX_LABEL, dns_label};
-use regent_types::{AgentId, ClusterId, FencingToken, SessionName, TemplateName, UserId, UserName};
+use regent_types::{AgentId, ClusterId, FencingToken, HomeId, SessionName, UserId, UserName};
 use sha2::{Digest, Sha256};
 
 /// Field manager of all writes.
@@ -27,9 +27,7 @@ pub(crate) mod label {
     pub(crate) const AGENT: &str = "regent.dev/agent";
     pub(crate) const CLUSTER: &str = "regent.dev/cluster";
     pub(crate) const SESSION: &str = "regent.dev/session";
-    pub(crate) const GENERATION: &str = "regent.dev/generation";
-    /// Name of the persistent home's claim, on the Deployments that use it.
-    pub(crate) const HOME: &str = "regent.dev/home";
+    pub(crate) const START: &str = "regent.dev/start";
     /// Hash of the owner of a session, on its pods.
     pub(crate) const USER: &str = "regent.dev/user";
     /// [`NO_NETWORK`] on the pods of sessions that must not open connections.
@@ -45,20 +43,18 @@ pub(crate) mod annotation {
     pub(crate) const CLUSTER: &str = "regent.dev/cluster";
     pub(crate) const SESSION: &str = "regent.dev/session";
     pub(crate) const USER: &str = "regent.dev/user";
-    /// Name and id of the user, on the claim of a home that is not persistent.
-    pub(crate) const HOME_OWNER: &str = "regent.dev/home-owner";
+    /// [`HomeReport`](regent_runtime::HomeReport) as JSON, on a claim.
+    pub(crate) const HOME: &str = "regent.dev/home";
     pub(crate) const TEMPLATE: &str = "regent.dev/template";
     /// Highest fencing token with which the object was changed or adopted.
     pub(crate) const TOKEN: &str = "regent.dev/token";
-    /// Session and generation that last started to use a claim or Service.
-    pub(crate) const USED_BY: &str = "regent.dev/used-by";
     /// Fencing token with which the session was started.
     pub(crate) const STARTED_TOKEN: &str = "regent.dev/started-token";
     pub(crate) const PHASE: &str = "regent.dev/phase";
     /// [`ExitRecord`](crate::record::ExitRecord) as JSON.
     pub(crate) const EXIT: &str = "regent.dev/exit";
-    /// Metadata of the start request as JSON.
-    pub(crate) const METADATA: &str = "regent.dev/metadata";
+    /// [`StartNotes`](regent_runtime::StartNotes) as JSON.
+    pub(crate) const NOTES: &str = "regent.dev/notes";
     /// Timeout for the session's port to accept connections, in milliseconds.
     pub(crate) const READY_TIMEOUT: &str = "regent.dev/ready-within-ms";
     /// Prefix of the fence's annotation with the highest token of a cluster. The cluster's label follows.
@@ -67,9 +63,6 @@ pub(crate) mod annotation {
 
 /// Length of the hash of agent and cluster in object names, in hexadecimal digits.
 const OWNER_HASH_LENGTH: usize = 8;
-/// Length of the hash in names of persistent homes, in hexadecimal digits. Longer, because a collision would give one
-/// user the home of another.
-const HOME_HASH_LENGTH: usize = 16;
 /// Length of the hash in the label of a user, in hexadecimal digits. A collision would connect the sessions of two users.
 const USER_HASH_LENGTH: usize = 32;
 
@@ -119,12 +112,12 @@ impl Scope {
         )
     }
 
-    /// Returns a label selector for the objects of a session in all generations.
+    /// Returns a label selector for the objects of a session in all starts.
     pub(crate) fn session_selector(&self, session: &SessionName) -> String {
         format!("{},{}={session}", self.selector(), label::SESSION)
     }
 
-    /// Returns the name of a session's Deployment, Service, network policy and claim.
+    /// Returns the name of a session's Deployment, Service and network policy.
     pub(crate) fn object(&self, session: &SessionName) -> String {
         // The prefix is required: the name of a Service must start with a letter, but that of a session can start with
         // a digit.
@@ -137,20 +130,9 @@ impl Scope {
         format!("{purpose}-{owner}")
     }
 
-    /// Returns the name of a persistent home's claim. The hash distinguishes names that are equal after joining, such
-    /// as user `a` with template `b-c` and user `a-b` with template `c`.
-    pub(crate) fn home(&self, owner: &str, template: &TemplateName) -> String {
-        let parts = [
-            self.cluster.as_str(),
-            self.agent.as_str(),
-            owner,
-            template.as_str(),
-        ];
-        let label = dns_label(
-            &format!("home-{owner}-{template}"),
-            MAX_LABEL - HOME_HASH_LENGTH - 1,
-        );
-        format!("{label}-{}", hash(&parts, HOME_HASH_LENGTH))
+    /// Returns the name of a home's claim. It is the same for all agents of a cluster, which may share a namespace.
+    pub(crate) fn home(&self, home: HomeId) -> String {
+        dns_label(&format!("home-{home}-{}", self.cluster), MAX_LABEL)
     }
 }
 
@@ -206,12 +188,7 @@ mod tests {
             let name = scope.object(&SessionName::new(session).unwrap());
             assert!(is_service_name(&name), "{name}");
         }
-        for user in ["Alice", "alice@example.com", "a+b_c", &"x".repeat(128), "1"] {
-            for template in ["demo", &"t".repeat(63)] {
-                let name = scope.home(user, &TemplateName::new(template).unwrap());
-                assert!(is_service_name(&name), "{name}");
-            }
-        }
+        assert!(is_service_name(&scope.home(HomeId(u64::MAX))));
         for label in [scope.agent_label(), scope.cluster_label()] {
             assert_eq!(dns_label(&label, MAX_LABEL), label);
         }
@@ -219,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn names_differ_by_agent_cluster_user_and_template() {
+    fn names_differ_by_agent_and_cluster() {
         let session = SessionName::new("alice-demo-1").unwrap();
         let names = [
             scope("a", "1").object(&session),
@@ -227,10 +204,6 @@ mod tests {
             scope("a", "2").object(&session),
         ];
         assert!(names[0] != names[1] && names[0] != names[2] && names[1] != names[2]);
-        let home =
-            |user: &str, template: &str| scope("a", "1").home(user, &TemplateName::new(template).unwrap());
-        assert_ne!(home("a", "b-c"), home("a-b", "c"));
-        assert_ne!(home("a.b", "c"), home("a-b", "c"));
-        assert_ne!(home("A", "c"), home("a", "c"));
+        assert_ne!(scope("a", "1").home(HomeId(1)), scope("a", "2").home(HomeId(1)));
     }
 }

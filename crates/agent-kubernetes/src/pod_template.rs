@@ -191,13 +191,7 @@ fn environment(spec: &StartSpec) -> Result<Vec<Value>, String> {
         .map(|(name, value)| (name.as_str(), escape(value)))
         .collect();
     // Added last, so that a template cannot override them.
-    env.extend([
-        ("REGENT_SESSION", spec.session.to_string()),
-        ("REGENT_GENERATION", spec.generation.to_string()),
-        ("REGENT_AGENT", spec.agent.to_string()),
-        ("REGENT_USER", spec.user.to_string()),
-        ("REGENT_FENCING_TOKEN", spec.token.to_string()),
-    ]);
+    env.extend(spec.regent_env());
     Ok(env
         .into_iter()
         .map(|(name, value)| json!({ "name": name, "value": value }))

@@ -5,7 +5,7 @@
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt;
 use kube::api::DynamicObject;
-use regent_runtime::{Exit, Generation};
+use regent_runtime::{Exit, StartId};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -74,7 +74,7 @@ pub(crate) struct Blocker {
 pub(crate) struct PodStatus {
     pub(crate) name: String,
     pub(crate) uid: Option<String>,
-    pub(crate) generation: Option<Generation>,
+    pub(crate) start_id: Option<StartId>,
     created_at: Option<Time>,
     pub(crate) is_being_deleted: bool,
     /// Grace period of the deletion in seconds.
@@ -104,11 +104,11 @@ impl PodStatus {
         let phase = status["phase"].as_str();
         let is_terminated = matches!(phase, Some("Failed" | "Succeeded"));
         let has_exited = !containers.is_empty() && containers.iter().all(in_state("terminated"));
-        let generation = pod.labels().get(label::GENERATION);
+        let start_id = pod.labels().get(label::START);
         Self {
             name: pod.name_any(),
             uid: pod.uid(),
-            generation: generation.and_then(|number| number.parse().ok()),
+            start_id: start_id.and_then(|number| number.parse().ok()),
             created_at: pod.creation_timestamp(),
             is_being_deleted,
             deletion_grace: pod.metadata.deletion_grace_period_seconds,
@@ -123,10 +123,10 @@ impl PodStatus {
     }
 }
 
-/// Returns the pod that currently runs this generation: the newest one that is neither being deleted nor failed.
-pub(crate) fn current(pods: &[PodStatus], generation: Generation) -> Option<&PodStatus> {
+/// Returns the pod that currently runs this start: the newest one that is neither being deleted nor failed.
+pub(crate) fn current(pods: &[PodStatus], start_id: StartId) -> Option<&PodStatus> {
     pods.iter()
-        .filter(|pod| pod.generation == Some(generation) && !pod.is_being_deleted && !pod.has_failed)
+        .filter(|pod| pod.start_id == Some(start_id) && !pod.is_being_deleted && !pod.has_failed)
         .max_by_key(|pod| pod.created_at.as_ref())
 }
 
@@ -244,7 +244,7 @@ mod tests {
 
     fn object(status: &Value) -> DynamicObject {
         serde_json::from_value(json!({
-            "metadata": { "name": "p", "labels": { label::GENERATION: "1" } }, "status": status,
+            "metadata": { "name": "p", "labels": { label::START: "1-1" } }, "status": status,
         }))
         .unwrap()
     }
@@ -429,7 +429,7 @@ mod tests {
             ..pod
         };
         let older = PodStatus {
-            generation: Some(0),
+            start_id: Some(StartId::new(1, 0)),
             ..pod(&running)
         };
         let pods = [
@@ -438,7 +438,7 @@ mod tests {
             named("older", older),
             named("current", pod(&running)),
         ];
-        let name = |pods: &[PodStatus]| current(pods, 1).map(|pod| pod.name.clone());
+        let name = |pods: &[PodStatus]| current(pods, StartId::new(1, 1)).map(|pod| pod.name.clone());
         assert_eq!(name(&pods).as_deref(), Some("current"));
         assert_eq!(name(&pods[..3]), None);
     }

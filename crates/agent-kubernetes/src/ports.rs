@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use regent_runtime::{Generation, RuntimeError};
+use regent_runtime::{RuntimeError, StartId};
 use regent_stream::BoxedDuplex;
 use regent_types::SessionName;
 use regent_types::stream::PortTarget;
@@ -23,10 +23,10 @@ impl Backend {
     pub(crate) async fn open(
         &self,
         session: &SessionName,
-        generation: Generation,
+        start_id: StartId,
         target: PortTarget,
     ) -> Result<BoxedDuplex, RuntimeError> {
-        let workload = self.existing_workload(session, generation).await?;
+        let workload = self.existing_workload(session, start_id).await?;
         let pod = running_pod(&workload, session, "connect to")?;
         let unreachable = |reason: String| RuntimeError::PortUnreachable {
             session: session.clone(),
@@ -56,13 +56,13 @@ impl Backend {
     pub(crate) async fn existing_workload(
         &self,
         session: &SessionName,
-        generation: Generation,
+        start_id: StartId,
     ) -> Result<Workload, RuntimeError> {
         let workload = self.workload(session).await?;
         let workload = workload.ok_or_else(|| RuntimeError::NotFound {
             session: session.clone(),
         })?;
-        RuntimeError::check_generation(session, workload.record.generation, generation)?;
+        RuntimeError::check_start(session, workload.record.start_id, start_id)?;
         Ok(workload)
     }
 }

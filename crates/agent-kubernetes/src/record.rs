@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use kube::ResourceExt as _;
 use kube::api::DynamicObject;
-use regent_runtime::{Exit, Generation, RuntimeError};
+use regent_runtime::{Exit, RuntimeError, StartId, StartNotes};
 use regent_types::{FencingToken, SessionName};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -108,7 +108,7 @@ pub(crate) struct SessionRecord {
     /// Resource version at which the Deployment was read.
     pub(crate) version: String,
     pub(crate) session: SessionName,
-    pub(crate) generation: Generation,
+    pub(crate) start_id: StartId,
     pub(crate) started_token: FencingToken,
     pub(crate) phase: SessionPhase,
     pub(crate) is_being_deleted: bool,
@@ -116,8 +116,7 @@ pub(crate) struct SessionRecord {
     pub(crate) replicas: i64,
     /// Reason why Kubernetes cannot create the pod, such as an exceeded quota.
     pub(crate) pod_creation_error: Option<String>,
-    /// Claim of the persistent home.
-    pub(crate) home: Option<String>,
+    pub(crate) notes: StartNotes,
     pub(crate) port: Option<u16>,
     /// Timeout for the port to accept connections.
     pub(crate) ready_timeout: Duration,
@@ -152,9 +151,7 @@ impl SessionRecord {
         let invalid = |field: &str| format!("{field} is missing or invalid");
         let spec = &deployment.data["spec"];
         let container = &spec["template"]["spec"]["containers"][0];
-        let mut metadata: BTreeMap<String, String> = annotation(annotation::METADATA)
-            .and_then(|text| serde_json::from_str(text).ok())
-            .unwrap_or_default();
+        let mut metadata = BTreeMap::new();
         for (name, limit) in [("cpuLimit", "cpu"), ("memoryLimit", "memory")] {
             let limit = container["resources"]["limits"][limit].as_str();
             metadata.insert(name.to_owned(), limit.unwrap_or("unlimited").to_owned());
@@ -171,9 +168,9 @@ impl SessionRecord {
             session: annotation(annotation::SESSION)
                 .and_then(|name| SessionName::new(name).ok())
                 .ok_or_else(|| invalid(annotation::SESSION))?,
-            generation: label(label::GENERATION)
+            start_id: label(label::START)
                 .and_then(|number| number.parse().ok())
-                .ok_or_else(|| invalid(label::GENERATION))?,
+                .ok_or_else(|| invalid(label::START))?,
             started_token: annotation(annotation::STARTED_TOKEN)
                 .and_then(|number| number.parse().ok())
                 .ok_or_else(|| invalid(annotation::STARTED_TOKEN))?,
@@ -184,7 +181,9 @@ impl SessionRecord {
             replicas: spec["replicas"].as_i64().unwrap_or(1),
             pod_creation_error: failure
                 .map(|condition| condition["message"].as_str().unwrap_or_default().to_owned()),
-            home: label(label::HOME).map(str::to_owned),
+            notes: annotation(annotation::NOTES)
+                .and_then(|text| serde_json::from_str(text).ok())
+                .unwrap_or_default(),
             port: container["ports"][0]["containerPort"]
                 .as_u64()
                 .and_then(|port| u16::try_from(port).ok()),

@@ -7,14 +7,14 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use regent_runtime::exec::{LogStream, StartedProgram};
 use regent_runtime::{
-    Generation, Observed, Runtime, RuntimeError, RuntimeEvent, RuntimeKind, SessionRef, StartSpec, Stop,
+    HomeReport, Observed, Runtime, RuntimeError, RuntimeEvent, RuntimeKind, SessionRef, StartId, StartSpec,
     TemplateKind,
 };
 use regent_stream::BoxedDuplex;
 use regent_types::agent::Isolation;
 use regent_types::observe::SessionUsage;
 use regent_types::stream::{ExecRequest, LogRequest, PortTarget};
-use regent_types::{ClusterId, FencingToken, SessionName};
+use regent_types::{ClusterId, FencingToken, HomeId, SessionName};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::api::NamespaceClient;
@@ -95,8 +95,20 @@ impl Runtime for KubernetesRuntime {
         Box::pin(self.backend.start(spec))
     }
 
-    fn stop<'a>(&'a self, session: &'a SessionRef, how: Stop) -> BoxFuture<'a, Result<(), RuntimeError>> {
-        Box::pin(self.backend.stop(session, how))
+    fn stop<'a>(
+        &'a self,
+        session: &'a SessionRef,
+        grace: Duration,
+    ) -> BoxFuture<'a, Result<(), RuntimeError>> {
+        Box::pin(self.backend.stop(session, grace))
+    }
+
+    fn homes(&self) -> BoxFuture<'_, Result<Vec<HomeReport>, RuntimeError>> {
+        Box::pin(self.backend.homes())
+    }
+
+    fn remove_home(&self, home: HomeId, token: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>> {
+        Box::pin(self.backend.remove_home(home, token))
     }
 
     fn halt<'a>(
@@ -122,19 +134,19 @@ impl Runtime for KubernetesRuntime {
     fn open<'a>(
         &'a self,
         session: &'a SessionName,
-        generation: Generation,
+        start_id: StartId,
         target: PortTarget,
     ) -> BoxFuture<'a, Result<BoxedDuplex, RuntimeError>> {
-        Box::pin(self.backend.open(session, generation, target))
+        Box::pin(self.backend.open(session, start_id, target))
     }
 
     fn logs<'a>(
         &'a self,
         session: &'a SessionName,
-        generation: Generation,
+        start_id: StartId,
         request: &'a LogRequest,
     ) -> BoxFuture<'a, Result<LogStream, RuntimeError>> {
-        Box::pin(self.backend.logs(session, generation, request))
+        Box::pin(self.backend.logs(session, start_id, request))
     }
 
     fn loses_log_in_hibernation(&self) -> bool {
@@ -144,7 +156,7 @@ impl Runtime for KubernetesRuntime {
     fn file_program<'a>(
         &'a self,
         _: &'a SessionName,
-        _: Generation,
+        _: StartId,
     ) -> BoxFuture<'a, Result<Vec<String>, RuntimeError>> {
         Box::pin(async { Ok(regent_runtime::exec::script(include_str!("files.sh"), &[])) })
     }
@@ -152,18 +164,18 @@ impl Runtime for KubernetesRuntime {
     fn exec<'a>(
         &'a self,
         session: &'a SessionName,
-        generation: Generation,
+        start_id: StartId,
         request: &'a ExecRequest,
     ) -> BoxFuture<'a, Result<StartedProgram, RuntimeError>> {
-        Box::pin(self.backend.exec(session, generation, request))
+        Box::pin(self.backend.exec(session, start_id, request))
     }
 
     fn usage<'a>(
         &'a self,
         session: &'a SessionName,
-        generation: Generation,
+        start_id: StartId,
     ) -> BoxFuture<'a, Result<SessionUsage, RuntimeError>> {
-        Box::pin(self.backend.usage(session, generation))
+        Box::pin(self.backend.usage(session, start_id))
     }
 
     fn watch(&self) -> BoxStream<'static, RuntimeEvent> {

@@ -1,11 +1,10 @@
 //! Starts a session: creates the missing objects, waits until the container runs, and removes everything if it does
-//! not, except a home that it took over.
+//! not, except the home.
 
 use std::time::Duration;
 
-use kube::ResourceExt;
 use kube::api::DynamicObject;
-use regent_runtime::{Generation, Observed, RuntimeError, SessionRef, StartSpec, Stop};
+use regent_runtime::{Observed, RuntimeError, SessionRef, StartSpec};
 use regent_types::FencingToken;
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -14,12 +13,12 @@ use crate::api::{ApiError, ResourceClient};
 use crate::backend::Backend;
 use crate::fenced_write::MAX_ATTEMPTS;
 use crate::manifests::SessionManifests;
-use crate::names::{annotation, label, token_of};
+use crate::names::token_of;
 use crate::record::{SessionPhase, SessionRecord};
 use crate::startup::StartupError;
 use crate::workload::Workload;
 
-/// Grace period of a generation that a newer one replaces.
+/// Grace period of a start that a newer one replaces.
 const REPLACE_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 impl Backend {
@@ -32,18 +31,19 @@ impl Backend {
             // The session may already run, if the agent's configuration allowed it earlier.
             Err(reason) => {
                 let existing = self.observe(&session).await;
-                if matches!(existing, Err(RuntimeError::GenerationNotFound { .. })) {
+                if matches!(existing, Err(RuntimeError::StartNotFound { .. })) {
                     Box::pin(self.halt(&session, REPLACE_GRACE_PERIOD)).await?;
                 }
                 return existing.map_err(|error| match error {
-                    RuntimeError::NotFound { session } | RuntimeError::GenerationNotFound { session, .. } => {
+                    RuntimeError::NotFound { session } | RuntimeError::StartNotFound { session, .. } => {
                         RuntimeError::InvalidSpec { session, reason }
                     }
                     other => other,
                 });
             }
         };
-        self.mark_started_here(&session.session, session.generation);
+        self.ensure_home(spec).await?;
+        self.mark_started_here(&session.session, session.start_id);
         let started = Box::pin(self.start_manifests(&manifests, &session, deadline)).await;
         if started.is_err() {
             self.unmark_started_here(&session.session);
@@ -57,8 +57,7 @@ impl Backend {
         session: &SessionRef,
         deadline: Instant,
     ) -> Result<Observed, RuntimeError> {
-        let keeps_home = self.take_over_home(manifests, session).await?;
-        let workload = Box::pin(self.find_or_create_deployment(manifests, session, keeps_home)).await?;
+        let workload = Box::pin(self.find_or_create_deployment(manifests, session)).await?;
         let record = &workload.record;
         match record.phase {
             SessionPhase::Starting => {}
@@ -83,68 +82,41 @@ impl Backend {
             }
             Err(error) => {
                 if !matches!(error, StartupError::Removed(_)) {
-                    self.roll_back(session, keeps_home).await;
+                    self.roll_back(session).await;
                 }
                 Err(error.into_runtime_error(&session.session))
             }
         }
     }
 
-    /// Detaches the home of an older generation from its Deployment if it belongs to the same user, so that Kubernetes does
-    /// not delete both together. Returns whether there is such a home.
-    async fn take_over_home(
-        &self,
-        manifests: &SessionManifests,
-        session: &SessionRef,
-    ) -> Result<bool, RuntimeError> {
-        let is_inherited = |claim: &DynamicObject| {
-            let generation = claim.labels().get(label::GENERATION);
-            let generation = generation.and_then(|number| number.parse::<Generation>().ok());
-            generation.is_some_and(|generation| generation < session.generation)
-                && claim.annotations().get(annotation::HOME_OWNER) == Some(&manifests.home_owner)
-                && claim.metadata.deletion_timestamp.is_none()
-        };
-        let mut decide = |claim: &DynamicObject| {
-            let is_attached = is_inherited(claim) && !claim.owner_references().is_empty();
-            Ok(is_attached.then(|| json!({ "metadata": { "ownerReferences": null } })))
-        };
-        let claims = self.client.claims();
-        let claim = claims.change(&manifests.name, session.token, &mut decide).await?;
-        Ok(claim.as_ref().is_some_and(is_inherited))
-    }
-
-    /// Returns the Deployment of this generation. Creates it if it does not exist, after removing older generations.
+    /// Returns the Deployment of this start. Creates it if it does not exist, after removing older starts.
     async fn find_or_create_deployment(
         &self,
         manifests: &SessionManifests,
         session: &SessionRef,
-        keeps_home: bool,
     ) -> Result<Workload, RuntimeError> {
         for _ in 0..MAX_ATTEMPTS {
             match self.workload(&session.session).await? {
-                Some(workload) if workload.record.generation > session.generation => {
-                    let have = workload.record.generation;
-                    return RuntimeError::check_generation(&session.session, have, session.generation)
+                Some(workload) if workload.record.start_id > session.start_id => {
+                    let have = workload.record.start_id;
+                    return RuntimeError::check_start(&session.session, have, session.start_id)
                         .map(|()| workload);
                 }
                 Some(workload)
-                    if workload.record.generation == session.generation
+                    if workload.record.start_id == session.start_id
                         && !workload.record.is_being_deleted
                         && workload.record.phase != SessionPhase::Stopping =>
                 {
                     return Ok(workload);
                 }
-                // An older generation, or one with an interrupted removal. It must be gone before the next one
+                // An older start, or one with an interrupted removal. It must be gone before the next one
                 // starts.
                 Some(_) => {
-                    self.remove_session(session, Stop::with_grace(REPLACE_GRACE_PERIOD), keeps_home)
-                        .await?;
+                    self.remove_session(session, REPLACE_GRACE_PERIOD).await?;
                 }
                 None => {
-                    Box::pin(self.wait_until_removed(session, REPLACE_GRACE_PERIOD, keeps_home)).await?;
-                    if let Some(record) =
-                        Box::pin(self.create_deployment(manifests, session, keeps_home)).await?
-                    {
+                    Box::pin(self.wait_until_removed(session, REPLACE_GRACE_PERIOD)).await?;
+                    if let Some(record) = Box::pin(self.create_deployment(manifests, session)).await? {
                         return Ok(Workload {
                             record,
                             pods: Vec::new(),
@@ -164,20 +136,19 @@ impl Backend {
         &self,
         manifests: &SessionManifests,
         session: &SessionRef,
-        keeps_home: bool,
     ) -> Result<Option<SessionRecord>, RuntimeError> {
         self.ensure_shared_policies().await?;
         let deployments = self.client.deployments();
         match deployments.create(&manifests.deployment).await {
             Ok(created) => {
                 tracing::info!(
-                    generation = session.generation,
+                    start = %session.start_id,
                     deployment = manifests.name,
                     "created Deployment"
                 );
                 // A leader that took over just before the creation has not seen this Deployment, so remove it again.
                 if let Err(error) = self.check_fence(session.token).await {
-                    self.roll_back(session, keeps_home).await;
+                    self.roll_back(session).await;
                     return Err(error);
                 }
                 SessionRecord::read(&created).map(Some)
@@ -191,7 +162,7 @@ impl Backend {
         }
     }
 
-    /// Creates the network policy, the claim and the Service if they are missing, and writes the caller's token to all objects.
+    /// Creates the network policy and the Service if they are missing, and writes the caller's token to all objects.
     async fn ensure_other_objects(
         &self,
         manifests: &SessionManifests,
@@ -207,9 +178,6 @@ impl Backend {
             self.ensure_object(&self.client.policies(), &record.name, &policy, session)
                 .await?;
         }
-        let (name, claim) = manifests.claim(record);
-        self.ensure_object(&self.client.claims(), name, &claim, session)
-            .await?;
         if let Some(service) = manifests.service(record) {
             self.ensure_object(&self.client.services(), &record.name, &service, session)
                 .await?;
@@ -217,8 +185,7 @@ impl Backend {
         Ok(())
     }
 
-    /// Creates an object if it is missing. An existing one keeps its specification, because a claim cannot be changed
-    /// and the configured home size may differ by now. Only its token and its user are updated.
+    /// Creates an object if it is missing. Of an existing one, only the token is updated.
     async fn ensure_object(
         &self,
         resource: &ResourceClient,
@@ -229,18 +196,7 @@ impl Backend {
         let mut changes = self.change_waiter(&session.session);
         let deadline = Instant::now() + self.options.start_timeout;
         loop {
-            let mut decide = |found: &DynamicObject| {
-                // This write changes the resource version. A concurrent stop that wants to delete the home at an
-                // earlier version therefore fails.
-                let user = format!("{}.{}", session.session, session.generation);
-                let is_current = found.annotations().get(annotation::USED_BY) == Some(&user);
-                let patch = json!({ "metadata": { "annotations": { annotation::USED_BY: user } } });
-                Ok(if is_current {
-                    patch_for_token(found, session.token)
-                } else {
-                    Some(patch)
-                })
-            };
+            let mut decide = |found: &DynamicObject| Ok(patch_for_token(found, session.token));
             match resource.change(name, session.token, &mut decide).await? {
                 Some(found) if found.metadata.deletion_timestamp.is_none() => return Ok(()),
                 Some(_) if Instant::now() >= deadline => {
@@ -268,11 +224,8 @@ impl Backend {
         }
     }
 
-    async fn roll_back(&self, session: &SessionRef, keeps_home: bool) {
-        if let Err(error) = self
-            .remove_session(session, Stop::with_grace(Duration::ZERO), keeps_home)
-            .await
-        {
+    async fn roll_back(&self, session: &SessionRef) {
+        if let Err(error) = self.remove_session(session, Duration::ZERO).await {
             tracing::error!(%error, "cleanup after a failed start did not complete");
         }
     }
@@ -284,7 +237,7 @@ fn patch_for_token(object: &DynamicObject, token: FencingToken) -> Option<Value>
 }
 
 /// Converts a rejected creation. An invalid object means that the start request is invalid.
-fn create_error(error: ApiError, object: &str, session: &SessionRef) -> RuntimeError {
+pub(crate) fn create_error(error: ApiError, object: &str, session: &SessionRef) -> RuntimeError {
     if error.is_invalid() {
         return RuntimeError::InvalidSpec {
             session: session.session.clone(),

@@ -75,7 +75,7 @@ impl Backend {
                     (SessionPhase::Exited(_) | SessionPhase::Hibernated, _)
                     | (_, Some(ContainerStatus::Ready)) => return Ok(()),
                     (_, Some(ContainerStatus::Exited(_))) => {
-                        let recorded = self.record_exit(&session.session, session.generation, session.token);
+                        let recorded = self.record_exit(&session.session, session.start_id, session.token);
                         return recorded.await.map(|_| ()).map_err(StartupError::Api);
                     }
                     (_, Some(ContainerStatus::NotReady)) => {

@@ -1,24 +1,19 @@
 //! Stops a session: deletes its objects and waits until they are gone.
 //!
 //! The phase `Stopping` is stored first. The watch then does not report the deletion, and a start that finds an
-//! interrupted removal completes it. A persistent home is deleted before the Deployment, because only the Deployment
-//! names it: a stop that was interrupted finds the home when it is repeated. Kubernetes keeps the claim until no pod
-//! uses it.
+//! interrupted removal completes it. The claim of the home stays.
 
 use std::time::Duration;
 
 use kube::ResourceExt;
 use kube::api::{DeleteParams, DynamicObject, Preconditions};
-use regent_runtime::{Exit, RuntimeError, SessionRef, Stop};
+use regent_runtime::{Exit, RuntimeError, SessionRef};
 use tokio::time::Instant;
 
 use crate::backend::{Backend, ChangeWaiter};
-use crate::fenced_write::MAX_ATTEMPTS;
-use crate::names::{Scope, label};
 use crate::pod_template::TERMINATION_GRACE_SECONDS;
 use crate::pods::PodStatus;
 use crate::record::{ExitRecord, SessionPhase, SessionRecord};
-use crate::workload::session_of;
 
 /// Timeout for Kubernetes to delete objects, in addition to the grace period of containers.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(40);
@@ -36,8 +31,8 @@ impl Backend {
             return Ok(());
         };
         let record = &workload.record;
-        if record.generation > session.generation {
-            RuntimeError::check_generation(&session.session, record.generation, session.generation)?;
+        if record.start_id > session.start_id {
+            RuntimeError::check_start(&session.session, record.start_id, session.start_id)?;
         }
         let halted = SessionPhase::Exited(ExitRecord {
             exit: HALTED,
@@ -56,49 +51,41 @@ impl Backend {
             .change(&record.name, session.token, &mut decide)
             .await?;
         let session = SessionRef {
-            generation: record.generation,
+            start_id: record.start_id,
             ..session.clone()
         };
         self.wait_until_pods_finished(&session, grace).await
     }
 
-    pub(crate) async fn stop(&self, session: &SessionRef, how: Stop) -> Result<(), RuntimeError> {
+    pub(crate) async fn stop(&self, session: &SessionRef, grace: Duration) -> Result<(), RuntimeError> {
         self.check_fence(session.token).await?;
-        self.remove_session(session, how, false).await?;
+        self.remove_session(session, grace).await?;
         self.unmark_started_here(&session.session);
         Ok(())
     }
 
-    /// Removes a session at this generation or an older one. `keeps_home` spares a claim that a start has taken over.
+    /// Removes a session at this start or an older one.
     pub(crate) async fn remove_session(
         &self,
         session: &SessionRef,
-        how: Stop,
-        keeps_home: bool,
+        grace: Duration,
     ) -> Result<(), RuntimeError> {
         let scope = self.scope()?;
         let name = scope.object(&session.session);
         let deployments = self.client.deployments();
         let mut decide = |deployment: &DynamicObject| {
             let record = SessionRecord::read(deployment)?;
-            if record.generation > session.generation {
-                return Err(RuntimeError::StaleGeneration {
+            if record.start_id > session.start_id {
+                return Err(RuntimeError::StaleStart {
                     session: session.session.clone(),
-                    have: record.generation,
-                    requested: session.generation,
+                    have: record.start_id,
+                    requested: session.start_id,
                 });
             }
             let is_stopping = record.phase == SessionPhase::Stopping && record.replicas == 0;
             Ok((!is_stopping).then(|| SessionPhase::Stopping.patch()))
         };
-        let mut deleted_home = None;
         if let Some(deployment) = deployments.change(&name, session.token, &mut decide).await? {
-            let home = SessionRecord::read(&deployment)?.home;
-            if let Some(claim) = home.filter(|_| how.delete_home)
-                && self.delete_home(scope, session, &claim).await?
-            {
-                deleted_home = Some(claim);
-            }
             let uid = deployment.uid();
             let foreground = DeleteParams::foreground();
             let mut decide =
@@ -107,68 +94,7 @@ impl Backend {
                 .remove(&name, session.token, &foreground, &mut decide)
                 .await?;
         }
-        Box::pin(self.wait_until_removed(session, how.grace, keeps_home)).await?;
-        if let Some(home) = deleted_home {
-            self.wait_until_home_deleted(session, &home).await?;
-        }
-        Ok(())
-    }
-
-    /// Deletes the claim of a persistent home unless another session uses it. Returns whether the claim is being
-    /// deleted.
-    async fn delete_home(
-        &self,
-        scope: &Scope,
-        session: &SessionRef,
-        home: &str,
-    ) -> Result<bool, RuntimeError> {
-        let selector = format!("{},{}={home}", scope.selector(), label::HOME);
-        let claims = self.client.claims();
-        for _ in 0..MAX_ATTEMPTS {
-            // Read the claim before listing its users. A session that starts to use it in between writes to it, and
-            // then the resource version differs.
-            let Some(before) = claims.get(home).await? else {
-                return Ok(false);
-            };
-            let users = self.client.deployments().list(&selector).await?;
-            if users
-                .iter()
-                .any(|other| session_of(other).as_ref() != Some(&session.session))
-            {
-                tracing::info!(session = %session.session, home, "keeping home; another session uses it");
-                return Ok(false);
-            }
-            let (params, mut is_unchanged) = (DeleteParams::default(), true);
-            let mut decide = |claim: &DynamicObject| {
-                is_unchanged = claim.resource_version() == before.resource_version();
-                Ok(is_unchanged && claim.metadata.deletion_timestamp.is_none())
-            };
-            let exists = claims.remove(home, session.token, &params, &mut decide).await?;
-            if is_unchanged {
-                return Ok(exists);
-            }
-        }
-        Err(RuntimeError::StopIncomplete {
-            session: session.session.clone(),
-            left: format!("other clients changed its home {home} {MAX_ATTEMPTS} times in a row"),
-        })
-    }
-
-    /// Waits until the claim of a home is deleted. The session's pods must be gone already.
-    async fn wait_until_home_deleted(&self, session: &SessionRef, home: &str) -> Result<(), RuntimeError> {
-        let deadline = deletion_deadline(Duration::ZERO);
-        let mut changes = self.change_waiter(&session.session);
-        let claims = self.client.claims();
-        loop {
-            let claim = claims.get(home).await?;
-            // A claim without a deletion timestamp is a new one for the user's next session.
-            if claim.is_none_or(|claim| claim.metadata.deletion_timestamp.is_none()) {
-                return Ok(());
-            }
-            let left = vec![claims.display_name(home)];
-            self.wait_or_time_out(session, left, deadline, &mut changes)
-                .await?;
-        }
+        Box::pin(self.wait_until_removed(session, grace)).await
     }
 
     /// Waits until no object of a session is left. Deletes objects that have lost their Deployment.
@@ -176,18 +102,13 @@ impl Backend {
         &self,
         session: &SessionRef,
         grace: Duration,
-        keeps_home: bool,
     ) -> Result<(), RuntimeError> {
         let scope = self.scope()?;
         let selector = scope.session_selector(&session.session);
         let deadline = deletion_deadline(grace);
         let mut changes = self.change_waiter(&session.session);
         let deployments = self.client.deployments();
-        let owned = [
-            (self.client.services(), false),
-            (self.client.claims(), keeps_home),
-            (self.client.policies(), false),
-        ];
+        let owned = [self.client.services(), self.client.policies()];
         loop {
             // Read the owner first. If it does not exist, the objects read afterwards have no owner.
             let owner = deployments.get(&scope.object(&session.session)).await?;
@@ -207,11 +128,8 @@ impl Backend {
                     .iter()
                     .map(|owner| deployments.display_name(&owner.name_any())),
             );
-            for (resource, is_kept) in &owned {
+            for resource in &owned {
                 for object in resource.list(&selector).await? {
-                    if *is_kept && object.metadata.deletion_timestamp.is_none() {
-                        continue;
-                    }
                     let name = object.name_any();
                     left.push(resource.display_name(&name));
                     if owner.is_none() && object.metadata.deletion_timestamp.is_none() {
@@ -222,11 +140,8 @@ impl Backend {
                     }
                 }
             }
-            // Skip pods of a newer generation. Its Deployment may have been created after the read above.
-            pods.retain(|pod| {
-                pod.generation
-                    .is_none_or(|generation| generation <= session.generation)
-            });
+            // Skip pods of a newer start. Its Deployment may have been created after the read above.
+            pods.retain(|pod| pod.start_id.is_none_or(|start_id| start_id <= session.start_id));
             self.shorten_grace(&pods, grace, owner.is_none()).await?;
             if left.is_empty() {
                 return Ok(());
@@ -247,7 +162,7 @@ impl Backend {
         let mut changes = self.change_waiter(&session.session);
         loop {
             let mut pods = self.pods(&session.session).await?;
-            pods.retain(|pod| pod.generation == Some(session.generation) && !pod.is_finished);
+            pods.retain(|pod| pod.start_id == Some(session.start_id) && !pod.is_finished);
             if pods.is_empty() {
                 return Ok(());
             }

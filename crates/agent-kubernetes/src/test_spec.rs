@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use regent_runtime::{ContainerSpec, StartSpec};
-use regent_types::{AgentId, FencingToken, SessionName, TemplateName, UserName};
+use regent_types::{AgentId, FencingToken, SessionName, StartId, TemplateName, UserName};
 
 use crate::options::KubernetesOptions;
 
@@ -17,7 +17,7 @@ pub(crate) fn options() -> KubernetesOptions {
 pub(crate) fn spec() -> StartSpec {
     StartSpec {
         session: SessionName::new("alice-demo-1").unwrap(),
-        generation: 3,
+        start_id: StartId::new(1, 3),
         token: FencingToken(7),
         agent: AgentId::new("k8s").unwrap(),
         user: UserName::new("Alice@example.com").unwrap(),
@@ -29,12 +29,17 @@ pub(crate) fn spec() -> StartSpec {
         env: BTreeMap::new(),
         cpu_milli: Some(250),
         memory_bytes: Some(64 << 20),
-        persistent_home: false,
+        generation: 1,
+        home: regent_runtime::HomeSpec {
+            id: regent_types::HomeId(2),
+            may_create: true,
+            is_persistent: false,
+        },
         exclusive: None,
         port: None,
         network: regent_types::template::Network::Outbound,
         hibernate: None,
         container: ContainerSpec::default(),
-        metadata: BTreeMap::from([("colour".to_owned(), "blue".to_owned())]),
+        health_check: None,
     }
 }

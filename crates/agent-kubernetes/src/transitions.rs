@@ -3,7 +3,7 @@
 //! A session that exited or is being stopped keeps that phase: no transition here brings it back.
 
 use kube::api::DynamicObject;
-use regent_runtime::{Generation, RuntimeError, SessionRef};
+use regent_runtime::{RuntimeError, SessionRef, StartId};
 use regent_types::{FencingToken, SessionName};
 
 use crate::backend::Backend;
@@ -52,7 +52,7 @@ impl Backend {
     /// Completes an interrupted start or wake if the session's container runs.
     pub(crate) async fn mark_started_if_running(&self, session: &SessionRef) -> Result<(), RuntimeError> {
         let workload = self.workload(&session.session).await?;
-        let workload = workload.filter(|workload| workload.record.generation == session.generation);
+        let workload = workload.filter(|workload| workload.record.start_id == session.start_id);
         match workload
             .as_ref()
             .map(|workload| (&workload.record, workload.container()))
@@ -74,7 +74,7 @@ impl Backend {
     pub(crate) async fn record_exit(
         &self,
         session: &SessionName,
-        generation: Generation,
+        start_id: StartId,
         token: FencingToken,
     ) -> Result<bool, RuntimeError> {
         for _ in 0..MAX_ATTEMPTS {
@@ -83,7 +83,7 @@ impl Backend {
             };
             let record = &workload.record;
             let phase = match (&record.phase, workload.container()) {
-                _ if record.generation != generation || record.is_being_deleted => return Ok(false),
+                _ if record.start_id != start_id || record.is_being_deleted => return Ok(false),
                 (SessionPhase::Exited(_), _) => return Ok(true),
                 (
                     SessionPhase::Starting | SessionPhase::Started | SessionPhase::Waking,
@@ -101,7 +101,7 @@ impl Backend {
                 }
             };
             if let Some(pod) = workload.current_pod() {
-                self.save_log(session, generation, &pod.name).await;
+                self.save_log(session, start_id, &pod.name).await;
             }
             let mut is_written = false;
             let mut decide = |deployment: &DynamicObject| {

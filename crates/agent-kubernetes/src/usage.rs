@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use regent_runtime::{Generation, RuntimeError, usage};
+use regent_runtime::{RuntimeError, StartId, usage};
 use regent_types::SessionName;
 use regent_types::observe::SessionUsage;
 use regent_types::stream::ExecRequest;
@@ -27,13 +27,13 @@ impl Backend {
     pub(crate) async fn usage(
         &self,
         session: &SessionName,
-        generation: Generation,
+        start_id: StartId,
     ) -> Result<SessionUsage, RuntimeError> {
         let request = ExecRequest {
             command: ["/bin/sh", "-c", SCRIPT].map(str::to_owned).into(),
             ..ExecRequest::default()
         };
-        let mut program = self.exec(session, generation, &request).await?;
+        let mut program = self.exec(session, start_id, &request).await?;
         let mut output = Vec::new();
         while output.len() < MAX_OUTPUT_BYTES
             && let Some(Ok((_, bytes))) = program.output.next().await

@@ -13,7 +13,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use kube::runtime::WatchStreamExt as _;
 use kube::runtime::watcher::{self, Event, watcher};
-use regent_runtime::{Exit, Generation, RuntimeError, RuntimeEvent, SessionRef};
+use regent_runtime::{Exit, RuntimeError, RuntimeEvent, SessionRef, StartId};
 use regent_types::SessionName;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
@@ -64,13 +64,12 @@ pub(crate) async fn run(backend: Arc<Backend>, stopped: CancellationToken) {
         if let Some(session) = &changed {
             backend.notify_change(session);
         }
-        let is_started_here =
-            |session: &SessionName, generation| backend.is_started_here(session, generation);
+        let is_started_here = |session: &SessionName, start_id| backend.is_started_here(session, start_id);
         let namespace = &backend.client.namespace;
         for finding in monitor.review(changed.as_ref(), Instant::now(), namespace, is_started_here) {
             let to_record = match finding {
-                Finding::RecordExit(session, generation) | Finding::RecordRunning(session, generation) => {
-                    Some((session, generation))
+                Finding::RecordExit(session, start_id) | Finding::RecordRunning(session, start_id) => {
+                    Some((session, start_id))
                 }
                 Finding::Report(event) => {
                     let exited = exited_session(&event);
@@ -78,13 +77,13 @@ pub(crate) async fn run(backend: Arc<Backend>, stopped: CancellationToken) {
                     exited
                 }
             };
-            if let Some((session, generation)) = to_record
+            if let Some((session, start_id)) = to_record
                 && let Some(token) = backend.watch_token()
                 && writing.insert(session.clone())
             {
                 let session = SessionRef {
                     session,
-                    generation,
+                    start_id,
                     token,
                 };
                 writes.push(record_outcome(&backend, session));
@@ -94,16 +93,16 @@ pub(crate) async fn run(backend: Arc<Backend>, stopped: CancellationToken) {
 }
 
 /// Returns the session whose exit an event reports, unless its Deployment was removed.
-fn exited_session(event: &RuntimeEvent) -> Option<(SessionName, Generation)> {
+fn exited_session(event: &RuntimeEvent) -> Option<(SessionName, StartId)> {
     match event {
         RuntimeEvent::Exited {
             session,
-            generation,
+            start_id,
             exit,
             ..
         } => {
-            tracing::info!(%session, generation, %exit, "session ended");
-            (*exit != Exit::Removed).then(|| (session.clone(), *generation))
+            tracing::info!(%session, start = %start_id, %exit, "session ended");
+            (*exit != Exit::Removed).then(|| (session.clone(), *start_id))
         }
         RuntimeEvent::Changed { .. }
         | RuntimeEvent::Progress { .. }
@@ -122,7 +121,7 @@ fn log_interruption<K>(event: Result<Event<K>, watcher::Error>) -> Option<Event<
 /// Stores that a session exited or runs. After an exit, also ends a container that Kubernetes has already restarted.
 /// Returns the session's name.
 async fn record_outcome(backend: &Backend, session: SessionRef) -> SessionName {
-    let recorded = backend.record_exit(&session.session, session.generation, session.token);
+    let recorded = backend.record_exit(&session.session, session.start_id, session.token);
     let result = match recorded.await {
         Ok(true) => backend.wait_until_pods_finished(&session, MIN_GRACE_PERIOD).await,
         Ok(false) => backend.mark_started_if_running(&session).await,

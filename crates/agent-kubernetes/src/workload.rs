@@ -14,7 +14,7 @@ use crate::record::{SessionPhase, SessionRecord};
 #[derive(Debug, Clone)]
 pub(crate) struct Workload {
     pub(crate) record: SessionRecord,
-    /// Pods of the session in all generations.
+    /// Pods of the session in all starts.
     pub(crate) pods: Vec<PodStatus>,
 }
 
@@ -55,7 +55,7 @@ pub(crate) fn session_of(object: &DynamicObject) -> Option<SessionName> {
 impl Workload {
     /// Returns the pod that currently runs the session.
     pub(crate) fn current_pod(&self) -> Option<&PodStatus> {
-        pods::current(&self.pods, self.record.generation)
+        pods::current(&self.pods, self.record.start_id)
     }
 
     /// Returns the status of the current pod's container, or `None` without a pod.
@@ -111,7 +111,7 @@ impl Workload {
         }
         Observed {
             session: record.session.clone(),
-            generation: record.generation,
+            start_id: record.start_id,
             token: record.started_token,
             state: self.state(),
             pid: None,
@@ -121,6 +121,7 @@ impl Workload {
                 .map(|port| format!("http://{}.{namespace}.svc:{port}/", record.name)),
             started_at_ms: record.created_at_ms,
             metadata,
+            notes: record.notes.clone(),
         }
     }
 }

@@ -14,7 +14,7 @@ use std::process::ExitCode;
 use regent_agent_process::{ProcessOptions, ProcessRuntime, run_internal};
 use regent_runtime::lifeline::ProcessId;
 use regent_runtime::{ContainerSpec, Runtime, StartSpec};
-use regent_types::{AgentId, FencingToken, SessionName, TemplateName, UserName};
+use regent_types::{AgentId, FencingToken, SessionName, StartId, TemplateName, UserName};
 
 fn main() -> anyhow::Result<ExitCode> {
     if let Some(code) = run_internal() {
@@ -57,9 +57,10 @@ async fn lifeline(data: &str, session: &str, script: &str) -> anyhow::Result<Exi
     let mut options = ProcessOptions::new(data, None)?;
     options.lifeline = Some(ProcessId::current()?);
     let runtime = ProcessRuntime::open(options)?;
+    runtime.set_cluster(&"c1".parse()?);
     let spec = StartSpec {
         session: SessionName::new(session)?,
-        generation: 1,
+        start_id: StartId::new(1, 1),
         token: FencingToken(1),
         agent: AgentId::new("test")?,
         user: UserName::new("alice")?,
@@ -71,13 +72,18 @@ async fn lifeline(data: &str, session: &str, script: &str) -> anyhow::Result<Exi
         env: BTreeMap::new(),
         cpu_milli: None,
         memory_bytes: None,
-        persistent_home: false,
+        generation: 1,
+        home: regent_runtime::HomeSpec {
+            id: regent_types::HomeId(2),
+            may_create: true,
+            is_persistent: false,
+        },
         exclusive: None,
         port: None,
         network: regent_types::template::Network::Outbound,
         hibernate: None,
         container: ContainerSpec::default(),
-        metadata: BTreeMap::new(),
+        health_check: None,
     };
     runtime.start(&spec).await?;
     std::future::pending().await

@@ -4,6 +4,7 @@
 //! on data read from disk and `/proc` under the session's lock, never on state in memory. A failed start terminates all its
 //! processes before it returns the error.
 
+mod homes;
 pub(crate) mod inspect;
 pub(crate) mod launch;
 
@@ -11,8 +12,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::process::Child;
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -20,11 +21,10 @@ use regent_runtime::exec::LogStream;
 use regent_runtime::fence::Fence;
 use regent_runtime::lifeline::ProcessId;
 use regent_runtime::{
-    Exit, Generation, HibernateMode, Observed, ObservedState, RuntimeError, SessionRef, StartSpec, Stop,
-    files,
+    Exit, HibernateMode, Observed, ObservedState, RuntimeError, SessionRef, StartId, StartSpec, files,
 };
 use regent_types::stream::{LogRequest, PortTarget};
-use regent_types::{FencingToken, SessionName};
+use regent_types::{ClusterId, FencingToken, SessionName};
 use rustix::process::Signal;
 
 use self::inspect::Inspection;
@@ -37,7 +37,7 @@ use crate::sockets::{self, KnownListeners};
 use crate::trash::Trash;
 use crate::{cgroup, log_reader, signals};
 
-/// Grace period for replacing an older generation, and for hibernating a session by stopping it.
+/// Grace period for replacing an older start, and for hibernating a session by stopping it.
 const REPLACE_GRACE: Duration = Duration::from_secs(10);
 /// Interval at which a start of an earlier agent is checked for its result.
 const LAUNCH_INTERVAL: Duration = Duration::from_millis(10);
@@ -83,6 +83,7 @@ pub(crate) struct Engine {
     /// Persistent home folders may be on another file system than the other data.
     homes_trash: Trash,
     fence: Fence,
+    pub(crate) cluster: OnceLock<ClusterId>,
     pub(crate) boot: String,
     /// Ports assigned by this process. The kernel may offer a port again before the session has bound it.
     pub(crate) ports: Mutex<BTreeMap<SessionName, u16>>,
@@ -104,6 +105,7 @@ impl Engine {
             trash: trash(layout.data().join("trash"))?,
             homes_trash: trash(layout.homes().join(".trash"))?,
             fence: Fence::open(layout.data())?,
+            cluster: OnceLock::new(),
             boot: boot_id(),
             ports: Mutex::default(),
             listeners: KnownListeners::default(),
@@ -124,28 +126,16 @@ impl Engine {
         let session = &spec.session;
         let (lock, folder) = self.begin(&spec.session_ref())?;
         if let Some(inspection) = self.inspect(&folder)?
-            && inspection.observed.generation >= spec.generation
+            && inspection.observed.start_id >= spec.start_id
         {
-            RuntimeError::check_generation(session, inspection.observed.generation, spec.generation)?;
+            RuntimeError::check_start(session, inspection.observed.start_id, spec.start_id)?;
             return Ok(inspection.into());
         }
-        // Removes an older generation, or the remains of a start during which the agent was killed.
-        let previous = folder
-            .launch()
-            .map_err(io_error("cannot read the launch record"))?;
-        let keeps_home = previous.is_some_and(|previous| previous.spec.home_owner() == spec.home_owner());
-        let clean_up = |grace| {
-            if keeps_home {
-                // The launch record names the owner of the home.
-                self.clear(&folder, grace, &[folder.home(), folder.launch_file()])
-            } else {
-                self.remove(&folder, grace)
-            }
-        };
+        // Removes an older start, or the remains of a start during which the agent was killed.
+        let clean_up = |grace| self.remove(&folder, grace);
         clean_up(REPLACE_GRACE).map_err(stop_incomplete(session))?;
         self.launch(spec, &folder)
             .inspect_err(|_| match clean_up(Duration::ZERO) {
-                Ok(()) if keeps_home => {}
                 Ok(()) => lock.remove(),
                 Err(error) => tracing::error!(%session, %error, "failed to clean up after a failed start"),
             })
@@ -158,8 +148,8 @@ impl Engine {
             lock.remove();
             return Ok(());
         };
-        if observed.generation > target.generation {
-            RuntimeError::check_generation(session, observed.generation, target.generation)?;
+        if observed.start_id > target.start_id {
+            RuntimeError::check_start(session, observed.start_id, target.start_id)?;
         }
         if matches!(observed.state, ObservedState::Exited(exit) if exit != Exit::Unknown) {
             return Ok(());
@@ -182,53 +172,23 @@ impl Engine {
             .map_err(io_error("cannot remove the hibernation mark"))
     }
 
-    pub(crate) fn stop(&self, target: &SessionRef, how: Stop) -> Result<(), RuntimeError> {
+    pub(crate) fn stop(&self, target: &SessionRef, grace: Duration) -> Result<(), RuntimeError> {
         let session = &target.session;
         let (lock, folder) = self.begin(target)?;
-        if let Some(launch) = folder
+        let launch = folder
             .launch()
-            .map_err(io_error("cannot read the launch record"))?
-        {
-            let spec = &launch.spec;
-            if spec.generation > target.generation {
-                RuntimeError::check_generation(session, spec.generation, target.generation)?;
-            }
-            if how.delete_home && spec.persistent_home {
-                self.terminate(&folder, &launch, how.grace)
-                    .map_err(stop_incomplete(session))?;
-                self.delete_home(spec)
-                    .map_err(io_error("cannot delete the session's home folder"))?;
-            }
+            .map_err(io_error("cannot read the launch record"))?;
+        if let Some(launch) = launch.filter(|launch| launch.spec.start_id > target.start_id) {
+            RuntimeError::check_start(session, launch.spec.start_id, target.start_id)?;
         }
-        self.remove(&folder, how.grace)
-            .map_err(stop_incomplete(session))?;
+        self.remove(&folder, grace).map_err(stop_incomplete(session))?;
         lock.remove();
         Ok(())
     }
 
-    /// Deletes a persistent home folder, unless another session uses it.
-    fn delete_home(&self, spec: &StartSpec) -> io::Result<()> {
-        let owner = spec.home_owner();
-        let _lock = self.layout.lock_homes(&owner)?;
-        let shares_home = |LaunchRecord { spec: other, .. }| {
-            other.persistent_home
-                && other.session != spec.session
-                && (&other.home_owner(), &other.template) == (&owner, &spec.template)
-        };
-        for other in self.layout.session_folders()? {
-            if other.launch()?.is_some_and(shares_home) {
-                tracing::info!(session = %spec.session, "keeping the home folder: another session uses it");
-                return Ok(());
-            }
-        }
-        self.homes_trash
-            .discard(&self.layout.home(&owner, &spec.template))?;
-        files::sync_folder(&self.layout.user_home(&owner))
-    }
-
     pub(crate) fn hibernate(&self, target: &SessionRef) -> Result<Observed, RuntimeError> {
         let (_lock, folder) = self.begin(target)?;
-        let mut inspection = self.inspect_existing(&target.session, target.generation)?;
+        let mut inspection = self.inspect_existing(&target.session, target.start_id)?;
         // Marks the session first. After a crash it is reported as hibernated, and the redelivered command completes the rest.
         if inspection.observed.state != ObservedState::Hibernated {
             inspection
@@ -252,16 +212,13 @@ impl Engine {
     pub(crate) fn wake(&self, target: &SessionRef) -> Result<LaunchedSession, RuntimeError> {
         let session = &target.session;
         let (_lock, folder) = self.begin(target)?;
-        let mut inspection = self.inspect_existing(session, target.generation)?;
+        let mut inspection = self.inspect_existing(session, target.start_id)?;
         let is_hibernated = inspection.observed.state == ObservedState::Hibernated;
         let woken = if is_hibernated && inspection.launch.hibernate_mode() == HibernateMode::Restart {
             // An interrupted hibernate or wake may have left processes, which would otherwise run twice.
             self.terminate(&folder, &inspection.launch, Duration::ZERO)
                 .map_err(stop_incomplete(session))?;
-            let spec = StartSpec {
-                token: target.token,
-                ..inspection.launch.spec
-            };
+            let spec = inspection.launch.spec.for_wake(target.token);
             // After a failure, the mark and the files still exist, so the session stays hibernated.
             self.launch(&spec, &folder)?
         } else {
@@ -301,10 +258,10 @@ impl Engine {
     pub(crate) fn route(
         &self,
         session: &SessionName,
-        generation: Generation,
+        start_id: StartId,
         target: PortTarget,
     ) -> Result<Route, RuntimeError> {
-        let inspection = self.inspect_existing(session, generation)?;
+        let inspection = self.inspect_existing(session, start_id)?;
         inspection.observed.state.require_running(session, "connect to")?;
         let (PortTarget(requested), launch) = (target, &inspection.launch);
         let port = requested.or(launch.port);
@@ -312,7 +269,7 @@ impl Engine {
         if launch.sandbox.is_some() {
             return Ok(Route::Sandbox(port));
         }
-        let addresses = self.listeners.addresses(session, generation, target, || {
+        let addresses = self.listeners.addresses(session, start_id, target, || {
             // A program that listens on `PORT` is also reached by the port that its template names.
             let of_template = launch.spec.port.as_ref().and_then(|port| port.container_port);
             let ports = std::iter::once(port).chain(launch.port.filter(|_| Some(port) == of_template));
@@ -335,11 +292,11 @@ impl Engine {
     pub(crate) fn logs(
         &self,
         session: &SessionName,
-        generation: Generation,
+        start_id: StartId,
         request: &LogRequest,
     ) -> Result<LogStream, RuntimeError> {
-        let inspection = self.inspect_existing(session, generation)?;
-        match log_reader::read(self.layout.session(session), generation, inspection.shim, request) {
+        let inspection = self.inspect_existing(session, start_id)?;
+        match log_reader::read(self.layout.session(session), start_id, inspection.shim, request) {
             // The shim has not opened the log yet.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Err(RuntimeError::NotFound {
                 session: session.clone(),
@@ -402,30 +359,21 @@ impl Engine {
         Ok((lock, folder))
     }
 
-    /// Terminates all processes of a session and removes its folder. Keeps persistent home folders.
+    /// Terminates all processes of a session and removes its folder.
     pub(crate) fn remove(&self, folder: &SessionFolder, grace: Duration) -> io::Result<()> {
         if !folder.path.try_exists()? {
             return Ok(());
         }
-        self.clear(folder, grace, &[])?;
-        fs::remove_dir(&folder.path)?;
-        files::sync_folder(&self.layout.sessions())
-    }
-
-    /// Terminates all processes of a session and removes everything in its folder except `kept`.
-    fn clear(&self, folder: &SessionFolder, grace: Duration, kept: &[PathBuf]) -> io::Result<()> {
         if let Some(launch) = folder.launch()? {
             self.terminate(folder, &launch, grace)?;
             self.ports.lock().remove(&launch.spec.session);
             self.listeners.remove(&launch.spec.session);
         }
         for entry in fs::read_dir(&folder.path)? {
-            let path = entry?.path();
-            if !kept.contains(&path) {
-                self.trash.discard(&path)?;
-            }
+            self.trash.discard(&entry?.path())?;
         }
-        Ok(())
+        fs::remove_dir(&folder.path)?;
+        files::sync_folder(&self.layout.sessions())
     }
 
     /// Terminates all processes of a session and removes its control group.

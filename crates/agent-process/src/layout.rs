@@ -7,9 +7,9 @@
 //!                    hibernated.json  exists while the session is hibernated; hard link to launch.json
 //!                    socket           accepts requests of the agent
 //!                    log, log.1       output of the program, limited in size
-//!                    home/            home folder, unless it is persistent; passes to the owner's next generation
 //!                    tmp/             `/tmp` of a sandbox
-//! DATA/homes/USER.ID/TEMPLATE/        persistent home folder, shared by a user's sessions of a template
+//! DATA/homes/USER.ID/HOME-CLUSTER/    persistent home, with its description in HOME-CLUSTER.json
+//! DATA/temporary/USER.ID/...          the same for temporary homes
 //! DATA/locks/NAME.lock                locked during each action on the session, across processes
 //! DATA/trash/, DATA/homes/.trash/     folders that are being deleted
 //! DATA/deadlines/                     deadlines of exclusive sessions
@@ -24,7 +24,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use regent_types::{SessionName, TemplateName};
+use regent_types::SessionName;
 use serde::{Deserialize, Serialize};
 
 use regent_runtime::lifeline::ProcessId;
@@ -103,7 +103,7 @@ impl Layout {
         let layout = Self {
             data: data.canonicalize()?,
         };
-        for folder in ["sessions", "homes", "locks"] {
+        for folder in ["sessions", "homes", "temporary", "locks"] {
             private_folder(&layout.data.join(folder))?;
         }
         Ok(layout)
@@ -134,18 +134,13 @@ impl Layout {
         self.data.join("homes")
     }
 
-    /// Returns the folder that contains all persistent home folders of a user.
+    /// Returns the folder that contains all persistent home folders of a user. `owner` is its name.
     pub(crate) fn user_home(&self, owner: &str) -> PathBuf {
-        self.homes().join(files::folder_name(owner))
+        self.homes().join(owner)
     }
 
-    pub(crate) fn home(&self, owner: &str, template: &TemplateName) -> PathBuf {
-        self.user_home(owner).join(files::folder_name(template.as_str()))
-    }
-
-    /// Locks the persistent home folders of a user until the returned file is closed.
-    pub(crate) fn lock_homes(&self, owner: &str) -> io::Result<File> {
-        lock_folder(&self.user_home(owner))
+    pub(crate) fn temporary_homes(&self) -> PathBuf {
+        self.data.join("temporary")
     }
 
     /// Locks a session until the returned guard is dropped. Blocks until the lock is free.
@@ -214,10 +209,6 @@ impl SessionFolder {
 
     pub(crate) fn log_file(&self) -> PathBuf {
         self.path.join("log")
-    }
-
-    pub(crate) fn home(&self) -> PathBuf {
-        self.path.join("home")
     }
 
     pub(crate) fn tmp(&self) -> PathBuf {

@@ -28,7 +28,7 @@ use regent_stream::BoxedDuplex;
 use regent_types::agent::Isolation;
 use regent_types::observe::SessionUsage;
 use regent_types::stream::{ExecRequest, LogRequest, PortTarget};
-use regent_types::{FencingToken, SessionName};
+use regent_types::{ClusterId, FencingToken, HomeId, SessionName};
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, broadcast};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -37,7 +37,7 @@ use regent_runtime::deadlines::Deadlines;
 use regent_runtime::exec::{LogStream, StartedProgram};
 use regent_runtime::lifeline::{self, ProcessId};
 use regent_runtime::{
-    Generation, Observed, Runtime, RuntimeError, RuntimeEvent, RuntimeKind, SessionRef, StartSpec, Stop,
+    HomeReport, Observed, Runtime, RuntimeError, RuntimeEvent, RuntimeKind, SessionRef, StartId, StartSpec,
     TemplateKind,
 };
 
@@ -137,7 +137,7 @@ impl ProcessRuntime {
         } = launched;
         if let Some(shim) = shim {
             self.state
-                .watch(&observed.session, observed.generation, shim, child);
+                .watch(&observed.session, observed.start_id, shim, child);
         }
         if let (Some(port), Some(limit), Some(shim)) = (observed.port, ready_timeout, shim)
             && tokio::time::timeout(limit, self.wait_for_port(&observed.session, port, shim))
@@ -199,6 +199,10 @@ impl Runtime for ProcessRuntime {
             .map(|sandboxes| &sandboxes.deadlines)
     }
 
+    fn set_cluster(&self, cluster: &ClusterId) {
+        self.state.engine.cluster.get_or_init(|| cluster.clone());
+    }
+
     fn take_over(&self, token: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>> {
         Box::pin(self.state.blocking(move |engine| engine.take_over(token)))
     }
@@ -211,13 +215,25 @@ impl Runtime for ProcessRuntime {
         })
     }
 
-    fn stop<'a>(&'a self, session: &'a SessionRef, how: Stop) -> BoxFuture<'a, Result<(), RuntimeError>> {
+    fn stop<'a>(
+        &'a self,
+        session: &'a SessionRef,
+        grace: Duration,
+    ) -> BoxFuture<'a, Result<(), RuntimeError>> {
         Box::pin(async move {
             let session = session.clone();
             self.state
-                .blocking(move |engine| engine.stop(&session, how))
+                .blocking(move |engine| engine.stop(&session, grace))
                 .await
         })
+    }
+
+    fn homes(&self) -> BoxFuture<'_, Result<Vec<HomeReport>, RuntimeError>> {
+        Box::pin(self.state.blocking(Engine::homes))
+    }
+
+    fn remove_home(&self, home: HomeId, token: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>> {
+        Box::pin(self.state.blocking(move |engine| engine.remove_home(home, token)))
     }
 
     fn halt<'a>(
@@ -253,7 +269,7 @@ impl Runtime for ProcessRuntime {
             for (observed, to_watch) in found {
                 if let Some(process) = to_watch {
                     self.state
-                        .watch(&observed.session, observed.generation, process, None);
+                        .watch(&observed.session, observed.start_id, process, None);
                 }
                 sessions.push(observed);
             }
@@ -264,14 +280,14 @@ impl Runtime for ProcessRuntime {
     fn open<'a>(
         &'a self,
         session: &'a SessionName,
-        generation: Generation,
+        start_id: StartId,
         target: PortTarget,
     ) -> BoxFuture<'a, Result<BoxedDuplex, RuntimeError>> {
         Box::pin(async move {
             let name = session.clone();
             let route = {
                 let _permit = self.state.searches.acquire().await;
-                let find = move |engine: &Engine| engine.route(&name, generation, target);
+                let find = move |engine: &Engine| engine.route(&name, start_id, target);
                 self.state.blocking(find).await?
             };
             let connected = match route {
@@ -291,20 +307,20 @@ impl Runtime for ProcessRuntime {
     fn logs<'a>(
         &'a self,
         session: &'a SessionName,
-        generation: Generation,
+        start_id: StartId,
         request: &'a LogRequest,
     ) -> BoxFuture<'a, Result<LogStream, RuntimeError>> {
         let (session, request) = (session.clone(), request.clone());
         Box::pin(
             self.state
-                .blocking(move |engine| engine.logs(&session, generation, &request)),
+                .blocking(move |engine| engine.logs(&session, start_id, &request)),
         )
     }
 
     fn file_program<'a>(
         &'a self,
         _: &'a SessionName,
-        _: Generation,
+        _: StartId,
     ) -> BoxFuture<'a, Result<Vec<String>, RuntimeError>> {
         // `regent internal enter` resolves this path, so it also works in a sandbox and after an upgrade.
         let command = ["/proc/self/exe", "internal", "files"];
@@ -314,12 +330,12 @@ impl Runtime for ProcessRuntime {
     fn exec<'a>(
         &'a self,
         session: &'a SessionName,
-        generation: Generation,
+        start_id: StartId,
         request: &'a ExecRequest,
     ) -> BoxFuture<'a, Result<StartedProgram, RuntimeError>> {
         Box::pin(async move {
             let name = session.clone();
-            let inspect = move |engine: &Engine| engine.inspect_existing(&name, generation);
+            let inspect = move |engine: &Engine| engine.inspect_existing(&name, start_id);
             let state = self.state.blocking(inspect).await?.observed.state;
             state.require_running(session, "start a program in")?;
             let started = exec::start(&self.state.engine.layout.session(session).path, request).await;
@@ -335,9 +351,9 @@ impl Runtime for ProcessRuntime {
     fn usage<'a>(
         &'a self,
         session: &'a SessionName,
-        generation: Generation,
+        start_id: StartId,
     ) -> BoxFuture<'a, Result<SessionUsage, RuntimeError>> {
-        Box::pin(usage::measure(&self.state, session, generation))
+        Box::pin(usage::measure(&self.state, session, start_id))
     }
 
     fn watch(&self) -> BoxStream<'static, RuntimeEvent> {
@@ -370,7 +386,7 @@ impl ProcessRuntimeState {
     fn watch(
         self: &Arc<Self>,
         session: &SessionName,
-        generation: Generation,
+        start_id: StartId,
         process: ProcessId,
         child: Option<Child>,
     ) {
@@ -400,10 +416,10 @@ impl ProcessRuntimeState {
                 .await
             {
                 Ok(Some((token, exit))) => {
-                    tracing::info!(%session, generation, %exit, "session exited");
+                    tracing::info!(%session, start = %start_id, %exit, "session exited");
                     let event = RuntimeEvent::Exited {
                         session: session.clone(),
-                        generation,
+                        start_id,
                         token,
                         exit,
                     };

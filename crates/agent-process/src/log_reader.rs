@@ -15,7 +15,7 @@ use regent_types::LogTime;
 use regent_types::stream::LogRequest;
 
 use super::layout::SessionFolder;
-use regent_runtime::Generation;
+use regent_runtime::StartId;
 use regent_runtime::engine_log::lost_lines;
 use regent_runtime::exec::LogStream;
 use regent_runtime::run_blocking;
@@ -32,7 +32,7 @@ const MAX_OPEN_ATTEMPTS: usize = 8;
 /// Reads a log. Blocks while it searches for the first line.
 pub(super) fn read(
     folder: SessionFolder,
-    generation: Generation,
+    start_id: StartId,
     shim: Option<ProcessId>,
     request: &LogRequest,
 ) -> io::Result<LogStream> {
@@ -43,7 +43,7 @@ pub(super) fn read(
     let current = files.pop_front().expect("the newest file always exists");
     let reader = LogReader {
         folder,
-        generation,
+        start_id,
         shim,
         current,
         next: files,
@@ -66,7 +66,7 @@ pub(super) fn read(
 
 struct LogReader {
     folder: SessionFolder,
-    generation: Generation,
+    start_id: StartId,
     /// Shim that writes the log. No record is read while it runs and keeps its file.
     shim: Option<ProcessId>,
     current: File,
@@ -116,11 +116,11 @@ impl LogReader {
         }
         // Before the launch record, which a wake replaces before it removes the mark.
         let is_hibernated = self.folder.is_hibernated()?;
-        // A newer generation has another log in the same folder.
+        // A newer start has another log in the same folder.
         let launch = self
             .folder
             .launch()?
-            .filter(|launch| launch.spec.generation == self.generation);
+            .filter(|launch| launch.spec.start_id == self.start_id);
         self.shim = launch.map(|launch| launch.shim);
         match self.shim {
             Some(_) if !newer.is_empty() => self.next = newer,
@@ -202,7 +202,9 @@ mod tests {
     use crate::log::BoundedLog;
 
     fn texts(folder: &SessionFolder, request: &LogRequest) -> Vec<String> {
-        let lines = futures::executor::block_on_stream(read(folder.clone(), 1, None, request).unwrap());
+        let lines = futures::executor::block_on_stream(
+            read(folder.clone(), StartId::new(1, 1), None, request).unwrap(),
+        );
         let text: Vec<u8> = lines.flat_map(|bytes| bytes.unwrap().to_vec()).collect();
         let lines = String::from_utf8(text).unwrap();
         lines

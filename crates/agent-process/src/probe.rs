@@ -11,7 +11,7 @@ use regent_runtime::{Exit, StartSpec};
 use regent_types::FencingToken;
 
 use crate::engine::Engine;
-use crate::layout::SessionFolder;
+use crate::layout::{SessionFolder, private_folder};
 use crate::sandbox::plan::User;
 use crate::sandbox::{GATEWAY, INTERFACE};
 
@@ -41,8 +41,10 @@ impl Engine {
         };
         let run = || {
             self.remove(&folder, Duration::ZERO)?;
+            let home = folder.path.join("home");
+            private_folder(&home)?;
             let (running, mut shim) = self
-                .start_shim(&spec, &folder, Some(user))
+                .start_shim(&spec, &folder, home, Some(user))
                 .map_err(|failure| io::Error::other(failure.reason))?;
             if running
                 .launch
@@ -77,7 +79,7 @@ pub(crate) fn main() -> ExitCode {
 pub(crate) fn spec() -> StartSpec {
     const VALID: &str = "the command of the probe is valid";
     let start = serde_json::json!({
-        "sessionId": "probe", "generation": 1, "user": "probe", "template": "probe",
+        "sessionId": "probe", "startId": "1-1", "homeId": 1, "user": "probe", "template": "probe",
         "templateManifest": { "metadata": { "name": "probe" }, "spec": { "command": ["regent", "internal", "probe"] } },
     });
     let (agent, start) = (

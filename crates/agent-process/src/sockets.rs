@@ -16,7 +16,7 @@ use procfs::process::{FDTarget, Process};
 use regent_types::SessionName;
 use regent_types::stream::PortTarget;
 
-use regent_runtime::Generation;
+use regent_runtime::StartId;
 use regent_runtime::lifeline::ProcessId;
 
 /// Socket on which a process of a session listens.
@@ -37,7 +37,7 @@ impl Listener {
     }
 }
 
-type ListenersOfSession = BTreeMap<(Generation, PortTarget), Listener>;
+type ListenersOfSession = BTreeMap<(StartId, PortTarget), Listener>;
 
 /// Listeners that were found before, by session.
 #[derive(Debug, Default)]
@@ -51,13 +51,13 @@ impl KnownListeners {
     pub(super) fn addresses<E>(
         &self,
         session: &SessionName,
-        generation: Generation,
+        start_id: StartId,
         target: PortTarget,
         search: impl FnOnce() -> Result<Listener, E>,
     ) -> Result<Vec<SocketAddr>, E> {
         let known = self.sessions.lock().entry(session.clone()).or_default().clone();
         let mut known = known.lock();
-        if let Some(listener) = known.get(&(generation, target))
+        if let Some(listener) = known.get(&(start_id, target))
             && listener.is_open()
         {
             return Ok(listener.addresses.clone());
@@ -65,7 +65,7 @@ impl KnownListeners {
         known.retain(|_, listener| listener.is_open());
         let found = search().map(|listener| {
             let addresses = listener.addresses.clone();
-            known.insert((generation, target), listener);
+            known.insert((start_id, target), listener);
             addresses
         });
         if known.is_empty() {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use regent_runtime::lifeline::stat;
-use regent_runtime::{Generation, RuntimeError, usage};
+use regent_runtime::{RuntimeError, StartId, usage};
 use regent_types::SessionName;
 use regent_types::observe::SessionUsage;
 
@@ -26,13 +26,13 @@ struct Reading {
 pub(crate) async fn measure(
     state: &Arc<ProcessRuntimeState>,
     session: &SessionName,
-    generation: Generation,
+    start_id: StartId,
 ) -> Result<SessionUsage, RuntimeError> {
     let take = || async {
         let _permit = state.readings.acquire().await;
         let session = session.clone();
         state
-            .blocking(move |engine| read(engine, &session, generation))
+            .blocking(move |engine| read(engine, &session, start_id))
             .await
     };
     let first = take().await?;
@@ -46,8 +46,8 @@ pub(crate) async fn measure(
     })
 }
 
-fn read(engine: &Engine, session: &SessionName, generation: Generation) -> Result<Reading, RuntimeError> {
-    let inspection = engine.inspect_existing(session, generation)?;
+fn read(engine: &Engine, session: &SessionName, start_id: StartId) -> Result<Reading, RuntimeError> {
+    let inspection = engine.inspect_existing(session, start_id)?;
     inspection.observed.state.require_running(session, "measure")?;
     let running = inspection.running.ok_or_else(|| RuntimeError::WrongState {
         session: session.clone(),

@@ -6,6 +6,7 @@
 //! - A run of a command never starts again while it is running or its outcome is remembered. A redelivery is
 //!   acknowledged or answered with the recorded outcome.
 //! - Commands for the same session execute one at a time, commands for different sessions in parallel.
+//! - A command that uses or deletes a home waits while another session or command uses that home.
 //! - No command starts without a connection or under a fencing token older than the highest seen.
 //! - A replica starts commands and sends reports only while it leads (`leadership`), and accepts only
 //!   commands with its own fencing token.
@@ -25,7 +26,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::num::NonZeroUsize;
 
 use regent_types::frame::{
-    Ack, AgentFrame, CommandFrame, Empty, Heartbeat, HeldLease, Hello, PROTOCOL, ServerFrame, Welcome,
+    Ack, AgentFrame, CommandFrame, Empty, Heartbeat, HeldLease, Hello, Homes, PROTOCOL, ServerFrame, Welcome,
 };
 use regent_types::{ClusterId, FencingToken, SessionName, stream};
 
@@ -42,7 +43,7 @@ use self::runs::{RunStatus, RunTable};
 pub use crate::clock::Millis;
 use crate::execute::action::CommandScope;
 use crate::execute::journal::{Outcome, RunKey};
-use regent_runtime::{Exit, Generation, Observed, SessionRef};
+use regent_runtime::{Exit, HomeReport, Observed, SessionRef, StartId};
 
 /// Minimum interval between progress reports of one command.
 const PROGRESS_INTERVAL: Millis = 1_000;
@@ -176,7 +177,7 @@ impl Controller {
             self.progress_sent_at.remove(&session);
         }
         if let Outcome::Completed { .. } = outcome {
-            self.inventory.record_completed(now, command);
+            self.inventory.record_completed(command);
         }
         let redelivered = redelivered.filter(|redelivered| self.accepts_token(redelivered.token));
         if matches!(outcome, Outcome::Failed { .. }) && !self.is_current_leadership(command.token) {
@@ -238,21 +239,33 @@ impl Controller {
         &mut self,
         now: Millis,
         session: &SessionName,
-        generation: Generation,
+        start_id: StartId,
         exit: Exit,
         last_output: Option<String>,
     ) {
         let keep = self.tracks_exits();
         self.inventory
-            .record_exit(session, generation, (exit, last_output), keep);
+            .record_exit(session, start_id, (exit, last_output), keep);
         if self.may_act(now) {
             self.report_exits(now);
+            self.start_queued(now);
         }
     }
 
-    /// Returns whether this or a newer generation of the session has exited.
-    pub fn has_exited(&self, session: &SessionName, generation: Generation) -> bool {
-        self.inventory.exited.has_exited(session, generation)
+    /// Reports the homes of the runtime, so that the control plane finds those that it does not know.
+    pub fn homes_listed(&mut self, now: Millis, homes: &[HomeReport]) {
+        if self.may_act(now) {
+            for homes in homes.chunks(Homes::MAX) {
+                self.send(AgentFrame::Homes(Homes {
+                    homes: homes.to_vec(),
+                }));
+            }
+        }
+    }
+
+    /// Returns whether this or a newer start of the session has exited.
+    pub fn has_exited(&self, session: &SessionName, start_id: StartId) -> bool {
+        self.inventory.exited.has_exited(session, start_id)
     }
 
     /// Handles a session that failed its health check with `error`. Returns it if the caller must halt it now. Its commands
@@ -261,21 +274,21 @@ impl Controller {
         &mut self,
         now: Millis,
         session: SessionName,
-        generation: Generation,
+        start_id: StartId,
         error: String,
     ) -> Option<SessionRef> {
         let busy = self.runs.running_for(&session).is_some() || self.runs.halting.contains(&session);
-        if busy || self.shutting_down || !self.may_act(now) || self.has_exited(&session, generation) {
+        if busy || self.shutting_down || !self.may_act(now) || self.has_exited(&session, start_id) {
             return None;
         }
         self.runs.halting.insert(session.clone());
         self.inventory
             .unhealthy
-            .insert(session.clone(), (generation, error));
+            .insert(session.clone(), (start_id, error));
         self.highest = self.highest.max(self.granted.unwrap_or_default());
         Some(SessionRef {
             session,
-            generation,
+            start_id,
             token: self.highest,
         })
     }
@@ -283,7 +296,7 @@ impl Controller {
     /// Starts the commands that waited for a halt. If it succeeded, call [`Controller::exited`] first.
     pub fn halt_finished(&mut self, now: Millis, session: &SessionRef) {
         self.runs.halting.remove(&session.session);
-        if !self.has_exited(&session.session, session.generation) {
+        if !self.has_exited(&session.session, session.start_id) {
             self.inventory.unhealthy.remove(&session.session);
         }
         self.start_queued(now);
@@ -291,7 +304,7 @@ impl Controller {
 
     /// Reports a change of a running session, such as a new URL.
     pub fn changed(&mut self, now: Millis, observed: Observed, reason: String) {
-        if self.may_act(now) && self.inventory.is_live(&observed.session, observed.generation) {
+        if self.may_act(now) && self.inventory.is_live(&observed.session, observed.start_id) {
             self.send(report::changed(observed, reason));
         }
     }
@@ -435,6 +448,7 @@ impl Controller {
             self.apply_leadership(now);
         } else {
             self.granted = welcome.token;
+            self.effects.push_back(Effect::ListHomes);
             self.report_exits(now);
         }
     }
@@ -498,6 +512,7 @@ impl Controller {
                 LeadershipEffect::Send(frame) => self.send(frame),
                 LeadershipEffect::TakeOver(token) => self.effects.push_back(Effect::TakeOver(token)),
                 LeadershipEffect::Resume => {
+                    self.effects.push_back(Effect::ListHomes);
                     for (key, outcome) in self.runs.take_unreported() {
                         self.report(now, key, outcome);
                     }
@@ -560,12 +575,20 @@ impl Controller {
             }
             RunStatus::New => {}
         }
-        let token = command.token;
+        // The control plane has given up a command that still waits for its home, or it would not send the next one.
+        let scope = CommandScope::of(&command);
+        self.runs
+            .drop_if(|queued| CommandScope::of(queued) == scope && self.inventory.is_blocked(queued));
+        let (token, is_blocked) = (command.token, self.inventory.is_blocked(&command));
         if token < self.highest {
             self.send(report::outcome(key, stale_token(token, self.highest)));
         } else if self.runs.enqueue(command) {
             self.highest = token;
-            self.acknowledge(key);
+            self.acknowledge(key.clone());
+            if is_blocked {
+                let message = "waiting for the end of an earlier session that still uses the home";
+                self.send(report::progress(key, message.to_owned(), None));
+            }
             self.start_queued(now);
         } else {
             tracing::warn!(command = %key.command, queued = MAX_QUEUED, "command queue is full; waiting for redelivery");
@@ -577,7 +600,7 @@ impl Controller {
         if !self.may_act(now) || self.shutting_down {
             return;
         }
-        while let Some(command) = self.runs.start_next() {
+        while let Some(command) = self.runs.start_next(|command| self.inventory.is_blocked(command)) {
             // The fence may have been raised while the command was queued.
             if command.token < self.highest {
                 let key = key_of(&command);
@@ -602,19 +625,19 @@ impl Controller {
     }
 
     fn report_exits(&mut self, now: Millis) {
-        for (session, generation, exit, last_output) in self.inventory.exited.take_unreported(now) {
-            let report = report::exit(session, generation, exit, last_output);
+        for (session, start_id, exit, last_output) in self.inventory.exited.take_unreported(now) {
+            let report = report::exit(session, start_id, exit, last_output);
             self.send(AgentFrame::Status(self.inventory.with_health(report)));
         }
     }
 
     fn remove_exited(&mut self, now: Millis) {
-        for (session, generation) in self.inventory.exited.take_removable(now) {
+        for (session, start_id) in self.inventory.exited.take_removable(now) {
             self.inventory.unhealthy.remove(&session);
             let token = self.highest;
             self.effects.push_back(Effect::Remove(SessionRef {
                 session,
-                generation,
+                start_id,
                 token,
             }));
         }

@@ -36,7 +36,7 @@ use crate::host_lease::HostLease;
 use crate::logs::SessionLogs;
 use regent_runtime::fence::{Fence, FenceError};
 use regent_runtime::saved_logs::SavedLogs;
-use regent_runtime::{Observed, Runtime, RuntimeError, SessionRef, Stop, run_blocking};
+use regent_runtime::{Observed, Runtime, RuntimeError, SessionRef, run_blocking};
 
 /// Maximum duration of an action, also if the control plane sets no deadline. Later commands for the session
 /// wait for it, and an engine may never answer.
@@ -192,7 +192,7 @@ impl Executor {
                 CommandScope::Session(session) => Some(session),
                 CommandScope::Agent => None,
             },
-            generation: action.target().generation,
+            start_id: action.start_id(),
             action: command.action.clone(),
             token: command.token,
             started_at_ms: unix_ms(),
@@ -246,16 +246,16 @@ impl Executor {
         });
     }
 
-    /// Removes the remains of a session that exited.
+    /// Removes the remains of a session that exited. Its home stays.
     pub async fn remove(&self, session: &SessionRef) {
         if self.permit.check(session.token).is_err() {
             tracing::debug!(session = %session.session, "not leading; the leader removes this exited session");
             return;
         }
-        let stopped = self.runtime.stop(session, Stop::with_grace(Duration::ZERO));
+        let stopped = self.runtime.stop(session, Duration::ZERO);
         match self
             .logs
-            .save_during(&session.session, session.generation, stopped)
+            .save_during(&session.session, session.start_id, stopped)
             .await
         {
             Ok(()) => tracing::info!(session = %session.session, "removed remains of exited session"),
@@ -274,10 +274,10 @@ impl Executor {
             Ok(permit.check(token)?)
         };
         run_blocking(admit).await.map_err(|error| error_chain(&error))?;
-        let halt = Action::Halt(session.clone(), STOP_GRACE);
-        let halted = tokio::time::timeout(HALT_TIMEOUT, self.act(&halt)).await;
+        let halt = self.keep_log(session, self.runtime.halt(session, STOP_GRACE));
+        let halted = tokio::time::timeout(HALT_TIMEOUT, halt).await;
         let halted = halted.map_err(|error| error.to_string())?;
-        halted.map(drop).map_err(|error| error_chain(&error))
+        halted.map_err(|error| error_chain(&error))
     }
 
     /// Checks permit and fence, and records the intent. If the journal cannot be written, fails only if
@@ -339,24 +339,36 @@ impl Executor {
                     permitted.map_err(|reason| RuntimeError::StartFailed { session, reason })?;
                 }
                 let start = self.runtime.start(spec);
-                // Removes the previous generation if it still exists.
-                let started = match spec.generation {
-                    0 | 1 => {
-                        self.logs.delete_saved(&spec.session).await;
-                        start.await
-                    }
-                    generation => self.logs.save_during(&spec.session, generation - 1, start).await,
+                // A new session has no earlier log, and the one of another session was saved by its stop.
+                let started = if spec.generation > 1 {
+                    let mut earlier = spec.start_id;
+                    earlier.revision.0 = earlier.revision.0.saturating_sub(1);
+                    self.logs.save_during(&spec.session, earlier, start).await
+                } else {
+                    start.await
                 };
                 started.map(|one| result_of(&one))
             }
-            Action::Stop(session, how) => {
-                let stop = self.runtime.stop(session, *how);
-                let stopped = self.logs.save_during(&session.session, session.generation, stop);
-                stopped.await.map(|()| serde_json::Value::Null)
+            Action::Stop(session, grace, home) => {
+                let stop = self.runtime.stop(session, *grace);
+                match self
+                    .logs
+                    .save_during(&session.session, session.start_id, stop)
+                    .await
+                {
+                    // A later session has taken the name, and has removed this one.
+                    Err(RuntimeError::StaleStart { have, .. })
+                        if have.session != session.start_id.session => {}
+                    stopped => stopped?,
+                }
+                if let Some(home) = home {
+                    self.runtime.remove_home(*home, session.token).await?;
+                }
+                Ok(serde_json::Value::Null)
             }
-            Action::Halt(session, grace) => {
-                let halted = self.keep_log(session, self.runtime.halt(session, *grace)).await;
-                halted.map(|()| serde_json::Value::Null)
+            Action::RemoveHome(home, token) => {
+                let removed = self.runtime.remove_home(*home, *token).await;
+                removed.map(|()| serde_json::Value::Null)
             }
             Action::Hibernate(session) => {
                 let hibernated = self.keep_log(session, self.runtime.hibernate(session)).await;
@@ -370,7 +382,7 @@ impl Executor {
     async fn keep_log<T>(&self, session: &SessionRef, action: impl Future<Output = T>) -> T {
         if self.runtime.loses_log_in_hibernation() {
             self.logs
-                .save_during(&session.session, session.generation, action)
+                .save_during(&session.session, session.start_id, action)
                 .await
         } else {
             action.await

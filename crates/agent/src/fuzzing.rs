@@ -46,9 +46,9 @@ fn check_round_trip<T: Serialize + DeserializeOwned + Debug>(content: &[u8]) {
 #[must_use]
 pub fn files() -> Vec<Vec<u8>> {
     let spec = serde_json::json!({
-        "session": "alice-demo-1", "generation": 1, "token": 3, "agent": "a", "user": "alice", "template": "demo",
+        "session": "alice-demo-1", "start_id": "1-1", "generation": 1, "token": 3, "agent": "a", "user": "alice", "template": "demo",
         "image": null, "command": "sleep", "args": ["1"], "env": {"A": "b"}, "cpu_milli": 100, "memory_bytes": null,
-        "persistent_home": false, "port": {"container_port": 80, "ready_timeout": {"secs": 1, "nanos": 0}},
+        "home": { "id": 1, "may_create": true, "is_persistent": false }, "port": {"container_port": 80, "ready_timeout": {"secs": 1, "nanos": 0}},
         "hibernate": "stop", "metadata": {},
     });
     let files: [(u8, Value); 5] = [
@@ -57,7 +57,7 @@ pub fn files() -> Vec<Vec<u8>> {
             1,
             serde_json::json!({
                 "key": { "command": "c-1", "run": 1 },
-                "intent": { "session": "a", "generation": 1, "action": "start_session", "token": 3, "started_at_ms": 5 },
+                "intent": { "session": "a", "start_id": "1-1", "action": "start_session", "token": 3, "started_at_ms": 5 },
                 "outcome": { "outcome": "completed", "result": { "url": "http://a" } },
             }),
         ),
@@ -65,7 +65,7 @@ pub fn files() -> Vec<Vec<u8>> {
             1,
             serde_json::json!({
                 "key": { "command": "c-1", "run": 1 },
-                "intent": { "session": null, "generation": 0, "action": "x", "token": 3, "started_at_ms": 5 },
+                "intent": { "session": null, "start_id": "0-0", "action": "x", "token": 3, "started_at_ms": 5 },
                 "outcome": { "outcome": "failed", "error": "no", "retryable": true },
             }),
         ),

@@ -10,11 +10,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use regent_runtime::{Generation, Observed, ObservedState, Runtime, StartSpec};
+use regent_runtime::{Observed, ObservedState, Runtime, SessionCheck, StartId};
 use regent_types::SessionName;
 use regent_types::duration::HumanDuration;
-use regent_types::template::{HealthCheck, ManifestPort};
-use serde::Deserialize;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -32,7 +30,7 @@ const MIN_INTERVAL: Duration = Duration::from_millis(100);
 /// A session that failed too many checks in a row. Repeated at each interval until it is halted or passes a check.
 pub(crate) struct Unhealthy {
     pub(crate) session: SessionName,
-    pub(crate) generation: Generation,
+    pub(crate) start_id: StartId,
     /// Error of the last check, for users.
     pub(crate) error: String,
     /// Cancelled if a command for the session has started since.
@@ -48,19 +46,10 @@ pub(crate) struct HealthChecks {
 }
 
 struct CheckedSession {
-    generation: Generation,
-    check: StoredCheck,
+    start_id: StartId,
+    check: SessionCheck,
     /// Ends the task when it is dropped. `None` during hibernation and commands.
     task: Option<DropGuard>,
-}
-
-/// Content of [`StartSpec::HEALTH_CHECK`].
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct StoredCheck {
-    #[serde(flatten)]
-    settings: HealthCheck,
-    listed_port: Option<ManifestPort>,
 }
 
 impl HealthChecks {
@@ -83,7 +72,7 @@ impl HealthChecks {
         self.sessions.clear();
         for one in found {
             if !matches!(one.state, ObservedState::Exited(_)) {
-                self.insert(&one.session, one.generation, &one.metadata);
+                self.insert(&one.session, one.start_id, one.notes.health_check.clone());
             }
             if one.state == ObservedState::Running {
                 self.resume(&one.session);
@@ -102,41 +91,36 @@ impl HealthChecks {
     pub(crate) fn finished(&mut self, session: &SessionName, completed: Option<&Action>) {
         match completed {
             Some(Action::Start(spec)) => {
-                self.insert(session, spec.generation, &spec.metadata);
+                self.insert(session, spec.start_id, spec.health_check.clone());
                 self.resume(session);
             }
-            Some(Action::Stop(target, _) | Action::Halt(target, _)) => {
-                self.remove(session, target.generation);
+            Some(Action::Stop(target, ..)) => {
+                self.remove(session, target.start_id);
             }
-            Some(Action::Hibernate(_)) => {}
+            Some(Action::Hibernate(_) | Action::RemoveHome(..)) => {}
             Some(Action::Wake(_)) | None => self.resume(session),
         }
     }
 
-    /// Ends the checks of a session, unless a newer generation has started.
-    pub(crate) fn remove(&mut self, session: &SessionName, generation: Generation) {
+    /// Ends the checks of a session, unless a newer start has started.
+    pub(crate) fn remove(&mut self, session: &SessionName, start_id: StartId) {
         let checked = self.sessions.get(session);
-        if checked.is_some_and(|checked| checked.generation <= generation) {
+        if checked.is_some_and(|checked| checked.start_id <= start_id) {
             self.sessions.remove(session);
         }
     }
 
-    fn insert(&mut self, session: &SessionName, generation: Generation, metadata: &BTreeMap<String, String>) {
+    fn insert(&mut self, session: &SessionName, start_id: StartId, check: Option<SessionCheck>) {
         self.sessions.remove(session);
-        match metadata
-            .get(StartSpec::HEALTH_CHECK)
-            .map(|json| serde_json::from_str(json))
-        {
-            Some(Ok(check)) => {
-                let checked = CheckedSession {
-                    generation,
+        if let Some(check) = check {
+            self.sessions.insert(
+                session.clone(),
+                CheckedSession {
+                    start_id,
                     check,
                     task: None,
-                };
-                self.sessions.insert(session.clone(), checked);
-            }
-            Some(Err(error)) => tracing::warn!(%session, %error, "failed to parse health check; ignoring it"),
-            None => {}
+                },
+            );
         }
     }
 
@@ -149,7 +133,7 @@ impl HealthChecks {
         let probe = Probe {
             runtime: self.runtime.clone(),
             session: session.clone(),
-            generation: checked.generation,
+            start_id: checked.start_id,
             check: checked.check.settings.clone(),
             listed_port: checked.check.listed_port.clone(),
             timeout: checked
@@ -195,7 +179,7 @@ async fn monitor(probe: Probe, enabled: Arc<AtomicBool>, unhealthy: mpsc::Sender
         if failures >= limit {
             let report = Unhealthy {
                 session: session.clone(),
-                generation: probe.generation,
+                start_id: probe.start_id,
                 error: last_error.clone(),
                 outdated: probe.cancel.clone(),
             };

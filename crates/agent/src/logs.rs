@@ -13,7 +13,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use regent_runtime::exec::LogStream;
 use regent_runtime::saved_logs::{MAX_SAVED_BYTES, MAX_SAVED_LINES, SavedLogs, end_line, last_lines};
-use regent_runtime::{Exit, Generation, Observed, ObservedState, Runtime, RuntimeError};
+use regent_runtime::{Exit, Observed, ObservedState, Runtime, RuntimeError, StartId};
 
 /// Timeout for opening the log of a session that is being stopped.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -47,7 +47,7 @@ impl SessionLogs {
     pub(crate) async fn open(
         &self,
         session: &SessionName,
-        generation: Generation,
+        start_id: StartId,
         request: &LogRequest,
     ) -> Result<LogStream, RuntimeError> {
         let not_found = || RuntimeError::NotFound {
@@ -56,15 +56,15 @@ impl SessionLogs {
         if request.previous {
             let previous = self
                 .saved
-                .previous(session, generation)
+                .previous(session, start_id)
                 .await
                 .ok_or_else(not_found)?;
             let log = self.saved.read(session, previous, request).await;
             return Ok(whole(log.ok_or_else(not_found)?));
         }
         // Contains the part from before a hibernation that removed the log.
-        let saved = self.saved.read(session, generation, request).await;
-        match (self.runtime.logs(session, generation, request).await, saved) {
+        let saved = self.saved.read(session, start_id, request).await;
+        match (self.runtime.logs(session, start_id, request).await, saved) {
             (Ok(log), Some(mut saved)) if request.tail.is_none() => {
                 end_line(&mut saved);
                 Ok(whole(saved).chain(log).boxed())
@@ -74,23 +74,19 @@ impl SessionLogs {
             // The runtime may have saved and removed the log since the first look.
             (Err(error), None) => self
                 .saved
-                .read(session, generation, request)
+                .read(session, start_id, request)
                 .await
                 .map(whole)
                 .ok_or(error),
         }
     }
 
-    /// Deletes the saved logs of earlier sessions with this name. They may belong to another user.
-    pub(crate) async fn delete_saved(&self, session: &SessionName) {
-        self.saved.delete(session).await;
-    }
-
-    /// Saves the log of a session that an action removes, including what the session prints until its end.
+    /// Saves the log of a session that an action removes, including what the session prints until its end. That is the
+    /// log of this start, or of an earlier one that the runtime still has under the name.
     pub(crate) async fn save_during<T>(
         &self,
         session: &SessionName,
-        generation: Generation,
+        mut start_id: StartId,
         action: impl Future<Output = T>,
     ) -> T {
         let request = LogRequest {
@@ -98,7 +94,11 @@ impl SessionLogs {
             tail: Some(MAX_SAVED_LINES),
             ..LogRequest::default()
         };
-        let opened = timeout(OPEN_TIMEOUT, self.runtime.logs(session, generation, &request)).await;
+        let mut opened = timeout(OPEN_TIMEOUT, self.runtime.logs(session, start_id, &request)).await;
+        if let Ok(Err(RuntimeError::StartNotFound { have, .. })) = opened {
+            start_id = have;
+            opened = timeout(OPEN_TIMEOUT, self.runtime.logs(session, have, &request)).await;
+        }
         let Ok(Ok(mut log)) = opened else {
             return action.await;
         };
@@ -117,18 +117,18 @@ impl SessionLogs {
         // The log of a session that was not removed does not end.
         let _ = timeout(END_TIMEOUT, &mut collector).await;
         let log = std::mem::take(&mut *collected.lock());
-        self.saved.save(session, generation, log).await;
+        self.saved.save(session, start_id, log).await;
         result
     }
 
     /// Returns the last lines of a session's output, without their times.
-    pub(crate) async fn last_output(&self, session: &SessionName, generation: Generation) -> Option<String> {
+    pub(crate) async fn last_output(&self, session: &SessionName, start_id: StartId) -> Option<String> {
         let request = LogRequest {
             tail: Some(LAST_OUTPUT_LINES),
             ..LogRequest::default()
         };
         let read = async {
-            let mut log = self.open(session, generation, &request).await.ok()?;
+            let mut log = self.open(session, start_id, &request).await.ok()?;
             let mut text = Vec::new();
             while let Some(Ok(bytes)) = log.next().await {
                 text.extend_from_slice(&bytes);
@@ -147,7 +147,7 @@ impl SessionLogs {
     pub(crate) async fn add_last_outputs(&self, sessions: &mut [Observed]) {
         let failed = sessions.iter_mut().filter(|session| is_failure(session.state));
         futures::future::join_all(failed.take(MAX_LISTED_OUTPUTS).map(async |session| {
-            if let Some(output) = self.last_output(&session.session, session.generation).await {
+            if let Some(output) = self.last_output(&session.session, session.start_id).await {
                 session.metadata.insert(LAST_OUTPUT.to_owned(), output);
             }
         }))

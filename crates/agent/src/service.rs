@@ -38,12 +38,12 @@ use crate::execute::{Executor, Recovered, Takeover, error_chain};
 use crate::health::{HealthChecks, Unhealthy};
 use crate::host_lease::HostLease;
 use crate::options::Options;
-use crate::shutdown::{self, Files};
+use crate::shutdown::{self, Remains};
 use crate::streams::SessionStreams;
 use regent_runtime::deadlines::Deadlines;
 use regent_runtime::files;
 use regent_runtime::run_blocking;
-use regent_runtime::{Exit, Generation, Observed, ObservedState, Runtime, RuntimeEvent, SessionRef};
+use regent_runtime::{Exit, HomeReport, Observed, ObservedState, Runtime, RuntimeEvent, SessionRef, StartId};
 
 /// Upper bound of the first reconnect delay.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
@@ -86,7 +86,7 @@ pub async fn run(
     service.end(with_sessions).await;
     if matches!(ended, Err(Error::Deleted)) {
         // Their replacements may run elsewhere.
-        shutdown::end_programs(&*service.runtime, service.session.highest_token(), Files::Keep).await;
+        shutdown::end_programs(&*service.runtime, service.session.highest_token(), Remains::Keep).await;
     }
     ended
 }
@@ -95,8 +95,9 @@ pub async fn run(
 enum TaskResult {
     Finished(Box<CommandFrame>, Outcome),
     Listed(Vec<Observed>),
+    Homes(Vec<HomeReport>),
     /// A session exited; with its last output if it failed.
-    Exited(SessionName, Generation, Exit, Option<String>),
+    Exited(SessionName, StartId, Exit, Option<String>),
     /// The halt of an unhealthy session ended; with its last output if it succeeded.
     Halted(SessionRef, Result<Option<String>, String>),
     TookOver(FencingToken, Result<Takeover, String>),
@@ -376,16 +377,14 @@ impl AgentService {
         } else {
             self.options.platform.clone()
         };
-        let mut metadata = serde_json::json!(Capabilities {
+        let capabilities = Capabilities {
             isolation: Some(self.runtime.isolation()),
             runs: Some(self.runtime.template_kinds().to_vec()),
             host_timeout: Some(HumanDuration(
-                u64::try_from(self.options.host_timeout.as_millis()).unwrap_or(u64::MAX)
+                u64::try_from(self.options.host_timeout.as_millis()).unwrap_or(u64::MAX),
             )),
             home_storage: self.options.home_storage.clone(),
-        });
-        metadata["version"] = env!("CARGO_PKG_VERSION").into();
-        metadata["runtime"] = self.runtime.kind().as_str().into();
+        };
         RegisterAgent {
             agent_id: self.options.agent_id.clone(),
             platform,
@@ -394,7 +393,8 @@ impl AgentService {
             labels: self.options.labels.clone(),
             allowed_users: None,
             allowed_groups: None,
-            metadata,
+            metadata: serde_json::json!({ "version": env!("CARGO_PKG_VERSION"), "runtime": self.runtime.kind() }),
+            capabilities: Some(capabilities),
         }
     }
 
@@ -466,9 +466,9 @@ impl AgentService {
                 self.session.finished(boot_ms(), &command, outcome);
             }
             TaskResult::Halted(halted, result) => {
-                let (session, generation) = (&halted.session, halted.generation);
+                let (session, start_id) = (&halted.session, halted.start_id);
                 match result {
-                    Ok(output) => self.record_exit(session, generation, Exit::Unhealthy, output),
+                    Ok(output) => self.record_exit(session, start_id, Exit::Unhealthy, output),
                     Err(error) => {
                         tracing::warn!(%session, error, "failed to halt unhealthy session; retrying");
                     }
@@ -484,9 +484,10 @@ impl AgentService {
             TaskResult::TookOver(token, Err(reason)) => {
                 self.session.takeover_failed(boot_ms(), token, &reason);
             }
-            TaskResult::Exited(session, generation, exit, output) => {
-                self.record_exit(&session, generation, exit, output);
+            TaskResult::Exited(session, start_id, exit, output) => {
+                self.record_exit(&session, start_id, exit, output);
             }
+            TaskResult::Homes(homes) => self.session.homes_listed(boot_ms(), &homes),
             TaskResult::Listed(found) => {
                 for one in found {
                     match one.state {
@@ -495,7 +496,7 @@ impl AgentService {
                         ObservedState::Exited(Exit::Unknown) => {
                             self.engine_restarted("sessions disappeared without an exit status");
                         }
-                        ObservedState::Exited(exit) => self.exited(one.session, one.generation, exit),
+                        ObservedState::Exited(exit) => self.exited(one.session, one.start_id, exit),
                         ObservedState::Running | ObservedState::Hibernated => {}
                     }
                 }
@@ -507,12 +508,12 @@ impl AgentService {
         match event {
             RuntimeEvent::Exited {
                 session,
-                generation,
+                start_id,
                 exit,
                 token: _,
             } => {
-                tracing::info!(%session, generation, %exit, "session exited");
-                self.exited(session, generation, exit);
+                tracing::info!(%session, start = %start_id, %exit, "session exited");
+                self.exited(session, start_id, exit);
             }
             RuntimeEvent::Changed { observed, reason } => {
                 tracing::info!(session = %observed.session, reason, "session changed");
@@ -549,28 +550,22 @@ impl AgentService {
     }
 
     /// Reports an exit. Reads the last output of a failed session first.
-    fn exited(&mut self, session: SessionName, generation: Generation, exit: Exit) {
+    fn exited(&mut self, session: SessionName, start_id: StartId, exit: Exit) {
         if exit == Exit::Code(0) {
-            return self.record_exit(&session, generation, exit, None);
+            return self.record_exit(&session, start_id, exit, None);
         }
         let (logs, result_sender) = (self.executor.logs().clone(), self.result_sender.clone());
         self.tasks.spawn(async move {
-            let output = logs.last_output(&session, generation).await;
-            let result = TaskResult::Exited(session, generation, exit, output);
+            let output = logs.last_output(&session, start_id).await;
+            let result = TaskResult::Exited(session, start_id, exit, output);
             // Fails only while the agent is exiting.
             let _ = result_sender.send(result).await;
         });
     }
 
-    fn record_exit(
-        &mut self,
-        session: &SessionName,
-        generation: Generation,
-        exit: Exit,
-        output: Option<String>,
-    ) {
-        self.health.remove(session, generation);
-        self.session.exited(boot_ms(), session, generation, exit, output);
+    fn record_exit(&mut self, session: &SessionName, start_id: StartId, exit: Exit, output: Option<String>) {
+        self.health.remove(session, start_id);
+        self.session.exited(boot_ms(), session, start_id, exit, output);
     }
 
     /// Starts, resumes or ends the health check of a session after a command.
@@ -585,9 +580,9 @@ impl AgentService {
         self.health.finished(&session, completed.as_ref());
         // The exit of the program may arrive before the outcome of its start.
         if let Some(Action::Start(spec)) = completed
-            && self.session.has_exited(&session, spec.generation)
+            && self.session.has_exited(&session, spec.start_id)
         {
-            self.health.remove(&session, spec.generation);
+            self.health.remove(&session, spec.start_id);
         }
     }
 
@@ -598,22 +593,22 @@ impl AgentService {
         }
         let Unhealthy {
             session,
-            generation,
+            start_id,
             error,
             ..
         } = unhealthy;
         let Some(target) = self
             .session
-            .begin_halt(boot_ms(), session, generation, error.clone())
+            .begin_halt(boot_ms(), session, start_id, error.clone())
         else {
             return;
         };
-        tracing::warn!(session = %target.session, generation, error, "session is unhealthy; halting it");
+        tracing::warn!(session = %target.session, start = %start_id, error, "session is unhealthy; halting it");
         let (executor, result_sender) = (self.executor.clone(), self.result_sender.clone());
         self.tasks.spawn(async move {
             // A panic in a runtime must not block later commands for the same session.
             let result = match contain(executor.halt(&target)).await {
-                Ok(Ok(())) => Ok(executor.logs().last_output(&target.session, generation).await),
+                Ok(Ok(())) => Ok(executor.logs().last_output(&target.session, start_id).await),
                 Ok(Err(error)) => Err(error),
                 Err(_) => Err("the runtime panicked".to_owned()),
             };
@@ -666,6 +661,7 @@ impl AgentService {
                     let executor = self.executor.clone();
                     self.tasks.spawn(async move { executor.remove(&session).await });
                 }
+                Effect::ListHomes => self.list_homes(),
                 Effect::OpenStream(request) => self.streams.open(*request, self.server_address()),
                 Effect::Reconnect(reason) => {
                     self.connection = None;
@@ -714,20 +710,33 @@ impl AgentService {
             drop(execute);
             // Reported before the outcome, so that the session never counts as running.
             if let Outcome::Completed { result } = &outcome
-                && let Some((session, generation, exit)) = early_exit(&command, result)
+                && let Some((session, start_id, exit)) = early_exit(&command, result)
             {
                 let output = match exit {
                     Exit::Code(0) => None,
-                    _ => executor.logs().last_output(&session, generation).await,
+                    _ => executor.logs().last_output(&session, start_id).await,
                 };
                 let _ = result_sender
-                    .send(TaskResult::Exited(session, generation, exit, output))
+                    .send(TaskResult::Exited(session, start_id, exit, output))
                     .await;
             }
             // Fails only while the agent is exiting.
             let _ = result_sender.send(TaskResult::Finished(command, outcome)).await;
         };
         self.tasks.spawn(work.instrument(span));
+    }
+
+    fn list_homes(&self) {
+        let (runtime, result_sender) = (self.runtime.clone(), self.result_sender.clone());
+        self.tasks.spawn(async move {
+            match runtime.homes().await {
+                // Fails only while the agent is exiting.
+                Ok(homes) => drop(result_sender.send(TaskResult::Homes(homes)).await),
+                Err(error) => {
+                    tracing::warn!(%error, "failed to list homes; they will be reported after reconnecting");
+                }
+            }
+        });
     }
 
     fn take_over(&mut self, token: FencingToken) {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use regent_types::FencingToken;
 
-use regent_runtime::{Runtime, SessionRef, Stop};
+use regent_runtime::{Runtime, SessionRef};
 
 /// Grace period of each session before it is killed.
 const STOP_GRACE: Duration = Duration::from_secs(2);
@@ -14,20 +14,20 @@ pub(crate) const STOP_SESSIONS_TIMEOUT: Duration = Duration::from_secs(8);
 /// Number of sessions stopped in parallel.
 const MAX_PARALLEL_STOPS: usize = 64;
 
-/// Stops all sessions of a runtime.
+/// Stops all sessions of a runtime. Their homes stay.
 pub async fn stop_sessions(runtime: &dyn Runtime, token: FencingToken) {
-    end_programs(runtime, token, Files::Delete).await;
+    end_programs(runtime, token, Remains::Delete).await;
 }
 
-/// Treatment of the files of an ended program.
+/// Treatment of the log and the container of an ended program.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Files {
+pub(crate) enum Remains {
     Keep,
     Delete,
 }
 
 /// Ends the programs of all sessions.
-pub(crate) async fn end_programs(runtime: &dyn Runtime, token: FencingToken, files: Files) {
+pub(crate) async fn end_programs(runtime: &dyn Runtime, token: FencingToken, remains: Remains) {
     let found = match runtime.list().await {
         Ok(found) => found,
         Err(error) => {
@@ -40,11 +40,11 @@ pub(crate) async fn end_programs(runtime: &dyn Runtime, token: FencingToken, fil
             let session = SessionRef {
                 token: token.max(one.token),
                 session: one.session,
-                generation: one.generation,
+                start_id: one.start_id,
             };
-            let ended = match files {
-                Files::Keep => runtime.halt(&session, STOP_GRACE),
-                Files::Delete => runtime.stop(&session, Stop::with_grace(STOP_GRACE)),
+            let ended = match remains {
+                Remains::Keep => runtime.halt(&session, STOP_GRACE),
+                Remains::Delete => runtime.stop(&session, STOP_GRACE),
             };
             if let Err(error) = ended.await {
                 tracing::warn!(session = %session.session, %error, "failed to stop session");

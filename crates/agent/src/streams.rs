@@ -159,21 +159,14 @@ async fn open_target(
     logs: &SessionLogs,
     request: &StreamOpenFrame,
 ) -> Result<OpenTarget, RuntimeError> {
-    let (session, generation) = (&request.session_id, request.generation);
+    let (session, start_id) = (&request.session_id, request.start_id);
     match &request.target {
-        StreamTarget::Port(port) => runtime
-            .open(session, generation, *port)
-            .await
-            .map(OpenTarget::Port),
-        StreamTarget::Usage => runtime.usage(session, generation).await.map(OpenTarget::Usage),
-        StreamTarget::Log(log) => logs.open(session, generation, log).await.map(OpenTarget::Log),
+        StreamTarget::Port(port) => runtime.open(session, start_id, *port).await.map(OpenTarget::Port),
+        StreamTarget::Usage => runtime.usage(session, start_id).await.map(OpenTarget::Usage),
+        StreamTarget::Log(log) => logs.open(session, start_id, log).await.map(OpenTarget::Log),
         StreamTarget::Files(arguments) => {
             let mut program = ExecRequest {
-                command: [
-                    runtime.file_program(session, generation).await?,
-                    arguments.clone(),
-                ]
-                .concat(),
+                command: [runtime.file_program(session, start_id).await?, arguments.clone()].concat(),
                 stdin: arguments.first().is_some_and(|action| action == "unpack"),
                 ..ExecRequest::default()
             };
@@ -181,13 +174,13 @@ async fn open_target(
                 // The libraries of an image do not match Regent's executable.
                 program.env.insert("LD_PRELOAD".to_owned(), String::new());
             }
-            let started = runtime.exec(session, generation, &program).await;
+            let started = runtime.exec(session, start_id, &program).await;
             started.map(|started| OpenTarget::Program(started, None))
         }
         StreamTarget::Exec(program) => {
             let detached = program.detach.then(|| exec::detached(program));
             let program = detached.as_ref().unwrap_or(program);
-            let started = runtime.exec(session, generation, program).await;
+            let started = runtime.exec(session, start_id, program).await;
             let limit = program.timeout.map(HumanDuration::duration);
             started.map(|started| OpenTarget::Program(started, limit))
         }
@@ -284,21 +277,22 @@ async fn dial(
 fn code_of(error: &RuntimeError, target: &StreamTarget) -> Code {
     match error {
         RuntimeError::NotFound { .. }
-        | RuntimeError::StaleGeneration { .. }
-        | RuntimeError::GenerationNotFound { .. }
+        | RuntimeError::StaleStart { .. }
+        | RuntimeError::StartNotFound { .. }
             if matches!(target, StreamTarget::Log(_)) =>
         {
             Code::LogNotFound
         }
         RuntimeError::NotFound { .. }
-        | RuntimeError::StaleGeneration { .. }
-        | RuntimeError::GenerationNotFound { .. }
+        | RuntimeError::StaleStart { .. }
+        | RuntimeError::StartNotFound { .. }
         | RuntimeError::WrongState { .. } => Code::WrongState,
         RuntimeError::PortUnreachable { .. } => Code::PortUnreachable,
         // The engine may have started the program, so the node must not repeat the request.
         RuntimeError::Engine { .. } if matches!(target, StreamTarget::Exec(_)) => Code::OutcomeUnknown,
         RuntimeError::Fence(_)
         | RuntimeError::InvalidSpec { .. }
+        | RuntimeError::HomeNotFound { .. }
         | RuntimeError::StartFailed { .. }
         | RuntimeError::StopIncomplete { .. }
         | RuntimeError::Io { .. }

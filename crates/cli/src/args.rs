@@ -76,6 +76,9 @@ pub(crate) enum Command {
     /// Create and manage sessions, the workloads that run on agents.
     #[command(subcommand, alias = "sessions")]
     Session(commands::session::Command),
+    /// Manage homes, which keep files from one session to the next.
+    #[command(subcommand, alias = "homes")]
+    Home(commands::home::Command),
     /// Manage templates, which define what a session runs.
     #[command(subcommand, alias = "templates")]
     Template(commands::template::Command),

@@ -7,6 +7,7 @@ pub(crate) mod context;
 mod copy;
 pub(crate) mod events;
 pub(crate) mod exec;
+pub(crate) mod home;
 pub(crate) mod lease;
 pub(crate) mod login;
 mod logs;

@@ -133,7 +133,7 @@ pub(crate) async fn run(args: DevArgs) -> anyhow::Result<ExitCode> {
             #[cfg(feature = "docker")]
             if args.runtime == RuntimeKind::Docker {
                 for AgentProcess { id, .. } in &file.agents {
-                    runtimes::docker::end_sessions(id, &folder.agent_data(id)).await?;
+                    runtimes::docker::end_sessions(id, &folder.agent_data(id), temporary.is_some()).await?;
                 }
             }
             // Home folders may be too deep or too restricted for the removal of `TempDir`.
@@ -198,6 +198,7 @@ async fn start(
                 allowed_users: None,
                 allowed_groups: None,
                 metadata: serde_json::Value::Null,
+                capabilities: None,
             };
             client
                 .register_agent(&register)

@@ -154,6 +154,7 @@ async fn send_request(command: Command, global: &GlobalOptions) -> anyhow::Resul
     let client = cluster_client::connect(global)?;
     match command {
         Command::Session(command) => commands::session::run(&client, command, format).await,
+        Command::Home(command) => commands::home::run(&client, command, format).await,
         Command::Agent(AgentCommand::Manage(command)) => commands::agent::run(&client, command, format).await,
         Command::Command(command) => commands::command::run(&client, command, format).await,
         Command::Lease(command) => lease::run(&client, command, format).await,

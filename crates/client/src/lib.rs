@@ -21,7 +21,7 @@
 //! let session = client.start_session(&request).await?;
 //! let output = client.run(&session.name, ["printenv", "GREETING"]).await?;
 //! assert_eq!(output.stdout, b"hello\n");
-//! client.stop_session(&session.name).await?;
+//! client.delete_session(&session.name).await?;
 //! # Ok(())
 //! # }
 //! ```
@@ -78,6 +78,7 @@ mod events;
 mod files;
 pub mod guard;
 mod hedge;
+mod homes;
 mod leases;
 mod logs;
 pub mod page;

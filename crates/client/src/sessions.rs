@@ -6,8 +6,8 @@ use std::time::Duration;
 use regent_types::Code;
 use regent_types::observe::{SessionUsage, Timeline};
 use regent_types::session::{
-    CreateSession, OpenSession, PatchSession, Session, SessionAction, SessionLink, SessionList, SessionState,
-    ShareSession,
+    CreateSession, OpenSession, PatchSession, RestartSession, Session, SessionAction, SessionLink,
+    SessionList, SessionState, ShareSession,
 };
 use regent_types::{AgentId, SessionName, UserName};
 use reqwest::Method;
@@ -89,7 +89,7 @@ impl Client {
     /// [`Error::SessionEnded`] if the session failed or was stopped, and those of [`Client::session`].
     pub async fn wait_until_started(&self, name: &SessionName) -> Result<Session, Error> {
         let outcome = |session: &Session| {
-            has_started(session.state, session.generation)
+            has_started(session.state, session.exit.is_some())
                 .filter(|started| !(*started && session.agent_offline))
         };
         match self
@@ -204,12 +204,12 @@ impl Client {
         .await
     }
 
-    /// Stops a session and deletes its files, except for a persistent home. Returns before it has ended.
+    /// Ends a session and deletes its files, except for a persistent home. Returns before it has ended.
     /// Further calls return the same command.
     ///
     /// # Errors
     /// [`Code::SessionNotFound`]; [`Code::Forbidden`] for another user's session.
-    pub async fn stop_session(&self, name: &SessionName) -> Result<SessionAction, Error> {
+    pub async fn delete_session(&self, name: &SessionName) -> Result<SessionAction, Error> {
         self.fetch(ApiRequest::delete(["sessions", name.as_str()])).await
     }
 
@@ -221,6 +221,16 @@ impl Client {
     /// is changing its state; [`Code::QuotaExceeded`] and [`Code::NoAgentsAvailable`] if it had ended.
     pub async fn restart_session(&self, name: &SessionName) -> Result<SessionAction, Error> {
         self.fetch(ApiRequest::post(["sessions", name.as_str(), "restart"]))
+            .await
+    }
+
+    /// Like [`Client::restart_session`], with a new home. The previous one stays in the list of homes.
+    ///
+    /// # Errors
+    /// As [`Client::restart_session`].
+    pub async fn restart_session_with_empty_home(&self, name: &SessionName) -> Result<SessionAction, Error> {
+        let request = ApiRequest::post(["sessions", name.as_str(), "restart"]);
+        self.fetch(request.body(&RestartSession { empty_home: true }))
             .await
     }
 
@@ -289,11 +299,11 @@ impl Client {
 }
 
 /// Returns whether a session runs or has completed without an error, or `None` while that is undecided.
-fn has_started(state: SessionState, generation: u64) -> Option<bool> {
+fn has_started(state: SessionState, has_exited: bool) -> Option<bool> {
     match state {
         SessionState::Running => Some(true),
-        // Each start increments the generation, so 0 means that the session never ran.
-        SessionState::Terminated => Some(generation > 0),
+        // Otherwise it was deleted or ended, possibly before it ran.
+        SessionState::Terminated => Some(has_exited),
         SessionState::Terminating | SessionState::Failed | SessionState::Lost => Some(false),
         SessionState::Pending
         | SessionState::Starting
@@ -311,10 +321,10 @@ mod tests {
 
     #[test]
     fn session_that_completed_has_started() {
-        assert_eq!(has_started(SessionState::Running, 1), Some(true));
-        assert_eq!(has_started(SessionState::Terminated, 1), Some(true));
-        assert_eq!(has_started(SessionState::Terminated, 0), Some(false));
-        assert_eq!(has_started(SessionState::Failed, 1), Some(false));
-        assert_eq!(has_started(SessionState::Starting, 1), None);
+        assert_eq!(has_started(SessionState::Running, true), Some(true));
+        assert_eq!(has_started(SessionState::Terminated, true), Some(true));
+        assert_eq!(has_started(SessionState::Terminated, false), Some(false));
+        assert_eq!(has_started(SessionState::Failed, true), Some(false));
+        assert_eq!(has_started(SessionState::Starting, true), None);
     }
 }

@@ -17,12 +17,12 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use regent_types::stream::PortTarget;
-use regent_types::{FencingToken, SessionName};
+use regent_types::{FencingToken, HomeId, SessionName};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpListener;
 
 use super::{
-    Exit, Generation, HibernateMode, ObservedState, Runtime, RuntimeError, RuntimeEvent, StartSpec, Stop,
+    Exit, HibernateMode, HomeSpec, ObservedState, Runtime, RuntimeError, RuntimeEvent, StartId, StartSpec,
 };
 use crate::fence::FenceError;
 pub use exclusive::check_exclusive;
@@ -75,7 +75,7 @@ pub trait Target: Sync {
     }
 
     /// Lists everything that still belongs to a session: processes, folders, containers and volumes, except
-    /// persistent ones.
+    /// its home.
     fn leftovers<'a>(&'a self, session: &'a SessionName) -> BoxFuture<'a, Vec<String>>;
 }
 
@@ -92,7 +92,7 @@ pub struct Violation {
 /// Runs all tests. Stops at the first broken rule.
 pub async fn check(target: &dyn Target) -> Result<(), Violation> {
     start_and_stop_twice(target).await?;
-    generations(target).await?;
+    starts(target).await?;
     fencing(target).await?;
     for mode in target.hibernate_modes() {
         hibernate_and_wake(target, *mode).await?;
@@ -108,7 +108,8 @@ pub async fn check(target: &dyn Target) -> Result<(), Violation> {
     adoption(target).await?;
     interruptions(target).await?;
     take_over(target).await?;
-    roll_back(target).await
+    roll_back(target).await?;
+    restarts::remove_homes(target).await
 }
 
 async fn start_and_stop_twice(target: &dyn Target) -> Result<(), Violation> {
@@ -126,39 +127,39 @@ async fn start_and_stop_twice(target: &dyn Target) -> Result<(), Violation> {
     rule.equal("result of the second start", &second, &first)?;
     rule.equal("list", rule.ok(runtime.list().await)?, vec![first])?;
     for _ in 0..2 {
-        rule.ok(runtime.stop(&spec.session_ref(), Stop::with_grace(GRACE)).await)?;
+        rule.ok(runtime.stop(&spec.session_ref(), GRACE).await)?;
         rule.equal("list after a stop", rule.ok(runtime.list().await)?.len(), 0)?;
         rule.equal("leftovers", target.leftovers(&spec.session).await, Vec::new())?;
     }
     // The name can be used again.
     rule.ok(runtime.start(&spec).await)?;
-    rule.ok(runtime.stop(&spec.session_ref(), Stop::with_grace(GRACE)).await)
+    rule.ok(runtime.stop(&spec.session_ref(), GRACE).await)
 }
 
-async fn generations(target: &dyn Target) -> Result<(), Violation> {
+async fn starts(target: &dyn Target) -> Result<(), Violation> {
     let rule = Rule("a newer generation replaces the older one, and actions on the older one are rejected");
     let runtime = target.open();
     let old = target.sleeper(name("generations"));
     let new = StartSpec {
-        generation: old.generation + 1,
+        start_id: next(old.start_id),
         ..old.clone()
     };
     let first = rule.ok(runtime.start(&old).await)?;
     let second = rule.ok(runtime.start(&new).await)?;
-    rule.equal("generation", second.generation, new.generation)?;
+    rule.equal("generation", second.start_id, new.start_id)?;
     rule.that(
         "a new program was started",
         first.pid.is_none() || first.pid != second.pid,
     )?;
     rule.equal("list", rule.ok(runtime.list().await)?, vec![second.clone()])?;
     let stale = |error: &RuntimeError| {
-        matches!(error, RuntimeError::StaleGeneration { have, requested, .. }
-            if *have == new.generation && *requested == old.generation)
+        matches!(error, RuntimeError::StaleStart { have, requested, .. }
+            if *have == new.start_id && *requested == old.start_id)
     };
     rule.refused("start of the older generation", runtime.start(&old).await, stale)?;
     rule.refused(
         "stop of the older generation",
-        runtime.stop(&old.session_ref(), Stop::with_grace(GRACE)).await,
+        runtime.stop(&old.session_ref(), GRACE).await,
         stale,
     )?;
     rule.refused(
@@ -181,7 +182,7 @@ async fn generations(target: &dyn Target) -> Result<(), Violation> {
         rule.ok(runtime.list().await)?,
         vec![second],
     )?;
-    rule.ok(runtime.stop(&new.session_ref(), Stop::with_grace(GRACE)).await)
+    rule.ok(runtime.stop(&new.session_ref(), GRACE).await)
 }
 
 async fn fencing(target: &dyn Target) -> Result<(), Violation> {
@@ -206,11 +207,7 @@ async fn fencing(target: &dyn Target) -> Result<(), Violation> {
         ..target.sleeper(name("fencing-third"))
     };
     rule.refused("start", runtime.start(&other).await, fenced)?;
-    rule.refused(
-        "stop",
-        runtime.stop(&spec.session_ref(), Stop::with_grace(GRACE)).await,
-        fenced,
-    )?;
+    rule.refused("stop", runtime.stop(&spec.session_ref(), GRACE).await, fenced)?;
     rule.refused("hibernate", runtime.hibernate(&spec.session_ref()).await, fenced)?;
     rule.refused("wake", runtime.wake(&spec.session_ref()).await, fenced)?;
     rule.refused("halt", runtime.halt(&spec.session_ref(), GRACE).await, fenced)?;
@@ -218,7 +215,7 @@ async fn fencing(target: &dyn Target) -> Result<(), Violation> {
     for session in [&spec, &raised] {
         let mut session = session.session_ref();
         session.token = newer;
-        rule.ok(runtime.stop(&session, Stop::with_grace(GRACE)).await)?;
+        rule.ok(runtime.stop(&session, GRACE).await)?;
     }
     Ok(())
 }
@@ -272,7 +269,7 @@ async fn hibernate_and_wake(target: &dyn Target, mode: HibernateMode) -> Result<
         Some(ObservedState::Running),
     )?;
     // Hibernating and stopping send no exit events.
-    rule.ok(runtime.stop(&session, Stop::with_grace(GRACE)).await)?;
+    rule.ok(runtime.stop(&session, GRACE).await)?;
     let last = newest(target.exits_with_7(name("hibernate-end")));
     rule.ok(runtime.start(&last).await)?;
     rule.equal(
@@ -280,7 +277,7 @@ async fn hibernate_and_wake(target: &dyn Target, mode: HibernateMode) -> Result<
         exited(rule, &mut events).await?.0,
         last.session.clone(),
     )?;
-    rule.ok(runtime.stop(&last.session_ref(), Stop::with_grace(GRACE)).await)?;
+    rule.ok(runtime.stop(&last.session_ref(), GRACE).await)?;
     rule.equal("leftovers", target.leftovers(&spec.session).await, Vec::new())
 }
 
@@ -288,20 +285,24 @@ async fn ports(target: &dyn Target) -> Result<(), Violation> {
     let rule = Rule("connections reach the programs of a running session, and nothing else");
     let runtime = target.open();
     let session = name("ports");
-    let open = async |generation, port| {
-        let opened = runtime.open(&session, generation, PortTarget(port));
+    let open = async |start_id, port| {
+        let opened = runtime.open(&session, start_id, PortTarget(port));
         opened.await.map(|_| "a connection")
     };
     let missing = |error: &RuntimeError| matches!(error, RuntimeError::NotFound { .. });
-    rule.refused("connection to a missing session", open(1, None).await, missing)?;
+    rule.refused(
+        "connection to a missing session",
+        open(StartId::new(1, 1), None).await,
+        missing,
+    )?;
     let old = newest(target.server(session.clone()));
     let new = StartSpec {
-        generation: old.generation + 1,
+        start_id: next(old.start_id),
         ..old.clone()
     };
     rule.ok(runtime.start(&old).await)?;
     rule.ok(runtime.start(&new).await)?;
-    let generation = new.generation;
+    let start_id = new.start_id;
 
     let second = exchange(rule, &*runtime, &new, None).await?;
     let main = exchange(rule, &*runtime, &new, Some(second)).await?;
@@ -315,19 +316,19 @@ async fn ports(target: &dyn Target) -> Result<(), Violation> {
     let closed = |error: &RuntimeError| matches!(error, RuntimeError::PortUnreachable { .. });
     rule.refused(
         "connection to a port on which no program of the session listens",
-        open(generation, Some(port)).await,
+        open(start_id, Some(port)).await,
         closed,
     )?;
-    let stale = |error: &RuntimeError| matches!(error, RuntimeError::StaleGeneration { .. });
+    let stale = |error: &RuntimeError| matches!(error, RuntimeError::StaleStart { .. });
     rule.refused(
         "connection to the older generation",
-        open(old.generation, None).await,
+        open(old.start_id, None).await,
         stale,
     )?;
-    let future = |error: &RuntimeError| matches!(error, RuntimeError::GenerationNotFound { .. });
+    let future = |error: &RuntimeError| matches!(error, RuntimeError::StartNotFound { .. });
     rule.refused(
         "connection to a future generation",
-        open(generation + 1, None).await,
+        open(next(start_id), None).await,
         future,
     )?;
 
@@ -335,12 +336,12 @@ async fn ports(target: &dyn Target) -> Result<(), Violation> {
     rule.ok(runtime.hibernate(&new.session_ref()).await)?;
     rule.refused(
         "connection to a hibernated session",
-        open(generation, None).await,
+        open(start_id, None).await,
         wrong,
     )?;
     rule.ok(runtime.wake(&new.session_ref()).await)?;
     exchange(rule, &*runtime, &new, None).await?;
-    rule.ok(runtime.stop(&new.session_ref(), Stop::with_grace(GRACE)).await)?;
+    rule.ok(runtime.stop(&new.session_ref(), GRACE).await)?;
     rule.equal("leftovers", target.leftovers(&session).await, Vec::new())
 }
 
@@ -354,7 +355,7 @@ async fn exchange(
     let exchanged = async {
         // A start returns before the second port is open, and a wake may return before the main port is.
         let stream = loop {
-            let opened = runtime.open(&spec.session, spec.generation, PortTarget(port));
+            let opened = runtime.open(&spec.session, spec.start_id, PortTarget(port));
             match opened.await {
                 Err(RuntimeError::PortUnreachable { .. }) => tokio::time::sleep(PORT_INTERVAL).await,
                 opened => break rule.ok(opened)?,
@@ -392,7 +393,7 @@ async fn exits(target: &dyn Target) -> Result<(), Violation> {
     rule.equal(
         "event",
         event,
-        (spec.session.clone(), spec.generation, Exit::Code(7)),
+        (spec.session.clone(), spec.start_id, Exit::Code(7)),
     )?;
     let gone = ObservedState::Exited(Exit::Code(7));
     let again = rule.ok(runtime.start(&spec).await)?;
@@ -406,9 +407,9 @@ async fn exits(target: &dyn Target) -> Result<(), Violation> {
     let wrong = |error: &RuntimeError| matches!(error, RuntimeError::WrongState { .. });
     rule.refused("hibernate", runtime.hibernate(&spec.session_ref()).await, wrong)?;
     rule.refused("wake", runtime.wake(&spec.session_ref()).await, wrong)?;
-    let opened = runtime.open(&spec.session, spec.generation, PortTarget(Some(1)));
+    let opened = runtime.open(&spec.session, spec.start_id, PortTarget(Some(1)));
     rule.refused("connection", opened.await.map(|_| "a connection"), wrong)?;
-    rule.ok(runtime.stop(&spec.session_ref(), Stop::with_grace(GRACE)).await)?;
+    rule.ok(runtime.stop(&spec.session_ref(), GRACE).await)?;
     rule.equal("leftovers", target.leftovers(&spec.session).await, Vec::new())
 }
 
@@ -425,7 +426,7 @@ async fn adoption(target: &dyn Target) -> Result<(), Violation> {
         rule.ok(runtime.start(&spec).await)?,
         started,
     )?;
-    rule.ok(runtime.stop(&spec.session_ref(), Stop::with_grace(GRACE)).await)?;
+    rule.ok(runtime.stop(&spec.session_ref(), GRACE).await)?;
     rule.equal("leftovers", target.leftovers(&spec.session).await, Vec::new())
 }
 
@@ -453,8 +454,8 @@ async fn interruptions(target: &dyn Target) -> Result<(), Violation> {
         rule.equal("state", awake.state, ObservedState::Running)?;
         rule.equal("sessions", rule.ok(target.open().list().await)?.len(), 1)?;
         log_interrupt("stop");
-        interrupt(after, target.open().stop(&session, Stop::with_grace(GRACE))).await;
-        rule.ok(runtime.stop(&session, Stop::with_grace(GRACE)).await)?;
+        interrupt(after, target.open().stop(&session, GRACE)).await;
+        rule.ok(runtime.stop(&session, GRACE).await)?;
         rule.equal("leftovers", target.leftovers(&spec.session).await, Vec::new())?;
     }
     Ok(())
@@ -487,7 +488,7 @@ async fn take_over(target: &dyn Target) -> Result<(), Violation> {
     )?;
     rule.refused(
         "stop by the previous leader",
-        before.stop(&session, Stop::with_grace(GRACE)).await,
+        before.stop(&session, GRACE).await,
         fenced,
     )?;
     rule.refused(
@@ -496,7 +497,7 @@ async fn take_over(target: &dyn Target) -> Result<(), Violation> {
         fenced,
     )?;
     session.token = newer;
-    rule.ok(after.stop(&session, Stop::with_grace(GRACE)).await)?;
+    rule.ok(after.stop(&session, GRACE).await)?;
     for spec in [&spec, &late] {
         rule.equal("leftovers", target.leftovers(&spec.session).await, Vec::new())?;
     }
@@ -514,6 +515,23 @@ async fn roll_back(target: &dyn Target) -> Result<(), Violation> {
         rule.equal("sessions", rule.ok(runtime.list().await)?.len(), 0)?;
     }
     Ok(())
+}
+
+/// Returns a temporary home for a test session. Sessions with different names get different homes.
+pub fn home(session: &str) -> HomeSpec {
+    let hash = session.bytes().fold(0_u32, |hash, byte| {
+        hash.wrapping_mul(31).wrapping_add(byte.into())
+    });
+    HomeSpec {
+        id: HomeId(hash.into()),
+        may_create: true,
+        is_persistent: false,
+    }
+}
+
+/// Returns the id of a later start of the same session.
+fn next(start_id: StartId) -> StartId {
+    StartId::new(start_id.session.0, start_id.revision.0 + 1)
 }
 
 fn name(what: &str) -> SessionName {
@@ -534,7 +552,7 @@ fn newest(mut spec: StartSpec) -> StartSpec {
 async fn exited(
     rule: Rule,
     events: &mut BoxStream<'static, RuntimeEvent>,
-) -> Result<(SessionName, Generation, Exit), Violation> {
+) -> Result<(SessionName, StartId, Exit), Violation> {
     let news = |event: &RuntimeEvent| {
         !matches!(
             event,
@@ -545,10 +563,10 @@ async fn exited(
     match tokio::time::timeout(EVENT_TIMEOUT, exits.next()).await {
         Ok(Some(RuntimeEvent::Exited {
             session,
-            generation,
+            start_id,
             exit,
             ..
-        })) => Ok((session, generation, exit)),
+        })) => Ok((session, start_id, exit)),
         Ok(other) => Err(rule.broken(format!("expected an exit event, got {other:?}"))),
         Err(_) => Err(rule.broken("no event before the timeout".to_owned())),
     }

@@ -1,10 +1,9 @@
 //! Errors of all runtimes.
 
-use regent_types::SessionName;
 use regent_types::stream::PortTarget;
+use regent_types::{HomeId, SessionName, StartId};
 
 use crate::fence::FenceError;
-use crate::spec::Generation;
 
 /// Reason why an action failed.
 #[derive(Debug, thiserror::Error)]
@@ -13,24 +12,30 @@ pub enum RuntimeError {
     /// The session does not exist.
     #[error("session {session} does not exist on this agent")]
     NotFound { session: SessionName },
-    /// A newer generation exists, so the request is outdated.
-    #[error("session {session} is at generation {have}, newer than {requested}")]
-    StaleGeneration {
+    /// A newer start exists, so the request is outdated.
+    #[error("session {session} is at start {have}, newer than {requested}")]
+    StaleStart {
         session: SessionName,
-        /// Existing generation.
-        have: Generation,
-        /// Requested generation.
-        requested: Generation,
+        /// Existing start.
+        have: StartId,
+        /// Requested start.
+        requested: StartId,
     },
-    /// Only an older generation exists, so the requested one cannot be hibernated or woken.
-    #[error("session {session} is at generation {have}, older than {requested}")]
-    GenerationNotFound {
+    /// Only an older start exists, so the requested one cannot be hibernated or woken.
+    #[error("session {session} is at start {have}, older than {requested}")]
+    StartNotFound {
         session: SessionName,
-        /// Existing generation.
-        have: Generation,
-        /// Requested generation.
-        requested: Generation,
+        /// Existing start.
+        have: StartId,
+        /// Requested start.
+        requested: StartId,
     },
+    /// The start needs a home that this agent does not have.
+    #[error(
+        "home {home} of session {session} is not on this agent; put its files back, or restart the session with an empty home \
+         (--empty-home)"
+    )]
+    HomeNotFound { session: SessionName, home: HomeId },
     /// The fence rejected the token or is unusable.
     #[error(transparent)]
     Fence(#[from] FenceError),
@@ -85,21 +90,17 @@ pub enum RuntimeError {
 }
 
 impl RuntimeError {
-    /// Returns an error unless the existing generation of a session is the requested one.
-    pub fn check_generation(
-        session: &SessionName,
-        have: Generation,
-        requested: Generation,
-    ) -> Result<(), Self> {
+    /// Returns an error unless the existing start of a session is the requested one.
+    pub fn check_start(session: &SessionName, have: StartId, requested: StartId) -> Result<(), Self> {
         let session = session.clone();
         match have.cmp(&requested) {
             std::cmp::Ordering::Equal => Ok(()),
-            std::cmp::Ordering::Greater => Err(Self::StaleGeneration {
+            std::cmp::Ordering::Greater => Err(Self::StaleStart {
                 session,
                 have,
                 requested,
             }),
-            std::cmp::Ordering::Less => Err(Self::GenerationNotFound {
+            std::cmp::Ordering::Less => Err(Self::StartNotFound {
                 session,
                 have,
                 requested,
@@ -111,8 +112,9 @@ impl RuntimeError {
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::NotFound { .. }
-            | Self::StaleGeneration { .. }
-            | Self::GenerationNotFound { .. }
+            | Self::StaleStart { .. }
+            | Self::StartNotFound { .. }
+            | Self::HomeNotFound { .. }
             | Self::WrongState { .. }
             | Self::InvalidSpec { .. } => false,
             Self::Fence(error) => error.is_retryable(),

@@ -1,13 +1,15 @@
 //! Interface between the agent and the backend that runs sessions: this machine, Docker or Kubernetes.
 //!
 //! The control plane delivers commands at least once, and another replica can take over at any time.
-//! Therefore **all actions are idempotent by session and generation**, and every runtime keeps these rules:
+//! Therefore **all actions are idempotent by session and start id**, and every runtime keeps these rules:
 //!
-//! - Starting the current generation again returns its state, running or exited, and starts nothing.
-//! - Starting a newer generation stops the older one first. Actions on an older generation are rejected.
-//! - A newer generation takes over the home of the older one if both have the same owner. Otherwise its home is empty.
-//! - A failed start leaves nothing behind, except a home that it took over. A later start or a stop finds that home.
-//! - A halt ends the program and keeps the home. A stop removes both.
+//! - Repeating the current start returns its state, running or exited, and starts nothing.
+//! - A name has one start at a time. A newer one removes the older one first, also if that is of another session. Actions on
+//!   an older start are rejected.
+//! - A start uses the home with its id, and creates it only if the command allows that.
+//! - A failed start leaves nothing behind but its home.
+//! - A halt ends the program. A stop also removes its log and other remains.
+//! - Only `remove_home` deletes a home.
 //! - A session that ended with its machine is listed with [`Exit::Unknown`], so that it starts again.
 //! - An incomplete stop or removal returns an error.
 //! - Actions with a fencing token older than the highest seen are rejected.
@@ -26,7 +28,7 @@ use regent_types::agent::Isolation;
 use regent_types::observe::SessionUsage;
 use regent_types::problem::quoted;
 use regent_types::stream::{ExecRequest, LogRequest, PortTarget};
-use regent_types::{ClusterId, FencingToken, SessionName};
+use regent_types::{ClusterId, FencingToken, HomeId, SessionName};
 use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast;
 
@@ -51,11 +53,12 @@ pub mod watchdog;
 
 pub use blocking::run_blocking;
 pub use error::RuntimeError;
+pub use regent_types::StartId;
 pub use regent_types::agent::TemplateKind;
-pub use regent_types::frame::{Exclusive, Exit};
+pub use regent_types::frame::{Exclusive, Exit, HomeReport};
 pub use spec::{
-    ContainerSpec, ENV_GENERATION, ENV_SESSION, ENV_TOKEN, Generation, HibernateMode, PortSpec, SessionRef,
-    StartSpec, Stop, requested_capabilities, requested_user,
+    ContainerSpec, ENV_GENERATION, ENV_SESSION, ENV_TOKEN, HibernateMode, HomeSpec, PortSpec, SessionCheck,
+    SessionRef, StartNotes, StartSpec, requested_capabilities, requested_user,
 };
 
 /// Backend that runs an agent's sessions.
@@ -137,8 +140,10 @@ impl ObservedState {
 pub struct Observed {
     /// Name of the session.
     pub session: SessionName,
-    /// Generation of the session.
-    pub generation: Generation,
+    /// Id of its start.
+    pub start_id: StartId,
+    /// Parts of its start that the agent needs later.
+    pub notes: StartNotes,
     /// Fencing token of the session's start.
     pub token: FencingToken,
     /// Current state.
@@ -152,7 +157,7 @@ pub struct Observed {
     pub url: Option<String>,
     /// Start time in milliseconds since the Unix epoch, for display only.
     pub started_at_ms: Option<u64>,
-    /// Metadata of the start, extended by the runtime: applied limits (`cpuLimit`, `memoryLimit`) and the log
+    /// Details for users, such as applied limits (`cpuLimit`, `memoryLimit`) and the log
     /// file (`log`).
     pub metadata: BTreeMap<String, String>,
 }
@@ -164,8 +169,8 @@ pub enum RuntimeEvent {
     Exited {
         /// Name of the session.
         session: SessionName,
-        /// Generation that exited.
-        generation: Generation,
+        /// Start that exited.
+        start_id: StartId,
         /// Fencing token of the session's start.
         token: FencingToken,
         /// Exit status.
@@ -248,15 +253,25 @@ pub trait Runtime: Send + Sync + 'static {
     /// Raises the backend's fence to this token. Actions with older tokens are rejected from then on.
     fn take_over(&self, token: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>>;
 
-    /// Starts a session. Returns the existing session if this generation was already started. Returns the session as exited
+    /// Starts a session. Returns the existing session if this start was already started. Returns the session as exited
     /// if its program exits before its port accepts connections.
     fn start<'a>(&'a self, spec: &'a StartSpec) -> BoxFuture<'a, Result<Observed, RuntimeError>>;
 
-    /// Stops a session and removes everything that belongs to it. Deletes a persistent home folder only on
-    /// request. Succeeds if the session does not exist.
-    fn stop<'a>(&'a self, session: &'a SessionRef, how: Stop) -> BoxFuture<'a, Result<(), RuntimeError>>;
+    /// Stops a session and removes everything that belongs to it except its home. `grace` is the time between SIGTERM and
+    /// SIGKILL. Succeeds if the session does not exist.
+    fn stop<'a>(
+        &'a self,
+        session: &'a SessionRef,
+        grace: Duration,
+    ) -> BoxFuture<'a, Result<(), RuntimeError>>;
 
-    /// Ends the program of a running or hibernated session, but keeps its home and, where possible, its log. The session
+    /// Lists the homes that sessions of this agent have created.
+    fn homes(&self) -> BoxFuture<'_, Result<Vec<HomeReport>, RuntimeError>>;
+
+    /// Deletes a home. The caller makes sure that no running or hibernated session uses it. Succeeds if it does not exist.
+    fn remove_home(&self, home: HomeId, token: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>>;
+
+    /// Ends the program of a running or hibernated session, but keeps its log where possible. The session
     /// is then listed as exited, never with [`Exit::Unknown`]. Succeeds if the session has exited or does not exist.
     fn halt<'a>(
         &'a self,
@@ -281,7 +296,7 @@ pub trait Runtime: Send + Sync + 'static {
     fn open<'a>(
         &'a self,
         session: &'a SessionName,
-        generation: Generation,
+        start_id: StartId,
         target: PortTarget,
     ) -> BoxFuture<'a, Result<BoxedDuplex, RuntimeError>>;
 
@@ -290,7 +305,7 @@ pub trait Runtime: Send + Sync + 'static {
     fn logs<'a>(
         &'a self,
         session: &'a SessionName,
-        generation: Generation,
+        start_id: StartId,
         request: &'a LogRequest,
     ) -> BoxFuture<'a, Result<LogStream, RuntimeError>>;
 
@@ -303,14 +318,14 @@ pub trait Runtime: Send + Sync + 'static {
     fn file_program<'a>(
         &'a self,
         session: &'a SessionName,
-        generation: Generation,
+        start_id: StartId,
     ) -> BoxFuture<'a, Result<Vec<String>, RuntimeError>>;
 
     /// Starts a program in a running session, with the user, environment and limits of the session.
     fn exec<'a>(
         &'a self,
         session: &'a SessionName,
-        generation: Generation,
+        start_id: StartId,
         request: &'a ExecRequest,
     ) -> BoxFuture<'a, Result<StartedProgram, RuntimeError>>;
 
@@ -318,7 +333,7 @@ pub trait Runtime: Send + Sync + 'static {
     fn usage<'a>(
         &'a self,
         session: &'a SessionName,
-        generation: Generation,
+        start_id: StartId,
     ) -> BoxFuture<'a, Result<SessionUsage, RuntimeError>>;
 
     /// Returns a stream of future events. Sessions started by an earlier agent process send events only after

@@ -1,6 +1,6 @@
 //! Logs of sessions that the runtime has removed: the last part of each, for one day.
 //!
-//! The folder `logs` of the agent's data folder contains one file per session and generation. Replicas on other hosts have
+//! The folder `logs` of the agent's data folder contains one file per session and start. Replicas on other hosts have
 //! other files.
 
 use std::collections::BTreeSet;
@@ -8,12 +8,12 @@ use std::fs;
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use regent_types::stream::LogRequest;
 use regent_types::{LogTime, SessionName};
 
-use crate::Generation;
+use crate::StartId;
 use crate::files;
 use crate::run_blocking;
 
@@ -23,8 +23,6 @@ pub const MAX_SAVED_BYTES: usize = 1 << 20;
 pub const MAX_SAVED_LINES: u64 = 20_000;
 /// Time for which a log is saved.
 const RETENTION: Duration = Duration::from_hours(24);
-/// Tolerance for the age of a session. Covers the delay of a request, and the clocks of other hosts of a Kubernetes cluster.
-const AGE_TOLERANCE: Duration = Duration::from_mins(1);
 /// Maximum number of saved logs. The oldest ones are deleted first.
 const MAX_SAVED_LOGS: usize = 1_000;
 
@@ -44,11 +42,11 @@ impl SavedLogs {
 
     /// Saves the end of a log. Appends it to lines that were saved before. Errors are only logged: a missing log must not
     /// prevent that a session is stopped.
-    pub async fn save(&self, session: &SessionName, generation: Generation, log: Vec<u8>) {
+    pub async fn save(&self, session: &SessionName, start_id: StartId, log: Vec<u8>) {
         if log.is_empty() {
             return;
         }
-        let (logs, path) = (self.clone(), self.path(session, generation));
+        let (logs, path) = (self.clone(), self.path(session, start_id));
         if let Err(error) = run_blocking(move || logs.write(&path, &log)).await {
             tracing::warn!(%session, %error, "failed to save the log of a session");
         }
@@ -58,11 +56,10 @@ impl SavedLogs {
     pub async fn read(
         &self,
         session: &SessionName,
-        generation: Generation,
+        start_id: StartId,
         request: &LogRequest,
     ) -> Option<Vec<u8>> {
-        let (path, mut request) = (self.path(session, generation), request.clone());
-        request.since = request.since.max(request.age_ms.map(earliest_line));
+        let (path, request) = (self.path(session, start_id), request.clone());
         let log = run_blocking(move || {
             // Expired logs are only deleted when another one is saved.
             let age = fs::metadata(&path)
@@ -77,39 +74,26 @@ impl SavedLogs {
         log.await
     }
 
-    /// Returns the latest earlier generation with a saved log.
-    pub async fn previous(&self, session: &SessionName, generation: Generation) -> Option<Generation> {
+    /// Returns the latest earlier start of the same session with a saved log.
+    pub async fn previous(&self, session: &SessionName, start_id: StartId) -> Option<StartId> {
         let (logs, session) = (self.clone(), session.clone());
         run_blocking(move || {
-            logs.generations(&session)
-                .filter(|saved| *saved < generation)
+            logs.starts(&session)
+                .filter(|saved| saved.session == start_id.session && *saved < start_id)
                 .max()
         })
         .await
     }
 
-    /// Deletes all logs that were saved under the name of a session.
-    pub async fn delete(&self, session: &SessionName) {
-        let (logs, session) = (self.clone(), session.clone());
-        run_blocking(move || {
-            for generation in logs.generations(&session) {
-                if let Err(error) = fs::remove_file(logs.path(&session, generation)) {
-                    tracing::warn!(%session, %error, "failed to delete a saved log; it will expire");
-                }
-            }
-        })
-        .await;
-    }
-
-    fn generations(&self, session: &SessionName) -> impl Iterator<Item = Generation> {
+    fn starts(&self, session: &SessionName) -> impl Iterator<Item = StartId> {
         let prefix = format!("{}.", files::folder_name(session.as_str()));
         let saved = fs::read_dir(&self.folder).into_iter().flatten().flatten();
         saved.filter_map(move |entry| entry.file_name().to_str()?.strip_prefix(&prefix)?.parse().ok())
     }
 
-    fn path(&self, session: &SessionName, generation: Generation) -> PathBuf {
+    fn path(&self, session: &SessionName, start_id: StartId) -> PathBuf {
         let name = files::folder_name(session.as_str());
-        self.folder.join(format!("{name}.{generation}"))
+        self.folder.join(format!("{name}.{start_id}"))
     }
 
     fn write(&self, path: &Path, log: &[u8]) -> io::Result<()> {
@@ -129,7 +113,7 @@ impl SavedLogs {
             end_line(&mut text);
             text.extend_from_slice(line);
         }
-        let path_of_copy = path.with_extension("new");
+        let path_of_copy = path.with_added_extension("new");
         let mut file = fs::OpenOptions::new()
             .write(true)
             .create(true)
@@ -159,13 +143,6 @@ impl SavedLogs {
         }
         Ok(())
     }
-}
-
-/// Returns the earliest time at which a session of this age can have printed a line.
-fn earliest_line(age_ms: u64) -> LogTime {
-    let now = UNIX_EPOCH.elapsed().unwrap_or_default();
-    let earliest = now.saturating_sub(Duration::from_millis(age_ms) + AGE_TOLERANCE);
-    LogTime::from_unix_ns(earliest.as_nanos().cast_signed())
 }
 
 /// Returns the last lines of a log that have at most `max` bytes together. A longer last line loses the start of its text.
@@ -221,20 +198,18 @@ mod tests {
         format!("{} {text}\n", LogTime::from_unix_ns(second * 1_000_000_000))
     }
 
-    /// A standby replica keeps the log of a deleted session, whose name another user may choose.
+    /// Regression: a user read the log of an earlier session by choosing its name.
     #[tokio::test]
-    async fn lines_older_than_the_session_are_hidden() {
+    async fn log_of_another_session_of_that_name_is_hidden() {
         let data = tempfile::tempdir().unwrap();
         let (logs, name) = (SavedLogs::new(data.path()), SessionName::new("web").unwrap());
-        let now = i128::from(UNIX_EPOCH.elapsed().unwrap().as_secs());
-        let own = line(now, "own");
-        logs.save(&name, 1, (line(now - 7_200, "secret") + &own).into_bytes())
+        logs.save(&name, StartId::new(5, 5), line(1, "secret").into_bytes())
             .await;
-        let request = LogRequest {
-            age_ms: Some(3_600_000),
-            ..LogRequest::default()
-        };
-        assert_eq!(logs.read(&name, 1, &request).await, Some(own.into_bytes()));
+        assert_eq!(
+            logs.read(&name, StartId::new(9, 9), &LogRequest::default()).await,
+            None
+        );
+        assert_eq!(logs.previous(&name, StartId::new(9, 9)).await, None);
     }
 
     /// Regression: a last line above the limit left an empty log.
@@ -246,18 +221,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn deleted_and_expired_logs_cannot_be_read() {
+    async fn expired_logs_cannot_be_read() {
         let data = tempfile::tempdir().unwrap();
         let logs = SavedLogs::new(data.path());
         let names = ["web", "old", "web-2"].map(|name| SessionName::new(name).unwrap());
         for name in &names {
-            logs.save(name, 1, line(1, "secret").into_bytes()).await;
+            logs.save(name, StartId::new(1, 1), line(1, "secret").into_bytes())
+                .await;
         }
-        logs.delete(&names[0]).await;
-        let old = fs::File::open(logs.path(&names[1], 1)).unwrap();
+        let old = fs::File::open(logs.path(&names[1], StartId::new(1, 1))).unwrap();
         old.set_modified(SystemTime::now() - 2 * RETENTION).unwrap();
-        for (name, is_kept) in names.iter().zip([false, false, true]) {
-            let log = logs.read(name, 1, &LogRequest::default()).await;
+        for (name, is_kept) in names.iter().zip([true, false, true]) {
+            let log = logs.read(name, StartId::new(1, 1), &LogRequest::default()).await;
             assert_eq!(log.is_some(), is_kept, "{name}");
         }
     }
@@ -271,10 +246,11 @@ mod tests {
             line(1, "one") + &line(2, "two"),
             line(2, "two") + &line(3, "three"),
         );
-        logs.save(&session, 1, first.clone().into_bytes()).await;
-        logs.save(&session, 1, second.into_bytes()).await;
+        logs.save(&session, StartId::new(1, 1), first.clone().into_bytes())
+            .await;
+        logs.save(&session, StartId::new(1, 1), second.into_bytes()).await;
         let read = async |request: LogRequest| {
-            let log = logs.read(&session, 1, &request).await.unwrap();
+            let log = logs.read(&session, StartId::new(1, 1), &request).await.unwrap();
             String::from_utf8(log).unwrap()
         };
         assert_eq!(read(LogRequest::default()).await, first + &line(3, "three"));
@@ -292,10 +268,16 @@ mod tests {
         assert_eq!(read(since).await, line(2, "two") + &line(3, "three"));
 
         let long: String = (10..60_000).map(|second| line(second, "long")).collect();
-        logs.save(&session, 3, long.into_bytes()).await;
-        assert_eq!(logs.previous(&session, 3).await, Some(1));
-        assert_eq!(logs.previous(&session, 1).await, None);
-        let log = logs.read(&session, 3, &LogRequest::default()).await.unwrap();
+        logs.save(&session, StartId::new(1, 3), long.into_bytes()).await;
+        assert_eq!(
+            logs.previous(&session, StartId::new(1, 3)).await,
+            Some(StartId::new(1, 1))
+        );
+        assert_eq!(logs.previous(&session, StartId::new(1, 1)).await, None);
+        let log = logs
+            .read(&session, StartId::new(1, 3), &LogRequest::default())
+            .await
+            .unwrap();
         assert!(log.len() <= MAX_SAVED_BYTES && log.ends_with(b"long\n"));
         assert!(LogTime::of_line(&log).is_some(), "the first line is complete");
     }

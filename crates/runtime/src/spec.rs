@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use regent_types::frame::{Exclusive, StartSession};
+use regent_types::frame::{Exclusive, HomeReport, StartSession};
 use regent_types::template::{
-    self, Manifest, ManifestMount, ManifestPort, ManifestSecurity, ManifestToleration, Network,
+    self, HealthCheck, Manifest, ManifestMount, ManifestPort, ManifestSecurity, ManifestToleration, Network,
 };
-use regent_types::{AgentId, FencingToken, SessionName, TemplateName, UserId, UserName};
+use regent_types::{AgentId, FencingToken, HomeId, SessionName, StartId, TemplateName, UserId, UserName};
 use serde::{Deserialize, Serialize};
 
 /// Maximum time that a start waits for the session's port. The session keeps running after that.
@@ -27,8 +27,34 @@ const START_AS_ROOT: [&str; 7] = [
 /// Name by which the settings of an agent allow all of [`START_AS_ROOT`].
 const START_AS_ROOT_SET: &str = "start-as-root";
 
-/// Number of a session's start, from 1. The control plane raises it for each new start.
-pub type Generation = u64;
+/// Home of a start.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HomeSpec {
+    /// Id of the home.
+    pub id: HomeId,
+    /// Creates the home if it does not exist. Otherwise the start fails without it.
+    pub may_create: bool,
+    /// A new home belongs on the storage of persistent homes.
+    pub is_persistent: bool,
+}
+
+/// Health check of a session.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SessionCheck {
+    /// Settings of the template.
+    pub settings: HealthCheck,
+    /// Settings of the port of an HTTP check.
+    pub listed_port: Option<ManifestPort>,
+}
+
+/// Parts of a start that a runtime stores for the agent, and returns in each list.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct StartNotes {
+    /// Home that the session uses.
+    pub home: HomeId,
+    /// Health check, if the template has one.
+    pub health_check: Option<SessionCheck>,
+}
 
 /// Way to hibernate a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -130,8 +156,10 @@ fn is_home(mount: &ManifestMount) -> bool {
 pub struct StartSpec {
     /// Name of the session.
     pub session: SessionName,
-    /// Generation to start.
-    pub generation: Generation,
+    /// Id of this start.
+    pub start_id: StartId,
+    /// Number of this start within its session, from 1.
+    pub generation: u32,
     /// Fencing token of the start command.
     pub token: FencingToken,
     /// Agent that starts the session.
@@ -155,8 +183,8 @@ pub struct StartSpec {
     pub cpu_milli: Option<u64>,
     /// Memory limit in bytes. `None` is unlimited.
     pub memory_bytes: Option<u64>,
-    /// Keeps the home folder after the session is removed.
-    pub persistent_home: bool,
+    /// Home of the session.
+    pub home: HomeSpec,
     /// Set for an exclusive session. A runtime without a [`Runtime::deadlines`](crate::Runtime::deadlines) must reject the start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exclusive: Option<Exclusive>,
@@ -170,15 +198,11 @@ pub struct StartSpec {
     /// Settings for runtimes with containers.
     #[serde(default)]
     pub container: ContainerSpec,
-    /// Arbitrary values, returned in [`Observed::metadata`].
-    pub metadata: BTreeMap<String, String>,
+    /// Health check, if the template has one.
+    pub health_check: Option<SessionCheck>,
 }
 
 impl StartSpec {
-    /// Key of [`StartSpec::metadata`] for the template's health check, as JSON. Its field `listedPort` has the settings of
-    /// the port of an HTTP check.
-    pub const HEALTH_CHECK: &str = "healthCheck";
-
     /// Converts the payload of a start command. The error is a message for users.
     pub fn of(agent: &AgentId, payload: StartSession, token: FencingToken) -> Result<Self, String> {
         let Manifest { spec, .. } = serde_json::from_value(payload.template_manifest)
@@ -191,15 +215,19 @@ impl StartSpec {
                 payload.template
             ));
         }
-        let health_check = spec.health_check.map(|check| {
-            let http = check.http.as_ref();
-            let mut json = serde_json::json!(check);
-            json["listedPort"] =
-                serde_json::json!(http.and_then(|http| ManifestPort::find(&spec.ports, http.port)));
-            (Self::HEALTH_CHECK.to_owned(), json.to_string())
+        let health_check = spec.health_check.map(|settings| {
+            let port = settings
+                .http
+                .as_ref()
+                .and_then(|http| ManifestPort::find(&spec.ports, http.port));
+            SessionCheck {
+                listed_port: port.cloned(),
+                settings,
+            }
         });
         Ok(Self {
             session: payload.target.session_id,
+            start_id: payload.target.start_id,
             generation: payload.target.generation,
             token,
             agent: agent.clone(),
@@ -212,7 +240,11 @@ impl StartSpec {
             env: spec.env.into_iter().map(|one| (one.name, one.value)).collect(),
             cpu_milli: payload.cpu.map(|cpu| cpu.0).filter(|&milli| milli > 0),
             memory_bytes: payload.memory.map(|memory| memory.0).filter(|&bytes| bytes > 0),
-            persistent_home: payload.persistent_home,
+            home: HomeSpec {
+                id: payload.home_id,
+                may_create: payload.create_home,
+                is_persistent: payload.persistent_home,
+            },
             exclusive: payload.exclusive,
             port: spec.ports.first().map(|port| PortSpec {
                 container_port: Some(port.container_port).filter(|&port| port > 0),
@@ -233,7 +265,7 @@ impl StartSpec {
                 tolerations: spec.tolerations,
                 image_pull_secrets: spec.image_pull_secrets,
             },
-            metadata: health_check.into_iter().collect(),
+            health_check,
         })
     }
 
@@ -241,9 +273,39 @@ impl StartSpec {
     pub fn session_ref(&self) -> SessionRef {
         SessionRef {
             session: self.session.clone(),
-            generation: self.generation,
+            start_id: self.start_id,
             token: self.token,
         }
+    }
+
+    /// Returns the start with which a wake runs the program again.
+    #[must_use]
+    pub fn for_wake(mut self, token: FencingToken) -> Self {
+        (self.token, self.home.may_create) = (token, false);
+        self
+    }
+
+    /// Returns the parts that the runtime stores for the agent.
+    pub fn notes(&self) -> StartNotes {
+        StartNotes {
+            home: self.home.id,
+            health_check: self.health_check.clone(),
+        }
+    }
+
+    /// Returns the description to store with a new home, or an error if this start must not create its home.
+    pub fn new_home(&self) -> Result<HomeReport, crate::RuntimeError> {
+        let (session, home) = (self.session.clone(), self.home.id);
+        if !self.home.may_create {
+            return Err(crate::RuntimeError::HomeNotFound { session, home });
+        }
+        Ok(HomeReport {
+            home_id: home,
+            session_id: session,
+            user: self.user.clone(),
+            template: self.template.clone(),
+            persistent: self.home.is_persistent,
+        })
     }
 
     /// Returns the size of `/dev/shm`: the requested one, at most the memory limit.
@@ -255,8 +317,8 @@ impl StartSpec {
             .min()
     }
 
-    /// Returns the owner name for persistent home folders. Contains the user id, so that a later user with
-    /// the same name gets new folders.
+    /// Returns a name for things that the sessions of a user share. Contains the user id, so that a later user with
+    /// the same name gets new ones.
     pub fn home_owner(&self) -> String {
         match self.user_id {
             UserId(0) => self.user.to_string(),
@@ -266,13 +328,10 @@ impl StartSpec {
 
     /// Returns the environment variables that Regent sets in every runtime. Templates cannot override them.
     pub fn regent_env(&self) -> [(&'static str, String); 5] {
-        let token = self
-            .exclusive
-            .map_or(self.token, |exclusive| exclusive.fencing_token);
         [
             (ENV_SESSION, self.session.to_string()),
             (ENV_GENERATION, self.generation.to_string()),
-            (ENV_TOKEN, token.to_string()),
+            (ENV_TOKEN, self.start_id.revision.to_string()),
             ("REGENT_AGENT", self.agent.to_string()),
             ("REGENT_USER", self.user.to_string()),
         ]
@@ -304,36 +363,17 @@ impl StartSpec {
 pub const ENV_SESSION: &str = "REGENT_SESSION";
 /// Environment variable with the session's generation.
 pub const ENV_GENERATION: &str = "REGENT_GENERATION";
-/// Environment variable with the fencing token of the start. Not `REGENT_TOKEN`, from which the command line
+/// Environment variable with the revision of the start, its fencing token. Not `REGENT_TOKEN`, from which the command line
 /// reads an API token.
 pub const ENV_TOKEN: &str = "REGENT_FENCING_TOKEN";
 
-/// Session and generation that an action applies to, with the fencing token of the action.
+/// Session and start that an action applies to, with the fencing token of the action.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionRef {
     /// Name of the session.
     pub session: SessionName,
-    /// Generation that the action applies to.
-    pub generation: Generation,
+    /// Start that the action applies to.
+    pub start_id: StartId,
     /// Fencing token of this action, not of the session's start.
     pub token: FencingToken,
-}
-
-/// Options of a stop.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Stop {
-    /// Time to exit after SIGTERM, before the session is killed.
-    pub grace: Duration,
-    /// Also deletes a persistent home folder, unless another session uses it.
-    pub delete_home: bool,
-}
-
-impl Stop {
-    /// Stops with this grace period and keeps a persistent home folder.
-    pub fn with_grace(grace: Duration) -> Self {
-        Self {
-            grace,
-            delete_home: false,
-        }
-    }
 }

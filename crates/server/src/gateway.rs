@@ -7,12 +7,12 @@
 //! - `duplicate_agents` rejects a second process with the same agent id.
 //! - `streamspace` translates the protocol of StreamSpace v2 agents.
 
-mod connection;
+pub(crate) mod connection;
 pub(crate) mod duplicate_agents;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzzing;
 pub(crate) mod orphaned_connections;
-mod payload;
+pub(crate) mod payload;
 pub(crate) mod quorum_watch;
 mod report_queues;
 mod socket;

@@ -20,6 +20,7 @@ mod findings;
 pub(crate) mod fuzzing;
 mod health;
 mod history;
+mod homes;
 mod lease_path;
 mod lease_prefixes;
 mod leases;
@@ -74,6 +75,9 @@ fn routes() -> OpenApiRouter<AppState> {
         .routes(routes!(sessions::wake))
         .routes(routes!(sessions::heartbeat))
         .routes(routes!(sessions::open))
+        .routes(routes!(homes::list))
+        .routes(routes!(homes::get, homes::delete))
+        .routes(routes!(homes::assign))
         .routes(routes!(session_usage::get))
         .routes(routes!(session_timeline::get))
         .routes(routes!(sharing::share))
@@ -136,6 +140,7 @@ fn routes() -> OpenApiRouter<AppState> {
 fn view_in_event(record: &AnyRecord, state: &State) -> Value {
     match record {
         AnyRecord::Session(record) => json!(sessions::view(record, None)),
+        AnyRecord::Home(record) => json!(homes::view(record)),
         AnyRecord::Agent(record) => without("activeSessions", json!(agents::view(record, state, None))),
         AnyRecord::Command(record) => json!(commands::view(record)),
         // Candidates have events of their own.

@@ -56,6 +56,23 @@ pub fn seed_fault(name: &str) -> Result<(), String> {
     Ok(())
 }
 
+/// Translations between the state and agents, for tests without a gateway.
+#[cfg(feature = "testing")]
+#[doc(hidden)]
+pub mod translation {
+    use regent_state::State;
+    use regent_state::operation::ReportedSession;
+    use regent_state::record::Command;
+
+    pub fn payload(state: &State, command: &Command) -> serde_json::Value {
+        crate::gateway::payload::of(state, command)
+    }
+
+    pub fn report(report: regent_types::frame::SessionReport) -> ReportedSession {
+        crate::gateway::connection::reports::reported(report)
+    }
+}
+
 /// Makes this process behave like the next version of the program; see `regent_state::faults`.
 #[cfg(feature = "testing")]
 #[doc(hidden)]

@@ -69,7 +69,8 @@ fn origin(state: &State) -> Option<&str> {
 fn commands(operation: &Operation) -> Vec<&CommandId> {
     match operation {
         Operation::CreateSession(new) => vec![&new.command],
-        Operation::StopSession(request)
+        Operation::DeleteSession(request)
+        | Operation::EndSession(request)
         | Operation::HibernateSession(request)
         | Operation::WakeSession(request) => vec![&request.command],
         Operation::CreateCommand(new) => vec![&new.id],

@@ -18,14 +18,14 @@ use crate::limits::MAX_AGENTS;
 use crate::outcome::{Applied, Outcome, Rejection, check_limit};
 use crate::policy::{self, Permission};
 use crate::record::{
-    Agent, AgentFields, Audience, Capacity, Connection, Labels, Lease, RenewedBy, Scheduling, SessionState,
-    SetByOperator, Subject, Usage, WaiterLocation,
+    Agent, AgentFields, Audience, Capacity, Connection, ConnectionFields, HomeState, Labels, Lease,
+    RenewedBy, Scheduling, SessionState, SetByOperator, Subject, Usage, WaiterLocation,
 };
 use crate::sessions::reported::ReportedSession;
 use crate::sessions::{hosts, sync};
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
-use crate::{leases, tokens};
+use crate::{homes, leases, tokens};
 
 pub(crate) mod load;
 pub(crate) mod record;
@@ -151,6 +151,7 @@ fn new_agent(txn: &Txn<'_>, op: &RegisterAgent) -> Agent {
         // Connections of an earlier agent with the same id must not count.
         newest_ended: Epoch(txn.revision().0),
         runtime_id: String::new(),
+        protocol: 0,
         boot_id: String::new(),
         offline_reason: "has never connected".to_owned(),
         offline_since: txn.now(),
@@ -203,6 +204,16 @@ pub(crate) fn delete(txn: &mut Txn<'_>, id: &AgentId, force: bool) -> Applied {
             "agent {id} has {live} live sessions; drain it first, or use force to lose them"
         )));
     }
+    let homes = txn.state().homes_of_agent(id);
+    let homes = homes
+        .filter(|home| home.state == HomeState::Persistent && home.storage.is_none())
+        .count();
+    if homes > 0 && !force {
+        return Err(Rejection::WrongState(format!(
+            "agent {id} has {homes} persistent homes, which `regent home list --agent {id}` shows; delete them first, or \
+             use force to leave them behind"
+        )));
+    }
     if live > 0
         && agent.scheduling == Scheduling::Eligible
         && txn
@@ -219,11 +230,12 @@ pub(crate) fn delete(txn: &mut Txn<'_>, id: &AgentId, force: bool) -> Applied {
             },
         );
     }
-    hosts::give_up(txn, id, "was deleted", false);
+    hosts::give_up(txn, id, "was deleted");
     leases::end_with_agent(txn, id);
     leases::remove_owner(txn, &Principal::Agent(id.clone()), "its agent was deleted");
     let agent = find(txn, id)?;
     txn.remove::<Agent>(EventKind::AgentDeleted, id, "");
+    homes::continue_deletions(txn, id);
     tokens::revoke_all(txn, &Subject::Agent(id.clone()), |_| true);
     Ok(Arc::new(agent).into())
 }
@@ -243,7 +255,9 @@ pub(crate) fn set_scheduling(
         },
         Scheduling::Eligible | Scheduling::Cordoned => scheduling,
     };
-    Ok(txn.put(EventKind::AgentScheduling, agent).into())
+    let agent = txn.put(EventKind::AgentScheduling, agent);
+    hosts::announce_drain(txn, &agent);
+    Ok(agent.into())
 }
 
 /// Accepts a connection. One without a replica name leads immediately. A replica leads if it holds the lease
@@ -284,9 +298,11 @@ pub(crate) fn connected(txn: &mut Txn<'_>, op: &AgentConnected) -> Applied {
         connected_at: txn.now(),
         stale_ms: op.stale_ms,
         token: op.token.clone(),
+        optional: ConnectionFields::default(),
     };
     let was_online = agent.is_online();
     agent.is_lost = false;
+    agent.protocol = op.protocol;
     let superseded = agent.connections.insert(op.replica.clone(), connection).is_some();
     let lease_name = LeaseName::of_agent(&op.agent);
     let by_gateway = op.replica.as_str().is_empty() && can_take_lease(txn, &lease_name, &op.replica);
@@ -345,6 +361,7 @@ pub(crate) fn connected(txn: &mut Txn<'_>, op: &AgentConnected) -> Applied {
     }
     if token.is_some() {
         sync::agent_connected(txn, &op.agent, op.sessions.as_deref(), &op.command_seed);
+        homes::continue_deletions(txn, &op.agent);
     } else if lost_leadership {
         sync::agent_offline(txn, &op.agent);
     }
@@ -573,9 +590,7 @@ pub(crate) fn silent(txn: &mut Txn<'_>, id: &AgentId, epoch: Epoch, is_silent: b
 fn find_led_by(txn: &Txn<'_>, id: &AgentId, epoch: Epoch) -> Result<Agent, Rejection> {
     txn.authorize(Permission::ActAsCluster)?;
     let agent = find(txn, id)?;
-    if agent.leading().is_none_or(|connection| connection.epoch != epoch) {
-        return Err(Rejection::Superseded);
-    }
+    txn.state().require_led_by(id, epoch)?;
     Ok(agent)
 }
 

@@ -108,6 +108,8 @@ fn is_final(applied: &Applied) -> bool {
             | Rejection::NotFound { .. }
             | Rejection::AlreadyExists { .. }
             | Rejection::WrongState(_)
+            | Rejection::HomeInUse { .. }
+            | Rejection::SessionExists(_)
             | Rejection::Invalid { .. } => true,
             Rejection::Unauthenticated
             | Rejection::Changed { .. }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::level::FIRST_LEVEL;
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
-use crate::record::{Cluster, Quota, Role, UserFields};
+use crate::record::{Cluster, ClusterFields, Quota, Role, UserFields};
 use crate::store::tables::{AnyRecord, EventKind};
 use crate::store::txn::Txn;
 use crate::templates::builtin;
@@ -60,6 +60,7 @@ pub(crate) fn init(txn: &mut Txn<'_>, op: &InitCluster) -> Applied {
     txn.put_without_event(Cluster {
         id: op.cluster_id.clone(),
         feature_level: FIRST_LEVEL,
+        optional: ClusterFields::default(),
     });
     if let Some(token) = &op.token {
         tokens::insert_for_admin(txn, &op.admin, token, "the first admin token");
@@ -77,7 +78,11 @@ pub(crate) fn raise_level(txn: &mut Txn<'_>, feature_level: u32) -> Applied {
         return Ok(Outcome::Stale);
     }
     let id = find(txn).id.clone();
-    txn.put_without_event(Cluster { id, feature_level });
+    txn.put_without_event(Cluster {
+        id,
+        feature_level,
+        optional: ClusterFields::default(),
+    });
     Ok(Outcome::Done)
 }
 

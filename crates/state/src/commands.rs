@@ -6,15 +6,17 @@
 
 use std::sync::Arc;
 
-use regent_types::{AgentId, CommandId, Revision, SessionName};
+use regent_types::{AgentId, CommandId, Revision, SessionName, StartId};
 use serde::{Deserialize, Serialize};
 
 use crate::limits::{MAX_ACTION, MAX_COMMANDS, MAX_COMMANDS_EACH, MAX_JSON, MAX_QUEUE, MAX_SPAN_MS, cut};
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
-use crate::record::{Action, Agent, Command, CommandState, Deadline, Session, SessionState, Timestamp};
+use crate::record::{
+    Action, Agent, Command, CommandFields, CommandState, Deadline, Payload, Session, SessionState, Timestamp,
+};
 use crate::sessions::commands as effects;
-use crate::sessions::requests::{self, SessionOperation};
+use crate::sessions::requests::{self, RequestFields, SessionOperation};
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
@@ -29,7 +31,7 @@ pub struct CreateCommand {
     pub id: CommandId,
     pub agent: AgentId,
     pub session: Option<SessionName>,
-    /// Session actions are handled like a request to the session itself; `start_session` is rejected.
+    /// Session actions are handled like a request to the session itself; `stop_session` keeps the files.
     pub action: Action,
     /// JSON text.
     pub payload: String,
@@ -59,7 +61,11 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateCommand) -> Applied {
             "action",
             "cannot be start_session; create a session instead".to_owned(),
         )),
-        Action::StopSession => session_action(txn, op, requests::stop),
+        Action::RemoveHome => Err(Rejection::invalid(
+            "action",
+            "cannot be remove_home; delete the home instead",
+        )),
+        Action::StopSession => session_action(txn, op, requests::end),
         Action::HibernateSession => session_action(txn, op, requests::hibernate),
         Action::WakeSession => session_action(txn, op, requests::wake),
         Action::Custom(name) => custom(txn, op, name),
@@ -89,6 +95,7 @@ fn session_action(
         command: op.id.clone(),
         reason: String::new(),
         if_match: None,
+        optional: RequestFields::default(),
     };
     match act(txn, &operation)? {
         Outcome::SessionAction { session, command } => {
@@ -113,7 +120,12 @@ fn custom(txn: &mut Txn<'_>, op: &CreateCommand, name: &str) -> Applied {
             format!("must have 1 to {MAX_ACTION} bytes"),
         ));
     }
-    let mut generation = 0;
+    let mut new = NewCommand::new(
+        op.id.clone(),
+        op.agent.clone(),
+        op.session.clone(),
+        op.action.clone(),
+    );
     if let Some(name) = &op.session {
         let session = require_session_on(txn.state(), name, &op.agent)?;
         if session.state.is_final() {
@@ -122,7 +134,7 @@ fn custom(txn: &mut Txn<'_>, op: &CreateCommand, name: &str) -> Applied {
                 session.state.as_str()
             )));
         }
-        generation = session.generation;
+        (new.start, new.generation) = (session.start(), session.generation);
     }
     if txn.state().queued(&op.agent) >= MAX_QUEUE {
         return Err(Rejection::Busy(format!(
@@ -130,20 +142,8 @@ fn custom(txn: &mut Txn<'_>, op: &CreateCommand, name: &str) -> Applied {
             op.agent
         )));
     }
-    let expires_at = op.expires_ms.map(|ms| txn.now().plus(ms));
-    let command = queue(
-        txn,
-        NewCommand {
-            id: op.id.clone(),
-            agent: op.agent.clone(),
-            session: op.session.clone(),
-            generation,
-            action: op.action.clone(),
-            payload: op.payload.clone(),
-            expires_at,
-        },
-    );
-    Ok(command.into())
+    new.expires_at = op.expires_ms.map(|ms| txn.now().plus(ms));
+    Ok(queue(txn, new.with(Payload::Json(op.payload.as_str().into()))).into())
 }
 
 /// Cancels a command before it is acknowledged. Of the session actions, only a start can be cancelled after it was
@@ -211,24 +211,46 @@ pub(crate) struct NewCommand {
     pub(crate) id: CommandId,
     pub(crate) agent: AgentId,
     pub(crate) session: Option<SessionName>,
-    pub(crate) generation: u64,
+    pub(crate) start: StartId,
+    pub(crate) generation: u32,
     pub(crate) action: Action,
-    pub(crate) payload: String,
+    pub(crate) payload: Payload,
     pub(crate) expires_at: Option<Timestamp>,
 }
 
 impl NewCommand {
-    /// Returns a session command. Its payload is derived from the session when it is sent.
-    pub(crate) fn for_session(id: CommandId, agent: AgentId, session: &Session, action: Action) -> Self {
+    /// Returns a command that applies to no start.
+    pub(crate) fn new(id: CommandId, agent: AgentId, session: Option<SessionName>, action: Action) -> Self {
         Self {
             id,
             agent,
-            session: Some(session.name.clone()),
-            generation: session.generation,
+            session,
+            start: StartId::default(),
+            generation: 0,
             action,
-            payload: String::new(),
+            payload: Payload::None,
             expires_at: None,
         }
+    }
+
+    /// Returns a command for the current start of a session.
+    pub(crate) fn for_session(id: CommandId, agent: AgentId, session: &Session, action: Action) -> Self {
+        Self {
+            start: session.start(),
+            generation: session.generation,
+            ..Self::new(id, agent, Some(session.name.clone()), action)
+        }
+    }
+
+    /// Returns the stop of all starts of a session until now. After a restore, the agent may have one that the log does not know.
+    pub(crate) fn stop(txn: &Txn<'_>, id: CommandId, agent: AgentId, session: &Session) -> Self {
+        let mut stop = Self::for_session(id, agent, session, Action::StopSession);
+        stop.start.revision = txn.revision();
+        stop
+    }
+
+    pub(crate) fn with(self, payload: Payload) -> Self {
+        Self { payload, ..self }
     }
 }
 
@@ -244,9 +266,10 @@ pub(crate) fn queue(txn: &mut Txn<'_>, new: NewCommand) -> Arc<Command> {
         seq,
         agent: new.agent,
         session: new.session,
+        start: new.start,
         generation: new.generation,
         action: new.action,
-        payload: new.payload.into(),
+        payload: new.payload,
         state: CommandState::Pending {
             not_before: now.after(0),
         },
@@ -260,6 +283,7 @@ pub(crate) fn queue(txn: &mut Txn<'_>, new: NewCommand) -> Arc<Command> {
         sent_at: None,
         acknowledged_at: None,
         changed: Revision(0),
+        optional: CommandFields {},
     };
     txn.put(EventKind::CommandCreated, command)
 }
@@ -267,7 +291,7 @@ pub(crate) fn queue(txn: &mut Txn<'_>, new: NewCommand) -> Arc<Command> {
 fn command_to_evict(state: &State, session: Option<&SessionName>) -> Option<CommandId> {
     let of_session = session.map_or(0, |name| state.index.commands_of(name).count());
     if of_session >= MAX_COMMANDS_EACH {
-        let mut commands = state.session_commands(session?);
+        let mut commands = state.commands_named(session?);
         return commands
             .find(|command| command.state.is_final())
             .map(|command| command.id.clone());
@@ -300,7 +324,7 @@ pub(crate) fn finish(txn: &mut Txn<'_>, command: &Command, state: CommandState) 
 /// Returns the state of a command that is cancelled now.
 pub(crate) fn cancelled(txn: &Txn<'_>, reason: &str) -> CommandState {
     CommandState::Cancelled {
-        reason: reason.to_owned(),
+        reason: reason.into(),
         at: txn.now(),
     }
 }
@@ -308,7 +332,7 @@ pub(crate) fn cancelled(txn: &Txn<'_>, reason: &str) -> CommandState {
 /// Returns the state of a command that fails now.
 pub(crate) fn failure(txn: &Txn<'_>, error: &str) -> CommandState {
     CommandState::Failed {
-        error: cut(error.to_owned()),
+        error: cut(error.to_owned()).into(),
         at: txn.now(),
     }
 }
@@ -325,7 +349,7 @@ pub(crate) fn derived_id(txn: &mut Txn<'_>) -> CommandId {
 }
 
 /// Returns the session's open command with this action.
-pub(crate) fn open_command(state: &State, session: &SessionName, action: &Action) -> Option<Arc<Command>> {
+pub(crate) fn open_command(state: &State, session: &Session, action: &Action) -> Option<Arc<Command>> {
     state
         .session_commands(session)
         .filter(|command| command.action == *action && !command.state.is_final())

@@ -35,6 +35,17 @@ pub enum Fault {
     HostLeaseIgnored,
 }
 
+/// A promise about files that can be broken. Only the model test of homes sets these faults, each for one thread.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HomeFault {
+    /// A session is placed without regard to its persistent home.
+    PlacedAnywhere,
+    /// A stop deletes the home of the session that had the name before.
+    DeletedByName,
+    /// A session takes over the home of an ended one with another template.
+    TakenOverByName,
+}
+
 impl Fault {
     /// All faults.
     pub const ALL: [Self; 10] = [
@@ -89,11 +100,12 @@ impl FromStr for Fault {
 
 #[cfg(any(test, feature = "testing"))]
 mod seeding {
+    use std::cell::Cell;
     use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
     use regent_types::TemplateName;
 
-    use super::Fault;
+    use super::{Fault, HomeFault};
 
     /// Creating a template with this name simulates an operation of the next version.
     const NEXT_LEVEL_TEMPLATE: &str = "next-level";
@@ -109,6 +121,16 @@ mod seeding {
     /// Returns true if this fault is active.
     pub fn seeded(fault: Fault) -> bool {
         SEEDED.load(Ordering::Relaxed) == fault as u8
+    }
+
+    thread_local! {
+        /// Fault of homes in this thread.
+        pub static HOME_FAULT: Cell<Option<HomeFault>> = const { Cell::new(None) };
+    }
+
+    /// Returns true if this fault of homes is active.
+    pub fn breaks(fault: HomeFault) -> bool {
+        HOME_FAULT.get() == Some(fault)
     }
 
     /// Makes this process pretend to be the next version, which supports one more feature level.
@@ -128,7 +150,14 @@ mod seeding {
 }
 
 #[cfg(any(test, feature = "testing"))]
-pub use seeding::{be_next_version, is_next_version, needs_next_level, seed, seeded};
+pub use seeding::{HOME_FAULT, be_next_version, breaks, is_next_version, needs_next_level, seed, seeded};
+
+/// Returns true if this fault of homes is active: never in this build.
+#[cfg(not(any(test, feature = "testing")))]
+#[inline]
+pub const fn breaks(_: HomeFault) -> bool {
+    false
+}
 
 /// Returns true if this fault is active: never in this build.
 #[cfg(not(any(test, feature = "testing")))]

@@ -24,6 +24,7 @@ pub mod faults;
 #[cfg(feature = "testing")]
 #[doc(hidden)]
 pub mod fuzzing;
+mod homes;
 mod leases;
 mod level;
 pub mod limits;
@@ -53,6 +54,7 @@ pub mod record {
     pub use crate::agents::record::*;
     pub use crate::cluster::record::*;
     pub use crate::commands::record::*;
+    pub use crate::homes::record::*;
     pub use crate::leases::record::*;
     pub use crate::members::record::*;
     pub use crate::providers::record::*;
@@ -61,19 +63,20 @@ pub mod record {
     pub use crate::templates::record::*;
     pub use crate::time::{Deadline, Timestamp};
     pub use crate::tokens::record::*;
-    pub use crate::usage::{Charge, Usage};
+    pub use crate::usage::{Charge, Usage, UsageFields};
     pub use crate::users::record::*;
 }
 
 pub use actor::Identity;
 pub use event::{Event, EventId};
 pub use level::{FIRST_LEVEL, UnsupportedLevel, check_level, supported_level};
+pub use limits::ENDED_RETENTION_MS;
 pub use members::MAX_MEMBERS;
 pub use meta::{Caller, Idempotency, Leadership, Meta};
 pub use operation::{Operation, Request};
 pub use outcome::{Applied, Outcome, Rejection, decode_applied, encode_applied};
 pub use policy::Permission;
-pub use prune::{ENDED_RETENTION_MS, EVENT_RETENTION_MS, IDEMPOTENCY_RETENTION_MS, MAX_PRUNED};
+pub use prune::{EVENT_RETENTION_MS, IDEMPOTENCY_RETENTION_MS, MAX_PRUNED};
 pub use restore::{LEASE_FREEZE_MS, MAX_LINEAGE, RestoreError, RestorePlan, revision_at};
 pub use sessions::find::SessionFilter;
 pub use state::{MAX_DELIVERABLE, State};

@@ -41,7 +41,7 @@ pub const ACK_TIMEOUT_MS: u64 = 10_000;
 /// Acknowledgement timeout of `StreamSpace` agents, which do not read while they start a session (up to 120 s).
 pub const ACK_TIMEOUT_V2_MS: u64 = 180_000;
 /// Maximum number of unacknowledged attempts per run over connections that stay open. Then the run fails.
-pub const MAX_UNANSWERED: u32 = 5;
+pub const MAX_UNANSWERED: u16 = 5;
 /// Maximum number of automatic retries after retryable failures.
 pub const MAX_AUTOMATIC_RUNS: u32 = 3;
 /// Maximum number of runs of a stop that no session waits for, such as the cleanup after a failed start. Together they
@@ -101,13 +101,13 @@ pub const MAX_CANDIDACIES_EACH: usize = 1_000;
 pub const MAX_PREFIXES: usize = 1_000;
 /// Maximum number of users and agents per reserved prefix.
 pub const MAX_PREFIX_HOLDERS: usize = 100;
-/// Maximum number of sessions. Beyond it, the session that ended first is deleted.
+/// Maximum number of sessions. Beyond it, the session that ended first is deleted, unless it has files.
 pub const MAX_SESSIONS: usize = 2_000_000;
 /// Maximum number of live sessions of a user without a quota for sessions.
 pub const MAX_LIVE_EACH: u32 = 1_000;
 /// Maximum number of sessions per user that wait for capacity.
 pub const MAX_WAITING_EACH: usize = 500;
-/// Maximum number of sessions per user. Beyond it, the session that ended first is deleted.
+/// Maximum number of sessions per user. Beyond it, the session that ended first is deleted, unless it has files.
 pub const MAX_SESSIONS_EACH: usize = 2_000;
 /// Maximum of [`Session::bytes`](crate::record::Session::bytes) over all sessions: 2 KiB for each.
 pub const MAX_SESSION_BYTES: u64 = 4 << 30;
@@ -117,6 +117,16 @@ pub const MAX_SESSION_BYTES_EACH: u64 = 8 << 20;
 pub const SESSION_BYTES_PER_QUOTA: u64 = 8 << 10;
 /// Maximum number of ended sessions that are deleted for one limit in one operation, which bounds the time to apply it.
 pub const MAX_EVICTED: usize = 1_000;
+/// Maximum number of records of homes. Only requests are rejected at this limit; a home that is left behind always gets one.
+pub const MAX_HOMES: usize = 1_000_000;
+/// Maximum number of persistent homes per user.
+pub const MAX_HOMES_EACH: usize = 100;
+/// Maximum number of unknown homes that are recorded per agent. The others are recorded once these are gone.
+pub const MAX_UNKNOWN_HOMES: usize = 10_000;
+/// Retention of ended sessions with their temporary homes, and of ended commands.
+pub const ENDED_RETENTION_MS: u64 = 24 * 3_600_000;
+/// Retention of the homes of a deleted user.
+pub const ORPHAN_RETENTION_MS: u64 = 30 * 24 * 3_600_000;
 /// Maximum number of commands. Beyond it, the command that ended first is deleted.
 pub const MAX_COMMANDS: usize = 4_000_000;
 /// Maximum number of commands per session.

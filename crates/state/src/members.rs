@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
-use crate::record::{ApiToken, JoinScope, Member, Subject};
+use crate::record::{ApiToken, JoinScope, Member, MemberFields, Subject};
 use crate::store::tables::{EventKind, RecordKind};
 use crate::store::txn::Txn;
 use crate::tokens::{self, CreateToken};
@@ -83,6 +83,7 @@ pub(crate) fn admit(txn: &mut Txn<'_>, op: &AdmitMember) -> Applied {
         since: txn.now(),
         removed_at: None,
         changed: txn.revision(),
+        optional: MemberFields::default(),
     };
     Ok(txn.put(EventKind::MemberAdded, member).into())
 }

@@ -10,8 +10,8 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use regent_types::{
-    AgentId, CandidateId, CommandId, Epoch, FencingToken, LeaseName, NodeId, Principal, ProviderName,
-    ReplicaName, Revision, SessionName, TemplateName, TokenId, UserName,
+    AgentId, CandidateId, CommandId, Epoch, FencingToken, HomeName, LeaseName, NodeId, Principal,
+    ProviderName, ReplicaName, Revision, SessionName, TemplateName, TokenId, UserName,
 };
 
 use crate::level::{FIRST_LEVEL, LATEST_LEVEL, UnsupportedLevel, check_level};
@@ -21,21 +21,23 @@ use crate::record::{Audience, Capacity, IdentityProvider, Quota, Role, Schedulin
 use crate::store::codec::{self, CodecError};
 use crate::store::txn::Txn;
 use crate::{
-    agents, cluster, commands, faults, leases, members, providers, prune, sessions, templates, tokens, users,
+    agents, cluster, commands, faults, homes, leases, members, providers, prune, sessions, templates, tokens,
+    users,
 };
 
 pub use crate::agents::{AgentConnected, RegisterAgent};
 pub use crate::cluster::{AuditedRequest, InitCluster};
 pub use crate::commands::CreateCommand;
 pub use crate::commands::delivery::CommandReport;
+pub use crate::homes::{HomePath, ReportedHome};
 pub use crate::leases::queue::Campaign;
 pub use crate::members::AdmitMember;
 pub use crate::providers::SignIn;
 pub use crate::sessions::access::SessionAccess;
 pub use crate::sessions::create::CreateSession;
-pub use crate::sessions::reported::{ReportFields, ReportedSession, ReportedState};
+pub use crate::sessions::reported::{ReportFields, ReportedSession, ReportedStart, ReportedState};
 pub use crate::sessions::reports::ReportSession;
-pub use crate::sessions::requests::{PatchFields, PatchSession, SessionOperation};
+pub use crate::sessions::requests::{PatchFields, PatchSession, RequestFields, SessionOperation};
 pub use crate::templates::PutTemplate;
 pub use crate::tokens::CreateToken;
 pub use crate::users::CreateUser;
@@ -71,8 +73,8 @@ pub enum Operation {
     CreateSession(Box<CreateSession>),
     /// Changes the tags and time limits of a session.
     PatchSession(PatchSession),
-    /// Stops a session. Idempotent: later calls return the stop command of the first one.
-    StopSession(SessionOperation),
+    /// Ends a session and deletes its temporary home. Idempotent: later calls return the stop command of the first one.
+    DeleteSession(SessionOperation),
     /// Hibernates a running session.
     HibernateSession(SessionOperation),
     /// Wakes a hibernated session.
@@ -95,7 +97,7 @@ pub enum Operation {
     DeleteTemplate { name: TemplateName },
     /// Creates a user.
     CreateUser(CreateUser),
-    /// Deletes a user with its tokens and leases, and stops its sessions.
+    /// Deletes a user with its tokens and leases, and ends its sessions.
     DeleteUser { name: UserName },
     /// Changes a password and revokes the tokens of earlier logins.
     SetPassword {
@@ -123,7 +125,7 @@ pub enum Operation {
     SetScheduling {
         id: AgentId,
         scheduling: Scheduling,
-        /// When draining: stop the remaining sessions after this many milliseconds.
+        /// When draining: end the remaining sessions after this many milliseconds.
         deadline_ms: Option<u64>,
     },
     /// Accepts a connection of an agent. Its epoch is the revision of this operation. An older connection of the same
@@ -319,6 +321,24 @@ pub enum Operation {
         name: UserName,
         groups: BTreeSet<String>,
     },
+    /// Ends a session and keeps its files, because its owner has not asked for that end.
+    EndSession(SessionOperation),
+    /// Deletes a home that no session uses.
+    DeleteHome(HomePath),
+    /// Gives a home to a user as a persistent one.
+    AssignHome {
+        home: HomePath,
+        user: UserName,
+        /// New name of the home.
+        name: Option<HomeName>,
+    },
+    /// Records the homes of an agent that the log does not know.
+    ReportHomes {
+        agent: AgentId,
+        /// Epoch of the reporting connection.
+        epoch: Epoch,
+        homes: Vec<ReportedHome>,
+    },
 }
 
 impl Operation {
@@ -334,7 +354,11 @@ impl Operation {
                 with,
                 is_shared,
             } => sessions::requests::share(txn, name, with, *is_shared),
-            Self::StopSession(op) => sessions::requests::stop(txn, op),
+            Self::DeleteSession(op) => sessions::requests::delete(txn, op),
+            Self::EndSession(op) => sessions::requests::end(txn, op),
+            Self::DeleteHome(path) => homes::delete(txn, path),
+            Self::AssignHome { home, user, name } => homes::assign(txn, home, user, name.as_ref()),
+            Self::ReportHomes { agent, epoch, homes } => homes::report(txn, agent, *epoch, homes),
             Self::HibernateSession(op) => sessions::requests::hibernate(txn, op),
             Self::WakeSession(op) => sessions::requests::wake(txn, op),
             Self::RestartSession(op) => sessions::requests::restart(txn, op),
@@ -460,6 +484,12 @@ impl Operation {
             Self::PutTemplate(op) if faults::needs_next_level(&op.name) => LATEST_LEVEL + 1,
             Self::PutTemplate(op) => op.optional.level(),
             Self::CreateSession(op) => op.options.optional.level(),
+            Self::DeleteSession(op)
+            | Self::EndSession(op)
+            | Self::HibernateSession(op)
+            | Self::WakeSession(op)
+            | Self::RestartSession(op)
+            | Self::MoveSession(op) => op.optional.level(),
             Self::PatchSession(op) => op.optional.level(),
             Self::ReportSession(op) => op.session.optional.level(),
             Self::AgentConnected(op) => {
@@ -478,11 +508,9 @@ impl Operation {
             | Self::RevokeLease { .. }
             | Self::DeleteUser { .. }
             | Self::DeleteAgent { .. }
-            | Self::StopSession(_)
-            | Self::HibernateSession(_)
-            | Self::WakeSession(_)
-            | Self::RestartSession(_)
-            | Self::MoveSession(_)
+            | Self::DeleteHome(_)
+            | Self::AssignHome { .. }
+            | Self::ReportHomes { .. }
             | Self::HostTimedOut { .. }
             | Self::DeclareAgentLost { .. }
             | Self::AgentSilent { .. }

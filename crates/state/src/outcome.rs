@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use regent_types::{AgentId, CommandId, Epoch, FencingToken, Revision, SessionName};
+use regent_types::{AgentId, CommandId, Epoch, FencingToken, HomeName, Revision, SessionName};
 
 use crate::record::{Candidate, Session};
 use crate::store::codec::{self, CodecError};
@@ -130,6 +130,11 @@ pub enum Rejection {
         /// Remaining time in milliseconds.
         for_ms: u64,
     },
+    #[error("session {session} uses home {home}")]
+    HomeInUse { home: HomeName, session: SessionName },
+    /// The name belongs to a session that the new one cannot replace. Contains the reason and the remedy.
+    #[error("{0}")]
+    SessionExists(String),
 }
 
 impl Rejection {

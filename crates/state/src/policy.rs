@@ -7,7 +7,9 @@ use regent_types::{AgentId, LeaseName, Principal, Revision, UserName};
 
 use crate::actor::Identity;
 use crate::outcome::Rejection;
-use crate::record::{Agent, Command, JoinScope, Lease, Role, Session, Subject, Template, User};
+use crate::record::{
+    Agent, Command, Home, HomeState, JoinScope, Lease, Role, Session, Subject, Template, User,
+};
 use crate::state::State;
 use crate::store::tables::AnyRecord;
 
@@ -33,10 +35,16 @@ pub enum Permission<'a> {
     ExecInSession(&'a Session),
     ShareSession(&'a Session),
     ChangeSession(&'a Session),
-    StopSession(&'a Session),
+    DeleteSession(&'a Session),
     RestartSession(&'a Session),
     HibernateSession(&'a Session),
     WakeSession(&'a Session),
+
+    /// Listing the homes of this user, or of all.
+    ListHomes(Option<&'a UserName>),
+    ReadHome(&'a Home),
+    DeleteHome(&'a Home),
+    AssignHome,
 
     ListAgents,
     ReadAgent(&'a AgentId),
@@ -223,6 +231,7 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
             match record {
                 AnyRecord::Session(session) if session.agent.as_ref().is_some_and(is_agent) => Ok(()),
                 AnyRecord::Session(session) => same_as(P::ReadSession(session)),
+                AnyRecord::Home(home) => same_as(P::ReadHome(home)),
                 AnyRecord::Agent(agent) => same_as(P::ReadAgent(&agent.id)),
                 AnyRecord::Command(command) => same_as(P::ReadCommand(command)),
                 AnyRecord::Lease(lease) => same_as(P::ListLeases(&lease.owner)),
@@ -273,10 +282,21 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
         }
         P::ShareSession(session) => operator(owns(session), "share sessions of other users"),
         P::ChangeSession(session) => operator(owns(session), "change sessions of other users"),
-        P::StopSession(session) => operator(owns(session), "stop sessions of other users"),
+        P::DeleteSession(session) => operator(owns(session), "delete sessions of other users"),
         P::RestartSession(session) => operator(owns(session), "restart sessions of other users"),
         P::HibernateSession(session) => operator(owns(session), "hibernate sessions of other users"),
         P::WakeSession(session) => operator(owns(session), "wake sessions of other users"),
+
+        P::ListHomes(owner) => operator(owner.is_some_and(is_user), "list homes of other users"),
+        P::ReadHome(home) | P::DeleteHome(home) => match home.user_id {
+            Some(id) => operator(
+                user().is_some_and(|user| user.id == id),
+                "access homes of other users",
+            ),
+            None if home.state == HomeState::Unknown => operator(false, "access unknown homes"),
+            None => admin(false, "access homes without an owner"),
+        },
+        P::AssignHome => operator(false, "assign homes"),
 
         P::ListAgents => operator(role == Role::Agent, "list agents"),
         P::ReadAgent(id) => operator(is_agent(id), "read other agents"),
@@ -290,7 +310,7 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
         P::DeleteAgent => operator(false, "delete agents"),
 
         P::ReadCommand(command) => {
-            let session = || command.session.as_ref().and_then(|name| state.session(name));
+            let session = || state.session_of(command);
             operator(is_agent(&command.agent), "read commands of other users' sessions")
                 .or_else(|denial| session().filter(|session| owns(session)).map(drop).ok_or(denial))
         }

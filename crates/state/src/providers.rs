@@ -12,7 +12,8 @@ use crate::limits::{MAX_PROVIDERS, MAX_TOKENS, MAX_USERS};
 use crate::outcome::{Applied, Outcome, Rejection, check_limit};
 use crate::policy::{self, Permission};
 use crate::record::{
-    IdentityProvider, ProviderAccount, Quota, Role, Subject, TokenFields, Usage, User, UserFields,
+    AccountFields, IdentityProvider, ProviderAccount, Quota, Role, Subject, TokenFields, Usage, User,
+    UserFields,
 };
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
@@ -117,6 +118,7 @@ fn find_or_prepare(txn: &Txn<'_>, op: &SignIn) -> Result<(User, bool), Rejection
         provider: op.provider.clone(),
         issuer: provider.issuer.clone(),
         subject: op.subject.clone(),
+        optional: AccountFields::default(),
     });
     // Only a new or renamed account needs the search through all users.
     let mut candidates = state.user(&op.name).into_iter().chain(state.users().values());

@@ -3,19 +3,18 @@
 //! The leader proposes it when [`State::needs_prune`] returns true. The retention periods are applied here, in cluster
 //! time. Each operation deletes a limited number of records, which bounds the time to apply it.
 
-use regent_types::{CommandId, SessionName, TokenId};
+use regent_types::{CommandId, HomeId, SessionName, TokenId};
 
+use crate::limits::ENDED_RETENTION_MS;
 use crate::outcome::{Applied, Outcome};
 use crate::policy::Permission;
-use crate::record::{Command, Session, Timestamp};
-use crate::sessions::requests::release_files;
+use crate::record::{Command, Home, Timestamp};
+use crate::sessions::requests::expire;
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
-use crate::tokens;
+use crate::{homes, tokens};
 
-/// Retention of ended sessions and commands, in milliseconds.
-pub const ENDED_RETENTION_MS: u64 = 24 * 3_600_000;
 /// Retention of idempotency keys, in milliseconds.
 pub const IDEMPOTENCY_RETENTION_MS: u64 = 24 * 3_600_000;
 /// Retention of events, in milliseconds. The number of events is limited as well.
@@ -29,6 +28,7 @@ const SLACK_MS: u64 = 60_000;
 enum Expired {
     Command(CommandId),
     Session(SessionName),
+    Home(HomeId),
     IdempotencyKey([u8; 16]),
     Token(TokenId),
     OldestEvent,
@@ -53,7 +53,12 @@ impl State {
         let (key, event) = (self.recorded.oldest(), self.events.first());
         let oldest = [
             command.map(|(at, id)| (at.plus(ENDED_RETENTION_MS), Expired::Command(id))),
-            session.map(|(at, name)| (at.plus(ENDED_RETENTION_MS), Expired::Session(name))),
+            session
+                .and_then(|(_, name)| Some((self.kept_until(self.session(&name)?)?, Expired::Session(name)))),
+            index
+                .home_expiry
+                .get_min()
+                .map(|(at, id)| (*at, Expired::Home(*id))),
             key.map(|(at, key)| (at.plus(IDEMPOTENCY_RETENTION_MS), Expired::IdempotencyKey(key))),
             token.map(|(at, id)| (at, Expired::Token(id))),
             event.map(|(_, event)| (event.at.plus(EVENT_RETENTION_MS), Expired::OldestEvent)),
@@ -72,9 +77,10 @@ pub(crate) fn prune(txn: &mut Txn<'_>) -> Applied {
     {
         match expired {
             Expired::Command(id) => txn.remove::<Command>(EventKind::CommandDeleted, &id, ""),
-            Expired::Session(name) => {
-                release_files(txn, &name, None);
-                txn.remove::<Session>(EventKind::SessionDeleted, &name, "");
+            Expired::Session(name) => expire(txn, &name),
+            Expired::Home(id) => {
+                let home = Home::clone(txn.state().require(&id)?);
+                homes::remove(txn, home);
             }
             Expired::IdempotencyKey(key) => txn.delete_recorded(key),
             Expired::Token(id) => tokens::revoke(txn, &id, "its token has expired"),

@@ -10,6 +10,7 @@
 //! - Exclusive sessions also wait for the longest host timeout.
 //! - All connections are closed. Agents cannot connect until leases are granted again, because a connection can lead.
 //! - Open commands fail, because they may be outdated.
+//! - Homes keep their ids, and their retention begins again.
 //! - API tokens are revoked unless the operator keeps them. Otherwise tokens that were revoked after the backup would
 //!   be valid again.
 //!
@@ -26,12 +27,14 @@ use crate::actor::Actor;
 use crate::leases::queue;
 use crate::meta::{Leadership, Meta};
 use crate::outcome::Outcome;
-use crate::record::{Cluster, Lease, Member, Restored, Role, Subject, User};
+use crate::record::{
+    Cluster, ClusterFields, Lease, Member, MemberFields, Restored, RestoredFields, Role, Subject, User,
+};
 use crate::sessions::{exclusive, hosts};
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
-use crate::{agents, commands, sessions, tokens};
+use crate::{agents, commands, homes, sessions, tokens};
 
 /// Start of [`revision_at`]: 2025-01-01 in milliseconds since the Unix epoch.
 const REVISION_EPOCH_MS: u64 = 1_735_689_600_000;
@@ -134,6 +137,8 @@ impl State {
         state.contribution.begin(state.digest, meta.revision);
         let mut txn = Txn::new(&mut state, &meta, Actor::Node(plan.node));
         set_identity(&mut txn, identity, plan, self.revision);
+        sessions::commands::assume_started(&mut txn);
+        homes::restore(&mut txn);
         end_leases(&mut txn);
         end_connections(&mut txn);
         revoke_host_leases(&mut txn);
@@ -182,6 +187,7 @@ fn set_identity(txn: &mut Txn<'_>, old: &Cluster, plan: &RestorePlan, state_revi
     txn.put_without_event(Cluster {
         id: plan.cluster.clone(),
         feature_level: old.feature_level,
+        optional: ClusterFields::default(),
     });
     let restored = Restored {
         cluster: plan.cluster.clone(),
@@ -190,6 +196,7 @@ fn set_identity(txn: &mut Txn<'_>, old: &Cluster, plan: &RestorePlan, state_revi
         revision: txn.revision(),
         state_revision,
         no_lease_before: (!plan.old_cluster_is_dead).then(|| now.after(LEASE_FREEZE_MS)),
+        optional: RestoredFields::default(),
     };
     txn.put(EventKind::ClusterRestored, restored);
     for id in txn.state().members().clone().keys() {
@@ -204,6 +211,7 @@ fn set_identity(txn: &mut Txn<'_>, old: &Cluster, plan: &RestorePlan, state_revi
         since: now,
         removed_at: None,
         changed: txn.revision(),
+        optional: MemberFields::default(),
     };
     txn.put_with_reason(EventKind::MemberAdded, member, REASON);
 }

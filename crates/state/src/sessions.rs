@@ -14,7 +14,7 @@ mod eviction;
 pub(crate) mod exclusive;
 pub(crate) mod find;
 pub(crate) mod hosts;
-mod lifecycle;
+pub(crate) mod lifecycle;
 pub(crate) mod overdue;
 mod placement;
 mod quota;

@@ -11,15 +11,15 @@ use imbl::{OrdMap, OrdSet};
 
 use regent_types::session::SessionState as StateKind;
 use regent_types::{
-    AgentId, CandidateId, ClusterId, CommandId, Epoch, LeaseName, Principal, Revision, SessionName, TokenId,
-    UserName,
+    AgentId, CandidateId, ClusterId, CommandId, Epoch, HomeId, LeaseName, Principal, Revision, SessionName,
+    TokenId, UserName,
 };
 
 use crate::actor::Identity;
 use crate::event::EventId;
 use crate::outcome::Rejection;
 use crate::record::{
-    ApiToken, Candidate, Cluster, Command, LeasePrefix, Restored, Role, Session, Subject, User,
+    Agent, ApiToken, Candidate, Cluster, Command, LeasePrefix, Restored, Role, Session, Subject, User,
 };
 use crate::sessions::reported::SessionSummary;
 use crate::store::digest::Contribution;
@@ -44,6 +44,8 @@ pub struct State {
     pub(crate) recorded: RecordedResults,
     pub(crate) events: Events,
     pub(crate) events_floor: EventId,
+    /// Highest id that a home has got.
+    pub(crate) last_home: HomeId,
     pub(crate) index: Indexes,
     pub(crate) contribution: Contribution,
     pub(crate) recent: RecentValues,
@@ -82,6 +84,16 @@ impl State {
             });
         }
         Ok(())
+    }
+
+    /// Returns an agent if this connection leads it.
+    pub(crate) fn require_led_by(&self, id: &AgentId, epoch: Epoch) -> Result<&Arc<Agent>, Rejection> {
+        let is_led = |agent: &&Arc<Agent>| {
+            agent
+                .leading()
+                .is_some_and(|connection| connection.epoch == epoch)
+        };
+        self.agent(id).filter(is_led).ok_or(Rejection::Superseded)
     }
 
     /// Returns the difference between revisions and log indexes.
@@ -210,9 +222,22 @@ impl State {
         self.index.queue.get(agent).map_or(0, OrdMap::len)
     }
 
-    /// Returns the commands of a session in queue order, including ended ones.
-    pub fn session_commands(&self, session: &SessionName) -> impl Iterator<Item = &Arc<Command>> {
+    /// Returns the commands of all sessions that have had this name, in queue order, including ended ones.
+    pub fn commands_named(&self, session: &SessionName) -> impl Iterator<Item = &Arc<Command>> {
         self.index.commands_of(session).filter_map(|id| self.command(id))
+    }
+
+    /// Returns the commands of a session in queue order, including ended ones.
+    pub fn session_commands(&self, session: &Session) -> impl Iterator<Item = &Arc<Command>> {
+        let id = session.id;
+        self.commands_named(&session.name)
+            .filter(move |command| command.start.session == id)
+    }
+
+    /// Returns the session of a command, unless its record is gone. A later session of the same name is not returned.
+    pub fn session_of(&self, command: &Command) -> Option<&Arc<Session>> {
+        let session = self.session(command.session.as_ref()?)?;
+        (session.id == command.start.session).then_some(session)
     }
 
     /// Returns the number of open commands of all agents.

@@ -8,7 +8,7 @@ use regent_types::duration::HumanDuration;
 use regent_types::{AgentId, CommandId, Revision, SessionName};
 
 use crate::commands::delivery;
-use crate::operation::{Operation, SessionOperation};
+use crate::operation::{Operation, RequestFields, SessionOperation};
 use crate::record::{Session, SessionState, SessionTimer, Timestamp};
 use crate::sessions::{hosts, overdue};
 use crate::state::State;
@@ -144,7 +144,7 @@ impl Search<'_> {
         let operation = if session.options.is_movable() {
             Operation::MoveSession(request)
         } else {
-            Operation::StopSession(request)
+            Operation::EndSession(request)
         };
         self.push(format!("drain {}", session.name), at, session.changed, operation);
     }
@@ -163,7 +163,7 @@ impl Search<'_> {
             }
             SessionTimer::MaxDuration => {
                 let limit = HumanDuration(options.max_duration.unwrap_or_default());
-                Operation::StopSession(
+                Operation::EndSession(
                     self.request(session, format!("reached its maximum duration of {limit}")),
                 )
             }
@@ -200,6 +200,7 @@ impl Search<'_> {
             command: (self.new_command)(),
             reason,
             if_match: Some(session.changed),
+            optional: RequestFields::default(),
         }
     }
 

@@ -1,5 +1,6 @@
 //! Resources in use, which count against the quota of a user and the capacity of an agent.
 
+use crate::store::optional::optional_fields;
 use regent_types::{AgentId, UserId, UserName};
 use serde::{Deserialize, Serialize};
 
@@ -12,6 +13,14 @@ pub struct Usage {
     pub cpu: u64,
     /// Memory in bytes.
     pub memory: u64,
+    /// Optional fields.
+    pub optional: UsageFields,
+}
+
+optional_fields! {
+    /// Optional fields of [`Usage`].
+    #[derive(Copy)]
+    UsageFields {}
 }
 
 impl Usage {
@@ -22,6 +31,7 @@ impl Usage {
             sessions: self.sessions.saturating_add(other.sessions),
             cpu: self.cpu.saturating_add(other.cpu),
             memory: self.memory.saturating_add(other.memory),
+            optional: UsageFields::default(),
         }
     }
 
@@ -32,6 +42,7 @@ impl Usage {
             sessions: self.sessions.saturating_sub(other.sessions),
             cpu: self.cpu.saturating_sub(other.cpu),
             memory: self.memory.saturating_sub(other.memory),
+            optional: UsageFields::default(),
         }
     }
 }

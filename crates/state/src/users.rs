@@ -10,11 +10,11 @@ use crate::limits::{MAX_LIVE_EACH, MAX_USERS};
 use crate::outcome::{Applied, Outcome, Rejection, check_limit};
 use crate::policy::Permission;
 use crate::record::{Quota, Role, Subject, Usage, User, UserFields};
-use crate::sessions::requests::stop_live;
+use crate::sessions::requests::{Ending, stop_live};
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
-use crate::{commands, leases, tokens};
+use crate::{commands, homes, leases, tokens};
 
 mod audience;
 pub(crate) mod record;
@@ -52,14 +52,14 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateUser) -> Applied {
     Ok(txn.put(EventKind::UserCreated, user).into())
 }
 
-/// Deletes a user with its leases and tokens, and stops its sessions.
+/// Deletes a user with its leases and tokens, and ends its sessions. Its homes are kept for a while.
 pub(crate) fn delete(txn: &mut Txn<'_>, name: &UserName) -> Applied {
     txn.authorize(Permission::DeleteUser)?;
     let user = find(txn, name)?;
     let live = user.used.sessions;
     if live > MAX_LIVE_EACH {
         return Err(Rejection::WrongState(format!(
-            "user {name} has {live} live sessions; stop some first, until at most {MAX_LIVE_EACH} are left"
+            "user {name} has {live} live sessions; delete some first, until at most {MAX_LIVE_EACH} are left"
         )));
     }
     require_other_admin(txn.state(), &user)?;
@@ -70,8 +70,9 @@ pub(crate) fn delete(txn: &mut Txn<'_>, name: &UserName) -> Applied {
         .filter(|session| !session.state.is_ending());
     for session in live.cloned().collect::<Vec<_>>() {
         let command = commands::derived_id(txn);
-        stop_live(txn, &session, &command, why);
+        stop_live(txn, &session, &command, Ending::Keep, why);
     }
+    homes::orphan(txn, &user);
     leases::remove_owner(txn, &Principal::User(name.clone()), why);
     tokens::revoke_all(txn, &Subject::User(name.clone()), |_| true);
     txn.remove::<User>(EventKind::UserDeleted, name, "");

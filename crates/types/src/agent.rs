@@ -37,7 +37,7 @@ pub enum SchedulingState {
     /// Accepts no new sessions. Running sessions continue.
     Cordoned,
     /// Accepts no new sessions. Sessions with `onHostLost: replace` move to other agents. The others continue until they
-    /// end or until the drain deadline, when they are stopped.
+    /// end or until the drain deadline, when they are ended. Their files are kept.
     Draining,
     /// A state of a newer version. Servers never send this value.
     #[serde(skip_deserializing)]
@@ -82,6 +82,7 @@ impl Isolation {
 
 /// Kind of template that a runtime can start, for placement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum TemplateKind {
     /// Templates with a command, which runs a program of the machine.
@@ -90,34 +91,25 @@ pub enum TemplateKind {
     Image,
     /// Templates with `regent` as their command. Requires an image that contains it.
     Regent,
+    /// A kind of a newer version.
+    #[serde(other)]
+    Unknown,
 }
 
-/// Fields in the `metadata` of a registration on which placement depends.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
+/// Abilities of an agent on which placement depends.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "camelCase")]
 pub struct Capabilities {
-    /// Separation of the agent's sessions.
+    /// Separation of the agent's sessions [default: none].
+    #[serde(default, deserialize_with = "lenient::or_unknown")]
     pub isolation: Option<Isolation>,
-    /// Kinds of templates that the agent can start.
+    /// Kinds of templates that the agent can start [default: all].
     pub runs: Option<Vec<TemplateKind>>,
-    /// Time after which the agent's machine counts as lost if the agent is offline.
+    /// Time after which the agent's machine counts as lost if the agent is offline [default: `60s`].
     pub host_timeout: Option<HumanDuration>,
-    /// Name of the storage of its persistent homes. Agents with the same name see the same homes.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    /// Name of the storage of its persistent homes. Agents with the same name see the same homes [default: none].
     pub home_storage: Option<String>,
-}
-
-impl Capabilities {
-    /// Reads the fields from metadata. Ignores invalid values, because metadata is free-form.
-    pub fn of(metadata: &serde_json::Value) -> Self {
-        let known = |kinds: &Vec<_>| kinds.iter().flat_map(TemplateKind::deserialize).collect();
-        Self {
-            isolation: Isolation::deserialize(&metadata["isolation"]).ok(),
-            runs: metadata["runs"].as_array().map(known),
-            host_timeout: HumanDuration::deserialize(&metadata["hostTimeout"]).ok(),
-            home_storage: metadata["homeStorage"].as_str().map(str::to_owned),
-        }
-    }
 }
 
 /// Capacity of an agent. A resource without a limit is not considered when sessions are placed.
@@ -177,11 +169,12 @@ pub struct RegisterAgent {
     /// Like `allowedUsers`, for the members of up to 128 groups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allowed_groups: Option<Vec<String>>,
-    /// Custom JSON of up to 64 KiB. Placement reads `runs`, an array of the kinds of templates that the agent supports
-    /// (`command`, `image`, `regent`), `isolation` (`none`, `sandbox`, `container`), `hostTimeout` (a duration, by default
-    /// `60s`) and `homeStorage` (a name).
+    /// Custom JSON of up to 64 KiB.
     #[serde(default)]
     pub metadata: serde_json::Value,
+    /// Abilities on which placement depends. Only an agent itself sends them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub capabilities: Option<Capabilities>,
 }
 
 /// Body of `POST /agents/{id}/drain`.

@@ -12,11 +12,11 @@ use serde::{Deserialize, Serialize};
 use crate::agent::Capacity;
 use crate::lenient;
 use crate::stream::{StreamId, StreamTarget};
-use crate::{ClusterId, Epoch, FencingToken, LeaseName, NodeId, ReplicaName, SessionName};
+use crate::{ClusterId, Epoch, FencingToken, LeaseName, NodeId, ReplicaName, SessionName, StartId};
 
-pub use command::{CommandFrame, Exclusive, SessionTarget, StartSession, StopSession};
+pub use command::{CommandFrame, Exclusive, RemoveHome, SessionTarget, StartSession, StopSession};
 pub use parse::{Envelope, FrameError};
-pub use report::{Ack, Complete, Exit, FailedFrame, Progress, SessionReport};
+pub use report::{Ack, Complete, Exit, FailedFrame, HomeReport, Homes, Progress, SessionReport};
 
 /// Version of the protocol that this crate implements.
 pub const PROTOCOL: u32 = 3;
@@ -73,6 +73,8 @@ pub enum AgentFrame {
     Failed(FailedFrame),
     /// The state of a session changed without a command, for example because its program exited.
     Status(SessionReport),
+    /// Homes of the agent. The leader sends all of them after `welcome`, in as many frames as it needs.
+    Homes(Homes),
     /// Requests a lease and waits for it in the queue.
     LeaseCampaign(LeaseCampaignFrame),
     /// Renews a lease.
@@ -174,8 +176,8 @@ pub struct StreamOpenFrame {
     pub stream_id: StreamId,
     /// Session that the stream connects to.
     pub session_id: SessionName,
-    /// Generation of the session.
-    pub generation: u64,
+    /// Start of the session.
+    pub start_id: StartId,
     /// Part of the session that the stream connects to.
     pub target: StreamTarget,
     /// Base URL of the node that waits for the stream. If the agent cannot reach it, any other node relays the stream.

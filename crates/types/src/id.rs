@@ -176,6 +176,16 @@ text_id!(
     |t| is_word(t, 63) && !t.ends_with(['.', '_', '-']) && !t.bytes().any(|b| b.is_ascii_uppercase())
 );
 text_id!(
+    /// Name of a home, unique for its user: 1 to 63 lower-case letters, digits, `.`, `_` or `-`. Names that the cluster
+    /// chooses end with `~` and the id of the home.
+    HomeName, "home name",
+    "1 to 63 lower-case letters, digits, `.`, `_` or `-`, beginning and ending with a letter or digit",
+    |t| {
+        let (base, id) = t.split_once('~').unwrap_or((t, "0"));
+        TemplateName::new(base).is_ok() && id.parse::<u64>().is_ok_and(|number| number.to_string() == id)
+    }
+);
+text_id!(
     /// Name of a user: 1 to 128 letters, digits, `.`, `_`, `@`, `+` or `-`, beginning with a letter or digit.
     UserName, "user name",
     "1 to 128 letters, digits, `.`, `_`, `@`, `+` or `-`, beginning with a letter or digit",
@@ -256,6 +266,14 @@ number_id!(
     UserId
 );
 number_id!(
+    /// Id of a session: the revision at which it was created. Unlike the name, it is never reused.
+    SessionId
+);
+number_id!(
+    /// Id of a home: the revision at which it was created, or the next number that no home has had. It is never reused.
+    HomeId
+);
+number_id!(
     /// Position of a change in the Raft log. Revisions only increase, also across restores, and stay below 2^53, so
     /// that JavaScript can represent them.
     Revision
@@ -270,6 +288,84 @@ number_id!(
     /// epoch are rejected.
     Epoch
 );
+
+/// Id of one start of a session, written as `SESSION-REVISION`. It is never reused, and a later start has a greater id,
+/// also if it belongs to another session or follows a restore.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub struct StartId {
+    /// Revision of the entry that started the session. The program gets it as its fencing token.
+    pub revision: Revision,
+    /// Session that was started.
+    pub session: SessionId,
+}
+
+impl StartId {
+    /// Returns the id of the start of this session at this revision.
+    pub const fn new(session: u64, revision: u64) -> Self {
+        Self {
+            revision: Revision(revision),
+            session: SessionId(session),
+        }
+    }
+}
+
+impl fmt::Display for StartId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}", self.session, self.revision)
+    }
+}
+
+impl FromStr for StartId {
+    type Err = std::num::ParseIntError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (session, revision) = text.split_once('-').unwrap_or((text, ""));
+        Ok(Self {
+            revision: revision.parse()?,
+            session: session.parse()?,
+        })
+    }
+}
+
+impl Serialize for StartId {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if serializer.is_human_readable() {
+            serializer.collect_str(self)
+        } else {
+            (self.session, self.revision).serialize(serializer)
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for StartId {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        if deserializer.is_human_readable() {
+            let text = String::deserialize(deserializer)?;
+            text.parse().map_err(de::Error::custom)
+        } else {
+            Deserialize::deserialize(deserializer).map(|(session, revision)| Self { revision, session })
+        }
+    }
+}
+
+impl HomeName {
+    /// Returns the name that the cluster gives to a home. `base` is a name of a session, template or home.
+    pub fn generated(base: &str, id: HomeId) -> Self {
+        let base = base.split_once('~').map_or(base, |(base, _)| base);
+        Self(format!("{base}~{id}").into())
+    }
+
+    /// Returns the id in a name that the cluster has chosen.
+    pub fn id(&self) -> Option<HomeId> {
+        self.0.split_once('~')?.1.parse().ok()
+    }
+}
+
+impl From<&TemplateName> for HomeName {
+    fn from(template: &TemplateName) -> Self {
+        Self(template.0.clone())
+    }
+}
 
 impl LeaseName {
     /// Returns the lease `agent/{id}`, which the leading replica of an agent holds.

@@ -12,6 +12,7 @@ pub mod duration;
 pub mod event;
 pub mod exec;
 pub mod frame;
+pub mod home;
 pub mod id;
 pub mod image;
 pub mod lease;
@@ -28,8 +29,9 @@ pub mod template;
 pub mod time;
 
 pub use id::{
-    AgentId, CandidateId, ClusterId, CommandId, Epoch, FencingToken, IdError, LeaseName, NodeId, Principal,
-    ProviderName, ReplicaName, Revision, SessionName, TemplateName, TokenId, UserId, UserName,
+    AgentId, CandidateId, ClusterId, CommandId, Epoch, FencingToken, HomeId, HomeName, IdError, LeaseName,
+    NodeId, Principal, ProviderName, ReplicaName, Revision, SessionId, SessionName, StartId, TemplateName,
+    TokenId, UserId, UserName,
 };
 pub use log_time::LogTime;
 pub use problem::{Code, FieldError, Problem};

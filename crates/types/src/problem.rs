@@ -21,6 +21,8 @@ pub enum Code {
     RouteNotFound,
     /// 404: the session does not exist.
     SessionNotFound,
+    /// 404: the home does not exist.
+    HomeNotFound,
     /// 404: the agent does not exist.
     AgentNotFound,
     /// 404: the command does not exist.
@@ -53,6 +55,8 @@ pub enum Code {
     AlreadyExists,
     /// 409: another session has this name.
     SessionExists,
+    /// 409: a session uses the home; the response contains its name in `session`.
+    HomeInUse,
     /// 409: the lease is already held; the response contains its `holder` and `token`.
     LeaseHeld,
     /// 409: the fencing token is no longer valid: the lease expired, was released or was taken away.
@@ -108,6 +112,7 @@ impl Code {
             Self::Forbidden | Self::QuotaExceeded => 403,
             Self::RouteNotFound
             | Self::SessionNotFound
+            | Self::HomeNotFound
             | Self::AgentNotFound
             | Self::CommandNotFound
             | Self::LeaseNotFound
@@ -124,6 +129,7 @@ impl Code {
             Self::WrongState
             | Self::AlreadyExists
             | Self::SessionExists
+            | Self::HomeInUse
             | Self::LeaseHeld
             | Self::LeaseLost => 409,
             Self::Gone => 410,
@@ -153,6 +159,7 @@ impl Code {
             Self::QuotaExceeded => "Quota exceeded",
             Self::RouteNotFound => "No such route",
             Self::SessionNotFound => "No such session",
+            Self::HomeNotFound => "No such home",
             Self::AgentNotFound => "No such agent",
             Self::CommandNotFound => "No such command",
             Self::LeaseNotFound => "No such lease",
@@ -169,6 +176,7 @@ impl Code {
             Self::WrongState => "Wrong state",
             Self::AlreadyExists => "Already exists",
             Self::SessionExists => "Session exists",
+            Self::HomeInUse => "Home in use",
             Self::LeaseHeld => "Lease held",
             Self::LeaseLost => "Lease lost",
             Self::Gone => "Gone",

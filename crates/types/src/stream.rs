@@ -137,9 +137,6 @@ pub struct LogRequest {
     /// Log of the previous start of the session.
     #[serde(default)]
     pub previous: bool,
-    /// Time since the creation of the session, in milliseconds. Older lines are from another session of the same name.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub age_ms: Option<u64>,
 }
 
 /// Program to start in a session.

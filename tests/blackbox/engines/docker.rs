@@ -123,7 +123,12 @@ async fn dev_runs_the_demo_in_docker_and_removes_it() {
             &["volume", "ls"],
             &["network", "ls", "--filter", "type=custom"],
         ] {
-            assert_eq!(engine.docker(&[list, &["--quiet"]].concat()), "", "{list:?}");
+            let left = engine.docker(&[list, &["--quiet"]].concat());
+            // A data folder that is kept also keeps the homes.
+            assert!(
+                left.lines().all(|name| name.starts_with("regent-home-")),
+                "{list:?}: {left}"
+            );
         }
     }
 }

@@ -67,7 +67,7 @@ pub(crate) async fn commands_for_an_offline_agent_are_executed_later(target: &im
         .await;
     let (stopped, hibernated) = sessions.split_at(3);
     for session in stopped {
-        cluster.client.stop_session(&session.name).await.unwrap();
+        cluster.client.delete_session(&session.name).await.unwrap();
     }
     for session in hibernated {
         cluster.client.hibernate_session(&session.name).await.unwrap();
@@ -133,7 +133,7 @@ pub(crate) async fn killed_leader_does_not_cause_duplicate_starts(target: &impl 
     // StreamSpace's failover figure: time from the leader's death to the next completed command, without other load.
     let killed = Instant::now();
     cluster.dev.kill_agent(cluster.leader(&again));
-    cluster.client.stop_session(&sessions[0].name).await.unwrap();
+    cluster.client.delete_session(&sessions[0].name).await.unwrap();
     session_state(&cluster.client, &sessions[0].name, SessionState::Terminated).await;
     eprintln!(
         "stop completed {:?} after the leader was killed",
@@ -280,7 +280,7 @@ pub(crate) async fn run_sessions(cluster: &TestCluster, count: usize) -> Vec<Ses
 /// Stops sessions and checks that nothing is left of them.
 pub(crate) async fn stop_sessions(cluster: &TestCluster, target: &impl Target, sessions: &[Session]) {
     for session in sessions {
-        cluster.client.stop_session(&session.name).await.unwrap();
+        cluster.client.delete_session(&session.name).await.unwrap();
     }
     for session in sessions {
         session_state(&cluster.client, &session.name, SessionState::Terminated).await;

@@ -282,7 +282,7 @@ async fn settle(cluster: &Cluster, records: &Records, violations: &mut Vec<Viola
             .collect();
         for session in &open {
             if session.state != SessionState::Terminating {
-                let _ = client.stop_session(&session.name).await;
+                let _ = client.delete_session(&session.name).await;
             }
         }
         let commands = client

@@ -119,7 +119,7 @@ await sessions/hibernated '.state == "hibernated"'
 session terminated 'persistentHome: true' '.state == "running"'
 write DELETE sessions/terminated
 await sessions/terminated '.state == "terminated"'
-session failed 'template: "full", args: ["echo last words; exit 3"]' '.state == "failed"'
+session failed 'template: "full", home: "second", args: ["echo last words; exit 3"]' '.state == "failed"'
 session pending 'template: "image", whenFull: "queue"' '.state == "pending"'
 
 write PUT lease-prefixes/jobs%2F '{"users": ["admin", "alice"], "agents": ["worker"]}'
@@ -132,7 +132,7 @@ await "commands/$(jq -r .commandId response)" '.status == "failed"'
 kill -9 "$second"
 await users '.code == "no_quorum"'
 "$regent" cluster backup --stale "$out/state.backup"
-for path in users tokens identity-providers templates agents sessions commands leases lease-prefixes; do
+for path in users tokens identity-providers templates agents sessions homes commands leases lease-prefixes; do
     api GET "$path?consistency=stale" | jq --arg path "$path" '{($path): .}'
 done >responses
 api GET cluster | jq '{cluster: {clusterId, formerClusterIds, featureLevel, members: [.members[] | {id, voter, since}]}}' >>responses

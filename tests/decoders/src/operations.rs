@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use regent_state::operation::{AgentConnected, CreateCommand, CreateSession, InitCluster, RegisterAgent};
-use regent_state::record::{Action, AgentFields, Capacity, SessionOptions, WaiterLocation};
+use regent_state::record::{Action, AgentFields, Capacity, CapacityFields, SessionOptions, WaiterLocation};
 use regent_state::{
     Caller, Leadership, Meta, Operation, Request, State, StateDecoder, decode_applied, encode_applied,
 };
@@ -132,6 +132,7 @@ fn requests() -> Vec<Request> {
             max_sessions: Some(10),
             cpu: Some(8_000),
             memory: None,
+            optional: CapacityFields::default(),
         },
         labels: BTreeMap::new(),
         allowed_users: None,
@@ -175,7 +176,7 @@ fn requests() -> Vec<Request> {
         id: CommandId::new("note-1").expect("it is one"),
         agent: agent(),
         session: None,
-        action: Action::Custom("note".to_owned()),
+        action: Action::Custom("note".into()),
         payload: "{}".to_owned(),
         expires_ms: Some(60_000),
     };

@@ -516,7 +516,7 @@ impl Simulation {
                 // A program that exited, or was halted for a move, leaves its files.
                 let has_exited = matches!(found.state, ObservedState::Exited(_));
                 (!has_exited || !session.options.is_exclusive())
-                    .then(|| (config.agent.clone(), found.generation, found.state))
+                    .then(|| (config.agent.clone(), found.start_id, found.state))
             });
             let wanted = match session.state {
                 SessionState::Running { .. } => Some(ObservedState::Running),
@@ -536,7 +536,7 @@ impl Simulation {
                     return Err(Violation::new(SESSION_RECORDS, what));
                 }
             };
-            let wanted = wanted.and_then(|state| Some((session.agent.clone()?, session.generation, state)));
+            let wanted = wanted.and_then(|state| Some((session.agent.clone()?, session.start(), state)));
             if here != wanted {
                 let what = format!(
                     "session {} is {}: {}",

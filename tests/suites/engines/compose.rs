@@ -8,9 +8,9 @@ use regent_harness::docker::Engine;
 use regent_harness::{eventually, require_programs};
 
 use crate::engines::deployment::{
-    ADMIN_TOKEN, assert_session_opens, assert_tls_only, cluster_folder, create_running_session, deploy,
-    group_of, manual_commands, node_flags, register_agent, run_regent, stop_session, wait_for_members,
-    wait_for_voter, wait_until_serving,
+    ADMIN_TOKEN, assert_session_opens, assert_tls_only, cluster_folder, create_running_session,
+    delete_session, deploy, group_of, manual_commands, node_flags, register_agent, run_regent,
+    wait_for_members, wait_for_voter, wait_until_serving,
 };
 use crate::engines::image;
 
@@ -138,7 +138,7 @@ async fn compose_runs_a_cluster_and_removes_it() {
     run_regent(engine, &containers[1], &["session", "get", &session]).unwrap();
     engine.docker(&["start", &containers[0]]);
     wait_until_serving(engine, &containers[0], 3).await;
-    stop_session(engine, &containers[2], &session).await;
+    delete_session(engine, &containers[2], &session).await;
 
     // Replace the certificates with the same command. The nodes load them without a restart.
     cluster_folder(folder.path(), &node_flags());

@@ -9,8 +9,8 @@ use regent_harness::eventually;
 use serde_json::Value;
 
 use crate::engines::deployment::{
-    assert_session_opens, assert_tls_only, cluster_folder, create_running_session, deploy, group_of,
-    node_flags, regent_json, register_agent, run_regent, stop_session, wait_for_members, wait_for_voter,
+    assert_session_opens, assert_tls_only, cluster_folder, create_running_session, delete_session, deploy,
+    group_of, node_flags, regent_json, register_agent, run_regent, wait_for_members, wait_for_voter,
     wait_until_serving, write_secret,
 };
 use crate::engines::image;
@@ -120,7 +120,7 @@ async fn fault_4_swarm_stack_elects_one_leader_after_each_failure() {
     // The Swarm replaces the killed container of a node, and the new one uses the same volume.
     engine.docker(&["kill", &container(&engine, "node-2").await]);
     wait_until_serving(&engine, &node, 3).await;
-    stop_session(&engine, &node, &session).await;
+    delete_session(&engine, &node, &session).await;
 
     // New certificates for one node replace only that node's task.
     let old = container(&engine, "node-2").await;

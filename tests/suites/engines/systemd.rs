@@ -217,7 +217,7 @@ async fn systemd_runs_a_node_and_an_agent() {
         (&session["state"], &session["generation"]),
         (&"running".into(), &1.into())
     );
-    machine.sh(&format!("regent session stop {name}"));
+    machine.sh(&format!("regent session delete {name}"));
     eventually("the process to end", || async {
         machine.run(&program, &[]).is_err().then_some(())
     })

@@ -59,7 +59,7 @@ async fn name_reused(fleet: &Fleet, case: &str, is_deleted: bool) {
         without_agent(fleet, case, &["--host-timeout", "15s"]).await,
         &fleet.client,
     );
-    client.stop_session(&case.parse().unwrap()).await.unwrap();
+    client.delete_session(&case.parse().unwrap()).await.unwrap();
     if is_deleted {
         client.delete_agent(&pair.first.id, true).await.unwrap();
     } else {

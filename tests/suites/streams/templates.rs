@@ -28,16 +28,21 @@ fn cluster() -> Dev {
 }
 
 async fn start(dev: &Dev, template: &str, env: &Value) -> SessionName {
-    let request = serde_json::from_value(json!({ "template": template, "env": env })).unwrap();
+    create(dev, json!({ "template": template, "env": env })).await
+}
+
+async fn create(dev: &Dev, request: Value) -> SessionName {
+    let request = serde_json::from_value(request).unwrap();
     let session = dev.client().create_session(&request).await.unwrap();
     session_state(&dev.client(), &session.name, SessionState::Running)
         .await
         .name
 }
 
-/// Starts a session without isolation, and one in a sandbox.
+/// Starts a session without isolation, and one in a sandbox. The first leaves a persistent home to the second.
 async fn start_both(dev: &mut Dev, template: &str, env: &Value) -> Vec<SessionName> {
-    let mut sessions = vec![start(dev, template, env).await];
+    let first = json!({ "template": template, "env": env, "persistentHome": false });
+    let mut sessions = vec![create(dev, first).await];
     require_sandbox();
     dev.cli_output(&["agent", "cordon", dev.agent_id().as_str()]);
     dev.add_agent("box", &["--isolation", "sandbox"]).await;

@@ -8,10 +8,10 @@ use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use regent_agent_docker::{DockerOptions, DockerRuntime};
 use regent_harness::docker::Engine;
-use regent_runtime::{ContainerSpec, Exit, PortSpec, Runtime, RuntimeEvent, StartSpec, Stop};
+use regent_runtime::{ContainerSpec, Exit, PortSpec, Runtime, RuntimeEvent, StartSpec};
 use regent_types::stream::PortTarget;
 use regent_types::template::ManifestPort;
-use regent_types::{AgentId, ClusterId, FencingToken, SessionName, TemplateName, UserName};
+use regent_types::{AgentId, ClusterId, FencingToken, SessionName, StartId, TemplateName, UserName};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 pub(crate) const GRACE: Duration = Duration::from_secs(10);
@@ -112,7 +112,7 @@ impl<'a> TestAgent<'a> {
 pub(crate) fn spec(agent: &AgentId, session: &str, script: &str) -> StartSpec {
     StartSpec {
         session: SessionName::new(session).unwrap(),
-        generation: 1,
+        start_id: StartId::new(1, 1),
         token: FencingToken(1),
         agent: agent.clone(),
         user: UserName::new("alice").unwrap(),
@@ -125,13 +125,14 @@ pub(crate) fn spec(agent: &AgentId, session: &str, script: &str) -> StartSpec {
         env: BTreeMap::from([("HOME".to_owned(), "/config".to_owned())]),
         cpu_milli: None,
         memory_bytes: None,
-        persistent_home: false,
+        generation: 1,
+        home: regent_runtime::conformance::home(session),
         exclusive: None,
         port: None,
         network: regent_types::template::Network::Outbound,
         hibernate: None,
         container: ContainerSpec::default(),
-        metadata: BTreeMap::from([("colour".to_owned(), "blue".to_owned())]),
+        health_check: None,
     }
 }
 
@@ -157,10 +158,7 @@ pub(crate) fn with_port(spec: StartSpec, port: u16) -> StartSpec {
 }
 
 pub(crate) async fn stop(runtime: &DockerRuntime, spec: &StartSpec) {
-    runtime
-        .stop(&spec.session_ref(), Stop::with_grace(GRACE))
-        .await
-        .unwrap();
+    runtime.stop(&spec.session_ref(), GRACE).await.unwrap();
 }
 
 /// Returns the next event other than progress reports.
@@ -186,7 +184,7 @@ pub(crate) async fn next_exit(events: &mut BoxStream<'static, RuntimeEvent>) -> 
 
 /// Requests `/` from the main port of a session and returns the response body.
 pub(crate) async fn page(runtime: &DockerRuntime, spec: &StartSpec) -> String {
-    let opened = runtime.open(&spec.session, spec.generation, PortTarget(None));
+    let opened = runtime.open(&spec.session, spec.start_id, PortTarget(None));
     let mut stream = opened.await.unwrap();
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n").await.unwrap();
     let mut response = String::new();

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use regent_agent_docker::DockerRuntime;
 use regent_harness::docker::Engine;
-use regent_runtime::{Exit, ObservedState, Runtime as _, RuntimeError, StartSpec, Stop};
+use regent_runtime::{Exit, ObservedState, Runtime as _, RuntimeError, StartSpec};
 use regent_types::{ClusterId, FencingToken};
 
 use crate::agent::{SLEEP, TestAgent, next_exit, spec, stop};
@@ -40,7 +40,7 @@ async fn agents_and_clusters_sharing_an_engine_are_isolated() {
     let mut runtimes = Vec::new();
     for agent in [&own, &other, &another] {
         let runtime = agent.open().await;
-        // All three use the same session name and generation.
+        // All three use the same session name and start.
         let started = runtime.start(&spec(&agent.id, "apart-1", SLEEP)).await.unwrap();
         assert_eq!(runtime.list().await.unwrap(), vec![started]);
         runtimes.push(runtime);
@@ -128,7 +128,7 @@ async fn exit_during_hibernation_is_reported() {
 }
 
 /// A deposed leader passed the fence just before the takeover and created a container. The new leader must find it, and
-/// a start of the same generation must adopt it.
+/// a start of the same start must adopt it.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and Docker"]
 async fn container_of_a_deposed_leader_is_adopted() {
@@ -176,7 +176,7 @@ async fn container_of_a_deposed_leader_is_adopted() {
         engine.docker(&["inspect", "--format", "{{.Name}}", &agent.container("late-1")]),
         name
     );
-    let how = Stop::with_grace(Duration::ZERO);
+    let how = Duration::ZERO;
     new.stop(&newer.session_ref(), how).await.unwrap();
     assert_eq!(agent.leftovers("late-1"), Vec::<String>::new());
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use regent_agent_docker::{DockerOptions, DockerRuntime};
 use regent_harness::docker::Engine;
 use regent_harness::eventually;
-use regent_runtime::{Exit, ObservedState, Runtime as _, RuntimeEvent, StartSpec, Stop};
+use regent_runtime::{Exit, ObservedState, Runtime as _, RuntimeEvent, StartSpec};
 use rustix::process::Signal;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{UnixListener, UnixStream};
@@ -42,7 +42,7 @@ async fn blocked_container_does_not_hide_others() {
     let signal = |signal| regent_harness::send(shim.parse().unwrap(), signal);
     signal(Signal::STOP);
     let ending = stuck.session_ref();
-    let stopping = runtime.stop(&ending, Stop::with_grace(GRACE));
+    let stopping = runtime.stop(&ending, GRACE);
     let looking = async {
         eventually("the engine to block on the container", async || {
             let inspect = ["inspect", "--format", "{{.Id}}", &agent.container("stuck-1")].map(str::to_owned);
@@ -130,13 +130,13 @@ async fn sessions_recover_after_an_engine_restart() {
     let agent = TestAgent::new(&engine, "restarts");
     let runtime = agent.open().await;
     for (n, signal) in ["TERM", "KILL"].into_iter().enumerate() {
-        let generation = u64::try_from(n).unwrap() * 2 + 1;
+        let start_id = u64::try_from(n).unwrap() * 2 + 1;
         let running = StartSpec {
-            generation,
+            start_id: regent_types::StartId::new(1, start_id),
             ..spec(&agent.id, "restarts-1", SLEEP)
         };
         let asleep = StartSpec {
-            generation,
+            start_id: regent_types::StartId::new(1, start_id),
             ..spec(&agent.id, "restarts-2", SLEEP)
         };
         runtime.start(&running).await.unwrap();
@@ -163,9 +163,9 @@ async fn sessions_recover_after_an_engine_restart() {
             [ObservedState::Exited(Exit::Unknown), ObservedState::Hibernated],
             "{signal}: the running session ended with the engine, the hibernated one is unchanged"
         );
-        // The control plane responds by starting the next generation.
+        // The control plane responds by starting the next start.
         let next_one = StartSpec {
-            generation: generation + 1,
+            start_id: regent_types::StartId::new(1, start_id + 1),
             ..running
         };
         assert_eq!(
@@ -208,7 +208,7 @@ async fn sessions_are_missing_after_a_restart_of_the_machine() {
     let listed = runtime.list().await.unwrap();
     assert_eq!(listed[0].state, ObservedState::Exited(Exit::Unknown));
     assert!(matches!(listed[1].state, ObservedState::Exited(exit) if exit != Exit::Unknown));
-    running.generation += 1;
+    running.start_id.revision.0 += 1;
     runtime.start(&running).await.unwrap();
     engine.docker(&["exec", &agent.container("reboots-1"), "ls", "/config/kept"]);
     for spec in [&running, &halted] {

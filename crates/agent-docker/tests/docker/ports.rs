@@ -5,6 +5,7 @@ use regent_harness::docker::Engine;
 use regent_harness::eventually;
 use regent_runtime::{Runtime as _, StartSpec};
 use regent_stream::BoxedDuplex;
+use regent_types::StartId;
 use regent_types::stream::PortTarget;
 use regent_types::template::Network;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -58,7 +59,12 @@ async fn stalled_connections_do_not_affect_a_transfer() {
     let spec = with_port(spec(&agent.id, "transfer-1", script), 8080);
     runtime.start(&spec).await.unwrap();
     let open = async |port| -> BoxedDuplex {
-        let open = async || runtime.open(&spec.session, 1, PortTarget(Some(port))).await.ok();
+        let open = async || {
+            runtime
+                .open(&spec.session, StartId::new(1, 1), PortTarget(Some(port)))
+                .await
+                .ok()
+        };
         eventually("the port", open).await
     };
     let stalled = join_all((0..20).map(|_| open(8081))).await;
@@ -111,7 +117,10 @@ async fn relay_ends_with_its_agent_and_is_replaced_if_killed() {
     assert_eq!(page(&second, &spec).await, "relays-1");
     engine.docker(&["exec", "--user", "65534", &id, "sh", "-c", "kill -KILL -1"]);
     eventually("another relay", async || {
-        second.open(&spec.session, 1, PortTarget(None)).await.ok()
+        second
+            .open(&spec.session, StartId::new(1, 1), PortTarget(None))
+            .await
+            .ok()
     })
     .await;
     let format = r#"{{range .Mounts}}{{if eq .Destination "/.regent"}}{{.Name}}{{end}}{{end}}"#;

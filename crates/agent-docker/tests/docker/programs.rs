@@ -24,7 +24,7 @@ async fn program_starts_once_without_a_working_shell() {
             .into(),
         ..ExecRequest::default()
     };
-    let exec = || runtime.exec(&session.session, session.generation, &request);
+    let exec = || runtime.exec(&session.session, session.start_id, &request);
 
     as_root("rm /bin/sh");
     let program = exec().await.unwrap();
@@ -38,14 +38,14 @@ async fn program_starts_once_without_a_working_shell() {
         env: [("A".to_owned(), "b".to_owned())].into(),
         ..ExecRequest::default()
     };
-    let program = runtime.exec(&session.session, session.generation, &other).await;
+    let program = runtime.exec(&session.session, session.start_id, &other).await;
     let output = program.unwrap().output.map(|piece| piece.unwrap().1.to_vec());
     assert_eq!(output.concat().await, b"/dev b\n");
     // Nothing could kill the program.
     other.timeout = Some("1s".parse().unwrap());
     assert!(
         runtime
-            .exec(&session.session, session.generation, &other)
+            .exec(&session.session, session.start_id, &other)
             .await
             .is_err()
     );

@@ -9,9 +9,7 @@ use regent_harness::docker::OUT_OF_MEMORY_ATTEMPTS;
 use regent_harness::eventually;
 use regent_runtime::{
     ContainerSpec, Exit, HibernateMode, ObservedState, Runtime as _, RuntimeError, RuntimeEvent, StartSpec,
-    Stop,
 };
-use regent_types::UserName;
 use regent_types::template::{ManifestMount, ManifestSecurity};
 
 use crate::agent::{SLEEP, TestAgent, next, next_exit, page, spec, stop, with_port, write};
@@ -38,7 +36,6 @@ async fn container_is_isolated_and_limits_apply() {
     let observed = runtime.start(&spec).await.unwrap();
     assert_eq!(observed.metadata["cpuLimit"], "250m");
     assert_eq!(observed.metadata["memoryLimit"], (64 << 20).to_string());
-    assert_eq!(observed.metadata["colour"], "blue");
     let id = agent.container("confined-1");
     let inside = |script: &str| engine.docker(&["exec", &id, "sh", "-c", script]);
     let status = inside("cat /proc/self/status");
@@ -104,10 +101,7 @@ async fn sessions_of_one_user_reach_each_other_by_name() {
     .await;
     assert_eq!(answer.trim(), "hello from ports-server of alice");
     for spec in [server, client] {
-        runtime
-            .stop(&spec.session_ref(), Stop::with_grace(Duration::ZERO))
-            .await
-            .unwrap();
+        runtime.stop(&spec.session_ref(), Duration::ZERO).await.unwrap();
     }
 }
 
@@ -130,15 +124,15 @@ async fn every_exit_is_reported_with_its_cause() {
         ("ends-code".to_owned(), Exit::Code(3))
     );
 
-    for generation in 1..=OUT_OF_MEMORY_ATTEMPTS {
+    for start_id in 1..=OUT_OF_MEMORY_ATTEMPTS {
         let greedy = StartSpec {
-            generation,
+            start_id: regent_types::StartId::new(1, start_id),
             memory_bytes: Some(16 << 20),
             ..spec(&agent.id, "ends-memory", "exec tail /dev/zero")
         };
         begin(greedy.clone()).await;
         let (name, exit) = next_exit(&mut events).await;
-        if exit != Exit::Signal(9) || generation == OUT_OF_MEMORY_ATTEMPTS {
+        if exit != Exit::Signal(9) || start_id == OUT_OF_MEMORY_ATTEMPTS {
             assert_eq!((name.as_str(), exit), ("ends-memory", Exit::OutOfMemory));
             break;
         }
@@ -190,68 +184,6 @@ async fn every_exit_is_reported_with_its_cause() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and Docker"]
-async fn persistent_home_survives_sessions_until_it_is_deleted() {
-    let engine = &Engine::start();
-    let agent = TestAgent::new(engine, "homes");
-    let runtime = agent.open().await;
-    let writes = "echo kept >> /config/file; cat /config/file > /tmp/seen; exec sleep 1000";
-    let home = |session: &str, user: &str, persistent_home| StartSpec {
-        user: UserName::new(user).unwrap(),
-        persistent_home,
-        ..spec(&agent.id, session, writes)
-    };
-    let lines = |session: &str| {
-        let id = agent.container(session);
-        let script = "until [ -e /tmp/seen ]; do sleep 0.1; done; wc -l < /config/file";
-        engine.docker(&["exec", &id, "sh", "-c", script])
-    };
-    let end = async |spec: &StartSpec, delete_home| {
-        let how = Stop {
-            grace: Duration::ZERO,
-            delete_home,
-        };
-        runtime.stop(&spec.session_ref(), how).await.unwrap();
-        assert_eq!(agent.leftovers(spec.session.as_str()), Vec::<String>::new());
-    };
-    // Sessions of the same user and template share a home. A user name with special characters has its own home; in
-    // StreamSpace it broke the start (fault 17).
-    for (n, user, expected) in [
-        (1, "alice", "1"),
-        (2, "alice", "2"),
-        (3, "Alice@example.org", "1"),
-    ] {
-        let spec = home(&format!("home-{n}"), user, true);
-        runtime.start(&spec).await.unwrap();
-        assert_eq!(lines(&format!("home-{n}")), expected, "{user}");
-        end(&spec, false).await;
-    }
-    // Without a persistent home, a stop deletes the files.
-    for _ in 0..2 {
-        let spec = home("home-4", "alice", false);
-        runtime.start(&spec).await.unwrap();
-        assert_eq!(lines("home-4"), "1");
-        end(&spec, false).await;
-    }
-    // A home is deleted on request, unless another session uses it.
-    let [first, second] = ["home-5", "home-6"].map(|name| home(name, "alice", true));
-    runtime.start(&first).await.unwrap();
-    runtime.start(&second).await.unwrap();
-    end(&first, true).await;
-    runtime.start(&first).await.unwrap();
-    assert_ne!(
-        lines("home-5"),
-        "1",
-        "the home was deleted while another session used it"
-    );
-    end(&first, false).await;
-    end(&second, true).await;
-    runtime.start(&first).await.unwrap();
-    assert_eq!(lines("home-5"), "1");
-    end(&first, true).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs root and Docker"]
 async fn hibernation_keeps_files_and_pause_keeps_memory() {
     let engine = &Engine::start();
     let agent = TestAgent::new(engine, "sleeps");
@@ -289,6 +221,7 @@ async fn hibernation_keeps_files_and_pause_keeps_memory() {
         );
         stop(&runtime, &spec).await;
         assert_eq!(agent.leftovers("sleeps-1"), Vec::<String>::new());
+        runtime.remove_home(spec.home.id, spec.token).await.unwrap();
     }
 }
 
@@ -355,10 +288,7 @@ async fn start_waits_for_health_check_and_failures_are_reported() {
         }
     };
     println!("{reason}");
-    runtime
-        .stop(&spec.session_ref(), Stop::with_grace(Duration::ZERO))
-        .await
-        .unwrap();
+    runtime.stop(&spec.session_ref(), Duration::ZERO).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

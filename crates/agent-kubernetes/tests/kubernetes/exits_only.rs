@@ -8,8 +8,7 @@ use futures::stream::BoxStream;
 use regent_agent_kubernetes::KubernetesRuntime;
 use regent_runtime::exec::{LogStream, StartedProgram};
 use regent_runtime::{
-    Generation, Observed, Runtime, RuntimeError, RuntimeEvent, RuntimeKind, SessionRef, StartSpec, Stop,
-    TemplateKind,
+    Observed, Runtime, RuntimeError, RuntimeEvent, RuntimeKind, SessionRef, StartId, StartSpec, TemplateKind,
 };
 use regent_stream::BoxedDuplex;
 use regent_types::agent::Isolation;
@@ -54,7 +53,19 @@ impl Runtime for ExitsOnly {
         self.0.start(spec)
     }
 
-    fn stop<'a>(&'a self, session: &'a SessionRef, how: Stop) -> BoxFuture<'a, Result<(), RuntimeError>> {
+    fn homes(&self) -> BoxFuture<'_, Result<Vec<regent_runtime::HomeReport>, RuntimeError>> {
+        self.0.homes()
+    }
+
+    fn remove_home(
+        &self,
+        home: regent_types::HomeId,
+        token: FencingToken,
+    ) -> BoxFuture<'_, Result<(), RuntimeError>> {
+        self.0.remove_home(home, token)
+    }
+
+    fn stop<'a>(&'a self, session: &'a SessionRef, how: Duration) -> BoxFuture<'a, Result<(), RuntimeError>> {
         self.0.stop(session, how)
     }
 
@@ -81,19 +92,19 @@ impl Runtime for ExitsOnly {
     fn open<'a>(
         &'a self,
         session: &'a SessionName,
-        generation: Generation,
+        start_id: StartId,
         target: PortTarget,
     ) -> BoxFuture<'a, Result<BoxedDuplex, RuntimeError>> {
-        self.0.open(session, generation, target)
+        self.0.open(session, start_id, target)
     }
 
     fn logs<'a>(
         &'a self,
         session: &'a SessionName,
-        generation: Generation,
+        start_id: StartId,
         request: &'a LogRequest,
     ) -> BoxFuture<'a, Result<LogStream, RuntimeError>> {
-        self.0.logs(session, generation, request)
+        self.0.logs(session, start_id, request)
     }
 
     fn loses_log_in_hibernation(&self) -> bool {
@@ -103,26 +114,26 @@ impl Runtime for ExitsOnly {
     fn file_program<'a>(
         &'a self,
         session: &'a SessionName,
-        generation: Generation,
+        start_id: StartId,
     ) -> BoxFuture<'a, Result<Vec<String>, RuntimeError>> {
-        self.0.file_program(session, generation)
+        self.0.file_program(session, start_id)
     }
 
     fn exec<'a>(
         &'a self,
         session: &'a SessionName,
-        generation: Generation,
+        start_id: StartId,
         request: &'a ExecRequest,
     ) -> BoxFuture<'a, Result<StartedProgram, RuntimeError>> {
-        self.0.exec(session, generation, request)
+        self.0.exec(session, start_id, request)
     }
 
     fn usage<'a>(
         &'a self,
         session: &'a SessionName,
-        generation: Generation,
+        start_id: StartId,
     ) -> BoxFuture<'a, Result<SessionUsage, RuntimeError>> {
-        self.0.usage(session, generation)
+        self.0.usage(session, start_id)
     }
 
     fn watch(&self) -> BoxStream<'static, RuntimeEvent> {

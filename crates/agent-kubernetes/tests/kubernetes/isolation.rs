@@ -213,7 +213,7 @@ fn server(name: &str) -> StartSpec {
 
 async fn assert_port_opens(runtime: &KubernetesRuntime, server: &StartSpec) {
     let stream = runtime
-        .open(&server.session, server.generation, PortTarget(None))
+        .open(&server.session, server.start_id, PortTarget(None))
         .await;
     let mut greeting = [0; 4];
     stream.unwrap().read_exact(&mut greeting).await.unwrap();

@@ -20,10 +20,10 @@ use kube::{Client, Config, Resource, ResourceExt};
 use regent_agent_kubernetes::{KubernetesOptions, KubernetesRuntime};
 use regent_harness::eventually;
 use regent_runtime::exec::StartedProgram;
-use regent_runtime::{ContainerSpec, PortSpec, Runtime as _, RuntimeEvent, StartSpec, Stop};
+use regent_runtime::{ContainerSpec, PortSpec, Runtime as _, RuntimeEvent, StartSpec};
 use regent_types::stream::ExecRequest;
 use regent_types::template::ManifestPort;
-use regent_types::{AgentId, ClusterId, FencingToken, SessionName, TemplateName, UserName};
+use regent_types::{AgentId, ClusterId, FencingToken, SessionName, StartId, TemplateName, UserName};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -40,11 +40,8 @@ pub(crate) const SERVE_PORTS: &str = "trap 'exit 0' TERM; nc -ll -p 8080 -e sh -
 pub(crate) const AGENT: &str = include_str!("../../../../deploy/kubernetes/agent.yaml");
 const ACCOUNT: &str = "regent-agent";
 
-/// Grace period of a stop that keeps the home.
-pub(crate) const GRACE: Stop = Stop {
-    grace: Duration::from_secs(10),
-    delete_home: false,
-};
+/// Grace period of a stop.
+pub(crate) const GRACE: Duration = Duration::from_secs(10);
 
 static NAMESPACES: AtomicU32 = AtomicU32::new(0);
 
@@ -266,8 +263,9 @@ pub(crate) fn session(name: &str) -> SessionName {
 /// Returns a start request for a session that runs a shell script.
 pub(crate) fn shell(name: SessionName, line: &str) -> StartSpec {
     StartSpec {
+        home: regent_runtime::conformance::home(name.as_str()),
         session: name,
-        generation: 1,
+        start_id: StartId::new(1, 1),
         token: FencingToken(7),
         agent: agent_id(),
         user: UserName::new("alice").unwrap(),
@@ -279,13 +277,13 @@ pub(crate) fn shell(name: SessionName, line: &str) -> StartSpec {
         env: BTreeMap::new(),
         cpu_milli: None,
         memory_bytes: Some(32 << 20),
-        persistent_home: false,
+        generation: 1,
         exclusive: None,
         port: None,
         network: regent_types::template::Network::Outbound,
         hibernate: None,
         container: ContainerSpec::default(),
-        metadata: BTreeMap::new(),
+        health_check: None,
     }
 }
 
@@ -312,7 +310,7 @@ pub(crate) async fn exec(runtime: &KubernetesRuntime, spec: &StartSpec, script: 
         ..ExecRequest::default()
     };
     runtime
-        .exec(&spec.session, spec.generation, &request)
+        .exec(&spec.session, spec.start_id, &request)
         .await
         .unwrap()
 }

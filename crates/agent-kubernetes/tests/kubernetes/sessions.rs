@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::Deployment;
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Service};
+use k8s_openapi::api::core::v1::{Pod, Service};
 use kube::ResourceExt as _;
 use kube::api::{DeleteParams, ListParams};
 use regent_agent_kubernetes::KubernetesOptions;
 use regent_harness::docker::OUT_OF_MEMORY_ATTEMPTS;
 use regent_harness::eventually;
-use regent_runtime::{Exit, ObservedState, Runtime as _, RuntimeError, RuntimeEvent, StartSpec, Stop};
+use regent_runtime::{Exit, ObservedState, Runtime as _, RuntimeError, RuntimeEvent, StartSpec};
 use regent_types::stream::PortTarget;
-use regent_types::{SessionName, UserName};
+use regent_types::{SessionName, StartId};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::namespace::{EVENT_TIMEOUT, GRACE, SLEEP, TestNamespace, event, session, shell, with_port};
@@ -27,11 +27,11 @@ async fn exit_cause_is_reported_and_stored() {
         session("out-of-memory"),
         r#"x=0123456789abcdef; while :; do x="$x$x"; done"#,
     );
-    for generation in 1..=OUT_OF_MEMORY_ATTEMPTS {
-        greedy.generation = generation;
+    for start_id in 1..=OUT_OF_MEMORY_ATTEMPTS {
+        greedy.start_id = StartId::new(1, start_id);
         runtime.start(&greedy).await.unwrap();
         let exit = exit_of(&mut events, &greedy).await;
-        if exit != Exit::Signal(9) || generation == OUT_OF_MEMORY_ATTEMPTS {
+        if exit != Exit::Signal(9) || start_id == OUT_OF_MEMORY_ATTEMPTS {
             assert_eq!(exit, Exit::OutOfMemory);
             break;
         }
@@ -96,10 +96,10 @@ async fn exit_of(events: &mut futures::stream::BoxStream<'static, RuntimeEvent>,
     event(events, |event| match event {
         RuntimeEvent::Exited {
             session,
-            generation,
+            start_id,
             exit,
             ..
-        } if (session, *generation) == (&wanted.session, wanted.generation) => Some(*exit),
+        } if (session, *start_id) == (&wanted.session, wanted.start_id) => Some(*exit),
         _ => None,
     })
     .await
@@ -188,66 +188,15 @@ async fn deleted_pod_is_replaced_and_deleted_deployment_reported() {
         "an earlier exit was reported"
     );
     assert!(runtime.list().await.unwrap().is_empty());
-    // The next start removes what is left of the old generation.
+    // The next start removes what is left of the old start.
     let again = StartSpec {
-        generation: 2,
+        start_id: StartId::new(1, 2),
         ..spec
     };
     runtime.start(&again).await.unwrap();
     assert_eq!(namespace.all::<Pod>().await.len(), 1);
     runtime.stop(&again.session_ref(), GRACE).await.unwrap();
     assert_eq!(namespace.leftovers(&again.session).await, Vec::<String>::new());
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
-async fn persistent_home_survives_sessions_until_it_is_deleted() {
-    let namespace = TestNamespace::new("home").await;
-    let runtime = namespace.open().await;
-    let mut events = runtime.watch();
-    let mut spec = StartSpec {
-        persistent_home: true,
-        user: UserName::new("A.very_odd+Name@Example.COM").unwrap(),
-        ..shell(session("0-begins-with-a-digit"), "")
-    };
-    for (generation, delete_home, code) in [(1, false, 4), (2, true, 3), (3, true, 4)] {
-        spec.generation = generation;
-        // Kubernetes may restart the container before the runtime sees the exit. The script then exits with the same
-        // code.
-        let before = generation - 1;
-        let line =
-            format!("touch /config/{generation} || exit 5; test -f /config/{before} && exit 3; exit 4");
-        spec.args = vec!["-c".to_owned(), line];
-        runtime.start(&spec).await.unwrap();
-        assert_eq!(exit_of(&mut events, &spec).await, Exit::Code(code));
-        runtime
-            .stop(&spec.session_ref(), Stop { delete_home, ..GRACE })
-            .await
-            .unwrap();
-        assert_eq!(namespace.leftovers(&spec.session).await, Vec::<String>::new());
-        let homes = namespace.all::<PersistentVolumeClaim>().await.len();
-        assert_eq!(homes, usize::from(!delete_home));
-    }
-
-    // A home that another session uses is not deleted.
-    let one = StartSpec {
-        generation: 4,
-        ..spec.clone()
-    };
-    let other = StartSpec {
-        session: session("other"),
-        ..one.clone()
-    };
-    runtime.start(&one).await.unwrap();
-    runtime.start(&other).await.unwrap();
-    for (spec, homes) in [(one, 1), (other, 0)] {
-        let how = Stop {
-            delete_home: true,
-            ..GRACE
-        };
-        runtime.stop(&spec.session_ref(), how).await.unwrap();
-        assert_eq!(namespace.all::<PersistentVolumeClaim>().await.len(), homes);
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -325,7 +274,7 @@ async fn program_on_loopback_is_reached_through_the_api_server() {
     runtime.start(&spec).await.unwrap();
     let mut stream = eventually("a forwarded connection", async || {
         let target = PortTarget(Some(8080));
-        runtime.open(&spec.session, spec.generation, target).await.ok()
+        runtime.open(&spec.session, spec.start_id, target).await.ok()
     })
     .await;
     // Forwarded connections may be silent for longer than the timeout of other requests.
@@ -350,9 +299,7 @@ async fn forwarded_port_carries_both_directions_at_once() {
     let echo = shell(session("echo"), "exec nc -ll -p 8080 -e cat");
     let spec = with_port(echo, 8080, EVENT_TIMEOUT);
     runtime.start(&spec).await.unwrap();
-    let stream = runtime
-        .open(&spec.session, spec.generation, PortTarget(None))
-        .await;
+    let stream = runtime.open(&spec.session, spec.start_id, PortTarget(None)).await;
     let (reader, mut writer) = tokio::io::split(stream.unwrap());
     let send = async { tokio::io::copy(&mut tokio::io::repeat(7).take(SIZE), &mut writer).await };
     let receive = async { tokio::io::copy(&mut reader.take(SIZE), &mut tokio::io::sink()).await };

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::Deployment;
-use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolumeClaim, Service};
+use k8s_openapi::api::core::v1::{ConfigMap, Service};
 use kube::ResourceExt as _;
 use kube::api::{DeleteParams, Patch, PatchParams};
 use regent_agent_kubernetes::KubernetesRuntime;
@@ -19,10 +19,7 @@ use crate::namespace::{GRACE, SLEEP, TestNamespace, event, session, shell};
 async fn takeover_marks_objects_and_fences_the_old_leader() {
     let namespace = TestNamespace::new("takeover").await;
     let before = namespace.open().await;
-    let mut spec = StartSpec {
-        persistent_home: true,
-        ..shell(session("with-home"), SLEEP)
-    };
+    let mut spec = shell(session("with-port"), SLEEP);
     spec.port = Some(PortSpec {
         container_port: Some(8080),
         ready_timeout: Duration::ZERO,
@@ -38,8 +35,7 @@ async fn takeover_marks_objects_and_fences_the_old_leader() {
     let mut tokens = Vec::new();
     tokens.extend(tokens_of(&namespace.all::<Deployment>().await));
     tokens.extend(tokens_of(&namespace.all::<Service>().await));
-    tokens.extend(tokens_of(&namespace.all::<PersistentVolumeClaim>().await));
-    assert_eq!(tokens, ["9"; 5], "two Deployments, a Service and two homes");
+    assert_eq!(tokens, ["9"; 3], "two Deployments and a Service");
     for deployment in read {
         let late = Patch::Merge(json!({
             "metadata": { "resourceVersion": deployment.metadata.resource_version }, "spec": { "replicas": 0 },

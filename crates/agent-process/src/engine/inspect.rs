@@ -2,11 +2,12 @@
 //!
 //! Invariant: a session runs exactly as long as its shim. Nothing that the session's own processes control is read.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::Ipv4Addr;
 
 use regent_runtime::lifeline::ProcessId;
-use regent_runtime::{Exit, Generation, HibernateMode, Observed, ObservedState, RuntimeError};
+use regent_runtime::{Exit, HibernateMode, Observed, ObservedState, RuntimeError, StartId};
 use regent_types::SessionName;
 
 use crate::engine::{Engine, io_error};
@@ -65,17 +66,17 @@ impl Engine {
         }))
     }
 
-    /// Inspects a session that must exist in this generation.
+    /// Inspects a session that must exist in this start.
     pub(crate) fn inspect_existing(
         &self,
         session: &SessionName,
-        requested: Generation,
+        requested: StartId,
     ) -> Result<Inspection, RuntimeError> {
         let Some(inspection) = self.inspect(&self.layout.session(session))? else {
             let session = session.clone();
             return Err(RuntimeError::NotFound { session });
         };
-        RuntimeError::check_generation(session, inspection.observed.generation, requested)?;
+        RuntimeError::check_start(session, inspection.observed.start_id, requested)?;
         Ok(inspection)
     }
 
@@ -104,7 +105,7 @@ pub(crate) fn describe(
     folder: &SessionFolder,
 ) -> Observed {
     let spec = &launch.spec;
-    let mut metadata = spec.metadata.clone();
+    let mut metadata = BTreeMap::new();
     metadata.insert("log".to_owned(), folder.log_file().to_string_lossy().into_owned());
     if let Some(running) = running {
         metadata.extend(cgroup::describe_limits(spec, &running.cgroups));
@@ -115,7 +116,8 @@ pub(crate) fn describe(
         .map_or(Ipv4Addr::LOCALHOST, |_| sandbox::ADDRESS);
     Observed {
         session: spec.session.clone(),
-        generation: spec.generation,
+        start_id: spec.start_id,
+        notes: spec.notes(),
         token: spec.token,
         state,
         pid: running.map(|running| running.program.pid),

@@ -46,12 +46,13 @@ impl Engine {
         if let Err(reason) = self.check(spec) {
             return Err(RuntimeError::InvalidSpec { session, reason });
         }
+        let (home, owner) = self.open_home(spec)?;
         let user = self
             .sandboxes
             .as_ref()
-            .map(|sandboxes| sandboxes.user(&self.layout, &spec.home_owner()));
+            .map(|sandboxes| sandboxes.user(&self.layout, &owner));
         let user = user.transpose().map_err(failed("cannot assign a Unix user"));
-        let (running, child) = match user.and_then(|user| self.start_shim(spec, folder, user)) {
+        let (running, child) = match user.and_then(|user| self.start_shim(spec, folder, home, user)) {
             Ok(started) => started,
             Err(Failure {
                 reason,
@@ -59,7 +60,7 @@ impl Engine {
             }) => return Err(RuntimeError::InvalidSpec { session, reason }),
             Err(Failure { reason, .. }) => return Err(RuntimeError::StartFailed { session, reason }),
         };
-        tracing::info!(%session, generation = spec.generation, pid = running.program.pid, "session started");
+        tracing::info!(%session, start = %spec.start_id, pid = running.program.pid, "session started");
         Ok(LaunchedSession {
             observed: describe(&running.launch, Some(&running), ObservedState::Running, folder),
             shim: Some(running.launch.shim),
@@ -91,12 +92,13 @@ impl Engine {
         &self,
         spec: &StartSpec,
         folder: &SessionFolder,
+        home: PathBuf,
         user: Option<User>,
     ) -> Result<(ProcessRecord, Child), Failure> {
         let (channel, mut child) = self.spawn_shim(folder).map_err(failed("cannot start the shim"))?;
         let shim = ProcessId::of(child.id()).map_err(failed("cannot start the shim"));
         let started = shim.and_then(|shim| {
-            self.prepare(spec, folder, shim, user)
+            self.prepare(spec, folder, home, shim, user)
                 .map_err(failed("cannot prepare the session's folder"))?;
             let reply =
                 channel::send(&channel, &Reply::Done, &[]).and_then(|()| channel::receive::<Reply>(&channel));
@@ -136,21 +138,11 @@ impl Engine {
         &self,
         spec: &StartSpec,
         folder: &SessionFolder,
+        home: PathBuf,
         shim: ProcessId,
         user: Option<User>,
     ) -> io::Result<()> {
-        // Another session cannot delete the home folder between its creation and the launch record.
-        let _lock = spec
-            .persistent_home
-            .then(|| self.layout.lock_homes(&spec.home_owner()))
-            .transpose()?;
-        let home = if spec.persistent_home {
-            self.layout.home(&spec.home_owner(), &spec.template)
-        } else {
-            folder.home()
-        };
         private_folder(&folder.path)?;
-        private_folder(&home)?;
         // An earlier session may have closed the folder.
         fs::set_permissions(&home, Permissions::from_mode(0o700))?;
         // A process record tells that this start is complete.

@@ -23,9 +23,9 @@ use regent_harness::{eventually, require_programs};
 use regent_runtime::lifeline::{Lifeline, ProcessId};
 use regent_runtime::{
     ContainerSpec, Exit, ObservedState, PortSpec, Runtime, RuntimeError, RuntimeEvent, SessionRef, StartSpec,
-    Stop, conformance,
+    conformance,
 };
-use regent_types::{AgentId, FencingToken, SessionName, TemplateName, UserName};
+use regent_types::{AgentId, FencingToken, SessionName, StartId, TemplateName, UserName};
 
 const GRACE: Duration = Duration::from_secs(20);
 
@@ -49,7 +49,7 @@ fn regent() -> PathBuf {
 fn spec(session: &str, script: &str) -> StartSpec {
     StartSpec {
         session: SessionName::new(session).unwrap(),
-        generation: 1,
+        start_id: StartId::new(1, 1),
         token: FencingToken(1),
         agent: AgentId::new("test").unwrap(),
         user: UserName::new("alice").unwrap(),
@@ -61,14 +61,21 @@ fn spec(session: &str, script: &str) -> StartSpec {
         env: BTreeMap::new(),
         cpu_milli: None,
         memory_bytes: None,
-        persistent_home: false,
+        generation: 1,
+        home: conformance::home(session),
         exclusive: None,
         port: None,
         network: regent_types::template::Network::Outbound,
         hibernate: None,
         container: ContainerSpec::default(),
-        metadata: BTreeMap::from([("colour".to_owned(), "blue".to_owned())]),
+        health_check: None,
     }
+}
+
+fn open(options: ProcessOptions) -> ProcessRuntime {
+    let runtime = ProcessRuntime::open(options).unwrap();
+    runtime.set_cluster(&"c1".parse().unwrap());
+    runtime
 }
 
 /// Data folder of a test. Dropping it kills all its processes.
@@ -102,11 +109,16 @@ impl Data {
     }
 
     fn open(&self) -> ProcessRuntime {
-        ProcessRuntime::open(self.options()).unwrap()
+        open(self.options())
     }
 
     fn session(&self, session: &str) -> PathBuf {
         self.path().join("sessions").join(session)
+    }
+
+    fn home(&self, session: &str) -> PathBuf {
+        self.path()
+            .join(format!("temporary/alice.1/{}-c1", conformance::home(session).id))
     }
 
     fn shim(&self, session: &str) -> ProcessId {
@@ -116,7 +128,7 @@ impl Data {
     }
 
     fn processes(&self) -> Vec<u32> {
-        marked(self.session("").to_str().unwrap())
+        marked(self.path().to_str().unwrap())
     }
 
     async fn wait_for_empty_trash(&self) {
@@ -205,8 +217,9 @@ impl conformance::Target for Data {
 
     fn leftovers<'a>(&'a self, session: &'a SessionName) -> BoxFuture<'a, Vec<String>> {
         let folder = self.session(session.as_str());
-        let mut left: Vec<String> = marked(folder.to_str().unwrap())
+        let mut left: Vec<String> = [folder.clone(), self.home(session.as_str())]
             .iter()
+            .flat_map(|path| marked(path.to_str().unwrap()))
             .map(|pid| format!("process {pid}"))
             .collect();
         if folder.exists() {
@@ -241,7 +254,6 @@ async fn program_gets_a_clean_environment_and_its_output_is_logged() {
     let started = runtime.start(&spec).await.unwrap();
     assert_eq!(next_exit(&mut events).await, ("env-1".to_owned(), Exit::Code(3)));
     let log = log_text(&runtime, &spec.session);
-    let folder = data.session("env-1");
     let mut names: Vec<&str> = log
         .lines()
         .filter_map(|l| l.split_once('='))
@@ -271,9 +283,9 @@ async fn program_gets_a_clean_environment_and_its_output_is_logged() {
         "REGENT_SESSION=env-1".to_owned(),
         "REGENT_USER=alice".to_owned(),
         "COLOUR=blue".to_owned(),
-        format!("HOME={}", folder.join("home").display()),
+        format!("HOME={}", data.home("env-1").display()),
         format!("PORT={}", started.port.unwrap()),
-        folder.join("home").display().to_string(),
+        data.home("env-1").display().to_string(),
         "oops".to_owned(),
     ] {
         assert!(log.lines().any(|l| l == line), "no line {line:?} in\n{log}");
@@ -282,7 +294,7 @@ async fn program_gets_a_clean_environment_and_its_output_is_logged() {
         started.url.unwrap(),
         format!("http://127.0.0.1:{}/", started.port.unwrap())
     );
-    assert_eq!(started.metadata["colour"], "blue");
+    assert_eq!(started.notes.home, conformance::home("env-1").id);
 }
 
 /// Regression: sessions inherited a lock that the supervisor had opened for the agent, and the signals that `nohup` ignores.
@@ -330,7 +342,7 @@ async fn environment_does_not_make_a_process_a_session() {
         .envs([("REGENT_SESSION", "work"), ("REGENT_GENERATION", "1")])
         .envs([
             ("REGENT_SESSION_DIR", data.session("work")),
-            ("HOME", data.session("work/home")),
+            ("HOME", data.home("work")),
         ])
         .spawn()
         .unwrap();
@@ -363,7 +375,7 @@ async fn exit_without_an_agent_is_found_with_its_code() {
     runtime.start(&spec).await.unwrap();
     drop(runtime);
     let folder = data.session("late-1");
-    fs::write(folder.join("home/go"), "").unwrap();
+    fs::write(data.home("late-1").join("go"), "").unwrap();
     eventually("exit.json", async || {
         folder.join("exit.json").exists().then_some(())
     })
@@ -450,10 +462,7 @@ async fn reused_pid_is_neither_adopted_nor_killed() {
     let runtime = data.open();
     let listed = runtime.list().await.unwrap();
     assert_eq!(listed[0].state, ObservedState::Exited(Exit::Unknown));
-    runtime
-        .stop(&spec.session_ref(), Stop::with_grace(GRACE))
-        .await
-        .unwrap();
+    runtime.stop(&spec.session_ref(), GRACE).await.unwrap();
     assert!(other.is_alive(), "an unrelated process was killed");
     assert!(!data.session("reuse-1").exists());
     stranger.kill().unwrap();
@@ -470,7 +479,7 @@ async fn stop_terminates_all_descendants() {
                   while :; do sleep 1000; done";
     let spec = spec("family-1", script);
     runtime.start(&spec).await.unwrap();
-    let home = data.session("family-1").join("home");
+    let home = data.home("family-1");
     let pid_in = async |file: &str| -> u32 {
         let written = async || fs::read_to_string(home.join(file)).ok()?.trim().parse().ok();
         eventually(file, written).await
@@ -482,7 +491,7 @@ async fn stop_terminates_all_descendants() {
     .await;
     let daemon = ProcessId::of(pid_in("daemon").await).unwrap();
     runtime
-        .stop(&spec.session_ref(), Stop::with_grace(Duration::from_millis(100)))
+        .stop(&spec.session_ref(), Duration::from_millis(100))
         .await
         .unwrap();
     assert_eq!(data.processes(), Vec::<u32>::new());
@@ -513,7 +522,7 @@ async fn hibernate_stops_all_processes_and_wake_resumes_them() {
         "(while :; do echo x >> child; sleep 0.01; done) & while :; do echo x >> parent; sleep 0.01; done";
     let spec = spec("freeze-1", script);
     runtime.start(&spec).await.unwrap();
-    let home = data.session("freeze-1").join("home");
+    let home = data.home("freeze-1");
     let sizes = || ["child", "parent"].map(|f| fs::metadata(home.join(f)).map_or(0, |m| m.len()));
     eventually("both write", async || {
         sizes().iter().all(|size| *size > 0).then_some(())
@@ -523,7 +532,7 @@ async fn hibernate_stops_all_processes_and_wake_resumes_them() {
     let program_states = || {
         let stat = |pid: &u32| fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
         let state = |pid: &u32| stat(pid).rsplit_once(") ").unwrap().1.chars().next().unwrap();
-        let mark = format!("HOME={}", data.session("freeze-1").display());
+        let mark = format!("HOME={}", data.home("freeze-1").display());
         marked(&mark).iter().map(state).collect::<String>()
     };
     let frozen = program_states();
@@ -543,10 +552,7 @@ async fn hibernate_stops_all_processes_and_wake_resumes_them() {
     .await;
     // A hibernated session can be stopped.
     runtime.hibernate(&spec.session_ref()).await.unwrap();
-    runtime
-        .stop(&spec.session_ref(), Stop::with_grace(GRACE))
-        .await
-        .unwrap();
+    runtime.stop(&spec.session_ref(), GRACE).await.unwrap();
     assert_eq!(data.processes(), Vec::<u32>::new());
 }
 
@@ -571,7 +577,7 @@ os._exit(6)";
         ..spec("vfork-1", "")
     };
     runtime.start(&spec).await.unwrap();
-    let mark = format!("HOME={}", data.session("vfork-1").display());
+    let mark = format!("HOME={}", data.home("vfork-1").display());
     let states = || {
         let read = |pid: &u32| fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
         let state = |pid: &u32| {
@@ -581,7 +587,7 @@ os._exit(6)";
         };
         marked(&mark).iter().filter_map(state).collect::<String>()
     };
-    let gate = data.session("vfork-1").join("home/gate");
+    let gate = data.home("vfork-1").join("gate");
     eventually("a child is held before it runs", async || {
         // Before the gate exists, `D` means that Python waits for the disk.
         let states = gate.exists().then(&states)?;
@@ -603,34 +609,6 @@ os._exit(6)";
         next_exit(&mut events).await,
         ("vfork-1".to_owned(), Exit::Code(6))
     );
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn persistent_home_is_deleted_only_on_request_and_if_unused() {
-    let data = Data::new();
-    let runtime = data.open();
-    let [first, second] = ["home-1", "home-2"].map(|name| StartSpec {
-        persistent_home: true,
-        ..spec(name, SLEEP)
-    });
-    for spec in [&first, &second] {
-        runtime.start(spec).await.unwrap();
-    }
-    let home = data.path().join("homes/alice.1/script");
-    let with_home = Stop {
-        delete_home: true,
-        ..Stop::with_grace(GRACE)
-    };
-    runtime.stop(&first.session_ref(), with_home).await.unwrap();
-    assert!(home.exists(), "the second session uses the home folder");
-    runtime
-        .stop(&second.session_ref(), Stop::with_grace(GRACE))
-        .await
-        .unwrap();
-    assert!(home.exists(), "deletion was not requested");
-    runtime.start(&first).await.unwrap();
-    runtime.stop(&first.session_ref(), with_home).await.unwrap();
-    assert!(!home.exists());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -670,7 +648,7 @@ async fn start_is_rolled_back_if_the_shim_does_not_reply() {
     let data = Data::new();
     let mut options = data.options();
     options.regent = "/bin/false".into();
-    let runtime = ProcessRuntime::open(options).unwrap();
+    let runtime = open(options);
     let error = runtime.start(&spec("silent-1", SLEEP)).await.unwrap_err();
     assert!(matches!(error, RuntimeError::StartFailed { .. }), "{error:?}");
     assert!(error.is_retryable());
@@ -702,7 +680,7 @@ async fn log_size_is_limited() {
     let data = Data::new();
     let mut options = data.options();
     options.log_bytes = 256 * 1024;
-    let runtime = ProcessRuntime::open(options).unwrap();
+    let runtime = open(options);
     let mut events = runtime.watch();
     let spec = spec(
         "chatty-1",
@@ -728,7 +706,7 @@ async fn session_ends_with_its_lifeline() {
         .stdin(Stdio::null())
         .spawn()
         .unwrap();
-    let ready = data.session("line-1").join("home/ready");
+    let ready = data.path().join("temporary/alice.1/2-c1/ready");
     eventually("ready", async || ready.exists().then_some(())).await;
     eventually("shim, shell and two sleepers", async || {
         (data.processes().len() >= 4).then_some(())
@@ -757,11 +735,7 @@ async fn nothing_starts_if_the_lifeline_has_ended() {
     assert!(Lifeline::open(process).unwrap().has_ended());
     let mut options = data.options();
     options.lifeline = Some(process);
-    let error = ProcessRuntime::open(options)
-        .unwrap()
-        .start(&spec("dead-1", SLEEP))
-        .await
-        .unwrap_err();
+    let error = open(options).start(&spec("dead-1", SLEEP)).await.unwrap_err();
     assert!(error.to_string().contains("lifeline"), "{error}");
     assert_eq!(data.processes(), Vec::<u32>::new());
 }
@@ -797,11 +771,7 @@ async fn fifty_sessions_start_in_parallel() {
         50
     );
     let refs: Vec<SessionRef> = specs.iter().map(StartSpec::session_ref).collect();
-    let stopped = futures::future::join_all(
-        refs.iter()
-            .map(|session| other.stop(session, Stop::with_grace(GRACE))),
-    )
-    .await;
+    let stopped = futures::future::join_all(refs.iter().map(|session| other.stop(session, GRACE))).await;
     for result in stopped {
         result.unwrap();
     }
@@ -839,7 +809,7 @@ async fn unusual_user_names_get_separate_homes_fault_17() {
     for (n, user) in users.iter().enumerate() {
         let home = |session: String, script: &str| StartSpec {
             user: UserName::new(user).unwrap(),
-            persistent_home: true,
+            home: conformance::home(user),
             ..spec(&session, script)
         };
         let first = home(
@@ -852,10 +822,7 @@ async fn unusual_user_names_get_separate_homes_fault_17() {
             Exit::Code(0),
             "{user}: the home folder belongs to another user"
         );
-        runtime
-            .stop(&first.session_ref(), Stop::with_grace(GRACE))
-            .await
-            .unwrap();
+        runtime.stop(&first.session_ref(), GRACE).await.unwrap();
         let next = home(format!("odd-{n}-next"), "[ \"$(cat mine)\" = \"$REGENT_USER\" ]");
         runtime.start(&next).await.unwrap();
         assert_eq!(
@@ -887,10 +854,7 @@ async fn demo_is_reachable_after_its_start() {
     client.read_to_string(&mut answer).unwrap();
     assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "{answer}");
     assert!(answer.contains("demo-1") && answer.contains("alice"), "{answer}");
-    runtime
-        .stop(&spec.session_ref(), Stop::with_grace(GRACE))
-        .await
-        .unwrap();
+    runtime.stop(&spec.session_ref(), GRACE).await.unwrap();
 }
 
 /// Waits until the shell has become `sleep`. During the `exec`, a process cannot be found by its environment.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use regent_harness::eventually;
 use regent_runtime::exec::StartedProgram;
-use regent_runtime::{Exit, ObservedState, Runtime, StartSpec, Stop, conformance};
+use regent_runtime::{Exit, ObservedState, Runtime, StartSpec, conformance};
 use regent_types::stream::ExecRequest;
 use tokio::io::AsyncWriteExt as _;
 
@@ -39,7 +39,7 @@ pub(crate) async fn start(
         ..ExecRequest::default()
     };
     runtime
-        .exec(&spec.session, spec.generation, &request)
+        .exec(&spec.session, spec.start_id, &request)
         .await
         .unwrap()
 }
@@ -68,10 +68,7 @@ pub(crate) async fn read_until(program: &mut StartedProgram, text: &str) -> Stri
 }
 
 pub(crate) async fn stop(runtime: &dyn Runtime, spec: &StartSpec) {
-    runtime
-        .stop(&spec.session_ref(), Stop::with_grace(GRACE))
-        .await
-        .unwrap();
+    runtime.stop(&spec.session_ref(), GRACE).await.unwrap();
 }
 
 /// Regression: a new agent killed tmux.
@@ -157,21 +154,21 @@ async fn deep_and_closed_folders_are_deleted(data: &Data) {
         for i in $(seq 40); do mkdir -p next/$path; mv deep next/$path/; mv next deep; done
         mkdir -p closed/inner; touch closed/inner/file; chmod 500 closed/inner; chmod 0 closed; chmod 500 .; echo done";
     let runtime = data.open();
-    for persistent_home in [false, true] {
-        let spec = StartSpec {
-            persistent_home,
-            ..spec("deep", SLEEP)
-        };
+    for is_persistent in [false, true] {
+        let mut spec = spec("deep", SLEEP);
+        spec.home.is_persistent = is_persistent;
         runtime.start(&spec).await.unwrap();
         assert_eq!(run(&runtime, &spec, FILL).await, "done\n");
-        let how = Stop {
-            grace: Duration::ZERO,
-            delete_home: true,
-        };
-        runtime.stop(&spec.session_ref(), how).await.unwrap();
+        runtime.stop(&spec.session_ref(), Duration::ZERO).await.unwrap();
+        runtime.remove_home(spec.home.id, spec.token).await.unwrap();
     }
     data.wait_for_empty_trash().await;
-    assert!(!data.path().join("homes/alice.1/script").exists());
+    assert_eq!(
+        std::fs::read_dir(data.path().join("homes/alice.1"))
+            .unwrap()
+            .count(),
+        0
+    );
 }
 
 /// Regression: a library in `LD_PRELOAD` ran before the program had left the process group of the shim, and stopped it.
@@ -206,7 +203,7 @@ async fn sessions_without_a_sandbox_share_the_machine() {
     runtime.start(&other).await.unwrap();
     let (pid, folder) = (started.pid.unwrap(), data.session("victim"));
     let script = format!(
-        "kill -0 {pid} && ls '{0}/home' '{0}/launch.json' >/dev/null && readlink /proc/self/ns/net",
+        "kill -0 {pid} && ls '{0}/log' '{0}/launch.json' >/dev/null && readlink /proc/self/ns/net",
         folder.display()
     );
     let network = std::fs::read_link("/proc/self/ns/net").unwrap();

@@ -13,7 +13,8 @@ use futures::future::{BoxFuture, FutureExt as _, ready};
 use regent_agent_process::{ProcessRuntime, SandboxOptions};
 use regent_harness::{require_namespaces, require_programs, require_sandbox};
 use regent_runtime::conformance::{self, Address, Surroundings};
-use regent_runtime::{PortSpec, Runtime as _, RuntimeError, StartSpec, Stop};
+use regent_runtime::{PortSpec, Runtime as _, RuntimeError, StartSpec};
+use regent_types::StartId;
 use regent_types::stream::PortTarget;
 
 use crate::programs::{self, run, stop};
@@ -254,7 +255,12 @@ async fn usual_tools_work(data: &Data) {
         ..spec("tools", "")
     };
     assert_eq!(runtime.start(&spec).await.unwrap().port, Some(80));
-    assert!(runtime.open(&spec.session, 1, PortTarget(Some(80))).await.is_ok());
+    assert!(
+        runtime
+            .open(&spec.session, StartId::new(1, 1), PortTarget(Some(80)))
+            .await
+            .is_ok()
+    );
     for (script, expected) in [
         ("ssh -G host 2>&1 | grep '^user '", "user alice\n"),
         (
@@ -297,10 +303,9 @@ async fn exhausted_process_limit_harms_no_other_user(data: &Data) {
     runtime.start(&other).await.unwrap();
     assert_eq!(run(&runtime, &other, "whoami | cat").await, "alice\n");
     stop(&runtime, &other).await;
-    runtime
-        .stop(&greedy.session_ref(), Stop::with_grace(Duration::ZERO))
-        .await
-        .unwrap();
+    runtime.stop(&greedy.session_ref(), Duration::ZERO).await.unwrap();
+    // The process that empties the trash would count too.
+    data.wait_for_empty_trash().await;
     assert_eq!(data.processes(), Vec::<u32>::new());
 }
 
@@ -380,6 +385,7 @@ async fn users_differ_across_agents() {
         for user in ["alice", "bob", "alice"] {
             let spec = StartSpec {
                 user: user.parse().unwrap(),
+                home: conformance::home(user),
                 ..spec("ids", SLEEP)
             };
             runtime.start(&spec).await.unwrap();

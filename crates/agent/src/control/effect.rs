@@ -26,6 +26,8 @@ pub enum Effect {
     Forget(RunKey),
     /// Remove the remains of a session that exited.
     Remove(SessionRef),
+    /// List the homes, then call [`crate::control::Controller::homes_listed`].
+    ListHomes,
     /// Open a byte stream to a session and connect it to the node that requests it.
     OpenStream(Box<StreamOpenFrame>),
     /// Close the connection and connect to the next node, for this reason.

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use regent_types::SessionName;
 
 use crate::clock::Millis;
-use regent_runtime::{Exit, Generation};
+use regent_runtime::{Exit, StartId};
 
 /// Maximum number of tracked sessions. The next `hello` reports the others.
 const MAX_TRACKED: usize = 4096;
@@ -19,14 +19,14 @@ pub const EXITED_SESSION_RETENTION: Millis = 24 * 3_600_000;
 
 #[derive(Debug)]
 struct ExitedSession {
-    generation: Generation,
+    start_id: StartId,
     exit: Exit,
     last_output: Option<String>,
     /// When the exit was reported over the current connection.
     reported_at: Option<Millis>,
 }
 
-/// Exited sessions by name, each with its newest generation.
+/// Exited sessions by name, each with its newest start.
 #[derive(Debug, Default)]
 pub(crate) struct ExitedSessions {
     sessions: BTreeMap<SessionName, ExitedSession>,
@@ -37,12 +37,12 @@ impl ExitedSessions {
     pub(crate) fn record(
         &mut self,
         session: &SessionName,
-        generation: Generation,
+        start_id: StartId,
         exit: Exit,
         last_output: Option<String>,
     ) {
         match self.sessions.get(session) {
-            Some(exited) if exited.generation >= generation => {}
+            Some(exited) if exited.start_id >= start_id => {}
             None if self.sessions.len() >= MAX_TRACKED => {
                 tracing::warn!(%session, "too many exited sessions to track; the next hello will report this one");
             }
@@ -50,7 +50,7 @@ impl ExitedSessions {
                 self.sessions.insert(
                     session.clone(),
                     ExitedSession {
-                        generation,
+                        start_id,
                         exit,
                         last_output,
                         reported_at: None,
@@ -74,11 +74,11 @@ impl ExitedSessions {
         }
     }
 
-    /// Returns whether this or a newer generation of the session has exited.
-    pub(crate) fn has_exited(&self, session: &SessionName, generation: Generation) -> bool {
+    /// Returns whether this or a newer start of the session has exited.
+    pub(crate) fn has_exited(&self, session: &SessionName, start_id: StartId) -> bool {
         self.sessions
             .get(session)
-            .is_some_and(|exited| exited.generation >= generation)
+            .is_some_and(|exited| exited.start_id >= start_id)
     }
 
     /// Returns the last output of a failed session.
@@ -95,7 +95,7 @@ impl ExitedSessions {
     pub(crate) fn take_unreported(
         &mut self,
         now: Millis,
-    ) -> Vec<(SessionName, Generation, Exit, Option<String>)> {
+    ) -> Vec<(SessionName, StartId, Exit, Option<String>)> {
         let unreported = self
             .sessions
             .iter_mut()
@@ -105,7 +105,7 @@ impl ExitedSessions {
                 exited.reported_at = Some(now);
                 (
                     session.clone(),
-                    exited.generation,
+                    exited.start_id,
                     exited.exit,
                     exited.last_output.clone(),
                 )
@@ -114,14 +114,14 @@ impl ExitedSessions {
     }
 
     /// Returns the sessions that can be removed now, and stops tracking them.
-    pub(crate) fn take_removable(&mut self, now: Millis) -> Vec<(SessionName, Generation)> {
+    pub(crate) fn take_removable(&mut self, now: Millis) -> Vec<(SessionName, StartId)> {
         let removable = self.sessions.extract_if(.., |_, exited| {
             exited
                 .reported_at
                 .is_some_and(|at| now >= at + EXITED_SESSION_RETENTION)
         });
         removable
-            .map(|(session, exited)| (session, exited.generation))
+            .map(|(session, exited)| (session, exited.start_id))
             .collect()
     }
 }

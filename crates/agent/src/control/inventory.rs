@@ -1,35 +1,32 @@
 //! Inventory of this agent's sessions: which are running or hibernated, and which have exited.
 //!
 //! Its sources are the runtime's session lists, exit events and command outcomes, which arrive in any order.
-//! Invariant: after a tracked exit, an older list or outcome never marks the same generation as live again.
+//! Invariant: after a tracked exit, an older list or outcome never marks the same start as live again.
 
 use std::collections::BTreeMap;
 
-use regent_types::SessionName;
-use regent_types::frame::{CommandFrame, SessionReport, SessionTarget, StopSession};
+use regent_types::frame::{CommandFrame, SessionReport, SessionTarget};
 use regent_types::session::SessionState;
+use regent_types::{HomeId, SessionName};
 use serde::Deserialize as _;
 
 use super::exited::ExitedSessions;
 use super::report;
 use crate::clock::Millis;
-use crate::execute::action::ActionKind;
+use crate::execute::action::{ActionKind, home_of};
 use crate::logs::LAST_OUTPUT;
-use regent_runtime::{Exit, Generation, Observed, ObservedState};
-
-/// Exit that is tracked for a session after a stop that keeps its files: SIGTERM.
-const HALTED: Exit = Exit::Signal(15);
+use regent_runtime::{Exit, Observed, ObservedState, StartId};
 
 /// Sessions of this agent.
 #[derive(Debug, Default)]
 pub(crate) struct SessionInventory {
-    /// Generations of running and hibernated sessions.
-    live: BTreeMap<SessionName, Generation>,
+    /// Starts and homes of running and hibernated sessions.
+    live: BTreeMap<SessionName, (StartId, HomeId)>,
     /// Exited sessions whose folders or containers still exist.
     pub(crate) exited: ExitedSessions,
     /// Sessions that are halted because of their health check, with the error of the last check. The runtime knows only
     /// how their programs reacted to the signal.
-    pub(crate) unhealthy: BTreeMap<SessionName, (Generation, String)>,
+    pub(crate) unhealthy: BTreeMap<SessionName, (StartId, String)>,
 }
 
 impl SessionInventory {
@@ -38,9 +35,23 @@ impl SessionInventory {
         self.live.len()
     }
 
-    /// Returns whether this generation of a session is running or hibernated.
-    pub(crate) fn is_live(&self, session: &SessionName, generation: Generation) -> bool {
-        self.live.get(session) == Some(&generation)
+    /// Returns whether this start of a session is running or hibernated.
+    pub(crate) fn is_live(&self, session: &SessionName, start_id: StartId) -> bool {
+        self.live.get(session).is_some_and(|(live, _)| *live == start_id)
+    }
+
+    /// Returns true if a session still uses the home which a command needs or deletes. The command does not wait for the session
+    /// that it replaces or stops itself.
+    pub(crate) fn is_blocked(&self, command: &CommandFrame) -> bool {
+        let Some(home) = home_of(command) else {
+            return false;
+        };
+        let target = SessionTarget::deserialize(&command.payload).ok();
+        let is_ended = |name: &SessionName, start_id: StartId| {
+            (target.as_ref()).is_some_and(|target| target.session_id == *name && target.start_id >= start_id)
+        };
+        let mut users = self.live.iter().filter(|(_, (_, used))| *used == home);
+        users.any(|(name, (start_id, _))| !is_ended(name, *start_id))
     }
 
     /// Replaces the inventory with `found`, a list of all sessions that may be older than the recorded exits.
@@ -56,15 +67,16 @@ impl SessionInventory {
         for one in found {
             if let ObservedState::Exited(exit) = one.state {
                 let last_output = one.metadata.get(LAST_OUTPUT).cloned();
-                self.record_exit(&one.session, one.generation, (exit, last_output), track_exit);
+                self.record_exit(&one.session, one.start_id, (exit, last_output), track_exit);
                 self.exited.mark_reported(&one.session, now);
                 // The session was killed together with its runtime, for example by a reboot. Omitting it from
                 // `hello` makes the control plane start it again.
                 if exit == Exit::Unknown {
                     continue;
                 }
-            } else if !self.exited.has_exited(&one.session, one.generation) {
-                self.live.insert(one.session.clone(), one.generation);
+            } else if !self.exited.has_exited(&one.session, one.start_id) {
+                self.live
+                    .insert(one.session.clone(), (one.start_id, one.notes.home));
                 self.exited.forget(&one.session);
             }
             let mut session = report::session(one);
@@ -76,8 +88,8 @@ impl SessionInventory {
 
     /// Replaces the exit in a report if the session was halted because of its health check.
     pub(crate) fn with_health(&self, mut report: SessionReport) -> SessionReport {
-        if let Some((generation, error)) = self.unhealthy.get(&report.session_id)
-            && report.generation == Some(*generation)
+        if let Some((start_id, error)) = self.unhealthy.get(&report.session_id)
+            && report.start_id == Some(*start_id)
             && report.exit.is_some()
         {
             (report.state, report.exit) = (SessionState::Failed, Some(Exit::Unhealthy));
@@ -90,38 +102,33 @@ impl SessionInventory {
     pub(crate) fn record_exit(
         &mut self,
         session: &SessionName,
-        generation: Generation,
+        start_id: StartId,
         (exit, last_output): (Exit, Option<String>),
         track_exit: bool,
     ) {
-        // A restart has replaced this generation.
-        if self.live.get(session).is_some_and(|&live| live > generation) {
+        // A restart has replaced this start.
+        if self.live.get(session).is_some_and(|&(live, _)| live > start_id) {
             return;
         }
         self.live.remove(session);
         if track_exit {
-            self.exited.record(session, generation, exit, last_output);
+            self.exited.record(session, start_id, exit, last_output);
         }
     }
 
     /// Records a completed command.
-    pub(crate) fn record_completed(&mut self, now: Millis, command: &CommandFrame) {
+    pub(crate) fn record_completed(&mut self, command: &CommandFrame) {
         let Ok(SessionTarget {
             session_id: session,
-            generation,
+            start_id,
+            ..
         }) = SessionTarget::deserialize(&command.payload)
         else {
             return;
         };
-        let keeps_files = || StopSession::deserialize(&command.payload).is_ok_and(|stop| stop.keep_files);
         match ActionKind::from_name(&command.action) {
-            Some(ActionKind::Stop) if keeps_files() => {
-                if let Some(&live) = self.live.get(&session).filter(|&&live| live <= generation) {
-                    self.record_exit(&session, live, (HALTED, None), true);
-                    // The outcome of the command is the report.
-                    self.exited.mark_reported(&session, now);
-                }
-            }
+            // A later session has the name.
+            Some(ActionKind::Stop) if self.live.get(&session).is_some_and(|(live, _)| *live > start_id) => {}
             Some(ActionKind::Stop) => {
                 self.unhealthy.remove(&session);
                 self.live.remove(&session);
@@ -129,13 +136,15 @@ impl SessionInventory {
             }
             // The exit of the program may have been recorded before the outcome of the command.
             Some(ActionKind::Start | ActionKind::Wake | ActionKind::Hibernate)
-                if !self.exited.has_exited(&session, generation) =>
+                if !self.exited.has_exited(&session, start_id) =>
             {
                 self.unhealthy.remove(&session);
                 self.exited.forget(&session);
-                self.live.insert(session, generation);
+                let home = home_of(command).or(self.live.get(&session).map(|(_, home)| *home));
+                self.live.insert(session, (start_id, home.unwrap_or_default()));
             }
-            Some(ActionKind::Start | ActionKind::Wake | ActionKind::Hibernate) | None => {}
+            Some(ActionKind::Start | ActionKind::Wake | ActionKind::Hibernate | ActionKind::RemoveHome)
+            | None => {}
         }
     }
 

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::execute::action;
 use crate::execute::journal::{Outcome, RunKey};
-use regent_runtime::{Exit, Generation, Observed, ObservedState};
+use regent_runtime::{Exit, Observed, ObservedState, StartId};
 
 /// Returns the frame that reports the outcome of a run.
 pub(crate) fn outcome(key: RunKey, outcome: Outcome) -> AgentFrame {
@@ -31,13 +31,13 @@ pub(crate) fn outcome(key: RunKey, outcome: Outcome) -> AgentFrame {
 /// Returns the report about the exit of a session's program.
 pub(crate) fn exit(
     session_id: SessionName,
-    generation: Generation,
+    start_id: StartId,
     exit: Exit,
     last_output: Option<String>,
 ) -> SessionReport {
     SessionReport {
         last_output,
-        ..in_state(session_id, generation, ObservedState::Exited(exit))
+        ..in_state(session_id, start_id, ObservedState::Exited(exit))
     }
 }
 
@@ -64,13 +64,14 @@ pub(crate) fn progress(key: RunKey, message: String, percent: Option<u32>) -> Ag
 /// Returns the entry of a session in `hello`.
 pub(crate) fn session(one: &Observed) -> SessionReport {
     SessionReport {
+        home_id: Some(one.notes.home),
         token: Some(one.token),
         url: one.url.clone(),
-        ..in_state(one.session.clone(), one.generation, one.state)
+        ..in_state(one.session.clone(), one.start_id, one.state)
     }
 }
 
-fn in_state(session_id: SessionName, generation: Generation, state: ObservedState) -> SessionReport {
+fn in_state(session_id: SessionName, start_id: StartId, state: ObservedState) -> SessionReport {
     let (state, exit) = match state {
         ObservedState::Running => (SessionState::Running, None),
         ObservedState::Hibernated => (SessionState::Hibernated, None),
@@ -80,7 +81,9 @@ fn in_state(session_id: SessionName, generation: Generation, state: ObservedStat
     SessionReport {
         session_id,
         state,
-        generation: Some(generation),
+        start_id: Some(start_id),
+        home_id: None,
+        generation: None,
         token: None,
         reason: exit.map(|exit| exit.to_string()).unwrap_or_default(),
         url: None,

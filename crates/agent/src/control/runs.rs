@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use regent_types::frame::CommandFrame;
-use regent_types::{FencingToken, SessionName};
+use regent_types::{FencingToken, HomeId, SessionName};
 
-use crate::execute::action::CommandScope;
+use crate::execute::action::{CommandScope, home_of};
 use crate::execute::journal::{Outcome, RunKey};
 
 /// Default number of commands executed in parallel. Slow starts do not block other commands, and the machine
@@ -68,8 +68,8 @@ pub(crate) struct RunTable {
     /// Finished runs, in the order in which they are forgotten.
     finished: VecDeque<RunKey>,
     queue: VecDeque<CommandFrame>,
-    /// Scopes and lanes of running commands.
-    running: BTreeMap<RunKey, (CommandScope, Lane)>,
+    /// Scopes, lanes and homes of running commands.
+    running: BTreeMap<RunKey, (CommandScope, Lane, Option<HomeId>)>,
     /// Finished runs with a deferred report. Bounded by the number of running commands, because no command
     /// starts while reports are deferred.
     unreported: BTreeSet<RunKey>,
@@ -94,7 +94,7 @@ impl RunTable {
     /// Returns the run that is executing for a session.
     pub(crate) fn running_for(&self, session: &SessionName) -> Option<RunKey> {
         let about = |scope: &CommandScope| matches!(scope, CommandScope::Session(name) if name == session);
-        let found = self.running.iter().find(|(_, (scope, _))| about(scope));
+        let found = self.running.iter().find(|(_, (scope, ..))| about(scope));
         found.map(|(key, _)| key.clone())
     }
 
@@ -124,28 +124,47 @@ impl RunTable {
         true
     }
 
+    /// Drops the queued commands that match.
+    pub(crate) fn drop_if(&mut self, is_dropped: impl Fn(&CommandFrame) -> bool) {
+        self.queue.retain(|command| {
+            if is_dropped(command) {
+                self.states.remove(&key_of(command));
+            }
+            !is_dropped(command)
+        });
+    }
+
     /// Queues a command before all others, because it was delivered before them.
     pub(crate) fn enqueue_first(&mut self, command: CommandFrame) {
         self.states.insert(key_of(&command), RunState::Queued);
         self.queue.push_front(command);
     }
 
-    /// Returns the oldest command with a free scope, and marks it as running.
+    /// Returns the oldest command with a free scope and a free home, and marks it as running.
     ///
     /// Commands wait for sessions, so one user could occupy all slots. If they are taken, a command still starts if no other
     /// of its lane is running.
-    pub(crate) fn start_next(&mut self) -> Option<CommandFrame> {
+    pub(crate) fn start_next(&mut self, is_blocked: impl Fn(&CommandFrame) -> bool) -> Option<CommandFrame> {
         if self.running.len() >= self.parallel.saturating_mul(2) {
             return None;
         }
         let has_slot = self.running.len() < self.parallel;
         let mut busy: BTreeSet<CommandScope> =
-            self.running.values().map(|(scope, _)| scope.clone()).collect();
+            self.running.values().map(|(scope, ..)| scope.clone()).collect();
         busy.extend(self.halting.iter().cloned().map(CommandScope::Session));
         let at = self.queue.iter().position(|command| {
-            let is_alone = || self.running.values().all(|(_, lane)| *lane != lane_of(command));
+            let is_alone = || {
+                self.running
+                    .values()
+                    .all(|(_, lane, _)| *lane != lane_of(command))
+            };
+            let has_home =
+                || home_of(command).is_none_or(|home| self.running.values().all(|run| run.2 != Some(home)));
             // Also keeps later commands of this scope waiting.
-            busy.insert(CommandScope::of(command)) && (has_slot || is_alone())
+            busy.insert(CommandScope::of(command))
+                && (has_slot || is_alone())
+                && has_home()
+                && !is_blocked(command)
         })?;
         let command = self.queue.remove(at).expect("the position is within the queue");
         let key = key_of(&command);
@@ -154,8 +173,10 @@ impl RunTable {
             redelivered: None,
         };
         self.states.insert(key.clone(), state);
-        self.running
-            .insert(key, (CommandScope::of(&command), lane_of(&command)));
+        self.running.insert(
+            key,
+            (CommandScope::of(&command), lane_of(&command), home_of(&command)),
+        );
         Some(command)
     }
 
@@ -194,9 +215,7 @@ impl RunTable {
 
     /// Drops all queued commands. The control plane delivers them again.
     pub(crate) fn drop_queued(&mut self) {
-        for command in self.queue.drain(..) {
-            self.states.remove(&key_of(&command));
-        }
+        self.drop_if(|_| true);
     }
 
     /// Defers the report of a finished run.
@@ -257,7 +276,7 @@ mod tests {
             });
             assert!(runs.enqueue(serde_json::from_value(command).unwrap()));
         }
-        let started: Vec<_> = std::iter::from_fn(|| runs.start_next()).collect();
+        let started: Vec<_> = std::iter::from_fn(|| runs.start_next(|_| false)).collect();
         let started: Vec<_> = started
             .iter()
             .map(|command| command.command_id.as_str())

@@ -4,9 +4,9 @@
 
 use std::time::Duration;
 
-use regent_runtime::{Exit, Generation, Observed, ObservedState, SessionRef, StartSpec, Stop};
-use regent_types::frame::{CommandFrame, SessionTarget, StopSession};
-use regent_types::{AgentId, SessionName};
+use regent_runtime::{Exit, Observed, ObservedState, SessionRef, StartId, StartSpec};
+use regent_types::frame::{CommandFrame, RemoveHome, SessionTarget, StopSession};
+use regent_types::{AgentId, FencingToken, HomeId, SessionName};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -36,6 +36,11 @@ impl CommandScope {
     }
 }
 
+/// Returns the home that a command uses or deletes.
+pub(crate) fn home_of(command: &CommandFrame) -> Option<HomeId> {
+    command.payload.get("homeId")?.as_u64().map(HomeId)
+}
+
 /// Kind of an action. Commands and the journal contain its name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ActionKind {
@@ -47,6 +52,8 @@ pub enum ActionKind {
     Hibernate,
     /// `wake_session`
     Wake,
+    /// `remove_home`
+    RemoveHome,
 }
 
 impl ActionKind {
@@ -57,6 +64,7 @@ impl ActionKind {
             "stop_session" => Some(Self::Stop),
             "hibernate_session" => Some(Self::Hibernate),
             "wake_session" => Some(Self::Wake),
+            "remove_home" => Some(Self::RemoveHome),
             _ => None,
         }
     }
@@ -67,10 +75,10 @@ impl ActionKind {
 pub enum Action {
     /// Starts a session.
     Start(Box<StartSpec>),
-    /// Stops a session.
-    Stop(SessionRef, Stop),
-    /// Ends the program of a session within a grace period, and keeps its files.
-    Halt(SessionRef, Duration),
+    /// Stops a session within a grace period, and then deletes a home if there is one.
+    Stop(SessionRef, Duration, Option<HomeId>),
+    /// Deletes a home.
+    RemoveHome(HomeId, FencingToken),
     /// Hibernates a session.
     Hibernate(SessionRef),
     /// Wakes a hibernated session.
@@ -82,7 +90,7 @@ impl Action {
     pub fn parse(agent: &AgentId, command: &CommandFrame) -> Result<Self, String> {
         let target = |target: SessionTarget| SessionRef {
             session: target.session_id,
-            generation: target.generation,
+            start_id: target.start_id,
             token: command.token,
         };
         let kind = ActionKind::from_name(&command.action).ok_or_else(|| {
@@ -98,27 +106,27 @@ impl Action {
             ActionKind::Stop => {
                 let stop: StopSession = read(command)?;
                 let grace = stop.grace_ms.map_or(STOP_GRACE, Duration::from_millis);
-                let how = Stop {
-                    grace: grace.min(MAX_STOP_GRACE),
-                    delete_home: stop.delete_home,
-                };
-                if stop.keep_files {
-                    return Ok(Self::Halt(target(stop.target), how.grace));
-                }
-                Ok(Self::Stop(target(stop.target), how))
+                Ok(Self::Stop(
+                    target(stop.target),
+                    grace.min(MAX_STOP_GRACE),
+                    stop.home_id,
+                ))
             }
+            ActionKind::RemoveHome => Ok(Self::RemoveHome(
+                read::<RemoveHome>(command)?.home_id,
+                command.token,
+            )),
             ActionKind::Hibernate => Ok(Self::Hibernate(target(read(command)?))),
             ActionKind::Wake => Ok(Self::Wake(target(read(command)?))),
         }
     }
 
-    /// Returns the session that the action changes.
-    pub fn target(&self) -> SessionRef {
+    /// Returns the start that the action applies to, or the default if it applies to none.
+    pub fn start_id(&self) -> StartId {
         match self {
-            Self::Start(spec) => spec.session_ref(),
-            Self::Stop(target, _) | Self::Halt(target, _) | Self::Hibernate(target) | Self::Wake(target) => {
-                target.clone()
-            }
+            Self::Start(spec) => spec.start_id,
+            Self::Stop(target, ..) | Self::Hibernate(target) | Self::Wake(target) => target.start_id,
+            Self::RemoveHome(..) => StartId::default(),
         }
     }
 }
@@ -128,11 +136,8 @@ pub fn result_of(observed: &Observed) -> Value {
     let mut metadata: serde_json::Map<String, Value> = observed
         .metadata
         .iter()
-        // The arguments of a check may contain secrets.
-        .filter(|(name, _)| *name != StartSpec::HEALTH_CHECK)
         .map(|(name, value)| (name.clone(), Value::from(value.as_str())))
         .collect();
-    metadata.insert("generation".to_owned(), observed.generation.into());
     if let Some(pid) = observed.pid {
         metadata.insert("pid".to_owned(), pid.into());
     }
@@ -146,11 +151,11 @@ pub fn result_of(observed: &Observed) -> Value {
     result
 }
 
-/// Returns the session, its generation and its exit if the program exited before the command completed.
-pub(crate) fn early_exit(command: &CommandFrame, result: &Value) -> Option<(SessionName, Generation, Exit)> {
+/// Returns the session, its start and its exit if the program exited before the command completed.
+pub(crate) fn early_exit(command: &CommandFrame, result: &Value) -> Option<(SessionName, StartId, Exit)> {
     let exit = Exit::deserialize(&result["exit"]).ok()?;
     let target: SessionTarget = read(command).ok()?;
-    Some((target.session_id, target.generation, exit))
+    Some((target.session_id, target.start_id, exit))
 }
 
 fn read<'a, T: Deserialize<'a>>(command: &'a CommandFrame) -> Result<T, String> {
@@ -179,7 +184,7 @@ mod tests {
     #[test]
     fn start_command_is_parsed_into_a_start_spec() {
         let payload = json!({
-            "sessionId": "alice-demo-1", "generation": 3, "user": "alice", "template": "demo",
+            "sessionId": "alice-demo-1", "startId": "2-3", "homeId": 2, "user": "alice", "template": "demo",
             "templateManifest": { "metadata": { "name": "demo" }, "spec": {
                 "command": ["regent", "internal"], "args": ["demo"], "env": [{ "name": "A", "value": "b" }],
                 "ports": [{ "containerPort": 3000 }], "hibernate": "restart" } },
@@ -194,7 +199,7 @@ mod tests {
         );
         assert_eq!((spec.cpu_milli, spec.memory_bytes), (Some(250), Some(64 << 20)));
         assert_eq!(
-            (spec.generation, spec.token, spec.persistent_home),
+            (spec.start_id.revision.0, spec.token, spec.home.is_persistent),
             (3, FencingToken(7), true)
         );
         assert_eq!(spec.env["A"], "b");
@@ -208,6 +213,6 @@ mod tests {
         assert!(unknown.contains("\"dance\""), "{unknown}");
         let unreadable =
             Action::parse(&agent(), &command("stop_session", &json!({ "sessionId": "a" }))).unwrap_err();
-        assert!(unreadable.contains("generation"), "{unreadable}");
+        assert!(unreadable.contains("startId"), "{unreadable}");
     }
 }

@@ -42,8 +42,8 @@ pub struct RunKey {
 pub struct Intent {
     /// Session that the action changes, if any.
     pub session: Option<SessionName>,
-    /// Generation of the session.
-    pub generation: u64,
+    /// Start of the session.
+    pub start_id: regent_types::StartId,
     /// Name of the action.
     pub action: String,
     /// Fencing token of the command.
@@ -235,6 +235,7 @@ impl Journal {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use regent_types::StartId;
 
     fn key(command: &str, run: u32) -> RunKey {
         RunKey {
@@ -246,7 +247,7 @@ mod tests {
     fn intent(started_at_ms: u64) -> Intent {
         Intent {
             session: Some(SessionName::new("alice-demo-1").unwrap()),
-            generation: 1,
+            start_id: StartId::new(1, 1),
             action: "start_session".to_owned(),
             token: FencingToken(3),
             started_at_ms,

@@ -18,7 +18,7 @@ use regent_runtime::{Observed, ObservedState};
 pub fn resolve(intent: &Intent, found: &[Observed]) -> Option<Outcome> {
     let session: &SessionName = intent.session.as_ref()?;
     let here = found.iter().find(|one| one.session == *session);
-    let same = here.filter(|one| one.generation == intent.generation);
+    let same = here.filter(|one| one.start_id == intent.start_id);
     let done = |one: &Observed| Outcome::Completed {
         result: result_of(one),
     };
@@ -29,7 +29,7 @@ pub fn resolve(intent: &Intent, found: &[Observed]) -> Option<Outcome> {
             .filter(|one| one.state == ObservedState::Hibernated)
             .map(done),
         Some(ActionKind::Wake) => same.filter(|one| one.state == ObservedState::Running).map(done),
-        Some(ActionKind::Stop) | None => None,
+        Some(ActionKind::Stop | ActionKind::RemoveHome) | None => None,
     }
 }
 
@@ -42,20 +42,20 @@ mod tests {
     use super::*;
     use regent_runtime::Exit;
 
-    fn intent(action: &str, generation: u64) -> Intent {
+    fn intent(action: &str, start_id: u64) -> Intent {
         Intent {
             session: Some(SessionName::new("alice-demo-1").unwrap()),
-            generation,
+            start_id: regent_types::StartId::new(1, start_id),
             action: action.to_owned(),
             token: FencingToken(3),
             started_at_ms: 0,
         }
     }
 
-    fn observed(generation: u64, state: ObservedState) -> Observed {
+    fn observed(start_id: u64, state: ObservedState) -> Observed {
         Observed {
             session: SessionName::new("alice-demo-1").unwrap(),
-            generation,
+            start_id: regent_types::StartId::new(1, start_id),
             token: FencingToken(3),
             state,
             pid: Some(7),
@@ -63,6 +63,7 @@ mod tests {
             url: Some("http://127.0.0.1:1/".to_owned()),
             started_at_ms: None,
             metadata: BTreeMap::new(),
+            notes: regent_runtime::StartNotes::default(),
         }
     }
 
@@ -71,8 +72,8 @@ mod tests {
         let running = [observed(2, ObservedState::Running)];
         let asleep = [observed(2, ObservedState::Hibernated)];
         let ended = [observed(2, ObservedState::Exited(Exit::Code(0)))];
-        let known = |action: &str, generation: u64, found: &[Observed]| {
-            resolve(&intent(action, generation), found).is_some()
+        let known = |action: &str, start_id: u64, found: &[Observed]| {
+            resolve(&intent(action, start_id), found).is_some()
         };
 
         assert!(known("start_session", 2, &running) && known("start_session", 2, &ended));

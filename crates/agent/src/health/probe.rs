@@ -10,7 +10,7 @@ use hyper::client::conn::http1;
 use hyper::{Request, header};
 use hyper_util::rt::TokioIo;
 use regent_runtime::exec::StartedProgram;
-use regent_runtime::{Generation, ObservedState, Runtime, RuntimeError};
+use regent_runtime::{ObservedState, Runtime, RuntimeError, StartId};
 use regent_stream::BoxedDuplex;
 use regent_types::SessionName;
 use regent_types::stream::{ExecRequest, PortTarget};
@@ -40,11 +40,11 @@ pub(super) enum ProbeError {
     Gone,
 }
 
-/// Health check of one generation of a session.
+/// Health check of one start of a session.
 pub(super) struct Probe {
     pub(super) runtime: Arc<dyn Runtime>,
     pub(super) session: SessionName,
-    pub(super) generation: Generation,
+    pub(super) start_id: StartId,
     pub(super) check: HealthCheck,
     /// Settings of the port of an HTTP check, if the template lists it.
     pub(super) listed_port: Option<ManifestPort>,
@@ -71,18 +71,14 @@ impl Probe {
         let Ok(Ok(found)) = timeout(CONFIRM_TIMEOUT, self.runtime.list()).await else {
             return false;
         };
-        let expected = (&self.session, self.generation, ObservedState::Running);
+        let expected = (&self.session, self.start_id, ObservedState::Running);
         found
             .iter()
-            .any(|one| (&one.session, one.generation, one.state) == expected)
+            .any(|one| (&one.session, one.start_id, one.state) == expected)
     }
 
     async fn connect(&self, port: Option<u16>) -> Result<BoxedDuplex, ProbeError> {
-        opened(
-            self.runtime
-                .open(&self.session, self.generation, PortTarget(port)),
-        )
-        .await
+        opened(self.runtime.open(&self.session, self.start_id, PortTarget(port))).await
     }
 
     async fn execute(&self) -> Result<(), ProbeError> {
@@ -90,7 +86,7 @@ impl Probe {
             command: self.check.command.clone(),
             ..ExecRequest::default()
         };
-        let mut program = opened(self.runtime.exec(&self.session, self.generation, &request)).await?;
+        let mut program = opened(self.runtime.exec(&self.session, self.start_id, &request)).await?;
         let result = self.in_time(wait(&mut program)).await;
         if !matches!(program.exit.peek(), Some(Ok(_))) {
             programs::end(program).await;
@@ -115,9 +111,10 @@ async fn opened<T>(request: impl Future<Output = Result<T, RuntimeError>>) -> Re
     result.map_err(|error| match error {
         RuntimeError::PortUnreachable { .. }
         | RuntimeError::InvalidSpec { .. }
+        | RuntimeError::HomeNotFound { .. }
         | RuntimeError::StartFailed { .. } => ProbeError::Failed(error_chain(&error)),
-        RuntimeError::NotFound { .. } | RuntimeError::StaleGeneration { .. } => ProbeError::Gone,
-        RuntimeError::GenerationNotFound { .. }
+        RuntimeError::NotFound { .. } | RuntimeError::StaleStart { .. } => ProbeError::Gone,
+        RuntimeError::StartNotFound { .. }
         | RuntimeError::WrongState { .. }
         | RuntimeError::Fence(_)
         | RuntimeError::StopIncomplete { .. }

@@ -11,7 +11,7 @@ use regent_agent::execute::journal::{Outcome, RunKey};
 use regent_runtime::{Exit, Observed, ObservedState};
 use regent_types::frame::{AgentFrame, CommandFrame, Reason, ServerFrame, Welcome};
 use regent_types::session::SessionState;
-use regent_types::{ClusterId, CommandId, Epoch, FencingToken, NodeId, SessionName};
+use regent_types::{ClusterId, CommandId, Epoch, FencingToken, NodeId, SessionName, StartId};
 use serde_json::json;
 
 const HEARTBEAT: u64 = 1000;
@@ -44,7 +44,7 @@ fn command(id: &str, run: u32, action: &str, session: &str, token: u64) -> Comma
         command_id: CommandId::new(id).unwrap(),
         run,
         action: action.to_owned(),
-        payload: json!({ "sessionId": session, "generation": 1 }),
+        payload: json!({ "sessionId": session, "startId": "1-1", "generation": 1 }),
         token: FencingToken(token),
         attempt: 1,
         deadline: None,
@@ -71,7 +71,7 @@ fn key(command: &CommandFrame) -> RunKey {
 fn observed(session: &str, state: ObservedState) -> Observed {
     Observed {
         session: SessionName::new(session).unwrap(),
-        generation: 1,
+        start_id: StartId::new(1, 1),
         token: FencingToken(5),
         state,
         pid: None,
@@ -79,6 +79,7 @@ fn observed(session: &str, state: ObservedState) -> Observed {
         url: None,
         started_at_ms: None,
         metadata: BTreeMap::new(),
+        notes: regent_runtime::StartNotes::default(),
     }
 }
 
@@ -104,7 +105,7 @@ fn effects(session: &mut Controller) -> Vec<String> {
                 AgentFrame::Status(s) => format!("status {} {} {}", s.session_id, s.state.as_str(), s.reason),
                 other => format!("{other:?}"),
             },
-            Effect::Ping => continue,
+            Effect::Ping | Effect::ListHomes => continue,
             Effect::SaveCluster(membership) => format!("remember {}", membership.base),
             Effect::Execute(command) => format!("begin {}.{}", command.command_id, command.run),
             Effect::TakeOver(token) => format!("take over {token}"),
@@ -523,10 +524,10 @@ fn superseded_session_ends() {
 fn exits_while_disconnected_are_reported_later() {
     let name = |text: &str| SessionName::new(text).unwrap();
     let mut session = up();
-    session.exited(0, &name("a"), 1, Exit::Code(0), None);
+    session.exited(0, &name("a"), StartId::new(1, 1), Exit::Code(0), None);
     assert_eq!(effects(&mut session), ["status a terminated exited with code 0"]);
     session.disconnected();
-    session.exited(5, &name("b"), 1, Exit::Signal(9), None);
+    session.exited(5, &name("b"), StartId::new(1, 1), Exit::Signal(9), None);
     assert!(effects(&mut session).is_empty());
     session.connected(9, &[]);
     session.frame(9, welcome(&cluster(0)));
@@ -541,22 +542,15 @@ fn exits_while_disconnected_are_reported_later() {
 fn remains_of_exited_session_are_removed_unless_restarted() {
     let name = |text: &str| SessionName::new(text).unwrap();
     let mut session = up();
-    session.exited(0, &name("a"), 1, Exit::Code(0), None);
-    session.exited(0, &name("b"), 1, Exit::Code(0), None);
+    session.exited(0, &name("a"), StartId::new(1, 1), Exit::Code(0), None);
+    session.exited(0, &name("b"), StartId::new(1, 1), Exit::Code(0), None);
     let mut again = start("again", "b");
-    again.payload["generation"] = json!(2);
+    again.payload["startId"] = json!("1-2");
     session.frame(0, ServerFrame::Command(again.clone()));
     session.finished(0, &again, done());
-    let (started, mut moved) = (start("started", "c"), start("moved", "c"));
-    moved.action = "stop_session".to_owned();
-    moved.payload["keepFiles"] = json!(true);
-    for command in [started, moved] {
-        session.frame(0, ServerFrame::Command(command.clone()));
-        session.finished(0, &command, done());
-    }
     effects(&mut session);
-    // The exit of the replaced generation may arrive late.
-    session.exited(0, &name("b"), 1, Exit::Code(0), None);
+    // The exit of the replaced start may arrive late.
+    session.exited(0, &name("b"), StartId::new(1, 1), Exit::Code(0), None);
     let mut now = 0;
     while now < EXITED_SESSION_RETENTION {
         assert!(effects(&mut session).is_empty(), "removed after {now} ms");
@@ -564,17 +558,19 @@ fn remains_of_exited_session_are_removed_unless_restarted() {
         session.record_traffic(now);
         session.tick(now);
     }
-    assert_eq!(effects(&mut session), ["remove a", "remove c"]);
+    assert_eq!(effects(&mut session), ["remove a"]);
 }
 
 #[test]
 fn commands_wait_for_the_halt_of_an_unhealthy_session() {
     let name = SessionName::new("a").unwrap();
     let mut session = up();
-    let halted = session.begin_halt(0, name.clone(), 1, "slow".to_owned()).unwrap();
+    let halted = session
+        .begin_halt(0, name.clone(), StartId::new(1, 1), "slow".to_owned())
+        .unwrap();
     session.frame(0, ServerFrame::Command(start("one", "a")));
     assert_eq!(effects(&mut session), ["ack one.1"]);
-    session.exited(0, &name, 1, Exit::Code(0), None);
+    session.exited(0, &name, StartId::new(1, 1), Exit::Code(0), None);
     session.halt_finished(0, &halted);
     let expected = ["status a failed failed its health check: slow", "begin one.1"];
     assert_eq!(effects(&mut session), expected);
@@ -590,4 +586,27 @@ fn oldest_outcomes_are_forgotten_first() {
         ..InitialState::default()
     });
     assert_eq!(effects(&mut session), ["forget c0"]);
+}
+
+/// F2: after a lost connection, the program of an ended session may still run in the home of the next one.
+#[test]
+fn start_waits_for_the_session_that_uses_its_home() {
+    let mut session = up();
+    let [mut old, mut new] = [start("old", "a"), start("new", "b")];
+    (old.payload["homeId"], new.payload["homeId"]) = (json!(7), json!(7));
+    session.frame(0, ServerFrame::Command(old.clone()));
+    session.finished(0, &old, done());
+    effects(&mut session);
+    let executes =
+        |session: &mut Controller| effects(session).iter().any(|word| word.starts_with("begin new"));
+    session.frame(0, ServerFrame::Command(new));
+    assert!(!executes(&mut session));
+    session.exited(
+        0,
+        &SessionName::new("a").unwrap(),
+        StartId::new(1, 1),
+        Exit::Code(0),
+        None,
+    );
+    assert!(executes(&mut session));
 }

@@ -15,8 +15,8 @@ use futures::future::{BoxFuture, FutureExt as _};
 use futures::stream::{self, BoxStream, StreamExt};
 use regent_runtime::exec::{LogStream, ProgramControl, StartedProgram};
 use regent_runtime::{
-    Exit, Generation, Observed, ObservedState, Runtime, RuntimeError, RuntimeEvent, RuntimeKind, SessionRef,
-    StartSpec, Stop, TemplateKind,
+    Exit, Observed, ObservedState, Runtime, RuntimeError, RuntimeEvent, RuntimeKind, SessionRef, StartId,
+    StartSpec, TemplateKind,
 };
 use regent_stream::BoxedDuplex;
 use regent_types::agent::Isolation;
@@ -185,7 +185,7 @@ impl Link {
             run: 1,
             action: action.to_owned(),
             payload: json!({
-                "sessionId": session, "generation": 1, "user": "alice", "template": "demo",
+                "sessionId": session, "startId": "1-1", "homeId": regent_runtime::conformance::home(session).id, "generation": 1, "user": "alice", "template": "demo",
                 "templateManifest": { "metadata": { "name": "demo" }, "spec": { "command": ["true"] } }
             }),
             token: FencingToken(token),
@@ -332,7 +332,7 @@ impl FakeRuntime {
         let session = SessionName::new(session).unwrap();
         let observed = Observed {
             session: session.clone(),
-            generation: 1,
+            start_id: StartId::new(1, 1),
             token: FencingToken(5),
             state,
             pid: Some(7),
@@ -340,6 +340,7 @@ impl FakeRuntime {
             url: Some(format!("http://{session}/")),
             started_at_ms: None,
             metadata: BTreeMap::new(),
+            notes: regent_runtime::StartNotes::default(),
         };
         self.sessions.lock().unwrap().insert(session, observed);
     }
@@ -404,7 +405,7 @@ impl Runtime for FakeRuntime {
             self.put(spec.session.as_str(), ObservedState::Running);
             let mut sessions = self.sessions.lock().unwrap();
             let started = sessions.get_mut(&spec.session).unwrap();
-            (started.generation, started.metadata) = (spec.generation, spec.metadata.clone());
+            (started.start_id, started.notes) = (spec.start_id, spec.notes());
             if spec.session.as_str() == "brief" {
                 started.state = ObservedState::Exited(Exit::Code(3));
             }
@@ -412,11 +413,27 @@ impl Runtime for FakeRuntime {
         })
     }
 
-    fn stop<'a>(&'a self, session: &'a SessionRef, _how: Stop) -> BoxFuture<'a, Result<(), RuntimeError>> {
+    fn stop<'a>(
+        &'a self,
+        session: &'a SessionRef,
+        _grace: Duration,
+    ) -> BoxFuture<'a, Result<(), RuntimeError>> {
         Box::pin(async move {
             self.sessions.lock().unwrap().remove(&session.session);
             Ok(())
         })
+    }
+
+    fn homes(&self) -> BoxFuture<'_, Result<Vec<regent_runtime::HomeReport>, RuntimeError>> {
+        Box::pin(std::future::ready(Ok(Vec::new())))
+    }
+
+    fn remove_home(
+        &self,
+        _: regent_types::HomeId,
+        _: FencingToken,
+    ) -> BoxFuture<'_, Result<(), RuntimeError>> {
+        Box::pin(std::future::ready(Ok(())))
     }
 
     fn halt<'a>(&'a self, session: &'a SessionRef, _: Duration) -> BoxFuture<'a, Result<(), RuntimeError>> {
@@ -450,7 +467,7 @@ impl Runtime for FakeRuntime {
     fn open<'a>(
         &'a self,
         session: &'a SessionName,
-        generation: Generation,
+        start_id: StartId,
         target: PortTarget,
     ) -> BoxFuture<'a, Result<BoxedDuplex, RuntimeError>> {
         Box::pin(async move {
@@ -467,7 +484,7 @@ impl Runtime for FakeRuntime {
             Err(RuntimeError::PortUnreachable {
                 session: session.clone(),
                 target,
-                reason: format!("generation {generation} has no ports"),
+                reason: format!("generation {start_id} has no ports"),
             })
         })
     }
@@ -475,7 +492,7 @@ impl Runtime for FakeRuntime {
     fn logs<'a>(
         &'a self,
         session: &'a SessionName,
-        _: Generation,
+        _: StartId,
         _: &'a LogRequest,
     ) -> BoxFuture<'a, Result<LogStream, RuntimeError>> {
         let session = session.clone();
@@ -485,7 +502,7 @@ impl Runtime for FakeRuntime {
     fn file_program<'a>(
         &'a self,
         _: &'a SessionName,
-        _: Generation,
+        _: StartId,
     ) -> BoxFuture<'a, Result<Vec<String>, RuntimeError>> {
         Box::pin(async { Ok(vec!["files".to_owned()]) })
     }
@@ -493,7 +510,7 @@ impl Runtime for FakeRuntime {
     fn exec<'a>(
         &'a self,
         _: &'a SessionName,
-        _: Generation,
+        _: StartId,
         request: &'a ExecRequest,
     ) -> BoxFuture<'a, Result<StartedProgram, RuntimeError>> {
         let hangup = CancellationToken::new();
@@ -512,7 +529,7 @@ impl Runtime for FakeRuntime {
     fn usage<'a>(
         &'a self,
         _: &'a SessionName,
-        _: Generation,
+        _: StartId,
     ) -> BoxFuture<'a, Result<SessionUsage, RuntimeError>> {
         Box::pin(async { Ok(SessionUsage::default()) })
     }

@@ -23,7 +23,7 @@ use regent_runtime::fence::Fence;
 use regent_runtime::files;
 use regent_runtime::{Exit, ObservedState, RuntimeEvent};
 use regent_types::frame::{AgentFrame, CommandFrame};
-use regent_types::{AgentId, CommandId, FencingToken, ReplicaName, SessionName};
+use regent_types::{AgentId, CommandId, FencingToken, ReplicaName, SessionName, StartId};
 use serde_json::json;
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
@@ -208,7 +208,7 @@ fn interrupted_start(data: &TempDir) -> RunKey {
     };
     let intent = Intent {
         session: Some(SessionName::new("a").unwrap()),
-        generation: 1,
+        start_id: StartId::new(1, 1),
         action: "start_session".to_owned(),
         token: FencingToken(5),
         started_at_ms: u64::MAX / 2,
@@ -312,7 +312,7 @@ async fn exits_are_reported_with_their_codes() {
     for (session, exit, state) in [("a", Exit::Code(0), "terminated"), ("b", Exit::Code(3), "failed")] {
         let exited = RuntimeEvent::Exited {
             session: SessionName::new(session).unwrap(),
-            generation: 1,
+            start_id: StartId::new(1, 1),
             token: FencingToken(5),
             exit,
         };
@@ -320,7 +320,10 @@ async fn exits_are_reported_with_their_codes() {
         let AgentFrame::Status(status) = link.outcome().await else {
             panic!("no status");
         };
-        assert_eq!((status.state.as_str(), status.generation), (state, Some(1)));
+        assert_eq!(
+            (status.state.as_str(), status.start_id),
+            (state, Some(regent_types::StartId::new(1, 1)))
+        );
         assert!(status.reason.contains("code"), "{}", status.reason);
     }
     // A list replaces lost events.
@@ -519,7 +522,7 @@ async fn replica_releases_the_lease_if_it_cannot_raise_the_fence() {
 fn start_command(id: &str, session: &str, token: u64) -> CommandFrame {
     serde_json::from_value(json!({
         "commandId": id, "run": 1, "action": "start_session", "token": token, "attempt": 1, "payload": {
-            "sessionId": session, "generation": 1, "user": "alice", "template": "demo",
+            "sessionId": session, "startId": "1-1", "homeId": regent_runtime::conformance::home(session).id, "generation": 1, "user": "alice", "template": "demo",
             "templateManifest": { "metadata": { "name": "demo" }, "spec": { "command": ["true"] } } }
     }))
     .unwrap()
@@ -600,7 +603,7 @@ async fn stop_works_if_the_journal_cannot_be_written() {
     std::fs::remove_dir_all(data.path().join("journal")).unwrap();
     let stop = serde_json::from_value(json!({
         "commandId": "two", "run": 1, "action": "stop_session", "token": 9, "attempt": 1,
-        "payload": { "sessionId": "a", "generation": 1 }
+        "payload": { "sessionId": "a", "startId": "1-1", "generation": 1 }
     }));
     let stopped = executor.execute(&stop.unwrap()).await;
     assert!(matches!(stopped, Outcome::Completed { .. }), "{stopped:?}");

@@ -15,6 +15,7 @@ use regent_types::frame::{
 };
 use regent_types::{
     AgentId, ClusterId, Code, CommandId, Epoch, FencingToken, LeaseName, NodeId, ReplicaName, SessionName,
+    StartId,
 };
 use serde_json::json;
 
@@ -91,7 +92,7 @@ fn command(id: &str, action: &str, session: &str, token: u64) -> CommandFrame {
         command_id: CommandId::new(id).unwrap(),
         run: 1,
         action: action.to_owned(),
-        payload: json!({ "sessionId": session, "generation": 1 }),
+        payload: json!({ "sessionId": session, "startId": "1-1", "generation": 1 }),
         token: FencingToken(token),
         attempt: 1,
         deadline: None,
@@ -116,7 +117,7 @@ fn failed() -> Outcome {
 fn here(session: &str, state: ObservedState) -> Observed {
     Observed {
         session: name(session),
-        generation: 1,
+        start_id: StartId::new(1, 1),
         token: FencingToken(5),
         state,
         pid: None,
@@ -124,6 +125,7 @@ fn here(session: &str, state: ObservedState) -> Observed {
         url: None,
         started_at_ms: None,
         metadata: BTreeMap::new(),
+        notes: regent_runtime::StartNotes::default(),
     }
 }
 
@@ -155,7 +157,7 @@ fn describe(effect: Effect) -> Option<String> {
             AgentFrame::Status(s) => format!("status {} {}", s.session_id, s.state.as_str()),
             other => format!("{other:?}"),
         },
-        Effect::Ping | Effect::SaveCluster(_) => return None,
+        Effect::Ping | Effect::SaveCluster(_) | Effect::ListHomes => return None,
         Effect::Execute(command) => format!("begin {} {}", command.command_id, command.token),
         Effect::TakeOver(token) => format!("take over {token}"),
         Effect::Forget(key) => format!("forget {}", key.command),
@@ -260,7 +262,9 @@ fn standby_stays_connected_and_executes_nothing() {
     assert_eq!(replica.effects(), ["hello 1 []", "campaign"]);
     assert!(replica.receive(0, observed(3)).is_empty());
     assert!(replica.receive_command(0, &start("one", "b", 5)).is_empty());
-    replica.0.exited(0, &name("a"), 1, Exit::Code(0), None);
+    replica
+        .0
+        .exited(0, &name("a"), StartId::new(1, 1), Exit::Code(0), None);
     assert!(replica.effects().is_empty(), "the leader reports this exit");
     replica.0.record_traffic(HEARTBEAT);
     replica.0.tick(HEARTBEAT);
@@ -645,7 +649,9 @@ fn resumed_replica_waits_until_its_token_is_confirmed() {
     replica.receive_command(0, &two);
     let woken = 60_000;
     assert!(replica.finished(woken, &one, done()).is_empty());
-    replica.0.exited(woken, &name("b"), 1, Exit::Code(0), None);
+    replica
+        .0
+        .exited(woken, &name("b"), StartId::new(1, 1), Exit::Code(0), None);
     assert!(replica.effects().is_empty());
     assert_eq!(
         replica.receive_command(woken, &start("three", "c", 9)),
@@ -675,7 +681,9 @@ fn resumed_replica_waits_until_its_token_is_confirmed() {
     replica.receive_command(0, &two);
     replica.tick(woken);
     replica.finished(woken, &one, done());
-    replica.0.exited(woken, &name("b"), 1, Exit::Code(0), None);
+    replica
+        .0
+        .exited(woken, &name("b"), StartId::new(1, 1), Exit::Code(0), None);
     replica.effects();
     assert_eq!(replica.receive(woken, lost()), ["campaign"]);
     assert!(
@@ -817,17 +825,23 @@ fn failed_takeover_releases_the_lease() {
 #[test]
 fn exits_during_a_takeover_are_listed_or_reported() {
     let mut replica = Replica::standing_by();
-    replica.0.exited(0, &name("before"), 1, Exit::Code(0), None);
+    replica
+        .0
+        .exited(0, &name("before"), StartId::new(1, 1), Exit::Code(0), None);
     replica.receive(0, granted(9));
     replica.receive(0, renewed(9, 1));
     // The list that is being created contains this session as running, and another one as exited.
-    replica.0.exited(0, &name("after"), 1, Exit::Code(3), None);
+    replica
+        .0
+        .exited(0, &name("after"), StartId::new(1, 1), Exit::Code(3), None);
     let found = [
         here("after", ObservedState::Running),
         here("listed", ObservedState::Exited(Exit::Code(0))),
     ];
     assert_eq!(replica.took_over(0, 9, &found), ["hello 2 [9]"]);
-    replica.0.exited(0, &name("later"), 1, Exit::Code(0), None);
+    replica
+        .0
+        .exited(0, &name("later"), StartId::new(1, 1), Exit::Code(0), None);
     assert!(
         replica.effects().is_empty(),
         "exits are reported only while leading"
@@ -842,7 +856,7 @@ fn exits_during_a_takeover_are_listed_or_reported() {
 #[test]
 fn exit_between_list_and_connection_is_reported() {
     let mut session = Controller::new(InitialState::default());
-    session.exited(0, &name("a"), 1, Exit::Code(3), None);
+    session.exited(0, &name("a"), StartId::new(1, 1), Exit::Code(3), None);
     session.connected(0, &[here("a", ObservedState::Running)]);
     session.frame(0, welcome(Some(5)));
     let effects: Vec<String> = std::iter::from_fn(|| session.next_effect())

@@ -12,13 +12,14 @@ use super::*;
 const SEVERAL_CHECKS: Duration = Duration::from_millis(500);
 
 /// Starts session `a` with a health check that runs every 100 ms.
-async fn start_checked(link: &mut Link, generation: u64, check: Value) {
+async fn start_checked(link: &mut Link, start_id: u64, check: Value) {
     let mut all = json!({ "interval": "100ms", "startPeriod": "0s", "failures": 2 });
     all.as_object_mut()
         .unwrap()
         .extend(check.as_object().unwrap().clone());
-    let mut command = start_command(&format!("start{generation}"), "a", 5);
-    command.payload["generation"] = generation.into();
+    let mut command = start_command(&format!("start{start_id}"), "a", 5);
+    command.payload["generation"] = start_id.into();
+    command.payload["startId"] = format!("1-{start_id}").into();
     command.payload["templateManifest"]["spec"]["healthCheck"] = all;
     command.payload["templateManifest"]["spec"]["ports"] =
         json!([{ "containerPort": 80 }, { "containerPort": 443, "appProtocol": "https" }]);
@@ -53,7 +54,7 @@ async fn assert_no_probes(runtime: &FakeRuntime) {
 }
 
 #[tokio::test]
-async fn failed_checks_halt_each_generation_with_their_error() {
+async fn failed_checks_halt_each_start_with_their_error() {
     let mut node = Gateway::start().await;
     let agent = start(&[&node.url]);
     let (mut link, _) = node.welcomed(0).await;
@@ -86,13 +87,16 @@ async fn failed_checks_halt_each_generation_with_their_error() {
             "timed out",
         ),
     ];
-    for ((check, response, error), generation) in cases.into_iter().zip(1..) {
+    for ((check, response, error), start_id) in cases.into_iter().zip(1..) {
         *agent.runtime.response.lock().unwrap() = response;
-        start_checked(&mut link, generation, check).await;
+        start_checked(&mut link, start_id, check).await;
         let status = status(&mut link).await;
         assert_eq!(
-            (status.exit, status.generation),
-            (Some(Exit::Unhealthy), Some(generation))
+            (status.exit, status.start_id),
+            (
+                Some(Exit::Unhealthy),
+                Some(regent_types::StartId::new(1, start_id))
+            )
         );
         assert!(status.reason.contains(error), "{}", status.reason);
     }
@@ -148,7 +152,7 @@ async fn restarted_agent_or_new_leader_continues_checks() {
         runtime.put("a", ObservedState::Running);
         for one in runtime.sessions.lock().unwrap().values_mut() {
             let check = json!({ "tcp": {}, "interval": "100ms", "startPeriod": "0s" });
-            one.metadata.insert("healthCheck".to_owned(), check.to_string());
+            one.notes.health_check = serde_json::from_value(json!({ "settings": check })).unwrap();
         }
         let options = if replica { replica_options } else { options };
         let agent = start_with(options(&[&node.url], &data), data, runtime);
@@ -175,22 +179,4 @@ async fn exit_during_a_start_is_reported_before_its_outcome() {
     link.command("one", "start_session", "brief", 5);
     assert_eq!(status(&mut link).await.exit, Some(Exit::Code(3)));
     assert_eq!(describe(&link.outcome().await), "complete one");
-}
-
-#[tokio::test]
-async fn stop_that_keeps_files_only_halts() {
-    let mut node = Gateway::start().await;
-    let agent = start(&[&node.url]);
-    agent.runtime.put("a", ObservedState::Running);
-    let (mut link, _) = node.welcomed(0).await;
-    let mut stop = start_command("stop", "a", 5);
-    stop.action = "stop_session".to_owned();
-    stop.payload["keepFiles"] = true.into();
-    link.send(&json!({ "type": "command", "payload": stop }));
-    assert_eq!(describe(&link.outcome().await), "complete stop");
-    let sessions = agent.runtime.sessions.lock().unwrap();
-    assert!(matches!(
-        sessions.values().next().unwrap().state,
-        ObservedState::Exited(_)
-    ));
 }

@@ -222,8 +222,8 @@ pub(crate) mod docker {
     }
 
     /// Removes the containers and the networks of an agent of `regent dev`. Needed if the agent was killed before it could do
-    /// that itself.
-    pub(crate) async fn end_sessions(agent: &AgentId, data: &Path) -> anyhow::Result<()> {
+    /// that itself. The homes go, too, if the cluster was temporary.
+    pub(crate) async fn end_sessions(agent: &AgentId, data: &Path, with_homes: bool) -> anyhow::Result<()> {
         let Some(cluster) = regent_agent::cluster_of(data)? else {
             return Ok(());
         };
@@ -234,6 +234,9 @@ pub(crate) mod docker {
             runtime.set_cluster(&cluster);
             let token = Fence::open(data)?.highest()?;
             regent_agent::stop_sessions(&runtime, token).await;
+            for home in runtime.homes().await?.iter().filter(|_| with_homes) {
+                runtime.remove_home(home.home_id, token).await?;
+            }
             runtime.clean_up(token).await?;
             anyhow::Ok(())
         };

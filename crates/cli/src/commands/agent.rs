@@ -189,6 +189,7 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
                 allowed_users: sets_access.then_some(users),
                 allowed_groups: sets_access.then_some(groups),
                 metadata: serde_json::Value::Null,
+                capabilities: None,
             };
             one(client.register_agent(&agent).await?)
         }

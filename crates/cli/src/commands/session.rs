@@ -11,7 +11,7 @@ use regent_types::session::{
     CreateSession, HostLostPolicy, OpenSession, PatchSession, Placement, Resources, RestartPolicy, Session,
     SessionState, ShareSession,
 };
-use regent_types::{AgentId, Code, Cpu, Memory, SessionName, TemplateName, UserName};
+use regent_types::{AgentId, Code, Cpu, HomeName, Memory, SessionName, TemplateName, UserName};
 
 use super::copy::{self, COPY_HELP, CopyArgs};
 use super::exec::{EXEC_HELP, ExecArgs};
@@ -64,10 +64,16 @@ pub(crate) enum Command {
     /// Measure CPU, memory and processes of running sessions.
     Top(TopArgs),
     /// Start the programs of sessions again, with the same names, addresses and files; also after a failure.
-    Restart(ActionArgs),
-    /// Stop sessions permanently and delete their files, except for persistent homes.
-    #[command(alias = "delete")]
-    Stop(ActionArgs),
+    Restart {
+        #[command(flatten)]
+        args: ActionArgs,
+        /// Start with a new, empty home, if necessary on another agent. `regent home list` shows the previous one.
+        #[arg(long)]
+        empty_home: bool,
+    },
+    /// End sessions and delete their files. Persistent homes stay.
+    #[command(alias = "stop")]
+    Delete(ActionArgs),
     /// Suspend sessions until they are woken.
     Hibernate(ActionArgs),
     /// Resume hibernated sessions.
@@ -82,7 +88,7 @@ pub(crate) enum Command {
         /// Hibernate the session after this time without user activity.
         #[arg(long, value_name = "DURATION")]
         idle_timeout: Option<HumanDuration>,
-        /// Stop the session after this total time.
+        /// End the session after this total time, and keep its files.
         #[arg(long, value_name = "DURATION")]
         max_duration: Option<HumanDuration>,
     },
@@ -161,9 +167,12 @@ pub(crate) struct CreateArgs {
     /// Tag for finding the session; repeatable.
     #[arg(long = "tag", value_name = "TAG")]
     tags: Vec<String>,
-    /// Keep the home directory after the session ends [default: from the template].
+    /// Use the persistent home with the name of the template; the next session finds its files [default: from the template].
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     persistent_home: Option<bool>,
+    /// Use the persistent home of this name, and create it if it does not exist.
+    #[arg(long, value_name = "NAME")]
+    home: Option<HomeName>,
     /// Exits after which the program starts again: never, on-failure or always [default: from the template, or never].
     #[arg(long, value_name = "POLICY", value_parser = named::<RestartPolicy>)]
     restart: Option<RestartPolicy>,
@@ -178,7 +187,7 @@ pub(crate) struct CreateArgs {
     /// Hibernate the session after this time without user activity.
     #[arg(long, value_name = "DURATION")]
     idle_timeout: Option<HumanDuration>,
-    /// Stop the session after this total time.
+    /// End the session after this total time, and keep its files.
     #[arg(long, value_name = "DURATION")]
     max_duration: Option<HumanDuration>,
     /// Require an agent of this platform.
@@ -270,8 +279,10 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
         }
         Command::Describe { name } => session_status::describe(client, &name, format).await,
         Command::Top(args) => session_status::top(client, args, format).await,
-        Command::Restart(args) => session_actions::run(client, Action::Restart, args, format).await,
-        Command::Stop(args) => session_actions::run(client, Action::Stop, args, format).await,
+        Command::Restart { args, empty_home } => {
+            session_actions::run(client, Action::Restart { empty_home }, args, format).await
+        }
+        Command::Delete(args) => session_actions::run(client, Action::Delete, args, format).await,
         Command::Hibernate(args) => session_actions::run(client, Action::Hibernate, args, format).await,
         Command::Wake(args) => session_actions::run(client, Action::Wake, args, format).await,
         Command::Set {
@@ -375,6 +386,7 @@ fn body(create: CreateArgs) -> CreateSession {
         cpu: create.cpu,
     };
     body.persistent_home = create.persistent_home;
+    body.home = create.home;
     body.restart = create.restart;
     body.on_host_lost = create.on_host_lost;
     body.exclusive = create.exclusive;

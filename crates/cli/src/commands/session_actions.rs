@@ -1,4 +1,4 @@
-//! `regent session stop`, `restart`, `hibernate` and `wake`, and `--wait` of these and of `create`.
+//! `regent session delete`, `restart`, `hibernate` and `wake`, and `--wait` of these and of `create`.
 //!
 //! Invariant: a session that fails does not keep the action from the others, and lets the command fail.
 
@@ -29,8 +29,8 @@ pub(crate) struct ActionArgs {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Action {
-    Restart,
-    Stop,
+    Restart { empty_home: bool },
+    Delete,
     Hibernate,
     Wake,
 }
@@ -38,8 +38,9 @@ pub(super) enum Action {
 impl Action {
     async fn request(self, client: &Client, name: &SessionName) -> Result<SessionAction, Error> {
         match self {
-            Self::Restart => client.restart_session(name).await,
-            Self::Stop => client.stop_session(name).await,
+            Self::Restart { empty_home: true } => client.restart_session_with_empty_home(name).await,
+            Self::Restart { empty_home: false } => client.restart_session(name).await,
+            Self::Delete => client.delete_session(name).await,
             Self::Hibernate => client.hibernate_session(name).await,
             Self::Wake => client.wake_session(name).await,
         }
@@ -48,13 +49,13 @@ impl Action {
     /// Returns whether the action has succeeded, or `None` while it is in progress.
     fn outcome(self, session: &Session) -> Option<bool> {
         match (self, session.state) {
-            (Self::Stop, SessionState::Terminating) | (Self::Hibernate, SessionState::Hibernating) => None,
-            (Self::Stop, state) => Some(state.is_final()),
+            (Self::Delete, SessionState::Terminating) | (Self::Hibernate, SessionState::Hibernating) => None,
+            (Self::Delete, state) => Some(state.is_final()),
             (Self::Hibernate, state) => Some(state == SessionState::Hibernated),
-            (Self::Restart | Self::Wake, state) => match state {
+            (Self::Restart { .. } | Self::Wake, state) => match state {
                 SessionState::Running => (!session.agent_offline).then_some(true),
-                // Each start increments the generation, so 0 means that the session never ran.
-                SessionState::Terminated => Some(session.generation > 0),
+                // Without an exit, it was deleted or ended, possibly before it ran.
+                SessionState::Terminated => Some(session.exit.is_some()),
                 _ => (state == SessionState::Terminating || !state.is_transitional()).then_some(false),
             },
         }
@@ -157,7 +158,9 @@ async fn wait(
         is_settled
     });
     let session = match settled.await {
-        Err(error) if action == Action::Stop && error.code() == Some(Code::SessionNotFound) => return Ok(()),
+        Err(error) if action == Action::Delete && error.code() == Some(Code::SessionNotFound) => {
+            return Ok(());
+        }
         settled => settled?,
     };
     sessions.push(session.clone());
@@ -167,7 +170,7 @@ async fn wait(
         }
         anyhow::bail!("session {name} is {}: {}", session.state.as_str(), session.reason);
     }
-    if matches!(action, Action::Restart | Action::Wake) {
+    if matches!(action, Action::Restart { .. } | Action::Wake) {
         let state = if session.state.is_final() {
             "completed"
         } else {

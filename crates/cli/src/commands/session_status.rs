@@ -170,6 +170,7 @@ fn fields(s: &Session, usage: &Result<SessionUsage, String>) -> Vec<(&'static st
     let exclusive = if s.exclusive { ", exclusive" } else { "" };
     vec![
         ("Name", Some(s.name.to_string())),
+        ("Id", Some(s.id.to_string())),
         ("User", Some(s.user.to_string())),
         ("Template", Some(s.template.to_string())),
         ("State", Some(state(s).to_owned())),
@@ -204,7 +205,13 @@ fn fields(s: &Session, usage: &Result<SessionUsage, String>) -> Vec<(&'static st
             "Max duration",
             s.max_session_duration.map(|limit| limit.to_string()),
         ),
-        ("Home", s.persistent_home.then(|| "persistent".to_owned())),
+        (
+            "Home",
+            Some(s.home.as_ref().map_or_else(
+                || "temporary: deleted with the session".to_owned(),
+                |name| format!("{name} (persistent)"),
+            )),
+        ),
         (
             "Files kept",
             s.files_kept_until.map(|time| format!("until {time}")),
@@ -236,7 +243,12 @@ pub(super) fn row(s: &Session) -> Vec<String> {
         output::age(s.created_at),
         or_dash(s.agent_id.as_ref()),
         or_dash(s.status.url.as_ref()),
-        s.reason.clone(),
+        match s.files_kept_until {
+            Some(time) => format!("{}; files kept until {time}", s.reason)
+                .trim_start_matches("; ")
+                .to_owned(),
+            None => s.reason.clone(),
+        },
     ]
 }
 

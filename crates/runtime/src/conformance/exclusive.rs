@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use super::{EVENT_TIMEOUT, GRACE, Rule, Target, Violation, name, newest, programs};
 use crate::deadlines::{Deadline, Deadlines, now};
 use crate::lifeline::{ProcessId, stat};
-use crate::{Exclusive, Exit, HibernateMode, ObservedState, Runtime, RuntimeError, StartSpec, Stop};
+use crate::{Exclusive, Exit, HibernateMode, ObservedState, Runtime, RuntimeError, StartSpec};
 
 /// Gives the schedule its widest margins: SIGTERM 8 s, SIGKILL 2 s and the kernel's timer 1 s before the deadline.
 const VALIDITY_MS: u64 = 40_000;
@@ -177,8 +177,8 @@ fn write(deadlines: &Deadlines, token: u64, valid_until: u64) -> u64 {
 fn exclusive(mut spec: StartSpec, token: u64) -> StartSpec {
     spec.exclusive = Some(Exclusive {
         host_token: FencingToken(token),
-        fencing_token: FencingToken(99),
     });
+    spec.start_id.revision.0 = 99;
     spec
 }
 
@@ -213,13 +213,13 @@ async fn ends_with(rule: Rule, runtime: &dyn Runtime, spec: &StartSpec, exit: Ex
         processes(spec).is_empty()
     })
     .await?;
-    rule.ok(runtime.stop(&spec.session_ref(), Stop::with_grace(GRACE)).await)
+    rule.ok(runtime.stop(&spec.session_ref(), GRACE).await)
 }
 
 async fn prints(rule: Rule, runtime: &dyn Runtime, spec: &StartSpec, word: &str) -> Result<(), Violation> {
     until(rule, word, async || {
         let request = LogRequest::default();
-        let Ok(log) = runtime.logs(&spec.session, spec.generation, &request).await else {
+        let Ok(log) = runtime.logs(&spec.session, spec.start_id, &request).await else {
             return false;
         };
         let pieces: Vec<_> = log.collect().await;

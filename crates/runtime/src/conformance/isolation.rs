@@ -11,7 +11,7 @@ use regent_types::{UserId, UserName};
 
 use super::programs::{end, start};
 use super::{GRACE, Rule, Target, Violation, exchange, name};
-use crate::{ObservedState, Runtime, StartSpec, Stop};
+use crate::{ObservedState, Runtime, StartSpec};
 
 /// Host name or IP address, and a TCP port.
 pub type Address = (String, u16);
@@ -281,8 +281,9 @@ impl Shell {
 
     async fn stop(self, target: &dyn Target) -> Result<(), Violation> {
         let session = self.spec.session_ref();
+        self.rule.ok(self.runtime.stop(&session, GRACE).await)?;
         self.rule
-            .ok(self.runtime.stop(&session, Stop::with_grace(GRACE)).await)?;
+            .ok(self.runtime.remove_home(self.spec.home.id, self.spec.token).await)?;
         self.rule
             .equal("leftovers", target.leftovers(&session.session).await, Vec::new())
     }

@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use super::{EVENT_TIMEOUT, GRACE, Rule, Target, Violation, name, newest};
 use crate::exec::{LogStream, NOT_FOUND, StartedProgram, detached};
-use crate::{Runtime, RuntimeError, StartSpec, Stop};
+use crate::{Runtime, RuntimeError, StartSpec};
 
 pub(super) async fn logs(target: &dyn Target) -> Result<(), Violation> {
     let rule = Rule("the log has both outputs with their times, and ends with the session");
@@ -22,10 +22,10 @@ pub(super) async fn logs(target: &dyn Target) -> Result<(), Violation> {
         ..LogRequest::default()
     };
     let whole = request(true, None);
-    let opened = runtime.logs(&spec.session, spec.generation, &whole).await;
+    let opened = runtime.logs(&spec.session, spec.start_id, &whole).await;
     rule.refused("log of a missing session", opened.map(|_| "a log"), missing)?;
     rule.ok(runtime.start(&spec).await)?;
-    let mut log = rule.ok(runtime.logs(&spec.session, spec.generation, &whole).await)?;
+    let mut log = rule.ok(runtime.logs(&spec.session, spec.start_id, &whole).await)?;
     let lines = read_lines(rule, &mut log, 2).await?;
     rule.equal(
         "lines",
@@ -33,7 +33,7 @@ pub(super) async fn logs(target: &dyn Target) -> Result<(), Violation> {
         vec!["one".to_owned(), "two".to_owned()],
     )?;
     let last = rule.ok(runtime
-        .logs(&spec.session, spec.generation, &request(false, Some(1)))
+        .logs(&spec.session, spec.start_id, &request(false, Some(1)))
         .await);
     let last = read_lines(rule, &mut last?, usize::MAX).await?;
     rule.equal(
@@ -45,13 +45,13 @@ pub(super) async fn logs(target: &dyn Target) -> Result<(), Violation> {
         since: LogTime::of_line(last.as_bytes()),
         ..LogRequest::default()
     };
-    let since = rule.ok(runtime.logs(&spec.session, spec.generation, &since).await);
+    let since = rule.ok(runtime.logs(&spec.session, spec.start_id, &since).await);
     rule.equal(
         "lines since the last one",
         read_lines(rule, &mut since?, usize::MAX).await?,
         last,
     )?;
-    rule.ok(runtime.stop(&spec.session_ref(), Stop::with_grace(GRACE)).await)?;
+    rule.ok(runtime.stop(&spec.session_ref(), GRACE).await)?;
     rule.equal(
         "lines after the stop",
         read_lines(rule, &mut log, usize::MAX).await?,
@@ -119,20 +119,20 @@ pub(super) async fn programs(target: &dyn Target) -> Result<(), Violation> {
         ..ExecRequest::default()
     };
     let program = rule.ok(runtime
-        .exec(&spec.session, spec.generation, &detached(&request))
+        .exec(&spec.session, spec.start_id, &detached(&request))
         .await)?;
     rule.equal("exit code of a detached start", end(rule, program).await?.2, 0)?;
 
     rule.ok(runtime.hibernate(&spec.session_ref()).await)?;
     let wrong = |error: &RuntimeError| matches!(error, RuntimeError::WrongState { .. });
-    let started = runtime.exec(&spec.session, spec.generation, &request).await;
+    let started = runtime.exec(&spec.session, spec.start_id, &request).await;
     rule.refused(
         "program in a hibernated session",
         started.map(|_| "a program"),
         wrong,
     )?;
     // Also ends the detached program.
-    rule.ok(runtime.stop(&spec.session_ref(), Stop::with_grace(GRACE)).await)?;
+    rule.ok(runtime.stop(&spec.session_ref(), GRACE).await)?;
     rule.equal("leftovers", target.leftovers(&spec.session).await, Vec::new())
 }
 
@@ -149,7 +149,7 @@ pub(super) async fn start(
         stdin: true,
         ..ExecRequest::default()
     };
-    rule.ok(runtime.exec(&spec.session, spec.generation, &request).await)
+    rule.ok(runtime.exec(&spec.session, spec.start_id, &request).await)
 }
 
 /// Waits for the end of a program. Returns its outputs and exit code.

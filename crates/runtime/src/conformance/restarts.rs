@@ -1,16 +1,16 @@
 //! Rules for the files of a session that is halted or started again.
 
-use regent_types::UserId;
+use regent_types::{HomeId, UserId};
 
-use super::{GRACE, Rule, Target, Violation, exited, name, newest, programs};
-use crate::{Exit, ObservedState, Runtime, StartSpec, Stop};
+use super::{GRACE, Rule, Target, Violation, exited, latest, name, newest, next, programs};
+use crate::{Exit, ObservedState, Runtime, RuntimeError, StartId, StartSpec};
 
 pub(super) async fn homes(target: &dyn Target) -> Result<(), Violation> {
-    let rule = Rule("a newer generation of the same owner keeps the home, also after a failed start");
+    let rule = Rule("a start gets the home with its id, and only `remove_home` deletes that");
     let runtime = target.open();
     let mut spec = newest(target.sleeper(name("homes")));
     let broken = |after: &StartSpec| StartSpec {
-        generation: after.generation + 1,
+        start_id: next(after.start_id),
         user_id: after.user_id,
         ..newest(target.broken(after.session.clone()))
     };
@@ -19,7 +19,7 @@ pub(super) async fn homes(target: &dyn Target) -> Result<(), Violation> {
         count_start(rule, &*runtime, &spec).await?,
         1,
     )?;
-    spec.generation += 1;
+    spec.start_id.revision.0 += 1;
     rule.equal(
         "starts after a restart",
         count_start(rule, &*runtime, &spec).await?,
@@ -27,25 +27,70 @@ pub(super) async fn homes(target: &dyn Target) -> Result<(), Violation> {
     )?;
 
     rule.refused("broken start", runtime.start(&broken(&spec)).await, |_| true)?;
-    spec.generation += 2;
+    spec.start_id.revision.0 += 2;
     rule.equal(
         "starts after a failed one",
         count_start(rule, &*target.open(), &spec).await?,
         3,
     )?;
 
-    spec.generation += 1;
-    spec.user_id = UserId(spec.user_id.0 + 1);
+    rule.ok(runtime.stop(&spec.session_ref(), GRACE).await)?;
+    let mut other = StartSpec {
+        session: name("homes-next"),
+        ..spec.clone()
+    };
+    other.home.may_create = false;
+    // An operator can assign a home to another user.
+    other.user_id = UserId(spec.user_id.0 + 1);
     rule.equal(
-        "starts of another owner",
-        count_start(rule, &*runtime, &spec).await?,
-        1,
+        "starts of the next session",
+        count_start(rule, &*runtime, &other).await?,
+        4,
+    )?;
+    let listed = rule.ok(runtime.list().await)?;
+    rule.equal(
+        "listed home",
+        listed.first().map(|one| one.notes.home),
+        Some(spec.home.id),
     )?;
 
-    let last = broken(&spec);
-    rule.refused("broken start", runtime.start(&last).await, |_| true)?;
-    rule.ok(runtime.stop(&last.session_ref(), Stop::with_grace(GRACE)).await)?;
-    rule.equal("leftovers", target.leftovers(&spec.session).await, Vec::new())
+    let mut successor = other.clone();
+    successor.start_id = StartId::new(50, 50);
+    (successor.home.id, successor.home.may_create) = (HomeId(50), true);
+    rule.equal(
+        "starts of a later session of that name",
+        count_start(rule, &*runtime, &successor).await?,
+        1,
+    )?;
+    let created = rule.ok(spec.new_home())?;
+    rule.that(
+        "the home is listed",
+        rule.ok(runtime.homes().await)?.contains(&created),
+    )?;
+
+    rule.ok(runtime.halt(&successor.session_ref(), GRACE).await)?;
+    for home in [spec.home.id, successor.home.id, successor.home.id] {
+        rule.ok(runtime.remove_home(home, spec.token).await)?;
+    }
+    rule.that(
+        "the home is gone",
+        !rule.ok(runtime.homes().await)?.contains(&created),
+    )?;
+    other.start_id = StartId::new(60, 60);
+    let missing = |error: &RuntimeError| matches!(error, RuntimeError::HomeNotFound { .. });
+    rule.refused("start without its home", runtime.start(&other).await, missing)?;
+    rule.ok(runtime.stop(&other.session_ref(), GRACE).await)?;
+    rule.equal("leftovers", target.leftovers(&other.session).await, Vec::new())
+}
+
+/// Deletes the homes of all earlier tests.
+pub(super) async fn remove_homes(target: &dyn Target) -> Result<(), Violation> {
+    let (rule, runtime) = (Rule("all homes can be listed and deleted"), target.open());
+    let token = latest(newest(target.sleeper(name("last"))).token);
+    for home in rule.ok(runtime.homes().await)? {
+        rule.ok(runtime.remove_home(home.home_id, token).await)?;
+    }
+    rule.equal("homes", rule.ok(runtime.homes().await)?, Vec::new())
 }
 
 pub(super) async fn halts(target: &dyn Target) -> Result<(), Violation> {
@@ -56,7 +101,7 @@ pub(super) async fn halts(target: &dyn Target) -> Result<(), Violation> {
     rule.ok(runtime.halt(&spec.session_ref(), GRACE).await)?;
     let modes = std::iter::once(None).chain(target.hibernate_modes().iter().copied().map(Some));
     for (earlier, mode) in modes.enumerate() {
-        spec.generation += 1;
+        spec.start_id.revision.0 += 1;
         spec.hibernate = mode;
         rule.equal("starts", count_start(rule, &*runtime, &spec).await?, earlier + 1)?;
         if mode.is_some() {
@@ -70,7 +115,7 @@ pub(super) async fn halts(target: &dyn Target) -> Result<(), Violation> {
             rule.that(&format!("{state:?} is a known exit"), has_exited)?;
         }
     }
-    rule.ok(runtime.stop(&spec.session_ref(), Stop::with_grace(GRACE)).await)?;
+    rule.ok(runtime.stop(&spec.session_ref(), GRACE).await)?;
     rule.equal("leftovers", target.leftovers(&spec.session).await, Vec::new())?;
 
     let last = newest(target.exits_with_7(name("halts-end")));
@@ -80,7 +125,7 @@ pub(super) async fn halts(target: &dyn Target) -> Result<(), Violation> {
         exited(rule, &mut events).await?.0,
         last.session.clone(),
     )?;
-    rule.ok(runtime.stop(&last.session_ref(), Stop::with_grace(GRACE)).await)
+    rule.ok(runtime.stop(&last.session_ref(), GRACE).await)
 }
 
 /// Starts a session and adds a line to a file in its home. Returns the number of lines.

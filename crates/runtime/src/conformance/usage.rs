@@ -5,7 +5,7 @@ use tokio::time::Instant;
 
 use super::programs::start;
 use super::{EVENT_TIMEOUT, GRACE, Rule, Target, Violation, name, newest};
-use crate::{RuntimeError, Stop};
+use crate::RuntimeError;
 
 /// Keeps 4 MiB in a variable, and uses all the CPU that it gets. Its children end quickly, so only their parent knows their time.
 const LOAD: &str = "sleep 1000 & sleep 1000 & x=a; for i in 1 2 3 4 5 6 7 8 9 10 11; do x=$x$x$x$x; done
@@ -19,7 +19,7 @@ pub(super) async fn usage(target: &dyn Target) -> Result<(), Violation> {
         newest(target.sleeper(name("busy"))),
     );
     let missing = |error: &RuntimeError| matches!(error, RuntimeError::NotFound { .. });
-    let measured = runtime.usage(&idle.session, idle.generation).await;
+    let measured = runtime.usage(&idle.session, idle.start_id).await;
     rule.refused("usage of a missing session", measured, missing)?;
     rule.ok(runtime.start(&idle).await)?;
     rule.ok(runtime.start(&busy).await)?;
@@ -34,8 +34,8 @@ pub(super) async fn usage(target: &dyn Target) -> Result<(), Violation> {
     let deadline = Instant::now() + EVENT_TIMEOUT;
     loop {
         let (of_idle, of_busy) = tokio::join!(
-            runtime.usage(&idle.session, idle.generation),
-            runtime.usage(&busy.session, busy.generation)
+            runtime.usage(&idle.session, idle.start_id),
+            runtime.usage(&busy.session, busy.start_id)
         );
         let (of_idle, of_busy) = (rule.ok(of_idle)?, rule.ok(of_busy)?);
         if is_plausible(of_idle, of_busy) {
@@ -48,10 +48,10 @@ pub(super) async fn usage(target: &dyn Target) -> Result<(), Violation> {
     load.control.signal("KILL").await;
     rule.ok(runtime.hibernate(&idle.session_ref()).await)?;
     let wrong = |error: &RuntimeError| matches!(error, RuntimeError::WrongState { .. });
-    let measured = runtime.usage(&idle.session, idle.generation).await;
+    let measured = runtime.usage(&idle.session, idle.start_id).await;
     rule.refused("usage of a hibernated session", measured, wrong)?;
     for spec in [idle, busy] {
-        rule.ok(runtime.stop(&spec.session_ref(), Stop::with_grace(GRACE)).await)?;
+        rule.ok(runtime.stop(&spec.session_ref(), GRACE).await)?;
     }
     Ok(())
 }

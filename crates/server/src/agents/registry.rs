@@ -324,7 +324,7 @@ mod tests {
         let request = || StreamOpenFrame {
             stream_id: "1-00000000000000000000000000000007".parse().unwrap(),
             session_id: "s".parse().unwrap(),
-            generation: 1,
+            start_id: regent_types::StartId::default(),
             target: StreamTarget::Port(PortTarget(None)),
             url: String::new(),
             timeout_ms: 1,

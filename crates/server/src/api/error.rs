@@ -177,6 +177,11 @@ impl From<Rejection> for ApiError {
             Rejection::LeaseHeld { holder, token } => Problem::new(Code::LeaseHeld, text)
                 .with("holder", holder)
                 .with("token", token.0),
+            Rejection::SessionExists(why) => Problem::new(Code::SessionExists, why),
+            Rejection::HomeInUse { session, .. } => {
+                let detail = format!("{text}; delete that session first, or choose another home with --home");
+                Problem::new(Code::HomeInUse, detail).with("session", session.as_str())
+            }
             Rejection::LeaseLost => Problem::new(Code::LeaseLost, text),
             Rejection::Busy(why) => return Self::busy(why, RETRY_AFTER_AGENTS),
             Rejection::LeasesFrozen { until, for_ms } => {

@@ -38,11 +38,12 @@ pub(crate) fn base() -> utoipa::openapi::OpenApi {
     Base::openapi()
 }
 
-const READ: [Code; 21] = [
+const READ: [Code; 22] = [
     Code::InvalidRequest,
     Code::Unauthenticated,
     Code::Forbidden,
     Code::SessionNotFound,
+    Code::HomeNotFound,
     Code::AgentNotFound,
     Code::CommandNotFound,
     Code::LeaseNotFound,
@@ -62,7 +63,7 @@ const READ: [Code; 21] = [
     Code::NotServing,
 ];
 
-const WRITE: [Code; 19] = [
+const WRITE: [Code; 20] = [
     Code::MemberNotFound,
     Code::QuotaExceeded,
     Code::UserNotFound,
@@ -70,6 +71,7 @@ const WRITE: [Code; 19] = [
     Code::WrongState,
     Code::AlreadyExists,
     Code::SessionExists,
+    Code::HomeInUse,
     Code::LeaseHeld,
     Code::LeaseLost,
     Code::Changed,

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use regent_state::record::{Capacity, Quota};
+use regent_state::record::{Capacity, CapacityFields, Quota, QuotaFields};
 use regent_types::duration::HumanDuration;
 use regent_types::session::Resources;
 use regent_types::{agent, auth};
@@ -120,6 +120,7 @@ pub(crate) fn capacity(capacity: &agent::Capacity) -> Result<Capacity> {
             0,
             MAX_MEMORY,
         )?,
+        optional: CapacityFields::default(),
     })
 }
 
@@ -134,6 +135,7 @@ pub(crate) fn quota(field: &str, quota: &auth::Quota) -> Result<Quota> {
             0,
             MAX_MEMORY,
         )?,
+        optional: QuotaFields::default(),
     })
 }
 

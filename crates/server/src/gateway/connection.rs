@@ -15,7 +15,7 @@
 mod commands;
 mod effects;
 mod leases;
-mod reports;
+pub(crate) mod reports;
 mod streamspace;
 
 use std::collections::BTreeMap;

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use regent_state::operation::{Campaign, CreateCommand, InitCluster, RegisterAgent};
-use regent_state::record::{Action, AgentFields, Capacity, CommandState, WaiterLocation};
+use regent_state::record::{Action, AgentFields, Capacity, CapacityFields, CommandState, WaiterLocation};
 use regent_state::{Caller, Leadership, Meta, Operation, Outcome, Rejection, Request, State};
 use regent_types::frame::{MAX_FRAME, ServerFrame};
 use regent_types::{AgentId, ClusterId, CommandId, NodeId, ReplicaName, Revision, Time, TokenId, UserName};
@@ -103,6 +103,7 @@ impl FuzzCluster {
                 max_sessions: Some(10),
                 cpu: Some(8_000),
                 memory: None,
+                optional: CapacityFields::default(),
             },
             labels: BTreeMap::new(),
             allowed_users: None,
@@ -118,7 +119,7 @@ impl FuzzCluster {
                 id: CommandId::new(id).expect("it is one"),
                 agent: agent(),
                 session: None,
-                action: Action::Custom("note".to_owned()),
+                action: Action::Custom("note".into()),
                 payload: r#"{"n":1}"#.to_owned(),
                 expires_ms: None,
             };

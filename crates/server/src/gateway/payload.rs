@@ -1,45 +1,61 @@
 //! Builds the payload of a `command` frame.
 //!
-//! The log stores no payload for the commands of a session. It is derived from the session's current record
-//! when the command is sent, so that a redelivery carries current data.
+//! The command has the start and the decision about its home. The other fields of a start come from the record of its session.
 
 use regent_state::State;
-use regent_state::record::{Action, Command, Session};
+use regent_state::record::{Action, Command, Payload, Session};
 use regent_types::duration::HumanDuration;
-use regent_types::frame::{SessionTarget, StartSession, StopSession};
+use regent_types::frame::{RemoveHome, SessionTarget, StartSession, StopSession};
 use regent_types::session::Resources;
-use regent_types::{Cpu, Memory};
+use regent_types::{Cpu, HomeId, Memory};
 use serde_json::{Map, Value, json};
 
 /// Returns the payload of a command.
-pub(super) fn of(state: &State, command: &Command) -> Value {
+pub(crate) fn of(state: &State, command: &Command) -> Value {
+    let (text, home_id) = match &command.payload {
+        Payload::None => ("", None),
+        Payload::Json(text) => (text.as_str(), None),
+        Payload::CreateHome(id) | Payload::UseHome(id) | Payload::RemoveHome(id) => ("", Some(*id)),
+    };
     let Some(name) = &command.session else {
-        return custom(&command.payload, None);
+        return custom(text, None);
     };
     let target = SessionTarget {
         session_id: name.clone(),
+        start_id: command.start,
         generation: command.generation,
     };
-    match (&command.action, state.session(name)) {
-        (Action::StartSession, Some(session)) => json!(start(state, command, target, session)),
-        // The home is deleted with its session, unless it is persistent; otherwise volumes leak. If the session's record no
-        // longer exists, its home may have been persistent, so it is kept.
-        (Action::StopSession, session) => {
-            let keep_files = state.stop_keeps_files(command);
-            json!(StopSession {
-                target,
-                delete_home: !keep_files
-                    && session.is_some_and(|session| !session.options.has_persistent_home()),
-                keep_files,
-                grace_ms: None,
-            })
+    let is_streamspace = || {
+        state
+            .agent(&command.agent)
+            .is_some_and(|agent| agent.is_streamspace())
+    };
+    match (&command.action, state.session_of(command), home_id) {
+        (Action::StartSession, Some(session), Some(home)) => {
+            json!(start(state, command, target, session, home))
         }
-        (Action::StartSession | Action::HibernateSession | Action::WakeSession, _) => json!(target),
-        (Action::Custom(_), _) => custom(&command.payload, Some(&target)),
+        (Action::RemoveHome, _, Some(home_id)) if !is_streamspace() => json!(RemoveHome {
+            home_id,
+            session_id: name.clone()
+        }),
+        (Action::StopSession | Action::RemoveHome, ..) => json!(StopSession {
+            target,
+            home_id,
+            delete_pvc: home_id.is_some(),
+            grace_ms: None,
+        }),
+        (Action::StartSession | Action::HibernateSession | Action::WakeSession, ..) => json!(target),
+        (Action::Custom(_), ..) => custom(text, Some(&target)),
     }
 }
 
-fn start(state: &State, command: &Command, target: SessionTarget, session: &Session) -> StartSession {
+fn start(
+    state: &State,
+    command: &Command,
+    target: SessionTarget,
+    session: &Session,
+    home_id: HomeId,
+) -> StartSession {
     let span = |ms: Option<u64>| ms.map(|ms| HumanDuration(ms).to_string()).unwrap_or_default();
     let (memory, cpu) = (Some(Memory(session.memory)), Some(Cpu(session.cpu)));
     // `http/templates.rs` has validated the manifest. Agents require an object here.
@@ -52,6 +68,8 @@ fn start(state: &State, command: &Command, target: SessionTarget, session: &Sess
         template_manifest: manifest.into(),
         memory,
         cpu,
+        home_id,
+        create_home: command.payload == Payload::CreateHome(home_id),
         persistent_home: session.options.has_persistent_home(),
         exclusive: (session.options.is_exclusive()).then(|| state.exclusive_start(command)),
         resources: Resources { memory, cpu },

@@ -81,8 +81,13 @@ fn state(name: &str) -> SessionState {
     }
 }
 
-/// Returns a `command` frame.
+/// Returns a `command` frame. These agents delete a volume only with a stop.
 pub(super) fn command(id: &CommandId, action: &Action, payload: &Value) -> String {
+    let action = if *action == Action::RemoveHome {
+        &Action::StopSession
+    } else {
+        action
+    };
     json!({
         "type": "command",
         "payload": { "commandId": id, "action": action.as_str(), "payload": payload },
@@ -94,7 +99,7 @@ pub(super) fn command(id: &CommandId, action: &Action, payload: &Value) -> Strin
 pub(super) fn was_already_done(action: &Action, error: &str) -> bool {
     let error = error.to_ascii_lowercase();
     match action {
-        Action::StopSession => error.contains("not found") || error.contains("notfound"),
+        Action::StopSession | Action::RemoveHome => error.contains("not found") || error.contains("notfound"),
         Action::StartSession | Action::HibernateSession | Action::WakeSession | Action::Custom(_) => false,
     }
 }

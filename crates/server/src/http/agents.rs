@@ -102,7 +102,7 @@ pub(super) async fn register(Query(NoQuery {}): Query<NoQuery>, request: WriteRe
     let operation = RegisterAgent {
         capacity: validate::capacity(&body.capacity)?,
         metadata: validate::json("metadata", &body.metadata)?,
-        optional: capabilities(api::Capabilities::of(&body.metadata)),
+        optional: capabilities(body.capabilities.unwrap_or_default()),
         id: body.agent_id,
         platform: body.platform,
         region: body.region,
@@ -318,6 +318,12 @@ pub(super) async fn command(
             "must have 1 to 64 characters: letters, digits, `.`, `_` or `-`",
         ));
     }
+    if body.action == "stop_session" && body.payload["deletePVC"] == true {
+        return Err(ApiError::field(
+            "payload.deletePVC",
+            "is not supported; delete the session, and then its home",
+        ));
+    }
     let operation = CreateCommand {
         id: ids::command_id(),
         agent,
@@ -430,9 +436,10 @@ pub(super) fn isolation(record: &record::Agent) -> Option<api::Isolation> {
 
 fn capabilities(reported: api::Capabilities) -> record::AgentFields {
     let kind = |kind| match kind {
-        api::TemplateKind::Command => record::TemplateKind::Command,
-        api::TemplateKind::Image => record::TemplateKind::Image,
-        api::TemplateKind::Regent => record::TemplateKind::Regent,
+        api::TemplateKind::Command => Some(record::TemplateKind::Command),
+        api::TemplateKind::Image => Some(record::TemplateKind::Image),
+        api::TemplateKind::Regent => Some(record::TemplateKind::Regent),
+        api::TemplateKind::Unknown => None,
     };
     record::AgentFields {
         isolation: reported.isolation.and_then(|isolation| match isolation {
@@ -441,7 +448,9 @@ fn capabilities(reported: api::Capabilities) -> record::AgentFields {
             api::Isolation::Container => Some(record::Isolation::Container),
             api::Isolation::Unknown => None,
         }),
-        runs: reported.runs.map(|kinds| kinds.into_iter().map(kind).collect()),
+        runs: reported
+            .runs
+            .map(|kinds| kinds.into_iter().filter_map(kind).collect()),
         host_timeout: reported.host_timeout.map(HumanDuration::millis),
         home_storage: reported.home_storage,
     }

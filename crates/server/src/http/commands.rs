@@ -73,7 +73,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListCommands>
     };
     // The table is sorted by random ids; `seq` is the order of creation.
     let mut records: Vec<&Arc<record::Command>> = match &query.session {
-        Some(session) => state.session_commands(session).filter(matches_query).collect(),
+        Some(session) => state.commands_named(session).filter(matches_query).collect(),
         None => state.commands().values().filter(matches_query).collect(),
     };
     records.sort_unstable_by_key(|command| command.seq);
@@ -165,8 +165,10 @@ pub(super) fn view(record: &record::Command) -> api::Command {
     let last_error = || record.last_error.as_deref().map(str::to_owned);
     let (error, result) = match &record.state {
         CommandState::Completed { result, .. } => (None, stored_json::parse(result)),
-        CommandState::Failed { error, .. } => (Some(error.clone()), Value::Null),
-        CommandState::Cancelled { reason, .. } if !reason.is_empty() => (Some(reason.clone()), Value::Null),
+        CommandState::Failed { error, .. } => (Some(error.to_string()), Value::Null),
+        CommandState::Cancelled { reason, .. } if !reason.is_empty() => {
+            (Some(reason.to_string()), Value::Null)
+        }
         CommandState::Pending { .. }
         | CommandState::Sent { .. }
         | CommandState::Acknowledged { .. }
@@ -178,7 +180,13 @@ pub(super) fn view(record: &record::Command) -> api::Command {
         agent_id: record.agent.clone(),
         session_id: record.session.clone(),
         action: record.action.as_str().to_owned(),
-        payload: stored_json::parse(&record.payload),
+        payload: match &record.payload {
+            record::Payload::None => Value::Null,
+            record::Payload::Json(text) => stored_json::parse(text),
+            record::Payload::CreateHome(id)
+            | record::Payload::UseHome(id)
+            | record::Payload::RemoveHome(id) => serde_json::json!({ "homeId": id }),
+        },
         status,
         run: record.run,
         attempts: record.attempts,
@@ -194,7 +202,7 @@ pub(super) fn view(record: &record::Command) -> api::Command {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use regent_state::record::{Deadline, Timestamp};
+    use regent_state::record::{CommandFields, Deadline, Timestamp};
 
     fn command_record(state: CommandState, last_error: Option<&str>) -> record::Command {
         record::Command {
@@ -203,8 +211,9 @@ mod tests {
             agent: AgentId::new("dev").unwrap(),
             session: None,
             generation: 0,
-            action: record::Action::Custom("ping".to_owned()),
-            payload: "".into(),
+            action: record::Action::Custom("ping".into()),
+            payload: record::Payload::None,
+            start: regent_types::StartId::default(),
             state,
             run: 1,
             attempts: 0,
@@ -216,6 +225,7 @@ mod tests {
             sent_at: None,
             acknowledged_at: None,
             changed: Revision(1),
+            optional: CommandFields::default(),
         }
     }
 
@@ -236,7 +246,7 @@ mod tests {
     #[test]
     fn completed_command_shows_no_earlier_error() {
         let done = CommandState::Completed {
-            result: "{\"a\":1}".to_owned(),
+            result: "{\"a\":1}".into(),
             at: Timestamp(5),
         };
         let shown = view(&command_record(done, Some("first run failed")));
@@ -254,7 +264,7 @@ mod tests {
     #[test]
     fn invalid_json_from_an_agent_becomes_null() {
         let done = CommandState::Completed {
-            result: "{broken".to_owned(),
+            result: "{broken".into(),
             at: Timestamp(5),
         };
         assert_eq!(view(&command_record(done, None)).result, Value::Null);

@@ -2,7 +2,7 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use regent_state::record::{self, ClientSecret};
+use regent_state::record::{self, ClientSecret, ProviderFields};
 use regent_state::{Operation, Permission};
 use regent_tls::Trust;
 use regent_types::provider as api;
@@ -79,6 +79,7 @@ pub(super) async fn put(
         issuer: spec.issuer,
         client_secret,
         changed: Revision(0),
+        optional: ProviderFields::default(),
     };
     let done = request.propose(Operation::PutProvider(record)).await?;
     let body = view(done.record::<record::IdentityProvider>()?)?;

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use axum::http::StatusCode;
 use axum::response::Response;
 use regent_state::record::{Session, SessionState, Timestamp};
-use regent_state::{AnyRecord, Event, EventId, EventKind, Permission, State};
+use regent_state::{AnyRecord, Event, EventId, EventKind, Permission};
 use regent_types::observe::{Timeline, TimelineEntry};
 use regent_types::{Revision, SessionName};
 
@@ -34,7 +34,7 @@ pub(super) async fn get(
     let snapshot = request.view(read).await?;
     let session = find::<Session>(snapshot.state(), &name)?;
     snapshot.authorize(Permission::ReadSession(session))?;
-    let start = first_event_since(snapshot.state(), session.created_at);
+    let start = EventId(Revision(session.id.0), 0);
     let events = snapshot.state().events().from(start).map(|(_, event)| &**event);
     let entries = entries(session, events);
     Ok(response::json(
@@ -42,19 +42,6 @@ pub(super) async fn get(
         snapshot.revision(),
         &Timeline { entries },
     ))
-}
-
-/// Finds the start of the events of this time or later, by bisection.
-fn first_event_since(state: &State, time: Timestamp) -> EventId {
-    let (mut low, mut high) = (0, state.revision().0);
-    while low < high {
-        let middle = low.midpoint(high);
-        match state.events().from(EventId(Revision(middle), 0)).next() {
-            Some((_, event)) if event.at < time => low = middle + 1,
-            _ => high = middle,
-        }
-    }
-    EventId(Revision(low), 0)
 }
 
 /// Describes the events that concern a session. The record replaces the first and the last one if they are no longer stored.
@@ -69,7 +56,7 @@ fn entries<'a>(session: &Session, events: impl Iterator<Item = &'a Event>) -> Ve
     let (mut is_complete, mut shown_state) = (true, None);
     for event in events {
         let text = match (&event.record, event.kind) {
-            (AnyRecord::Session(then), kind) if is_same(then, session) => {
+            (AnyRecord::Session(then), kind) if then.id == session.id => {
                 let before = previous.replace(then);
                 if matches!(kind, EventKind::SessionCreated | EventKind::SessionState) {
                     shown_state = Some(then.state.kind());
@@ -114,10 +101,6 @@ fn entries<'a>(session: &Session, events: impl Iterator<Item = &'a Event>) -> Ve
     changes.push_front(entry(session.created_at, created));
     changes.make_contiguous().sort_by_key(|entry| entry.time);
     changes.into()
-}
-
-fn is_same(a: &Session, b: &Session) -> bool {
-    a.created_at == b.created_at && a.user_id == b.user_id && a.name == b.name
 }
 
 /// Describes the difference between two versions of a session, unless it is an access or a detail of the agent.
@@ -183,6 +166,9 @@ mod tests {
             restarted: false,
             agent: None,
             generation: 1,
+            id: regent_types::SessionId(user_id),
+            started: Revision(1),
+            home: regent_state::record::SessionHome::Released,
             cpu: 0,
             memory: 0,
             tags: Tags::default(),

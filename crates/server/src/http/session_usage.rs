@@ -58,8 +58,7 @@ pub(super) async fn get(
         }
         let target = SessionTarget {
             session: name,
-            created_at: session.created_at.0,
-            generation: session.generation,
+            start: session.start(),
             target: StreamTarget::Usage,
         };
         (target, snapshot.revision())

@@ -88,6 +88,5 @@ impl Wait {
 /// Returns the current record of a session, unless another session has its name now.
 fn latest<'a>(state: &'a State, created: &Session) -> Option<&'a Arc<Session>> {
     let session = state.session(&created.name)?;
-    let is_same = (session.user_id, session.created_at) == (created.user_id, created.created_at);
-    (is_same && session.changed >= created.changed).then_some(session)
+    (session.id == created.id && session.changed >= created.changed).then_some(session)
 }

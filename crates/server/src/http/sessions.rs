@@ -7,8 +7,8 @@ use std::collections::HashMap;
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use regent_state::operation::{CreateSession, PatchFields, PatchSession, SessionOperation};
-use regent_state::record::{self, OptionFields, Placement, SessionOptions};
+use regent_state::operation::{CreateSession, PatchFields, PatchSession, RequestFields, SessionOperation};
+use regent_state::record::{self, OptionFields, Placement, PlacementFields, SessionOptions};
 use regent_state::{
     ENDED_RETENTION_MS, Operation, Outcome, Permission, RecordKind, Rejection, SessionFilter, State,
 };
@@ -170,6 +170,12 @@ pub(super) async fn create(Query(query): Query<CreateQuery>, request: WriteReque
         Some(user) => user,
         None => request.caller.user()?.clone(),
     };
+    if body.home.is_some() && body.persistent_home == Some(false) {
+        return Err(ApiError::field(
+            "home",
+            "names a persistent home; remove it or `persistentHome: false`",
+        ));
+    }
     validate::tags(&body.tags)?;
     validate::labels("placement.labels", &body.placement.labels)?;
     validate::word(
@@ -202,10 +208,12 @@ pub(super) async fn create(Query(query): Query<CreateQuery>, request: WriteReque
                 platform: body.placement.platform,
                 region: body.placement.region,
                 labels: body.placement.labels,
+                optional: PlacementFields::default(),
             },
             optional: OptionFields {
                 restart: body.restart.map(stored_restart),
                 on_host_lost: body.on_host_lost.map(stored_on_host_lost),
+                home: body.home,
                 exclusive: body.exclusive,
                 own_env: custom.variable_names(),
                 ..OptionFields::default()
@@ -231,7 +239,8 @@ pub(super) async fn create(Query(query): Query<CreateQuery>, request: WriteReque
                 },
                 revision,
             )) => {
-                let detail = format!("session {name} exists already; choose another name, or stop it first");
+                let detail =
+                    format!("session {name} exists already; choose another name, or delete it first");
                 return Err(ApiError::new(Code::SessionExists, detail).at(revision));
             }
             Err((rejection, revision)) => return Err(ApiError::from(rejection).at(revision)),
@@ -294,10 +303,10 @@ pub(super) async fn patch(
     session_reply(&request.app, StatusCode::OK, &done)
 }
 
-/// Terminate a session
+/// Delete a session
 ///
-/// The agent stops the session asynchronously and deletes its files, except for a persistent home. That includes the files
-/// of a session that has ended by itself. Repeating the request for a stopped session returns the command of the first one.
+/// The agent stops the session asynchronously and deletes its temporary home, also if the session has ended. A
+/// persistent home stays. Repeating the request returns the command of the first one.
 #[utoipa::path(delete, path = "/api/v1/sessions/{name}", tag = "sessions",
     params(("name" = String, Path, description = "Session name")),
     responses((status = 202, description = "The session is terminating", body = api::SessionAction), WriteProblems))]
@@ -306,14 +315,14 @@ pub(super) async fn delete(
     query: Query<NoQuery>,
     request: WriteRequest,
 ) -> Result<Response> {
-    propose_action(name, query, request, Operation::StopSession).await
+    propose_action(name, query, request, Operation::DeleteSession).await
 }
 
 /// Restart a session
 ///
-/// Starts the program again, with the same name, address, settings and home. Also for sessions that failed, exited or were
-/// lost. Answers 409 if the session was stopped or is changing its state, or if the agent with its files cannot run it.
-#[utoipa::path(post, path = "/api/v1/sessions/{name}/restart", tag = "sessions",
+/// Starts the program again, with the same name, address, settings and home. Also for sessions that have ended.
+/// Answers 409 if the session was deleted or is changing its state, or if the agent with its files cannot run it.
+#[utoipa::path(post, path = "/api/v1/sessions/{name}/restart", tag = "sessions", request_body = Option<api::RestartSession>,
     params(("name" = String, Path, description = "Session name"),
         ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 202, description = "The session is starting", body = api::SessionAction), WriteProblems))]
@@ -322,7 +331,12 @@ pub(super) async fn restart(
     query: Query<NoQuery>,
     request: WriteRequest,
 ) -> Result<Response> {
-    propose_action(name, query, request, Operation::RestartSession).await
+    let body: api::RestartSession = request.json_or_default()?;
+    let restart = |mut action: SessionOperation| {
+        action.optional.empty_home = body.empty_home.then_some(true);
+        Operation::RestartSession(action)
+    };
+    propose_action(name, query, request, restart).await
 }
 
 /// Hibernate a session
@@ -357,13 +371,14 @@ async fn propose_action(
     Name(name): Name<SessionName>,
     Query(NoQuery {}): Query<NoQuery>,
     request: WriteRequest,
-    operation: fn(SessionOperation) -> Operation,
+    operation: impl FnOnce(SessionOperation) -> Operation,
 ) -> Result<Response> {
     let action = SessionOperation {
         name,
         command: ids::command_id(),
         reason: String::new(),
         if_match: None,
+        optional: RequestFields::default(),
     };
     let done = request.propose(operation(action)).await?;
     let Outcome::SessionAction { session, command } = &done.outcome else {
@@ -517,9 +532,13 @@ pub(super) fn session_reply(app: &AppState, status: StatusCode, done: &Committed
 pub(super) fn view(record: &record::Session, last_activity: Option<u64>) -> api::Session {
     let (state, history) = (record.state.kind(), record.history());
     let (users, groups) = names(record.options.optional.shared_with.as_ref());
-    let files_left_at = record.state.ended_at().filter(|_| record.has_files());
+    let files_left_at = record
+        .state
+        .ended_at()
+        .filter(|_| record.home.temporary_on().is_some());
     api::Session {
         name: record.name.clone(),
+        id: record.id,
         user: record.user.clone(),
         template: record.template.clone(),
         state,
@@ -532,6 +551,13 @@ pub(super) fn view(record: &record::Session, last_activity: Option<u64>) -> api:
             cpu: Some(Cpu(record.cpu)),
         },
         persistent_home: record.options.has_persistent_home(),
+        home: record.options.optional.home.clone(),
+        deleted: record.is_deleted(),
+        drain_deadline: record
+            .optional
+            .drain_deadline
+            .filter(|_| !record.state.is_ending())
+            .map(Time::from),
         idle_timeout: record.options.idle_timeout.map(HumanDuration),
         max_session_duration: record.options.max_duration.map(HumanDuration),
         tags: record.tags.to_vec(),
@@ -545,7 +571,7 @@ pub(super) fn view(record: &record::Session, last_activity: Option<u64>) -> api:
         },
         ports: Vec::new(),
         metadata: session_metadata(record),
-        generation: record.generation,
+        generation: record.generation.into(),
         restart: match record.options.optional.restart {
             None | Some(record::RestartPolicy::Never) => api::RestartPolicy::Never,
             Some(record::RestartPolicy::OnFailure) => api::RestartPolicy::OnFailure,
@@ -573,13 +599,14 @@ fn for_guest(mut shown: api::Session) -> api::Session {
         reason: String::new(),
         tags: Vec::new(),
         metadata: stored_json::object(""),
+        home: None,
         last_output: None,
         shared_with: api::SharedWith::default(),
         ..shown
     }
 }
 
-/// Converts a session and notes in its reason if the agent is offline, because the state may then be outdated.
+/// Converts a session with what its agent's record adds: the deadline of a drain, and that its state may be outdated.
 fn view_in(state: &State, record: &record::Session, last_activity: Option<u64>) -> api::Session {
     let mut shown = view(record, last_activity);
     shown.last_output = record.history().last_output.map(|text| text.to_string());
@@ -591,12 +618,39 @@ fn view_in(state: &State, record: &record::Session, last_activity: Option<u64>) 
         record.state,
         record::SessionState::Running { .. } | record::SessionState::Hibernated { .. }
     );
-    if let Some(agent) = agent.filter(|agent| is_settled && !agent.is_online()) {
-        let note = format!(
-            "agent {} has been offline since {}; this is the last known state",
-            agent.id,
-            Time::from(agent.offline_since)
-        );
+    let offline = agent
+        .filter(|agent| is_settled && !agent.is_online())
+        .map(|agent| {
+            let since = Time::from(agent.offline_since);
+            format!(
+                "agent {} has been offline since {since}; this is the last known state",
+                agent.id
+            )
+        });
+    shown.files_kept_until = shown
+        .files_kept_until
+        .and(state.kept_until(record).map(Time::from));
+    if let Some(home) = record
+        .home
+        .id()
+        .filter(|_| shown.persistent_home)
+        .and_then(|id| state.home(&id))
+    {
+        shown.home = Some(home.name.clone())
+            .filter(|_| home.user_id == Some(record.user_id))
+            .or(shown.home);
+    }
+    let deadline = agent.and_then(|agent| agent.drain_deadline());
+    shown.drain_deadline = deadline.filter(|_| !record.state.is_ending()).map(Time::from);
+    let drain = shown.drain_deadline.map(|at| {
+        let fate = if record.options.is_movable() {
+            "moves by"
+        } else {
+            "ends at"
+        };
+        format!("its agent is being drained: the session {fate} {at}")
+    });
+    for note in offline.into_iter().chain(drain) {
         shown.reason = match &*shown.reason {
             "" => note,
             reason => format!("{reason}; {note}"),

@@ -8,7 +8,7 @@ use regent_stream::{BoxedDuplex, ByteStream};
 use regent_types::frame::StreamOpenFrame;
 use regent_types::session::SessionState;
 use regent_types::stream::{StreamId, StreamReply, StreamTarget};
-use regent_types::{Code, Problem, SessionName};
+use regent_types::{Code, Problem, SessionName, StartId};
 use tokio::time::{Instant, timeout_at};
 
 use super::reasons::{RECONNECT_TIMEOUT, agent_offline, describe};
@@ -31,10 +31,7 @@ pub(crate) type SessionStream = ByteStream<BoxedDuplex>;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SessionTarget {
     pub(crate) session: SessionName,
-    /// Time at which the session was created. A later session of the same name has another one.
-    pub(crate) created_at: u64,
-    /// Generation of the session.
-    pub(crate) generation: u64,
+    pub(crate) start: StartId,
     pub(crate) target: StreamTarget,
 }
 
@@ -59,7 +56,7 @@ impl StreamBroker {
 
     /// Opens a stream. Waits for an agent that is reconnecting, and for the restart of a program that has just exited.
     pub(crate) async fn open(&self, target: &SessionTarget) -> Result<SessionStream, Problem> {
-        let opened = match self.open_generation(target).await {
+        let opened = match self.open_start(target).await {
             Err(problem) if matches!(problem.code, Code::WrongState | Code::PortUnreachable) => {
                 self.open_after_restart(target, problem).await
             }
@@ -73,8 +70,8 @@ impl StreamBroker {
         opened
     }
 
-    /// Opens a stream to the generation that the target names.
-    async fn open_generation(&self, target: &SessionTarget) -> Result<SessionStream, Problem> {
+    /// Opens a stream to the start that the target names.
+    async fn open_start(&self, target: &SessionTarget) -> Result<SessionStream, Problem> {
         let deadline = Instant::now() + OPEN_TIMEOUT;
         loop {
             let problem = match self.try_open(target, deadline).await {
@@ -104,7 +101,7 @@ impl StreamBroker {
         }
     }
 
-    /// Opens a stream to the next generation of the session. Returns `refused` if the session does not restart.
+    /// Opens a stream to the next start of the session. Returns `refused` if the session does not restart.
     async fn open_after_restart(
         &self,
         target: &SessionTarget,
@@ -126,10 +123,10 @@ impl StreamBroker {
                 RESTART_TIMEOUT
             } else if state != SessionState::Running {
                 return Err(refused);
-            } else if session.generation != target.generation {
+            } else if session.start() != target.start {
                 let mut next = target.clone();
-                next.generation = session.generation;
-                return self.open_generation(&next).await;
+                next.start = session.start();
+                return self.open_start(&next).await;
             } else if session
                 .options
                 .optional
@@ -180,11 +177,11 @@ impl StreamBroker {
         Err(problem)
     }
 
-    /// Returns the session of the target, in any generation.
+    /// Returns the session of the target, in any start.
     fn session_of(&self, target: &SessionTarget) -> Option<Arc<Session>> {
         let view = self.leader.node().view();
         let session = view.state.session(&target.session)?;
-        (session.created_at.0 == target.created_at).then(|| session.clone())
+        (session.id == target.start.session).then(|| session.clone())
     }
 
     /// Returns the agent of the session. Fails if the session does not run, unless the target is its log.
@@ -192,7 +189,7 @@ impl StreamBroker {
         let view = self.leader.node().view();
         let needs_program = !matches!(target.target, StreamTarget::Log(_));
         let session = self.session_of(target).filter(|session| {
-            session.generation == target.generation
+            session.start() == target.start
                 && (session.state.kind() == SessionState::Running || !needs_program)
         });
         let session = session.ok_or_else(|| {
@@ -221,7 +218,7 @@ impl StreamBroker {
                 secret: waiting.secret,
             },
             session_id: target.session.clone(),
-            generation: target.generation,
+            start_id: target.start,
             target: target.target.clone(),
             url: self.url.clone(),
             timeout_ms: u64::try_from(deadline.saturating_duration_since(Instant::now()).as_millis())

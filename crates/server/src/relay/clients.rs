@@ -18,7 +18,7 @@ use regent_state::State;
 use regent_state::operation::SessionAccess;
 use regent_state::record::Session;
 use regent_types::session::SessionState;
-use regent_types::{AgentId, Code, Principal, Problem, Revision, SessionName};
+use regent_types::{AgentId, Code, Principal, Problem, Revision, SessionId, SessionName};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
@@ -79,7 +79,7 @@ struct Clients {
 struct Client {
     caller: AuthenticatedCaller,
     session: SessionName,
-    created_at: u64,
+    session_id: SessionId,
     /// Revision of the session when the client connected.
     revision: Revision,
     agent: Option<AgentId>,
@@ -177,7 +177,7 @@ impl StreamClients {
             Client {
                 caller: caller.clone(),
                 session: session.name.clone(),
-                created_at: session.created_at.0,
+                session_id: session.id,
                 revision: session.changed,
                 agent: session.agent.clone(),
                 access,
@@ -198,7 +198,7 @@ impl StreamClients {
         let mut used = std::mem::take(&mut clients.used);
         for client in clients.by_id.values() {
             let session = state.session(&client.session);
-            let session = session.filter(|session| session.created_at.0 == client.created_at);
+            let session = session.filter(|session| session.id == client.session_id);
             let caller = client.caller.revalidate(state, now);
             let allowed = session
                 .zip(caller.ok())

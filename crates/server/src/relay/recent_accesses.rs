@@ -26,12 +26,7 @@ pub(crate) struct RecentAccesses(Mutex<BTreeMap<Key, (Instant, Audited)>>);
 impl RecentAccesses {
     /// Returns the entry of the current interval.
     pub(crate) fn entry(&self, user: String, session: &Session, reason: &str) -> Audited {
-        let key = (
-            user,
-            session.name.clone(),
-            session.created_at.0,
-            reason.to_owned(),
-        );
+        let key = (user, session.name.clone(), session.id.0, reason.to_owned());
         let mut entries = self.0.lock();
         if entries.len() >= MAX_ENTRIES {
             entries.pop_first();

@@ -152,15 +152,15 @@ impl BrowserAccess {
             return self.enter(&host, &uri).await;
         }
         let if_hibernated = if_hibernated(&request); // before `authenticate` removes the token
-        let (caller, created_at) = self.authenticate(&host, &mut request).await?;
+        let (caller, id) = self.authenticate(&host, &mut request).await?;
         let access = SessionAccess::Pages;
         let mut session = session_of(&self.app, &caller, &host.session, &access).await?;
-        if created_at.is_some_and(|created_at| created_at > session.created_at.0) {
+        if id.is_some_and(|id| id > session.id) {
             // The cookie is for a newer session, which this node has not applied yet.
             self.app.read().await?;
             session = session_of(&self.app, &caller, &host.session, &access).await?;
         }
-        if created_at.is_some_and(|created_at| created_at != session.created_at.0) {
+        if id.is_some_and(|id| id != session.id) {
             return Err(ApiError::new(
                 Code::Unauthenticated,
                 "the session was replaced by another one of the same name; open it again",
@@ -180,8 +180,7 @@ impl BrowserAccess {
         let client = admit(&self.app, &caller, &session, access).await?;
         let target = SessionTarget {
             session: session.name.clone(),
-            created_at: session.created_at.0,
-            generation: session.generation,
+            start: session.start(),
             target: StreamTarget::Port(PortTarget(host.port)),
         };
         let peer = request
@@ -254,7 +253,7 @@ impl BrowserAccess {
         &self,
         host: &SessionHost,
         request: &mut Request,
-    ) -> Result<(AuthenticatedCaller, Option<u64>)> {
+    ) -> Result<(AuthenticatedCaller, Option<regent_types::SessionId>)> {
         let cookies = grant::take_cookies(request.headers_mut(), self.cookie_name());
         if has_api_token(request.headers()) {
             let caller = AuthenticatedCaller::authenticate(&self.app, request.headers()).await?;
@@ -278,7 +277,7 @@ impl BrowserAccess {
         })?;
         self.check_origin(host, request.method(), request.headers())?;
         let caller = AuthenticatedCaller::of_token(&self.app, &grant.token).await?;
-        Ok((caller, Some(grant.created_at)))
+        Ok((caller, Some(grant.session_id)))
     }
 
     /// Rejects requests that pages of other origins send with the user's cookie.
@@ -336,7 +335,7 @@ pub(crate) fn entry_link(
         token: caller.token.clone(),
         session: session.name.clone(),
         port,
-        created_at: session.created_at.0,
+        session_id: session.id,
         expires_at,
     });
     let url = domain.url(&session.name, port);

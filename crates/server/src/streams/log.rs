@@ -69,7 +69,6 @@ pub(crate) async fn read(
         tail: query.tail,
         since,
         previous: query.previous,
-        age_ms: Some(app.node().cluster_now().saturating_sub(session.created_at.0)),
     };
     if session.agent.is_none() {
         return Err(ApiError::new(
@@ -80,8 +79,7 @@ pub(crate) async fn read(
     let client = admit(&app, &caller, &session, SessionAccess::Log).await?;
     let target = SessionTarget {
         session: name,
-        created_at: session.created_at.0,
-        generation: session.generation,
+        start: session.start(),
         target: StreamTarget::Log(log),
     };
     let stream = app.streams().open(&target).await?;

@@ -52,8 +52,7 @@ pub(crate) async fn connect(
     let client = admit(&app, &caller, &session, SessionAccess::Ports).await?;
     let target = SessionTarget {
         session: name.clone(),
-        created_at: session.created_at.0,
-        generation: session.generation,
+        start: session.start(),
         target: StreamTarget::Port(PortTarget((port != 0).then_some(port))),
     };
     let stream = app.streams().open(&target).await?;

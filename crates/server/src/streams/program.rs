@@ -36,8 +36,7 @@ pub(super) async fn start(
     let client = admit(app, caller, &session, access).await?;
     let target = SessionTarget {
         session: name.clone(),
-        created_at: session.created_at.0,
-        generation: session.generation,
+        start: session.start(),
         target,
     };
     let stream = app.streams().open(&target).await?;

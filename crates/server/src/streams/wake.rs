@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use regent_state::operation::RequestFields;
 use regent_state::operation::{SessionAccess, SessionOperation};
-use regent_state::record::{Action, CommandState, Session};
+use regent_state::record::{self, Action, CommandState, Session};
 use regent_state::{Caller, Operation, Permission, Request, State};
 use regent_types::session::SessionState;
 use regent_types::{Code, SessionName};
@@ -57,7 +58,7 @@ pub(crate) async fn wake(app: &AppState, caller: &AuthenticatedCaller, session: 
     if session.state.kind() != SessionState::Hibernated {
         return Ok(());
     }
-    let failed_at = failed_wake(&app.node().view().state, &session.name);
+    let failed_at = failed_wake(&app.node().view().state, session);
     if failed_at.is_some_and(|at| app.node().cluster_now() < at + WAKE_RETRY_DELAY_MS) {
         return Err(not_running(session));
     }
@@ -72,6 +73,7 @@ pub(crate) async fn wake(app: &AppState, caller: &AuthenticatedCaller, session: 
             "visited".to_owned()
         },
         if_match: Some(session.changed),
+        optional: RequestFields::default(),
     });
     let request = Request {
         caller: if is_guest {
@@ -94,7 +96,7 @@ pub(crate) async fn wake(app: &AppState, caller: &AuthenticatedCaller, session: 
 }
 
 /// Returns the time at which the last attempt to wake a session failed, unless it was hibernated again since.
-fn failed_wake(state: &State, session: &SessionName) -> Option<u64> {
+fn failed_wake(state: &State, session: &Session) -> Option<u64> {
     let changes = state.session_commands(session).filter(|command| {
         matches!(
             command.action,
@@ -144,10 +146,12 @@ pub(super) async fn wait_until_running(
 /// Returns the error for a session that has ended.
 pub(crate) fn ended(session: &Session) -> ApiError {
     let (state, name) = (describe(session), &session.name);
-    let detail = if session.has_files() {
-        format!("{state}; `regent session restart {name}` starts it again with its files")
-    } else {
-        state
+    let detail = match (&session.state, session.agent.as_ref()) {
+        _ if session.is_deleted() => state,
+        (record::SessionState::Lost { .. }, Some(agent)) => format!(
+            "{state}; `regent session restart {name}` needs the files on agent {agent}, or --empty-home"
+        ),
+        _ => format!("{state}; `regent session restart {name}` starts it again with its files"),
     };
     ApiError::new(Code::WrongState, detail)
 }

@@ -189,7 +189,7 @@ mod tests {
         let due = place_queued(&state, START, command_ids()).unwrap();
         apply_own(&mut state, START, due.operation);
         let command = state
-            .session_commands(&SessionName::new("s").unwrap())
+            .commands_named(&SessionName::new("s").unwrap())
             .next()
             .unwrap()
             .clone();
@@ -253,7 +253,7 @@ mod tests {
         let due = place_queued(&state, START, command_ids()).unwrap();
         apply_own(&mut state, START, due.operation);
         let command = state
-            .session_commands(&SessionName::new("s").unwrap())
+            .commands_named(&SessionName::new("s").unwrap())
             .next()
             .unwrap()
             .clone();

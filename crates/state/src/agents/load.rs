@@ -28,6 +28,7 @@ impl Load {
             max_sessions,
             cpu,
             memory,
+            ..
         } = agent.capacity;
         let fullest = Utilization::of(agent.allocated.sessions.into(), max_sessions.map(u64::from))
             .max(Utilization::of(agent.allocated.cpu, cpu))

@@ -50,6 +50,8 @@ pub struct Agent {
     pub newest_ended: Epoch,
     /// Identifies the engine that runs its sessions. A replica that uses another engine cannot lead.
     pub runtime_id: String,
+    /// Version of the agent protocol of its last connection; 0 before the first one.
+    pub protocol: u32,
     /// Boot id of the machine on which it last led. Empty if it cannot run exclusive sessions.
     pub boot_id: String,
     /// Why it is offline, for users.
@@ -84,6 +86,11 @@ impl Agent {
             .and_then(|(replica, _)| self.connections.get(replica))
     }
 
+    /// Returns true if it is an agent of `StreamSpace`, which knows sessions and their volumes only by name.
+    pub fn is_streamspace(&self) -> bool {
+        self.protocol == 2
+    }
+
     /// Returns the time offline, in milliseconds, after which its machine counts as lost.
     pub fn host_timeout(&self) -> u64 {
         let reported = self.optional.host_timeout;
@@ -97,7 +104,7 @@ impl Agent {
         (!self.is_online() && !self.is_lost).then(|| self.offline_since.plus(self.host_timeout()))
     }
 
-    /// Returns the time at which a drain stops the remaining sessions.
+    /// Returns the time at which a drain ends the remaining sessions.
     pub fn drain_deadline(&self) -> Option<Deadline> {
         match self.scheduling {
             Scheduling::Draining { deadline } => deadline,
@@ -194,6 +201,13 @@ pub struct Connection {
     pub stale_ms: u64,
     /// API token with which the agent authenticated.
     pub token: TokenId,
+    /// Optional fields.
+    pub optional: ConnectionFields,
+}
+
+optional_fields! {
+    /// Optional fields of [`Connection`].
+    ConnectionFields {}
 }
 
 /// Maximum of the resources that sessions may use on an agent. `None` means unlimited.
@@ -205,6 +219,14 @@ pub struct Capacity {
     pub cpu: Option<u64>,
     /// Memory in bytes.
     pub memory: Option<u64>,
+    /// Optional fields.
+    pub optional: CapacityFields,
+}
+
+optional_fields! {
+    /// Optional fields of [`Capacity`].
+    #[derive(Copy)]
+    CapacityFields {}
 }
 
 impl Capacity {
@@ -218,6 +240,7 @@ impl Capacity {
             max_sessions: smaller(self.max_sessions, ceiling.max_sessions),
             cpu: smaller(self.cpu, ceiling.cpu),
             memory: smaller(self.memory, ceiling.memory),
+            optional: CapacityFields::default(),
         }
     }
 
@@ -228,6 +251,7 @@ impl Capacity {
             max_sessions: self.max_sessions.or(other.max_sessions),
             cpu: self.cpu.or(other.cpu),
             memory: self.memory.or(other.memory),
+            optional: CapacityFields::default(),
         }
     }
 }

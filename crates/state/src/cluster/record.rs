@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use regent_types::{ClusterId, Revision};
 
+use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Deadline, Timestamp};
 
@@ -14,6 +15,13 @@ pub struct Cluster {
     pub id: ClusterId,
     /// Highest feature level that operations may use.
     pub feature_level: u32,
+    /// Optional fields.
+    pub optional: ClusterFields,
+}
+
+optional_fields! {
+    /// Optional fields of [`Cluster`].
+    ClusterFields {}
 }
 
 impl Record for Cluster {
@@ -43,6 +51,13 @@ pub struct Restored {
     pub state_revision: Revision,
     /// No lease is granted before this time. `None` if the operator confirmed that the old cluster is dead.
     pub no_lease_before: Option<Deadline>,
+    /// Optional fields.
+    pub optional: RestoredFields,
+}
+
+optional_fields! {
+    /// Optional fields of [`Restored`].
+    RestoredFields {}
 }
 
 impl Record for Restored {
@@ -59,5 +74,11 @@ impl Correct for Restored {
     fn correct(&mut self, correction: Correction) {
         self.at.correct(correction);
         self.no_lease_before.correct(correction);
+        self.optional.correct(correction);
     }
+}
+
+optional_fields! {
+    /// Optional fields of the header of a snapshot.
+    HeaderFields {}
 }

@@ -24,9 +24,6 @@ use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
 
-/// Protocol version of agents of `StreamSpace`.
-const STREAMSPACE: u32 = 2;
-
 /// Epoch of a command that was not acknowledged in time and will be sent again.
 const NO_CONNECTION: Epoch = Epoch(0);
 
@@ -50,9 +47,11 @@ pub(crate) fn sent(txn: &mut Txn<'_>, id: &CommandId, run: u32, epoch: Epoch, at
     let Some(command) = txn.state().command(id).cloned() else {
         return Ok(Outcome::Stale);
     };
-    let Some(connection) = leading_connection(txn.state(), &command.agent).filter(|c| c.epoch == epoch)
-    else {
-        return Err(Rejection::Superseded);
+    let agent = txn.state().require_led_by(&command.agent, epoch)?;
+    let ack_ms = if agent.is_streamspace() {
+        ACK_TIMEOUT_V2_MS
+    } else {
+        ACK_TIMEOUT_MS
     };
     let head = txn.state().head_of_line(&command.agent, command.session.as_ref());
     if command.run != run || command.attempts.saturating_add(1) != attempt || head.is_none_or(|h| h.id != *id)
@@ -60,7 +59,6 @@ pub(crate) fn sent(txn: &mut Txn<'_>, id: &CommandId, run: u32, epoch: Epoch, at
         return Ok(Outcome::Stale);
     }
     let expired = command.expires_at.is_some_and(|at| at <= now);
-    let ack_ms = ack_ms(&connection);
     let handed = CommandState::Sent {
         epoch,
         at: now,
@@ -149,7 +147,7 @@ pub(crate) fn completed(
     let now = txn.now();
     let next = Command {
         state: CommandState::Completed {
-            result: bounded_json(result.to_owned()),
+            result: bounded_json(result.to_owned()).into(),
             at: now,
         },
         last_error: None,
@@ -206,8 +204,9 @@ fn is_duplicate_start(state: &State, command: &Command, error: &str) -> bool {
     command.action == Action::StartSession
         && (command.attempts > 1 || command.run > 1)
         && (error.contains("already exists") || error.contains("alreadyexists"))
-        && leading_connection(state, &command.agent)
-            .is_some_and(|connection| connection.protocol == STREAMSPACE)
+        && state
+            .agent(&command.agent)
+            .is_some_and(|agent| agent.is_streamspace())
 }
 
 /// Deadline of a command that has passed.
@@ -258,7 +257,7 @@ fn resend_later(txn: &mut Txn<'_>, command: &Command) -> Arc<Command> {
             false,
         );
     }
-    let not_before = txn.now().after(backoff(unanswered));
+    let not_before = txn.now().after(backoff(unanswered.into()));
     let next = Command {
         state: CommandState::Sent {
             epoch: NO_CONNECTION,
@@ -276,11 +275,12 @@ fn resend_later(txn: &mut Txn<'_>, command: &Command) -> Arc<Command> {
 
 /// Ends a failed run. Retries the command if that can help and its outcome is still needed.
 fn fail(txn: &mut Txn<'_>, command: &Command, error: &str, retryable: bool) -> Arc<Command> {
-    let n = command.automatic_runs.saturating_add(1);
+    let automatic_runs = command.automatic_runs.saturating_add(1);
+    let n = u32::from(automatic_runs);
     let wait = match command.action {
         // A stop is always retried, because nothing else would remove the session from the agent. As long as the
         // session waits for it, there is no limit: the session still uses resources and quota.
-        Action::StopSession => (n < MAX_STOP_RUNS
+        Action::StopSession | Action::RemoveHome => (n < MAX_STOP_RUNS
             || effects::waiting_session(txn.state(), command).is_some())
         .then(|| stop_backoff(n)),
         Action::StartSession | Action::HibernateSession | Action::WakeSession | Action::Custom(_) => {
@@ -300,7 +300,7 @@ fn fail(txn: &mut Txn<'_>, command: &Command, error: &str, retryable: bool) -> A
     };
     let not_before = txn.now().after(wait);
     let next = Command {
-        automatic_runs: n,
+        automatic_runs,
         last_error: Some(cut(error.to_owned()).into()),
         ..next_run(command, not_before)
     };
@@ -339,12 +339,4 @@ fn current_in_flight(txn: &Txn<'_>, report: &CommandReport) -> Result<Option<Arc
 
 fn leading_connection(state: &State, agent: &AgentId) -> Option<Connection> {
     state.agent(agent)?.leading().cloned()
-}
-
-fn ack_ms(connection: &Connection) -> u64 {
-    if connection.protocol == STREAMSPACE {
-        ACK_TIMEOUT_V2_MS
-    } else {
-        ACK_TIMEOUT_MS
-    }
 }

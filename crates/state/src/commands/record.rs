@@ -6,11 +6,12 @@ use arcstr::ArcStr;
 use serde::{Deserialize, Serialize};
 
 use regent_types::command::CommandStatus;
-use regent_types::{AgentId, CommandId, Epoch, Revision, SessionName};
+use regent_types::{AgentId, CommandId, Epoch, HomeId, Revision, SessionName, StartId};
 
 use crate::limits::{
     CUSTOM_ACTION_TIMEOUT_MS, HIBERNATE_TIMEOUT_MS, START_TIMEOUT_MS, STOP_TIMEOUT_MS, WAKE_TIMEOUT_MS,
 };
+use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Deadline, Timestamp};
 
@@ -25,12 +26,14 @@ pub struct Command {
     pub agent: AgentId,
     /// Session that it acts on.
     pub session: Option<SessionName>,
-    /// Generation of the session.
-    pub generation: u64,
+    /// Start that it applies to. The default if there is none, or if the agent has reported none.
+    pub start: StartId,
+    /// Generation of that start.
+    pub generation: u32,
     /// Requested action.
     pub action: Action,
-    /// JSON text. Empty for session actions: their payload is derived from the session when the command is sent.
-    pub payload: ArcStr,
+    /// Arguments of the action.
+    pub payload: Payload,
     /// State, with the data that belongs to it.
     pub state: CommandState,
     /// Number of the current run, from 1. A retry after a failure is a new run.
@@ -39,9 +42,9 @@ pub struct Command {
     pub attempts: u32,
     /// Number of attempts in this run that were not acknowledged although the connection stayed open. Attempts whose
     /// connection closed do not count, so an unstable connection does not make commands fail.
-    pub unanswered: u32,
+    pub unanswered: u16,
     /// Number of automatic retries after retryable failures.
-    pub automatic_runs: u32,
+    pub automatic_runs: u16,
     /// Error of the last attempt or run, while another one follows.
     pub last_error: Option<ArcStr>,
     /// Time at which it expires unless it is acknowledged.
@@ -54,6 +57,28 @@ pub struct Command {
     pub acknowledged_at: Option<Timestamp>,
     /// Revision of the last change.
     pub changed: Revision,
+    /// Optional fields.
+    pub optional: CommandFields,
+}
+
+optional_fields! {
+    /// Optional fields of [`Command`].
+    CommandFields {}
+}
+
+/// Arguments of a command. The decision about a home is made when the command is queued, and never changes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Payload {
+    /// No arguments.
+    None,
+    /// JSON text of a custom action.
+    Json(ArcStr),
+    /// The start creates this home unless it exists.
+    CreateHome(HomeId),
+    /// The start fails unless this home exists.
+    UseHome(HomeId),
+    /// The command deletes this home.
+    RemoveHome(HomeId),
 }
 
 // With the two counters of its `Arc`, a command fits into an allocation of 224 bytes. The next size is 256.
@@ -112,6 +137,7 @@ impl Correct for Command {
         self.created_at.correct(correction);
         self.sent_at.correct(correction);
         self.acknowledged_at.correct(correction);
+        self.optional.correct(correction);
     }
 }
 
@@ -127,7 +153,9 @@ pub enum Action {
     /// Wake a session.
     WakeSession,
     /// An action that only the agent knows. It may run more than once.
-    Custom(String),
+    Custom(ArcStr),
+    /// Delete a home.
+    RemoveHome,
 }
 
 impl Action {
@@ -135,7 +163,7 @@ impl Action {
     pub fn timeout_ms(&self) -> u64 {
         match self {
             Self::StartSession => START_TIMEOUT_MS,
-            Self::StopSession => STOP_TIMEOUT_MS,
+            Self::StopSession | Self::RemoveHome => STOP_TIMEOUT_MS,
             Self::HibernateSession => HIBERNATE_TIMEOUT_MS,
             Self::WakeSession => WAKE_TIMEOUT_MS,
             Self::Custom(_) => CUSTOM_ACTION_TIMEOUT_MS,
@@ -149,6 +177,7 @@ impl Action {
             Self::StopSession => "stop_session",
             Self::HibernateSession => "hibernate_session",
             Self::WakeSession => "wake_session",
+            Self::RemoveHome => "remove_home",
             Self::Custom(name) => name,
         }
     }
@@ -162,7 +191,8 @@ impl From<String> for Action {
             "stop_session" => Self::StopSession,
             "hibernate_session" => Self::HibernateSession,
             "wake_session" => Self::WakeSession,
-            _ => Self::Custom(name),
+            "remove_home" => Self::RemoveHome,
+            _ => Self::Custom(name.into()),
         }
     }
 }
@@ -203,21 +233,21 @@ pub enum CommandState {
     /// Succeeded. Final.
     Completed {
         /// Result of the agent, as JSON text.
-        result: String,
+        result: Box<str>,
         /// Time of the end.
         at: Timestamp,
     },
     /// Failed. Final unless an operator retries it.
     Failed {
         /// Error of the last run.
-        error: String,
+        error: Box<str>,
         /// Time of the end.
         at: Timestamp,
     },
     /// Cancelled. Final unless an operator retries it.
     Cancelled {
         /// Explanation for users.
-        reason: String,
+        reason: Box<str>,
         /// Time of the end.
         at: Timestamp,
     },

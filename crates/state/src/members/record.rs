@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use regent_types::{NodeId, Revision};
 
+use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Timestamp};
 
@@ -29,6 +30,13 @@ pub struct Member {
     pub removed_at: Option<Timestamp>,
     /// Revision of the last change.
     pub changed: Revision,
+    /// Optional fields.
+    pub optional: MemberFields,
+}
+
+optional_fields! {
+    /// Optional fields of [`Member`].
+    MemberFields {}
 }
 
 impl Member {
@@ -58,5 +66,6 @@ impl Correct for Member {
     fn correct(&mut self, correction: Correction) {
         self.since.correct(correction);
         self.removed_at.correct(correction);
+        self.optional.correct(correction);
     }
 }

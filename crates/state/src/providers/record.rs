@@ -5,6 +5,7 @@ use std::fmt;
 use regent_types::{ProviderName, Revision};
 use serde::{Deserialize, Serialize};
 
+use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Timestamp};
 
@@ -21,6 +22,13 @@ pub struct IdentityProvider {
     pub client_secret: Option<ClientSecret>,
     /// Revision of the last change.
     pub changed: Revision,
+    /// Optional fields.
+    pub optional: ProviderFields,
+}
+
+optional_fields! {
+    /// Optional fields of [`IdentityProvider`].
+    ProviderFields {}
 }
 
 impl Record for IdentityProvider {
@@ -60,6 +68,13 @@ pub struct ProviderAccount {
     pub issuer: String,
     /// Value of the claim `sub`.
     pub subject: String,
+    /// Optional fields.
+    pub optional: AccountFields,
+}
+
+optional_fields! {
+    /// Optional fields of [`ProviderAccount`].
+    AccountFields {}
 }
 
 impl Correct for ProviderAccount {}

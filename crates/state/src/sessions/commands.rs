@@ -1,6 +1,6 @@
 //! Applies command outcomes to the session that is waiting for them.
 //!
-//! A session waits for at most one command: one for its current agent, generation and state ([`waiting_session`]).
+//! A session waits for at most one command: one for its current agent, start and state ([`waiting_session`]).
 //! Outcomes of all other commands are stale and do not change it.
 
 use std::sync::Arc;
@@ -12,19 +12,20 @@ use super::exclusive;
 use super::lifecycle::{self, EndCause, update};
 use super::requests::wrong_state;
 use crate::commands::{self, NewCommand, derived_id, was_sent};
+use crate::homes::{self, claim};
 use crate::limits::{SEND_TIMEOUT_MS, SESSION_MARGIN_MS, cut};
 use crate::outcome::Rejection;
-use crate::record::{Action, Command, Deadline, Note, Session, SessionState};
+use crate::record::{Action, Command, Deadline, Files, HomeState, Note, Payload, Session, SessionState};
 use crate::state::State;
 use crate::store::txn::Txn;
 
 /// Returns the session that is waiting for this command.
 pub(crate) fn waiting_session(state: &State, command: &Command) -> Option<Arc<Session>> {
-    let session = state.session(command.session.as_ref()?)?;
+    let session = state.session_of(command)?;
     if session.agent.as_ref() != Some(&command.agent) {
         return None;
     }
-    let is_current = session.generation == command.generation;
+    let is_current = session.start() == command.start;
     let waits = match (&command.action, &session.state) {
         (
             Action::StartSession,
@@ -41,7 +42,8 @@ pub(crate) fn waiting_session(state: &State, command: &Command) -> Option<Arc<Se
             | Action::HibernateSession
             | Action::WakeSession
             | Action::StopSession
-            | Action::Custom(_),
+            | Action::Custom(_)
+            | Action::RemoveHome,
             _,
         ) => false,
     };
@@ -54,7 +56,7 @@ pub(crate) fn is_wanted(state: &State, command: &Command) -> bool {
         Action::StartSession | Action::HibernateSession | Action::WakeSession => {
             waiting_session(state, command).is_some()
         }
-        Action::StopSession | Action::Custom(_) => true,
+        Action::StopSession | Action::RemoveHome | Action::Custom(_) => true,
     }
 }
 
@@ -65,9 +67,26 @@ pub(crate) fn sent(txn: &mut Txn<'_>, command: &Command, ms: u64) {
     };
     let deadline = Some(txn.now().after(ms).after(SESSION_MARGIN_MS));
     if matches!(session.state, SessionState::Pending { .. }) {
-        lifecycle::starting(txn, Session::clone(&session), deadline);
+        let mut session = Session::clone(&session);
+        claim::advance(txn, &mut session, Files::Requested(command.agent.clone()));
+        lifecycle::starting(txn, session, deadline);
     } else {
         update(txn, &session, |session| session.state.set_deadline(deadline));
+    }
+}
+
+/// Assumes that all queued starts have created their homes. The cluster from before a restore may have completed them.
+pub(crate) fn assume_started(txn: &mut Txn<'_>) {
+    let state = txn.state();
+    let open = state.agents().keys().flat_map(|agent| state.queue(agent));
+    let starts = open.filter(|command| command.action == Action::StartSession);
+    for session in starts
+        .filter_map(|start| waiting_session(state, start))
+        .collect::<Vec<_>>()
+    {
+        let mut session = Session::clone(&session);
+        lifecycle::confirm_home(txn, &mut session);
+        update(txn, &session, |_| {});
     }
 }
 
@@ -75,6 +94,9 @@ pub(crate) fn sent(txn: &mut Txn<'_>, command: &Command, ms: u64) {
 pub(crate) fn completed(txn: &mut Txn<'_>, command: &Command, url: Option<&str>, metadata: Option<&str>) {
     let has_ended_copy = command.action == Action::StopSession && confirm_stop(txn, command);
     advance(txn, command, url, metadata);
+    if let Payload::RemoveHome(id) = command.payload {
+        homes::removed(txn, id);
+    }
     if has_ended_copy {
         exclusive::release_if_unused(txn, &command.agent);
     }
@@ -82,15 +104,12 @@ pub(crate) fn completed(txn: &mut Txn<'_>, command: &Command, url: Option<&str>,
 
 /// Records the end of an exclusive session's program after a stop command. Returns false if the command does not prove it.
 fn confirm_stop(txn: &mut Txn<'_>, command: &Command) -> bool {
-    let session = command
-        .session
-        .as_ref()
-        .and_then(|name| txn.state().session(name));
+    let session = txn.state().session_of(command);
     let Some(session) = session.filter(|session| {
-        session.generation <= command.generation
+        session.start() <= command.start
             && session.host_grant().is_some_and(|grant| grant.agent == command.agent)
-            // The stop of a stray copy can have a higher generation than a start that is queued behind it.
-            && commands::open_command(txn.state(), &session.name, &Action::StartSession)
+            // The stop of a stray copy does not end a start that is queued behind it.
+            && commands::open_command(txn.state(), session, &Action::StartSession)
                 .is_none_or(|start| start.agent != command.agent)
     }) else {
         return false;
@@ -119,10 +138,10 @@ fn advance(txn: &mut Txn<'_>, command: &Command, url: Option<&str>, metadata: Op
             lifecycle::move_away(txn, &session, &session.reason);
         }
         Action::StopSession => {
-            let cause = EndCause::Stopped(Some(&command.id));
+            let cause = EndCause::Stopped(Some(command));
             lifecycle::end(txn, Session::clone(&session), cause, &session.reason);
         }
-        Action::Custom(_) => {}
+        Action::Custom(_) | Action::RemoveHome => {}
     }
 }
 
@@ -166,19 +185,16 @@ pub(crate) fn failed(txn: &mut Txn<'_>, command: &Command, error: &str) {
         Action::HibernateSession => "hibernating",
         Action::WakeSession => "waking",
         // A stop command does not fail while its session waits for it: it is retried until it succeeds.
-        Action::StopSession | Action::Custom(_) => return,
+        Action::StopSession | Action::RemoveHome | Action::Custom(_) => return,
     };
     lifecycle::revert(txn, &session, &format!("{what} failed: {error}"));
     let is_replaced =
-        (txn.state().session(&session.name)).is_some_and(|now| now.generation > command.generation);
+        (txn.state().session_of(command)).is_some_and(|now| now.generation > command.generation);
     let may_run = was_sent(command) || session.options.is_exclusive();
     if command.action == Action::StartSession && may_run && !is_replaced {
         // Ends what may still run on the agent. The session does not wait for it.
         let (id, agent) = (derived_id(txn), command.agent.clone());
-        commands::queue(
-            txn,
-            NewCommand::for_session(id, agent, &session, Action::StopSession),
-        );
+        commands::queue(txn, NewCommand::stop(txn, id, agent, &session));
     }
 }
 
@@ -195,11 +211,11 @@ pub(crate) fn may_cancel(state: &State, command: &Command) -> Result<(), Rejecti
             "command {id} cannot be cancelled: session {name} is already being stopped"
         )));
     }
-    if session.has_files()
+    if session.generation > 1
         && (is_plain_start(command, &session) || session.state.kind() == StateKind::Restarting)
     {
         return Err(Rejection::WrongState(format!(
-            "command {id} cannot be cancelled: session {name} is restarting; stop the session instead"
+            "command {id} cannot be cancelled: session {name} is restarting; delete the session instead"
         )));
     }
     if was_sent(command) && !is_plain_start(command, &session) {
@@ -239,20 +255,29 @@ fn is_plain_start(command: &Command, session: &Session) -> bool {
 /// Checks whether an operator may run a command again that failed, expired or was cancelled. It must still fit the
 /// state of its session.
 pub(crate) fn may_retry(state: &State, command: &Command) -> Result<(), Rejection> {
-    let Some(session) = command.session.as_ref().and_then(|name| state.session(name)) else {
+    if let Payload::RemoveHome(id) = command.payload
+        && state
+            .home(&id)
+            .is_none_or(|home| home.state != HomeState::Deleting)
+    {
+        return Err(Rejection::WrongState(format!(
+            "the home of command {} is not being deleted",
+            command.id
+        )));
+    }
+    let Some(session) = state.session_of(command) else {
         return match command.action {
-            Action::Custom(_) | Action::StopSession => Ok(()),
+            Action::Custom(_) | Action::StopSession | Action::RemoveHome => Ok(()),
             Action::StartSession | Action::HibernateSession | Action::WakeSession => Err(
                 Rejection::WrongState(format!("the session of command {} no longer exists", command.id)),
             ),
         };
     };
-    let is_current =
-        session.agent.as_ref() == Some(&command.agent) && session.generation == command.generation;
+    let is_current = session.agent.as_ref() == Some(&command.agent) && session.start() == command.start;
     match (&command.action, &session.state) {
-        (Action::Custom(_), _) => Ok(()),
+        (Action::Custom(_) | Action::RemoveHome, _) => Ok(()),
         (Action::StopSession, state) if state.is_final() => Ok(()),
-        (Action::StopSession, _) => Err(wrong_state(session, "stop the session instead")),
+        (Action::StopSession, _) => Err(wrong_state(session, "delete the session instead")),
         (Action::HibernateSession, SessionState::Running { .. })
         | (Action::WakeSession, SessionState::Hibernated { needs_restart: false })
             if is_current =>
@@ -271,12 +296,7 @@ pub(crate) fn may_retry(state: &State, command: &Command) -> Result<(), Rejectio
 
 /// Handles the new run of a command that [`may_retry`] has allowed.
 pub(crate) fn rerun(txn: &mut Txn<'_>, command: &Command) {
-    let Some(session) = command
-        .session
-        .as_ref()
-        .and_then(|name| txn.state().session(name))
-        .cloned()
-    else {
+    let Some(session) = txn.state().session_of(command).cloned() else {
         return;
     };
     if let (Action::HibernateSession, &SessionState::Running { since }) = (&command.action, &session.state) {
@@ -288,11 +308,7 @@ pub(crate) fn rerun(txn: &mut Txn<'_>, command: &Command) {
 
 /// Tells the owner of an ended session that its agent failed to remove what remained of it.
 fn cleanup_failed(txn: &mut Txn<'_>, command: &Command, error: &str) {
-    let session = command
-        .session
-        .as_ref()
-        .and_then(|name| txn.state().session(name))
-        .cloned();
+    let session = txn.state().session_of(command).cloned();
     if let (Action::StopSession, Some(session)) = (&command.action, session)
         && session.state.is_final()
         && session.agent.as_ref() == Some(&command.agent)
@@ -309,29 +325,13 @@ fn cleanup_failed(txn: &mut Txn<'_>, command: &Command, error: &str) {
 }
 
 impl State {
-    /// Returns the tokens for the start command of an exclusive session. An outdated command gets a token of no lease.
+    /// Returns the condition for the start command of an exclusive session. An outdated command gets a token of no lease.
     pub fn exclusive_start(&self, command: &Command) -> Exclusive {
         let (session, lease) = (waiting_session(self, command), self.host_lease(&command.agent));
         let grant = session.as_ref().and_then(|session| session.host_grant());
         let grant = grant.filter(|grant| lease.is_some_and(|lease| lease.is_held_under(grant.token)));
-        let (host_token, fencing_token) = grant
-            .map(|grant| (grant.token, grant.started))
-            .unwrap_or_default();
         Exclusive {
-            host_token,
-            fencing_token,
+            host_token: grant.map(|grant| grant.token).unwrap_or_default(),
         }
-    }
-
-    /// Returns true if a stop command only ends the program and leaves the files: the session can be restarted, or lives on
-    /// elsewhere.
-    pub fn stop_keeps_files(&self, command: &Command) -> bool {
-        let Some(session) = command.session.as_ref().and_then(|name| self.session(name)) else {
-            return false;
-        };
-        let is_old_copy =
-            session.agent.as_ref() != Some(&command.agent) || session.generation > command.generation;
-        let lives_on = is_old_copy && !session.state.is_ending();
-        session.state.stop_command() != Some(&command.id) && (session.has_files() || lives_on)
     }
 }

@@ -2,7 +2,7 @@
 
 use arcstr::ArcStr;
 use imbl::OrdSet;
-use regent_types::{CommandId, Principal, Revision, SessionName, TemplateName, UserName};
+use regent_types::{CommandId, Principal, Revision, SessionId, SessionName, TemplateName, UserName};
 use serde::{Deserialize, Serialize};
 
 use super::lifecycle::{self, StartCause};
@@ -10,11 +10,12 @@ use super::placement::Demand;
 use super::requests::{evict, make_room};
 use super::validate::{check_exclusive, check_span, check_tags};
 use super::{exclusive, placement, quota};
+use crate::homes::claim::{self, Claim};
 use crate::limits::{MAX_PLACED_AT_ONCE, MAX_WAITING, MAX_WAITING_EACH};
 use crate::outcome::{Applied, Outcome, Rejection, check_revision};
-use crate::policy::{Permission, exclusion, has_limits, owner_may};
+use crate::policy::{Permission, has_limits, owner_may};
 use crate::record::{
-    Command, Manifest, Session, SessionFields, SessionOptions, SessionState, Tags, Template, TemplateFields,
+    Command, Manifest, Session, SessionFields, SessionHome, SessionOptions, SessionState, Tags, Template,
     User,
 };
 use crate::state::State;
@@ -26,8 +27,7 @@ use crate::store::txn::Txn;
 #[allow(missing_docs, reason = "the names and types of most fields say everything")]
 pub struct CreateSession {
     pub name: SessionName,
-    /// The caller chose the name, not the proposing node. It replaces an ended session of the same owner
-    /// and name, and takes over its files.
+    /// The caller chose the name, not the proposing node. It can replace an ended session of that name.
     pub is_named: bool,
     /// Id for the start command.
     pub command: CommandId,
@@ -52,7 +52,7 @@ pub struct CreateSession {
 pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
     txn.authorize(Permission::CreateSession(&op.user))?;
     let options = match txn.state().template(&op.template) {
-        Some(template) => with_defaults(op.options.clone(), &template.optional),
+        Some(template) => with_defaults(op.options.clone(), template),
         None => op.options.clone(),
     };
     let (tags, options) = (txn.share_tags(&op.tags), txn.share_options(&options));
@@ -62,13 +62,13 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
     let state = txn.state();
     let user = state.require::<User>(&op.user)?;
     let template = require_template(txn, &op.template, user)?;
-    let replaced = match state.session(&op.name) {
-        Some(existing) if op.is_named => {
+    let name = name_for(state, op, user, &options)?;
+    let replaced = match state.session(&name) {
+        Some(existing) if op.is_named || name != op.name => {
             require_replaceable(state, existing, user)?;
-            require_files_transferable(state, existing, template)?;
             Some(existing.clone())
         }
-        Some(_) => return Err(Rejection::NameTaken(op.name.clone())),
+        Some(_) => return Err(Rejection::NameTaken(name)),
         None => None,
     };
     let (manifest, based_on) = op.manifest.clone().unzip();
@@ -84,29 +84,10 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
     let cpu = op.cpu.unwrap_or(template.cpu);
     let memory = op.memory.unwrap_or(template.memory);
     quota::check(state, user, cpu, memory)?;
-    let demand = Demand {
-        user: &user.name,
-        cpu,
-        memory,
-        options: &options,
-        needs: manifest.needs,
-    };
-    let with_files = match &replaced {
-        Some(ended) => placement::agent_with_files(state, ended, &demand, false)?,
-        None => None,
-    };
-    let has_files = with_files.is_some().then_some(true);
-    let agent = match with_files.map_or_else(|| placement::choose(state, &demand), Ok) {
-        Ok(agent) => Ok(agent),
-        Err(reasons) if op.queue => {
-            check_waiting_limits(state, user)?;
-            Err(placement::no_capacity_reason(&reasons))
-        }
-        Err(reasons) => return Err(Rejection::NoAgents(reasons)),
-    };
     let now = txn.now();
-    let session = Session {
-        name: op.name.clone(),
+    let mut session = Session {
+        name,
+        id: SessionId(txn.revision().0),
         user: user.name.clone(),
         user_id: user.id,
         template: template.name.clone(),
@@ -116,8 +97,9 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
         note: None,
         restarted: false,
         agent: None,
-        // Agents ignore commands for generations that they have seen.
-        generation: replaced.as_ref().map_or(0, |ended| ended.generation),
+        generation: 0,
+        started: Revision(0),
+        home: SessionHome::Released,
         cpu,
         memory,
         tags,
@@ -127,18 +109,34 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
         created_at: now,
         updated_at: now,
         changed: Revision(0),
-        optional: SessionFields {
-            has_files,
-            ..SessionFields::default()
-        },
+        optional: SessionFields::default(),
+    };
+    let home = claim::select(
+        state,
+        &session,
+        user,
+        replaced.as_deref().filter(|ended| ended.user_id == user.id),
+    )?;
+    let agent = match placement::choose(state, &Demand::new(&session, &home)) {
+        Ok(agent) => Ok(agent),
+        Err(reasons) if op.queue => {
+            check_waiting_limits(state, user)?;
+            Err(placement::no_capacity_reason(&reasons))
+        }
+        Err(reasons) => return Err(Rejection::NoAgents(reasons)),
     };
     make_room(txn, &session)?;
     if replaced.is_some() {
-        evict(txn, &op.name);
+        evict(txn, &session.name);
     }
+    let note = match home {
+        Claim::Temporary(..) => "took over the files of the previous session of this name",
+        Claim::New | Claim::Recorded(_) => "",
+    };
+    claim::take(txn, &mut session, home);
     let session = match agent {
         Ok(agent) => {
-            lifecycle::start_generation(txn, session, agent, op.command.clone(), StartCause::Created)
+            lifecycle::start_generation(txn, session, agent, op.command.clone(), StartCause::Created(note))
         }
         Err(reason) => {
             let reason = reason.into();
@@ -170,26 +168,45 @@ fn require_template<'a>(
     }
 }
 
-/// Rejects a session that would take over files which its owner may not read, or may not write.
-fn require_files_transferable(state: &State, ended: &Session, template: &Template) -> Result<(), Rejection> {
-    let is_closed = || {
-        !state.allows_exec(ended)
-            || template.optional.allow_exec == Some(false)
-            || exclusion(state, ended, None).is_some()
+/// Returns the name of a new session. An agent of `StreamSpace` finds a home only under the name of its previous session.
+fn name_for(
+    state: &State,
+    op: &CreateSession,
+    user: &User,
+    options: &SessionOptions,
+) -> Result<SessionName, Rejection> {
+    let mut homes = options
+        .optional
+        .home
+        .iter()
+        .filter_map(|name| state.home_named(user.id, name));
+    let Some(home) = homes.find(|home| state.session_in(home).is_none()) else {
+        return Ok(op.name.clone());
     };
-    if ended.has_files() && ended.template != template.name && is_closed() {
-        return Err(Rejection::WrongState(format!(
-            "the files of session {} cannot pass from template {} to {}, because one of them is restricted; stop the \
-             session first, which deletes them",
-            ended.name, ended.template, template.name
-        )));
+    match claim::name_on_streamspace(state, home) {
+        Some(name) if !op.is_named => Ok(name),
+        Some(name) if name != op.name => Err(Rejection::WrongState(format!(
+            "the agent of home {} knows it only by the session name {name}; use that name, or another home",
+            home.name
+        ))),
+        Some(_) | None => Ok(op.name.clone()),
     }
-    Ok(())
 }
 
 /// Returns the options with the defaults and the rules of a template.
-fn with_defaults(mut options: SessionOptions, template: &TemplateFields) -> SessionOptions {
-    options.persistent_home = options.persistent_home.or(template.persistent_home);
+fn with_defaults(mut options: SessionOptions, template: &Template) -> SessionOptions {
+    if options
+        .persistent_home
+        .take()
+        .or(template.optional.persistent_home)
+        == Some(true)
+    {
+        options
+            .optional
+            .home
+            .get_or_insert_with(|| (&template.name).into());
+    }
+    let template = &template.optional;
     options.idle_timeout = options.idle_timeout.or(template.idle_timeout);
     let own = &mut options.optional;
     own.restart = own.restart.or(template.restart);
@@ -203,23 +220,14 @@ fn with_defaults(mut options: SessionOptions, template: &TemplateFields) -> Sess
 
 /// Rejects a new session unless it may replace the existing one of the same name.
 fn require_replaceable(state: &State, existing: &Session, user: &User) -> Result<(), Rejection> {
-    if !existing.state.is_final() || existing.user_id != user.id {
+    let is_free = existing.user_id == user.id || existing.is_deleted() || state.owner_of(existing).is_none();
+    if !existing.state.is_final() || !is_free {
         return Err(Rejection::AlreadyExists {
             noun: RecordKind::Session,
             name: existing.name.to_string(),
         });
     }
-    exclusive::require_ended(state, existing)?;
-    let is_cleaned_up = state
-        .session_commands(&existing.name)
-        .all(|command| command.state.is_final());
-    if is_cleaned_up {
-        return Ok(());
-    }
-    Err(Rejection::Busy(format!(
-        "the previous session {} is still being removed; try again later",
-        existing.name
-    )))
+    exclusive::require_ended(state, existing)
 }
 
 /// Rejects a session that would have to wait if the cluster or the user has too many waiting sessions.
@@ -232,7 +240,7 @@ fn check_waiting_limits(state: &State, user: &User) -> Result<(), Rejection> {
     let own = state.index.waiting_of_user.get(&user.id).map_or(0, OrdSet::len);
     if has_limits(user.role) && own >= MAX_WAITING_EACH {
         return Err(Rejection::QuotaExceeded(format!(
-            "{} has {MAX_WAITING_EACH} sessions waiting for capacity, which is the maximum per user; stop some first",
+            "{} has {MAX_WAITING_EACH} sessions waiting for capacity, which is the maximum per user; delete some first",
             user.name
         )));
     }

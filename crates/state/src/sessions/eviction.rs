@@ -1,12 +1,13 @@
 //! Limits the number and the size of sessions, per user and in total.
 //!
-//! A new or larger session takes the place of those that ended first. It is rejected only if live sessions fill the limit.
+//! A new or larger session takes the place of those that ended first. It is rejected if sessions that are live or have
+//! files fill the limit.
 
 use imbl::OrdSet;
 use regent_types::SessionName;
 
 use crate::limits::{
-    MAX_EVICTED, MAX_SESSION_BYTES, MAX_SESSION_BYTES_EACH, MAX_SESSIONS, MAX_SESSIONS_EACH,
+    MAX_EVICTED, MAX_LIVE_EACH, MAX_SESSION_BYTES, MAX_SESSION_BYTES_EACH, MAX_SESSIONS, MAX_SESSIONS_EACH,
     SESSION_BYTES_PER_QUOTA,
 };
 use crate::outcome::Rejection;
@@ -24,7 +25,8 @@ pub(super) fn select(state: &State, session: &Session) -> Result<Vec<SessionName
     let mut free = |ended: Option<&OrdSet<(Timestamp, SessionName)>>, is_full: bool, bytes: u64| {
         let ended = ended.into_iter().flatten().take(MAX_EVICTED);
         let ended = ended.filter(|(_, name)| !state.copy_may_run(name));
-        let mut ended = ended.filter_map(|(_, name)| state.session(name));
+        let ended = ended.filter_map(|(_, name)| state.session(name));
+        let mut ended = ended.filter(|ended| ended.home.temporary_on().is_none());
         while freed < bytes || (is_full && old.is_none() && names.is_empty()) {
             let Some(next) = ended.find(|next| next.name != session.name && !names.contains(&next.name))
             else {
@@ -37,18 +39,22 @@ pub(super) fn select(state: &State, session: &Session) -> Result<Vec<SessionName
     };
     if let Some(user) = state.owner_of(session).filter(|user| has_limits(user.role)) {
         let ended = index.ended_of_user.get(&user.id);
+        let all = index.by_user.get(&user.id).map_or(0, OrdSet::len);
         // The quota limits the number of live sessions.
-        free(
-            ended,
-            index.by_user.get(&user.id).map_or(0, OrdSet::len) >= MAX_SESSIONS_EACH,
-            0,
-        );
+        let kept = all.saturating_sub(user.used.sessions as usize);
+        if !free(ended, all >= MAX_SESSIONS_EACH, 0) && kept >= MAX_SESSIONS_EACH - MAX_LIVE_EACH as usize {
+            return Err(Rejection::QuotaExceeded(format!(
+                "{} has {kept} ended sessions whose files are still kept; `regent session list --all` shows them, \
+                 `regent session delete` deletes them",
+                user.name
+            )));
+        }
         let max =
             MAX_SESSION_BYTES_EACH.max(u64::from(user.quota.sessions.unwrap_or(0)) * SESSION_BYTES_PER_QUOTA);
         let used = index.session_bytes_of_user.get(&user.id).copied().unwrap_or(0);
         if !free(ended, false, excess(used, max)) {
             return Err(Rejection::QuotaExceeded(format!(
-                "the sessions of {} would have more than {max} bytes of manifests, variables, tags and labels; stop some \
+                "the sessions of {} would have more than {max} bytes of manifests, variables, tags and labels; delete some \
                  first",
                 user.name
             )));
@@ -61,7 +67,7 @@ pub(super) fn select(state: &State, session: &Session) -> Result<Vec<SessionName
         excess(index.session_bytes, MAX_SESSION_BYTES),
     ) {
         return Err(Rejection::Busy(format!(
-            "the cluster has its maximum of {MAX_SESSIONS} live sessions or {MAX_SESSION_BYTES} bytes in them; stop some, \
+            "the cluster has its maximum of {MAX_SESSIONS} sessions or {MAX_SESSION_BYTES} bytes in them; delete some, \
              or try again later"
         )));
     }

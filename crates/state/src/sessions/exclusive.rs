@@ -12,7 +12,7 @@ use regent_types::{AgentId, FencingToken, LeaseName, Principal, SessionName};
 
 use crate::faults::{self, Fault};
 use crate::outcome::Rejection;
-use crate::record::{HostGrant, Lease, RenewedBy, Session};
+use crate::record::{HostGrant, HostGrantFields, Lease, LeaseFields, RenewedBy, Session};
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
@@ -46,8 +46,8 @@ pub(super) fn bind(txn: &mut Txn<'_>, session: &mut Session, agent: &AgentId) {
     let grant = HostGrant {
         agent: agent.clone(),
         token: lease.token,
-        started: FencingToken(txn.revision().0),
         has_ended: false,
+        optional: HostGrantFields::default(),
     };
     set_grant(session, grant);
 }
@@ -62,6 +62,7 @@ pub(crate) fn new_lease(txn: &Txn<'_>, agent: &AgentId, ttl_ms: u64) -> Lease {
         ttl_ms,
         granted_at: txn.now(),
         renewed_by: RenewedBy::Holder,
+        optional: LeaseFields::default(),
     }
 }
 
@@ -116,7 +117,7 @@ pub(super) fn require_ended(state: &State, session: &Session) -> Result<(), Reje
     let remedy = if lease.is_revoked() {
         format!("try again when lease {} has expired", lease.name)
     } else {
-        "stop it, or try again later".to_owned()
+        "delete it, or try again later".to_owned()
     };
     Err(Rejection::Busy(format!(
         "the exclusive session {} may still run on agent {}; {remedy}",

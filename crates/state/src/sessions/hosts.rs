@@ -9,10 +9,11 @@ use std::sync::Arc;
 use regent_types::{AgentId, Revision};
 
 use super::lifecycle::{self, EndCause};
-use super::placement;
+use super::placement::{self, Demand};
 use super::requests::{SessionOperation, wrong_state};
 use super::sync::sessions_in;
 use crate::commands;
+use crate::homes::claim::Claim;
 use crate::outcome::{Applied, Outcome, Rejection, check_revision};
 use crate::policy::Permission;
 use crate::record::{Action, Agent, Command, CommandState, Lease, Session, SessionState};
@@ -46,7 +47,7 @@ pub(crate) fn timed_out(txn: &mut Txn<'_>, id: &AgentId, changed: Revision) -> A
     for session in sessions_in(txn, id, |state| !state.is_final()) {
         let state = txn.state();
         let is_new = never_started(state, &session) && has_room_elsewhere(state, &session);
-        let moves = (session.options.is_movable() && !session.state.is_ending()) || is_new;
+        let moves = moves_unconfirmed(&session) || is_new;
         // A machine that still renews its lease is not lost.
         if moves && state.lease_of_copy(&session).is_none() {
             fail_commands_of(txn, &session, &reason);
@@ -67,7 +68,7 @@ pub(crate) fn declare_lost(txn: &mut Txn<'_>, id: &AgentId, powered_off: bool) -
             "agent {id} is online; drain it to move its sessions, or wait until it is offline"
         )));
     }
-    give_up(txn, id, "was declared lost", true);
+    give_up(txn, id, "was declared lost");
     if let Some(lease) = txn.state().host_lease(id).filter(|_| powered_off).cloned() {
         let why = "its machine was declared powered off";
         txn.remove::<Lease>(EventKind::LeaseForceReleased, &lease.name, why);
@@ -120,17 +121,39 @@ pub(crate) fn place_exclusive(txn: &mut Txn<'_>, id: &AgentId, may_leave: bool) 
 
 /// Fails the open commands of an agent, moves its movable sessions and ends the others as lost. The agent must not be
 /// eligible for new sessions.
-pub(crate) fn give_up(txn: &mut Txn<'_>, id: &AgentId, why: &str, may_return: bool) {
+pub(crate) fn give_up(txn: &mut Txn<'_>, id: &AgentId, why: &str) {
     let open = txn.state().queue(id).cloned().collect();
     fail_commands(txn, open, &format!("the agent {why}"));
     let reason = format!("agent {id} {why}");
     revoke_lease(txn, id, &reason);
     for session in sessions_in(txn, id, |state| !state.is_final()) {
-        if session.options.is_movable() && !session.state.is_ending() {
+        if moves_unconfirmed(&session) {
             lifecycle::move_away(txn, &session, &reason);
         } else {
-            let cause = EndCause::AgentLost { may_return };
-            lifecycle::end(txn, Session::clone(&session), cause, &reason);
+            lifecycle::end(txn, Session::clone(&session), EndCause::AgentLost, &reason);
+        }
+    }
+    // Deletions of homes that these ends have queued. They continue if the agent connects again.
+    let open = txn.state().queue(id).cloned().collect();
+    fail_commands(txn, open, &format!("the agent {why}"));
+}
+
+/// Returns true if the session moves although its agent has not confirmed the end of its program. Two copies of a `replace`
+/// session must not write to one persistent home.
+fn moves_unconfirmed(session: &Session) -> bool {
+    let options = &session.options;
+    let is_safe = options.is_exclusive() || !options.has_persistent_home();
+    options.is_movable() && is_safe && !session.state.is_ending()
+}
+
+/// Tells the live sessions of an agent the deadline of its drain, or that it has none any more.
+pub(crate) fn announce_drain(txn: &mut Txn<'_>, agent: &Agent) {
+    let deadline = agent.drain_deadline();
+    for session in sessions_in(txn, &agent.id, |state| !state.is_final()) {
+        if session.optional.drain_deadline != deadline {
+            lifecycle::update(txn, &session, |session| {
+                session.optional.drain_deadline = deadline;
+            });
         }
     }
 }
@@ -158,23 +181,26 @@ pub(crate) fn can_begin_move(session: &Session) -> bool {
 
 /// Returns true if an agent could take the session now. Its own must not be eligible.
 pub(crate) fn has_room_elsewhere(state: &State, session: &Session) -> bool {
-    placement::choose(state, &session.into()).is_ok()
+    placement::choose(state, &Demand::moving(session, &Claim::of(state, session))).is_ok()
 }
 
 /// Returns true if the agent has not acknowledged the first start of the session on it.
 fn never_started(state: &State, session: &Session) -> bool {
-    let start = commands::open_command(state, &session.name, &Action::StartSession);
+    let start = commands::open_command(state, session, &Action::StartSession);
     let is_unanswered = |start: Arc<Command>| {
         start.run == 1
             && start.acknowledged_at.is_none()
             && !matches!(start.state, CommandState::Acknowledged { .. })
     };
-    !session.has_files() && !session.state.is_ending() && start.is_some_and(is_unanswered)
+    let is_new = Claim::of(state, session)
+        .place()
+        .is_none_or(|place| !place.is_binding);
+    is_new && !session.state.is_ending() && start.is_some_and(is_unanswered)
 }
 
 /// Fails the open commands that a session has on its agent.
 fn fail_commands_of(txn: &mut Txn<'_>, session: &Session, error: &str) {
-    let open = txn.state().session_commands(&session.name);
+    let open = txn.state().session_commands(session);
     let open =
         open.filter(|command| Some(&command.agent) == session.agent.as_ref() && !command.state.is_final());
     fail_commands(txn, open.cloned().collect(), error);

@@ -12,12 +12,14 @@ use regent_types::{AgentId, CommandId};
 use super::reported::ReportFields;
 use super::{exclusive, placement, restart};
 use crate::commands::{self, NewCommand};
+use crate::homes::claim;
 use crate::limits::{
     HIBERNATE_TIMEOUT_MS, MAX_JSON, SEND_TIMEOUT_MS, STOP_TIMEOUT_MS, WAKE_TIMEOUT_MS, cut, restart_backoff,
 };
 use crate::policy::exclusion;
 use crate::record::{
-    Action, Deadline, Exit, History, Note, PreviousState, Session, SessionOptions, SessionState, Timestamp,
+    Action, Command, Deadline, Exit, Files, History, Note, Payload, PreviousState, Session, SessionState,
+    Timestamp,
 };
 use crate::state::State;
 use crate::store::tables::EventKind;
@@ -26,7 +28,8 @@ use crate::store::txn::Txn;
 /// Reason why a generation starts.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum StartCause<'a> {
-    Created,
+    /// Contains a note for users, which may be empty.
+    Created(&'a str),
     /// The session had no agent: it has waited for capacity, or has left its previous agent.
     Placed,
     /// A restart on the agent that has its files, by policy or by request. Contains the reason for users.
@@ -44,10 +47,10 @@ pub(super) enum StartCause<'a> {
 pub(super) enum EndCause<'a> {
     /// Its program exited by itself, or could not be started.
     Exited { failed: bool },
-    /// Its agent was deleted or declared lost. An agent that `may_return` still has its files.
-    AgentLost { may_return: bool },
+    /// Its agent was deleted or declared lost.
+    AgentLost,
     /// It was stopped, by this command if one was needed.
-    Stopped(Option<&'a CommandId>),
+    Stopped(Option<&'a Command>),
 }
 
 /// Starts the next generation of a session on an agent. The session fails instead if its owner has lost access to the
@@ -60,9 +63,6 @@ pub(super) fn start_generation(
     cause: StartCause<'_>,
 ) -> Arc<Session> {
     if let Some(why) = exclusion(txn.state(), &session, Some(&agent)) {
-        if matches!(cause, StartCause::Restarted(_)) {
-            session.optional.has_files = Some(true);
-        }
         return end(txn, session, EndCause::Exited { failed: true }, &why);
     }
     let pending = SessionState::Pending {
@@ -73,23 +73,19 @@ pub(super) fn start_generation(
         needs_restart: true,
     };
     let again = |verb| format!("started again: agent {agent} no longer {verb} it");
+    let was_here = claim::Claim::of(txn.state(), &session)
+        .place()
+        .is_some_and(|place| *place.agent == agent);
+    let (home, left_behind) = claim::for_start(txn, &mut session, &agent);
     let (kind, state, reason) = match cause {
-        StartCause::Created => (EventKind::SessionCreated, pending, String::new()),
-        StartCause::Placed if session.host_grant().is_some_and(|grant| grant.agent == agent) => (
-            EventKind::SessionUpdated,
-            pending,
-            format!("started again on agent {agent}"),
-        ),
+        StartCause::Created(note) => (EventKind::SessionCreated, pending, note.to_owned()),
         StartCause::Placed if session.restarted => {
-            let home = match &session.options.optional.home_storage {
-                Some(storage) => format!("with its home on storage {storage}"),
-                None => "without the files of its previous agent".to_owned(),
+            let reason = match home {
+                _ if was_here => format!("started again on agent {agent}"),
+                Payload::UseHome(_) => format!("moved to agent {agent} with its home"),
+                _ => format!("moved to agent {agent}"),
             };
-            (
-                EventKind::SessionUpdated,
-                pending,
-                format!("moved to agent {agent}, {home}"),
-            )
+            (EventKind::SessionUpdated, pending, reason)
         }
         StartCause::Restarted(reason) => (EventKind::SessionState, pending, reason.to_owned()),
         StartCause::Placed => (EventKind::SessionUpdated, pending, String::new()),
@@ -97,33 +93,26 @@ pub(super) fn start_generation(
         StartCause::MissingAtWake => (EventKind::SessionState, waking, again("had")),
         StartCause::Woken(reason) => (EventKind::SessionState, waking, reason.to_owned()),
     };
-    if !matches!(cause, StartCause::Created | StartCause::Placed) {
-        session.optional.has_files = Some(true);
-    }
-    pin_home_storage(txn, &mut session, &agent);
+    let reason = match left_behind {
+        Some(note) if reason.is_empty() => format!("started {note}"),
+        Some(note) => format!("{reason}, {note}"),
+        None => reason,
+    };
     if session.options.is_exclusive() {
         exclusive::bind(txn, &mut session, &agent);
     }
     session.agent = Some(agent.clone());
     session.generation = session.generation.saturating_add(1);
+    session.started = txn.revision();
+    session.optional.drain_deadline = txn.state().agent(&agent).and_then(|agent| agent.drain_deadline());
     session.url = None;
     set_state(txn, &mut session, state, &reason);
     session.restarted = !reason.is_empty() && !matches!(cause, StartCause::Woken(_));
     commands::queue(
         txn,
-        NewCommand::for_session(command, agent, &session, Action::StartSession),
+        NewCommand::for_session(command, agent, &session, Action::StartSession).with(home),
     );
     txn.put(kind, session)
-}
-
-/// Lets a movable session with a persistent home stay with the storage of its first agent.
-fn pin_home_storage(txn: &mut Txn<'_>, session: &mut Session, agent: &AgentId) {
-    if session.options.is_movable() && session.options.has_persistent_home() {
-        let mut options = SessionOptions::clone(&session.options);
-        let agent = txn.state().agent(agent);
-        options.optional.home_storage = agent.and_then(|agent| agent.optional.home_storage.clone());
-        session.options = txn.share_options(&options);
-    }
 }
 
 /// Handles the exit of a session's program, or a failed start, which has no `report`. The session starts again or ends, by
@@ -141,8 +130,8 @@ pub(super) fn exited(
     }
     let mut history = session.history();
     if let Some(report) = report {
-        session.optional.has_files = Some(true);
-        history.exit = report.exit;
+        confirm_home(txn, &mut session);
+        history.exit = report.exit.or((!failed).then_some(Exit::Code(0)));
         history.last_output = report
             .last_output
             .clone()
@@ -189,33 +178,33 @@ pub(super) fn exited(
     }
 }
 
-/// Ends a session.
+/// Ends a session. It keeps its files unless it was deleted.
 pub(super) fn end(
     txn: &mut Txn<'_>,
     mut session: Session,
     cause: EndCause<'_>,
     reason: &str,
 ) -> Arc<Session> {
-    let at = txn.now();
+    let (at, mut done) = (txn.now(), &Payload::None);
     let state = match cause {
         EndCause::Exited { failed: true } => SessionState::Failed { at },
         EndCause::Exited { failed: false } => SessionState::Terminated { at, command: None },
-        EndCause::AgentLost { may_return } => {
-            session.optional.has_files = (may_return && !session.state.is_ending()).then_some(true);
-            SessionState::Lost {
-                at,
-                command: session.state.stop_command().cloned(),
-            }
-        }
+        EndCause::AgentLost => SessionState::Lost {
+            at,
+            command: session.state.stop_command().cloned(),
+        },
         EndCause::Stopped(command) => {
-            session.optional.has_files = None;
             exclusive::confirm_end(txn.state(), &mut session);
+            done = command.map_or(done, |command| &command.payload);
             SessionState::Terminated {
                 at,
-                command: command.cloned(),
+                command: command.map(|command| command.id.clone()),
             }
         }
     };
+    if session.is_deleted() {
+        claim::release(txn, &mut session, done);
+    }
     session.url = None;
     let session = enter(txn, session, state, reason);
     if let Some(grant) = session.host_grant() {
@@ -227,10 +216,9 @@ pub(super) fn end(
 /// Takes a session from its agent. It then waits for capacity.
 pub(super) fn unassign(txn: &mut Txn<'_>, mut session: Session, reason: &str) -> Arc<Session> {
     session.agent = None;
+    session.optional.drain_deadline = None;
     session.url = None;
     session.metadata = ArcStr::new();
-    // They stay on the old agent, also if the next start fails.
-    session.optional.has_files = Some(true);
     set_state(
         txn,
         &mut session,
@@ -277,13 +265,8 @@ pub(super) fn moving(
         deadline: deadline(txn, Some(&agent), STOP_TIMEOUT_MS),
         command: command.clone(),
     };
-    commands::queue(
-        txn,
-        NewCommand::for_session(command, agent, session, Action::StopSession),
-    );
-    let mut session = session.clone();
-    session.optional.has_files = Some(true);
-    enter(txn, session, state, reason)
+    commands::queue(txn, NewCommand::stop(txn, command, agent, session));
+    enter(txn, session.clone(), state, reason)
 }
 
 /// Undoes a transition that failed or was cancelled. A start has no state to return to, so it counts as an exit.
@@ -308,7 +291,9 @@ pub(super) fn revert(txn: &mut Txn<'_>, session: &Session, reason: &str) {
         | SessionState::Moving { .. }
         | SessionState::Lost { .. } => return,
     };
-    enter(txn, session.clone(), previous, reason);
+    let mut session = session.clone();
+    session.optional.is_deleted = None;
+    enter(txn, session, previous, reason);
 }
 
 /// Marks the start command of a pending session as sent. The reason stays.
@@ -318,9 +303,17 @@ pub(super) fn starting(txn: &mut Txn<'_>, mut session: Session, deadline: Option
 }
 
 /// Marks a session as running from now on.
-pub(super) fn running(txn: &mut Txn<'_>, session: Session, reason: &str) {
+pub(super) fn running(txn: &mut Txn<'_>, mut session: Session, reason: &str) {
+    confirm_home(txn, &mut session);
     let since = txn.now();
     enter(txn, session, SessionState::Running { since }, reason);
+}
+
+/// Records that the agent of a session has its files.
+pub(super) fn confirm_home(txn: &mut Txn<'_>, session: &mut Session) {
+    if let Some(agent) = session.agent.clone() {
+        claim::advance(txn, session, Files::Created(agent));
+    }
 }
 
 /// Lets a running session wait for its hibernate command.
@@ -376,10 +369,11 @@ pub(super) fn terminate(
     command: CommandId,
     reason: &str,
 ) -> Arc<Session> {
-    commands::queue(
-        txn,
-        NewCommand::for_session(command.clone(), agent, session, Action::StopSession),
-    );
+    let mut stop = NewCommand::stop(txn, command.clone(), agent, session);
+    if session.is_deleted() {
+        stop.payload = claim::for_deletion(txn.state(), session);
+    }
+    commands::queue(txn, stop);
     let previous = match session.state {
         SessionState::Running { since } => Some(PreviousState::Running { since }),
         SessionState::Hibernated { needs_restart } => Some(PreviousState::Hibernated { needs_restart }),
@@ -404,7 +398,7 @@ pub(super) fn terminate(
 }
 
 /// Changes fields of a session other than its state.
-pub(super) fn update(
+pub(crate) fn update(
     txn: &mut Txn<'_>,
     session: &Session,
     change: impl FnOnce(&mut Session),

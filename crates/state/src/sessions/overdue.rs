@@ -98,7 +98,7 @@ pub(crate) fn is_due(state: &State, session: &Session, now: Timestamp) -> bool {
 /// Returns the open command that the session is waiting for.
 fn awaited_command(state: &State, session: &Session) -> Option<Arc<Command>> {
     state
-        .session_commands(&session.name)
+        .session_commands(session)
         .filter(|command| !command.state.is_final() && waiting_session(state, command).is_some())
         .last()
         .cloned()

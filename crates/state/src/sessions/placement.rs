@@ -2,52 +2,92 @@
 //!
 //! This happens when the operation is applied, so capacity cannot be assigned twice. A suitable agent is open to the
 //! owner, eligible, online, matches the constraints (platform, region, labels), can run the template, and has enough capacity. Of those,
-//! the least loaded one is selected that has not missed a heartbeat.
+//! the least loaded one is selected that has not missed a heartbeat. A session with files runs only where they are.
 
 use std::fmt;
 
-use regent_types::{AgentId, UserName};
+use regent_types::AgentId;
 
 use crate::agents::load::Load;
+use crate::homes::claim::{Claim, Place};
 use crate::limits::{MAX_PLACEMENT_REASONS, cut};
-use crate::outcome::Rejection;
 use crate::policy::may_run_on;
 use crate::record::{
-    Agent, Capacity, Isolation, Needs, Placement, Scheduling, Session, SessionOptions, SessionState,
-    TemplateKind, Usage,
+    Agent, Capacity, Isolation, Needs, Placement, Scheduling, Session, SessionOptions, TemplateKind, Usage,
 };
 use crate::state::State;
 
 /// Everything that a session needs from its agent.
 pub(super) struct Demand<'a> {
-    pub(super) user: &'a UserName,
-    pub(super) cpu: u64,
-    pub(super) memory: u64,
-    pub(super) options: &'a SessionOptions,
-    pub(super) needs: Needs,
+    session: &'a Session,
+    home: &'a Claim,
+    /// The session may start with an empty home if the place of its files cannot run it.
+    may_leave_files: bool,
 }
 
-impl<'a> From<&'a Session> for Demand<'a> {
-    fn from(session: &'a Session) -> Self {
+impl<'a> Demand<'a> {
+    /// Returns the demand of a session that needs its files.
+    pub(super) fn new(session: &'a Session, home: &'a Claim) -> Self {
         Self {
-            user: &session.user,
-            cpu: session.cpu,
-            memory: session.memory,
-            options: &session.options,
-            needs: session.manifest.needs,
+            session,
+            home,
+            may_leave_files: false,
+        }
+    }
+
+    /// Returns the demand of a session that has left its agent. A movable one does not wait for a temporary home.
+    pub(super) fn moving(session: &'a Session, home: &'a Claim) -> Self {
+        let may_leave_files = session.options.is_movable() && !session.options.has_persistent_home();
+        Self {
+            session,
+            home,
+            may_leave_files,
         }
     }
 }
 
 /// Returns the agent for a session, or the reason for each agent why it is unsuitable (at most [`MAX_PLACEMENT_REASONS`]).
 pub(super) fn choose(state: &State, demand: &Demand<'_>) -> Result<AgentId, Vec<(AgentId, String)>> {
+    let Some(place) = demand.home.place() else {
+        return choose_among(state, demand, &|_| true);
+    };
+    let last = state.agent(place.agent).filter(|agent| place.includes(agent));
+    if last.is_some_and(|agent| obstacle(state, agent, demand).is_none()) {
+        return Ok(place.agent.clone());
+    }
+    if !place.is_binding || demand.may_leave_files {
+        return choose_among(state, demand, &|_| true);
+    }
+    choose_among(state, demand, &|agent| place.includes(agent)).map_err(|reasons| explain(place, reasons))
+}
+
+/// Adds to the reasons why only these agents were considered.
+fn explain(place: Place<'_>, mut reasons: Vec<(AgentId, String)>) -> Vec<(AgentId, String)> {
+    if reasons.is_empty() {
+        let why = match place.storage {
+            Some(storage) => format!("no agent has storage {storage} any more"),
+            None => "it was deleted".to_owned(),
+        };
+        reasons.push((place.agent.clone(), why));
+    }
+    for (_, why) in &mut reasons {
+        *why = format!("has the files of the session, but cannot run it: {why}");
+    }
+    reasons
+}
+
+fn choose_among(
+    state: &State,
+    demand: &Demand<'_>,
+    is_considered: &dyn Fn(&Agent) -> bool,
+) -> Result<AgentId, Vec<(AgentId, String)>> {
     let by_load = state
         .index
         .by_load
         .iter()
         .filter_map(|Load { agent, .. }| state.agent(agent));
     let mut suitable = by_load
-        .filter(|agent| obstacle(state, agent, demand).is_none())
+        .filter(|agent| is_considered(agent) && obstacle(state, agent, demand).is_none())
         .peekable();
     let first = suitable.peek().copied();
     match suitable.find(|agent| !agent.is_silent).or(first) {
@@ -55,6 +95,7 @@ pub(super) fn choose(state: &State, demand: &Demand<'_>) -> Result<AgentId, Vec<
         None => Err(state
             .agents()
             .values()
+            .filter(|agent| is_considered(agent))
             .take(MAX_PLACEMENT_REASONS)
             .map(|agent| {
                 let why = obstacle(state, agent, demand).map(|why| why.to_string());
@@ -75,7 +116,12 @@ pub(super) fn choose_again(state: &State, session: &Session, may_leave: bool) ->
             lease.name
         ));
     }
-    let demand = session.into();
+    let home = Claim::of(state, session);
+    let demand = if session.restarted {
+        Demand::moving(session, &home)
+    } else {
+        Demand::new(session, &home)
+    };
     if let Some(previous) = session.host_grant().and_then(|grant| state.agent(&grant.agent)) {
         if obstacle(state, previous, &demand).is_none() {
             return Ok(previous.id.clone());
@@ -93,52 +139,29 @@ pub(super) fn choose_again(state: &State, session: &Session, may_leave: bool) ->
     choose(state, &demand).map_err(|reasons| no_capacity_reason(&reasons))
 }
 
-/// Returns the agent that has the files of an ended session, for the next one of that name. Returns `None` if any agent
-/// will do. Rejects the request if the files would be left behind, unless the session was lost or `may_move`.
-pub(super) fn agent_with_files(
-    state: &State,
-    ended: &Session,
-    demand: &Demand<'_>,
-    may_move: bool,
-) -> Result<Option<AgentId>, Rejection> {
-    let agent = ended.agent.as_ref().and_then(|id| state.agent(id));
-    let Some(agent) = agent.filter(|_| ended.has_files()) else {
-        return Ok(None);
-    };
-    if demand.options.has_persistent_home() && !ended.options.has_persistent_home() {
-        return Err(Rejection::WrongState(format!(
-            "a persistent home cannot take over the files of session {}; restart it to copy them, or stop it first, which \
-             deletes them",
-            ended.name
-        )));
-    }
-    let may_leave = may_move || matches!(ended.state, SessionState::Lost { .. });
-    match obstacle(state, agent, demand) {
-        None => Ok(Some(agent.id.clone())),
-        Some(_) if may_leave => Ok(None),
-        Some(why) => Err(Rejection::WrongState(format!(
-            "the files of session {} are on agent {}, which cannot run it: {why}; try again later, or stop the session \
-             first, which deletes them",
-            ended.name, agent.id
-        ))),
-    }
+/// Returns true if the agent could run a session that waits for capacity.
+pub(super) fn fits(state: &State, session: &Session, agent: &AgentId) -> bool {
+    let home = Claim::of(state, session);
+    (state.agent(agent)).is_some_and(|agent| obstacle(state, agent, &Demand::new(session, &home)).is_none())
 }
 
 /// Returns the most fundamental reason why the agent cannot run the session.
 fn obstacle<'a>(state: &State, agent: &'a Agent, demand: &Demand<'a>) -> Option<Obstacle<'a>> {
+    let session = demand.session;
     // First, so that the reasons reveal nothing else about a reserved agent.
     if agent.allowed.is_some()
         && !state
-            .user(demand.user)
+            .user(&session.user)
             .is_some_and(|user| may_run_on(user, agent))
     {
         return Some(Obstacle::Reserved);
     }
-    unsuitability(state, agent, &demand.options.placement)
-        .or_else(|| incompatibility(agent, demand.needs))
-        .or_else(|| missing_watchdog(state, agent, demand.options))
-        .or_else(|| missing_storage(agent, demand.options))
-        .or_else(|| missing_capacity(agent, demand.cpu, demand.memory))
+    unsuitability(state, agent, &session.options.placement)
+        .or_else(|| incompatibility(agent, session.manifest.needs))
+        .or_else(|| missing_watchdog(state, agent, &session.options))
+        .or_else(|| missing_storage(agent, &session.options))
+        .or_else(|| foreign_volume(state, agent, demand))
+        .or_else(|| missing_capacity(agent, session.cpu, session.memory))
 }
 
 /// An exclusive session needs a watchdog, and a lease that can be renewed.
@@ -155,14 +178,18 @@ fn missing_watchdog(state: &State, agent: &Agent, options: &SessionOptions) -> O
     }
 }
 
-/// A persistent home can move only among agents with the same storage.
-fn missing_storage<'a>(agent: &Agent, options: &'a SessionOptions) -> Option<Obstacle<'a>> {
-    if !options.is_movable() || !options.has_persistent_home() {
-        return None;
-    }
-    let wanted = options.optional.home_storage.as_deref();
-    let has = agent.optional.home_storage.as_deref();
-    (has.is_none() || wanted.is_some() && wanted != has).then_some(Obstacle::HomeStorage(wanted))
+/// A persistent home can move only on shared storage.
+fn missing_storage(agent: &Agent, options: &SessionOptions) -> Option<Obstacle<'static>> {
+    let needs_it = options.is_movable() && options.has_persistent_home();
+    (needs_it && agent.optional.home_storage.is_none()).then_some(Obstacle::HomeStorage)
+}
+
+/// An agent of `StreamSpace` would give the session the volume of an earlier one of its name.
+fn foreign_volume(state: &State, agent: &Agent, demand: &Demand<'_>) -> Option<Obstacle<'static>> {
+    let mut homes = agent.is_streamspace().then(|| state.homes_of_agent(&agent.id))?;
+    homes
+        .any(|home| home.session == demand.session.name && Some(home.id) != demand.home.recorded_id())
+        .then_some(Obstacle::NameHasVolume)
 }
 
 /// Returns the reason of a session that waits for capacity.
@@ -210,8 +237,8 @@ enum Obstacle<'a> {
     CannotEnforce(&'static str),
     NoWatchdog,
     HostLeaseRevoked,
-    /// Contains the name of the storage, if the session has one already.
-    HomeStorage(Option<&'a str>),
+    HomeStorage,
+    NameHasVolume,
     Sessions {
         max: u32,
     },
@@ -257,8 +284,8 @@ impl fmt::Display for Obstacle<'_> {
                 f.write_str("`exclusive` needs --isolation sandbox, or a Docker engine on the agent's machine")
             }
             Self::HostLeaseRevoked => f.write_str("its host lease was revoked and has not expired yet"),
-            Self::HomeStorage(Some(name)) => write!(f, "its home storage is not {name:?}"),
-            Self::HomeStorage(None) => {
+            Self::NameHasVolume => f.write_str("it keeps another home under this session name; choose another name"),
+            Self::HomeStorage => {
                 f.write_str("`persistentHome` with `onHostLost: replace` or `exclusive` needs an agent with --home-storage")
             }
             Self::Sessions { max } => write!(f, "it has its maximum of {max} sessions"),
@@ -341,11 +368,13 @@ fn missing_capacity(agent: &Agent, cpu: u64, memory: u64) -> Option<Obstacle<'st
         max_sessions,
         cpu: max_cpu,
         memory: max_memory,
+        ..
     } = agent.capacity;
     let Usage {
         sessions,
         cpu: used_cpu,
         memory: used_memory,
+        ..
     } = agent.allocated;
     if let Some(max) = max_sessions.filter(|max| sessions >= *max) {
         return Some(Obstacle::Sessions { max });

@@ -54,7 +54,7 @@ fn check_usage(user: &User, used: Usage, cpu: u64, memory: u64) -> Result<(), St
     if user.quota.sessions.is_none() && has_limits(user.role) && used.sessions >= MAX_LIVE_EACH {
         return Err(format!(
             "{name} has {} sessions, which is the maximum for users without a quota for sessions; \
-             stop some, or let an admin set the quota",
+             delete some, or let an admin set the quota",
             used.sessions
         ));
     }

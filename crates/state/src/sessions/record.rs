@@ -11,12 +11,17 @@ use arcstr::ArcStr;
 use serde::{Deserialize, Serialize};
 
 use regent_types::session::SessionState as StateKind;
-use regent_types::{AgentId, CommandId, FencingToken, Revision, SessionName, TemplateName, UserId, UserName};
+use regent_types::{
+    AgentId, CommandId, FencingToken, HomeName, Revision, SessionId, SessionName, StartId, TemplateName,
+    UserId, UserName,
+};
 
 use super::tags::Tags;
 use crate::level::FIRST_LEVEL;
 use crate::limits::{MAX_JSON, cut};
-use crate::record::{Action, Audience, HostLostPolicy, Labels, Manifest, RestartPolicy};
+use crate::record::{
+    Action, Audience, HostLostPolicy, Labels, Manifest, RestartPolicy, SessionHome, UsageFields,
+};
 use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Deadline, Timestamp};
@@ -25,8 +30,10 @@ use crate::usage::{Charge, Usage};
 /// A session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
-    /// Unique name.
+    /// Name. A later session can have it, too.
     pub name: SessionName,
+    /// Id, which is never reused.
+    pub id: SessionId,
     /// Name of its owner.
     pub user: UserName,
     /// Id of its owner. A later user of the same name has another id and no rights to the session.
@@ -45,8 +52,12 @@ pub struct Session {
     pub restarted: bool,
     /// Agent on which it is placed, also after its end. `None` while it waits for capacity.
     pub agent: Option<AgentId>,
-    /// Number of its starts. Reports of earlier starts are stale.
-    pub generation: u64,
+    /// Number of its starts.
+    pub generation: u32,
+    /// Revision of its last start. See [`Session::start`].
+    pub started: Revision,
+    /// Its home. Only `homes` changes it.
+    pub home: SessionHome,
     /// Reserved CPU in thousandths of a core.
     pub cpu: u64,
     /// Reserved memory in bytes.
@@ -69,8 +80,8 @@ pub struct Session {
     pub optional: SessionFields,
 }
 
-// With the two counters of its `Arc`, a session fits into an allocation of 256 bytes. The next size is 320.
-const _: () = assert!(size_of::<Session>() <= 240);
+// With the two counters of its `Arc`, a session fits into an allocation of 320 bytes. The next size is 384.
+const _: () = assert!(size_of::<Session>() <= 304);
 
 impl Session {
     /// Returns the reason with its note, as shown to users.
@@ -91,6 +102,7 @@ impl Session {
                 sessions: 1,
                 cpu: self.cpu,
                 memory: self.memory,
+                optional: UsageFields::default(),
             }
         }
     }
@@ -120,9 +132,17 @@ impl Session {
         self.optional.history.as_ref()?.host.as_ref()
     }
 
-    /// Returns true if an agent may have files of an earlier generation, or of a program that has exited.
-    pub fn has_files(&self) -> bool {
-        self.optional.has_files == Some(true)
+    /// Returns the id of its last start. Reports of other starts are stale.
+    pub fn start(&self) -> StartId {
+        StartId {
+            revision: self.started,
+            session: self.id,
+        }
+    }
+
+    /// Returns true if it was deleted, or is being deleted.
+    pub fn is_deleted(&self) -> bool {
+        self.optional.is_deleted == Some(true)
     }
 
     /// Returns true if the session waits for an agent with capacity.
@@ -183,8 +203,10 @@ optional_fields! {
     SessionFields {
         /// Exits and restarts of its program.
         history: Arc<History> = FIRST_LEVEL,
-        /// See [`Session::has_files`].
-        has_files: bool = FIRST_LEVEL,
+        /// See [`Session::is_deleted`].
+        is_deleted: bool = FIRST_LEVEL,
+        /// Deadline of the drain of its agent. A copy, so that its owner gets an event.
+        drain_deadline: Deadline = FIRST_LEVEL,
     }
 }
 
@@ -201,6 +223,13 @@ pub struct History {
     pub restarts_in_a_row: u32,
     /// See [`Session::host_grant`].
     pub host: Option<HostGrant>,
+    /// Optional fields.
+    pub optional: HistoryFields,
+}
+
+optional_fields! {
+    /// Optional fields of [`History`].
+    HistoryFields {}
 }
 
 /// Grant of `host/{id}` under which an exclusive session was started.
@@ -210,10 +239,15 @@ pub struct HostGrant {
     pub agent: AgentId,
     /// Token of the lease.
     pub token: FencingToken,
-    /// Revision of the start. The program gets it as its fencing token.
-    pub started: FencingToken,
     /// True if the agent has confirmed the end of the program.
     pub has_ended: bool,
+    /// Optional fields.
+    pub optional: HostGrantFields,
+}
+
+optional_fields! {
+    /// Optional fields of [`HostGrant`].
+    HostGrantFields {}
 }
 
 impl Correct for Arc<History> {}
@@ -238,15 +272,16 @@ pub enum Exit {
 }
 
 impl Correct for Exit {}
+impl Correct for HomeName {}
 
 /// Settings of a session that its creator chooses.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct SessionOptions {
-    /// Keep the home directory when the session ends [default: false].
+    /// Use the persistent home with the name of the template. Creation resolves it into `home`.
     pub persistent_home: Option<bool>,
     /// Hibernate after this many milliseconds without activity.
     pub idle_timeout: Option<u64>,
-    /// Stop this many milliseconds after creation.
+    /// End this many milliseconds after creation.
     pub max_duration: Option<u64>,
     /// Constraints on the agent.
     pub placement: Placement,
@@ -257,7 +292,7 @@ pub struct SessionOptions {
 impl SessionOptions {
     /// Returns true if the home directory outlives the session.
     pub fn has_persistent_home(&self) -> bool {
-        self.persistent_home == Some(true)
+        self.optional.home.is_some()
     }
 
     /// Returns true if the session moves to another agent when its own is lost or drained.
@@ -280,8 +315,8 @@ optional_fields! {
         max_restarts: u32 = FIRST_LEVEL,
         /// Behavior if its machine is lost [default: wait].
         on_host_lost: HostLostPolicy = FIRST_LEVEL,
-        /// Storage that has the persistent home of a movable session. Set when the session is first placed.
-        home_storage: String = FIRST_LEVEL,
+        /// Name of its persistent home.
+        home: HomeName = FIRST_LEVEL,
         /// See [`SessionOptions::is_exclusive`].
         exclusive: bool = FIRST_LEVEL,
         /// Users and groups that may open its pages.
@@ -346,6 +381,13 @@ pub struct Placement {
     pub region: Option<String>,
     /// Required labels.
     pub labels: Labels,
+    /// Optional fields.
+    pub optional: PlacementFields,
+}
+
+optional_fields! {
+    /// Optional fields of [`Placement`].
+    PlacementFields {}
 }
 
 /// State of a session.

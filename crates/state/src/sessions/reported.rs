@@ -1,8 +1,8 @@
 //! Sessions as their agents report them, and summaries to compare the reports with.
 
 use arcstr::ArcStr;
-use regent_types::SessionName;
 use regent_types::session::SessionState as StateKind;
+use regent_types::{HomeId, Revision, SessionName, StartId};
 use serde::{Deserialize, Serialize};
 
 use crate::level::FIRST_LEVEL;
@@ -15,8 +15,7 @@ use crate::store::optional::optional_fields;
 pub struct ReportedSession {
     pub name: SessionName,
     pub state: ReportedState,
-    /// `None` means the current generation: agents of `StreamSpace` do not report it.
-    pub generation: Option<u64>,
+    pub start: ReportedStart,
     /// Explanation for users.
     pub reason: String,
     /// Address of the session.
@@ -26,6 +25,35 @@ pub struct ReportedSession {
     pub optional: ReportFields,
 }
 
+/// Start that a report is about.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ReportedStart {
+    /// The start with this id.
+    Id(StartId),
+    /// The start with this number, for agents that know no ids.
+    Generation(u32),
+    /// The current start: agents of `StreamSpace` report neither.
+    Current,
+}
+
+impl ReportedStart {
+    /// Returns true if this is the last start of the session.
+    pub(crate) fn is_last_of(self, session: &Session) -> bool {
+        self.is(session.started, session.generation)
+    }
+
+    /// A revision identifies a start among those of one name.
+    fn is(self, started: Revision, generation: u32) -> bool {
+        match self {
+            Self::Id(id) => id.revision == started,
+            Self::Generation(number) => number == generation,
+            Self::Current => true,
+        }
+    }
+}
+
+impl crate::time::Correct for HomeId {}
+
 optional_fields! {
     /// Optional fields of an agent's report about a session.
     ReportFields {
@@ -33,6 +61,8 @@ optional_fields! {
         exit: Exit = FIRST_LEVEL,
         /// Last lines of the output of a program that failed.
         last_output: ArcStr = FIRST_LEVEL,
+        /// Home of the start.
+        home: HomeId = FIRST_LEVEL,
     }
 }
 
@@ -56,7 +86,8 @@ pub enum ReportedState {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct SessionSummary {
     pub(crate) state: StateKind,
-    generation: u64,
+    generation: u32,
+    started: Revision,
     url: Option<ArcStr>,
 }
 
@@ -65,6 +96,7 @@ impl SessionSummary {
         Self {
             state: session.state.kind(),
             generation: session.generation,
+            started: session.started,
             url: session.url.clone(),
         }
     }
@@ -74,7 +106,7 @@ impl SessionSummary {
         let ReportedSession {
             name: _,
             state,
-            generation,
+            start,
             reason,
             url,
             metadata,
@@ -88,8 +120,8 @@ impl SessionSummary {
         state == self.state
             && reason.is_empty()
             && metadata.is_empty()
-            && *optional == ReportFields::default()
-            && *generation == Some(self.generation)
+            && optional.exit.is_none()
+            && start.is(self.started, self.generation)
             && url.as_deref() == self.url.as_deref()
     }
 }
@@ -103,12 +135,13 @@ mod tests {
         let summary = SessionSummary {
             state: StateKind::Running,
             generation: 2,
+            started: Revision(9),
             url: Some("http://a".into()),
         };
         let same = ReportedSession {
             name: "web".parse().unwrap(),
             state: ReportedState::Running,
-            generation: Some(2),
+            start: ReportedStart::Generation(2),
             reason: String::new(),
             url: Some("http://a".to_owned()),
             metadata: String::new(),
@@ -118,7 +151,7 @@ mod tests {
         let changes: [fn(&mut ReportedSession); 7] = [
             |report| report.state = ReportedState::Hibernated,
             |report| report.state = ReportedState::Failed,
-            |report| report.generation = Some(1),
+            |report| report.start = ReportedStart::Id(StartId::default()),
             |report| report.url = Some("http://b".to_owned()),
             |report| report.url = Some(String::new()),
             |report| report.reason.push_str("slow"),

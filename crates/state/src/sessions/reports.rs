@@ -1,6 +1,6 @@
 //! Applies unsolicited reports of an agent about a session.
 //!
-//! Reports count only if they come from the agent's leading connection and are about the current generation. While a
+//! Reports count only if they come from the agent's leading connection and are about the current start. While a
 //! session waits for a command, only the command's outcome changes its state; a report can add a URL and a reason.
 
 use regent_types::{AgentId, Epoch};
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::lifecycle;
 use super::reported::{ReportedSession, ReportedState};
 use crate::limits::cut;
-use crate::outcome::{Applied, Outcome, Rejection};
+use crate::outcome::{Applied, Outcome};
 use crate::policy::Permission;
 use crate::record::{Session, SessionState};
 use crate::store::tables::EventKind;
@@ -28,14 +28,7 @@ pub struct ReportSession {
 /// Takes a report, unless it is out of date.
 pub(crate) fn report(txn: &mut Txn<'_>, op: &ReportSession) -> Applied {
     txn.authorize(Permission::ActAsCluster)?;
-    let leads = txn
-        .state()
-        .agent(&op.agent)
-        .and_then(|agent| agent.leading())
-        .is_some_and(|c| c.epoch == op.epoch);
-    if !leads {
-        return Err(Rejection::Superseded);
-    }
+    txn.state().require_led_by(&op.agent, op.epoch)?;
     let Some(session) = txn
         .state()
         .session(&op.session.name)
@@ -52,10 +45,7 @@ pub(crate) fn report(txn: &mut Txn<'_>, op: &ReportSession) -> Applied {
 
 /// Updates the session from a report. Returns false if nothing changed.
 pub(crate) fn apply_report(txn: &mut Txn<'_>, session: &Session, report: &ReportedSession) -> bool {
-    if report
-        .generation
-        .is_some_and(|generation| generation != session.generation)
-    {
+    if !report.start.is_last_of(session) {
         return false;
     }
     let with_details = || session.with_details(report.url.as_deref(), Some(&report.metadata));

@@ -1,4 +1,4 @@
-//! Requests about an existing session: change, share, stop, restart, hibernate and wake.
+//! Requests about an existing session: change, share, delete, end, restart, hibernate and wake.
 //!
 //! A hibernated session keeps its agent, its resources and its home.
 
@@ -8,13 +8,16 @@ use regent_types::{AgentId, CommandId, Revision, SessionName};
 use serde::{Deserialize, Serialize};
 
 use super::lifecycle::{self, EndCause, StartCause};
+use super::placement::Demand;
 use super::validate::{check_span, check_tags};
 use super::{eviction, exclusive, placement, quota};
 use crate::commands::{self, NewCommand};
+use crate::homes::claim::{self, Claim};
+use crate::level::FIRST_LEVEL;
 use crate::outcome::{Applied, Outcome, Rejection, check_revision};
 use crate::policy::{Permission, exclusion};
 use crate::record::{
-    Action, Audience, Command, CommandState, Session, SessionOptions, SessionState, Tags, User,
+    Action, Audience, Command, CommandState, Payload, Session, SessionOptions, SessionState, Tags, User,
 };
 use crate::state::State;
 use crate::store::optional::optional_fields;
@@ -33,7 +36,7 @@ pub struct PatchSession {
     pub tags: Option<Tags>,
     /// Hibernate after this many milliseconds without activity.
     pub idle_timeout: Option<Option<u64>>,
-    /// Stop this many milliseconds after creation.
+    /// End this many milliseconds after creation.
     pub max_duration: Option<Option<u64>>,
     pub optional: PatchFields,
 }
@@ -43,7 +46,7 @@ optional_fields! {
     PatchFields {}
 }
 
-/// Arguments of the operations that stop, restart, move, hibernate or wake a session.
+/// Arguments of the operations that delete, end, restart, move, hibernate or wake a session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the names and types of most fields say everything")]
 pub struct SessionOperation {
@@ -54,6 +57,24 @@ pub struct SessionOperation {
     pub reason: String,
     /// Reject if the session has changed since this revision. Set by reconcilers.
     pub if_match: Option<Revision>,
+    pub optional: RequestFields,
+}
+
+optional_fields! {
+    /// Optional arguments of a request about a session.
+    RequestFields {
+        /// A restart gets a new home.
+        empty_home: bool = FIRST_LEVEL,
+    }
+}
+
+/// Fate of a session that is stopped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Ending {
+    /// It keeps its files, and can be restarted.
+    Keep,
+    /// It is deleted with its temporary home.
+    Delete,
 }
 
 /// Changes the tags and time limits of a session.
@@ -162,7 +183,8 @@ pub(crate) fn wake(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
     })
 }
 
-/// Starts the next generation of a session, with the same files. The cluster does that at the end of a backoff.
+/// Starts the next generation of a session, with its files unless the request asks for an empty home. The
+/// cluster does that at the end of a backoff.
 pub(crate) fn restart(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
     let session = find(
         txn,
@@ -171,7 +193,13 @@ pub(crate) fn restart(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
         op.if_match,
     )?;
     txn.state().require_absent::<Command>(&op.command)?;
-    let (agent, mut session) = (agent_for_restart(txn, &session)?, Session::clone(&session));
+    require_restartable(txn, &session)?;
+    let is_empty = op.optional.empty_home == Some(true);
+    let home = claim::select_again(txn.state(), &session, is_empty)?;
+    let (agent, mut session) = (
+        agent_for_restart(txn.state(), &session, &home)?,
+        Session::clone(&session),
+    );
     if !txn.may(Permission::ActAsCluster) {
         require_admitted(txn.state(), &session, &agent)?;
         let mut history = session.history();
@@ -181,13 +209,12 @@ pub(crate) fn restart(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
         history.restarts_in_a_row = 0;
         session.optional.history = Some(Arc::new(history));
     }
-    let leaves_files = session.has_files() && session.agent.as_ref() != Some(&agent);
-    let cause = if leaves_files {
-        session = Session::clone(&lifecycle::unassign(txn, session, "its agent cannot run it"));
-        StartCause::Placed
+    claim::take(txn, &mut session, home);
+    let cause = StartCause::Restarted(if is_empty {
+        "restarted with an empty home"
     } else {
-        StartCause::Restarted(&op.reason)
-    };
+        &op.reason
+    });
     Ok(Outcome::SessionAction {
         session: lifecycle::start_generation(txn, session, agent, op.command.clone(), cause),
         command: Some(op.command.clone()),
@@ -199,21 +226,20 @@ fn require_admitted(state: &State, session: &Session, agent: &AgentId) -> Result
     exclusion(state, session, Some(agent)).map_or(Ok(()), |why| Err(Rejection::Forbidden(why)))
 }
 
-/// Returns the agent on which a session can restart now. An ended session needs quota and capacity again.
-fn agent_for_restart(txn: &Txn<'_>, session: &Session) -> Result<AgentId, Rejection> {
+/// Rejects the restart of a session that was deleted or is changing its state. An ended session needs quota again.
+fn require_restartable(txn: &Txn<'_>, session: &Session) -> Result<(), Rejection> {
     let state = txn.state();
-    let was_stopped = session.state.stop_command().is_some()
-        || (matches!(session.state, SessionState::Terminated { .. }) && !session.has_files());
-    if was_stopped {
-        return Err(wrong_state(session, "it was stopped; create a new session"));
+    if session.is_deleted() {
+        return Err(wrong_state(session, "it was deleted; create a new session"));
+    }
+    if matches!(
+        session.state,
+        SessionState::Running { .. } | SessionState::Hibernated { .. } | SessionState::Restarting { .. }
+    ) {
+        return Ok(());
     }
     if !session.state.is_final() {
-        let can_restart = matches!(
-            session.state,
-            SessionState::Running { .. } | SessionState::Hibernated { .. } | SessionState::Restarting { .. }
-        );
-        let agent = session.agent.clone().filter(|_| can_restart);
-        return agent.ok_or_else(|| wrong_state(session, "wait until that has finished"));
+        return Err(wrong_state(session, "wait until that has finished"));
     }
     exclusive::require_ended(state, session)?;
     let limit = session.options.max_duration;
@@ -225,81 +251,96 @@ fn agent_for_restart(txn: &Txn<'_>, session: &Session) -> Result<AgentId, Reject
     }
     let owner = state.owner_of(session);
     let owner = owner.ok_or_else(|| wrong_state(session, "its user was deleted"))?;
-    quota::check(state, owner, session.cpu, session.memory)?;
-    let demand = session.into();
-    let with_files = placement::agent_with_files(state, session, &demand, session.options.is_movable())?;
-    with_files.map_or_else(
-        || placement::choose(state, &demand).map_err(Rejection::NoAgents),
-        Ok,
-    )
+    quota::check(state, owner, session.cpu, session.memory)
 }
 
-/// Stops a session and deletes its files. Idempotent: later calls return the stop command of the first one.
-///
-/// A start command that the agent has not acknowledged is cancelled. If the agent is already starting the session, the
-/// stop command waits for that, because only then is it known what must be removed. If the start command was never
-/// sent, the session ends immediately.
-pub(crate) fn stop(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
-    let session = find(
+/// Returns the agent on which a session restarts. An ended session needs capacity again.
+fn agent_for_restart(state: &State, session: &Session, home: &Claim) -> Result<AgentId, Rejection> {
+    if let Some(agent) = session.agent.clone().filter(|_| !session.state.is_final()) {
+        return Ok(agent);
+    }
+    placement::choose(state, &Demand::new(session, home)).map_err(|reasons| {
+        if home.place().is_none_or(|place| !place.is_binding) {
+            return Rejection::NoAgents(reasons);
+        }
+        let why = placement::describe(&reasons);
+        wrong_state(
+            session,
+            &format!("{why}; try again later, or restart it with an empty home (--empty-home)"),
+        )
+    })
+}
+
+/// Ends a session and deletes its temporary home. Idempotent: later calls return the stop command of the first one.
+pub(crate) fn delete(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
+    stop(txn, op, Ending::Delete)
+}
+
+/// Ends a session and keeps its files.
+pub(crate) fn end(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
+    stop(txn, op, Ending::Keep)
+}
+
+fn stop(txn: &mut Txn<'_>, op: &SessionOperation, ending: Ending) -> Applied {
+    let mut session = find(
         txn,
         &op.name,
-        |session| Permission::StopSession(session),
+        |session| Permission::DeleteSession(session),
         op.if_match,
     )?;
-    if session.state.is_final() && has_remains(txn.state(), &session) {
+    let is_new_deletion = ending == Ending::Delete && !session.is_deleted();
+    let may_run = txn
+        .state()
+        .lease_of_copy(&session)
+        .is_some_and(|lease| !lease.is_revoked());
+    if session.state.is_final() && (is_new_deletion || (ending == Ending::Delete && may_run)) {
         txn.state().require_absent::<Command>(&op.command)?;
-        let command = release_files(txn, &op.name, Some(&op.command));
-        let session = txn.state().require::<Session>(&op.name)?.clone();
+        let mut session = Session::clone(&session);
+        let command = remove_remains(txn, &mut session, Some(&op.command));
+        session.optional.is_deleted = Some(true);
+        let session = txn.put(EventKind::SessionUpdated, session);
         return Ok(Outcome::SessionAction { session, command });
     }
-    let session = if session.state.is_ending() {
-        session
-    } else {
+    if is_new_deletion || !session.state.is_ending() {
         txn.state().require_absent::<Command>(&op.command)?;
-        stop_live(txn, &session, &op.command, &op.reason)
-    };
+        session = stop_live(txn, &session, &op.command, ending, &op.reason);
+    }
     Ok(Outcome::SessionAction {
         command: session.state.stop_command().cloned(),
         session,
     })
 }
 
-/// Returns true if an agent may have files of an ended session, or may still run its program.
-fn has_remains(state: &State, session: &Session) -> bool {
-    session.has_files()
-        || state
-            .lease_of_copy(session)
-            .is_some_and(|lease| !lease.is_revoked())
+/// Lets the agent remove what remains of an ended session, and its temporary home. Returns the stop command, with the given
+/// or a derived id. An agent that is offline gets its commands when it connects.
+fn remove_remains(txn: &mut Txn<'_>, session: &mut Session, id: Option<&CommandId>) -> Option<CommandId> {
+    let state = txn.state();
+    let agent = session.agent.as_ref().and_then(|id| state.agent(id));
+    let agent = agent
+        .filter(|agent| agent.leading().is_some())
+        .map(|agent| agent.id.clone());
+    let stop = agent.map(|agent| {
+        let id = id.cloned().unwrap_or_else(|| commands::derived_id(txn));
+        let stop = NewCommand::stop(txn, id, agent, session).with(claim::for_deletion(txn.state(), session));
+        commands::queue(txn, stop).id.clone()
+    });
+    claim::release(txn, session, &Payload::None);
+    stop
 }
 
-/// Lets the agent delete the files of an ended session. Returns the stop command, with the given or a derived id. An agent
-/// that is offline gets its command when it reports the session.
-pub(crate) fn release_files(
-    txn: &mut Txn<'_>,
-    name: &SessionName,
-    id: Option<&CommandId>,
-) -> Option<CommandId> {
-    let session = txn
-        .state()
-        .session(name)
-        .filter(|session| has_remains(txn.state(), session))?
-        .clone();
-    lifecycle::update(txn, &session, |session| session.optional.has_files = None);
-    let agent = txn.state().agent(session.agent.as_ref()?)?;
-    let agent = agent.is_online().then(|| agent.id.clone())?;
-    let id = id.cloned().unwrap_or_else(|| commands::derived_id(txn));
-    commands::queue(
-        txn,
-        NewCommand::for_session(id.clone(), agent, &session, Action::StopSession),
-    );
-    Some(id)
+/// Deletes an ended session whose retention is over.
+pub(crate) fn expire(txn: &mut Txn<'_>, name: &SessionName) {
+    if let Some(session) = txn.state().session(name).filter(|session| !session.is_deleted()) {
+        let mut session = Session::clone(session);
+        remove_remains(txn, &mut session, None);
+    }
+    txn.remove::<Session>(EventKind::SessionDeleted, name, "");
 }
 
 /// Deletes ended sessions until this one fits, in place of the session of the same name if there is one. Changes nothing if
 /// it rejects the session, so it must be the last check of an operation.
 pub(super) fn make_room(txn: &mut Txn<'_>, session: &Session) -> Result<(), Rejection> {
     for name in eviction::select(txn.state(), session)? {
-        release_files(txn, &name, None);
         evict(txn, &name);
     }
     Ok(())
@@ -307,7 +348,7 @@ pub(super) fn make_room(txn: &mut Txn<'_>, session: &Session) -> Result<(), Reje
 
 /// Deletes an ended session and its ended commands.
 pub(super) fn evict(txn: &mut Txn<'_>, name: &SessionName) {
-    let commands = txn.state().session_commands(name);
+    let commands = txn.state().commands_named(name);
     let ended: Vec<_> = commands
         .filter(|command| command.state.is_final())
         .map(|command| command.id.clone())
@@ -318,27 +359,35 @@ pub(super) fn evict(txn: &mut Txn<'_>, name: &SessionName) {
     txn.remove::<Session>(EventKind::SessionDeleted, name, "");
 }
 
-/// Stops a live session that is not being stopped yet.
+/// Stops a live session.
+///
+/// A start command that the agent has not acknowledged is cancelled. If the agent is already starting the session, the
+/// stop command waits for that, because only then is it known what must be removed. If the start command was never
+/// sent, the session ends immediately.
 pub(crate) fn stop_live(
     txn: &mut Txn<'_>,
     session: &Session,
     command: &CommandId,
+    ending: Ending,
     reason: &str,
 ) -> Arc<Session> {
+    let mut session = session.clone();
+    session.optional.is_deleted = (ending == Ending::Delete).then_some(true);
+    let session = &session;
     let reason_or = |default| if reason.is_empty() { default } else { reason };
     let Some(agent) = session.agent.clone() else {
         let reason = reason_or("stopped while waiting for capacity");
         return lifecycle::end(txn, session.clone(), EndCause::Stopped(None), reason);
     };
-    let start = commands::open_command(txn.state(), &session.name, &Action::StartSession)
-        .filter(|start| start.generation == session.generation);
+    let start = commands::open_command(txn.state(), session, &Action::StartSession)
+        .filter(|start| start.start == session.start());
     if let Some(start) = start.filter(|start| !matches!(start.state, CommandState::Acknowledged { .. })) {
         let cancelled = commands::cancelled(txn, "the session is being stopped");
         commands::finish(txn, &start, cancelled);
         if !commands::was_sent(&start) && session.generation == 1 {
             // The stop command is recorded as completed, so that callers can look it up like any other.
             let stop = queue(txn, session, agent, command, Action::StopSession);
-            let result = "{\"message\":\"the session had not been started\"}".to_owned();
+            let result = "{\"message\":\"the session had not been started\"}".into();
             commands::finish(
                 txn,
                 &stop,
@@ -348,7 +397,7 @@ pub(crate) fn stop_live(
                 },
             );
             let reason = reason_or("stopped before it started");
-            return lifecycle::end(txn, session.clone(), EndCause::Stopped(Some(command)), reason);
+            return lifecycle::end(txn, session.clone(), EndCause::Stopped(Some(&stop)), reason);
         }
     }
     lifecycle::terminate(txn, session, agent, command.clone(), reason)

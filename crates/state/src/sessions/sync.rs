@@ -9,10 +9,11 @@ use std::iter;
 use std::sync::Arc;
 
 use regent_types::session::SessionState as StateKind;
-use regent_types::{AgentId, CommandId, SessionName};
+use regent_types::{AgentId, CommandId};
 
 use super::lifecycle::{self, StartCause, update};
-use super::reported::{ReportedSession, ReportedState};
+use super::placement;
+use super::reported::{ReportedSession, ReportedStart, ReportedState};
 use super::reports::apply_report;
 use crate::commands::{self, NewCommand};
 use crate::limits::{
@@ -66,6 +67,13 @@ fn apply_reports(
             differing.extend(state.session(name).map(|session| (session.clone(), report)));
         }
     }
+    // Before the starts below, which may need the name or the home of a stray.
+    let foreign = differing
+        .iter()
+        .filter_map(|(session, report)| report.filter(|report| is_foreign(session, report)));
+    for stray in strays.into_iter().chain(reports).chain(foreign) {
+        stop_stray(txn, agent, stray, ids);
+    }
     let mut waiting = Vec::new();
     for (session, report) in differing {
         let report = report.filter(|report| is_current(&session, report));
@@ -76,9 +84,6 @@ fn apply_reports(
         if report.is_none() || session.state.is_transitional() {
             waiting.push(session);
         }
-    }
-    for stray in strays.into_iter().chain(reports) {
-        stop_stray(txn, agent, stray, ids);
     }
     waiting
 }
@@ -127,26 +132,36 @@ pub(super) fn sessions_in(
         .collect()
 }
 
-/// Returns true if the report is about the current generation of the session, or a later one.
-fn is_current(session: &Session, report: &ReportedSession) -> bool {
-    report
-        .generation
-        .is_none_or(|generation| generation >= session.generation)
+/// Returns true if the report is about another session of the same name.
+fn is_foreign(session: &Session, report: &ReportedSession) -> bool {
+    matches!(report.start, ReportedStart::Id(id) if id.session != session.id)
 }
 
-/// Updates a session from the report. After a restore from a backup, the agent may report a later generation than the
-/// state knows.
+/// Returns true if the report is about the last start of the session, or about a later one with the same home. An agent has
+/// such a start after a restore.
+fn is_current(session: &Session, report: &ReportedSession) -> bool {
+    match report.start {
+        ReportedStart::Id(id) if id.revision > session.started => {
+            id.session == session.id && report.optional.home == session.home.id()
+        }
+        ReportedStart::Generation(number) if number > session.generation => true,
+        start => start.is_last_of(session),
+    }
+}
+
+/// Updates a session from the report.
 fn adopt(txn: &mut Txn<'_>, session: &Arc<Session>, report: &ReportedSession) {
     let mut session = session.clone();
     let settled = matches!(
         session.state,
         SessionState::Running { .. } | SessionState::Hibernated { .. }
     );
-    if let Some(generation) = report
-        .generation
-        .filter(|generation| settled && *generation > session.generation)
-    {
-        session = update(txn, &session, |session| session.generation = generation);
+    if settled && !report.start.is_last_of(&session) {
+        session = update(txn, &session, |session| match report.start {
+            ReportedStart::Id(id) => session.started = id.revision,
+            ReportedStart::Generation(number) => session.generation = number,
+            ReportedStart::Current => {}
+        });
     }
     apply_report(txn, &session, report);
 }
@@ -188,7 +203,7 @@ fn recover(txn: &mut Txn<'_>, session: &Session, agent: &AgentId, ids: &mut Ids)
 /// Fails the open command with this action, because the agent no longer has the session. Returns false if there is
 /// none.
 fn fail_command(txn: &mut Txn<'_>, session: &Session, action: &Action) -> bool {
-    let Some(command) = commands::open_command(txn.state(), &session.name, action) else {
+    let Some(command) = commands::open_command(txn.state(), session, action) else {
         return false;
     };
     let failure = commands::failure(txn, "the agent no longer has the session");
@@ -197,50 +212,52 @@ fn fail_command(txn: &mut Txn<'_>, session: &Session, action: &Action) -> bool {
 }
 
 /// Stops a session that the agent reports but should not have: it has ended, is unknown, or belongs to another agent.
-/// Does nothing if a stop command is already queued, or if only files remain that are still wanted.
+/// The stop deletes no home. Does nothing if it is already queued, or if only the log of an ended session remains.
 fn stop_stray(txn: &mut Txn<'_>, agent: &AgentId, report: &ReportedSession, ids: &mut Ids) {
     let runs = match report.state {
         ReportedState::Starting | ReportedState::Running | ReportedState::Hibernated => true,
         ReportedState::Exited | ReportedState::Failed => false,
     };
-    // After a restore, a session that waits for its agent must start above the generation that this agent has.
-    let waiting = txn
-        .state()
+    let state = txn.state();
+    let session = state
         .session(&report.name)
-        .filter(|session| session.is_queued())
+        .filter(|session| !is_foreign(session, report))
         .cloned();
-    if let Some((session, generation)) = waiting.zip(report.generation)
-        && generation > session.generation
-        && session.host_grant().is_some_and(|grant| grant.agent == *agent)
-    {
-        update(txn, &session, |session| session.generation = generation);
+    if let Some(session) = &session {
+        // It has found no other agent, so its program can go on.
+        let is_back = session.is_queued() && session.restarted && !session.options.is_exclusive();
+        let is_intact = report.state == ReportedState::Running && report.start.is_last_of(session);
+        let has_command = state.head_of_line(agent, Some(&report.name)).is_some();
+        if is_back && is_intact && !has_command && placement::fits(state, session, agent) {
+            let mut session = session.with_details(report.url.as_deref(), None);
+            session.agent = Some(agent.clone());
+            return lifecycle::running(txn, session, "");
+        }
+        if !runs && !session.is_deleted() {
+            return;
+        }
     }
-    // If the queue is full, the session is stopped after a later connect.
-    let is_full = txn.state().queued(agent) >= MAX_QUEUE;
-    let session = txn.state().session(&report.name);
-    let files_are_wanted = session.is_some_and(|session| session.has_files() || !session.state.is_ending());
-    if (!runs && files_are_wanted) || is_full || stop_is_queued(txn, agent, &report.name) {
-        return;
-    }
-    let id = ids.next(txn);
-    commands::queue(
-        txn,
-        NewCommand {
-            id,
-            agent: agent.clone(),
-            session: Some(report.name.clone()),
-            generation: report.generation.unwrap_or(0),
-            action: Action::StopSession,
-            payload: String::new(),
-            expires_at: None,
-        },
+    let mut stop = NewCommand::new(
+        ids.seed.clone(),
+        agent.clone(),
+        Some(report.name.clone()),
+        Action::StopSession,
     );
-}
-
-fn stop_is_queued(txn: &Txn<'_>, agent: &AgentId, session: &SessionName) -> bool {
-    txn.state().session_commands(session).any(|command| {
-        command.agent == *agent && command.action == Action::StopSession && !command.state.is_final()
-    })
+    stop.start = session.map(|session| session.start()).unwrap_or_default();
+    match report.start {
+        ReportedStart::Id(id) => stop.start = id,
+        ReportedStart::Generation(number) => stop.generation = number,
+        ReportedStart::Current => {}
+    }
+    let is_queued = state.commands_named(&report.name).any(|command| {
+        let is_stop = command.agent == *agent && command.action == Action::StopSession;
+        is_stop && command.start >= stop.start && !command.state.is_final()
+    });
+    // If the queue is full, the session is stopped after a later connect.
+    if !is_queued && state.queued(agent) < MAX_QUEUE {
+        stop.id = ids.next(txn);
+        commands::queue(txn, stop);
+    }
 }
 
 /// Restarts the deadline of a session after its agent has reconnected.

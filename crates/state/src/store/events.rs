@@ -241,6 +241,7 @@ fn account(event: &Event) -> Option<ArcStr> {
         // The progress of a command names no user, so it would let one user flood a second account. Its table keeps it longer.
         AnyRecord::Command(_) => return None,
         AnyRecord::Session(session) => format!("user:{}", session.user).into(),
+        AnyRecord::Home(home) if home.user_id.is_some() => format!("user:{}", home.user).into(),
         _ if event.actor != "system" => event.actor.as_str().into(),
         AnyRecord::User(user) => format!("user:{}", user.name).into(),
         AnyRecord::Token(token) => match &token.subject {

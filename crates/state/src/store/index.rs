@@ -7,13 +7,14 @@ use imbl::{OrdMap, OrdSet};
 
 use regent_types::session::SessionState as StateKind;
 use regent_types::{
-    AgentId, CandidateId, CommandId, Epoch, LeaseName, Principal, Revision, SessionName, TokenId, UserId,
+    AgentId, CandidateId, CommandId, Epoch, HomeId, HomeName, LeaseName, Principal, Revision, SessionName,
+    TokenId, UserId,
 };
 
 use crate::agents::load::Load;
 use crate::record::{
-    Agent, ApiToken, Candidate, Command, CommandState, Lease, Scheduling, Session, SessionTimer, Subject,
-    Timestamp,
+    Agent, ApiToken, Candidate, Command, CommandState, Home, Lease, Scheduling, Session, SessionTimer,
+    Subject, Timestamp,
 };
 use crate::sessions::reported::SessionSummary;
 
@@ -56,7 +57,7 @@ pub(crate) struct Indexes {
     pub(crate) timers: OrdSet<(u64, Timer)>,
     /// Ended sessions, by end time.
     pub(crate) ended_sessions: OrdSet<(Timestamp, SessionName)>,
-    /// Like `ended_sessions`, per user.
+    /// Like `ended_sessions`, per user, and without those that have files.
     pub(crate) ended_of_user: OrdMap<UserId, OrdSet<(Timestamp, SessionName)>>,
     /// Sum of [`Session::bytes`].
     pub(crate) session_bytes: u64,
@@ -79,6 +80,9 @@ pub(crate) struct Indexes {
     pub(crate) response_deadlines: OrdMap<AgentId, OrdSet<(u64, CommandId)>>,
     /// Ended commands, by end time.
     pub(crate) ended_commands: OrdSet<(Timestamp, CommandId)>,
+    pub(crate) homes_of_user: OrdMap<UserId, OrdMap<HomeName, HomeId>>,
+    pub(crate) homes_of_agent: OrdMap<AgentId, OrdSet<HomeId>>,
+    pub(crate) home_expiry: OrdSet<(Timestamp, HomeId)>,
     pub(crate) token_hashes: OrdMap<[u8; 32], TokenId>,
     pub(crate) tokens_of: OrdMap<Subject, OrdSet<TokenId>>,
     pub(crate) token_expiry: OrdSet<(Timestamp, TokenId)>,
@@ -135,6 +139,28 @@ impl Indexes {
         }
     }
 
+    pub(super) fn change_home(&mut self, old: Option<&Home>, new: Option<&Home>) {
+        if let Some((old, user)) = old.and_then(|old| Some((old, old.user_id?))) {
+            drop_from_map(&mut self.homes_of_user, &user, &old.name);
+        }
+        if let Some((new, user)) = new.and_then(|new| Some((new, new.user_id?))) {
+            let homes = self.homes_of_user.entry(user).or_default();
+            homes.insert(new.name.clone(), new.id);
+        }
+        let Some(Home { id, .. }) = new.or(old) else {
+            return;
+        };
+        let agent = |home: &Home| home.files.agent().cloned();
+        change_in_map(
+            &mut self.homes_of_agent,
+            old.and_then(agent),
+            new.and_then(agent),
+            id,
+        );
+        let expiry = |home: &Home| Some((home.kept_until()?, *id));
+        change_in_set(&mut self.home_expiry, old.and_then(expiry), new.and_then(expiry));
+    }
+
     /// Updates the indexes for a changed session. Does nothing if no index key has changed, which is the common case.
     pub(crate) fn change_session(&mut self, old: Option<&Session>, new: Option<&Session>) {
         let (before, after) = (
@@ -175,9 +201,13 @@ impl Indexes {
         }
         for (index, old, new) in [
             (&mut self.waiting_of_user, before.waits_since, after.waits_since),
-            (&mut self.ended_of_user, before.ended_at, after.ended_at),
+            (
+                &mut self.ended_of_user,
+                before.evictable_since,
+                after.evictable_since,
+            ),
         ] {
-            if old == new {
+            if (old, before.user) == (new, after.user) {
                 continue;
             }
             if let (Some(entry), Some(user)) = (named(old), before.user) {
@@ -330,6 +360,7 @@ struct SessionKeys<'a> {
     state: Option<StateKind>,
     waits_since: Option<Timestamp>,
     ended_at: Option<Timestamp>,
+    evictable_since: Option<Timestamp>,
     bytes: u64,
 }
 
@@ -342,6 +373,10 @@ impl<'a> SessionKeys<'a> {
             state: Some(session.state.kind()).filter(|state| *state != StateKind::Running),
             waits_since: session.is_queued().then_some(session.created_at),
             ended_at: session.state.ended_at(),
+            evictable_since: session
+                .state
+                .ended_at()
+                .filter(|_| session.home.temporary_on().is_none()),
             bytes: session.bytes(),
         }
     }

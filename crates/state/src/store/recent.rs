@@ -10,7 +10,7 @@ use std::sync::Arc;
 use foldhash::quality::FixedState;
 use regent_types::{AgentId, TemplateName, UserName};
 
-use crate::record::{Session, SessionOptions, Tags};
+use crate::record::{Files, Session, SessionHome, SessionOptions, Tags};
 
 /// Number of values in each cache. A new value replaces another one with the same hash, so a cache of this size holds
 /// the values of some hundred users.
@@ -63,6 +63,7 @@ impl RecentValues {
             user,
             template,
             agent,
+            home,
             ..
         } = session;
         *tags = self.tags.share(&*tags, || tags.clone());
@@ -70,6 +71,9 @@ impl RecentValues {
         *user = self.users.share(&*user, || user.clone());
         *template = self.templates.share(&*template, || template.clone());
         if let Some(agent) = agent {
+            self.share_agent(agent);
+        }
+        if let SessionHome::Temporary(_, Files::Requested(agent) | Files::Created(agent)) = home {
             self.share_agent(agent);
         }
     }

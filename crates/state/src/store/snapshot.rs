@@ -15,7 +15,7 @@ use arcstr::ArcStr;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
-use regent_types::Revision;
+use regent_types::{HomeId, Revision};
 
 use self::command_indexes::CommandIndexBuilder;
 use super::codec::{self, CodecError, FORMAT, MAX_ENCODED};
@@ -23,7 +23,7 @@ use super::idempotency::RecordedResult;
 use super::tables::{AnyRecord, Writable as _};
 use crate::event::{Event, EventId};
 use crate::faults::{self, Fault};
-use crate::record::Command;
+use crate::record::{Command, HeaderFields};
 use crate::state::State;
 
 /// Maximum size of a chunk of [`State::encode_chunks`]. A chunk fits into a network frame.
@@ -38,6 +38,8 @@ pub(crate) struct Header {
     time_offset: i64,
     digest: u64,
     events_floor: EventId,
+    last_home: HomeId,
+    optional: HeaderFields,
 }
 
 /// An item of a snapshot. Variants are only appended.
@@ -98,6 +100,8 @@ impl State {
             time_offset: self.time_offset,
             digest: self.digest,
             events_floor: self.events_floor,
+            last_home: self.last_home,
+            optional: HeaderFields {},
         }
     }
 
@@ -146,7 +150,10 @@ impl fmt::Debug for ContentDigest {
 impl ContentDigest {
     fn new(header: &Header) -> Self {
         let mut buffer = Vec::new();
-        codec::append(&mut buffer, &(header.revision_base, &header.events_floor));
+        codec::append(
+            &mut buffer,
+            &(header.revision_base, &header.events_floor, header.last_home),
+        );
         let mut hash = Xxh3::new();
         hash.update(&buffer);
         Self { hash, records: 0 }
@@ -318,6 +325,7 @@ impl StateBuilder {
                 state.time_offset = header.time_offset;
                 state.digest = header.digest;
                 state.events_floor = header.events_floor;
+                state.last_home = header.last_home;
             }
             Item::Record(AnyRecord::Command(mut r)) => {
                 let command = Arc::make_mut(&mut r);

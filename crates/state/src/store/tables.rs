@@ -153,6 +153,7 @@ tables! {
     Candidate(record::Candidate) in candidates: "candidate", LeaseNotFound, Indexes::change_candidate;
     LeasePrefix(record::LeasePrefix) in lease_prefixes: "lease prefix", LeasePrefixNotFound;
     Provider(record::IdentityProvider) in providers, provider: "identity provider", ProviderNotFound;
+    Home(record::Home) in homes, home: "home", HomeNotFound, Indexes::change_home;
 }
 
 /// Declares the kinds of events. Each line is `Kind = "name" [removal],`.
@@ -246,6 +247,9 @@ event_kinds! {
     /// The identity provider was created or replaced.
     ProviderApplied = "provider.applied",
     ProviderDeleted = "provider.deleted" removal,
+    HomeCreated = "home.created",
+    HomeUpdated = "home.updated",
+    HomeDeleted = "home.deleted" removal,
 }
 
 /// A record with a table in the list.

@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use regent_types::Revision;
+use regent_types::{HomeId, Revision};
 
 use super::digest::Change;
 use super::events::{MAX_EVENT_BYTES, MAX_EVENTS};
@@ -62,6 +62,12 @@ impl<'a> Txn<'a> {
         let seq = (self.meta.revision, self.seqs);
         self.seqs += 1;
         seq
+    }
+
+    /// Returns the id for a new home. Revisions jump at a restore, so it is also above the ids of a former cluster.
+    pub(crate) fn next_home_id(&mut self) -> HomeId {
+        self.state.last_home = HomeId(self.meta.revision.0.max(self.state.last_home.0 + 1));
+        self.state.last_home
     }
 
     /// Returns tags that share memory with those of other sessions if they are equal.

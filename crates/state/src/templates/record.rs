@@ -135,6 +135,14 @@ pub struct Needs {
     pub no_network: bool,
     /// It sets `security.runtime`.
     pub container_runtime: bool,
+    /// Optional fields.
+    pub optional: NeedsFields,
+}
+
+optional_fields! {
+    /// Optional fields of [`Needs`].
+    #[derive(Copy)]
+    NeedsFields {}
 }
 
 impl From<&ManifestSpec> for Needs {
@@ -146,6 +154,7 @@ impl From<&ManifestSpec> for Needs {
             is_regent: !has_image && spec.command.first().is_some_and(|program| program == "regent"),
             no_network: spec.network == Network::None,
             container_runtime: spec.security.runtime.is_some(),
+            optional: NeedsFields::default(),
         }
     }
 }

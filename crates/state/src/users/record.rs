@@ -104,6 +104,14 @@ pub struct Quota {
     pub cpu: Option<u64>,
     /// Memory in bytes.
     pub memory: Option<u64>,
+    /// Optional fields.
+    pub optional: QuotaFields,
+}
+
+optional_fields! {
+    /// Optional fields of [`Quota`].
+    #[derive(Copy)]
+    QuotaFields {}
 }
 
 /// Users and groups that have access to a record.

@@ -78,6 +78,10 @@ revoke-lease jobs reason=why
 share web users=admin groups=a
 restart web command=w2
 move web command=w3
+end-session web command=w4
+has-home dev2 7 old admin demo
+assign-home old~7 to=admin name=mine
+delete-home mine
 host-timeout dev2
 lost dev2
 provider corp issuer=a secret=s
@@ -93,7 +97,11 @@ fn name(request: &Request) -> &'static str {
         Op::InitCluster(_) => "InitCluster",
         Op::CreateSession(_) => "CreateSession",
         Op::PatchSession(_) => "PatchSession",
-        Op::StopSession(_) => "StopSession",
+        Op::DeleteSession(_) => "DeleteSession",
+        Op::EndSession(_) => "EndSession",
+        Op::DeleteHome(_) => "DeleteHome",
+        Op::AssignHome { .. } => "AssignHome",
+        Op::ReportHomes { .. } => "ReportHomes",
         Op::HibernateSession(_) => "HibernateSession",
         Op::WakeSession(_) => "WakeSession",
         Op::PlaceQueued(_) => "PlaceQueued",
@@ -155,7 +163,7 @@ fn name(request: &Request) -> &'static str {
 }
 
 /// Number of operations in [`name`].
-const VARIANTS: usize = 61;
+const VARIANTS: usize = 65;
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {

@@ -7,7 +7,8 @@ use regent_state::limits::{
 };
 use regent_state::operation::{
     AgentConnected, Campaign, CommandReport, CreateSession, CreateToken, CreateUser, InitCluster,
-    PatchFields, PatchSession, RegisterAgent, ReportFields, ReportedSession, ReportedState, SessionOperation,
+    PatchFields, PatchSession, RegisterAgent, ReportFields, ReportedSession, ReportedState, RequestFields,
+    SessionOperation,
 };
 use regent_state::record::{
     AgentFields, Capacity, Labels, Quota, Role, SessionOptions, Subject, TokenFields, UserFields,
@@ -144,6 +145,7 @@ fn act(
         command: CommandId::new(command).unwrap(),
         reason: String::new(),
         if_match: None,
+        optional: RequestFields::default(),
     };
     apply(state, token(who), act(operation))
 }
@@ -166,7 +168,7 @@ fn connect(state: &mut State, sessions: impl Iterator<Item = String>) {
     let sessions = sessions.map(|name| ReportedSession {
         name: SessionName::new(name).unwrap(),
         state: ReportedState::Running,
-        generation: Some(1),
+        start: regent_state::operation::ReportedStart::Generation(1),
         reason: String::new(),
         url: None,
         metadata: String::new(),
@@ -291,7 +293,7 @@ fn sessions_per_user_are_limited() {
         act(
             &mut state,
             "alice",
-            Operation::StopSession,
+            Operation::DeleteSession,
             &format!("w{n}"),
             &format!("stop-w{n}"),
         )
@@ -307,7 +309,7 @@ fn sessions_per_user_are_limited() {
         act(
             &mut state,
             "alice",
-            Operation::StopSession,
+            Operation::DeleteSession,
             &format!("s{n}"),
             &format!("stop-s{n}"),
         )
@@ -320,6 +322,50 @@ fn sessions_per_user_are_limited() {
     assert_eq!(state.sessions().len(), MAX_SESSIONS_EACH + 1);
     assert!(state.commands().len() <= 2 * MAX_SESSIONS_EACH + 1);
     state.check().unwrap();
+}
+
+/// Regression: the oldest session was deleted with its files to make room.
+#[test]
+fn sessions_with_files_are_never_evicted() {
+    let mut state = cluster();
+    connect(&mut state, std::iter::empty());
+    let agent = AgentId::new("dev").unwrap();
+    let epoch = state.agent(&agent).unwrap().leading().unwrap().epoch;
+    for n in 0..MAX_SESSIONS_EACH {
+        create(&mut state, "alice", &format!("s{n}")).unwrap();
+        let id = CommandId::new(format!("start-s{n}")).unwrap();
+        apply(
+            &mut state,
+            NODE,
+            Operation::CommandSent {
+                id: id.clone(),
+                run: 1,
+                epoch,
+                attempt: 1,
+            },
+        )
+        .unwrap();
+        let report = regent_state::operation::CommandReport {
+            id,
+            run: None,
+            agent: agent.clone(),
+            epoch,
+        };
+        apply(
+            &mut state,
+            NODE,
+            Operation::CommandFailed {
+                report,
+                error: String::new(),
+                retryable: false,
+            },
+        )
+        .unwrap();
+    }
+    assert!(is_quota(&create(&mut state, "alice", "more")));
+    act(&mut state, "alice", Operation::DeleteSession, "s7", "delete").unwrap();
+    create(&mut state, "alice", "more").unwrap();
+    assert!(state.session(&SessionName::new("s0").unwrap()).is_some());
 }
 
 /// Regression: a user with a quota of one session could add 200 MB to the state with large ended sessions.
@@ -359,7 +405,7 @@ fn bytes_of_sessions_per_user_are_limited() {
     assert!(patches.any(|applied| is_quota(&applied)));
 
     for (who, name) in [("bob", "other"), ("alice", "s0"), ("alice", "s1")] {
-        act(&mut state, who, Operation::StopSession, name, name).unwrap();
+        act(&mut state, who, Operation::DeleteSession, name, name).unwrap();
     }
     create_with(&mut state, "alice", "more", large).unwrap();
     let is_kept = |name: &str| state.sessions().contains_key(name);

@@ -58,7 +58,7 @@ pub(crate) fn check(old: &State, at: u64, keep_tokens: bool) {
             // Stop commands that clean up after failed starts.
             (CommandState::Pending { .. }, None) => assert_eq!(command.seq.0, new.revision()),
             (CommandState::Failed { error, .. }, Some(was)) if !was.state.is_final() => {
-                assert_eq!(error, "restored");
+                assert_eq!(&**error, "restored");
             }
             (state, Some(was)) => assert!(state.is_final() && was.state == *state, "{command:?}"),
             (_, None) => panic!("{command:?} is new"),

@@ -4,7 +4,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::session::Resources;
-use crate::{CommandId, Cpu, FencingToken, Memory, SessionName, TemplateName, UserId, UserName};
+use crate::{
+    CommandId, Cpu, FencingToken, HomeId, Memory, SessionName, StartId, TemplateName, UserId, UserName,
+};
 
 /// Payload of `command`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -16,7 +18,7 @@ pub struct CommandFrame {
     pub run: u32,
     /// Action, such as `start_session`.
     pub action: String,
-    /// [`StartSession`], [`StopSession`], a [`SessionTarget`], or any JSON for a custom action.
+    /// [`StartSession`], [`StopSession`], [`RemoveHome`], a [`SessionTarget`], or any JSON for a custom action.
     pub payload: Value,
     /// Fencing token. The agent rejects the command if it has seen a greater token.
     pub token: FencingToken,
@@ -33,15 +35,18 @@ pub struct CommandFrame {
 pub struct SessionTarget {
     /// Name of the session.
     pub session_id: SessionName,
-    /// Number of the start that the command applies to.
-    pub generation: u64,
+    /// Start that the command applies to. A stop also applies to all earlier starts under this name.
+    pub start_id: StartId,
+    /// Number of that start within its session, for people and for agents that ignore `startId`.
+    #[serde(default)]
+    pub generation: u32,
 }
 
 /// Payload of `start_session`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct StartSession {
-    /// Session and generation to start.
+    /// Session to start.
     #[serde(flatten)]
     pub target: SessionTarget,
     /// Owner of the session.
@@ -59,7 +64,12 @@ pub struct StartSession {
     /// CPU limit [default: none].
     #[serde(default)]
     pub cpu: Option<Cpu>,
-    /// Keep the home directory when the session is removed.
+    /// Home of the session.
+    pub home_id: HomeId,
+    /// Create the home if it does not exist. Otherwise the start must fail without it.
+    #[serde(default)]
+    pub create_home: bool,
+    /// The home outlives the session, and belongs on the agent's home storage.
     #[serde(default)]
     pub persistent_home: bool,
     /// Present if the session is exclusive. Sent only to agents whose `hello` has a boot id.
@@ -85,24 +95,32 @@ pub struct StartSession {
 pub struct Exclusive {
     /// Token of the lease `host/{id}`. The program must end before this grant does.
     pub host_token: FencingToken,
-    /// Token for the program. Higher than that of every earlier start of the session.
-    pub fencing_token: FencingToken,
 }
 
 /// Payload of `stop_session`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct StopSession {
-    /// Session and generation to stop.
+    /// Session to stop.
     #[serde(flatten)]
     pub target: SessionTarget,
-    /// Delete the home directory, also a persistent one.
-    #[serde(default, rename = "deletePVC")]
-    pub delete_home: bool,
-    /// Only end the program, because the session has moved to another agent. Its files stay for the retention time.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub keep_files: bool,
+    /// Home to delete afterwards. A stop deletes no other.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub home_id: Option<HomeId>,
+    /// `true` if there is a home to delete. Only for StreamSpace agents.
+    #[serde(skip_deserializing, rename = "deletePVC")]
+    pub delete_pvc: bool,
     /// Time between SIGTERM and SIGKILL in milliseconds [default: the agent's].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grace_ms: Option<u64>,
+}
+
+/// Payload of `remove_home`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct RemoveHome {
+    /// Name of the last session that used the home. The command follows the earlier ones for that name.
+    pub session_id: SessionName,
+    /// Home to delete.
+    pub home_id: HomeId,
 }

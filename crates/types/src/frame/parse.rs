@@ -55,7 +55,7 @@ impl FrameError {
     }
 }
 
-const AGENT_FRAME_TYPES: [&str; 11] = [
+const AGENT_FRAME_TYPES: [&str; 12] = [
     "hello",
     "heartbeat",
     "pong",
@@ -64,6 +64,7 @@ const AGENT_FRAME_TYPES: [&str; 11] = [
     "complete",
     "failed",
     "status",
+    "homes",
     "lease_campaign",
     "lease_keepalive",
     "lease_release",

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::lenient::{self, Fallback};
 use crate::session::SessionState;
-use crate::{CommandId, FencingToken, SessionName};
+use crate::{CommandId, FencingToken, HomeId, SessionName, StartId, TemplateName, UserName};
 
 /// Payload of `ack`. A missing run means the current one, because StreamSpace agents do not know runs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,9 +74,15 @@ pub struct SessionReport {
     /// State: `starting`, `running`, `hibernated`, `terminated` (exited with code 0) or `failed`.
     #[serde(deserialize_with = "lenient::or_unknown")]
     pub state: SessionState,
-    /// Generation of the session [default: the current one in `status`, 0 in `hello`].
+    /// Start that the report is about.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub generation: Option<u64>,
+    pub start_id: Option<StartId>,
+    /// Home of that start; only in `hello`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub home_id: Option<HomeId>,
+    /// Number of that start, from agents that ignore `startId` [default: the current one in `status`, 0 in `hello`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub generation: Option<u32>,
     /// Fencing token under which the session was started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<FencingToken>,
@@ -99,6 +105,34 @@ pub struct SessionReport {
     /// Last lines of the output of a failed session.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_output: Option<String>,
+}
+
+/// Payload of `homes`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Homes {
+    /// At most [`Homes::MAX`] homes.
+    pub homes: Vec<HomeReport>,
+}
+
+impl Homes {
+    /// Maximum number of homes in one frame. It keeps the frame below its maximum size.
+    pub const MAX: usize = 1_000;
+}
+
+/// A home that an agent has, with the session that created it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct HomeReport {
+    /// Id of the home.
+    pub home_id: HomeId,
+    /// Name of the session.
+    pub session_id: SessionName,
+    /// Owner of the session.
+    pub user: UserName,
+    /// Template of the session.
+    pub template: TemplateName,
+    /// `true` if it was created as a persistent home.
+    pub persistent: bool,
 }
 
 /// Exit status of a session's program.

@@ -23,7 +23,7 @@ use regent_agent::execute::recovery;
 use regent_history::effects;
 use regent_raft::time::system::wall_ms;
 use regent_raft::{Sockets, Stream};
-use regent_runtime::{Exit, Generation, Observed, ObservedState, SessionRef};
+use regent_runtime::{Exit, Observed, ObservedState, SessionRef, StartId};
 use regent_types::duration::HumanDuration;
 use regent_types::frame::{CLOSE_SUPERSEDED, CommandFrame, PROTOCOL, Reason, ServerFrame};
 use regent_types::{AgentId, FencingToken, LeaseName, ReplicaName, SessionName, Time};
@@ -129,18 +129,21 @@ impl TargetState {
     }
 
     fn act(&mut self, action: &Action, now: u64) -> Result<serde_json::Value, Outcome> {
-        let target = action.target();
+        // The model test of homes covers their removal.
+        let Some(target) = target_of(action) else {
+            return Ok(serde_json::Value::Null);
+        };
         self.admit(target.token)?;
         let here = self.sessions.get(&target.session);
         if let Some(here) = here
-            && here.generation > target.generation
+            && here.start_id > target.start_id
         {
             return Err(failed(
-                format!("the target already has generation {}", here.generation),
+                format!("the target already has start {}", here.start_id),
                 false,
             ));
         }
-        let same = here.is_some_and(|here| here.generation == target.generation);
+        let same = here.is_some_and(|here| here.start_id == target.start_id);
         let has_exited = here.is_some_and(|here| matches!(here.state, ObservedState::Exited(_)));
         let is_admitted = match action {
             Action::Start(spec) => same || self.watchdogs.admit(&target.session, spec.exclusive, now),
@@ -148,21 +151,21 @@ impl TargetState {
                 return Err(failed("the program has exited".to_owned(), false));
             }
             Action::Wake(_) => self.watchdogs.admit(&target.session, None, now),
-            Action::Stop(..) | Action::Halt(..) | Action::Hibernate(_) => true,
+            Action::Stop(..) | Action::RemoveHome(..) | Action::Hibernate(_) => true,
         };
         if !is_admitted {
             return Err(failed("the host lease has no valid deadline".to_owned(), true));
         }
         let state = match action {
             Action::Start(_) if same => ObservedState::Running,
-            Action::Start(_) => {
+            Action::Start(spec) => {
                 self.started.push(effects::SessionStart {
                     session: target.session.to_string(),
-                    generation: target.generation,
+                    generation: target.start_id.revision.0,
                 });
                 let observed = Observed {
                     session: target.session.clone(),
-                    generation: target.generation,
+                    start_id: target.start_id,
                     token: target.token,
                     state: ObservedState::Running,
                     pid: None,
@@ -170,25 +173,20 @@ impl TargetState {
                     url: None,
                     started_at_ms: None,
                     metadata: BTreeMap::new(),
+                    notes: spec.notes(),
                 };
                 self.sessions.insert(target.session.clone(), observed);
                 ObservedState::Running
             }
-            Action::Stop(..) => {
+            Action::Stop(..) | Action::RemoveHome(..) => {
                 self.sessions.remove(&target.session);
-                return Ok(serde_json::Value::Null);
-            }
-            Action::Halt(..) => {
-                if let Some(here) = self.sessions.get_mut(&target.session) {
-                    here.state = ObservedState::Exited(Exit::Signal(15));
-                }
                 return Ok(serde_json::Value::Null);
             }
             Action::Hibernate(_) => ObservedState::Hibernated,
             Action::Wake(_) => ObservedState::Running,
         };
         match self.sessions.get_mut(&target.session) {
-            Some(here) if here.generation == target.generation => {
+            Some(here) if here.start_id == target.start_id => {
                 // A repeated start returns the state of the existing session.
                 if !matches!(action, Action::Start(_)) {
                     here.state = state;
@@ -200,6 +198,14 @@ impl TargetState {
                 false,
             )),
         }
+    }
+}
+
+fn target_of(action: &Action) -> Option<SessionRef> {
+    match action {
+        Action::Start(spec) => Some(spec.session_ref()),
+        Action::Stop(target, ..) | Action::Hibernate(target) | Action::Wake(target) => Some(target.clone()),
+        Action::RemoveHome(..) => None,
     }
 }
 
@@ -216,7 +222,7 @@ type Takeover = (Vec<Observed>, Vec<(RunKey, Outcome)>);
 enum TaskEvent {
     Connected(Option<Box<Socket>>, Vec<Observed>),
     Finished(Box<CommandFrame>, Outcome),
-    Exited(SessionName, Generation, Exit),
+    Exited(SessionName, StartId, Exit),
     TookOver(FencingToken, Result<Takeover, String>),
 }
 
@@ -345,8 +351,8 @@ async fn forward_exits(target: Target, events: mpsc::Sender<TaskEvent>) {
         sleep(POLL_INTERVAL).await;
         let exits = target.lock().watchdogs.exits[seen..].to_vec();
         seen += exits.len();
-        for (session, generation, exit) in exits {
-            let _ = events.send(TaskEvent::Exited(session, generation, exit)).await;
+        for (session, start_id, exit) in exits {
+            let _ = events.send(TaskEvent::Exited(session, start_id, exit)).await;
         }
     }
 }
@@ -414,8 +420,8 @@ impl Agent {
                 self.schedule_dial();
             }
             TaskEvent::Finished(command, outcome) => self.session.finished(boot_ms(), &command, outcome),
-            TaskEvent::Exited(session, generation, exit) => {
-                self.session.exited(boot_ms(), &session, generation, exit, None);
+            TaskEvent::Exited(session, start_id, exit) => {
+                self.session.exited(boot_ms(), &session, start_id, exit, None);
             }
             TaskEvent::TookOver(token, Ok((found, outcomes))) => {
                 self.session.taken_over(boot_ms(), token, &found, outcomes);
@@ -485,7 +491,7 @@ impl Agent {
                     self.schedule_dial();
                 }
                 // No client of the simulation connects to sessions.
-                Effect::OpenStream(_) => {}
+                Effect::OpenStream(_) | Effect::ListHomes => {}
                 Effect::Exit(fatal) => return Some(fatal),
             }
         }
@@ -583,7 +589,7 @@ async fn execute(
         Err(error) => return failed(error, false),
     };
     let key = key_of(command);
-    let session = action.target();
+    let session = target_of(&action).map(|target| target.session);
     sleep(Duration::from_millis(record_ms)).await;
     if !permitted(command.token) {
         return not_permitted();
@@ -594,8 +600,8 @@ async fn execute(
             return refused;
         }
         let intent = Intent {
-            session: Some(session.session),
-            generation: session.generation,
+            session,
+            start_id: action.start_id(),
             action: command.action.clone(),
             token: command.token,
             started_at_ms: 0,

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use regent_runtime::{Exclusive, Exit, Generation, Observed, ObservedState};
+use regent_runtime::{Exclusive, Exit, Observed, ObservedState, StartId};
 use regent_types::{FencingToken, SessionName};
 
 /// Uninterrupted run of an exclusive session's program.
@@ -13,8 +13,8 @@ use regent_types::{FencingToken, SessionName};
 pub struct Run {
     /// Name of the session.
     pub session: SessionName,
-    /// Generation of the session. A wake begins another run of the same generation.
-    pub generation: Generation,
+    /// Start of the session. A wake begins another run of the same start.
+    pub start_id: StartId,
     /// Tokens of the start command.
     pub tokens: Exclusive,
     /// Time of the start.
@@ -44,7 +44,7 @@ pub struct Watchdogs {
     /// All runs in the order of their starts.
     pub runs: Vec<Run>,
     /// Exits that no command caused, in their order.
-    pub exits: Vec<(SessionName, Generation, Exit)>,
+    pub exits: Vec<(SessionName, StartId, Exit)>,
     /// Tokens of the latest start of each session.
     tokens: BTreeMap<SessionName, Exclusive>,
 }
@@ -67,14 +67,11 @@ impl Watchdogs {
     pub fn watch(&mut self, sessions: &mut BTreeMap<SessionName, Observed>, now: u64) {
         for run in self.runs.iter_mut().filter(|run| run.ended.is_none()) {
             let here = sessions.get_mut(&run.session);
-            match here
-                .filter(|here| here.generation == run.generation && here.state == ObservedState::Running)
-            {
+            match here.filter(|here| here.start_id == run.start_id && here.state == ObservedState::Running) {
                 Some(_) if now < deadline(&self.grants, run.tokens) => continue,
                 Some(here) => {
                     here.state = ObservedState::Exited(Exit::Fenced);
-                    self.exits
-                        .push((run.session.clone(), run.generation, Exit::Fenced));
+                    self.exits.push((run.session.clone(), run.start_id, Exit::Fenced));
                     run.was_fenced = true;
                 }
                 None => {}
@@ -93,7 +90,7 @@ impl Watchdogs {
             if let Some(here) = running.filter(|_| !is_recorded()) {
                 self.runs.push(Run {
                     session: session.clone(),
-                    generation: here.generation,
+                    start_id: here.start_id,
                     tokens: *tokens,
                     from: now,
                     ended: None,

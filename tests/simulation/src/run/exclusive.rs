@@ -124,7 +124,7 @@ impl Simulation {
                         here.state = ObservedState::Exited(exit);
                         host.watchdogs
                             .exits
-                            .push((here.session.clone(), here.generation, exit));
+                            .push((here.session.clone(), here.start_id, exit));
                     }
                 }
                 "has programs that exit"
@@ -138,7 +138,7 @@ impl Simulation {
     fn check_runs(&self) -> Result<(), Violation> {
         let runs = self.runs();
         let describe = |(agent, run): &(AgentId, Run)| {
-            format!("generation {} on {agent} with {:?}", run.generation, run.tokens)
+            format!("start {} on {agent} with {:?}", run.start_id, run.tokens)
         };
         let intervals = runs.iter().map(|one @ (_, run)| ProcessRun {
             session: run.session.to_string(),
@@ -148,8 +148,8 @@ impl Simulation {
         });
         effects::one_at_a_time(&intervals.collect::<Vec<_>>())?;
         for (before, after) in successions(&runs) {
-            let is_wake = before.0 == after.0 && before.1.generation == after.1.generation;
-            if !is_wake && after.1.tokens.fencing_token <= before.1.tokens.fencing_token {
+            let is_wake = before.0 == after.0 && before.1.start_id == after.1.start_id;
+            if !is_wake && after.1.start_id.revision <= before.1.start_id.revision {
                 let what = format!(
                     "{} started at {} with a stale token",
                     after.1.session, after.1.from

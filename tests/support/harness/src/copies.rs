@@ -143,8 +143,10 @@ impl Copies {
                 old.late_lines == 0 && old.last <= new.first,
                 "copies of {session} overlap: {copies:#?}"
             );
+            // A new session of the same name begins at generation 1.
+            let is_later = old.generation < new.generation || new.generation == 1;
             assert!(
-                old.generation < new.generation && old.fencing_token < new.fencing_token,
+                is_later && old.fencing_token < new.fencing_token,
                 "generation or fencing token of {session} did not grow: {copies:#?}"
             );
         }

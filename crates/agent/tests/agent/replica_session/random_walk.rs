@@ -6,8 +6,8 @@ use regent_agent::control::{Effect, key_of};
 use regent_agent::execute::journal::RunKey;
 use regent_client::guard::validity_ms;
 use regent_runtime::Exit;
-use regent_types::FencingToken;
 use regent_types::frame::{AgentFrame, CommandFrame, ServerFrame};
+use regent_types::{FencingToken, StartId};
 
 use super::{Replica, TTL, done, granted, lost, name, renewed, start, welcome};
 
@@ -178,7 +178,7 @@ fn random_events_never_cause_actions_without_a_valid_guard() {
                     session.exited(
                         now,
                         &name(&format!("s{}", random.below(4))),
-                        at,
+                        StartId::new(1, at),
                         Exit::Code(0),
                         None,
                     );

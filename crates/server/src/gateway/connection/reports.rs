@@ -4,9 +4,13 @@
 //! Reports about one subject are applied in the order in which they were sent.
 
 use axum::http::Uri;
-use regent_state::operation::{CommandReport, ReportFields, ReportSession, ReportedSession, ReportedState};
+use regent_state::operation::{
+    CommandReport, ReportFields, ReportSession, ReportedHome, ReportedSession, ReportedStart, ReportedState,
+};
 use regent_state::{Operation, Outcome, Rejection, State, record};
-use regent_types::frame::{AgentFrame, Complete, Exit, FailedFrame, Heartbeat, Progress, SessionReport};
+use regent_types::frame::{
+    AgentFrame, Complete, Exit, FailedFrame, Heartbeat, Homes, Progress, SessionReport,
+};
 use regent_types::session::SessionState;
 use regent_types::{CommandId, Epoch, FencingToken, Time};
 use serde_json::Value;
@@ -46,6 +50,7 @@ impl Connection {
             AgentFrame::Complete(complete) => self.on_complete(complete, None, epoch, state),
             AgentFrame::Failed(failed) => self.on_failed(failed, epoch, state),
             AgentFrame::Status(status) => self.on_status(status, epoch),
+            AgentFrame::Homes(homes) => self.on_homes(homes, epoch, state),
             AgentFrame::LeaseKeepalive(keepalive) => self.on_keepalive(keepalive, token, wall, state),
             AgentFrame::LeaseRelease(release) => self.on_release(release),
             AgentFrame::LeaseCampaign(campaign) => self.on_campaign(campaign, epoch, now, wall),
@@ -60,8 +65,8 @@ impl Connection {
         let command = state
             .command(&progress.command_id)
             .filter(|command| command.agent == agent);
-        let Some((session, generation)) =
-            command.and_then(|command| Some((command.session.clone()?, command.generation)))
+        let Some((session, start)) =
+            command.and_then(|command| Some((command.session.clone()?, command.start)))
         else {
             return;
         };
@@ -69,7 +74,7 @@ impl Connection {
         let session = ReportedSession {
             name: session,
             state: ReportedState::Starting,
-            generation: Some(generation),
+            start: ReportedStart::Id(start),
             reason: progress.message.chars().take(MAX_PROGRESS).collect(),
             url: None,
             metadata: String::new(),
@@ -157,6 +162,19 @@ impl Connection {
                 session,
             }),
         );
+    }
+
+    /// Reports the homes that the state does not know. Usually there are none, and nothing is written.
+    fn on_homes(&mut self, Homes { homes }: Homes, epoch: Epoch, state: &State) {
+        let homes = homes.into_iter().take(Homes::MAX).map(ReportedHome::from);
+        let homes: Vec<_> = homes.filter(|home| state.is_unknown_home(home)).collect();
+        if !homes.is_empty() {
+            let agent = self.params.agent.clone();
+            self.report(
+                ReportSubject::Agent,
+                Operation::ReportHomes { agent, epoch, homes },
+            );
+        }
     }
 
     /// Reports the capacity in a heartbeat. Writes to the log only if it changed, so that idle agents write
@@ -274,7 +292,7 @@ pub(super) fn in_hello(mut report: SessionReport) -> ReportedSession {
     reported(report)
 }
 
-fn reported(report: SessionReport) -> ReportedSession {
+pub(crate) fn reported(report: SessionReport) -> ReportedSession {
     let state = match report.state {
         // These say only that the agent has the session.
         SessionState::Pending
@@ -302,11 +320,16 @@ fn reported(report: SessionReport) -> ReportedSession {
     ReportedSession {
         name: report.session_id,
         state,
-        generation: report.generation,
+        start: match (report.start_id, report.generation) {
+            (Some(id), _) => ReportedStart::Id(id),
+            (None, Some(number)) => ReportedStart::Generation(number),
+            (None, None) => ReportedStart::Current,
+        },
         reason: report.reason,
         url: report.url.as_deref().and_then(http_url),
         metadata: metadata.map(stored_json).unwrap_or_default(),
         optional: ReportFields {
+            home: report.home_id,
             exit,
             last_output: report.last_output.map(Into::into),
         },

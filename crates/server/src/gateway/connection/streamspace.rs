@@ -134,10 +134,11 @@ impl Connection {
         let payload = StopSession {
             target: SessionTarget {
                 session_id: session.clone(),
+                start_id: start.start,
                 generation: start.generation,
             },
-            delete_home: false,
-            keep_files: false,
+            home_id: None,
+            delete_pvc: false,
             grace_ms: None,
         };
         self.effects

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 use regent_state::operation::{Campaign, CreateCommand, InitCluster, RegisterAgent};
-use regent_state::record::{Action, AgentFields, Capacity, WaiterLocation};
+use regent_state::record::{Action, AgentFields, Capacity, CapacityFields, WaiterLocation};
 use regent_state::{Caller, Leadership, Meta, Operation, Outcome, Request};
 use regent_types::frame::{CommandFrame, ServerFrame};
 use regent_types::{AgentId, ClusterId, NodeId, TokenId, UserName};
@@ -68,6 +68,7 @@ impl World {
                 max_sessions: Some(10),
                 cpu: Some(8_000),
                 memory: None,
+                optional: CapacityFields::default(),
             },
             labels: std::collections::BTreeMap::new(),
             allowed_users: None,

@@ -32,13 +32,7 @@ pub(super) fn address(target: &SessionTarget, program: Origin<'_>, uri: &Uri) ->
     };
     let name = program.host.split([':', '[']).next();
     let name = name.filter(|_| program.scheme == "https").unwrap_or_default();
-    let host = format!(
-        "{}.{}.{}.{}.{name}",
-        target.session,
-        target.created_at,
-        target.generation,
-        port.unwrap_or(0)
-    );
+    let host = format!("{}.{}.{}.{name}", target.session, target.start, port.unwrap_or(0));
     let authority = Authority::try_from(host).map_err(|error| ApiError::field("host", error.to_string()))?;
     let path = uri
         .path_and_query()
@@ -54,15 +48,13 @@ pub(super) fn address(target: &SessionTarget, program: Origin<'_>, uri: &Uri) ->
 
 /// Returns the target and the name for TLS of a URL made by [`address`].
 fn target(uri: &Uri) -> Option<(SessionTarget, &str)> {
-    let mut parts = uri.authority()?.as_str().splitn(5, '.');
+    let mut parts = uri.authority()?.as_str().splitn(4, '.');
     let session = SessionName::new(parts.next()?).ok()?;
-    let mut number = || parts.next()?.parse::<u64>().ok();
     let target = SessionTarget {
         session,
-        created_at: number()?,
-        generation: number()?,
+        start: parts.next()?.parse().ok()?,
         target: StreamTarget::Port(PortTarget(
-            Some(u16::try_from(number()?).ok()?).filter(|port| *port > 0),
+            Some(parts.next()?.parse().ok()?).filter(|port| *port > 0),
         )),
     };
     Some((target, parts.next()?))
@@ -172,8 +164,7 @@ mod tests {
     fn targets_survive_a_round_trip() {
         let original = SessionTarget {
             session: SessionName::new("a-demo-1").unwrap(),
-            created_at: 1_700_000_000_000,
-            generation: 2,
+            start: "12-34".parse().unwrap(),
             target: StreamTarget::Port(PortTarget(Some(8888))),
         };
         for (scheme, host, name) in [

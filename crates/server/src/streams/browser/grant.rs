@@ -7,7 +7,7 @@ use axum::http::{HeaderMap, HeaderValue, header};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hmac::{Hmac, KeyInit as _, Mac as _};
-use regent_types::{SessionName, TokenId};
+use regent_types::{SessionId, SessionName, TokenId};
 use serde::{Deserialize, Serialize};
 use sha2::Sha256;
 
@@ -36,8 +36,8 @@ pub(super) struct Grant {
     pub(super) session: SessionName,
     /// `None` is the main port.
     pub(super) port: Option<u16>,
-    /// Creation time of the session, which distinguishes sessions of the same name.
-    pub(super) created_at: u64,
+    /// Distinguishes sessions of the same name.
+    pub(super) session_id: SessionId,
     /// Cluster time in milliseconds.
     pub(super) expires_at: u64,
 }
@@ -113,7 +113,7 @@ mod tests {
             token: TokenId::new("tok-1").unwrap(),
             session: SessionName::new("a-demo-1").unwrap(),
             port: None,
-            created_at: 7,
+            session_id: SessionId(7),
             expires_at: 1_000,
         }
     }

@@ -110,6 +110,10 @@ DELETE /leases/$lease
 GET /lease-prefixes
 PUT /lease-prefixes/$prefix | | {"users":["$user"]}
 DELETE /lease-prefixes/$prefix | | | ends
+GET /homes?user=$user | `?user=`
+GET /homes/none?user=$user | | | 404
+DELETE /homes/none?user=$user | | | 404
+POST /homes/none/assign?user=$user | | {"user":"$user"} | 404
 GET /templates | | | shows $template
 GET /templates | reserved for the owner | | shows $reserved
 GET /templates/$template

@@ -58,6 +58,7 @@ fn rejection(rejection: &Rejection) -> String {
 fn record(record: &AnyRecord) -> String {
     match record {
         AnyRecord::Session(r) => session(r),
+        AnyRecord::Home(r) => home(r),
         AnyRecord::Agent(r) => agent(r),
         AnyRecord::Command(r) => command(r),
         AnyRecord::Lease(r) => lease(r),
@@ -116,6 +117,18 @@ pub(crate) fn session(r: &Session) -> String {
         text += &format!(" ({})", r.message());
     }
     text
+}
+
+pub(crate) fn home(r: &regent_state::record::Home) -> String {
+    let place = r.files.agent().map_or("no agent", |agent| agent.as_str());
+    let kept = r.kept_until().map_or_else(
+        || format!("{:?}", r.state).to_lowercase(),
+        |at| format!("until {}", time(at.0)),
+    );
+    format!(
+        "home {} (id {}) of {} for {} on {place}, {kept}",
+        r.name, r.id, r.user, r.template
+    )
 }
 
 pub(crate) fn agent(r: &Agent) -> String {

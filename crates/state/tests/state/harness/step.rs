@@ -12,13 +12,15 @@ use std::fmt::Write as _;
 
 use regent_state::operation::{
     AdmitMember, AgentConnected, AuditedRequest, Campaign, CommandReport, CreateCommand, CreateSession,
-    CreateToken, CreateUser, InitCluster, PatchFields, PatchSession, PutTemplate, RegisterAgent,
-    ReportFields, ReportSession, ReportedSession, ReportedState, SessionOperation,
+    CreateToken, CreateUser, HomePath, InitCluster, PatchFields, PatchSession, PutTemplate, RegisterAgent,
+    ReportFields, ReportSession, ReportedHome, ReportedSession, ReportedStart, ReportedState, RequestFields,
+    SessionOperation,
 };
 use regent_state::record::{
-    Action, AgentFields, Audience, Capacity, HostLostPolicy, JoinScope, Labels, Manifest, Needs,
-    OptionFields, Placement, Quota, RestartPolicy, Role, Scheduling, SessionOptions, Subject, TemplateFields,
-    TemplateKind, TokenFields, UserFields, WaiterLocation,
+    AgentFields, Audience, Capacity, CapacityFields, HostLostPolicy, JoinScope, Labels, Manifest, Needs,
+    OptionFields, Payload, Placement, PlacementFields, ProviderFields, Quota, QuotaFields, RestartPolicy,
+    Role, Scheduling, SessionOptions, Subject, TemplateFields, TemplateKind, TokenFields, UserFields,
+    WaiterLocation,
 };
 use regent_state::{Caller, Idempotency, Leadership, Operation, Permission, policy};
 use regent_types::{
@@ -222,6 +224,11 @@ fn control(world: &mut World, step: &Step<'_>) -> Option<String> {
             .sessions()
             .values()
             .for_each(|r| writeln!(text, "{}", show::session(r)).unwrap()),
+        "homes" => world
+            .state
+            .homes()
+            .values()
+            .for_each(|r| writeln!(text, "{}", show::home(r)).unwrap()),
         "agents" => world
             .state
             .agents()
@@ -324,10 +331,11 @@ fn run_timers(world: &mut World, step: &Step<'_>) -> String {
 fn obey(world: &mut World, id: &AgentId) -> String {
     let mut text = String::new();
     for command in world.state.deliverable(id, world.cluster_now()) {
-        let files = match command.action {
-            Action::StopSession if world.state.stop_keeps_files(&command) => ", keeps the files",
-            Action::StopSession => ", deletes the files",
-            _ => "",
+        let files = match command.payload {
+            Payload::CreateHome(id) => format!(", creates home {id}"),
+            Payload::UseHome(id) => format!(", uses home {id}"),
+            Payload::RemoveHome(id) => format!(", deletes home {id}"),
+            Payload::None | Payload::Json(_) => String::new(),
         };
         let session = command.session.as_ref().map_or("-", |name| name.as_str());
         writeln!(
@@ -355,10 +363,10 @@ fn due(world: &World) -> String {
         let line = match &due.operation {
             Operation::CommandOverdue { id, .. } => (0, format!("overdue: command {id}")),
             Operation::SessionOverdue { name, .. } => (1, format!("overdue: session {name}")),
-            Operation::StopSession(op) if op.reason.contains("drained") => {
+            Operation::EndSession(op) if op.reason.contains("drained") => {
                 (2, format!("to drain: {}", op.name))
             }
-            Operation::StopSession(op) => (3, format!("at its end: {}", op.name)),
+            Operation::EndSession(op) => (3, format!("at its end: {}", op.name)),
             Operation::HibernateSession(op) => {
                 lines.push((4, format!("may idle: {}", op.name)));
                 continue;
@@ -473,6 +481,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
         ),
         reason: step.text("reason", ""),
         if_match: step.number("if-match").map(Revision),
+        optional: RequestFields::default(),
     };
     let agent_of = |id: &CommandId| match step.raw("agent") {
         Some(id) => agent(id),
@@ -785,11 +794,13 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                         platform: step.raw("platform").map(str::to_owned),
                         region: step.raw("region").map(str::to_owned),
                         labels: labels(step.raw("labels")),
+                        optional: PlacementFields::default(),
                     },
                     persistent_home: step.flag("persistent").then_some(true),
                     optional: options(step),
                 },
             };
+            op.options.optional.home = step.raw("home").map(|name| name.parse().unwrap());
             let current = state
                 .template(&op.template)
                 .map_or(Revision(0), |template| template.changed);
@@ -822,8 +833,47 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
             };
             (Operation::PatchSession(op), false)
         }
-        "stop" => (Operation::StopSession(action()), false),
-        "restart" => (Operation::RestartSession(action()), false),
+        "stop" => (Operation::DeleteSession(action()), false),
+        "end-session" => (Operation::EndSession(action()), true),
+        "restart" => {
+            let mut op = action();
+            op.optional.empty_home = step.flag("empty-home").then_some(true);
+            (Operation::RestartSession(op), false)
+        }
+        "delete-home" => (Operation::DeleteHome(home_path(step)), false),
+        "assign-home" => {
+            let (user, name) = (
+                user(step.raw("to").unwrap()),
+                step.raw("name").map(|name| name.parse().unwrap()),
+            );
+            (
+                Operation::AssignHome {
+                    home: home_path(step),
+                    user,
+                    name,
+                },
+                false,
+            )
+        }
+        "has-home" => {
+            let agent = agent(step.arg(0));
+            let homes = vec![ReportedHome {
+                id: step.arg(1).parse().unwrap(),
+                session: session(step.arg(2)),
+                user: user(step.arg(3)),
+                template: step.arg(4).parse().unwrap(),
+                is_persistent: false,
+                optional: regent_state::record::HomeFields {},
+            }];
+            (
+                Operation::ReportHomes {
+                    epoch: leading(&agent),
+                    agent,
+                    homes,
+                },
+                true,
+            )
+        }
         "move" => (Operation::MoveSession(action()), true),
         "lost" => (
             Operation::DeclareAgentLost {
@@ -870,7 +920,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 session: ReportedSession {
                     name: session(step.arg(1)),
                     state: reported(step.arg(2)),
-                    generation: step.number("generation"),
+                    start: reported_start(step.raw("generation")),
                     reason: step.text("reason", ""),
                     url: step.raw("url").map(str::to_owned),
                     metadata: step.text("metadata", ""),
@@ -880,6 +930,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                             code => regent_state::record::Exit::Code(code.parse().unwrap()),
                         }),
                         last_output: None,
+                        home: None,
                     },
                 },
             };
@@ -1009,6 +1060,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                     .raw("secret")
                     .map(|text| regent_state::record::ClientSecret(text.to_owned())),
                 changed: Revision(0),
+                optional: ProviderFields::default(),
             };
             (Operation::PutProvider(provider), false)
         }
@@ -1170,6 +1222,7 @@ fn capacity(step: &Step<'_>) -> Capacity {
         max_sessions: step.number("sessions").map(|n| u32::try_from(n).unwrap()),
         cpu: step.number("cpu"),
         memory: step.number("memory"),
+        optional: CapacityFields::default(),
     }
 }
 
@@ -1178,6 +1231,24 @@ fn quota(step: &Step<'_>) -> Quota {
         sessions: step.number("sessions").map(|n| u32::try_from(n).unwrap()),
         cpu: step.number("cpu"),
         memory: step.number("memory"),
+        optional: QuotaFields::default(),
+    }
+}
+
+/// Parses a generation, or the id of a start.
+fn reported_start(text: Option<&str>) -> ReportedStart {
+    text.map_or(ReportedStart::Current, |text| {
+        text.parse().map_or_else(
+            |_| ReportedStart::Generation(text.parse().unwrap()),
+            ReportedStart::Id,
+        )
+    })
+}
+
+fn home_path(step: &Step<'_>) -> HomePath {
+    HomePath {
+        user: user(step.raw("user").unwrap_or("admin")),
+        name: step.arg(0).parse().unwrap(),
     }
 }
 
@@ -1187,7 +1258,7 @@ fn reported_session(text: &str) -> ReportedSession {
     ReportedSession {
         name: session(parts.next().unwrap()),
         state: reported(parts.next().unwrap()),
-        generation: parts.next().map(number),
+        start: reported_start(parts.next()),
         reason: String::new(),
         url: None,
         metadata: String::new(),

@@ -1,0 +1,121 @@
+//! Homes of the process runtime: one folder for each, named after its id and cluster.
+//!
+//! A note beside the folder describes it, for the report of homes. Temporary homes have a root of their own, because `homes`
+//! may be on storage that other agents share, and those would report them as unknown.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use regent_runtime::{HomeReport, RuntimeError, StartSpec, files};
+use regent_types::{FencingToken, HomeId};
+
+use super::{Engine, io_error};
+use crate::layout::private_folder;
+use crate::trash::Trash;
+
+/// Ending of the name of a note.
+const NOTE: &str = "json";
+
+impl Engine {
+    /// Returns the home of a start, and the folder name of the owner whose Unix user has its files. Creates it if the start allows that.
+    pub(super) fn open_home(&self, spec: &StartSpec) -> Result<(PathBuf, String), RuntimeError> {
+        let (name, owner) = (
+            self.home_name(spec.home.id)?,
+            files::folder_name(&spec.home_owner()),
+        );
+        let root = if spec.home.is_persistent {
+            self.layout.homes()
+        } else {
+            self.layout.temporary_homes()
+        };
+        let own = root.join(&owner).join(&name);
+        if own.try_exists().map_err(io_error("cannot read the home"))? {
+            return Ok((own, owner));
+        }
+        // A home stays in its folder when it becomes persistent, or is assigned to another user.
+        if let Some((home, _)) = self.find_home(&name)?.filter(|(home, _)| home.exists()) {
+            let owner = home.parent().and_then(Path::file_name).unwrap_or_default();
+            return Ok((home.clone(), owner.to_string_lossy().into_owned()));
+        }
+        let note = spec.new_home()?;
+        let create = || {
+            private_folder(&own)?;
+            fs::write(own.with_added_extension(NOTE), serde_json::to_vec(&note)?)?;
+            own.parent().map_or(Ok(()), files::sync_folder)
+        };
+        create().map_err(io_error("cannot create the home"))?;
+        Ok((own, owner))
+    }
+
+    pub(crate) fn remove_home(&self, id: HomeId, token: FencingToken) -> Result<(), RuntimeError> {
+        self.fence.admit(token)?;
+        let Some((home, trash)) = self.find_home(&self.home_name(id)?)? else {
+            return Ok(());
+        };
+        let removed = trash.discard(&home);
+        let removed = removed.and_then(|()| files::remove_synced(&home.with_added_extension(NOTE)));
+        removed.map(drop).map_err(io_error("cannot delete the home"))
+    }
+
+    pub(crate) fn homes(&self) -> Result<Vec<HomeReport>, RuntimeError> {
+        let mut homes = Vec::new();
+        for (folder, _) in self.owner_folders()? {
+            for entry in fs::read_dir(folder)
+                .map_err(io_error("cannot list the homes"))?
+                .flatten()
+            {
+                let path = entry.path();
+                if path.extension().is_none_or(|ending| ending != NOTE) {
+                    continue;
+                }
+                match files::read_json::<HomeReport>(&path) {
+                    // Another cluster may share the storage.
+                    Ok(Some(home)) if path.with_extension("").ends_with(self.home_name(home.home_id)?) => {
+                        homes.push(home);
+                    }
+                    Ok(_) => {}
+                    Err(error) => {
+                        tracing::warn!(path = %path.display(), %error, "failed to read note; not reporting its home");
+                    }
+                }
+            }
+        }
+        Ok(homes)
+    }
+
+    fn home_name(&self, id: HomeId) -> Result<String, RuntimeError> {
+        let unknown =
+            || io_error("cannot name a home")(io::Error::other("the agent has not joined a cluster yet"));
+        Ok(format!("{id}-{}", self.cluster.get().ok_or_else(unknown)?))
+    }
+
+    /// Returns the path of a home whose folder or note exists, with the trash on its file system.
+    fn find_home(&self, name: &str) -> Result<Option<(PathBuf, &Trash)>, RuntimeError> {
+        for (folder, trash) in self.owner_folders()? {
+            let home = folder.join(name);
+            let exists = |path: &Path| path.try_exists().map_err(io_error("cannot read the homes"));
+            if exists(&home)? || exists(&home.with_added_extension(NOTE))? {
+                return Ok(Some((home, trash)));
+            }
+        }
+        Ok(None)
+    }
+
+    fn owner_folders(&self) -> Result<Vec<(PathBuf, &Trash)>, RuntimeError> {
+        let mut folders = Vec::new();
+        for (root, trash) in [
+            (self.layout.temporary_homes(), &self.trash),
+            (self.layout.homes(), &self.homes_trash),
+        ] {
+            for entry in fs::read_dir(root).map_err(io_error("cannot list the homes"))? {
+                let entry = entry.map_err(io_error("cannot list the homes"))?;
+                let is_foreign = entry.file_name() == ".trash" || entry.file_name() == "lost+found";
+                if !is_foreign && entry.path().is_dir() {
+                    folders.push((entry.path(), trash));
+                }
+            }
+        }
+        Ok(folders)
+    }
+}

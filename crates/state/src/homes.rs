@@ -1,0 +1,406 @@
+//! Decides what happens to homes. No other module changes one.
+//!
+//! It keeps three promises:
+//!
+//! 1. A session never starts with other files than those that the log names. A start carries the id of its home, and may
+//!    create it only until an agent has confirmed that once ([`Files`]).
+//! 2. Files are deleted only on request, or after a time that their owner can see.
+//! 3. Nothing passes from one session to another by way of a name. Agents know homes by ids, which are never reused.
+//!
+//! `claim` gives homes to sessions and takes them back. This file has the requests about a home, and the deletion: the record
+//! stays in the state `Deleting` until its agent has confirmed that the files are gone.
+
+use std::sync::Arc;
+
+use regent_types::frame::HomeReport;
+use regent_types::{AgentId, Epoch, HomeId, HomeName, Revision, UserId, UserName};
+use serde::{Deserialize, Serialize};
+
+use self::record::{Files, Home, HomeFields, HomeState, SessionHome};
+use crate::commands::{self, NewCommand};
+use crate::limits::{
+    ENDED_RETENTION_MS, MAX_HOMES, MAX_HOMES_EACH, MAX_SESSIONS_EACH, MAX_UNKNOWN_HOMES, ORPHAN_RETENTION_MS,
+};
+use crate::outcome::{Applied, Outcome, Rejection, check_limit};
+use crate::policy::{Permission, has_limits};
+use crate::record::{Action, Agent, Payload, Session, Template, Timestamp, User};
+use crate::sessions::lifecycle::update;
+use crate::state::State;
+use crate::store::tables::{EventKind, RecordKind};
+use crate::store::txn::Txn;
+
+pub(crate) mod claim;
+pub(crate) mod record;
+
+/// A home as requests name it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HomePath {
+    /// Owner. Ignored if the name contains the id.
+    pub user: UserName,
+    /// Name of the home.
+    pub name: HomeName,
+}
+
+/// A home that an agent has, with the session that created it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the names and types of most fields say everything")]
+pub struct ReportedHome {
+    pub id: HomeId,
+    pub session: regent_types::SessionName,
+    pub user: UserName,
+    pub template: regent_types::TemplateName,
+    pub is_persistent: bool,
+    pub optional: HomeFields,
+}
+
+impl From<HomeReport> for ReportedHome {
+    fn from(report: HomeReport) -> Self {
+        Self {
+            id: report.home_id,
+            session: report.session_id,
+            user: report.user,
+            template: report.template,
+            is_persistent: report.persistent,
+            optional: HomeFields {},
+        }
+    }
+}
+
+impl State {
+    /// Returns a home by its name.
+    pub fn find_home(&self, HomePath { user, name }: &HomePath) -> Result<&Arc<Home>, Rejection> {
+        let by_name = || self.home_named(self.user(user)?.id, name);
+        let found = name.id().map_or_else(by_name, |id| self.home(&id));
+        found
+            .filter(|home| home.name == *name)
+            .ok_or_else(|| Rejection::NotFound {
+                noun: RecordKind::Home,
+                name: name.to_string(),
+            })
+    }
+
+    pub(crate) fn home_named(&self, user: UserId, name: &HomeName) -> Option<&Arc<Home>> {
+        self.home(self.index.homes_of_user.get(&user)?.get(name)?)
+    }
+
+    /// Returns the homes of a user.
+    pub fn homes_of_user(&self, user: UserId) -> impl Iterator<Item = &Arc<Home>> {
+        let named = self.index.homes_of_user.get(&user).into_iter().flatten();
+        named.filter_map(|(_, id)| self.home(id))
+    }
+
+    /// Returns the homes that an agent has, or has used last.
+    pub fn homes_of_agent(&self, agent: &AgentId) -> impl Iterator<Item = &Arc<Home>> {
+        let ids = self.index.homes_of_agent.get(agent).into_iter().flatten();
+        ids.filter_map(|id| self.home(id))
+    }
+
+    /// Returns the session that uses a home: it has not ended, or its program may still run.
+    pub fn session_in(&self, home: &Home) -> Option<&Arc<Session>> {
+        self.session(&home.session).filter(|session| {
+            let may_run = !session.state.is_final() || self.lease_of_copy(session).is_some();
+            may_run && session.home == SessionHome::Persistent(home.id)
+        })
+    }
+
+    /// Returns the time at which the record of an ended session is deleted, and with it a temporary home. A restore begins
+    /// that time again, because the session may have run since the backup.
+    pub fn kept_until(&self, session: &Session) -> Option<Timestamp> {
+        let restored_at = self.restored().map(|restored| restored.at);
+        let since = session.state.ended_at()?.max(restored_at.unwrap_or_default());
+        Some(since.plus(ENDED_RETENTION_MS))
+    }
+
+    /// Returns true if a reported home needs a record. Ids that were never issued get none.
+    pub fn is_unknown_home(&self, home: &ReportedHome) -> bool {
+        let is_temporary = self.session(&home.session).is_some_and(|session| {
+            session.home.id() == Some(home.id) && session.home.temporary_on().is_some()
+        });
+        let was_issued = home.id <= self.last_home || is_from_before_restore(self, home.id);
+        was_issued && !is_temporary && self.home(&home.id).is_none()
+    }
+}
+
+/// Deletes a home on request. Repeating that sends the command again if it has failed.
+pub(crate) fn delete(txn: &mut Txn<'_>, path: &HomePath) -> Applied {
+    let home = find_unused(txn, path, |home| Permission::DeleteHome(home))?;
+    Ok(remove(txn, home).into())
+}
+
+/// Gives a home to a user as a persistent one. The operator confirms with this that the files fit the template as it is now.
+pub(crate) fn assign(
+    txn: &mut Txn<'_>,
+    path: &HomePath,
+    user: &UserName,
+    name: Option<&HomeName>,
+) -> Applied {
+    txn.authorize(Permission::AssignHome)?;
+    let home = find_unused(txn, path, |home| Permission::ReadHome(home))?;
+    require_not_deleting(&home)?;
+    let state = txn.state();
+    let (owner, template) = (
+        state.require::<User>(user)?,
+        state.require::<Template>(&home.template)?,
+    );
+    let name = name.unwrap_or(&home.name).clone();
+    if name != home.name {
+        require_chosen(&name, "name")?;
+    }
+    if state
+        .home_named(owner.id, &name)
+        .is_some_and(|other| other.id != home.id)
+    {
+        return Err(Rejection::AlreadyExists {
+            noun: RecordKind::Home,
+            name: name.to_string(),
+        });
+    }
+    let home = Home {
+        name,
+        user: owner.name.clone(),
+        user_id: Some(owner.id),
+        is_locked: template.optional.allow_exec == Some(false),
+        state: HomeState::Persistent,
+        ..home
+    };
+    Ok(txn.put(EventKind::HomeUpdated, home).into())
+}
+
+fn find_unused(
+    txn: &Txn<'_>,
+    path: &HomePath,
+    permission: fn(&Home) -> Permission<'_>,
+) -> Result<Home, Rejection> {
+    txn.authorize(Permission::ListHomes(Some(&path.user)))?;
+    let home = txn.state().find_home(path)?;
+    txn.authorize(permission(home))?;
+    require_unused(txn.state(), home)?;
+    Ok(Home::clone(home))
+}
+
+/// Records the homes of an agent that the log does not know. Returns their number.
+pub(crate) fn report(txn: &mut Txn<'_>, agent: &AgentId, epoch: Epoch, homes: &[ReportedHome]) -> Applied {
+    txn.authorize(Permission::ActAsCluster)?;
+    let storage = txn
+        .state()
+        .require_led_by(agent, epoch)?
+        .optional
+        .home_storage
+        .clone();
+    let recorded = txn.state().homes_of_agent(agent);
+    let room =
+        MAX_UNKNOWN_HOMES.saturating_sub(recorded.filter(|home| home.state == HomeState::Unknown).count());
+    let room = room.min(MAX_HOMES.saturating_sub(txn.state().homes().len()));
+    let unknown: Vec<_> = homes
+        .iter()
+        .filter(|home| txn.state().is_unknown_home(home))
+        .take(room)
+        .collect();
+    for home in &unknown {
+        let home = Home {
+            id: home.id,
+            name: HomeName::generated(home.session.as_str(), home.id),
+            user: home.user.clone(),
+            user_id: None,
+            template: home.template.clone(),
+            is_locked: false,
+            files: Files::Created(agent.clone()),
+            storage: storage.clone().filter(|_| home.is_persistent),
+            session: home.session.clone(),
+            state: HomeState::Unknown,
+            created_at: txn.now(),
+            changed: Revision(0),
+            optional: HomeFields {},
+        };
+        put(txn, home);
+    }
+    Ok(Outcome::Count(unknown.len() as u64))
+}
+
+/// Deletes a home, at once or as soon as an agent can.
+pub(crate) fn remove(txn: &mut Txn<'_>, home: Home) -> Arc<Home> {
+    let home = retire(txn, home, HomeState::Deleting);
+    let state = txn.state();
+    let own = home.files.agent().and_then(|id| state.agent(id));
+    let shares_storage = |agent: &&Arc<Agent>| home.storage == agent.optional.home_storage;
+    let others = home
+        .storage
+        .iter()
+        .flat_map(|_| state.agents().values())
+        .filter(shares_storage);
+    let mut able = own.into_iter().chain(others).peekable();
+    // An agent that is registered again reports the home as unknown.
+    let has_agent = able.peek().is_some();
+    let online = able
+        .find(|agent| agent.leading().is_some())
+        .map(|agent| agent.id.clone());
+    drop(able);
+    match online {
+        Some(agent) => queue_removal(txn, &agent, &home),
+        None if has_agent => {}
+        None => removed(txn, home.id),
+    }
+    home
+}
+
+/// Deletes the record of a home whose files are gone.
+pub(crate) fn removed(txn: &mut Txn<'_>, id: HomeId) {
+    if txn
+        .state()
+        .home(&id)
+        .is_some_and(|home| home.state == HomeState::Deleting)
+    {
+        txn.remove::<Home>(EventKind::HomeDeleted, &id, "");
+    }
+}
+
+/// Continues the deletions that wait for an agent which has connected, or which was deleted.
+pub(crate) fn continue_deletions(txn: &mut Txn<'_>, agent: &AgentId) {
+    let homes = txn.state().homes_of_agent(agent);
+    let waiting: Vec<_> = homes
+        .filter(|home| home.state == HomeState::Deleting)
+        .cloned()
+        .collect();
+    for home in waiting {
+        remove(txn, Home::clone(&home));
+    }
+}
+
+fn queue_removal(txn: &mut Txn<'_>, agent: &AgentId, home: &Home) {
+    let payload = Payload::RemoveHome(home.id);
+    // In the line of its last session, so that it follows the stop of that session.
+    let is_queued = txn
+        .state()
+        .commands_named(&home.session)
+        .any(|command| command.payload == payload && command.agent == *agent && !command.state.is_final());
+    if !is_queued {
+        let (id, name) = (commands::derived_id(txn), Some(home.session.clone()));
+        commands::queue(
+            txn,
+            NewCommand::new(id, agent.clone(), name, Action::RemoveHome).with(payload),
+        );
+    }
+}
+
+/// Keeps all homes of a user who is being deleted for [`ORPHAN_RETENTION_MS`].
+pub(crate) fn orphan(txn: &mut Txn<'_>, user: &User) {
+    let sessions: Vec<_> = txn.state().sessions_of_user(&user.name).cloned().collect();
+    for session in sessions {
+        if let Some(home) = claim::record_of_temporary(txn, &session) {
+            txn.put_without_event(home);
+        }
+        if session.home.temporary_on().is_some() {
+            update(txn, &session, |session| session.home = SessionHome::Released);
+        }
+    }
+    let homes: Vec<_> = txn.state().homes_of_user(user.id).cloned().collect();
+    for home in homes.iter().filter(|home| home.state != HomeState::Deleting) {
+        let home = Home {
+            user_id: None,
+            ..Home::clone(home)
+        };
+        let state = expiring(txn, ORPHAN_RETENTION_MS);
+        retire(txn, home, state);
+    }
+}
+
+/// Adapts the homes to a restore. The former cluster may have used any of them since the backup.
+pub(crate) fn restore(txn: &mut Txn<'_>) {
+    for home in txn.state().homes().clone().values() {
+        let mut home = Home::clone(home);
+        if home.files == Files::None {
+            // Its id may be that of files which the log does not know.
+            let holder = txn.state().session(&home.session).cloned();
+            let holder = holder.filter(|session| session.home == SessionHome::Persistent(home.id));
+            txn.remove_without_event::<Home>(&home.id);
+            home.id = txn.next_home_id();
+            if home.name.id().is_some() {
+                home.name = HomeName::generated(home.name.as_str(), home.id);
+            }
+            if let Some(session) = holder {
+                update(txn, &session, |session| {
+                    session.home = SessionHome::Persistent(home.id);
+                });
+            }
+        }
+        if let Files::Requested(agent) = &home.files {
+            home.files = Files::Created(agent.clone());
+        }
+        if let HomeState::Expiring { since, .. } = &mut home.state {
+            *since = txn.now();
+        }
+        txn.put_without_event(home);
+    }
+}
+
+fn is_from_before_restore(state: &State, id: HomeId) -> bool {
+    state
+        .restored()
+        .is_some_and(|restored| id.0 < restored.revision.0)
+}
+
+fn expiring(txn: &Txn<'_>, for_ms: u64) -> HomeState {
+    let since = txn.now();
+    HomeState::Expiring { since, for_ms }
+}
+
+/// Sets the state of a home, and frees its name for another one.
+fn retire(txn: &mut Txn<'_>, home: Home, state: HomeState) -> Arc<Home> {
+    let name = HomeName::generated(home.name.as_str(), home.id);
+    put(txn, Home { name, state, ..home })
+}
+
+fn put(txn: &mut Txn<'_>, home: Home) -> Arc<Home> {
+    match txn.state().home(&home.id) {
+        Some(old) if **old == home => old.clone(),
+        Some(_) => txn.put(EventKind::HomeUpdated, home),
+        None => txn.put(EventKind::HomeCreated, home),
+    }
+}
+
+fn require_unused(state: &State, home: &Home) -> Result<(), Rejection> {
+    state.session_in(home).map_or(Ok(()), |session| {
+        Err(Rejection::HomeInUse {
+            home: home.name.clone(),
+            session: session.name.clone(),
+        })
+    })
+}
+
+fn require_not_deleting(home: &Home) -> Result<(), Rejection> {
+    if home.state == HomeState::Deleting {
+        return Err(Rejection::WrongState(format!(
+            "home {} is being deleted",
+            home.name
+        )));
+    }
+    Ok(())
+}
+
+/// Rejects a new name that only the cluster may choose.
+fn require_chosen(name: &HomeName, field: &str) -> Result<(), Rejection> {
+    let message = || format!("there is no home {name}, and a new name cannot contain `~`");
+    name.id()
+        .map_or(Ok(()), |_| Err(Rejection::invalid(field, message())))
+}
+
+/// Rejects a request for one more home.
+fn check_limits(state: &State, user: &User, is_persistent: bool) -> Result<(), Rejection> {
+    check_limit(state.homes().len(), MAX_HOMES, "homes")?;
+    let (max, counted) = if is_persistent {
+        let homes = state.homes_of_user(user.id);
+        (
+            MAX_HOMES_EACH,
+            homes.filter(|home| home.state == HomeState::Persistent).count(),
+        )
+    } else {
+        (MAX_SESSIONS_EACH, state.homes_of_user(user.id).count())
+    };
+    if has_limits(user.role) && counted >= max {
+        return Err(Rejection::QuotaExceeded(format!(
+            "{} has {counted} homes, which is the maximum; `regent home list` shows them, `regent home delete` deletes one",
+            user.name
+        )));
+    }
+    Ok(())
+}

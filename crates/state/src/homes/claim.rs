@@ -1,0 +1,353 @@
+//! Gives homes to sessions, and takes them back.
+//!
+//! A request first selects a [`Claim`], which checks everything and changes nothing, and then [`take`]s it. A start learns
+//! from [`for_start`] whether its home is new, and [`advance`] records what its agent did.
+
+use regent_types::{AgentId, HomeId, HomeName, Revision, SessionName};
+
+use super::record::{Files, Home, HomeFields, HomeState, SessionHome};
+use super::{
+    check_limits, expiring, is_from_before_restore, put, remove, require_chosen, require_not_deleting,
+    require_unused, retire,
+};
+use crate::faults::{self, HomeFault};
+use crate::limits::ENDED_RETENTION_MS;
+use crate::outcome::Rejection;
+use crate::record::{Agent, Payload, Session, User};
+use crate::state::State;
+use crate::store::txn::Txn;
+
+/// Home that a session is about to get.
+#[derive(Debug, Clone)]
+pub(crate) enum Claim {
+    /// A new home, which is persistent if the session names one.
+    New,
+    /// The temporary home of the session itself, or of the ended one whose name it takes.
+    Temporary(HomeId, Files),
+    Recorded(Home),
+}
+
+/// Place of files that a session needs.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Place<'a> {
+    pub(crate) agent: &'a AgentId,
+    pub(crate) storage: Option<&'a str>,
+    /// False if the agent never confirmed the files. A session then only prefers the place.
+    pub(crate) is_binding: bool,
+}
+
+impl Place<'_> {
+    /// Returns true if sessions on this agent find the files.
+    pub(crate) fn includes(&self, agent: &Agent) -> bool {
+        // The program of a start that was not confirmed may run, so no other agent may create the same home.
+        match self.storage.filter(|_| self.is_binding) {
+            Some(storage) => agent.optional.home_storage.as_deref() == Some(storage),
+            None => agent.id == *self.agent,
+        }
+    }
+}
+
+impl Claim {
+    /// Returns the home that a session has. That is a new one if its persistent home was deleted or given to another user.
+    pub(crate) fn of(state: &State, session: &Session) -> Self {
+        match &session.home {
+            SessionHome::Temporary(id, files) => Self::Temporary(*id, files.clone()),
+            SessionHome::Persistent(id) => state
+                .home(id)
+                .filter(|home| home.user_id == Some(session.user_id) && home.state != HomeState::Deleting)
+                .map_or(Self::New, |home| Self::Recorded(Home::clone(home))),
+            SessionHome::Released => Self::New,
+        }
+    }
+
+    /// Returns the place of the files, or `None` if they exist nowhere.
+    pub(crate) fn place(&self) -> Option<Place<'_>> {
+        let (files, storage) = match self {
+            Self::New => return None,
+            Self::Recorded(_) if faults::breaks(HomeFault::PlacedAnywhere) => return None,
+            Self::Temporary(_, files) => (files, None),
+            Self::Recorded(home) => (&home.files, home.storage.as_deref()),
+        };
+        Some(Place {
+            agent: files.agent()?,
+            storage,
+            is_binding: matches!(files, Files::Created(_)),
+        })
+    }
+
+    /// Returns the id of a home that has a record.
+    pub(crate) fn recorded_id(&self) -> Option<HomeId> {
+        match self {
+            Self::Recorded(home) => Some(home.id),
+            Self::New | Self::Temporary(..) => None,
+        }
+    }
+}
+
+/// Selects the home of a new session. `replaced` is the ended session of the same owner and name.
+pub(crate) fn select(
+    state: &State,
+    session: &Session,
+    owner: &User,
+    replaced: Option<&Session>,
+) -> Result<Claim, Rejection> {
+    if let Some(ended) = replaced.filter(|ended| ended.home.temporary_on().is_some()) {
+        let is_same = ended.template == session.template && is_locked(ended) == is_locked(session);
+        let why = if !is_same && !faults::breaks(HomeFault::TakenOverByName) {
+            format!("files of template {} as it was then", ended.template)
+        } else if session.options.has_persistent_home() {
+            "a temporary home".to_owned()
+        } else {
+            return Ok(Claim::of(state, ended));
+        };
+        return Err(Rejection::SessionExists(format!(
+            "the ended session {} still has {why}; choose another name, restart it, or delete it with its files",
+            ended.name
+        )));
+    }
+    let Some(name) = &session.options.optional.home else {
+        return Ok(Claim::New);
+    };
+    let Some(home) = state.home_named(owner.id, name) else {
+        require_chosen(name, "home")?;
+        return check_limits(state, owner, true).map(|()| Claim::New);
+    };
+    if home.state != HomeState::Persistent {
+        check_limits(state, owner, true)?;
+    }
+    check_usable(state, home, session).map(|()| Claim::Recorded(Home::clone(home)))
+}
+
+/// Selects the home for the restart of a session.
+pub(crate) fn select_again(state: &State, session: &Session, is_empty: bool) -> Result<Claim, Rejection> {
+    let (claim, owner) = (Claim::of(state, session), state.owner_of(session));
+    if let Claim::Recorded(home) = &claim
+        && state.session_in(home).is_none_or(|user| user.id != session.id)
+    {
+        check_usable(state, home, session)?;
+    }
+    let name = session.options.optional.home.as_ref();
+    if !is_empty {
+        return match (&claim, name) {
+            (Claim::New, Some(name)) => Err(Rejection::WrongState(format!(
+                "home {name} of session {} was deleted or assigned to another user; restart it with --empty-home",
+                session.name
+            ))),
+            _ => Ok(claim),
+        };
+    }
+    if let Some(place) = claim.place() {
+        let (is_live, agent) = (!session.state.is_final(), state.agent(place.agent));
+        // The first would find the volume by the name of the session. On the second, the old program may go on writing.
+        let keeps_volume =
+            agent.is_some_and(|agent| agent.is_streamspace() && (is_live || agent.is_online()));
+        if keeps_volume || (is_live && place.storage.is_some()) {
+            return Err(Rejection::WrongState(format!(
+                "session {} cannot change its home on agent {}; delete it, and create a session with another home",
+                session.name, place.agent
+            )));
+        }
+    }
+    owner.map_or(Ok(()), |owner| check_limits(state, owner, name.is_some()))?;
+    Ok(Claim::New)
+}
+
+fn check_usable(state: &State, home: &Home, session: &Session) -> Result<(), Rejection> {
+    require_not_deleting(home)?;
+    let (name, template) = (&home.name, &home.template);
+    if *template != session.template {
+        return Err(Rejection::WrongState(format!(
+            "home {name} belongs to template {template}; choose another home with --home"
+        )));
+    }
+    // Secrets must not leave a locked template, and files that a user has prepared must not enter one.
+    if home.is_locked != is_locked(session) {
+        return Err(Rejection::WrongState(format!(
+            "template {template} has changed `allowExec` since it got home {name}; choose another home with --home, or ask \
+             an operator to run `regent home assign`"
+        )));
+    }
+    require_unused(state, home)
+}
+
+fn is_locked(session: &Session) -> bool {
+    session.options.optional.allow_exec == Some(false)
+}
+
+/// Gives a session the home that was selected for it. A home that it had before is left behind.
+pub(crate) fn take(txn: &mut Txn<'_>, session: &mut Session, claim: Claim) {
+    session.home = match claim {
+        Claim::Temporary(id, files) => SessionHome::Temporary(id, files),
+        Claim::Recorded(mut home) => {
+            (home.session, home.state) = (session.name.clone(), HomeState::Persistent);
+            SessionHome::Persistent(put(txn, home).id)
+        }
+        Claim::New => {
+            leave(txn, session);
+            let id = txn.next_home_id();
+            match session.options.optional.home.clone() {
+                Some(name) => {
+                    let is_free =
+                        name.id().is_none() && txn.state().home_named(session.user_id, &name).is_none();
+                    let name = if is_free {
+                        name
+                    } else {
+                        HomeName::generated(name.as_str(), id)
+                    };
+                    SessionHome::Persistent(put(txn, record(txn, session, id, name, Files::None)).id)
+                }
+                None => SessionHome::Temporary(id, Files::None),
+            }
+        }
+    };
+}
+
+/// Keeps the files of a session that continues without them. Those that were persistent remain so, under another name.
+fn leave(txn: &mut Txn<'_>, session: &Session) {
+    let home = match Claim::of(txn.state(), session) {
+        Claim::Recorded(home) => Some(home),
+        Claim::New | Claim::Temporary(..) => record_of_temporary(txn, session),
+    };
+    match home {
+        None => {}
+        Some(home) if home.files == Files::None => drop(remove(txn, home)),
+        Some(home) if session.options.has_persistent_home() && matches!(home.files, Files::Created(_)) => {
+            retire(txn, home, HomeState::Persistent);
+        }
+        Some(home) => {
+            let state = expiring(txn, ENDED_RETENTION_MS);
+            retire(txn, home, state);
+        }
+    }
+}
+
+/// Returns the home for a start on this agent. Placement has decided whether the session may leave its files behind; if it
+/// does, this also returns a sentence for its owner.
+pub(crate) fn for_start(
+    txn: &mut Txn<'_>,
+    session: &mut Session,
+    agent: &AgentId,
+) -> (Payload, Option<String>) {
+    let (state, claim) = (txn.state(), Claim::of(txn.state(), session));
+    let is_here = |place: &Place<'_>| state.agent(agent).is_some_and(|agent| place.includes(agent));
+    let (is_new, note) = match claim.place() {
+        Some(place) if is_here(&place) => (!place.is_binding, None),
+        // The agent has changed its storage. The start fails unless the files are still there.
+        Some(place) if place.is_binding && session.options.has_persistent_home() => (false, None),
+        Some(place) => {
+            let left = session
+                .home
+                .id()
+                .map(|id| HomeName::generated(base_name(session), id));
+            take(txn, session, Claim::New);
+            let note = left.map(|left| {
+                format!(
+                    "with an empty home; agent {} keeps its previous files for 24 hours, as home {left}",
+                    place.agent
+                )
+            });
+            (true, note)
+        }
+        None => {
+            // The former cluster may have created files under this id.
+            if matches!(claim, Claim::Temporary(id, _) if is_from_before_restore(state, id)) {
+                take(txn, session, Claim::New);
+            }
+            (true, None)
+        }
+    };
+    let id = session.home.id().unwrap_or_default();
+    (
+        if is_new {
+            Payload::CreateHome(id)
+        } else {
+            Payload::UseHome(id)
+        },
+        note,
+    )
+}
+
+fn base_name(session: &Session) -> &str {
+    let home = session.options.optional.home.as_ref();
+    home.map_or(session.name.as_str(), HomeName::as_str)
+}
+
+/// Records that the start of a session was sent, or that its agent has the files.
+pub(crate) fn advance(txn: &mut Txn<'_>, session: &mut Session, files: Files) {
+    let is_progress = |old: &Files| !matches!(old, Files::Created(_)) || matches!(files, Files::Created(_));
+    match Claim::of(txn.state(), session) {
+        Claim::Temporary(id, old) if is_progress(&old) => session.home = SessionHome::Temporary(id, files),
+        Claim::Recorded(mut home) if is_progress(&home.files) => {
+            if home.files == Files::None {
+                let agent = files.agent().and_then(|id| txn.state().agent(id));
+                home.storage = agent.and_then(|agent| agent.optional.home_storage.clone());
+            }
+            put(txn, Home { files, ..home });
+        }
+        Claim::New | Claim::Temporary(..) | Claim::Recorded(_) => {}
+    }
+}
+
+/// Returns the payload of the stop command that deletes a session.
+pub(crate) fn for_deletion(state: &State, session: &Session) -> Payload {
+    if faults::breaks(HomeFault::DeletedByName)
+        && let Some(home) = state.homes().values().find(|home| home.session == session.name)
+    {
+        return Payload::RemoveHome(home.id);
+    }
+    match &session.home {
+        SessionHome::Temporary(id, files) if files.agent() == session.agent.as_ref() => {
+            Payload::RemoveHome(*id)
+        }
+        SessionHome::Temporary(..) | SessionHome::Persistent(_) | SessionHome::Released => Payload::None,
+    }
+}
+
+/// Takes the home from a session that is deleted or has expired, and deletes a temporary one. `done` is the payload of the
+/// stop command that its agent has completed.
+pub(crate) fn release(txn: &mut Txn<'_>, session: &mut Session, done: &Payload) {
+    if let Some(home) = record_of_temporary(txn, session).filter(|home| *done != Payload::RemoveHome(home.id))
+    {
+        remove(txn, home);
+    }
+    // An exclusive program that may still run keeps other sessions from its persistent home.
+    let is_guarding =
+        matches!(session.home, SessionHome::Persistent(_)) && txn.state().lease_of_copy(session).is_some();
+    if !is_guarding {
+        session.home = SessionHome::Released;
+    }
+}
+
+/// Returns a record for the temporary home of a session, if an agent may have files of it.
+pub(super) fn record_of_temporary(txn: &Txn<'_>, session: &Session) -> Option<Home> {
+    let SessionHome::Temporary(id, files) = &session.home else {
+        return None;
+    };
+    files.agent()?;
+    let name = HomeName::generated(session.name.as_str(), *id);
+    Some(record(txn, session, *id, name, files.clone()))
+}
+
+fn record(txn: &Txn<'_>, session: &Session, id: HomeId, name: HomeName, files: Files) -> Home {
+    Home {
+        id,
+        name,
+        user: session.user.clone(),
+        user_id: Some(session.user_id),
+        template: session.template.clone(),
+        is_locked: is_locked(session),
+        files,
+        storage: None,
+        session: session.name.clone(),
+        state: HomeState::Persistent,
+        created_at: txn.now(),
+        changed: Revision(0),
+        optional: HomeFields {},
+    }
+}
+
+/// Returns the session name under which an agent of StreamSpace keeps a home.
+pub(crate) fn name_on_streamspace(state: &State, home: &Home) -> Option<SessionName> {
+    let agent = state.agent(home.files.agent()?)?;
+    agent.is_streamspace().then(|| home.session.clone())
+}

@@ -1,0 +1,150 @@
+//! Homes, and how sessions refer to them.
+//!
+//! The temporary home of a session is a few fields of that session, which saves memory. Every other home has a record.
+
+use regent_types::{AgentId, HomeId, HomeName, Revision, SessionName, TemplateName, UserId, UserName};
+use serde::{Deserialize, Serialize};
+
+use crate::store::optional::optional_fields;
+use crate::store::record::Record;
+use crate::time::{Correct, Correction, Timestamp};
+
+/// A home that does not end with a session.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Home {
+    /// Unique id.
+    pub id: HomeId,
+    /// Name, unique for its owner. It contains the id unless the home is persistent.
+    pub name: HomeName,
+    /// Name of its owner.
+    pub user: UserName,
+    /// Id of its owner. `None` if the home is unknown or its owner was deleted.
+    pub user_id: Option<UserId>,
+    /// The only template whose sessions can use it.
+    pub template: TemplateName,
+    /// True if that template had `allowExec: false` when it got the home.
+    pub is_locked: bool,
+    /// Place of the files.
+    pub files: Files,
+    /// Shared storage that has the files. All agents with that storage can use them.
+    pub storage: Option<String>,
+    /// Name of the last session that got the home. [`State::session_in`](crate::State::session_in) tells if it still uses it.
+    pub session: SessionName,
+    /// Decides how long it is kept.
+    pub state: HomeState,
+    /// Time at which it was recorded.
+    pub created_at: Timestamp,
+    /// Revision of the last change.
+    pub changed: Revision,
+    /// Optional fields.
+    pub optional: HomeFields,
+}
+
+optional_fields! {
+    /// Optional fields of a home.
+    HomeFields {}
+}
+
+impl Home {
+    /// Returns the time at which the home is deleted without a request.
+    pub fn kept_until(&self) -> Option<Timestamp> {
+        match self.state {
+            HomeState::Expiring { since, for_ms } => Some(since.plus(for_ms)),
+            HomeState::Persistent | HomeState::Unknown | HomeState::Deleting => None,
+        }
+    }
+}
+
+impl Record for Home {
+    type Key = HomeId;
+
+    fn key(&self) -> HomeId {
+        self.id
+    }
+
+    fn subject(&self) -> String {
+        self.name.to_string()
+    }
+
+    fn stamp(&mut self, _: Option<&Self>, revision: Revision, _: Timestamp) {
+        self.changed = revision;
+    }
+}
+
+impl Correct for Home {
+    fn correct(&mut self, correction: Correction) {
+        if let HomeState::Expiring { since, .. } = &mut self.state {
+            since.correct(correction);
+        }
+        self.created_at.correct(correction);
+        self.optional.correct(correction);
+    }
+}
+
+/// State of a home with a record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum HomeState {
+    /// Kept until it is deleted on request.
+    Persistent,
+    /// Left behind by a session, or by a deleted user.
+    Expiring {
+        /// Start of the retention.
+        since: Timestamp,
+        /// Length of the retention in milliseconds.
+        for_ms: u64,
+    },
+    /// Known only from the report of an agent. No session can use it until an operator assigns it.
+    Unknown,
+    /// Waiting for its agent to delete it. Final.
+    Deleting,
+}
+
+/// Place of a home's files.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Files {
+    /// No start was sent, so they exist nowhere.
+    None,
+    /// This agent was told to create them, and has not confirmed that.
+    Requested(AgentId),
+    /// This agent has them.
+    Created(AgentId),
+}
+
+impl Files {
+    /// Returns the agent that has the files, or may have them.
+    pub fn agent(&self) -> Option<&AgentId> {
+        match self {
+            Self::None => None,
+            Self::Requested(agent) | Self::Created(agent) => Some(agent),
+        }
+    }
+}
+
+/// Home of a session.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SessionHome {
+    /// A home that ends with the session.
+    Temporary(HomeId, Files),
+    /// A home with a record. That may have been deleted since the session ended.
+    Persistent(HomeId),
+    /// The session was deleted, and cannot start again.
+    Released,
+}
+
+impl SessionHome {
+    /// Returns the id of the home.
+    pub fn id(&self) -> Option<HomeId> {
+        match self {
+            Self::Temporary(id, _) | Self::Persistent(id) => Some(*id),
+            Self::Released => None,
+        }
+    }
+
+    /// Returns the agent that may have the files of a temporary home.
+    pub fn temporary_on(&self) -> Option<&AgentId> {
+        match self {
+            Self::Temporary(_, files) => files.agent(),
+            Self::Persistent(_) | Self::Released => None,
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! REST bodies of `/homes`.
+
+use serde::{Deserialize, Serialize};
+
+use crate::lenient::{self, Fallback};
+use crate::{AgentId, HomeId, HomeName, SessionName, TemplateName, Time, UserName};
+
+/// A home directory that does not end with a session.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "camelCase")]
+pub struct Home {
+    /// Name, unique for its user.
+    pub name: HomeName,
+    /// Id, which is part of the name of its folder, volume or claim.
+    pub id: HomeId,
+    /// Owner. For an `unknown` home, the user that its agent names.
+    pub user: UserName,
+    /// The only template whose sessions can use it.
+    pub template: TemplateName,
+    /// `true` if the template had `allowExec: false` when it got the home. The files may then contain its secrets.
+    pub locked: bool,
+    /// Decides how long it is kept.
+    #[serde(deserialize_with = "lenient::or_unknown")]
+    pub state: HomeState,
+    /// Time at which an `expiring` home is deleted; `null` for all others.
+    pub kept_until: Option<Time>,
+    /// Agent that has the files; `null` until a session has been started with it.
+    pub agent_id: Option<AgentId>,
+    /// Shared storage that has the files; `null` if only its agent has them.
+    pub storage: Option<String>,
+    /// Session that uses it; `null` if none does, and in events.
+    pub session: Option<SessionName>,
+    /// Time at which the cluster recorded it.
+    pub created_at: Time,
+}
+
+/// State of a home.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "lowercase")]
+pub enum HomeState {
+    /// Kept until it is deleted on request.
+    Persistent,
+    /// A session left it behind, or its user was deleted. Kept until `keptUntil`, unless a session uses it before.
+    Expiring,
+    /// An agent has it, but the cluster had no record of it. Kept until an operator assigns or deletes it.
+    Unknown,
+    /// Its agent has not confirmed the deletion yet.
+    Deleting,
+    /// A state of a newer version. Servers never send this value.
+    #[serde(skip_deserializing)]
+    Other,
+}
+
+impl Fallback for HomeState {
+    const UNKNOWN: Self = Self::Other;
+}
+
+impl HomeState {
+    /// Returns the JSON value of the state.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Persistent => "persistent",
+            Self::Expiring => "expiring",
+            Self::Unknown => "unknown",
+            Self::Deleting => "deleting",
+            Self::Other => "other",
+        }
+    }
+}
+
+/// Response to `GET /homes`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "camelCase")]
+pub struct HomeList {
+    /// Homes on this page, oldest first.
+    pub homes: Vec<Home>,
+    /// Number of matching homes on all pages.
+    pub total: u64,
+    /// Value of `cursor` for the next page; absent on the last page.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub next_cursor: Option<String>,
+}
+
+/// Body of `POST /homes/{name}/assign`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct AssignHome {
+    /// New owner.
+    pub user: UserName,
+    /// New name [default: the current one].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<HomeName>,
+}
