@@ -3,5 +3,6 @@
 #![allow(clippy::unwrap_used)] // all code in this program is test code
 
 mod faults;
+mod homes;
 mod seeds;
 mod suites;
