@@ -19,6 +19,7 @@ mod faults;
 mod frozen;
 mod getting_started;
 mod hold_process;
+mod homes;
 mod http_certificate;
 mod installed_files;
 mod isolation;

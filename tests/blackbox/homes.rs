@@ -1,0 +1,147 @@
+//! Ways in which files were lost or reached the wrong session, with real agents.
+
+use regent_harness::docker::Engine;
+use regent_harness::{Dev, eventually, session_state};
+use regent_types::agent::AgentStatus;
+use regent_types::session::SessionState;
+use serde_json::{Value, json};
+
+use crate::recovery::{flag, set};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn files_survive_on_processes() {
+    let dev = Dev::start_with(&["--nodes", "1", "--agents", "2"]);
+    files_survive(dev, json!({})).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn files_survive_on_docker() {
+    let engine = Engine::start();
+    let flags = ["--nodes", "1", "--agents", "2", "--runtime", "docker"];
+    let dev = Dev::start_with_env(&flags, &[("DOCKER_HOST", &engine.host)]);
+    let spec = json!({ "baseImage": "regent-test:1", "env": [{ "name": "HOME", "value": "/config" }] });
+    files_survive(dev, spec).await;
+    assert_eq!(engine.docker(&["ps", "--all", "--quiet"]), "");
+}
+
+async fn files_survive(mut dev: Dev, spec: Value) {
+    for (name, script, allow_exec) in [
+        ("idle", "trap exit TERM; sleep 1000 & wait", true),
+        ("locked", "echo hunter2 | tee $HOME/secret", false),
+    ] {
+        let mut spec = spec.clone();
+        (spec["command"], spec["allowExec"]) = (json!(["sh", "-c", script]), json!(allow_exec));
+        let template = json!({ "metadata": { "name": name }, "spec": spec });
+        dev.api(0).post("templates", template).await.ok(201);
+    }
+    let [first, second] = [0, 1].map(|n| dev.file.agents[n].id.to_string());
+    run(&dev, &format!("agent cordon {second}"));
+    next_session_finds_its_home(&dev, &first, &second);
+    reused_names_get_nothing(&mut dev, &first).await;
+    restore_keeps_newer_files(&mut dev).await;
+    drop(dev.end(rustix::process::Signal::TERM));
+}
+
+/// F1 and F2.
+fn next_session_finds_its_home(dev: &Dev, first: &str, second: &str) {
+    run(dev, "session create idle --name p1 --persistent-home --wait");
+    shell(dev, "p1", "echo work > thesis.txt");
+    let refusal = dev.cli_error(&["session", "create", "idle", "--persistent-home"]);
+    assert!(refusal.contains("session p1 uses home idle"), "{refusal}");
+    run(dev, "session delete p1 --wait");
+    run(dev, "session create idle --name load --wait");
+    run(dev, &format!("agent uncordon {second}"));
+    run(dev, "session create idle --name web --persistent-home --wait");
+    assert_eq!(shell(dev, "web", "cat thesis.txt"), "work\n");
+    dev.assert_table(&["home", "list"], &["NAME", "SESSION"], &["idle", first, "web"]);
+    run(dev, "session delete load --wait");
+}
+
+/// F3, F4 and F5.
+async fn reused_names_get_nothing(dev: &mut Dev, first: &str) {
+    let (client, agent) = (dev.client(), first.parse().unwrap());
+    let second = dev.file.agents[1].id.to_string();
+    run(dev, &format!("agent cordon {second}"));
+    run(dev, "session create locked --name x");
+    session_state(&client, &"x".parse().unwrap(), SessionState::Terminated).await;
+    let refusal = dev.cli_error(&["session", "create", "idle", "--name", "x"]);
+    assert!(
+        refusal.contains("still has files of template locked"),
+        "{refusal}"
+    );
+    dev.kill_agent(0);
+    dev.agent_status(&agent, AgentStatus::Offline).await;
+    run(dev, "session delete x");
+    run(dev, &format!("agent lost {first}"));
+    run(dev, "session create idle --name x --queue");
+    dev.restart_agent(0);
+    session_state(&client, &"x".parse().unwrap(), SessionState::Running).await;
+    assert_eq!(shell(dev, "x", "ls"), "");
+    assert_eq!(run(dev, "session logs x"), "");
+
+    run(dev, &format!("agent uncordon {second}"));
+    run(dev, "session create idle --name web --wait");
+    run(dev, "session delete web x --wait");
+    run(dev, "session create idle --name p2 --persistent-home --wait");
+    assert_eq!(shell(dev, "p2", "cat thesis.txt"), "work\n");
+    run(dev, "session delete p2 --wait");
+    run(dev, "home delete idle");
+    eventually("the deletion of all homes", || async {
+        client
+            .all_homes(None, None)
+            .await
+            .unwrap()
+            .is_empty()
+            .then_some(())
+    })
+    .await;
+}
+
+/// F6.
+async fn restore_keeps_newer_files(dev: &mut Dev) {
+    let [backup, data] = ["backup", "restored"].map(|name| dev.path().join(name).display().to_string());
+    run(dev, &format!("cluster backup {backup}"));
+    run(dev, "session create idle --name late --wait");
+    shell(dev, "late", "echo late > file");
+    dev.kill_node(0);
+    let command = &dev.file.nodes[0].command;
+    let (peer, http) = (flag(command, "--peer"), flag(command, "--http"));
+    let flags = "--node-id 1 --keep-tokens --old-cluster-is-dead";
+    run(
+        dev,
+        &format!("cluster restore {backup} --data {data} --peer {peer} --http {http} {flags}"),
+    );
+    set(&mut dev.file.nodes[0].command, "--data", &data);
+    dev.restart_node(0);
+    let client = dev.client();
+    let home = eventually("the unknown home", || async {
+        client.all_homes(None, None).await.ok()?.pop()
+    })
+    .await;
+    assert_eq!(home.state.as_str(), "unknown");
+    run(dev, &format!("home assign {} --to admin --as found", home.name));
+    run(dev, "session create idle --name next --home found --wait");
+    assert_eq!(shell(dev, "next", "cat file"), "late\n");
+}
+
+/// Runs a command that must succeed, and returns its output.
+#[track_caller]
+fn run(dev: &Dev, command: &str) -> String {
+    let (code, output, errors) = dev.cli(&command.split(' ').collect::<Vec<_>>());
+    assert_eq!(code, 0, "{command}: {errors}");
+    output
+}
+
+#[track_caller]
+fn shell(dev: &Dev, session: &str, script: &str) -> String {
+    dev.cli_output(&[
+        "session",
+        "exec",
+        session,
+        "--",
+        "sh",
+        "-c",
+        &format!("cd && {script}"),
+    ])
+}
