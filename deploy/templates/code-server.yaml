@@ -8,6 +8,7 @@ spec:
   category: Development
   tags: [editor, vscode]
   icon: icons/code.svg
+  persistentHome: true
   command: [sh, -ec]
   args:
     - |

@@ -8,6 +8,7 @@ spec:
   category: Desktops
   tags: [vnc]
   icon: icons/screen.svg
+  persistentHome: true
   command: [sh, -ec]
   args:
     - |

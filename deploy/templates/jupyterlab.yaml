@@ -8,6 +8,7 @@ spec:
   category: Data
   tags: [python, notebook]
   icon: icons/flask.svg
+  persistentHome: true
   command: [sh, -ec]
   args:
     - |

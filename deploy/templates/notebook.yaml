@@ -8,6 +8,7 @@ spec:
   category: Data
   tags: [python]
   icon: icons/notebook.svg
+  persistentHome: true
   command: [sh, -ec]
   args:
     - |

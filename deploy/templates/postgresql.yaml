@@ -5,10 +5,11 @@ metadata:
   name: postgresql
 spec:
   displayName: PostgreSQL
-  description: An empty SQL database. Connect through port-forward, as the user postgres.
+  description: An SQL database. Connect through port-forward, as the user postgres.
   category: Data
   tags: [database, sql]
   icon: icons/database.svg
+  persistentHome: true
   command: [sh, -ec]
   args:
     - |

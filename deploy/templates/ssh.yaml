@@ -10,6 +10,7 @@ spec:
   category: Development
   tags: [shell, sftp]
   icon: icons/terminal.svg
+  persistentHome: true
   command: [sh, -ec]
   args:
     - |
