@@ -8,6 +8,7 @@ import { Agents } from './pages/agents';
 import { Catalogue } from './pages/catalogue';
 import { Commands } from './pages/commands';
 import { Events } from './pages/events';
+import { Homes } from './pages/homes';
 import { Leases } from './pages/leases';
 import { Login } from './pages/login';
 import { Open } from './pages/open';
@@ -39,6 +40,7 @@ const PAGES: readonly PageInfo[] = [
   { name: 'overview', title: 'Overview', page: Overview, visible: operators },
   { name: 'new', title: 'Catalogue', page: Catalogue, visible: everyone },
   { name: 'sessions', title: 'Sessions', page: Sessions, record: SessionPage, visible: everyone },
+  { name: 'homes', title: 'Homes', page: Homes, visible: everyone },
   { name: 'templates', title: 'Templates', page: Templates, record: TemplatePage, visible: operators },
   { name: 'agents', title: 'Agents', page: Agents, record: AgentPage, visible: operators },
   { name: 'commands', title: 'Commands', page: Commands, visible: operators },

@@ -9,6 +9,7 @@ export type Cluster = Schemas['Cluster'];
 export type Command = Schemas['Command'];
 export type CreateSession = Schemas['CreateSession'];
 export type Event = Schemas['Event'];
+export type Home = Schemas['Home'];
 export type Lease = Schemas['Lease'];
 export type Member = Schemas['Member'];
 export type MetricSample = Schemas['MetricSample'];

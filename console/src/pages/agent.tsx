@@ -88,9 +88,10 @@ function Drain({ agent, onClose }: { agent: Agent; onClose: () => void }) {
     <FormDialog title={`Drain ${agent.agentId}`} action="Drain agent" submit={submit} onClose={onClose}>
       <p>
         The agent has {plural(usageOf(agent).sessions, 'session')} and accepts no new ones. Sessions with the policy "replace"
-        move to other agents. The others can end by themselves; stopping them deletes their files, except for persistent homes.
+        move to other agents. The others can end by themselves. Sessions that the deadline ends keep their files; temporary
+        homes are deleted 24 hours later.
       </p>
-      <Field label="Stop the remaining sessions after" name="deadline" placeholder="never" hint="Such as 30m or 2h" />
+      <Field label="End the remaining sessions after" name="deadline" placeholder="never" hint="Such as 30m or 2h" />
     </FormDialog>
   );
 }

@@ -14,7 +14,7 @@ const PAST_REVISIONS = 1_000;
 const MAX_EVENTS = 5_000;
 const SILENCE_MS = 40_000;
 const RETRY_MS = 1_000;
-const NOUNS = ['session', 'agent', 'command', 'lease', 'template', 'user', 'token', 'provider', 'member'] as const;
+const NOUNS = ['session', 'home', 'agent', 'command', 'lease', 'template', 'user', 'token', 'provider', 'member'] as const;
 
 const COLUMNS: Column<Event>[] = [
   { title: 'Time', show: (event) => new Date(event.time).toLocaleTimeString(), by: order },

@@ -1,5 +1,6 @@
 import { expect, test } from 'vitest';
-import { bodyOf } from './new_session';
+import type { Home } from '../api/types';
+import { bodyOf, describeHome } from './new_session';
 
 test('empty fields are left out of the request', () => {
   const empty = { name: '', cpu: '', memory: '', 'variable-0': '', 'value-0': '', tags: '' };
@@ -21,4 +22,25 @@ test('only an explicit choice overrides the template', () => {
   const chosen = bodyOf('demo', { restart: 'never', onHostLost: 'replace', persistentHome: 'no' });
   expect(chosen).toMatchObject({ restart: 'never', onHostLost: 'replace', persistentHome: false });
   expect(bodyOf('demo', { onHostLost: 'exclusive' })).toEqual({ template: 'demo', resources: {}, exclusive: true });
+});
+
+test('the home is sent only if it has a name', () => {
+  expect(bodyOf('demo', { home: '' })).not.toHaveProperty('home');
+  expect(bodyOf('demo', { home: 'work' })).toMatchObject({ home: 'work' });
+});
+
+test('the form says whether a home is new, free or taken', () => {
+  const home = (more = {}) => ({ name: 'h', template: 'demo', state: 'persistent', agentId: 'a', ...more }) as Home;
+  const cases: [Home | undefined, string, boolean][] = [
+    [undefined, 'will be new', true],
+    [home(), 'on agent a', true],
+    [home({ state: 'expiring', storage: 'nfs' }), 'on storage nfs', true],
+    [home({ session: 'web' }), 'in use by session web', false],
+    [home({ template: 'ssh' }), 'belongs to template ssh', false],
+    [home({ state: 'deleting' }), 'being deleted', false],
+    [home({ state: 'unknown' }), 'assigned by an operator', false],
+  ];
+  for (const [found, text, isUsable] of cases) {
+    expect(describeHome('h', 'demo', found)).toEqual({ text: expect.stringContaining(text), isUsable });
+  }
 });

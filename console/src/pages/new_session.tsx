@@ -1,8 +1,9 @@
 // Starts a session from a template.
 import { useState } from 'preact/hooks';
 import { send } from '../api/client';
-import type { Session, Template } from '../api/types';
-import { go, to } from '../router';
+import type { Home, Session, Template } from '../api/types';
+import { go, place, to } from '../router';
+import { useHomes } from '../state/homes';
 import { isOperator, user } from '../state/login';
 import { DEFAULT_CPU, DEFAULT_MEMORY, TemplateIcon, titleOf } from '../template';
 import { quantity } from '../text';
@@ -29,23 +30,48 @@ function SessionForm({ template }: { template: Template }) {
   const { cpu, memory } = spec.defaultResources ?? {};
   const short = (amount: number) => `${Number(amount.toFixed(3))}`;
   const [variables, setVariables] = useState(1);
+  /** The page Homes links here with the name of a home. */
+  const linked = place.value.query.get('home') ?? '';
+  const [entered, setEntered] = useState<Record<string, string>>(linked ? { home: linked, persistentHome: 'yes' } : {});
+  const isKept = entered.persistentHome ? entered.persistentHome === 'yes' : Boolean(spec.persistentHome);
+  const track = (event: Event) => {
+    const { name, value } = event.target as HTMLInputElement;
+    if (['home', 'persistentHome', 'user'].includes(name)) setEntered({ ...entered, [name]: value.trim() });
+  };
   const submit = async (values: Record<string, string>) => {
     const session = await send<Session>('POST', '/sessions', bodyOf(template.name, values));
     go(to(['sessions', session.name]));
   };
   return (
-    <div class="panel form">
+    <div class="panel form" onInput={track}>
       <Form action="Start session" submit={submit}>
         <div class="columns">
           <Field label="Name" name="name" placeholder="chosen for you" hint="Lower-case letters, digits and hyphens" />
           <Field label="CPU cores" name="cpu" type="amount" placeholder={short(quantity(cpu ?? DEFAULT_CPU))} />
           <Field label="Memory in GiB" name="memory" type="amount" placeholder={short(quantity(memory ?? DEFAULT_MEMORY) / GIB)} />
         </div>
+        <div class="columns">
+          <Field
+            label="Keep the home directory"
+            name="persistentHome"
+            placeholder={`${FROM_TEMPLATE}: ${spec.persistentHome ? 'yes' : 'no'}`}
+            options={['yes', 'no']}
+            value={linked && 'yes'}
+          />
+          {isKept && <Field label="Home" name="home" value={entered.home ?? ''} placeholder={template.name} />}
+        </div>
+        <div role="status">
+          {isKept ? (
+            <HomeNote name={entered.home || template.name} template={template.name} owner={entered.user || (user.value?.username ?? '')} />
+          ) : (
+            <p class="attention warning">The session gets a temporary home. Its files are deleted with the session.</p>
+          )}
+        </div>
         <details>
           <summary>More settings</summary>
           <div class="columns">
             <Field label="Hibernate when unused for" name="idleTimeout" placeholder={spec.idleTimeout ?? 'never'} hint="Such as 30m or 2h" />
-            <Field label="Stop after" name="maxSessionDuration" placeholder="never" hint="Such as 8h" />
+            <Field label="End after" name="maxSessionDuration" placeholder="never" hint="Such as 8h" />
             <Field label="Tags" name="tags" hint="Separated by commas" />
             {spec.allowImage && <Field label="Image" name="image" placeholder={spec.baseImage ?? ''} />}
             {isOperator.value && <Field label="Owner" name="user" placeholder={user.value?.username ?? ''} />}
@@ -53,7 +79,6 @@ function SessionForm({ template }: { template: Template }) {
           <div class="columns">
             <Field label="Restart policy" name="restart" placeholder={FROM_TEMPLATE} options={['never', 'on-failure', 'always']} />
             <Field label="If its machine is lost" name="onHostLost" placeholder={FROM_TEMPLATE} options={['wait', 'replace', 'exclusive']} />
-            <Field label="Keep the home directory" name="persistentHome" placeholder={FROM_TEMPLATE} options={['yes', 'no']} />
           </div>
           {spec.allowEnv !== false && (
             <fieldset>
@@ -76,6 +101,26 @@ function SessionForm({ template }: { template: Template }) {
   );
 }
 
+function HomeNote({ name, template, owner }: { name: string; template: string; owner: string }) {
+  const homes = useHomes(owner);
+  if (!homes) return <p class="attention calm">The files are kept in home {name}.</p>;
+  const { text, isUsable } = describeHome(name, template, homes.find((home) => home.name === name));
+  return <p class={isUsable ? 'attention calm' : 'attention'}>{text}</p>;
+}
+
+/** Describes the persistent home of a new session. `home` is the owner's home with this name, if there is one. */
+export function describeHome(name: string, template: string, home: Home | undefined): { text: string; isUsable: boolean } {
+  const usable = (text: string) => ({ text: `${text} Its files are kept when you delete the session.`, isUsable: true });
+  const refused = (reason: string) => ({ text: `Home ${name} ${reason}. Enter another name for the home.`, isUsable: false });
+  if (!home) return usable(`Home ${name} will be new and empty.`);
+  if (home.state === 'deleting') return refused('is being deleted');
+  if (home.state === 'unknown') return refused('must be assigned by an operator first');
+  if (home.template !== template) return refused(`belongs to template ${home.template}`);
+  if (home.session) return refused(`is in use by session ${home.session}`);
+  const where = home.storage ? ` on storage ${home.storage}` : home.agentId ? ` on agent ${home.agentId}` : '';
+  return usable(`The session continues with home ${name}${where}.`);
+}
+
 /** Returns the body of the request. Leaves out what the user did not enter, so that the defaults apply. */
 export function bodyOf(template: string, values: Record<string, string>): Record<string, unknown> {
   const env: Record<string, string> = {};
@@ -91,7 +136,7 @@ export function bodyOf(template: string, values: Record<string, string>): Record
       ...(values.cpu && { cpu: `${Math.round(Number(values.cpu) * 1000)}m` }),
       ...(values.memory && { memory: `${Math.round(Number(values.memory) * 1024)}Mi` }),
     },
-    ...given('name', 'idleTimeout', 'maxSessionDuration', 'image', 'user', 'restart'),
+    ...given('name', 'idleTimeout', 'maxSessionDuration', 'image', 'user', 'restart', 'home'),
     ...(values.onHostLost === 'exclusive' ? { exclusive: true } : given('onHostLost')),
     ...(Object.keys(env).length && { env }),
     ...(tags.length && { tags }),

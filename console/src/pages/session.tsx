@@ -14,7 +14,7 @@ import { Terminal, preload } from '../session/terminal';
 import { sessions } from '../state/live';
 import { TemplateIcon } from '../template';
 import { capitalised } from '../text';
-import { Heading, State } from '../ui/show';
+import { Heading, State, fullTime } from '../ui/show';
 
 /** These tabs start programs or take the keyboard, so a link from another site must not open them. */
 const INTERACTIVE = ['terminal', 'files', 'desktop'];
@@ -64,6 +64,18 @@ export function SessionPage({ name }: { name: string }) {
       >
         <SessionButtons session={session} />
       </Heading>
+      {session.drainDeadline && (
+        <p class="attention warning">
+          Agent {session.agentId} is being drained. This session ends or moves at <strong>{fullTime(session.drainDeadline)}</strong>.
+          Its files are kept.
+        </p>
+      )}
+      {session.filesKeptUntil && !isGuest(session) && (
+        <p class="attention warning">
+          The files of this session are kept until <strong>{fullTime(session.filesKeptUntil)}</strong>. Restart continues with
+          them; Delete removes them now.
+        </p>
+      )}
       <nav class="tabs" aria-label="Parts of the session">
         {Object.keys(tabs).map((id) => (
           <a href={to(['sessions', name, id])} aria-current={id === tab ? 'page' : undefined}>{capitalised(id)}</a>

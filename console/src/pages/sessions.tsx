@@ -4,13 +4,13 @@ import type { Session } from '../api/types';
 import { place, to } from '../router';
 import { SessionButtons, hasEnded } from '../session/actions';
 import { BulkActions } from '../session/bulk';
-import { rankOf, reasonOf, stateOf } from '../session/status';
+import { drainedOf, rankOf, reasonOf, stateOf } from '../session/status';
 import { sessions } from '../state/live';
 import { isOperator } from '../state/login';
 import { TemplateIcon } from '../template';
 import { plural } from '../text';
 import { Choice, Search, matchesSearch } from '../ui/filters';
-import { Ago, Heading, State } from '../ui/show';
+import { Ago, Heading, State, TimeLeft, fullTime } from '../ui/show';
 import { Table, type Column } from '../ui/table';
 
 export const SESSION_STATES = [
@@ -32,12 +32,15 @@ const COLUMNS: Column<Session>[] = [
   { title: 'State', show: (session) => <StateAndReason session={session} />, by: rankOf, class: 'status' },
   { title: 'User', show: (session) => session.user, by: (session) => session.user, class: 'wide operator' },
   { title: 'Template', show: (session) => session.template, by: (session) => session.template, class: 'wide template' },
+  { title: 'Home', show: homeOf, by: (session) => session.home ?? session.filesKeptUntil ?? '', class: 'wide home' },
   { title: 'Agent', show: (session) => session.agentId ?? '–', by: (session) => session.agentId ?? '', class: 'wide operator' },
   { title: 'Created', show: (session) => <Ago time={session.createdAt} />, by: (session) => session.createdAt, class: 'wide age' },
   { title: 'Actions', show: (session) => <SessionButtons session={session} inRow />, class: 'buttons' },
 ];
 /** The column of the state, after those of the selection and the name. */
 const RUNNING_FIRST = { column: 2, descending: false };
+/** Drained sessions that the warning lists by name. */
+const NAMED = 5;
 
 export function Sessions() {
   const { query } = place.value;
@@ -70,6 +73,7 @@ export function Sessions() {
         <Choice label="State" name="state" all="Not ended" options={['all', 'ended', ...SESSION_STATES]} />
         <a class="button primary" href={to(['new'])}>New session</a>
       </Heading>
+      <Drains sessions={drainedOf(shown)} />
       <SessionTable sessions={shown} empty={sessions.complete.value ? empty : 'Loading'} />
     </>
   );
@@ -112,6 +116,26 @@ export function SessionTable(props: { sessions: readonly Session[]; empty: strin
       {selected.length > 0 && <BulkActions sessions={selected} select={select} />}
     </>
   );
+}
+
+function Drains({ sessions }: { sessions: readonly Session[] }) {
+  if (sessions.length === 0) return null;
+  return (
+    <div class="attention warning">
+      A drain will end or move {plural(sessions.length, 'session')}. Files are kept.
+      <ul>
+        {sessions.slice(0, NAMED).map(({ name, drainDeadline }) => (
+          <li key={name}>Session <a href={to(['sessions', name])}>{name}</a> at <strong>{fullTime(drainDeadline!)}</strong></li>
+        ))}
+        {sessions.length > NAMED && <li>{sessions.length - NAMED} more</li>}
+      </ul>
+    </div>
+  );
+}
+
+function homeOf(session: Session) {
+  if (session.filesKeptUntil) return <strong><TimeLeft time={session.filesKeptUntil} /></strong>;
+  return session.home ?? <span class="muted">{hasEnded(session) ? '–' : 'temporary'}</span>;
 }
 
 function hasState(session: Session, state: string): boolean {

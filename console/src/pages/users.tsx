@@ -63,7 +63,7 @@ export function Users() {
 }
 
 async function remove(user: User): Promise<void> {
-  const text = `User ${user.username} is deleted, with all tokens. ${plural(user.used.sessions, 'session')} will be stopped.`;
+  const text = `User ${user.username} is deleted, with all tokens. ${plural(user.used.sessions, 'session')} will be ended. Homes are kept for 30 days.`;
   if (await ask('Delete this user?', text, 'Delete user')) await attempt(() => send('DELETE', `/users/${user.username}`));
 }
 

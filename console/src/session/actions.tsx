@@ -10,19 +10,18 @@ import { stateOf } from './status';
 export type Port = NonNullable<Template['manifest']['spec']['ports']>[number];
 
 const FINAL: readonly string[] = ['terminated', 'failed', 'lost'];
-const RESTARTABLE: readonly string[] = ['running', 'hibernated', 'restarting', 'failed', 'lost'];
+const RESTARTABLE: readonly string[] = ['running', 'hibernated', 'restarting'];
 
 export function hasEnded(session: Session): boolean {
   return FINAL.includes(session.state);
 }
 
 export function canRestart(session: Session): boolean {
-  return RESTARTABLE.includes(session.state) || Boolean(session.filesKeptUntil);
+  return hasEnded(session) ? !session.deleted : RESTARTABLE.includes(session.state);
 }
 
-/** Returns whether the session has a program to end or files to delete. */
-export function canStop(session: Session): boolean {
-  return hasEnded(session) ? Boolean(session.filesKeptUntil) : session.state !== 'terminating';
+export function canDelete(session: Session): boolean {
+  return hasEnded(session) ? !session.deleted : session.state !== 'terminating';
 }
 
 /** Returns whether the user may only open the pages of the session. */
@@ -95,17 +94,24 @@ export async function restart(session: Session): Promise<void> {
   }
 }
 
-export async function stop(session: Session): Promise<void> {
-  if (await ask('Stop this session?', stopText(session), 'Stop session')) {
+async function restartEmpty(session: Session): Promise<void> {
+  const text = `Session ${session.name} starts again without its files. Its old home stays on the page Homes, which shows for how long.`;
+  if (await ask('Restart with an empty home?', text, 'Restart session')) {
+    await attempt(() => send('POST', path(session, 'restart'), { emptyHome: true }));
+  }
+}
+
+async function remove(session: Session): Promise<void> {
+  if (await ask('Delete this session?', deleteText(session), 'Delete session')) {
     await attempt(() => send('DELETE', path(session)));
   }
 }
 
-export function stopText(session: Session): string {
+export function deleteText(session: Session): string {
   const effect = hasEnded(session)
-    ? `Session ${session.name} has already ended.`
+    ? `Session ${session.name} cannot be restarted afterwards.`
     : `This ends the program of session ${session.name} for good.`;
-  return `${effect} ${session.persistentHome ? 'Its home directory is kept.' : 'Its files are deleted.'}`;
+  return `${effect} ${session.home ? `Its persistent home ${session.home} is kept.` : 'Its temporary home is deleted, with all files.'}`;
 }
 
 /** The buttons that the state of the session allows. A table row has room for Restart only if the session has ended. */
@@ -134,8 +140,11 @@ export function SessionButtons({ session, inRow }: { session: Session; inRow?: b
       {canRestart(session) && (!inRow || hasEnded(session)) && (
         <button type="button" onClick={() => restart(session)} aria-label={`Restart ${session.name}`}>Restart</button>
       )}
-      {canStop(session) && (
-        <button type="button" onClick={() => stop(session)} aria-label={`Stop ${session.name}`}>Stop</button>
+      {canRestart(session) && !inRow && hasEnded(session) && (
+        <button type="button" class="quiet" onClick={() => restartEmpty(session)}>Restart with an empty home</button>
+      )}
+      {canDelete(session) && (
+        <button type="button" onClick={() => remove(session)} aria-label={`Delete ${session.name}`}>Delete</button>
       )}
     </>
   );

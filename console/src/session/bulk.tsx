@@ -4,7 +4,7 @@ import { send } from '../api/client';
 import type { Session } from '../api/types';
 import { plural } from '../text';
 import { ask, tell } from '../ui/dialog';
-import { canRestart, canStop } from './actions';
+import { canDelete, canRestart } from './actions';
 import { stateOf } from './status';
 
 /** Requests at the same time. Browsers open six connections to a node, and the event stream needs one. */
@@ -25,7 +25,7 @@ const ACTIONS: Action[] = [
   { name: 'Hibernate', method: 'PUT', path: '/hibernate', applies: (session) => stateOf(session) === 'running' },
   { name: 'Wake', method: 'PUT', path: '/wake', applies: (session) => session.state === 'hibernated' },
   { name: 'Restart', method: 'POST', path: '/restart', applies: canRestart, effect: 'Addresses and home directories are kept.' },
-  { name: 'Stop', method: 'DELETE', path: '', applies: canStop, effect: 'Programs end, and files are deleted unless the home directory is kept.' },
+  { name: 'Delete', method: 'DELETE', path: '', applies: canDelete, effect: 'Temporary homes are deleted, with all files. Persistent homes are kept.' },
 ];
 
 /** Each button applies to those of the sessions whose state allows it. Sessions for which it fails stay selected. */

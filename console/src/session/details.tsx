@@ -32,12 +32,6 @@ export function Details({ session, more }: { session: Session; more: Session | n
   const environment = Object.entries(more?.program?.env ?? {});
   return (
     <>
-      {session.filesKeptUntil && !session.persistentHome && isOwner && (
-        <p class="attention warning">
-          The files of this session are kept until {new Date(session.filesKeptUntil).toLocaleString()}. Restart continues with
-          them; Stop deletes them now.
-        </p>
-      )}
       {more?.lastOutput && (
         <Panel title="Last output">
           <pre class="output" tabIndex={0}>{more.lastOutput}</pre>
@@ -141,9 +135,9 @@ function About({ session, more }: { session: Session; more: Session | null }) {
           ['Last exit', exitText(session.exit)],
           ['Isolation', ISOLATION[more?.isolation ?? '']],
           ['Agent', agent && (isOperator.value ? <a href={to(['agents', agent])}>{agent}</a> : agent)],
-          ['Home directory', session.persistentHome ? 'kept' : 'deleted on stop'],
+          ['Home', session.home ? <Home session={session} name={session.home} /> : 'temporary, deleted with the session'],
           ['Hibernates', session.idleTimeout ? `when unused for ${session.idleTimeout}` : 'on request'],
-          ['Stops after', session.maxSessionDuration ?? 'never'],
+          ['Ends after', session.maxSessionDuration ?? 'never'],
           ['Restarts', `${session.restarts ?? 0} (policy: ${session.restart})`],
           ['If its machine is lost', session.exclusive ? 'replace, and never run twice (exclusive)' : session.onHostLost],
           ['Image', more?.program?.image],
@@ -152,6 +146,10 @@ function About({ session, more }: { session: Session; more: Session | null }) {
       />
     </Panel>
   );
+}
+
+function Home({ session, name }: { session: Session; name: string }) {
+  return <>{isGuest(session) ? name : <a href={to(['homes'], { q: name })}>{name}</a>} (persistent)</>;
 }
 
 function Timeline({ session }: { session: Session }) {

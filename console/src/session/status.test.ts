@@ -1,10 +1,9 @@
 import { expect, test } from 'vitest';
 import type { Session } from '../api/types';
-import { canRestart, canStop, stopText } from './actions';
-import { exitText, reasonOf, stateOf } from './status';
+import { canDelete, canRestart, deleteText } from './actions';
+import { drainedOf, exitText, reasonOf, stateOf } from './status';
 
 const session = (state: string, more = {}) => ({ name: 's', state, agentId: 'a', reason: '', ...more }) as Session;
-const KEPT = { filesKeptUntil: '2026-01-01T00:00:00Z' };
 
 test('the status of the agent overrides that in the session', () => {
   const [offline, online] = [new Map([['a', true]]), new Map([['a', false]])];
@@ -16,16 +15,24 @@ test('the status of the agent overrides that in the session', () => {
   expect([stateOf(marked, online), reasonOf(marked, online)]).toEqual(['running', '']);
 });
 
-test('a terminated session offers actions only with files', () => {
-  expect([canRestart(session('terminated')), canStop(session('terminated'))]).toEqual([false, false]);
-  expect([canRestart(session('terminated', KEPT)), canStop(session('terminated', KEPT))]).toEqual([true, true]);
-  expect([canRestart(session('lost')), canRestart(session('starting'))]).toEqual([true, false]);
+test('an ended session offers actions until it is deleted', () => {
+  for (const state of ['terminated', 'failed', 'lost']) {
+    for (const deleted of [false, true]) {
+      expect([canRestart(session(state, { deleted })), canDelete(session(state, { deleted }))]).toEqual([!deleted, !deleted]);
+    }
+  }
+  expect([canRestart(session('starting')), canDelete(session('terminating'))]).toEqual([false, false]);
 });
 
-test('every stop says what happens to the files', () => {
-  expect(stopText(session('running'))).toContain('files are deleted');
-  expect(stopText(session('failed', KEPT))).toContain('files are deleted');
-  expect(stopText(session('running', { persistentHome: true }))).toContain('home directory is kept');
+test('every deletion says what happens to the files', () => {
+  expect(deleteText(session('running'))).toContain('temporary home is deleted');
+  expect(deleteText(session('failed'))).toContain('temporary home is deleted');
+  expect(deleteText(session('running', { home: 'work' }))).toContain('home work is kept');
+});
+
+test('the earliest deadline of a drain comes first', () => {
+  const [late, early] = ['02', '01'].map((day) => session('running', { drainDeadline: `2026-01-${day}T00:00:00Z` }));
+  expect(drainedOf([late!, session('running'), early!])).toEqual([early, late]);
 });
 
 test('an exit names its cause', () => {

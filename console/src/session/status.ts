@@ -26,6 +26,11 @@ export function rankOf(session: Session): number {
   return group * 2 ** 48 - Date.parse(session.createdAt);
 }
 
+/** Returns the sessions that a drain will end or move, the earliest first. */
+export function drainedOf(sessions: readonly Session[]): Session[] {
+  return sessions.filter((session) => session.drainDeadline).sort((a, b) => Date.parse(a.drainDeadline!) - Date.parse(b.drainDeadline!));
+}
+
 export function exitText(exit: Session['exit']): string {
   if (!exit) return '';
   if (exit.unhealthy) return 'failed its health check';

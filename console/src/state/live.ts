@@ -24,6 +24,8 @@ export const tokens = new Collection<ApiToken>((token) => token.id);
 /** Changes with every event of a lease or member. Their lists are read again then. */
 export const leaseChanges = signal(0);
 export const memberChanges = signal(0);
+/** Changes whenever the list of homes may be stale. */
+export const homeChanges = signal(0);
 
 interface Source {
   collection: Collection<any>;
@@ -97,6 +99,8 @@ async function stream(signal: AbortSignal): Promise<void> {
     // The lists are at least as new as this revision, so the events after it complete them.
     position = `${lastSeen()}.${END_OF_REVISION}`;
     for (const source of Object.values(sources)) if (source.needed) void load(source, signal);
+    // This may run inside an effect, which must not subscribe to what it changes.
+    homeChanges.value = homeChanges.peek() + 1;
   }
   const headers = { 'last-event-id': position };
   const response = await request(stale('/events'), { headers, signal });
@@ -115,6 +119,7 @@ function apply(event: Event): void {
   const [noun = ''] = event.kind.split('.');
   if (noun === 'lease') leaseChanges.value++;
   if (noun === 'member' || noun === 'cluster') memberChanges.value++;
+  if (noun === 'home' || (noun === 'session' && (event.record as Session | null)?.home)) homeChanges.value++;
   const source = sources[noun];
   const record = noun === 'session' && event.record ? withPorts(event.record as Session) : (event.record as object | null);
   if (source?.needed) source.collection.change(event.subject, record, event.revision);

@@ -10,7 +10,7 @@ interface Question {
   title: string;
   /** What the action will do. */
   text: string;
-  /** Text of the button, such as `Stop session`. */
+  /** Text of the button, such as `Delete session`. */
   action: string;
   answer: (yes: boolean) => void;
 }

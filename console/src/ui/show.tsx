@@ -13,6 +13,7 @@ const TONES: Record<string, string> = {
   running: 'good', online: 'good', eligible: 'good', completed: 'good', leader: 'good', follower: 'good',
   pending: 'busy', starting: 'busy', hibernating: 'busy', waking: 'busy', terminating: 'busy', draining: 'busy',
   sent: 'busy', acknowledged: 'busy', learner: 'busy', candidate: 'busy', cordoned: 'busy', restarting: 'busy',
+  persistent: 'good', expiring: 'busy', deleting: 'ended',
   hibernated: 'asleep', terminated: 'ended',
   failed: 'bad', lost: 'bad', offline: 'bad', expired: 'bad', unreachable: 'bad', unknown: 'bad',
 };
@@ -60,6 +61,14 @@ export function Ago({ time }: { time: string | null | undefined }) {
   if (!time) return <span class="muted">–</span>;
   const date = new Date(time);
   return <time dateTime={time} title={FULL_TIME.format(date)}>{duration(now.value - date.getTime())} ago</time>;
+}
+
+export function TimeLeft({ time }: { time: string }) {
+  return <time dateTime={time} title={`until ${fullTime(time)}`}>{duration(Date.parse(time) - now.value)} left</time>;
+}
+
+export function fullTime(time: string): string {
+  return FULL_TIME.format(new Date(time));
 }
 
 /** A bar with a text such as `3 of 8`. */

@@ -85,6 +85,7 @@ await test('everyday', async (page) => {
   await page.getByLabel('CPU cores').fill('0.25');
   await page.getByLabel('Memory in GiB').fill('0.5');
   assert.equal(await page.getByText(/^(Environment variables|Image)$/).count(), 0);
+  await page.getByText('Its files are deleted with the session.').waitFor();
   await button('Start session').click();
   await page.getByText('regent session port-forward books 5432').waitFor();
   await page.locator('.chart', { hasText: 'Memory' }).getByText(/^[1-9][\d.]* MiB of 512 MiB$/).waitFor();
@@ -97,7 +98,9 @@ await test('everyday', async (page) => {
   await checkAccess(page);
 
   // A shell survives other tabs and the button Back.
-  for (const name of ['web', 'spare']) await must('POST', '/sessions?wait=60s', { template: 'demo', name }, tokens.alice);
+  for (const session of [{ name: 'web', persistentHome: false }, { name: 'spare', home: 'drafts' }]) {
+    await must('POST', '/sessions?wait=60s', { template: 'demo', ...session }, tokens.alice);
+  }
   await visit(page, 'Sessions');
   await page.getByRole('link', { name: 'web', exact: true }).click();
   await page.getByRole('region', { name: 'Ports' }).getByText(/^http:\/\/web\.localhost/).waitFor();
@@ -136,6 +139,18 @@ await test('everyday', async (page) => {
   await button('Remove user bob').waitFor({ state: 'detached' });
   assert.notEqual(await asBob(), 200);
 
+  // The form knows the homes of the user.
+  await visit(page, 'Catalogue');
+  await cards.filter({ hasText: /^Demo/ }).click();
+  await page.getByLabel('Keep the home directory').selectOption('yes');
+  await page.getByText('Home demo will be new').waitFor();
+  await page.getByLabel('Home', { exact: true }).fill('drafts');
+  await page.getByText('Home drafts is in use by session spare').waitFor();
+  await checkAccess(page);
+  await visit(page, 'Homes');
+  await row('drafts').getByRole('link', { name: 'spare' }).click();
+  await fact(/^Home/).getByRole('link', { name: 'drafts' }).waitFor();
+
   // Bulk actions, on a phone. Running sessions come first, and ended ones are hidden.
   await page.setViewportSize({ width: 360, height: 740 });
   await checkWidth(page);
@@ -143,20 +158,30 @@ await test('everyday', async (page) => {
   const names = () => page.locator('td.name').allInnerTexts();
   await page.getByLabel('Select spare').check();
   await button('Hibernate').click();
-  await row('spare').getByText('Hibernated').waitFor();
+  await row('spare').getByText('Hibernated', { exact: true }).waitFor();
   assert.deepEqual(await names(), ['web', 'books', 'spare']);
   await button('Connect to books').waitFor();
   await page.getByLabel('Select all').check();
   await page.getByLabel('Select web').uncheck();
   await checkAccess(page);
   await checkWidth(page);
-  await button('Stop').click();
-  await button('Stop 2 sessions').click();
+  await button('Delete').click();
+  await button('Delete 2 sessions').click();
   const ended = page.getByRole('link', { name: 'Show 2 ended' });
   await ended.waitFor();
   assert.deepEqual(await names(), ['web']);
   await ended.click();
   await row('books').getByText('Terminated').waitFor();
+
+  // A persistent home outlives its session, until its owner deletes it.
+  await visit(page, 'Homes');
+  await button('Delete drafts').waitFor();
+  await checkAccess(page);
+  await checkWidth(page);
+  await button('Delete drafts').click();
+  await page.getByRole('dialog').getByText('lost for good').waitFor();
+  await button('Delete home').click();
+  await page.getByText('There are no homes yet.').waitFor();
 
   // A guest can only open the session.
   await must('POST', '/sessions/web/share', { user: 'bob' });
@@ -164,7 +189,7 @@ await test('everyday', async (page) => {
   await heading(page, 'Catalogue').waitFor();
   await page.goto(`${home}sessions/web`);
   await button('Open web').waitFor();
-  assert.deepEqual([await tab(/./).allInnerTexts(), await button('Stop web').count()], [['Details'], 0]);
+  assert.deepEqual([await tab(/./).allInnerTexts(), await button('Delete web').count()], [['Details'], 0]);
 
   await logIn(dev.admin_token);
   await visit(page, 'Templates');

@@ -18,6 +18,7 @@ await inParallel(SESSIONS, (n) =>
   // No agent has this region, so the sessions wait.
   must('POST', '/sessions', {
     template: 'demo', user: `user-${n % USERS}`, placement: { region: 'none' }, whenFull: 'queue', tags: [`n${n}n`],
+    persistentHome: false,
   }),
 );
 console.log(`created ${AGENTS} agents and ${SESSIONS} sessions in ${Date.now() - began} ms`);

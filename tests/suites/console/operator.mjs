@@ -30,7 +30,9 @@ const SMALL = { cpu: '250m', memory: '512Mi' };
 const LOAD = 'export PGHOST=127.0.0.1 PGPORT=$PORT PGUSER=postgres; pgbench -iq && exec pgbench -S -R 300 -c 4 -T 60';
 const PHONE = { width: 390, height: 800 };
 const LAPTOP = { width: 1280, height: 800 };
-const PAGES = ['Overview', 'Catalogue', 'Sessions', 'Templates', 'Agents', 'Commands', 'Leases', 'Events', 'Users', 'Account'];
+const PAGES = [
+  'Overview', 'Catalogue', 'Sessions', 'Homes', 'Templates', 'Agents', 'Commands', 'Leases', 'Events', 'Users', 'Account',
+];
 
 const printing = (name, text) => ({
   metadata: { name },
@@ -121,7 +123,7 @@ await test('operator', async (page) => {
   // Screenshots of the documentation.
   await must('DELETE', '/templates/report');
   await must('PUT', `/sessions/${added.name}/hibernate`);
-  await row.getByText('Hibernated').waitFor();
+  await row.getByText('Hibernated', { exact: true }).waitFor();
   await page.getByRole('button', { name: 'Connect to orders' }).waitFor();
   await shot('sessions');
   // A template with VNC opens in the page.

@@ -68,7 +68,7 @@ await test('user', async (page, context) => {
 
   // Operators' pages: neither the console nor the API shows them.
   const pages = page.getByRole('navigation', { name: 'Pages' }).getByRole('link');
-  assert.deepEqual(await pages.allInnerTexts(), ['Catalogue', 'Sessions', 'Account']);
+  assert.deepEqual(await pages.allInnerTexts(), ['Catalogue', 'Sessions', 'Homes', 'Account']);
   const session = page.url().split('/').at(-2);
   await page.goto(`${dev.nodes[0].http}/console/agents`);
   await heading(page, 'Page not found').waitFor();
@@ -95,10 +95,10 @@ await test('user', async (page, context) => {
   await page.keyboard.type('echo $((6*7))c\n');
   await terminal.getByText('42c', { exact: true }).waitFor();
 
-  await page.getByRole('button', { name: /^Stop/ }).click();
-  const question = page.getByRole('dialog', { name: 'Stop this session?' });
+  await page.getByRole('button', { name: `Delete ${session}` }).click();
+  const question = page.getByRole('dialog', { name: 'Delete this session?' });
   await question.getByText(session).waitFor();
-  await question.getByRole('button', { name: 'Stop session' }).click();
+  await question.getByRole('button', { name: 'Delete session' }).click();
   await state('Terminated').waitFor();
 });
 

@@ -1,0 +1,99 @@
+// Homes that outlive their sessions: those of the user, or all for operators.
+import { useState } from 'preact/hooks';
+import { send } from '../api/client';
+import type { Home } from '../api/types';
+import { go, to } from '../router';
+import { useHomes } from '../state/homes';
+import { isOperator, user } from '../state/login';
+import { findTemplate } from '../template';
+import { plural } from '../text';
+import { Field, FormDialog, ask, attempt } from '../ui/dialog';
+import { Search, matchesSearch } from '../ui/filters';
+import { Heading, State, TimeLeft } from '../ui/show';
+import { Table, type Column } from '../ui/table';
+
+const EMPTY = (
+  <p>
+    There are no homes yet. A persistent home keeps your files from one session to the next. To get one, start a session from
+    the <a href={to(['new'])}>catalogue</a> and keep its home directory.
+  </p>
+);
+
+export function Homes() {
+  const all = useHomes();
+  const [assigning, setAssigning] = useState<Home | null>(null);
+  const columns: Column<Home>[] = [
+    { title: 'Name', show: (home) => <span title={home.name}>{home.name}</span>, by: (home) => home.name },
+    { title: 'State', show: (home) => <State value={home.state} />, by: (home) => home.state, class: 'kind' },
+    { title: 'Kept', show: (home) => (home.keptUntil ? <TimeLeft time={home.keptUntil} /> : '–'), by: (home) => home.keptUntil ?? '', class: 'wide age' },
+    { title: 'Owner', show: (home) => home.user, by: (home) => home.user ?? '', class: isOperator.value ? 'wide' : 'hidden' },
+    { title: 'Template', show: (home) => home.template, by: (home) => home.template ?? '', class: 'wide' },
+    { title: 'Stored on', show: (home) => home.storage ?? home.agentId ?? '–', by: (home) => home.storage ?? home.agentId ?? '', class: 'wide' },
+    {
+      title: 'Session',
+      show: ({ session }) => (session ? <a href={to(['sessions', session])}>{session}</a> : '–'),
+      by: (home) => home.session ?? '',
+      class: 'wide',
+    },
+    { title: 'Actions', show: (home) => <HomeButtons home={home} assign={() => setAssigning(home)} />, class: 'buttons homes' },
+  ];
+  const shown = (all ?? []).filter((home) =>
+    matchesSearch(home.name, home.state, home.user, home.template, home.agentId, home.storage, home.session),
+  );
+  return (
+    <>
+      <Heading title="Homes" note={plural(shown.length, 'home')}>
+        <Search label="Search homes" />
+      </Heading>
+      {shown.some((home) => home.state === 'expiring') && (
+        <p class="attention warning">Expiring homes are deleted when their time is up. To keep one, its owner starts a session with it.</p>
+      )}
+      <Table
+        label="Homes"
+        records={shown}
+        columns={columns}
+        keyOf={(home) => String(home.id)}
+        empty={!all ? 'Loading' : all.length ? 'No home matches.' : EMPTY}
+      />
+      {assigning && <Assign home={assigning} onClose={() => setAssigning(null)} />}
+    </>
+  );
+}
+
+function HomeButtons({ home, assign }: { home: Home; assign: () => void }) {
+  if (home.session || home.state === 'deleting') return null;
+  const template = home.user === user.value?.username && home.state !== 'unknown' && findTemplate(home.template ?? '');
+  return (
+    <>
+      {template && (
+        <button type="button" onClick={() => go(to(['new'], { template: template.name, home: home.name }))} aria-label={`Use ${home.name}`}>
+          Use
+        </button>
+      )}
+      {isOperator.value && home.state !== 'persistent' && (
+        <button type="button" onClick={assign} aria-label={`Assign ${home.name}`}>Assign</button>
+      )}
+      <button type="button" onClick={() => remove(home)} aria-label={`Delete ${home.name}`}>Delete</button>
+    </>
+  );
+}
+
+async function remove(home: Home): Promise<void> {
+  const text = `All files in home ${home.name}${home.user ? ` of ${home.user}` : ''} are lost for good.`;
+  if (await ask('Delete this home?', text, 'Delete home')) await attempt(() => send('DELETE', path(home)));
+}
+
+function Assign({ home, onClose }: { home: Home; onClose: () => void }) {
+  const submit = ({ user, name }: Record<string, string>) => send('POST', path(home, '/assign'), { user, ...(name && { name }) });
+  return (
+    <FormDialog title={`Assign ${home.name}`} action="Assign home" submit={submit} onClose={onClose}>
+      <p>The home becomes a persistent home of this user, who can then read its files.</p>
+      <Field label="User" name="user" value={home.user ?? ''} required />
+      <Field label="New name" name="name" hint="Optional. Lower-case letters, digits, dots, underscores and hyphens" />
+    </FormDialog>
+  );
+}
+
+function path(home: Home, action = ''): string {
+  return `/homes/${encodeURIComponent(home.name)}${action}${home.user ? `?user=${encodeURIComponent(home.user)}` : ''}`;
+}
