@@ -34,7 +34,7 @@ def regent_round(network):
     for _ in range(EXECS_PER_ROUND):
         with timed("exec of true", "Regent"):
             assert session.exec(["true"]).exit_code == 0
-    session.stop()
+    session.delete()
     session.wait("terminated")
 
 

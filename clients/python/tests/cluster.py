@@ -104,7 +104,7 @@ def start_cluster() -> Iterator[Cluster]:
             # Sessions outlive their agent.
             for session in client.sessions.list():
                 if session.state not in FINAL_STATES:
-                    session.stop()
+                    session.delete()
             until(lambda: all(session.state in FINAL_STATES for session in client.sessions.list()))
 
 

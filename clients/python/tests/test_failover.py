@@ -123,7 +123,7 @@ async def test_new_states_fields_and_codes_are_tolerated(newer_cluster: str) -> 
             await client.request("GET", path)
 
 
-async def test_failed_wait_stops_the_session_and_stalled_copies_end(
+async def test_failed_wait_deletes_the_session_and_stalled_copies_end(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_sessions, "COPY_SILENCE_TIMEOUT", 0.1)

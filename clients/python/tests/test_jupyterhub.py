@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import re
 import socket
 import sys
 import urllib.request
@@ -14,6 +15,7 @@ import pytest
 from cluster import PATH, PATIENCE, Cluster, examples, running, until
 
 from regent_client import Client
+from regent_client.jupyterhub import _home_of_named_server
 
 # An address of this machine that sandboxes reach, which excludes loopback. The suite `python` adds one.
 ADDRESS = os.environ.get("REGENT_TEST_ADDRESS")
@@ -33,6 +35,13 @@ c.JupyterHub.load_roles = [
     {{"name": "test", "services": ["test"], "scopes": ["admin:users", "admin:servers", "access:servers"]}}
 ]
 """
+
+
+def test_named_servers_have_distinct_valid_homes() -> None:
+    servers = ["a b", "a-b", "A-b", "ü", "x" * 99, "x" * 100]
+    homes = {_home_of_named_server("jupyterhub", server) for server in servers}
+    assert len(homes) == len(servers)
+    assert all(re.fullmatch("jupyterhub-[a-z0-9-]{8,52}", home) for home in homes)
 
 
 @pytest.mark.skipif(not ADDRESS, reason="REGENT_TEST_ADDRESS is not set")

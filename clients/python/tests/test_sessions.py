@@ -23,7 +23,7 @@ while True:
 """
 
 
-@pytest.mark.parametrize("name", ["Client", "Connection", "Leadership", "Process", "Session", "Sessions"])
+@pytest.mark.parametrize("name", ["Client", "Connection", "Homes", "Leadership", "Process", "Session", "Sessions"])
 def test_blocking_class_has_the_methods_of_the_asyncio_one(name: str) -> None:
     blocking, other = getattr(regent_client, name), getattr(regent_client, f"Async{name}")
     for member, value in vars(other).items():
@@ -161,6 +161,52 @@ def test_life_cycle(client: Client) -> None:
         session.exec(["true"])
     with pytest.raises(errors.SessionEnded):
         session.wait()
+
+
+def test_session_is_not_mistaken_for_a_later_one(client: Client) -> None:
+    with client.sessions.create("workspace", name="reused") as first:
+        pass
+    first.wait("terminated")
+    with client.sessions.create("workspace", name="reused") as second:
+        assert second.id != first.id
+        for call in (first.wait, first.logs, first.restart, lambda: list(first.follow_logs())):
+            with pytest.raises(errors.NotFound, match="later session"):
+                call()
+        first.delete()
+        second.refresh()
+        assert second.state == "running"
+    second.wait("terminated")
+    # A session that is deleted in the queue has never run, whatever earlier sessions with its name did.
+    third = client.sessions.create(
+        "workspace", name="reused", wait=False, placement={"region": "moon"}, when_full="queue"
+    )
+    third.delete()
+    with pytest.raises(errors.SessionEnded):
+        third.wait()
+
+
+def test_persistent_home_outlives_its_sessions(client: Client) -> None:
+    with client.sessions.create("workspace", home="notes") as first:
+        first.write_file("f", b"kept")
+        assert (first.home, client.homes.get("notes")["session"]) == ("notes", first.name)
+        with pytest.raises(errors.HomeInUse):
+            client.sessions.create("workspace", home="notes")
+        with pytest.raises(errors.HomeInUse):
+            client.homes.delete("notes")
+    first.wait("terminated")
+    with client.sessions.create("workspace", home="notes") as second:
+        assert second.read_file("f") == b"kept"
+    second.wait("terminated")
+    assert client.homes.delete("notes")["state"] == "deleting"
+    until(lambda: all(home["name"] != "notes" for home in client.homes.list()))
+
+
+def test_restart_can_empty_the_home(client: Client) -> None:
+    with client.sessions.create("workspace") as session:
+        session.write_file("f", b"")
+        session.restart(empty_home=True)
+        session.wait()
+        assert session.exec(["test", "-e", "f"]).exit_code == 1
 
 
 def test_failed_program_explains_itself(client: Client) -> None:

@@ -1,9 +1,10 @@
 """Client of Regent: leader election, and sessions with their programs, files, logs and ports."""
 
 from . import errors
-from ._blocking import Client, Connection, Leadership, Process, Session, Sessions
+from ._blocking import Client, Connection, Homes, Leadership, Process, Session, Sessions
 from ._client import AsyncClient
 from ._events import Event
+from ._homes import AsyncHomes
 from ._leadership import AsyncLeadership
 from ._ports import AsyncConnection
 from ._process import AsyncProcess, ExecResult, Output
@@ -14,6 +15,7 @@ __all__ = [
     "ApiError",
     "AsyncClient",
     "AsyncConnection",
+    "AsyncHomes",
     "AsyncLeadership",
     "AsyncProcess",
     "AsyncSession",
@@ -22,6 +24,7 @@ __all__ = [
     "Connection",
     "Event",
     "ExecResult",
+    "Homes",
     "Leadership",
     "Output",
     "Process",

@@ -17,6 +17,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 from ._client import AsyncClient
 from ._config import StrPath
 from ._events import Event
+from ._homes import AsyncHomes
 from ._leadership import AsyncLeadership
 from ._ports import AsyncConnection
 from ._process import AsyncProcess, Output
@@ -24,7 +25,7 @@ from ._sessions import AsyncSession, AsyncSessions
 from ._transport import close_all_pools
 from .errors import ApiError
 
-# Time at the exit of the interpreter for interrupted calls to stop their sessions.
+# Time at the exit of the interpreter for interrupted calls to delete their sessions.
 EXIT_TIMEOUT = 5.0
 
 A = TypeVar("A")
@@ -154,11 +155,19 @@ class Connection(_Wrapper[AsyncConnection]):
 
 
 class Session(_Wrapper[AsyncSession]):
-    """A session. `record` is its JSON as last read. As a context manager, it stops the session at the end."""
+    """A session. `record` is its JSON as last read. As a context manager, it deletes the session at the end."""
 
     @property
     def name(self) -> str:
         return self._inner.name
+
+    @property
+    def id(self) -> int:
+        return self._inner.id
+
+    @property
+    def home(self) -> str | None:
+        return self._inner.home
 
     @property
     def state(self) -> str:
@@ -175,10 +184,11 @@ class Session(_Wrapper[AsyncSession]):
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.stop()
+        self.delete()
 
     refresh = _call(AsyncSession.refresh)
     wait = _call(AsyncSession.wait)
+    delete = _call(AsyncSession.delete)
     stop = _call(AsyncSession.stop)
     hibernate = _call(AsyncSession.hibernate)
     wake = _call(AsyncSession.wake)
@@ -213,6 +223,12 @@ class Sessions(_Wrapper[AsyncSessions]):
     list = _converting(AsyncSessions.list, _sessions)
 
 
+class Homes(_Wrapper[AsyncHomes]):
+    get = _call(AsyncHomes.get)
+    list = _call(AsyncHomes.list)
+    delete = _call(AsyncHomes.delete)
+
+
 class Client(_Wrapper[AsyncClient]):
     """Blocking counterpart of `AsyncClient`, with the same arguments. Threads can share it."""
 
@@ -231,6 +247,7 @@ class Client(_Wrapper[AsyncClient]):
             urls, token, context=context, ca_file=ca_file, cert_file=cert_file, key_file=key_file, timeout=timeout
         )
         self.sessions = Sessions(self._inner.sessions)
+        self.homes = Homes(self._inner.homes)
 
     def __enter__(self) -> Self:
         return self

@@ -10,6 +10,7 @@ from urllib.parse import quote
 from . import _config, _events, _leadership
 from ._config import StrPath
 from ._events import Event
+from ._homes import AsyncHomes
 from ._leadership import AsyncLeadership
 from ._sessions import AsyncSessions
 from ._transport import Transport, route
@@ -36,6 +37,7 @@ class AsyncClient:
         config = _config.resolve(urls, token, context, ca=ca_file, cert=cert_file, key=key_file)
         self._transport = Transport(config, timeout)
         self.sessions = AsyncSessions(self._transport)
+        self.homes = AsyncHomes(self._transport)
 
     async def __aenter__(self) -> Self:
         return self

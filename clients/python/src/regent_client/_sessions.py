@@ -40,6 +40,7 @@ class AsyncSessions:
         wait: bool = True,
         timeout: float | None = 300,
         name: str | None = None,
+        home: str | None = None,
         env: Mapping[str, str] | None = None,
         args: Sequence[str] | None = None,
         cpu: str | None = None,
@@ -47,12 +48,15 @@ class AsyncSessions:
         tags: Sequence[str] | None = None,
         **fields: Any,
     ) -> "AsyncSession":
-        """Creates a session and waits until it runs. Stops it if that wait fails or is cancelled.
+        """Creates a session and waits until it runs. Deletes it if that wait fails or is cancelled,
+        unless it has taken over the files of an ended session with its name.
 
+        `home` names a persistent home, which one session uses at a time.
         `fields` are further fields of `POST /sessions`: `idle_timeout="1h"` sets `idleTimeout`.
         """
         resources = {kind: amount for kind, amount in (("cpu", cpu), ("memory", memory)) if amount is not None}
-        fields = {"name": name, "env": env and dict(env), "args": args, "tags": tags, "resources": resources, **fields}
+        fields = {"env": env and dict(env), "args": args, "tags": tags, "resources": resources, **fields}
+        fields |= {"name": name, "home": home}
         body = {_camel_case(field): value for field, value in fields.items() if value is not None}
         body["template"], key = template, new_key()
 
@@ -63,6 +67,10 @@ class AsyncSessions:
                     return await self._transport.attempt(node, "POST", target, body, key, ATTEMPT_TIMEOUT + CREATE_WAIT)
             return await self._transport.attempt(node, "POST", route("sessions"), body, key, ATTEMPT_TIMEOUT)
 
+        inherits_files = False
+        if name:
+            with contextlib.suppress(ApiError):
+                inherits_files = bool((await self.get(name)).record.get("filesKeptUntil"))
         created = asyncio.create_task(self._transport.retry(post, "write"))
         try:
             async with asyncio.timeout(timeout):
@@ -70,14 +78,17 @@ class AsyncSessions:
                 if wait and not session._has_reached("running"):
                     await session.wait(timeout=None)
                 return session
+        except NotFound:
+            raise  # there is no session to delete, and its name may belong to a later one
         except (asyncio.CancelledError, TimeoutError, ApiError, Unreachable) as error:
-            # The caller never learns the name, and could not stop the session.
+            # The caller never learns the name, and could not delete the session.
             with contextlib.suppress(RegentError):
                 session = AsyncSession(self._transport, await created)
                 try:
-                    await session.stop()
+                    if not inherits_files:
+                        await session._delete_by_name()
                 except RegentError as failure:
-                    log.warning("failed to stop session %s; stop it yourself: %s", session.name, failure)
+                    log.warning("failed to delete session %s; delete it yourself: %s", session.name, failure)
             if isinstance(error, TimeoutError):
                 raise TimeoutError(f"the session of {template} did not run within {timeout} s") from None
             raise
@@ -97,7 +108,7 @@ class AsyncSessions:
 
 
 class AsyncSession:
-    """A session. `record` is its JSON as last read. As a context manager, it stops the session at the end."""
+    """A session. `record` is its JSON as last read. As a context manager, it deletes the session at the end."""
 
     def __init__(self, transport: Transport, record: dict[str, Any]) -> None:
         self.name: str = record["name"]
@@ -108,6 +119,16 @@ class AsyncSession:
         return f"<session {self.name}: {self.state}>"
 
     @property
+    def id(self) -> int:
+        """Number of the session. Unlike the name, it is never reused."""
+        return int(self.record["id"])
+
+    @property
+    def home(self) -> str | None:
+        """Name of the persistent home, or `None` if the home is temporary."""
+        return self.record.get("home")
+
+    @property
     def state(self) -> str:
         """State as last read. Newer clusters may have further states."""
         return str(self.record["state"])
@@ -116,10 +137,15 @@ class AsyncSession:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await self.stop()
+        await self.delete()
 
     async def refresh(self) -> None:
-        self.record = await self._transport.call("GET", self._route())
+        """Reads the record. Raises `NotFound` if it is gone, also if a later session has the name."""
+        record = await self._transport.call("GET", self._route())
+        if self.record.get("id") not in (None, record.get("id")):
+            detail = f"session {self.name} has ended, and a later session has its name"
+            raise NotFound({"code": "session_not_found", "status": 404, "detail": detail})
+        self.record = record
 
     async def wait(self, state: str = "running", *, timeout: float | None = 300) -> None:
         """Waits for a state. Raises `SessionEnded` if the session ends otherwise, and `TimeoutError`.
@@ -148,8 +174,17 @@ class AsyncSession:
     def _describe(self) -> str:
         return ": ".join(filter(None, [f"session {self.name} is {self.state}", self.record.get("reason")]))
 
+    async def delete(self) -> None:
+        """Ends the session and deletes its files, except a persistent home. Returns before it has ended."""
+        with contextlib.suppress(NotFound):
+            await self.refresh()  # protects a later session with this name
+            await self._delete_by_name()
+
     async def stop(self) -> None:
-        """Stops the session and deletes its files, except a persistent home. Returns before it has ended."""
+        """Alias of `delete`."""
+        await self.delete()
+
+    async def _delete_by_name(self) -> None:
         with contextlib.suppress(NotFound):
             await self._transport.call("DELETE", self._route())
 
@@ -159,8 +194,10 @@ class AsyncSession:
     async def wake(self) -> None:
         await self._transport.call("PUT", self._route("wake"))
 
-    async def restart(self) -> None:
-        await self._transport.call("POST", self._route("restart"))
+    async def restart(self, *, empty_home: bool = False) -> None:
+        """Starts the program again. With `empty_home`, it starts without its files."""
+        await self.refresh()  # protects a later session with this name
+        await self._transport.call("POST", self._route("restart"), {"emptyHome": True} if empty_home else None)
 
     async def exec(
         self,
@@ -274,6 +311,7 @@ class AsyncSession:
 
     async def logs(self, *, tail: int | None = None, since: str | None = None, previous: bool = False) -> bytes:
         """Returns the output of the session's program. `since` is a time or a duration, such as `5m`."""
+        await self.refresh()  # rejects the log of a later session with this name
         target, text = self._route("logs", tail=tail, since=since, previous=previous), bytearray()
         async with await self._transport.download(target) as response:
             while chunk := await read_chunk(response, _logs.SILENCE_TIMEOUT):

@@ -11,7 +11,7 @@ SHELL = ["sh", "-c", 'eval "$(cat)" 2>&1']
 
 
 class RegentSandbox(BaseSandbox):
-    """Runs the commands of an agent in a session, which needs `sh` and `python3`. The caller stops the session."""
+    """Runs the commands of an agent in a session, which needs `sh` and `python3`. The caller deletes the session."""
 
     def __init__(self, session: Session, *, timeout: int = 1800, max_output_bytes: int = 4 << 20) -> None:
         self._session = session

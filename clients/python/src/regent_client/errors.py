@@ -75,7 +75,11 @@ class WrongState(Conflict):
 
 
 class SessionExists(Conflict):
-    """Another session has this name."""
+    """Another session has this name: a live one, or an ended one with files of another owner or template."""
+
+
+class HomeInUse(Conflict):
+    """A live session uses the persistent home."""
 
 
 class LeaseHeld(Conflict):
@@ -123,6 +127,7 @@ _CLASSES: dict[str | int, type[ApiError]] = {
     "quota_exceeded": QuotaExceeded,
     "wrong_state": WrongState,
     "session_exists": SessionExists,
+    "home_in_use": HomeInUse,
     "lease_held": LeaseHeld,
     "lease_lost": LeaseLost,
     "port_unreachable": PortUnreachable,

@@ -5,6 +5,8 @@ The Hub forwards a port of its loopback address to each server, so its proxy mus
 
 import contextlib
 import functools
+import hashlib
+import re
 from typing import Any
 
 from jupyterhub.spawner import Spawner
@@ -30,6 +32,7 @@ class RegentSpawner(Spawner):
     session_fields = Dict(help="Further arguments of `sessions.create`, such as `tags`.").tag(config=True)
 
     _session_name: str | None = None
+    _session_id: int | None = None
     _forward: tuple[contextlib.AsyncExitStack, int] | None = None
 
     @default("env_keep")
@@ -41,29 +44,38 @@ class RegentSpawner(Spawner):
         return AsyncClient()
 
     def get_state(self) -> dict[str, Any]:
-        return {**super().get_state(), **({"session": self._session_name} if self._session_name else {})}
+        session = {"session": self._session_name, "session_id": self._session_id}
+        return {**super().get_state(), **(session if self._session_name else {})}
 
     def load_state(self, state: dict[str, Any]) -> None:
         super().load_state(state)
-        self._session_name = state.get("session")
+        self._session_name, self._session_id = state.get("session"), state.get("session_id")
 
     def clear_state(self) -> None:
         super().clear_state()
-        self._session_name = None
+        self._session_name = self._session_id = None
 
     async def start(self) -> str:
         fields: dict[str, Any] = {
             "cpu": f"{round(self.cpu_limit * 1000)}m" if self.cpu_limit else None,
             "memory": str(self.mem_limit) if self.mem_limit else None,
             **self.session_fields,
-            **({"user": self.user.name} if self.as_user else {"persistent_home": False}),
+            **({"user": self.user.name} if self.as_user else {"persistent_home": False, "home": None}),
         }
+        if self.name and await self._has_persistent_home(fields):
+            fields["home"] = _home_of_named_server(fields.get("home") or self.template, self.name)
         args = [SCRIPT, "sh", *self.cmd, *self.get_args()]
         session = await self._client.sessions.create(self.template, wait=False, args=args, env=self.get_env(), **fields)
         # From here on, the Hub can stop the session if the start fails or takes too long.
-        self._session_name = session.name
+        self._session_name, self._session_id = session.name, session.id
         await session.wait(timeout=self.start_timeout)
         return await self.get_url()
+
+    async def _has_persistent_home(self, fields: dict[str, Any]) -> bool:
+        if fields.get("home") or fields.get("persistent_home") is not None:
+            return bool(fields.get("home") or fields["persistent_home"])
+        template = await self._client.request("GET", f"/templates/{self.template}")
+        return bool(template["manifest"]["spec"].get("persistentHome"))
 
     async def get_url(self) -> str:
         """Opens the forward. The Hub also calls this after its own restart, and then updates its proxy."""
@@ -91,15 +103,21 @@ class RegentSpawner(Spawner):
     async def stop(self, now: bool = False) -> None:
         await self._close_forward()
         if self._session_name is not None:
-            await self._session().stop()
-            # The next server of the user may need the same home.
+            await self._session().delete()
+            # The next server of the user may need the same home, which is in use until the session has ended.
             with contextlib.suppress(NotFound, SessionEnded):
                 await self._session().wait("terminated")
 
     def _session(self) -> AsyncSession:
-        return AsyncSession(self._client._transport, {"name": self._session_name})
+        return AsyncSession(self._client._transport, {"name": self._session_name, "id": self._session_id})
 
     async def _close_forward(self) -> None:
         forward, self._forward = self._forward, None
         if forward:
             await forward[0].aclose()
+
+
+def _home_of_named_server(default_home: str, server: str) -> str:
+    """Returns a valid name of at most 63 characters. The hash separates servers whose readable parts are equal."""
+    readable = re.sub("[^a-z0-9]+", "-", f"{default_home}-{server}".lower())[:54].rstrip("-")
+    return f"{readable}-{hashlib.sha256(f'{default_home}/{server}'.encode()).hexdigest()[:8]}"

@@ -28,6 +28,8 @@ TIMED_OUT = 124
 class RegentSandboxState(SandboxSessionState):
     type: Literal["regent"] = "regent"
     session_name: str
+    # Id of the session in Regent. `session_id` belongs to the SDK.
+    regent_id: int
 
 
 class RegentSandboxSession(BaseSandboxSession):
@@ -39,7 +41,7 @@ class RegentSandboxSession(BaseSandboxSession):
         await self._checked(["mkdir", "-p", "--", self.state.manifest.root])
 
     async def _shutdown_backend(self) -> None:
-        await self.session.stop()
+        await self.session.delete()
 
     async def running(self) -> bool:
         with contextlib.suppress(NotFound):
@@ -101,7 +103,8 @@ class RegentSandboxClient(BaseSandboxClient[None]):
     def __init__(self, client: AsyncClient, template: str, **fields: Any) -> None:
         self._client = client
         self._template = template
-        self._fields = fields
+        # Runs must not share the persistent home of a template, unless the caller asks for it.
+        self._fields = fields if fields.get("home") else {"persistent_home": False, **fields}
 
     async def create(
         self,
@@ -116,7 +119,9 @@ class RegentSandboxClient(BaseSandboxClient[None]):
         self._validate_manifest_for_create(manifest)
         stored = resolve_snapshot(snapshot, str(key))
         session = await self._client.sessions.create(self._template, **self._fields)
-        state = RegentSandboxState(session_id=key, manifest=manifest, snapshot=stored, session_name=session.name)
+        state = RegentSandboxState(
+            session_id=key, manifest=manifest, snapshot=stored, session_name=session.name, regent_id=session.id
+        )
         return self._wrap_session(RegentSandboxSession(session, state))
 
     async def resume(self, state: SandboxSessionState) -> SandboxSession:
@@ -124,13 +129,13 @@ class RegentSandboxClient(BaseSandboxClient[None]):
         if not isinstance(state, RegentSandboxState):
             raise TypeError(f"cannot resume a sandbox of type {state.type}")
         state.assert_path_grants_rebound()
-        with contextlib.suppress(NotFound):
-            sandbox = RegentSandboxSession(await self._client.sessions.get(state.session_name), state)
-            if await sandbox.running():
-                sandbox._set_start_state_preserved(True)
-                return self._wrap_session(sandbox)
+        session = AsyncSession(self._client._transport, {"name": state.session_name, "id": state.regent_id})
+        sandbox = RegentSandboxSession(session, state)
+        if await sandbox.running():
+            sandbox._set_start_state_preserved(True)
+            return self._wrap_session(sandbox)
         session = await self._client.sessions.create(self._template, **self._fields)
-        state.session_name, state.workspace_root_ready = session.name, False
+        state.session_name, state.regent_id, state.workspace_root_ready = session.name, session.id, False
         return self._wrap_session(RegentSandboxSession(session, state))
 
     async def delete(self, session: SandboxSession) -> SandboxSession:
