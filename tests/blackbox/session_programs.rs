@@ -72,8 +72,18 @@ async fn client_starts_a_session_and_runs_programs() {
     let failed = session_state(&client, &name, SessionState::Failed).await;
     assert_eq!(failed.exit.and_then(|exit| exit.code), Some(7));
     assert_eq!(failed.last_output.as_deref().map(str::trim), Some("bye"));
-    let error = client.wait_until_started(&name).await.unwrap_err();
+    let error = client.wait_until_started(&name, failed.id).await.unwrap_err();
     assert!(matches!(error, regent_client::Error::SessionEnded(_)), "{error}");
+
+    // A later session of that name does not end the wait with a success.
+    let mut later = request.args(["sleep 1000"]);
+    later.name = Some(name.clone());
+    client.start_session(&later).await.unwrap();
+    let error = client.wait_until_started(&name, failed.id).await.unwrap_err();
+    assert!(
+        matches!(error, regent_client::Error::SessionReplaced(_)),
+        "{error}"
+    );
 }
 
 /// A repeated request finds the session. Secrets in `env` are visible to the owner and to operators only.

@@ -1,7 +1,7 @@
 //! Errors of API calls.
 
 use regent_types::session::Session;
-use regent_types::{Code, Problem};
+use regent_types::{Code, Problem, SessionName};
 
 /// Error of an API call, after all retries.
 ///
@@ -50,6 +50,9 @@ pub enum Error {
     /// A session ended or is being stopped, so it will not run. Contains its latest record.
     #[error("session {} is {}: {}", .0.name, .0.state.as_str(), .0.reason)]
     SessionEnded(Box<Session>),
+    /// A session ended while the client waited for it, and a later session has its name.
+    #[error("session {0} has ended, and a later session has its name")]
+    SessionReplaced(SessionName),
     /// The connection to a program in a session broke, or its agent failed. The program may have run.
     #[error("{0}")]
     Program(String),
@@ -81,6 +84,7 @@ impl Error {
             Self::UnexpectedResponse { status, .. } => *status >= 500,
             Self::InvalidResponse { .. }
             | Self::SessionEnded(_)
+            | Self::SessionReplaced(_)
             | Self::Program(_)
             | Self::Configuration(_) => false,
         }
@@ -93,7 +97,7 @@ impl Error {
             Self::Unreachable { maybe_applied, .. } => *maybe_applied,
             // A proxy may have forwarded the request, and an invalid response may follow a successful write.
             Self::UnexpectedResponse { .. } | Self::InvalidResponse { .. } | Self::Program(_) => true,
-            Self::SessionEnded(_) | Self::Configuration(_) => false,
+            Self::SessionEnded(_) | Self::SessionReplaced(_) | Self::Configuration(_) => false,
         }
     }
 
@@ -110,6 +114,7 @@ impl Error {
             | Self::UnexpectedResponse { .. }
             | Self::InvalidResponse { .. }
             | Self::SessionEnded(_)
+            | Self::SessionReplaced(_)
             | Self::Program(_)
             | Self::Configuration(_) => None,
         }

@@ -9,7 +9,7 @@ use regent_types::session::{
     CreateSession, OpenSession, PatchSession, RestartSession, Session, SessionAction, SessionLink,
     SessionList, SessionState, ShareSession,
 };
-use regent_types::{AgentId, SessionName, UserName};
+use regent_types::{AgentId, SessionId, SessionName, UserName};
 use reqwest::Method;
 
 use crate::page::{Page, fetch_all};
@@ -77,7 +77,7 @@ impl Client {
     /// Those of [`Client::create_session`] and [`Client::wait_until_started`].
     pub async fn start_session(&self, session: &CreateSession) -> Result<Session, Error> {
         let created = self.create_session(session).await?;
-        self.wait_until_started(&created.name).await
+        self.wait_until_started(&created.name, created.id).await
     }
 
     /// Waits until a session runs, or its program has completed without an error. Returns its latest record.
@@ -86,14 +86,14 @@ impl Client {
     /// session. Use `tokio::time::timeout` to limit those.
     ///
     /// # Errors
-    /// [`Error::SessionEnded`] if the session failed or was stopped, and those of [`Client::session`].
-    pub async fn wait_until_started(&self, name: &SessionName) -> Result<Session, Error> {
+    /// [`Error::SessionEnded`] if the session failed or was deleted, and those of [`Client::wait_for_session`].
+    pub async fn wait_until_started(&self, name: &SessionName, id: SessionId) -> Result<Session, Error> {
         let outcome = |session: &Session| {
             has_started(session.state, session.exit.is_some())
                 .filter(|started| !(*started && session.agent_offline))
         };
         match self
-            .wait_for_session(name, |session| outcome(session).is_some())
+            .wait_for_session(name, id, |session| outcome(session).is_some())
             .await?
         {
             session if outcome(&session) == Some(true) => Ok(session),
@@ -101,18 +101,22 @@ impl Client {
         }
     }
 
-    /// Reads a session until it meets a condition, without a time limit.
+    /// Reads the session with this name and id until it meets a condition, without a time limit.
     ///
     /// # Errors
-    /// Those of [`Client::session`].
+    /// [`Error::SessionReplaced`], and those of [`Client::session`].
     pub async fn wait_for_session(
         &self,
         name: &SessionName,
+        id: SessionId,
         mut condition: impl FnMut(&Session) -> bool,
     ) -> Result<Session, Error> {
         let mut interval = MIN_POLL_INTERVAL;
         loop {
             let session = self.session(name).await?;
+            if session.id != id {
+                return Err(Error::SessionReplaced(session.name));
+            }
             if condition(&session) {
                 return Ok(session);
             }

@@ -16,7 +16,7 @@ pub struct Home {
     pub id: HomeId,
     /// Owner. For an `unknown` home, the user that its agent names.
     pub user: UserName,
-    /// The only template whose sessions can use it.
+    /// Template. Sessions of other templates cannot use the home.
     pub template: TemplateName,
     /// `true` if the template had `allowExec: false` when it got the home. The files may then contain its secrets.
     pub locked: bool,

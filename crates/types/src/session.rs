@@ -646,6 +646,9 @@ pub struct RestartSession {
 pub struct SessionAction {
     /// Name of the session.
     pub name: SessionName,
+    /// Id of the session. A later session of the same name has another one.
+    #[serde(default)]
+    pub id: SessionId,
     /// Id of the command that was sent to the agent; `null` if no command was necessary.
     pub command_id: Option<crate::CommandId>,
     /// Human-readable description of the next step.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use regent_client::{Client, Error};
 use regent_types::session::{Session, SessionAction, SessionState};
-use regent_types::{Code, SessionName};
+use regent_types::{Code, SessionId, SessionName};
 use serde::Serialize;
 
 use super::session_status::{COLUMNS, row};
@@ -85,8 +85,8 @@ pub(super) async fn run(
     }
     if args.wait {
         let mut sessions = Vec::new();
-        for SessionAction { name, .. } in &accepted {
-            errors.extend(wait(client, action, name, began, &mut sessions).await.err());
+        for SessionAction { name, id, .. } in &accepted {
+            errors.extend(wait(client, action, name, *id, began, &mut sessions).await.err());
         }
         print(format, is_single, &sessions, &COLUMNS, row)?;
     } else {
@@ -117,7 +117,7 @@ pub(super) async fn await_start(client: &Client, session: Session, format: Forma
         client.wake_session(&session.name).await?;
     }
     let started = tokio::select! {
-        started = wait(client, Action::Wake, &session.name, began, &mut latest) => started,
+        started = wait(client, Action::Wake, &session.name, session.id, began, &mut latest) => started,
         () = shutdown.received() => Err(anyhow::anyhow!("interrupted; session {} is still starting", session.name)),
     };
     output::record(format, latest.first().unwrap_or(&session), &COLUMNS, row)?;
@@ -129,6 +129,7 @@ async fn wait(
     client: &Client,
     action: Action,
     name: &SessionName,
+    id: SessionId,
     began: Instant,
     sessions: &mut Vec<Session>,
 ) -> anyhow::Result<()> {
@@ -143,7 +144,7 @@ async fn wait(
             last_output = Some(text.clone());
         }
     };
-    let settled = client.wait_for_session(name, |session| {
+    let settled = client.wait_for_session(name, id, |session| {
         let is_settled = action.outcome(session).is_some();
         if !is_settled && began.elapsed() >= PROGRESS_DELAY && ![&*reason, ""].contains(&&*session.reason) {
             reason.clone_from(&session.reason);
@@ -161,6 +162,7 @@ async fn wait(
         Err(error) if action == Action::Delete && error.code() == Some(Code::SessionNotFound) => {
             return Ok(());
         }
+        Err(Error::SessionReplaced(_)) if action == Action::Delete => return Ok(()),
         settled => settled?,
     };
     sessions.push(session.clone());

@@ -67,7 +67,10 @@ async fn new_state_does_not_fail_a_list_or_a_wait() {
     let sessions = client.all_sessions(&SessionFilter::default()).await.unwrap();
     let states: Vec<_> = sessions.iter().map(|session| session.state).collect();
     assert_eq!(states, [SessionState::Unknown, SessionState::Running]);
-    let started = client.wait_until_started(&sessions[0].name).await.unwrap();
+    let started = client
+        .wait_until_started(&sessions[0].name, sessions[0].id)
+        .await
+        .unwrap();
     assert_eq!(started.state, SessionState::Running);
 
     let agent = client.agent(&"a".parse().unwrap()).await.unwrap();

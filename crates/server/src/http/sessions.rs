@@ -386,6 +386,7 @@ async fn propose_action(
     };
     let body = api::SessionAction {
         name: session.name.clone(),
+        id: session.id,
         command_id: command.clone(),
         message: action_message(session),
     };
