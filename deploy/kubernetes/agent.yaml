@@ -61,10 +61,14 @@ rules:
   - apiGroups: [apps]
     resources: [deployments]
     verbs: [get, list, watch, create, patch, delete]
-  # Ports and homes of sessions.
+  # Ports of sessions.
   - apiGroups: [""]
-    resources: [services, persistentvolumeclaims]
+    resources: [services]
     verbs: [get, list, create, patch, delete]
+  # Homes.
+  - apiGroups: [""]
+    resources: [persistentvolumeclaims]
+    verbs: [get, list, create, delete]
   # Network policies keep the sessions of different users apart. The agent starts no session without them.
   - apiGroups: [networking.k8s.io]
     resources: [networkpolicies]

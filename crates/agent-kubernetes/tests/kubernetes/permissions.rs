@@ -37,6 +37,7 @@ async fn role_grants_only_what_the_agent_needs() {
     for (namespace, verb, group, resource) in [
         (here, "get", "", "secrets"),
         (here, "list", "", "secrets"),
+        (here, "patch", "", "persistentvolumeclaims"),
         (here, "create", "", "pods"),
         (here, "create", "", "pods/attach"),
         (here, "list", "", "configmaps"),
