@@ -6,6 +6,7 @@ use regent_types::agent::AgentStatus;
 use regent_types::session::SessionState;
 use serde_json::{Value, json};
 
+use crate::keepalives::applied_index;
 use crate::recovery::{flag, set};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -23,6 +24,27 @@ async fn files_survive_on_docker() {
     let spec = json!({ "baseImage": "regent-test:1", "env": [{ "name": "HOME", "value": "/config" }] });
     files_survive(dev, spec).await;
     assert_eq!(engine.docker(&["ps", "--all", "--quiet"]), "");
+}
+
+/// The entries are the creation, and the sending, acknowledgement and completion of the command.
+#[tokio::test]
+async fn start_costs_four_log_entries_with_any_home() {
+    let dev = Dev::single();
+    dev.agent_online(&dev.agent_id()).await;
+    let template = json!({ "metadata": { "name": "idle" }, "spec": { "command": ["sleep", "1000"] } });
+    dev.api(0).post("templates", template).await.ok(201);
+    for flags in [
+        "--name temporary",
+        "--name new --home kept",
+        "--name again --home kept",
+    ] {
+        let before = applied_index(&dev).await;
+        run(&dev, &format!("session create idle {flags} --wait"));
+        let entries = applied_index(&dev).await - before;
+        assert!(entries <= 4, "{flags}: {entries} entries");
+        let name = flags.split(' ').nth(1).unwrap();
+        run(&dev, &format!("session delete {name} --wait"));
+    }
 }
 
 async fn files_survive(mut dev: Dev, spec: Value) {
@@ -127,7 +149,7 @@ async fn restore_keeps_newer_files(dev: &mut Dev) {
 
 /// Runs a command that must succeed, and returns its output.
 #[track_caller]
-fn run(dev: &Dev, command: &str) -> String {
+pub(crate) fn run(dev: &Dev, command: &str) -> String {
     let (code, output, errors) = dev.cli(&command.split(' ').collect::<Vec<_>>());
     assert_eq!(code, 0, "{command}: {errors}");
     output

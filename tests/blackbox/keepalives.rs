@@ -75,7 +75,7 @@ impl Holder {
 }
 
 /// Returns the highest applied log index of all members.
-async fn applied_index(dev: &Dev) -> u64 {
+pub(crate) async fn applied_index(dev: &Dev) -> u64 {
     let cluster = dev.api(0).get("cluster").await.ok(200);
     let members = cluster["members"].as_array().unwrap();
     members

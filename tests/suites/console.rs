@@ -25,6 +25,12 @@ fn templates_and_sessions_are_managed_in_the_page() {
 
 #[test]
 #[ignore = "needs a browser: tests/suites/run.sh console"]
+fn homes_are_used_again_and_assigned() {
+    run("homes.mjs", &["--nodes", "1"]);
+}
+
+#[test]
+#[ignore = "needs a browser: tests/suites/run.sh console"]
 fn operator_sees_the_cluster_in_one_look() {
     run("operator.mjs", &["--nodes", "3"]);
 }

@@ -6,7 +6,7 @@ use regent_harness::require_programs;
 use regent_types::SessionName;
 use serde_json::{Value, json};
 
-use crate::engines::cluster::Target;
+use crate::engines::cluster::{Target, creator_of_home};
 use crate::engines::scenarios;
 
 /// Shell script that runs until SIGTERM and then exits immediately.
@@ -130,13 +130,23 @@ impl Target for Namespace {
     }
 
     fn leftovers(&self, session: &SessionName) -> Vec<String> {
-        let all = self.objects_of(
-            "deployments,replicasets,pods,services,persistentvolumeclaims,networkpolicies",
-            session,
-        );
+        let all = self.objects_of("deployments,replicasets,pods,services,networkpolicies", session);
         let name = |object: &Value| format!("{} {}", object["kind"], object["metadata"]["name"]);
         all["items"].as_array().unwrap().iter().map(name).collect()
     }
+
+    fn homes(&self) -> Vec<SessionName> {
+        let path = r#"jsonpath={range .items[*]}{.metadata.annotations.regent\.dev/home}{"\n"}{end}"#;
+        let notes = self.kubectl(&["get", "persistentvolumeclaims", "-o", path]);
+        notes.lines().map(creator_of_home).collect()
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
+async fn persistent_home_outlives_its_sessions() {
+    let namespace = Namespace::new("homes");
+    scenarios::persistent_home_outlives_its_sessions(&namespace).await;
 }
 
 #[tokio::test]

@@ -137,7 +137,7 @@ async fn start_and_stop_twice(target: &dyn Target) -> Result<(), Violation> {
 }
 
 async fn starts(target: &dyn Target) -> Result<(), Violation> {
-    let rule = Rule("a newer generation replaces the older one, and actions on the older one are rejected");
+    let rule = Rule("a newer start replaces the older one, and actions on the older one are rejected");
     let runtime = target.open();
     let old = target.sleeper(name("generations"));
     let new = StartSpec {
@@ -146,7 +146,7 @@ async fn starts(target: &dyn Target) -> Result<(), Violation> {
     };
     let first = rule.ok(runtime.start(&old).await)?;
     let second = rule.ok(runtime.start(&new).await)?;
-    rule.equal("generation", second.start_id, new.start_id)?;
+    rule.equal("start id", second.start_id, new.start_id)?;
     rule.that(
         "a new program was started",
         first.pid.is_none() || first.pid != second.pid,
@@ -156,24 +156,24 @@ async fn starts(target: &dyn Target) -> Result<(), Violation> {
         matches!(error, RuntimeError::StaleStart { have, requested, .. }
             if *have == new.start_id && *requested == old.start_id)
     };
-    rule.refused("start of the older generation", runtime.start(&old).await, stale)?;
+    rule.refused("start of the older start", runtime.start(&old).await, stale)?;
     rule.refused(
-        "stop of the older generation",
+        "stop of the older start",
         runtime.stop(&old.session_ref(), GRACE).await,
         stale,
     )?;
     rule.refused(
-        "hibernate of the older generation",
+        "hibernate of the older start",
         runtime.hibernate(&old.session_ref()).await,
         stale,
     )?;
     rule.refused(
-        "halt of the older generation",
+        "halt of the older start",
         runtime.halt(&old.session_ref(), GRACE).await,
         stale,
     )?;
     rule.refused(
-        "wake of the older generation",
+        "wake of the older start",
         runtime.wake(&old.session_ref()).await,
         stale,
     )?;
@@ -321,13 +321,13 @@ async fn ports(target: &dyn Target) -> Result<(), Violation> {
     )?;
     let stale = |error: &RuntimeError| matches!(error, RuntimeError::StaleStart { .. });
     rule.refused(
-        "connection to the older generation",
+        "connection to the older start",
         open(old.start_id, None).await,
         stale,
     )?;
     let future = |error: &RuntimeError| matches!(error, RuntimeError::StartNotFound { .. });
     rule.refused(
-        "connection to a future generation",
+        "connection to a future start",
         open(next(start_id), None).await,
         future,
     )?;

@@ -5,6 +5,7 @@ use std::process::Command;
 use regent_client::Client;
 use regent_harness::{Dev, eventually};
 use regent_types::agent::Agent;
+use regent_types::frame::HomeReport;
 use regent_types::session::{CreateSession, Session};
 use regent_types::template::Manifest;
 use regent_types::{AgentId, FencingToken, SessionName};
@@ -35,8 +36,11 @@ pub(crate) trait Target {
     /// Returns a command that runs `true` in a session with the client of the engine.
     fn engine_exec(&self, session: &SessionName) -> Command;
 
-    /// Lists the objects of a session that still exist.
+    /// Lists the objects of a session that still exist, except for its home.
     fn leftovers(&self, session: &SessionName) -> Vec<String>;
+
+    /// Lists the names of the sessions that created the existing volumes or claims of homes.
+    fn homes(&self) -> Vec<SessionName>;
 }
 
 pub(crate) struct TestCluster {
@@ -118,6 +122,11 @@ impl TestCluster {
 pub(crate) fn session_request(template: &str) -> CreateSession {
     serde_json::from_value(json!({ "template": template, "placement": { "labels": { "of": AGENT } } }))
         .unwrap()
+}
+
+/// Returns the session in the note that a runtime stores with a home.
+pub(crate) fn creator_of_home(note: &str) -> SessionName {
+    serde_json::from_str::<HomeReport>(note).unwrap().session_id
 }
 
 /// Returns the names of the replicas that lead.

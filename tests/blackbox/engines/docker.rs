@@ -10,7 +10,7 @@ use regent_types::session::{Session, SessionState};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::engines::cluster::Target;
+use crate::engines::cluster::{Target, creator_of_home};
 use crate::engines::scenarios;
 
 /// Shell script that runs until SIGTERM and then exits immediately.
@@ -71,6 +71,12 @@ impl Target for Engine {
             .chain(volumes.lines())
             .map(str::to_owned)
             .collect()
+    }
+
+    fn homes(&self) -> Vec<SessionName> {
+        let format = "--format={{.Label \"regent.home\"}}";
+        let notes = self.docker(&["volume", "ls", "--filter=label=regent.volume=home", format]);
+        notes.lines().map(creator_of_home).collect()
     }
 }
 

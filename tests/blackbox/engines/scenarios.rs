@@ -75,13 +75,7 @@ pub(crate) async fn commands_for_an_offline_agent_are_executed_later(target: &im
     let restarted = Instant::now();
     cluster.dev.restart_agent(cluster.processes[0]);
     for session in stopped {
-        session_state(&cluster.client, &session.name, SessionState::Terminated).await;
-        assert_eq!(
-            target.leftovers(&session.name),
-            Vec::<String>::new(),
-            "{}",
-            session.name
-        );
+        nothing_is_left(&cluster, target, session).await;
     }
     for session in hibernated {
         session_state(&cluster.client, &session.name, SessionState::Hibernated).await;
@@ -277,20 +271,56 @@ pub(crate) async fn run_sessions(cluster: &TestCluster, count: usize) -> Vec<Ses
     sessions
 }
 
+/// A persistent home is kept for the next session, a temporary one of the same name does not get it, and only `home delete`
+/// deletes it.
+pub(crate) async fn persistent_home_outlives_its_sessions(target: &impl Target) {
+    let cluster = TestCluster::with_single_agent(target, &[]).await;
+    let run = |command: &str| crate::homes::run(&cluster.dev, command);
+    let work_in = |session: &str, flag: &str| {
+        run(&format!(
+            "session create sleeper --name {session} --label of=box {flag} --wait"
+        ));
+        let script = format!("echo {session} >> ~/sessions && cat ~/sessions");
+        let sessions = cluster
+            .dev
+            .cli_output(&["session", "exec", session, "--", "sh", "-c", &script]);
+        run(&format!("session delete {session} --wait"));
+        sessions
+    };
+    assert_eq!(work_in("monday", "--home=thesis"), "monday\n");
+    assert_eq!(work_in("monday", "--persistent-home=false"), "monday\n");
+    assert_eq!(work_in("tuesday", "--home=thesis"), "monday\ntuesday\n");
+    let homes_are = async |count| {
+        eventually("the deletion of a home", || async {
+            (target.homes().len() == count).then_some(())
+        })
+        .await;
+    };
+    homes_are(1).await;
+    run("home delete thesis");
+    homes_are(0).await;
+}
+
 /// Stops sessions and checks that nothing is left of them.
 pub(crate) async fn stop_sessions(cluster: &TestCluster, target: &impl Target, sessions: &[Session]) {
     for session in sessions {
         cluster.client.delete_session(&session.name).await.unwrap();
     }
     for session in sessions {
-        session_state(&cluster.client, &session.name, SessionState::Terminated).await;
-        assert_eq!(
-            target.leftovers(&session.name),
-            Vec::<String>::new(),
-            "{}",
-            session.name
-        );
+        nothing_is_left(cluster, target, session).await;
     }
+}
+
+/// Waits until a deleted session has ended, and checks that its objects and its temporary home are gone.
+async fn nothing_is_left(cluster: &TestCluster, target: &impl Target, session: &Session) {
+    let name = &session.name;
+    session_state(&cluster.client, name, SessionState::Terminated).await;
+    assert_eq!(target.leftovers(name), Vec::<String>::new(), "{name}");
+    // Kubernetes removes a claim some time after its last pod.
+    eventually("the deletion of the home", || async {
+        (!target.homes().contains(name)).then_some(())
+    })
+    .await;
 }
 
 /// Returns the only container or pod of a session, which must have been started once.

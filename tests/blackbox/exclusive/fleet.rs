@@ -308,7 +308,7 @@ pub(crate) async fn runs(
         let session = client.session(&name.parse().unwrap()).await.ok()?;
         let has_run = copies.has_run_since(name, session.generation, &before);
         if session.exclusive {
-            copies.assert_exclusive(name);
+            copies.assert_exclusive(name, session.id);
         }
         assert!(!session.state.is_final(), "{session:#?}");
         last.replace(Some(session.clone()));

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use regent_types::SessionId;
 
 use crate::eventually_or;
 
@@ -134,17 +135,18 @@ impl Copies {
         .await;
     }
 
-    /// Checks that the copies of a session ran one after the other, with growing generations and fencing tokens.
+    /// Checks that the copies of a session ran one after the other, with growing generations and fencing tokens. Copies
+    /// with a token below `id` belong to an earlier session of that name, which has its own generations.
     #[track_caller]
-    pub fn assert_exclusive(&self, session: &str) {
+    pub fn assert_exclusive(&self, session: &str, id: SessionId) {
         let copies = self.of(session);
         for (old, new) in copies.iter().zip(copies.iter().skip(1)) {
             assert!(
                 old.late_lines == 0 && old.last <= new.first,
                 "copies of {session} overlap: {copies:#?}"
             );
-            // A new session of the same name begins at generation 1.
-            let is_later = old.generation < new.generation || new.generation == 1;
+            let is_new_session = old.fencing_token < id.0 && id.0 <= new.fencing_token;
+            let is_later = old.generation < new.generation || is_new_session;
             assert!(
                 is_later && old.fencing_token < new.fencing_token,
                 "generation or fencing token of {session} did not grow: {copies:#?}"
