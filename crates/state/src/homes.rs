@@ -243,7 +243,7 @@ pub(crate) fn remove(txn: &mut Txn<'_>, home: Home) -> Arc<Home> {
     home
 }
 
-/// Deletes the record of a home whose files are gone.
+/// Deletes the record of a home after its files are gone.
 pub(crate) fn removed(txn: &mut Txn<'_>, id: HomeId) {
     if txn
         .state()

@@ -18,7 +18,8 @@ use crate::trash::Trash;
 const NOTE: &str = "json";
 
 impl Engine {
-    /// Returns the home of a start, and the folder name of the owner whose Unix user has its files. Creates it if the start allows that.
+    /// Returns the home of a start, and the folder name of its first owner, which selects the Unix user. Creates the home if
+    /// the start allows that.
     pub(super) fn open_home(&self, spec: &StartSpec) -> Result<(PathBuf, String), RuntimeError> {
         let (name, owner) = (
             self.home_name(spec.home.id)?,
@@ -90,7 +91,7 @@ impl Engine {
         Ok(format!("{id}-{}", self.cluster.get().ok_or_else(unknown)?))
     }
 
-    /// Returns the path of a home whose folder or note exists, with the trash on its file system.
+    /// Returns the path of a home, and the trash on its file system, if its folder or its note exists.
     fn find_home(&self, name: &str) -> Result<Option<(PathBuf, &Trash)>, RuntimeError> {
         for (folder, trash) in self.owner_folders()? {
             let home = folder.join(name);

@@ -22,7 +22,7 @@ use crate::store::txn::Txn;
 pub(crate) enum Claim {
     /// A new home, which is persistent if the session names one.
     New,
-    /// The temporary home of the session itself, or of the ended one whose name it takes.
+    /// The temporary home of the session itself, or of an ended one with the same name.
     Temporary(HomeId, Files),
     Recorded(Home),
 }

@@ -20,7 +20,7 @@ pub struct Home {
     pub user: UserName,
     /// Id of its owner. `None` if the home is unknown or its owner was deleted.
     pub user_id: Option<UserId>,
-    /// The only template whose sessions can use it.
+    /// Template. Sessions of other templates cannot use the home.
     pub template: TemplateName,
     /// True if that template had `allowExec: false` when it got the home.
     pub is_locked: bool,
@@ -104,7 +104,7 @@ pub enum HomeState {
 pub enum Files {
     /// No start was sent, so they exist nowhere.
     None,
-    /// This agent was told to create them, and has not confirmed that.
+    /// A start that creates them was sent to this agent, which has not confirmed it.
     Requested(AgentId),
     /// This agent has them.
     Created(AgentId),

@@ -146,7 +146,7 @@ fn moves_unconfirmed(session: &Session) -> bool {
     options.is_movable() && is_safe && !session.state.is_ending()
 }
 
-/// Tells the live sessions of an agent the deadline of its drain, or that it has none any more.
+/// Sets or clears the drain deadline of the live sessions of an agent.
 pub(crate) fn announce_drain(txn: &mut Txn<'_>, agent: &Agent) {
     let deadline = agent.drain_deadline();
     for session in sessions_in(txn, &agent.id, |state| !state.is_final()) {

@@ -328,7 +328,7 @@ fn remove_remains(txn: &mut Txn<'_>, session: &mut Session, id: Option<&CommandI
     stop
 }
 
-/// Deletes an ended session whose retention is over.
+/// Deletes an ended session after its retention.
 pub(crate) fn expire(txn: &mut Txn<'_>, name: &SessionName) {
     if let Some(session) = txn.state().session(name).filter(|session| !session.is_deleted()) {
         let mut session = Session::clone(session);
