@@ -73,8 +73,11 @@ fn next_session_finds_its_home(dev: &Dev, first: &str, second: &str) {
     assert!(refusal.contains("session p1 uses home idle"), "{refusal}");
     run(dev, "session delete p1 --wait");
     run(dev, "session create idle --name load --wait");
+    let refusal = dev.cli_error(&["session", "create", "idle", "--name", "load", "--home", "kept"]);
+    assert!(refusal.contains("exists with a temporary home"), "{refusal}");
     run(dev, &format!("agent uncordon {second}"));
     run(dev, "session create idle --name web --persistent-home --wait");
+    run(dev, "session create idle --name web --persistent-home");
     assert_eq!(shell(dev, "web", "cat thesis.txt"), "work\n");
     dev.assert_table(&["home", "list"], &["NAME", "SESSION"], &["idle", first, "web"]);
     run(dev, "session delete load --wait");

@@ -368,6 +368,18 @@ async fn create_or_find(client: &Client, request: &CreateSession) -> anyhow::Res
             if (&found.user, &found.template) == (&owner, &request.template)
                 && !(found.state.is_final() || found.state == SessionState::Terminating) =>
         {
+            let is_same_home = match (&request.home, request.persistent_home) {
+                (Some(home), _) => found.home.as_ref() == Some(home),
+                (None, Some(true)) => found.home == Some((&found.template).into()),
+                (None, Some(false)) => found.home.is_none(),
+                (None, None) => true,
+            };
+            let home =
+                (found.home.as_ref()).map_or("a temporary home".to_owned(), |home| format!("home {home}"));
+            anyhow::ensure!(
+                is_same_home,
+                "session {name} already exists with {home}; choose another name"
+            );
             Ok(found)
         }
         _ => Err(error.into()),
