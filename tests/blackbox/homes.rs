@@ -21,7 +21,7 @@ async fn files_survive_on_docker() {
     let engine = Engine::start();
     let flags = ["--nodes", "1", "--agents", "2", "--runtime", "docker"];
     let dev = Dev::start_with_env(&flags, &[("DOCKER_HOST", &engine.host)]);
-    let spec = json!({ "baseImage": "regent-test:1", "env": [{ "name": "HOME", "value": "/config" }] });
+    let spec = json!({ "baseImage": "regent-test:1" });
     files_survive(dev, spec).await;
     assert_eq!(engine.docker(&["ps", "--all", "--quiet"]), "");
 }

@@ -50,6 +50,9 @@ pub(crate) fn plan(
             env.push(format!("{name}={value}"));
         }
     }
+    if !spec.env.contains_key("HOME") {
+        env.push(format!("HOME={}", spec.container.home_path(&options.home_path)));
+    }
     env.extend(regent_env.iter().map(|(name, value)| format!("{name}={value}")));
     if let Some(port) = spec.port.as_ref().and_then(|port| port.container_port) {
         env.push(format!("PORT={port}"));

@@ -98,7 +98,7 @@ pub(crate) fn pod(
     let mut container = json!({
         "name": CONTAINER,
         "image": image,
-        "env": environment(spec)?,
+        "env": environment(options, spec)?,
         "ports": ports.iter().map(Port::to_container_port).collect::<Vec<_>>(),
         "volumeMounts": mounts,
         "securityContext": contexts.container,
@@ -175,7 +175,7 @@ fn tolerations(spec: &StartSpec) -> Vec<Value> {
     tolerations.collect()
 }
 
-fn environment(spec: &StartSpec) -> Result<Vec<Value>, String> {
+fn environment(options: &KubernetesOptions, spec: &StartSpec) -> Result<Vec<Value>, String> {
     let is_valid = |name: &str| {
         name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
             && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_')
@@ -190,6 +190,8 @@ fn environment(spec: &StartSpec) -> Result<Vec<Value>, String> {
         .iter()
         .map(|(name, value)| (name.as_str(), escape(value)))
         .collect();
+    let home = spec.container.home_path(&options.home_path);
+    env.entry("HOME").or_insert_with(|| escape(home));
     // Added last, so that a template cannot override them.
     env.extend(spec.regent_env());
     Ok(env

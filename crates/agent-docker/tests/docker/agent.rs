@@ -122,7 +122,7 @@ pub(crate) fn spec(agent: &AgentId, session: &str, script: &str) -> StartSpec {
         command: "sh".to_owned(),
         args: vec!["-c".to_owned(), script.to_owned()],
         // The test image has no home of its own.
-        env: BTreeMap::from([("HOME".to_owned(), "/config".to_owned())]),
+        env: BTreeMap::new(),
         cpu_milli: None,
         memory_bytes: None,
         generation: 1,

@@ -19,10 +19,7 @@ impl Target for Conformance<'_> {
     }
 
     fn sleeper(&self, session: SessionName) -> StartSpec {
-        let mut spec = shell(session, SLEEP);
-        // Real images name a home folder.
-        spec.env.insert("HOME".to_owned(), "/config".to_owned());
-        spec
+        shell(session, SLEEP)
     }
 
     fn prints_two_lines(&self, session: SessionName) -> StartSpec {
