@@ -5,7 +5,7 @@
 
 use std::fs::{self, File, Permissions};
 use std::io;
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::mpsc::{self, SyncSender};
@@ -69,14 +69,19 @@ fn delete_all(trash: &Path, regent: &Path) -> io::Result<()> {
     // Replicas share the trash.
     let lock = File::open(trash)?;
     lock.lock()?;
-    let delete = |folder: PathBuf| {
+    let delete = |folder: &Path| {
         let mut command = Command::new(regent);
-        command.args(["internal", "empty"]).arg(&folder).env_clear();
+        command.args(["internal", "empty"]).arg(folder).env_clear();
         let errors = command.stdin(Stdio::null()).output()?.stderr;
         fs::remove_dir(folder)
             .map_err(|error| io::Error::other(format!("{error}: {}", errors.escape_ascii())))
     };
-    let results = fs::read_dir(trash)?.map(|entry| delete(entry?.path()));
+    // The owner cannot delete folders that root has added. As the new owner, root can.
+    let take_over = |folder: &Path| lchown(folder, Some(rustix::process::geteuid().as_raw()), None);
+    let results = fs::read_dir(trash)?.map(|entry| {
+        let folder = entry?.path();
+        delete(&folder).or_else(|_| take_over(&folder).and_then(|()| delete(&folder)))
+    });
     results.filter(Result::is_err).last().unwrap_or(Ok(()))
 }
 

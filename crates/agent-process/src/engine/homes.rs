@@ -5,7 +5,9 @@
 
 use std::fs;
 use std::io;
+use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 
 use regent_runtime::{HomeReport, RuntimeError, StartSpec, files};
 use regent_types::{FencingToken, HomeId};
@@ -18,9 +20,8 @@ use crate::trash::Trash;
 const NOTE: &str = "json";
 
 impl Engine {
-    /// Returns the home of a start, and the folder name of its first owner, which selects the Unix user. Creates the home if
-    /// the start allows that.
-    pub(super) fn open_home(&self, spec: &StartSpec) -> Result<(PathBuf, String), RuntimeError> {
+    /// Returns the home of a start. Creates it if the start allows that.
+    pub(super) fn open_home(&self, spec: &StartSpec) -> Result<PathBuf, RuntimeError> {
         let (name, owner) = (
             self.home_name(spec.home.id)?,
             files::folder_name(&spec.home_owner()),
@@ -30,14 +31,13 @@ impl Engine {
         } else {
             self.layout.temporary_homes()
         };
-        let own = root.join(&owner).join(&name);
+        let own = root.join(owner).join(&name);
         if own.try_exists().map_err(io_error("cannot read the home"))? {
-            return Ok((own, owner));
+            return Ok(own);
         }
         // A home stays in its folder when it becomes persistent, or is assigned to another user.
         if let Some((home, _)) = self.find_home(&name)?.filter(|(home, _)| home.exists()) {
-            let owner = home.parent().and_then(Path::file_name).unwrap_or_default();
-            return Ok((home.clone(), owner.to_string_lossy().into_owned()));
+            return Ok(home);
         }
         let note = spec.new_home()?;
         let create = || {
@@ -46,7 +46,7 @@ impl Engine {
             own.parent().map_or(Ok(()), files::sync_folder)
         };
         create().map_err(io_error("cannot create the home"))?;
-        Ok((own, owner))
+        Ok(own)
     }
 
     pub(crate) fn remove_home(&self, id: HomeId, token: FencingToken) -> Result<(), RuntimeError> {
@@ -119,4 +119,23 @@ impl Engine {
         }
         Ok(folders)
     }
+}
+
+/// Gives a home with all its files to a Unix user. They belong to another one after `home assign`, or if root has written them.
+///
+/// No program runs in the home, and `chown` follows no link. It changes the home itself last, so an interrupted call is repeated.
+pub(super) fn give_to_user(home: &Path, id: u32) -> io::Result<()> {
+    if fs::metadata(home)?.uid() == id {
+        return Ok(());
+    }
+    // Saves a process in the first start.
+    if fs::read_dir(home)?.next().is_none() {
+        return lchown(home, Some(id), Some(id));
+    }
+    let mut chown = Command::new("chown");
+    chown.args(["-hR", &format!("{id}:{id}")]).arg(home.join("."));
+    let output = chown.stdin(Stdio::null()).output()?;
+    let error = String::from_utf8_lossy(&output.stderr);
+    let failed = || io::Error::other(error.lines().next().unwrap_or("chown failed").to_owned());
+    output.status.success().then_some(()).ok_or_else(failed)
 }

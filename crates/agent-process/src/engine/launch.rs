@@ -46,12 +46,20 @@ impl Engine {
         if let Err(reason) = self.check(spec) {
             return Err(RuntimeError::InvalidSpec { session, reason });
         }
-        let (home, owner) = self.open_home(spec)?;
+        let (home, owner) = (self.open_home(spec)?, files::folder_name(&spec.home_owner()));
         let user = self
             .sandboxes
             .as_ref()
             .map(|sandboxes| sandboxes.user(&self.layout, &owner));
         let user = user.transpose().map_err(failed("cannot assign a Unix user"));
+        // Before the shim starts, which waits only for a limited time.
+        let user = user.and_then(|user| {
+            if let Some(User::Assigned(id)) = user {
+                super::homes::give_to_user(&home, id)
+                    .map_err(failed("cannot change the owner of the home"))?;
+            }
+            Ok(user)
+        });
         let (running, child) = match user.and_then(|user| self.start_shim(spec, folder, home, user)) {
             Ok(started) => started,
             Err(Failure {

@@ -44,6 +44,7 @@ fn sandbox_of_an_agent_with_root_isolates() {
     on_test_machine(0, async || {
         check_all().await;
         users_differ_across_agents().await;
+        home_follows_its_owner().await;
         // Regression: slirp4netns unmounted everything below the shared mounts of the machine.
         assert!(fs::exists("mounts/inner/file").unwrap());
     });
@@ -67,6 +68,34 @@ fn exclusive_sessions_end_in_time_without_root() {
     on_test_machine(4242, async || {
         conformance::check_exclusive(&data()).await.unwrap();
     });
+}
+
+/// Regression: an assigned home kept the Unix user of its first owner, and files of root were neither usable nor deleted.
+async fn home_follows_its_owner() {
+    let data = data();
+    let (runtime, mut spec) = (data.open(), spec("assigned", SLEEP));
+    let as_root = |script: &str| {
+        let mut shell = Command::new("sh");
+        let status = shell
+            .args(["-ec", script])
+            .current_dir(data.home("assigned"))
+            .status();
+        assert!(status.unwrap().success());
+    };
+    runtime.start(&spec).await.unwrap();
+    let first = run(&runtime, &spec, "mkdir own; id -u").await;
+    as_root("mkdir added; touch added/file ../outside; ln -s \"$PWD/../outside\" link");
+    (spec.user_id.0, spec.start_id.revision.0) = (spec.user_id.0 + 1, spec.start_id.revision.0 + 1);
+    runtime.start(&spec).await.unwrap();
+    let second = run(&runtime, &spec, "touch own/file added/file && id -u").await;
+    assert!(
+        second != first && second.trim().parse::<u32>().is_ok(),
+        "{first} {second}"
+    );
+    as_root("[ $(stat -c %u ../outside) = 0 ]; mkdir late; touch late/file");
+    runtime.stop(&spec.session_ref(), Duration::ZERO).await.unwrap();
+    runtime.remove_home(spec.home.id, spec.token).await.unwrap();
+    data.wait_for_empty_trash().await;
 }
 
 async fn check_all() {
