@@ -32,8 +32,8 @@ pub enum RuntimeError {
     },
     /// The start needs a home that this agent does not have.
     #[error(
-        "home {home} of session {session} is not on this agent; put its files back, or restart the session with an empty home \
-         (--empty-home)"
+        "the home of session {session} (id {home}) is not on this agent; put its files back, or restart the session with an \
+         empty home (--empty-home)"
     )]
     HomeNotFound { session: SessionName, home: HomeId },
     /// The fence rejected the token or is unusable.

@@ -70,7 +70,7 @@ pub(crate) enum Command {
     Drain {
         /// ID of the agent.
         id: AgentId,
-        /// Stop the remaining sessions and delete their files after this time, such as 10m [default: never].
+        /// End the remaining sessions after this time, such as 10m; their files are kept [default: never].
         #[arg(long, value_name = "DURATION")]
         deadline: Option<HumanDuration>,
     },

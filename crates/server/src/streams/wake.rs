@@ -151,7 +151,7 @@ pub(crate) fn ended(session: &Session) -> ApiError {
         (record::SessionState::Lost { .. }, Some(agent)) => format!(
             "{state}; `regent session restart {name}` needs the files on agent {agent}, or --empty-home"
         ),
-        _ => format!("{state}; `regent session restart {name}` starts it again with its files"),
+        _ => format!("{state}; `regent session restart {name}` starts it again"),
     };
     ApiError::new(Code::WrongState, detail)
 }

@@ -66,7 +66,7 @@ fn explain(place: Place<'_>, mut reasons: Vec<(AgentId, String)>) -> Vec<(AgentI
     if reasons.is_empty() {
         let why = match place.storage {
             Some(storage) => format!("no agent has storage {storage} any more"),
-            None => "it was deleted".to_owned(),
+            None => "the agent was deleted; register it again, or use another home".to_owned(),
         };
         reasons.push((place.agent.clone(), why));
     }

@@ -266,7 +266,9 @@ fn agent_for_restart(state: &State, session: &Session, home: &Claim) -> Result<A
         let why = placement::describe(&reasons);
         wrong_state(
             session,
-            &format!("{why}; try again later, or restart it with an empty home (--empty-home)"),
+            &format!(
+                "{why}; try again when that has changed, or restart it with an empty home (--empty-home)"
+            ),
         )
     })
 }
