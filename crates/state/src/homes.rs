@@ -61,7 +61,7 @@ impl From<HomeReport> for ReportedHome {
             user: report.user,
             template: report.template,
             is_persistent: report.persistent,
-            optional: HomeFields {},
+            optional: HomeFields::default(),
         }
     }
 }
@@ -161,6 +161,9 @@ pub(crate) fn assign(
         user_id: Some(owner.id),
         is_locked: template.optional.allow_exec == Some(false),
         state: HomeState::Persistent,
+        optional: HomeFields {
+            lock_id: template.lock_id(),
+        },
         ..home
     };
     Ok(txn.put(EventKind::HomeUpdated, home).into())
@@ -210,7 +213,7 @@ pub(crate) fn report(txn: &mut Txn<'_>, agent: &AgentId, epoch: Epoch, homes: &[
             state: HomeState::Unknown,
             created_at: txn.now(),
             changed: Revision(0),
-            optional: HomeFields {},
+            optional: HomeFields::default(),
         };
         put(txn, home);
     }
@@ -254,9 +257,17 @@ pub(crate) fn removed(txn: &mut Txn<'_>, id: HomeId) {
     }
 }
 
-/// Continues the deletions that wait for an agent which has connected, or which was deleted.
+/// Continues the deletions that wait for an agent which has connected, or which was deleted. They include those of offline
+/// agents with the same storage.
 pub(crate) fn continue_deletions(txn: &mut Txn<'_>, agent: &AgentId) {
-    let homes = txn.state().homes_of_agent(agent);
+    let state = txn.state();
+    let storage = state
+        .agent(agent)
+        .and_then(|agent| agent.optional.home_storage.as_ref());
+    let others = storage.into_iter().flat_map(|_| state.agents().values());
+    let others = others.filter(|other| !other.is_online() && other.optional.home_storage.as_ref() == storage);
+    let agents = others.map(|other| &other.id).chain([agent]);
+    let homes = agents.flat_map(|agent| state.homes_of_agent(agent));
     let waiting: Vec<_> = homes
         .filter(|home| home.state == HomeState::Deleting)
         .cloned()
@@ -363,6 +374,7 @@ fn require_unused(state: &State, home: &Home) -> Result<(), Rejection> {
         Err(Rejection::HomeInUse {
             home: home.name.clone(),
             session: session.name.clone(),
+            is_ending: session.state.is_ending(),
         })
     })
 }

@@ -131,7 +131,12 @@ pub enum Rejection {
         for_ms: u64,
     },
     #[error("session {session} uses home {home}")]
-    HomeInUse { home: HomeName, session: SessionName },
+    HomeInUse {
+        home: HomeName,
+        session: SessionName,
+        /// The session was told to end, but its program may still run.
+        is_ending: bool,
+    },
     /// The name belongs to a session that the new one cannot replace. Contains the reason and the remedy.
     #[error("{0}")]
     SessionExists(String),

@@ -54,6 +54,8 @@ impl PutTemplate {
             let old = old.and_then(|old| old.optional.allowed.as_ref());
             optional.allowed = Some(allowed.with_ids(state, old));
         }
+        let new_lock = (optional.allow_exec == Some(false)).then(|| state.revision());
+        optional.lock_id = old.and_then(|old| old.optional.lock_id).or(new_lock);
         if old.is_none() {
             check_limit(state.templates().len(), MAX_TEMPLATES, "templates")?;
         }

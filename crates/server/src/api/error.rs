@@ -178,8 +178,15 @@ impl From<Rejection> for ApiError {
                 .with("holder", holder)
                 .with("token", token.0),
             Rejection::SessionExists(why) => Problem::new(Code::SessionExists, why),
-            Rejection::HomeInUse { session, .. } => {
-                let detail = format!("{text}; delete that session first, or choose another home with --home");
+            Rejection::HomeInUse {
+                session, is_ending, ..
+            } => {
+                let remedy = if is_ending {
+                    "wait until its agent has ended the program"
+                } else {
+                    "delete that session first"
+                };
+                let detail = format!("{text}; {remedy}, or choose another home with --home");
                 Problem::new(Code::HomeInUse, detail).with("session", session.as_str())
             }
             Rejection::LeaseLost => Problem::new(Code::LeaseLost, text),

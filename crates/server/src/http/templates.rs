@@ -193,6 +193,7 @@ async fn put_manifest(
         create_only,
         if_match,
         optional: record::TemplateFields {
+            lock_id: None,
             persistent_home: spec.persistent_home,
             idle_timeout: validate::span("spec.idleTimeout", spec.idle_timeout)?,
             restart: spec.restart.map(stored_restart),

@@ -92,7 +92,8 @@ pub(crate) fn select(
     replaced: Option<&Session>,
 ) -> Result<Claim, Rejection> {
     if let Some(ended) = replaced.filter(|ended| ended.home.temporary_on().is_some()) {
-        let is_same = ended.template == session.template && is_locked(ended) == is_locked(session);
+        let is_same = ended.template == session.template
+            && ended.options.optional.lock_id == session.options.optional.lock_id;
         let why = if !is_same && !faults::breaks(HomeFault::TakenOverByName) {
             format!("files of template {} as it was then", ended.template)
         } else if session.options.has_persistent_home() {
@@ -161,10 +162,10 @@ fn check_usable(state: &State, home: &Home, session: &Session) -> Result<(), Rej
         )));
     }
     // Secrets must not leave a locked template, and files that a user has prepared must not enter one.
-    if home.is_locked != is_locked(session) {
+    if (home.is_locked, home.optional.lock_id) != (is_locked(session), session.options.optional.lock_id) {
         return Err(Rejection::WrongState(format!(
-            "template {template} has changed `allowExec` since it got home {name}; choose another home with --home, or ask \
-             an operator to run `regent home assign`"
+            "template {template} has changed `allowExec`, or was created anew, since it got home {name}; choose another home \
+             with --home, or ask an operator to run `regent home assign`"
         )));
     }
     require_unused(state, home)
@@ -342,7 +343,9 @@ fn record(txn: &Txn<'_>, session: &Session, id: HomeId, name: HomeName, files: F
         state: HomeState::Persistent,
         created_at: txn.now(),
         changed: Revision(0),
-        optional: HomeFields {},
+        optional: HomeFields {
+            lock_id: session.options.optional.lock_id,
+        },
     }
 }
 

@@ -5,6 +5,7 @@
 use regent_types::{AgentId, HomeId, HomeName, Revision, SessionName, TemplateName, UserId, UserName};
 use serde::{Deserialize, Serialize};
 
+use crate::level::FIRST_LEVEL;
 use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Timestamp};
@@ -42,7 +43,10 @@ pub struct Home {
 
 optional_fields! {
     /// Optional fields of a home.
-    HomeFields {}
+    HomeFields {
+        /// Id of the lock that its template had when it got the home.
+        lock_id: Revision = FIRST_LEVEL,
+    }
 }
 
 impl Home {

@@ -206,6 +206,7 @@ fn with_defaults(mut options: SessionOptions, template: &Template) -> SessionOpt
             .home
             .get_or_insert_with(|| (&template.name).into());
     }
+    options.optional.lock_id = template.lock_id();
     let template = &template.optional;
     options.idle_timeout = options.idle_timeout.or(template.idle_timeout);
     let own = &mut options.optional;

@@ -327,6 +327,8 @@ optional_fields! {
         allow_exec: bool = FIRST_LEVEL,
         /// True if its template was for certain users only. The session then stays closed if the template is deleted.
         is_restricted: bool = FIRST_LEVEL,
+        /// Id of its template's lock. The session uses only homes with the same one.
+        lock_id: Revision = FIRST_LEVEL,
     }
 }
 

@@ -34,6 +34,15 @@ pub struct Template {
     pub optional: TemplateFields,
 }
 
+impl Template {
+    /// Returns the id of its lock, or `None` if owners can read the files of their sessions.
+    pub(crate) fn lock_id(&self) -> Option<Revision> {
+        self.optional
+            .lock_id
+            .filter(|_| self.optional.allow_exec == Some(false))
+    }
+}
+
 impl Record for Template {
     type Key = TemplateName;
 
@@ -80,6 +89,9 @@ optional_fields! {
         allow_exec: bool = FIRST_LEVEL,
         /// Icon as a `data:` URL. It is not part of the manifest, which sessions copy.
         icon: ArcStr = FIRST_LEVEL,
+        /// Revision at which it first had `allow_exec: false`. Tells it from a deleted template of that name, which had other
+        /// secrets. Only the state machine sets it.
+        lock_id: Revision = FIRST_LEVEL,
     }
 }
 

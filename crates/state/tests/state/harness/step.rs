@@ -863,7 +863,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 user: user(step.arg(3)),
                 template: step.arg(4).parse().unwrap(),
                 is_persistent: false,
-                optional: regent_state::record::HomeFields {},
+                optional: regent_state::record::HomeFields::default(),
             }];
             (
                 Operation::ReportHomes {
