@@ -25,6 +25,7 @@ type guard struct {
 	ttl int64
 	// End of the validity; 0 before the first acknowledgement.
 	validUntil  int64
+	lastSent    int64
 	nextRenewal int64
 	lastSeq     int64
 	// Times at which the unacknowledged renewals were sent, by sequence number.
@@ -40,7 +41,7 @@ func (g *guard) recordSent(now int64) int64 {
 	g.lastSeq++
 	g.unacknowledged[g.lastSeq] = now
 	delete(g.unacknowledged, g.lastSeq-maxUnacknowledged)
-	g.nextRenewal = now + g.interval()
+	g.lastSent, g.nextRenewal = now, now+g.interval()
 	return g.lastSeq
 }
 
@@ -52,6 +53,8 @@ func (g *guard) recordAck(seq, ttl int64) bool {
 	}
 	delete(g.unacknowledged, seq)
 	g.ttl = min(max(ttl, 0), maxTTLMillis)
+	// The lease may have a shorter TTL than the holder has assumed.
+	g.nextRenewal = min(g.nextRenewal, g.lastSent+g.interval())
 	until := sentAt + g.ttl*(100-2*maxClockDriftPercent)/100
 	isExtended := until > g.validUntil
 	g.validUntil = max(g.validUntil, until)

@@ -34,6 +34,7 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct HostLease {
     client: Client,
     name: LeaseName,
+    /// TTL until the first renewal tells the real one. A grant keeps the host timeout that the agent had at its time.
     ttl: Duration,
     deadlines: Deadlines,
     /// Last stored deadline of each grant. Its channel closes when the renewals end.
@@ -131,7 +132,8 @@ impl HostLease {
                         validity_ms: validity_ms(lease.ttl_ms()),
                     };
                     let mut write = std::pin::pin!(run_blocking(move || deadlines.write(token, deadline)));
-                    if let Ok(written) = tokio::time::timeout(self.ttl / RENEWALS_PER_TTL, &mut write).await {
+                    let interval = Duration::from_millis(lease.ttl_ms()) / RENEWALS_PER_TTL;
+                    if let Ok(written) = tokio::time::timeout(interval, &mut write).await {
                         written?;
                     } else {
                         tracing::warn!(%token, "storing the host lease is slow; pausing its renewals");

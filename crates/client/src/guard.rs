@@ -39,6 +39,7 @@ pub struct LeaseGuard {
     keepalives_per_ttl: u64,
     /// End of the validity; 0 before the first acknowledgement.
     valid_until: u64,
+    last_sent: u64,
     next_keepalive: u64,
     next_seq: u64,
     /// Sequence numbers of the keepalives without an acknowledgement, with the times at which they were sent.
@@ -54,6 +55,7 @@ impl LeaseGuard {
             ttl_ms: ttl_ms.min(MAX_TTL_MS),
             keepalives_per_ttl: KEEPALIVES_PER_TTL,
             valid_until: 0,
+            last_sent: 0,
             next_keepalive: 0,
             next_seq: 1,
             unacknowledged: BTreeMap::new(),
@@ -77,7 +79,7 @@ impl LeaseGuard {
             self.unacknowledged.pop_first();
         }
         // Counts from now and not from the due time, so that a holder that was frozen sends no burst.
-        self.next_keepalive = now + self.interval();
+        (self.last_sent, self.next_keepalive) = (now, now + self.interval());
         seq
     }
 
@@ -88,6 +90,8 @@ impl LeaseGuard {
             return false;
         };
         self.ttl_ms = ttl_ms.min(MAX_TTL_MS);
+        // The lease may have a shorter TTL than the holder has assumed.
+        self.next_keepalive = self.next_keepalive.min(self.last_sent + self.interval());
         let until = sent_at + validity_ms(self.ttl_ms);
         let is_extended = until > self.valid_until;
         self.valid_until = self.valid_until.max(until);

@@ -35,6 +35,7 @@ class Guard:
         self.ttl_ms = min(ttl_ms, MAX_TTL_MS)
         self.valid_until = 0
         self.next_keepalive = 0
+        self._last_sent = 0
         self._seq = 0
         self._unacknowledged: dict[int, int] = {}
 
@@ -48,7 +49,7 @@ class Guard:
         self._unacknowledged[self._seq] = now
         if len(self._unacknowledged) > MAX_UNACKNOWLEDGED:
             del self._unacknowledged[min(self._unacknowledged)]
-        self.next_keepalive = now + self.interval
+        self._last_sent, self.next_keepalive = now, now + self.interval
         return self._seq
 
     def record_ack(self, seq: int, ttl_ms: int) -> bool:
@@ -57,6 +58,8 @@ class Guard:
         if sent_at is None:
             return False
         self.ttl_ms = min(ttl_ms, MAX_TTL_MS)
+        # The lease may have a shorter TTL than the holder has assumed.
+        self.next_keepalive = min(self.next_keepalive, self._last_sent + self.interval)
         before = self.valid_until
         self.valid_until = max(before, sent_at + self.ttl_ms * 98 // 100)
         return self.valid_until > before
