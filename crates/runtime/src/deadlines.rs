@@ -2,16 +2,18 @@
 //!
 //! Each grant of the lease has a file, so a later grant never extends a session of an earlier one. A restarted agent finds
 //! there which grant to renew. Invariant: a deadline counts only in the boot that wrote it, so the files need no sync.
+//!
+//! A renewal overwrites its file in place, so it needs no space on a disk that sessions have filled.
 
-use std::fs::{self, Permissions};
+use std::fs::{self, File, Permissions};
 use std::io;
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use regent_types::FencingToken;
-use serde::{Deserialize, Serialize};
 
-use crate::files;
+/// Number of attempts to read a deadline. A read that overlaps with a write can return parts of both values.
+const READ_ATTEMPTS: usize = 3;
 
 /// Returns the time of `CLOCK_BOOTTIME` in milliseconds.
 pub fn now() -> u64 {
@@ -20,12 +22,29 @@ pub fn now() -> u64 {
 }
 
 /// Time until which the sessions of one grant may run.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Deadline {
     /// End of the validity, in milliseconds of `CLOCK_BOOTTIME`.
     pub valid_until: u64,
     /// Time in milliseconds for which the lease is valid after a renewal.
     pub validity_ms: u64,
+}
+
+impl Deadline {
+    /// Returns the content of a file: both numbers and a checksum, always of the same length.
+    fn encode(self) -> String {
+        let (until, validity) = (self.valid_until, self.validity_ms);
+        format!("{until:020} {validity:020} {:020}\n", until ^ validity)
+    }
+
+    fn decode(text: &str) -> Option<Self> {
+        let mut numbers = text.split(' ').map(|number| number.parse().ok());
+        let deadline = Self {
+            valid_until: numbers.next()??,
+            validity_ms: numbers.next()??,
+        };
+        (deadline.encode() == text).then_some(deadline)
+    }
 }
 
 /// Folder with deadlines, which every user can read.
@@ -62,17 +81,29 @@ impl Deadlines {
 
     /// Returns the deadline of a grant, or `None` if this boot has none.
     pub fn read(&self, token: FencingToken) -> io::Result<Option<Deadline>> {
-        files::read_json(&self.file(token))
+        for _ in 0..READ_ATTEMPTS {
+            let text = match fs::read_to_string(self.file(token)) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+                text => text?,
+            };
+            if let Some(deadline) = Deadline::decode(&text) {
+                return Ok(Some(deadline));
+            }
+        }
+        Err(io::Error::other(format!(
+            "the deadline of the host lease with token {token} is damaged"
+        )))
     }
 
-    /// Replaces the deadline of a grant atomically.
+    /// Replaces the deadline of a grant.
     pub fn write(&self, token: FencingToken, deadline: Deadline) -> io::Result<()> {
-        let file = self.file(token);
-        let temporary = files::temporary_path(&file)?;
-        let written = fs::write(&temporary, serde_json::to_vec(&deadline)?)
-            .and_then(|()| fs::set_permissions(&temporary, Permissions::from_mode(0o644)))
-            .and_then(|()| fs::rename(&temporary, file));
-        written.inspect_err(|_| drop(fs::remove_file(&temporary)))
+        let file = File::options()
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(self.file(token))?;
+        file.set_permissions(Permissions::from_mode(0o644))?;
+        file.write_all_at(deadline.encode().as_bytes(), 0)
     }
 
     /// Removes the deadline of a grant that has ended. Watchdogs keep the last one that they have read.
@@ -106,6 +137,21 @@ impl Deadlines {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn mix_of_two_deadlines_is_rejected() {
+        let [old, new] = [1_999, 2_000].map(|valid_until| Deadline {
+            valid_until,
+            validity_ms: 4_900,
+        });
+        for at in 0..old.encode().len() {
+            let mixed = format!("{}{}", &new.encode()[..at], &old.encode()[at..]);
+            assert!(
+                [None, Some(old), Some(new)].contains(&Deadline::decode(&mixed)),
+                "{mixed}"
+            );
+        }
+    }
 
     #[test]
     fn deadline_counts_only_for_its_grant_and_its_boot() {
