@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! docker-init                 process 1: exits with its child, and the kernel then kills the container
-//!   regent internal guard     from the volume of the relay; reads the deadlines from a read-only mount
+//!   regent internal guard     from the volume of the relay; reads the deadlines and its permit from read-only mounts
 //!     program
 //! ```
 //!
@@ -14,14 +14,18 @@ use std::{fs, io};
 use bollard::Docker;
 use bollard::models::{ContainerCreateBody, ImageConfig, Mount, MountType};
 use regent_runtime::deadlines::Deadlines;
+use regent_runtime::permits::Permits;
 use regent_runtime::watchdog::IN_CONTAINER;
 use regent_runtime::{Exclusive, run_blocking};
+use regent_types::{SessionName, StartId};
 
 use crate::backend::{EngineInfo, RegentImage, SharedDeadlines};
 use crate::error::is_missing;
 
 /// Mount path of the deadlines. Templates cannot mount anything below `/dev`, and images have no links there.
 const DEADLINES_PATH: &str = "/dev/regent-deadlines";
+/// Mount path of the permit.
+const PERMIT_PATH: &str = "/dev/regent-permit";
 
 /// Creates the folder of the deadlines, and finds its path on the engine's host. The error says why the engine cannot run
 /// exclusive sessions.
@@ -82,6 +86,7 @@ fn own_container(mounts: &str) -> Option<&str> {
 pub(crate) fn add_watchdog(
     container: &mut ContainerCreateBody,
     exclusive: Exclusive,
+    (session, start): (&SessionName, StartId),
     image: ImageConfig,
     engine: &EngineInfo,
     regent: &RegentImage,
@@ -95,13 +100,19 @@ pub(crate) fn add_watchdog(
         .filter(|host| host.init == Some(true));
     let host =
         host.ok_or("an exclusive session cannot run an image's own init: set `command` to the program")?;
-    host.mounts.get_or_insert_default().push(Mount {
-        typ: Some(MountType::BIND),
-        source: Some(shared.source.clone()),
-        target: Some(DEADLINES_PATH.to_owned()),
-        read_only: Some(true),
-        ..Mount::default()
-    });
+    let permit = Permits::next_to(Path::new(&shared.source)).path(session, start);
+    for (source, target) in [
+        (&*shared.source, DEADLINES_PATH),
+        (&permit.to_string_lossy(), PERMIT_PATH),
+    ] {
+        host.mounts.get_or_insert_default().push(Mount {
+            typ: Some(MountType::BIND),
+            source: Some(source.to_owned()),
+            target: Some(target.to_owned()),
+            read_only: Some(true),
+            ..Mount::default()
+        });
+    }
     // As in the engine, another entry point also discards the image's arguments.
     let words = match container.entrypoint.take() {
         Some(entrypoint) => [Some(entrypoint), container.cmd.take()],
@@ -112,7 +123,8 @@ pub(crate) fn add_watchdog(
         return Err("neither the template nor its image has a command".to_owned());
     }
     let token = exclusive.host_token.to_string();
-    container.entrypoint = Some(regent.internal(&["guard", IN_CONTAINER, DEADLINES_PATH, &token]));
+    container.entrypoint =
+        Some(regent.internal(&["guard", IN_CONTAINER, DEADLINES_PATH, &token, PERMIT_PATH]));
     container.cmd = Some(words);
     Ok(())
 }
@@ -173,7 +185,14 @@ mod tests {
                 cmd: words("default"),
                 ..ImageConfig::default()
             };
-            let added = add_watchdog(&mut container, exclusive, image, &engine, &regent);
+            let added = add_watchdog(
+                &mut container,
+                exclusive,
+                (&"web".parse().unwrap(), StartId::default()),
+                image,
+                &engine,
+                &regent,
+            );
             assert_eq!(
                 added.ok().and(container.cmd).map(|cmd| cmd.join(" ")).as_deref(),
                 expected

@@ -129,6 +129,7 @@ impl Backend {
             add_watchdog(
                 &mut plan.container,
                 exclusive,
+                (&spec.session, spec.start_id),
                 defaults,
                 &self.engine_info,
                 &regent,

@@ -1,7 +1,8 @@
-//! Watchdog of an exclusive session: `regent internal guard PLACE FOLDER TOKEN PROGRAM ARGUMENTS`.
+//! Watchdog of an exclusive session: `regent internal guard PLACE FOLDER TOKEN PERMIT PROGRAM ARGUMENTS`.
 //!
-//! It runs its child while the deadline of the grant `TOKEN` in `FOLDER` lies ahead. The runtime places it so that its end kills
-//! a PID namespace with all processes of the session. [`regent_runtime::watchdog`] has the places and the exit codes.
+//! It runs its child while the deadline of the grant `TOKEN` in `FOLDER` lies ahead, and the file `PERMIT` is
+//! [valid](regent_runtime::permits). The runtime places it so that its end kills a PID namespace with all processes of the
+//! session. [`regent_runtime::watchdog`] has the places and the exit codes.
 //!
 //! Invariant: a kernel timer that kills this process before the deadline is armed before the child starts. Afterwards the main
 //! thread uses neither the disk nor the standard streams, because a thread that waits for a disk survives SIGKILL.
@@ -12,6 +13,7 @@ use std::io::{self, Write as _};
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::path::Path;
 use std::process::{Child, Command, ExitCode};
+use std::sync::Arc;
 use std::sync::mpsc::{self, SyncSender};
 use std::thread;
 use std::time::Duration;
@@ -21,6 +23,7 @@ use nix::unistd::{Pid, getppid};
 use regent_runtime::deadlines::{Deadlines, now};
 use regent_runtime::exec::{CANNOT_EXECUTE, NOT_FOUND};
 use regent_runtime::lifeline::ProcessId;
+use regent_runtime::permits::HeldPermit;
 use regent_runtime::watchdog::{
     ABOVE_SANDBOX, Action, CHILD_KILLED, Event, FENCED, IN_CONTAINER, KillSchedule, KillTimer, Plan,
     START_ERROR,
@@ -33,6 +36,8 @@ use crate::signals::send_term;
 
 /// Minimum interval between two reads of the deadline.
 const MIN_READ_INTERVAL: Duration = Duration::from_millis(20);
+/// Maximum interval between two checks of the permit.
+const MAX_READ_INTERVAL: Duration = Duration::from_secs(1);
 /// Target of `kill` for all other processes of the PID namespace except its init.
 const ALL_PROCESSES: Pid = Pid::from_raw(-1);
 
@@ -41,6 +46,7 @@ pub(crate) fn main(
     place: &str,
     folder: &Path,
     token: &str,
+    permit: &Path,
     program: &OsStr,
     arguments: &[OsString],
 ) -> ExitCode {
@@ -49,7 +55,7 @@ pub(crate) fn main(
         let _ = io::stderr().write_all(format!("{START_ERROR}{reason}\n").as_bytes());
         ExitCode::from(code)
     };
-    let mut watchdog = match Watchdog::arm(place, folder, token) {
+    let mut watchdog = match Watchdog::arm(place, folder, token, permit) {
         Ok(watchdog) => watchdog,
         Err(error) => return refuse(FENCED, error.to_string()),
     };
@@ -75,20 +81,23 @@ pub(crate) fn main(
 enum Input {
     Signal(Signal),
     ValidUntil(u64),
+    Revoked,
 }
 
 struct Watchdog {
     is_in_container: bool,
     deadlines: Deadlines,
     token: FencingToken,
+    /// Stays locked until this process ends.
+    permit: Arc<HeldPermit>,
     schedule: KillSchedule,
     plan: Plan,
     timer: KillTimer,
 }
 
 impl Watchdog {
-    /// Protects this process and arms its timer. Fails without a valid deadline.
-    fn arm(place: &str, folder: &Path, token: &str) -> io::Result<Self> {
+    /// Protects this process and arms its timer. Fails without a valid deadline and permit.
+    fn arm(place: &str, folder: &Path, token: &str, permit: &Path) -> io::Result<Self> {
         let is_in_container = match place {
             IN_CONTAINER if getppid() == Pid::from_raw(1) => true,
             ABOVE_SANDBOX => false,
@@ -120,6 +129,7 @@ impl Watchdog {
             is_in_container,
             deadlines,
             token,
+            permit: Arc::new(HeldPermit::take(permit)?),
             schedule,
             plan,
             timer,
@@ -158,6 +168,7 @@ impl Watchdog {
                     self.plan.handle(now(), Event::Renewed(time));
                     self.timer.set(self.plan.last_resort())?;
                 }
+                Ok(Input::Revoked) => self.plan.handle(now(), Event::LeaseLost),
                 Ok(Input::Signal(Signal::SIGCHLD)) | Err(_) => {}
                 // Fails if the program has become another user.
                 Ok(Input::Signal(signal)) => drop(kill(Pid::from_raw(child.id().cast_signed()), signal)),
@@ -170,14 +181,18 @@ impl Watchdog {
         }
     }
 
-    /// Starts a thread that reads the deadline whenever half of the time until SIGTERM has passed.
+    /// Starts a thread that reads the permit and the deadline, at the latest after half of the time until SIGTERM.
     fn read_deadlines(&self, sender: SyncSender<Input>) -> io::Result<()> {
         let (deadlines, token, term_ms) = (self.deadlines.clone(), self.token, self.schedule.term_ms);
         let mut terminate_at = self.plan.next_deadline().unwrap_or(0);
+        let permit = self.permit.clone();
         let read = move || {
             loop {
                 let left = Duration::from_millis(terminate_at.saturating_sub(now()));
-                thread::sleep(MIN_READ_INTERVAL.max(left / 2));
+                thread::sleep((left / 2).clamp(MIN_READ_INTERVAL, MAX_READ_INTERVAL));
+                if !permit.is_valid() {
+                    return drop(sender.send(Input::Revoked));
+                }
                 // A missing or damaged file leaves the last deadline in force.
                 if let Ok(Some(deadline)) = deadlines.read(token) {
                     terminate_at = terminate_at.max(deadline.valid_until.saturating_sub(term_ms));

@@ -22,10 +22,11 @@ pub fn run_internal() -> Option<ExitCode> {
         ("internal", "enter", [mode, home, cwd, program, arguments @ ..]) => {
             enter::main(mode, Path::new(home), cwd, program, arguments)
         }
-        ("internal", "guard", [place, folder, token, program, arguments @ ..]) => guard::main(
+        ("internal", "guard", [place, folder, token, permit, program, arguments @ ..]) => guard::main(
             place.to_str()?,
             Path::new(folder),
             token.to_str()?,
+            Path::new(permit),
             program,
             arguments,
         ),

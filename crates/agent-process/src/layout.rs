@@ -12,7 +12,7 @@
 //! DATA/temporary/USER.ID/...          the same for temporary homes
 //! DATA/locks/NAME.lock                locked during each action on the session, across processes
 //! DATA/trash/, DATA/homes/.trash/     folders that are being deleted
-//! DATA/deadlines/                     deadlines of exclusive sessions
+//! DATA/deadlines/, DATA/permits/      deadlines and permits of exclusive sessions
 //! DATA/probe/                         session with which the agent tests its sandbox
 //! ```
 //!

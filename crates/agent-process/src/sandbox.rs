@@ -31,6 +31,7 @@ use std::time::Duration;
 
 use self::plan::{Plan, User};
 use regent_runtime::lifeline::ProcessId;
+use regent_runtime::permits::Permits;
 use regent_runtime::watchdog::ABOVE_SANDBOX;
 use regent_types::template::Network;
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, prlimit};
@@ -188,7 +189,11 @@ fn bwrap_command(launch: &LaunchRecord, plan: &Plan) -> Command {
     command
         .args(["internal", "guard", ABOVE_SANDBOX])
         .arg(&plan.deadlines);
-    command.arg(exclusive.host_token.to_string()).arg(&plan.bwrap);
+    let permit = Permits::next_to(&plan.deadlines).path(&launch.spec.session, launch.spec.start_id);
+    command
+        .arg(exclusive.host_token.to_string())
+        .arg(permit)
+        .arg(&plan.bwrap);
     if let User::Assigned(_) = plan.user {
         // bwrap drops its capabilities, so the kernel denies its parent-death signal to a process of another user. As
         // process 1 of an outer PID namespace, it needs no permission to end the sandbox.

@@ -16,6 +16,7 @@
 //! sessions can be stopped when the disk is full.
 
 pub mod action;
+mod exclusive;
 pub mod journal;
 pub mod permit;
 pub mod recovery;
@@ -252,7 +253,10 @@ impl Executor {
             tracing::debug!(session = %session.session, "not leading; the leader removes this exited session");
             return;
         }
-        let stopped = self.runtime.stop(session, Duration::ZERO);
+        let stopped = async {
+            self.runtime.stop(session, Duration::ZERO).await?;
+            self.revoke_permits(session).await
+        };
         match self
             .logs
             .save_during(&session.session, session.start_id, stopped)
@@ -267,17 +271,21 @@ impl Executor {
 
     /// Ends the program of an unhealthy session. Needs no journal entry, because no command requested it.
     pub(crate) async fn halt(&self, session: &SessionRef) -> Result<(), String> {
-        let (fence, permit, token) = (self.fence.clone(), self.permit.clone(), session.token);
-        let admit = move || -> Result<(), ExecutorError> {
-            permit.check(token)?;
-            fence.admit(token)?;
-            Ok(permit.check(token)?)
-        };
-        run_blocking(admit).await.map_err(|error| error_chain(&error))?;
+        let (this, token) = (self.clone(), session.token);
+        run_blocking(move || this.admit(token))
+            .await
+            .map_err(|error| error_chain(&error))?;
         let halt = self.keep_log(session, self.runtime.halt(session, STOP_GRACE));
         let halted = tokio::time::timeout(HALT_TIMEOUT, halt).await;
         let halted = halted.map_err(|error| error.to_string())?;
         halted.map_err(|error| error_chain(&error))
+    }
+
+    /// Fails unless this process certainly leads under this token. Blocks.
+    fn admit(&self, token: FencingToken) -> Result<(), ExecutorError> {
+        self.permit.check(token)?;
+        self.fence.admit(token)?;
+        Ok(self.permit.check(token)?)
     }
 
     /// Checks permit and fence, and records the intent. If the journal cannot be written, fails only if
@@ -330,13 +338,8 @@ impl Executor {
     async fn act(&self, action: &Action) -> Result<serde_json::Value, RuntimeError> {
         match action {
             Action::Start(spec) => {
-                if let Some((lease, exclusive)) = self.host_lease.as_ref().zip(spec.exclusive) {
-                    let confirmed = lease.confirm(exclusive.host_token).await;
-                    // The replica may have lost its own lease during the wait.
-                    let permitted = confirmed
-                        .and_then(|()| self.permit.check(spec.token).map_err(|error| error.to_string()));
-                    let session = spec.session.clone();
-                    permitted.map_err(|reason| RuntimeError::StartFailed { session, reason })?;
+                if let Some(exclusive) = spec.exclusive {
+                    self.permit_start(spec, exclusive.host_token).await?;
                 }
                 let start = self.runtime.start(spec);
                 // A new session has no earlier log, and the one of another session was saved by its stop.
@@ -361,6 +364,7 @@ impl Executor {
                         if have.session != session.start_id.session => {}
                     stopped => stopped?,
                 }
+                self.revoke_permits(session).await?;
                 if let Some(home) = home {
                     self.runtime.remove_home(*home, session.token).await?;
                 }

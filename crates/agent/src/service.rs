@@ -193,7 +193,7 @@ impl AgentService {
         let session = Controller::new(InitialState {
             replica,
             runtime_id: runtime.runtime_id().to_owned(),
-            boot_id: runtime.deadlines().map_or("", Deadlines::boot_id).to_owned(),
+            boot_id: runtime.deadlines().map(Deadlines::boot_id).unwrap_or_default(),
             membership,
             highest: recovered.highest,
             outcomes: recovered.outcomes,

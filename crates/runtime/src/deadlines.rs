@@ -12,6 +12,8 @@ use std::path::{Path, PathBuf};
 
 use regent_types::FencingToken;
 
+use crate::permits::Permits;
+
 /// Number of attempts to read a deadline. A read that overlaps with a write can return parts of both values.
 const READ_ATTEMPTS: usize = 3;
 
@@ -52,21 +54,31 @@ impl Deadline {
 pub struct Deadlines {
     folder: PathBuf,
     boot_id: String,
+    /// Identifies the folder of the permits. Empty in a watchdog.
+    permits_id: String,
 }
 
 impl Deadlines {
-    /// Creates the folder if it is missing.
+    /// Creates the folder, and that of the permits, if they are missing.
     pub fn create(folder: PathBuf) -> io::Result<Self> {
         fs::create_dir_all(&folder)?;
         fs::set_permissions(&folder, Permissions::from_mode(0o755))?;
-        Self::open(folder)
+        let permits_id = Permits::next_to(&folder).create()?;
+        Ok(Self {
+            permits_id,
+            ..Self::open(folder)?
+        })
     }
 
     /// Uses an existing folder.
     pub fn open(folder: PathBuf) -> io::Result<Self> {
         let boot_id = procfs::sys::kernel::random::boot_id().map_err(io::Error::other)?;
         let boot_id = boot_id.trim().to_owned();
-        Ok(Self { folder, boot_id })
+        Ok(Self {
+            folder,
+            boot_id,
+            permits_id: String::new(),
+        })
     }
 
     /// Returns the folder.
@@ -74,9 +86,15 @@ impl Deadlines {
         &self.folder
     }
 
-    /// Returns the boot id of the running kernel.
-    pub fn boot_id(&self) -> &str {
-        &self.boot_id
+    /// Returns the permits of the starts.
+    pub fn permits(&self) -> Permits {
+        Permits::next_to(&self.folder)
+    }
+
+    /// Returns the `bootId` of the agent. It changes with each boot and each new data folder, because the agent then cannot tell
+    /// which of its earlier programs still run.
+    pub fn boot_id(&self) -> String {
+        format!("{}/{}", self.boot_id, self.permits_id)
     }
 
     /// Returns the deadline of a grant, or `None` if this boot has none.

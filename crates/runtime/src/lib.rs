@@ -46,6 +46,7 @@ pub mod fence;
 pub mod files;
 pub mod lifeline;
 pub mod names;
+pub mod permits;
 pub mod saved_logs;
 mod spec;
 pub mod usage;

@@ -345,11 +345,14 @@ pub(crate) fn connected(txn: &mut Txn<'_>, op: &AgentConnected) -> Applied {
         queue::connection_replaced(txn, &lease_name, &op.replica, epoch, op.at);
     }
     if is_other_boot {
-        // A restarted machine cannot be told from a copy of one that still runs.
+        // A restarted machine cannot be told from a copy of one that still runs. A new data folder knows no earlier program.
         hosts::revoke_lease(
             txn,
             &op.agent,
-            &format!("the machine of agent {} has restarted", op.agent),
+            &format!(
+                "agent {} has a restarted machine or another data folder",
+                op.agent
+            ),
         );
     } else if runtime_changed {
         // The new runtime cannot stop, and does not report, a program that the old one still runs.

@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use super::{EVENT_TIMEOUT, GRACE, Rule, Target, Violation, name, newest, programs};
 use crate::deadlines::{Deadline, Deadlines, now};
 use crate::lifeline::{ProcessId, stat};
-use crate::{Exclusive, Exit, HibernateMode, ObservedState, Runtime, RuntimeError, StartSpec};
+use crate::{Exclusive, Exit, HibernateMode, Observed, ObservedState, Runtime, RuntimeError, StartSpec};
 
 /// Gives the schedule its widest margins: SIGTERM 8 s, SIGKILL 2 s and the kernel's timer 1 s before the deadline.
 const VALIDITY_MS: u64 = 40_000;
@@ -30,6 +30,7 @@ const STUBBORN: &str = "trap 'echo terminated' TERM; setsid sh -c 'trap \"\" TER
 /// Runs the tests of exclusive sessions. [`Target::sleeper`] must run `sh -c SCRIPT`.
 pub async fn check_exclusive(target: &dyn Target) -> Result<(), Violation> {
     starts(target).await?;
+    permits(target).await?;
     exits(target).await?;
     deadlines(target).await
 }
@@ -51,7 +52,7 @@ async fn starts(target: &dyn Target) -> Result<(), Violation> {
     write(runtime.deadlines().expect("the lease has checked it"), 2, now());
     for token in [2, 3] {
         let spec = script(target, "late", token, STUBBORN);
-        rule.refused("start", runtime.start(&spec).await, |error| {
+        rule.refused("start", start(&*runtime, &spec).await, |error| {
             error.is_retryable() && error.to_string().contains("host lease")
         })?;
         rule.equal("leftovers", target.leftovers(&spec.session).await, Vec::new())?;
@@ -59,12 +60,29 @@ async fn starts(target: &dyn Target) -> Result<(), Violation> {
     let broken = exclusive(target.broken(name("broken")), 1);
     rule.refused(
         "start of a missing program",
-        runtime.start(&broken).await,
+        start(&*runtime, &broken).await,
         is_invalid,
     )?;
     let mut pausing = script(target, "pausing", 1, STUBBORN);
     pausing.hibernate = Some(HibernateMode::Pause);
     rule.refused("start with pausing", runtime.start(&pausing).await, is_invalid)
+}
+
+async fn permits(target: &dyn Target) -> Result<(), Violation> {
+    let rule = Rule("an exclusive session runs only with the permit of its start");
+    let runtime = target.open();
+    let _lease = Lease::renew(&*runtime, 7);
+    let spec = script(target, "permits", 7, STUBBORN);
+    rule.refused("start without a permit", runtime.start(&spec).await, |error| {
+        error.to_string().contains("permit")
+    })?;
+    rule.ok(start(&*runtime, &spec).await)?;
+    prints(rule, &*runtime, &spec, "ready").await?;
+    let permits = runtime.deadlines().expect("the lease has checked it").permits();
+    let revoke = || permits.revoke(&spec.session, spec.start_id).ok();
+    rule.equal("revocation while the program runs", revoke(), Some(false))?;
+    ends_with(rule, &*runtime, &spec, Exit::Fenced).await?;
+    rule.equal("revocation after its end", revoke(), Some(true))
 }
 
 async fn exits(target: &dyn Target) -> Result<(), Violation> {
@@ -77,7 +95,7 @@ async fn exits(target: &dyn Target) -> Result<(), Violation> {
         ("kill -TERM $$", Exit::Signal(15)),
     ] {
         let spec = script(target, "exits", 4, text);
-        rule.ok(runtime.start(&spec).await)?;
+        rule.ok(start(&*runtime, &spec).await)?;
         ends_with(rule, &*runtime, &spec, exit).await?;
     }
     for (text, grace, exit) in [
@@ -89,7 +107,7 @@ async fn exits(target: &dyn Target) -> Result<(), Violation> {
         (STUBBORN, Duration::ZERO, Exit::Signal(9)),
     ] {
         let spec = script(target, "halts", 4, text);
-        rule.ok(runtime.start(&spec).await)?;
+        rule.ok(start(&*runtime, &spec).await)?;
         prints(rule, &*runtime, &spec, "ready").await?;
         rule.ok(runtime.halt(&spec.session_ref(), grace).await)?;
         ends_with(rule, &*runtime, &spec, exit).await?;
@@ -102,14 +120,14 @@ async fn deadlines(target: &dyn Target) -> Result<(), Violation> {
     let runtime = target.open();
     let (ending, _lasting) = (Lease::renew(&*runtime, 5), Lease::renew(&*runtime, 6));
     let woken = script(target, "woken", 6, "sleep 1000 & wait");
-    rule.ok(runtime.start(&woken).await)?;
+    rule.ok(start(&*runtime, &woken).await)?;
     rule.ok(runtime.hibernate(&woken.session_ref()).await)?;
     rule.equal("processes during hibernation", processes(&woken), Vec::new())?;
     rule.ok(runtime.wake(&woken.session_ref()).await)?;
 
     let [expiring, frozen] = ["expiring", "frozen"].map(|what| script(target, what, 5, STUBBORN));
     for spec in [&expiring, &frozen] {
-        rule.ok(runtime.start(spec).await)?;
+        rule.ok(start(&*runtime, spec).await)?;
         prints(rule, &*runtime, spec, "ready").await?;
     }
     let _program = programs::start(rule, &*runtime, &frozen, &["sleep", "1000"], false).await?;
@@ -162,6 +180,17 @@ impl Lease {
         drop(self.0);
         self.1.join().expect("renewals do not panic")
     }
+}
+
+/// Starts a session with a permit, as the agent does.
+async fn start(runtime: &dyn Runtime, spec: &StartSpec) -> Result<Observed, RuntimeError> {
+    let permits = runtime
+        .deadlines()
+        .expect("the runtime runs exclusive sessions")
+        .permits();
+    let granted = permits.grant(&spec.session, spec.start_id, spec.token, || Ok(()));
+    granted.expect("the test can write its data folder");
+    runtime.start(spec).await
 }
 
 fn write(deadlines: &Deadlines, token: u64, valid_until: u64) -> u64 {

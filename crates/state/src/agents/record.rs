@@ -52,7 +52,7 @@ pub struct Agent {
     pub runtime_id: String,
     /// Version of the agent protocol of its last connection; 0 before the first one.
     pub protocol: u32,
-    /// Boot id of the machine on which it last led. Empty if it cannot run exclusive sessions.
+    /// Identifies the boot and the data folder with which it last led. Empty if it cannot run exclusive sessions.
     pub boot_id: String,
     /// Why it is offline, for users.
     pub offline_reason: String,
