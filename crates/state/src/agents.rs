@@ -549,6 +549,7 @@ pub(crate) fn host_leases_expired(txn: &mut Txn<'_>, expired: &[(AgentId, bool)]
         }
     }
     for (id, has_failed) in expired {
+        hosts::complete_stops(txn, id);
         let may_leave = *has_failed && !txn.state().replacement_is_paused();
         hosts::place_exclusive(txn, id, may_leave);
     }

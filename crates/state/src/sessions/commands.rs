@@ -190,7 +190,8 @@ pub(crate) fn failed(txn: &mut Txn<'_>, command: &Command, error: &str) {
     lifecycle::revert(txn, &session, &format!("{what} failed: {error}"));
     let is_replaced =
         (txn.state().session_of(command)).is_some_and(|now| now.generation > command.generation);
-    let may_run = was_sent(command) || session.options.is_exclusive();
+    // The end of an exclusive session queues its own stop.
+    let may_run = was_sent(command) && !session.options.is_exclusive();
     if command.action == Action::StartSession && may_run && !is_replaced {
         // Ends what may still run on the agent. The session does not wait for it.
         let (id, agent) = (derived_id(txn), command.agent.clone());

@@ -1,8 +1,8 @@
 //! Exclusive sessions, of which at most one copy runs.
 //!
 //! The first of them on an agent grants it the lease `host/{id}`. The kernel of that machine ends their programs before the
-//! lease can expire. Invariant: a session starts on another agent, or gives up its name, only after its agent has reported the
-//! end of the program under a lease that was still held, or after that lease has ended.
+//! lease can expire. Invariant: a session starts on another agent, or gives up its name, only after its agent has completed a
+//! stop under a lease that was still held, or after that lease has ended.
 //!
 //! A machine that is in doubt has its lease revoked. The lease then takes no renewals, and its sessions wait for the expiry.
 

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use regent_types::session::SessionState as StateKind;
 use regent_types::{AgentId, Revision};
 
 use super::lifecycle::{self, EndCause};
@@ -101,6 +102,21 @@ pub(crate) fn unassign_exclusive(txn: &mut Txn<'_>, id: &AgentId, reason: &str) 
         lifecycle::unassign(txn, Session::clone(session), reason);
     }
     !sessions.is_empty()
+}
+
+/// Ends the exclusive sessions that an agent was stopping when its host lease ended.
+pub(crate) fn complete_stops(txn: &mut Txn<'_>, id: &AgentId) {
+    let mut sessions = sessions_in(txn, id, |state| state == StateKind::Terminating);
+    sessions.retain(|session| session.options.is_exclusive());
+    for session in sessions {
+        fail_commands_of(txn, &session, "the host lease has ended, and with it the program");
+        lifecycle::end(
+            txn,
+            Session::clone(&session),
+            EndCause::Stopped(None),
+            &session.reason,
+        );
+    }
 }
 
 /// Tries to place the waiting exclusive sessions that last ran on an agent. Unless they `may_leave`, they wait for that agent

@@ -125,9 +125,6 @@ pub(super) fn exited(
     reason: &str,
 ) {
     let exit = report.and_then(|report| report.exit);
-    if exit.is_some_and(|exit| exit != Exit::Unknown) {
-        exclusive::confirm_end(txn.state(), &mut session);
-    }
     let mut history = session.history();
     if let Some(report) = report {
         confirm_home(txn, &mut session);
@@ -208,6 +205,15 @@ pub(super) fn end(
     session.url = None;
     let session = enter(txn, session, state, reason);
     if let Some(grant) = session.host_grant() {
+        // An exit is no proof, because its start still has a permit. The stop revokes that.
+        if txn
+            .state()
+            .lease_of_copy(&session)
+            .is_some_and(|lease| !lease.is_revoked())
+        {
+            let id = commands::derived_id(txn);
+            commands::queue(txn, NewCommand::stop(txn, id, grant.agent.clone(), &session));
+        }
         exclusive::release_if_unused(txn, &grant.agent);
     }
     session

@@ -156,7 +156,7 @@ pub(crate) fn hibernate(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
     })
 }
 
-/// Wakes a hibernated session, or starts it again if its agent has lost it.
+/// Wakes a hibernated session, or starts it again if it is exclusive or its agent has lost it.
 pub(crate) fn wake(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
     let session = find(
         txn,
@@ -170,7 +170,8 @@ pub(crate) fn wake(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
     };
     txn.state().require_absent::<Command>(&op.command)?;
     require_admitted(txn.state(), &session, &agent)?;
-    let session = if needs_restart {
+    // Each run of an exclusive session has a fencing token and a permit of its own.
+    let session = if needs_restart || session.options.is_exclusive() {
         let cause = StartCause::Woken(&op.reason);
         lifecycle::start_generation(txn, Session::clone(&session), agent, op.command.clone(), cause)
     } else {

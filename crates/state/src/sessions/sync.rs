@@ -2,7 +2,7 @@
 //!
 //! Commands need no reconciliation: those of an earlier connection are sent again (`State::deliverable`), and the agent
 //! recognizes duplicates. Sessions that both sides know are adopted. Sessions that the agent has lost are started
-//! again. Sessions that only the agent knows are stopped.
+//! again; an exclusive one first waits for the expiry of the host lease. Sessions that only the agent knows are stopped.
 
 use std::collections::BTreeMap;
 use std::iter;
@@ -12,9 +12,9 @@ use regent_types::session::SessionState as StateKind;
 use regent_types::{AgentId, CommandId};
 
 use super::lifecycle::{self, StartCause, update};
-use super::placement;
 use super::reported::{ReportedSession, ReportedStart, ReportedState};
 use super::reports::apply_report;
+use super::{hosts, placement};
 use crate::commands::{self, NewCommand};
 use crate::limits::{
     HIBERNATE_TIMEOUT_MS, MAX_QUEUE, SEND_TIMEOUT_MS, START_TIMEOUT_MS, STOP_TIMEOUT_MS, WAKE_TIMEOUT_MS,
@@ -49,10 +49,10 @@ pub(crate) fn agent_connected(
 fn apply_reports(
     txn: &mut Txn<'_>,
     agent: &AgentId,
-    reports: &[ReportedSession],
+    all: &[ReportedSession],
     ids: &mut Ids,
 ) -> Vec<Arc<Session>> {
-    let sorted: BTreeMap<_, _> = reports.iter().map(|report| (&report.name, report)).collect();
+    let sorted: BTreeMap<_, _> = all.iter().map(|report| (&report.name, report)).collect();
     let mut reports = sorted.into_values().peekable();
     let (mut differing, mut strays) = (Vec::new(), Vec::new());
     let state = txn.state();
@@ -66,6 +66,25 @@ fn apply_reports(
         if !report.is_some_and(|report| summary.matches(report)) {
             differing.extend(state.session(name).map(|session| (session.clone(), report)));
         }
+    }
+    // A copy that the agent does not find may still run.
+    let is_in_doubt = |(session, report): &&(Arc<Session>, Option<&ReportedSession>)| {
+        matches!(
+            session.state,
+            SessionState::Running { .. } | SessionState::Hibernating { .. }
+        ) && state
+            .lease_of_copy(session)
+            .is_some_and(|lease| !lease.is_revoked())
+            && !report.is_some_and(|report| is_current(session, report))
+    };
+    if let Some((missing, _)) = differing.iter().find(is_in_doubt) {
+        let reason = format!(
+            "agent {agent} no longer finds the exclusive session {}",
+            missing.name
+        );
+        hosts::revoke_lease(txn, agent, &reason);
+        // Its exclusive sessions have left it now.
+        return apply_reports(txn, agent, all, ids);
     }
     // Before the starts below, which may need the name or the home of a stray.
     let foreign = differing
