@@ -156,6 +156,9 @@ impl Watchdog {
                     (_, Some(signal)) if signal == Signal::SIGKILL as i32 => CHILD_KILLED,
                     // A shell exits with 137 after SIGKILL has ended its last command.
                     (Some(137), _) => CHILD_KILLED,
+                    (Some(code), _) if code == i32::from(FENCED) || code == i32::from(CHILD_KILLED) => {
+                        u8::MAX
+                    }
                     (code, signal) => {
                         let code = code.or(signal.map(|signal| 128 + signal));
                         code.and_then(|code| u8::try_from(code).ok()).unwrap_or(u8::MAX)

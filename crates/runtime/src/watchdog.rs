@@ -3,7 +3,7 @@
 //!
 //! The watchdog of a session reports only through its exit code, because a write could block. It exits with the code of its
 //! child, or with 128 plus the number of the child's signal. The constants below are the exceptions. They use the signals 32
-//! and 33, which the C library reserves.
+//! and 33, which the C library reserves. A child that exits with one of these codes is reported with 255.
 
 mod plan;
 mod timer;

@@ -98,6 +98,14 @@ async fn exits(target: &dyn Target) -> Result<(), Violation> {
         rule.ok(start(&*runtime, &spec).await)?;
         ends_with(rule, &*runtime, &spec, exit).await?;
     }
+    let spec = script(target, "exits", 4, "exit 161");
+    rule.ok(start(&*runtime, &spec).await)?;
+    let code = if runtime.isolation() == Isolation::Sandbox {
+        161
+    } else {
+        255
+    };
+    ends_with(rule, &*runtime, &spec, Exit::Code(code)).await?;
     for (text, grace, exit) in [
         (
             "trap 'sleep 0.2; exit 3' TERM; echo ready; sleep 1000 & wait",

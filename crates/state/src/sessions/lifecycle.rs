@@ -98,6 +98,9 @@ pub(super) fn start_generation(
         Some(note) => format!("{reason}, {note}"),
         None => reason,
     };
+    if matches!(cause, StartCause::Missing) {
+        restart::forget_failures(&mut session);
+    }
     if session.options.is_exclusive() {
         exclusive::bind(txn, &mut session, &agent);
     }
@@ -438,6 +441,13 @@ fn enter(txn: &mut Txn<'_>, mut session: Session, state: SessionState, reason: &
 
 /// Sets the state, and replaces the previous reason and note.
 fn set_state(txn: &Txn<'_>, session: &mut Session, state: SessionState, reason: &str) {
+    if matches!(
+        state,
+        SessionState::Hibernated { .. } | SessionState::Moving { .. }
+    ) || session.agent.is_none()
+    {
+        restart::forget_failures(session);
+    }
     let waits_for = session.agent.as_ref().filter(|_| state.is_transitional());
     session.note = offline_note(txn.state(), waits_for);
     session.state = state;

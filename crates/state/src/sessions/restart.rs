@@ -1,7 +1,9 @@
 //! The restart policy: whether and when a program starts again after an exit.
 
+use std::sync::Arc;
+
 use crate::limits::{DEFAULT_MAX_RESTARTS, RESTART_RESET_MS, restart_backoff};
-use crate::record::{OptionFields, RestartPolicy, SessionState, Timestamp};
+use crate::record::{OptionFields, RestartPolicy, Session, SessionState, Timestamp};
 
 /// Consequence of an exit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,6 +35,13 @@ pub(super) fn decide(options: &OptionFields, failed: bool, in_a_row: u32) -> Dec
 /// Returns true if the program has run for so long that earlier restarts no longer count.
 pub(super) fn has_run_long(state: &SessionState, now: Timestamp) -> bool {
     matches!(state, SessionState::Running { since } if since.plus(RESTART_RESET_MS) <= now)
+}
+
+/// Begins a new row of failures, because the last run has ended in another way.
+pub(super) fn forget_failures(session: &mut Session) {
+    if let Some(history) = &mut session.optional.history {
+        Arc::make_mut(history).restarts_in_a_row = 0;
+    }
 }
 
 #[cfg(test)]
