@@ -125,7 +125,7 @@ fn place_queued(view: &View, log_now: u64, attempts: &mut RecentAttempts) -> Opt
         return None;
     }
     attempts.placed_at = Some(view.revision);
-    placement::place_queued(&view.state, log_now, ids::command_id)
+    attempts.turns.place_queued(&view.state, log_now, ids::command_id)
 }
 
 async fn propose(cluster: &ClusterHandle, due: DueOperation) {
@@ -168,6 +168,7 @@ struct RecentAttempts {
     by_subject: BTreeMap<String, (Revision, Instant)>,
     /// Revision with which the placement of queued sessions was last tried.
     placed_at: Option<Revision>,
+    turns: placement::Turns,
 }
 
 impl RecentAttempts {

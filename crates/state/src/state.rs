@@ -12,7 +12,7 @@ use imbl::{OrdMap, OrdSet};
 use regent_types::session::SessionState as StateKind;
 use regent_types::{
     AgentId, CandidateId, ClusterId, CommandId, Epoch, HomeId, LeaseName, Principal, Revision, SessionName,
-    TokenId, UserName,
+    TokenId, UserId, UserName,
 };
 
 use crate::actor::Identity;
@@ -200,6 +200,12 @@ impl State {
             .waiting
             .iter()
             .filter_map(|(_, name)| self.session(name))
+    }
+
+    /// Returns each user with sessions that wait for capacity, and those sessions, oldest first.
+    pub fn waiting_by_user(&self) -> impl Iterator<Item = (UserId, impl Iterator<Item = &Arc<Session>>)> {
+        let queues = self.index.waiting_of_user.iter();
+        queues.map(|(user, queue)| (*user, queue.iter().filter_map(|(_, name)| self.session(name))))
     }
 
     /// Returns the number of sessions that wait for capacity.

@@ -611,6 +611,10 @@ fn for_guest(mut shown: api::Session) -> api::Session {
 fn view_in(state: &State, record: &record::Session, last_activity: Option<u64>) -> api::Session {
     let mut shown = view(record, last_activity);
     shown.last_output = record.history().last_output.map(|text| text.to_string());
+    if let Some(reason) = state.waiting_reason(record) {
+        shown.status.message.clone_from(&reason);
+        shown.reason = reason;
+    }
     let agent = record.agent.as_ref().and_then(|id| state.agent(id));
     shown.agent_offline = !record.state.is_final() && agent.is_some_and(|agent| !agent.is_online());
     shown.isolation = agent.and_then(|agent| super::agents::isolation(agent));

@@ -1,52 +1,97 @@
-//! Finds out whether queued sessions can be placed. Pure: the time is a parameter.
+//! Selects the queued sessions that start next. Pure: the time is a parameter.
+//!
+//! Users take turns. In its turn, a user gets its oldest session that an agent can run, so no session waits behind one that cannot
+//! be placed. The order of the turns is in the leader's memory; a new leader begins with the oldest users.
 
-use regent_state::{Caller, DueOperation, Leadership, Meta, Operation, Outcome, Request, State};
-use regent_types::{CommandId, Revision};
+use std::collections::{BTreeMap, VecDeque};
+
+use regent_state::{Caller, DueOperation, Leadership, Meta, Operation, Request, State};
+use regent_types::{CommandId, Revision, UserId};
 
 /// Queued sessions placed by one operation.
 const MAX_PLACED: usize = 64;
 
-/// Returns the operation that places queued sessions, or `None` if there is no room for any. Tries it on a copy of the
-/// state, so that nothing is written without need.
-pub(crate) fn place_queued(
-    state: &State,
-    log_now: u64,
-    mut new_command: impl FnMut() -> CommandId,
-) -> Option<DueOperation> {
-    let queued: Vec<_> = state
-        .waiting_sessions()
-        .take(MAX_PLACED)
-        .map(|session| (session.name.clone(), new_command()))
-        .collect();
-    let first = queued.first()?.0.clone();
+/// Users with queued sessions, in the order of their next turns.
+#[derive(Default)]
+pub(crate) struct Turns(VecDeque<UserId>);
+
+impl Turns {
+    /// Returns the operation that places queued sessions, or `None` if there is no room for any. Tries each on a copy of the
+    /// state, so that nothing is written without need.
+    pub(crate) fn place_queued(
+        &mut self,
+        state: &State,
+        log_now: u64,
+        mut new_command: impl FnMut() -> CommandId,
+    ) -> Option<DueOperation> {
+        let mut queues: BTreeMap<_, _> = state.waiting_by_user().collect();
+        let mut round: VecDeque<_> = self
+            .0
+            .iter()
+            .filter_map(|user| queues.remove_entry(user))
+            .collect();
+        round.extend(queues);
+        let (mut trial, mut placed, mut passed) = (state.clone(), Vec::new(), VecDeque::new());
+        while placed.len() < MAX_PLACED
+            && let Some((user, mut queue)) = round.pop_front()
+        {
+            // Room only shrinks during the trial, so each session is examined once.
+            let Some(session) = trial.first_placeable(&mut queue) else {
+                passed.push_back(user);
+                continue;
+            };
+            let next = (session.name.clone(), new_command());
+            try_out(&mut trial, log_now, Operation::PlaceQueued(vec![next.clone()]));
+            placed.push(next);
+            round.push_back((user, queue));
+        }
+        // Each user who was served goes to the end. The others keep their places.
+        let served = |user: &UserId| {
+            let is_of_user = |(name, _): &(_, _)| {
+                state
+                    .session(name)
+                    .is_some_and(|session| session.user_id == *user)
+            };
+            placed.iter().rposition(is_of_user)
+        };
+        passed.extend(round.into_iter().map(|(user, _)| user));
+        passed.make_contiguous().sort_by_cached_key(served);
+        self.0 = passed;
+        Some(DueOperation {
+            subject: format!("place {}", placed.first()?.0),
+            at: state.cluster_time(log_now),
+            changed: state.revision(),
+            operation: Operation::PlaceQueued(placed),
+        })
+    }
+}
+
+fn try_out(trial: &mut State, at: u64, operation: Operation) {
     let meta = Meta {
-        revision: Revision(state.revision().0 + 1),
+        revision: Revision(trial.revision().0 + 1),
         leadership: Leadership::default(),
-        at: log_now,
+        at,
     };
     let request = Request {
         caller: Caller::Node(meta.leadership.node),
         idempotency: None,
-        operation: Operation::PlaceQueued(queued),
+        operation,
     };
-    match state.clone().apply(&meta, &request) {
-        Ok(Outcome::Count(placed)) if placed > 0 => Some(DueOperation {
-            subject: format!("place {first}"),
-            at: state.cluster_time(log_now),
-            changed: state.revision(),
-            operation: request.operation,
-        }),
-        Ok(_) | Err(_) => None,
-    }
+    // The real operation decides again.
+    let _ = trial.apply(&meta, &request);
 }
 
 #[cfg(test)]
 mod tests {
-    use regent_state::operation::{AgentConnected, CommandReport, CreateSession, InitCluster, RegisterAgent};
-    use regent_state::record::{AgentFields, Capacity, SessionOptions, WaiterLocation};
+    use regent_state::operation::{
+        AgentConnected, CommandReport, CreateSession, CreateUser, InitCluster, RegisterAgent,
+    };
+    use regent_state::record::{
+        AgentFields, Capacity, Quota, Role, SessionOptions, UserFields, WaiterLocation,
+    };
     use regent_types::{AgentId, ClusterId, NodeId, ReplicaName, TemplateName, TokenId, UserName};
 
-    use regent_state::Due;
+    use regent_state::{Due, Outcome};
     use regent_types::SessionName;
 
     use super::*;
@@ -71,6 +116,10 @@ mod tests {
             .unwrap()
     }
 
+    fn place_queued(state: &State, now: u64, ids: impl FnMut() -> CommandId) -> Option<DueOperation> {
+        Turns::default().place_queued(state, now, ids)
+    }
+
     fn apply_own(state: &mut State, now: u64, operation: Operation) -> Outcome {
         apply(state, now, Caller::Node(NodeId(1)), operation)
     }
@@ -89,10 +138,21 @@ mod tests {
             token: Some((TokenId::new("t").unwrap(), [1; 32])),
         };
         apply_own(&mut state, START, Operation::InitCluster(init));
+        queue(&mut state, "admin", "s", None);
+        state
+    }
+
+    fn queue(state: &mut State, user: &str, name: &str, region: Option<&str>) {
+        let mut options = SessionOptions {
+            idle_timeout: Some(60_000),
+            max_duration: Some(3_600_000),
+            ..SessionOptions::default()
+        };
+        options.placement.region = region.map(str::to_owned);
         let create = CreateSession {
-            name: SessionName::new("s").unwrap(),
-            command: CommandId::new("start").unwrap(),
-            user: UserName::new("admin").unwrap(),
+            name: SessionName::new(name).unwrap(),
+            command: CommandId::new(format!("start-{name}")).unwrap(),
+            user: UserName::new(user).unwrap(),
             template: TemplateName::new("demo").unwrap(),
             cpu: None,
             memory: None,
@@ -100,14 +160,9 @@ mod tests {
             queue: true,
             is_named: false,
             manifest: None,
-            options: SessionOptions {
-                idle_timeout: Some(60_000),
-                max_duration: Some(3_600_000),
-                ..SessionOptions::default()
-            },
+            options,
         };
-        apply_as_admin(&mut state, START, Operation::CreateSession(Box::new(create)));
-        state
+        apply_as_admin(state, START, Operation::CreateSession(Box::new(create)));
     }
 
     fn connect(state: &mut State) {
@@ -180,6 +235,61 @@ mod tests {
         let placed = apply_own(&mut state, START, due.operation.clone());
         assert_eq!(placed, Outcome::Count(1));
         assert_eq!(place_queued(&state, START, command_ids()), None);
+    }
+
+    /// Regression: 64 sessions that could not be placed blocked the queue of the cluster.
+    #[test]
+    fn users_take_turns_past_sessions_without_a_place() {
+        let mut state = with_queued_session();
+        let bob = CreateUser {
+            name: UserName::new("bob").unwrap(),
+            password_hash: None,
+            role: Role::User,
+            quota: Quota::default(),
+            optional: UserFields::default(),
+        };
+        apply_as_admin(&mut state, START, Operation::CreateUser(bob));
+        for n in 0..2 * MAX_PLACED {
+            queue(
+                &mut state,
+                "admin",
+                &format!("nowhere-{n}"),
+                Some(&format!("region-{}", n / 8)),
+            );
+        }
+        for (user, name) in [("admin", "t"), ("admin", "u"), ("bob", "x"), ("bob", "y")] {
+            queue(&mut state, user, name, None);
+        }
+        connect(&mut state);
+        let (agent, mut turns, mut ids) = (AgentId::new("a").unwrap(), Turns::default(), command_ids());
+        let epoch = state.agent(&agent).unwrap().leading().unwrap().epoch;
+        let with_room = |max_sessions| {
+            let capacity = Capacity {
+                max_sessions: Some(max_sessions),
+                ..Capacity::default()
+            };
+            let agent = agent.clone();
+            apply_own(
+                &mut state,
+                START,
+                Operation::AgentCapacity {
+                    agent,
+                    epoch,
+                    capacity,
+                },
+            );
+            let operation = turns.place_queued(&state, START, &mut ids)?.operation;
+            apply_own(&mut state, START, operation.clone());
+            let Operation::PlaceQueued(placed) = operation else {
+                unreachable!()
+            };
+            Some(placed.iter().map(|(name, _)| name.as_str()).collect::<String>())
+        };
+        let placed = [1, 1, 2, 5, 9].map(with_room);
+        assert_eq!(
+            placed.each_ref().map(Option::as_deref),
+            [Some("s"), None, Some("x"), Some("tyu"), None]
+        );
     }
 
     #[test]

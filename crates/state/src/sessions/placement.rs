@@ -5,6 +5,7 @@
 //! the least loaded one is selected that has not missed a heartbeat. A session with files runs only where they are.
 
 use std::fmt;
+use std::sync::Arc;
 
 use regent_types::AgentId;
 
@@ -13,7 +14,8 @@ use crate::homes::claim::{Claim, Place};
 use crate::limits::{MAX_PLACEMENT_REASONS, cut};
 use crate::policy::may_run_on;
 use crate::record::{
-    Agent, Capacity, Isolation, Needs, Placement, Scheduling, Session, SessionOptions, TemplateKind, Usage,
+    Agent, Capacity, Files, Isolation, Needs, Placement, Scheduling, Session, SessionHome, SessionOptions,
+    TemplateKind, Usage,
 };
 use crate::state::State;
 
@@ -23,6 +25,8 @@ pub(super) struct Demand<'a> {
     home: &'a Claim,
     /// The session may start with an empty home if the place of its files cannot run it.
     may_leave_files: bool,
+    /// Number of agents for which a refusal gives the reason.
+    max_reasons: usize,
 }
 
 impl<'a> Demand<'a> {
@@ -32,6 +36,7 @@ impl<'a> Demand<'a> {
             session,
             home,
             may_leave_files: false,
+            max_reasons: MAX_PLACEMENT_REASONS,
         }
     }
 
@@ -39,9 +44,8 @@ impl<'a> Demand<'a> {
     pub(super) fn moving(session: &'a Session, home: &'a Claim) -> Self {
         let may_leave_files = session.options.is_movable() && !session.options.has_persistent_home();
         Self {
-            session,
-            home,
             may_leave_files,
+            ..Self::new(session, home)
         }
     }
 }
@@ -96,7 +100,7 @@ fn choose_among(
             .agents()
             .values()
             .filter(|agent| is_considered(agent))
-            .take(MAX_PLACEMENT_REASONS)
+            .take(demand.max_reasons)
             .map(|agent| {
                 let why = obstacle(state, agent, demand).map(|why| why.to_string());
                 (agent.id.clone(), why.unwrap_or_default())
@@ -110,6 +114,50 @@ fn choose_among(
 /// An exclusive session waits for the end of its previous copy, and then prefers the agent that has its files. Unless it
 /// `may_leave`, it also waits for that agent while its lease is revoked, or while it is offline and not lost.
 pub(super) fn choose_again(state: &State, session: &Session, may_leave: bool) -> Result<AgentId, String> {
+    choose_for_waiting(state, session, may_leave, MAX_PLACEMENT_REASONS)
+}
+
+impl State {
+    /// Returns the reason why a session without an agent waits now. The one in its record is from the last attempt.
+    pub fn waiting_reason(&self, session: &Session) -> Option<String> {
+        session
+            .is_queued()
+            .then(|| choose_again(self, session, false).err())?
+    }
+
+    /// Returns the oldest of these waiting sessions that an agent can run now. They must have the same owner.
+    pub fn first_placeable<'a>(
+        &self,
+        waiting: impl Iterator<Item = &'a Arc<Session>>,
+    ) -> Option<&'a Arc<Session>> {
+        // Without files and an earlier copy, only these values decide. Scripts queue thousands of equal sessions.
+        let kind = |session: &Session| {
+            let is_plain =
+                session.generation == 0 && matches!(session.home, SessionHome::Temporary(_, Files::None));
+            let options = Arc::as_ptr(&session.options);
+            is_plain.then_some((options, session.manifest.needs, session.cpu, session.memory))
+        };
+        let mut refused = None;
+        for session in waiting {
+            if refused.is_none() || kind(session) != refused {
+                if choose_for_waiting(self, session, false, 0).is_ok() {
+                    return Some(session);
+                }
+                // An agent of StreamSpace can refuse a session for its name.
+                refused =
+                    kind(session).filter(|_| !self.agents().values().any(|agent| agent.is_streamspace()));
+            }
+        }
+        None
+    }
+}
+
+fn choose_for_waiting(
+    state: &State,
+    session: &Session,
+    may_leave: bool,
+    max_reasons: usize,
+) -> Result<AgentId, String> {
     if let Some(lease) = state.lease_of_copy(session) {
         return Err(format!(
             "waiting for the expiry of lease {}, because the previous copy may still run",
@@ -121,6 +169,10 @@ pub(super) fn choose_again(state: &State, session: &Session, may_leave: bool) ->
         Demand::moving(session, &home)
     } else {
         Demand::new(session, &home)
+    };
+    let demand = Demand {
+        max_reasons,
+        ..demand
     };
     if let Some(previous) = session.host_grant().and_then(|grant| state.agent(&grant.agent)) {
         if obstacle(state, previous, &demand).is_none() {
