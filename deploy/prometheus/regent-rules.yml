@@ -130,6 +130,14 @@ groups:
         annotations:
           summary: "{{ $value }} agents are offline"
           runbook: docs/operations/alerts.md#regentagentsoffline
+      - alert: RegentAgentsUnhealthy
+        expr: max(regent_agents_unhealthy) > 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} agents cannot start sessions"
+          runbook: docs/operations/alerts.md#regentagentsunhealthy
       - alert: RegentReplacementsPaused
         expr: max(regent_agents{status="offline"}) > max(regent_agents{status="online"}) and sum(max by (status) (regent_agents)) >= 3
         for: 1m

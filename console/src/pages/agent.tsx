@@ -39,13 +39,14 @@ export function AgentPage({ name }: { name: string }) {
   };
   return (
     <>
-      <Heading title={name} note={<><State value={agent.status} /> <State value={agent.scheduling} /></>}>
+      <Heading title={name} note={<><State value={agent.problem ? 'unhealthy' : agent.status} /> <State value={agent.scheduling} /></>}>
         <CordonButton agent={agent} />
         <button type="button" onClick={() => setDraining(true)}>Drain</button>
         {agent.status === 'offline' && <button type="button" onClick={declareLost}>Declare lost</button>}
         <button type="button" onClick={createToken}>Create token</button>
         <button type="button" onClick={remove}>Delete</button>
       </Heading>
+      {agent.problem && <p class="attention">This agent gets no sessions until its machine is repaired: {agent.problem}</p>}
       <Panel title="Agent"><Facts facts={factsOf(agent)} /></Panel>
       <Panel title={plural(own.length, 'session')}>
         <SessionTable sessions={own} empty="This agent has no sessions." />

@@ -14,7 +14,7 @@ import { Table, type Column } from '../ui/table';
 
 const COLUMNS: Column<Agent>[] = [
   { title: 'Agent', show: (agent) => <a href={to(['agents', agent.agentId])}>{agent.agentId}</a>, by: (agent) => agent.agentId },
-  { title: 'Status', show: (agent) => <State value={agent.status} />, by: (agent) => agent.status },
+  { title: 'Status', show: (agent) => <State value={agent.problem ? 'unhealthy' : agent.status} />, by: (agent) => agent.status },
   { title: 'Scheduling', show: (agent) => <State value={agent.scheduling} />, by: (agent) => agent.scheduling, class: 'wide' },
   {
     title: 'Sessions',

@@ -15,7 +15,7 @@ const TONES: Record<string, string> = {
   sent: 'busy', acknowledged: 'busy', learner: 'busy', candidate: 'busy', cordoned: 'busy', restarting: 'busy',
   persistent: 'good', expiring: 'busy', deleting: 'ended',
   hibernated: 'asleep', terminated: 'ended',
-  failed: 'bad', lost: 'bad', offline: 'bad', expired: 'bad', unreachable: 'bad', unknown: 'bad',
+  failed: 'bad', lost: 'bad', offline: 'bad', expired: 'bad', unreachable: 'bad', unknown: 'bad', unhealthy: 'bad',
 };
 
 export function State({ value }: { value: string }) {

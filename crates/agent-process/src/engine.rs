@@ -30,7 +30,7 @@ use rustix::process::Signal;
 use self::inspect::Inspection;
 use self::launch::LAUNCH_TIMEOUT;
 use crate::family::Family;
-use crate::layout::{ExitRecord, LaunchRecord, Layout, SessionFolder, SessionLock, boot_id};
+use crate::layout::{ExitRecord, FOLDERS, LaunchRecord, Layout, SessionFolder, SessionLock, boot_id};
 use crate::options::ProcessOptions;
 use crate::sandbox::factory::Sandboxes;
 use crate::sockets::{self, KnownListeners};
@@ -116,6 +116,16 @@ impl Engine {
             engine.probe(sandboxes.unassigned_user()).map_err(no_sandbox())?;
         }
         Ok(engine)
+    }
+
+    pub(crate) fn check_machine(&self, thorough: bool) -> Result<(), RuntimeError> {
+        for folder in FOLDERS {
+            files::check_writable(&self.layout.data().join(folder))
+                .map_err(io_error("the data folder is unusable"))?;
+        }
+        let sandboxes = self.sandboxes.as_ref().filter(|_| thorough);
+        let probed = sandboxes.map_or(Ok(()), |sandboxes| self.probe(sandboxes.unassigned_user()));
+        probed.map_err(io_error("cannot run sessions in a sandbox"))
     }
 
     pub(crate) fn take_over(&self, token: FencingToken) -> Result<(), RuntimeError> {

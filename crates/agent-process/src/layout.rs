@@ -89,6 +89,9 @@ pub(crate) struct ExitRecord {
     pub(crate) is_halted: bool,
 }
 
+/// Folders in which a start writes.
+pub(crate) const FOLDERS: [&str; 4] = ["sessions", "homes", "temporary", "locks"];
+
 /// Paths in a data folder.
 #[derive(Debug, Clone)]
 pub(crate) struct Layout {
@@ -103,7 +106,7 @@ impl Layout {
         let layout = Self {
             data: data.canonicalize()?,
         };
-        for folder in ["sessions", "homes", "temporary", "locks"] {
+        for folder in FOLDERS {
             private_folder(&layout.data.join(folder))?;
         }
         Ok(layout)

@@ -191,6 +191,10 @@ impl Runtime for ProcessRuntime {
         &[TemplateKind::Command]
     }
 
+    fn check(&self, thorough: bool) -> BoxFuture<'_, Result<(), RuntimeError>> {
+        Box::pin(self.state.blocking(move |engine| engine.check_machine(thorough)))
+    }
+
     fn deadlines(&self) -> Option<&Deadlines> {
         self.state
             .engine

@@ -83,6 +83,8 @@ pub struct Controller {
     shutting_down: bool,
     runs: RunTable,
     inventory: SessionInventory,
+    /// Reason why this machine cannot start sessions.
+    problem: Option<String>,
     /// When the last progress report about a session was sent.
     progress_sent_at: BTreeMap<SessionName, Millis>,
     effects: VecDeque<Effect>,
@@ -103,6 +105,7 @@ impl Controller {
             shutting_down: false,
             runs: RunTable::new(known.parallel.map_or(MAX_PARALLEL, NonZeroUsize::get)),
             inventory: SessionInventory::default(),
+            problem: None,
             progress_sent_at: BTreeMap::new(),
             effects: VecDeque::new(),
         };
@@ -260,6 +263,40 @@ impl Controller {
                     homes: homes.to_vec(),
                 }));
             }
+        }
+    }
+
+    /// Reports the programs in a list that no command has started, so that the control plane stops them. A list can be out of
+    /// date, so two must agree. Returns true if another list is needed.
+    pub fn sessions_listed(&mut self, now: Millis, found: &[Observed]) -> bool {
+        let may_act = self.may_act(now);
+        let idle = found
+            .iter()
+            .filter(|one| may_act && self.runs.running_for(&one.session).is_none());
+        for one in self.inventory.confirm_unexpected(idle) {
+            tracing::warn!(session = %one.session, start = %one.start_id, "found an unexpected session; reporting it");
+            self.send(AgentFrame::Status(report::session(one)));
+        }
+        !self.inventory.unexpected.is_empty()
+    }
+
+    /// Reports whether this machine can start sessions.
+    pub fn set_problem(&mut self, problem: Option<String>) {
+        // The first cause stays, because each change is a write to the replicated log.
+        if problem.is_some() == self.problem.is_some() {
+            return;
+        }
+        if let Some(problem) = &problem {
+            tracing::error!(
+                problem,
+                "this machine cannot start sessions; it gets none until that is repaired"
+            );
+        } else {
+            tracing::info!("this machine can start sessions again");
+        }
+        self.problem = problem;
+        if self.is_up() {
+            self.heartbeat();
         }
     }
 
@@ -512,6 +549,9 @@ impl Controller {
                 LeadershipEffect::Send(frame) => self.send(frame),
                 LeadershipEffect::TakeOver(token) => self.effects.push_back(Effect::TakeOver(token)),
                 LeadershipEffect::Resume => {
+                    if self.problem.is_some() {
+                        self.heartbeat();
+                    }
                     self.effects.push_back(Effect::ListHomes);
                     for (key, outcome) in self.runs.take_unreported() {
                         self.report(now, key, outcome);
@@ -648,6 +688,7 @@ impl Controller {
             status: "online".to_owned(),
             active_sessions: u32::try_from(self.inventory.live_count()).unwrap_or(u32::MAX),
             capacity: None,
+            problem: self.problem.clone(),
         }));
         self.effects.push_back(Effect::Ping);
     }

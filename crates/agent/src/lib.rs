@@ -24,6 +24,7 @@ mod host_lease;
 mod logs;
 mod memory_limit;
 mod options;
+mod self_check;
 mod service;
 mod shutdown;
 mod streams;

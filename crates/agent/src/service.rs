@@ -19,7 +19,7 @@ use regent_types::agent::{Capabilities, RegisterAgent};
 use regent_types::duration::HumanDuration;
 use regent_types::frame::{CommandFrame, Reason, ServerFrame};
 use regent_types::{ClusterId, FencingToken, SessionName};
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -31,13 +31,14 @@ use crate::connection::{Connection, ConnectionEvent, NodeAddress};
 use crate::control::membership::cluster_file;
 use crate::control::{ClusterIdentity, Controller, Effect, Fatal, InitialState};
 use crate::error::Error;
-use crate::execute::action::{Action, CommandScope, early_exit};
+use crate::execute::action::{Action, ActionKind, CommandScope, early_exit};
 use crate::execute::journal::Outcome;
 use crate::execute::permit::Permit;
 use crate::execute::{Executor, Recovered, Takeover, error_chain};
 use crate::health::{HealthChecks, Unhealthy};
 use crate::host_lease::HostLease;
 use crate::options::Options;
+use crate::self_check::{self, Checked};
 use crate::shutdown::{self, Remains};
 use crate::streams::SessionStreams;
 use regent_runtime::deadlines::Deadlines;
@@ -113,6 +114,9 @@ struct AgentService {
     streams: SessionStreams,
     health: HealthChecks,
     unhealthy: mpsc::Receiver<Unhealthy>,
+    checked: mpsc::Receiver<Checked>,
+    /// Requests a thorough check of the machine.
+    doubt: Arc<Notify>,
     events: BoxStream<'static, RuntimeEvent>,
     /// Deadline for running commands, set when the agent starts to shut down.
     shutdown_deadline: Option<Instant>,
@@ -145,7 +149,7 @@ impl AgentService {
                 &options.agent_id,
                 options.host_timeout,
                 deadlines,
-                ended,
+                ended.clone(),
             )
         });
         let path = cluster_file(&options.data);
@@ -201,8 +205,13 @@ impl AgentService {
         });
         let (result_sender, results) = mpsc::channel(RESULT_QUEUE_CAPACITY);
         let (unhealthy_sender, unhealthy) = mpsc::channel(RESULT_QUEUE_CAPACITY);
+        let ((check_sender, checked), doubt) = (mpsc::channel(1), Arc::<Notify>::default());
+        let checks = self_check::run(runtime.clone(), options.data.clone(), doubt.clone(), check_sender);
+        tokio::spawn(ended.run_until_cancelled_owned(checks));
         Ok(Self {
             client,
+            checked,
+            doubt,
             health: HealthChecks::new(runtime.clone(), unhealthy_sender),
             unhealthy,
             streams: SessionStreams::new(runtime.clone(), executor.logs().clone()),
@@ -257,6 +266,7 @@ impl AgentService {
                     self.handle_connection_event(connection_event);
                 }
                 Some(unhealthy) = self.unhealthy.recv() => self.halt(unhealthy),
+                Some(checked) = self.checked.recv() => self.handle_check(checked),
             }
             self.run_effects().await?;
             // A replica keeps its lease until its running commands are reported, so that the next leader
@@ -462,6 +472,11 @@ impl AgentService {
     fn handle_result(&mut self, result: TaskResult) {
         match result {
             TaskResult::Finished(command, outcome) => {
+                if matches!(outcome, Outcome::Failed { .. })
+                    && ActionKind::from_name(&command.action) == Some(ActionKind::Start)
+                {
+                    self.doubt.notify_one();
+                }
                 self.update_health_check(&command, &outcome);
                 self.session.finished(boot_ms(), &command, outcome);
             }
@@ -502,6 +517,15 @@ impl AgentService {
                 }
             }
         }
+    }
+
+    fn handle_check(&mut self, checked: Checked) {
+        if let Ok(Some(found)) = &checked
+            && self.session.sessions_listed(boot_ms(), found)
+        {
+            self.doubt.notify_one();
+        }
+        self.session.set_problem(checked.err());
     }
 
     fn handle_runtime_event(&mut self, event: RuntimeEvent) {

@@ -207,6 +207,22 @@ pub fn is_temporary(name: &std::ffi::OsStr) -> bool {
     bytes.starts_with(b".") && bytes.ends_with(b".tmp")
 }
 
+/// Fails if a folder is missing, read-only or full. Writes nothing, so an idle disk stays idle.
+pub fn check_writable(folder: &Path) -> io::Result<()> {
+    /// Enough for the records of a start.
+    const MIN_BYTES: u64 = 1 << 20;
+    const MIN_INODES: u64 = 32;
+    let check = || {
+        rustix::fs::access(folder.join("."), rustix::fs::Access::WRITE_OK)?;
+        let disk = rustix::fs::statvfs(folder)?;
+        // Some file systems have no fixed number of blocks or inodes.
+        let is_full = (disk.f_blocks > 0 && disk.f_bavail.saturating_mul(disk.f_frsize) < MIN_BYTES)
+            || (disk.f_files > 0 && disk.f_favail < MIN_INODES);
+        if is_full { Err(Errno::NOSPC) } else { Ok(()) }
+    };
+    check().map_err(|error| io::Error::other(format!("cannot write to {}: {error}", folder.display())))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

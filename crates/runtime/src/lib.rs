@@ -245,6 +245,13 @@ pub trait Runtime: Send + Sync + 'static {
         None
     }
 
+    /// Checks that this machine can start sessions, whatever their templates are. A `thorough` check may run a program. The error
+    /// is for operators. The agent also checks that [`Runtime::list`] works.
+    fn check(&self, thorough: bool) -> BoxFuture<'_, Result<(), RuntimeError>> {
+        let _ = thorough;
+        Box::pin(async { Ok(()) })
+    }
+
     /// Sets the cluster of this agent. The runtime manages only sessions of that cluster. Called before any
     /// action, always with the same cluster.
     fn set_cluster(&self, cluster: &ClusterId) {

@@ -14,7 +14,7 @@ use regent_types::{
 use serde::{Deserialize, Serialize};
 
 use crate::leases::queue;
-use crate::limits::MAX_AGENTS;
+use crate::limits::{MAX_AGENTS, cut};
 use crate::outcome::{Applied, Outcome, Rejection, check_limit};
 use crate::policy::{self, Permission};
 use crate::record::{
@@ -587,6 +587,15 @@ pub(crate) fn silent(txn: &mut Txn<'_>, id: &AgentId, epoch: Epoch, is_silent: b
         "it responds again"
     };
     txn.put_with_reason(EventKind::AgentUpdated, Agent { is_silent, ..agent }, reason);
+    Ok(Outcome::Done)
+}
+
+/// Records the result of the agent's check of its machine.
+pub(crate) fn health(txn: &mut Txn<'_>, id: &AgentId, epoch: Epoch, problem: Option<&str>) -> Applied {
+    let mut agent = find_led_by(txn, id, epoch)?;
+    agent.optional.problem = problem.map(|problem| cut(problem.to_owned()));
+    let reason = problem.map_or("it can start sessions again", |_| "it cannot start sessions");
+    txn.put_with_reason(EventKind::AgentUpdated, agent, reason);
     Ok(Outcome::Done)
 }
 

@@ -339,6 +339,13 @@ pub enum Operation {
         epoch: Epoch,
         homes: Vec<ReportedHome>,
     },
+    /// Records that an agent cannot start sessions, or that it can again.
+    AgentHealth {
+        agent: AgentId,
+        /// Epoch of its leading connection.
+        epoch: Epoch,
+        problem: Option<String>,
+    },
 }
 
 impl Operation {
@@ -412,6 +419,11 @@ impl Operation {
                 epoch,
                 capacity,
             } => agents::capacity(txn, agent, *epoch, *capacity),
+            Self::AgentHealth {
+                agent,
+                epoch,
+                problem,
+            } => agents::health(txn, agent, *epoch, problem.as_deref()),
             Self::CreateCommand(op) => commands::create(txn, op),
             Self::CommandSent {
                 id,
@@ -514,6 +526,7 @@ impl Operation {
             | Self::HostTimedOut { .. }
             | Self::DeclareAgentLost { .. }
             | Self::AgentSilent { .. }
+            | Self::AgentHealth { .. }
             | Self::PlaceQueued(_)
             | Self::SessionOverdue { .. }
             | Self::DeleteTemplate { .. }

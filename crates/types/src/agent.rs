@@ -207,6 +207,9 @@ pub struct Agent {
     /// Scheduling state.
     #[serde(deserialize_with = "lenient::or_unknown")]
     pub scheduling: SchedulingState,
+    /// Reason why the online agent cannot start sessions, for example a read-only disk. It then gets none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
     /// Resources available to sessions.
     pub capacity: Capacity,
     /// Resources reserved by the sessions placed on the agent.

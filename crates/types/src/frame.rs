@@ -166,6 +166,9 @@ pub struct Heartbeat {
     /// New capacity of the agent; absent if it did not change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub capacity: Option<Capacity>,
+    /// Reason why the agent cannot start sessions; absent if it can.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
 }
 
 /// Payload of `stream_open`. `stream` describes how the agent answers.

@@ -347,6 +347,23 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: 'regent_agents_unhealthy{instance="a:8000"}'
+        values: '0 1 0 1+0x3'
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: RegentAgentsUnhealthy
+        exp_alerts: []
+      - eval_time: 6m
+        alertname: RegentAgentsUnhealthy
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+            exp_annotations:
+              summary: "1 agents cannot start sessions"
+              runbook: docs/operations/alerts.md#regentagentsunhealthy
+
+  - interval: 1m
+    input_series:
       - series: 'regent_agent_connections_drained_total{instance="a:8000"}'
         values: '0 0 0 1 1'
     alert_rule_test:

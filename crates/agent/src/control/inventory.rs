@@ -3,7 +3,7 @@
 //! Its sources are the runtime's session lists, exit events and command outcomes, which arrive in any order.
 //! Invariant: after a tracked exit, an older list or outcome never marks the same start as live again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use regent_types::frame::{CommandFrame, SessionReport, SessionTarget};
 use regent_types::session::SessionState;
@@ -27,6 +27,8 @@ pub(crate) struct SessionInventory {
     /// Sessions that are halted because of their health check, with the error of the last check. The runtime knows only
     /// how their programs reacted to the signal.
     pub(crate) unhealthy: BTreeMap<SessionName, (StartId, String)>,
+    /// Starts that the last list showed as live although they are not in `live`.
+    pub(crate) unexpected: BTreeSet<StartId>,
 }
 
 impl SessionInventory {
@@ -38,6 +40,20 @@ impl SessionInventory {
     /// Returns whether this start of a session is running or hibernated.
     pub(crate) fn is_live(&self, session: &SessionName, start_id: StartId) -> bool {
         self.live.get(session).is_some_and(|(live, _)| *live == start_id)
+    }
+
+    /// Returns the unexpected sessions of a list that the previous one showed, too. Remembers the others.
+    pub(crate) fn confirm_unexpected<'a>(
+        &mut self,
+        found: impl Iterator<Item = &'a Observed>,
+    ) -> Vec<&'a Observed> {
+        let unexpected = found.filter(|one| {
+            !matches!(one.state, ObservedState::Exited(_)) && !self.is_live(&one.session, one.start_id)
+        });
+        let (confirmed, new): (_, Vec<_>) =
+            unexpected.partition(|one| self.unexpected.contains(&one.start_id));
+        self.unexpected = new.iter().map(|one| one.start_id).collect();
+        confirmed
     }
 
     /// Returns true if a session still uses the home which a command needs or deletes. The command does not wait for the session

@@ -123,6 +123,7 @@ const COLUMNS: [&str; 10] = [
 
 fn row(a: &Agent) -> Vec<String> {
     let status = match a.status {
+        AgentStatus::Online if a.problem.is_some() => "unhealthy",
         AgentStatus::Online => "online",
         AgentStatus::Offline => "offline",
         AgentStatus::Unknown => "unknown",

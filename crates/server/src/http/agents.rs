@@ -398,6 +398,7 @@ pub(super) fn view(
             Scheduling::Cordoned => api::SchedulingState::Cordoned,
             Scheduling::Draining { .. } => api::SchedulingState::Draining,
         },
+        problem: record.problem().map(str::to_owned),
         capacity: api::Capacity {
             max_sessions: record.capacity.max_sessions,
             cpu: record.capacity.cpu.map(Cpu),
@@ -442,6 +443,7 @@ fn capabilities(reported: api::Capabilities) -> record::AgentFields {
         api::TemplateKind::Unknown => None,
     };
     record::AgentFields {
+        problem: None,
         isolation: reported.isolation.and_then(|isolation| match isolation {
             api::Isolation::None => Some(record::Isolation::None),
             api::Isolation::Sandbox => Some(record::Isolation::Sandbox),

@@ -50,6 +50,7 @@ pub(super) async fn get(request: ReadRequest, Query(read): Query<Read>) -> Resul
     let mut body = cluster_status(request.app(), &snapshot.view);
     if snapshot.may(Permission::ListSessions(None)) {
         body.findings.extend(findings::lost_machines(snapshot.state()));
+        body.findings.extend(findings::unhealthy_machines(snapshot.state()));
     }
     Ok(response::json(StatusCode::OK, snapshot.revision(), &body))
 }

@@ -48,6 +48,12 @@ pub(super) fn lost_machines(state: &State) -> Vec<String> {
     found
 }
 
+/// Returns the problems of agents that are online but cannot start sessions.
+pub(super) fn unhealthy_machines(state: &State) -> impl Iterator<Item = String> {
+    let problems = state.agents().values().filter_map(|agent| Some((&agent.id, agent.problem()?)));
+    problems.take(MAX_NAMED).map(|(id, problem)| format!("agent {id} gets no sessions until its machine is repaired: {problem}"))
+}
+
 /// Returns all detected problems, beginning with those of the queried node and of the quorum.
 pub(super) fn find(
     status: &ClusterStatus,

@@ -138,6 +138,8 @@ fn sample(app: &AppState) {
         ["online", "offline"].into_iter(),
         state.agents().values().map(|a| status(a)),
     );
+    let unhealthy = state.agents().values().filter(|agent| agent.problem().is_some());
+    gauge("regent_agents_unhealthy", unhealthy.count() as u64);
     let statuses = [
         "pending",
         "sent",

@@ -86,6 +86,11 @@ impl Agent {
             .and_then(|(replica, _)| self.connections.get(replica))
     }
 
+    /// Returns the reason why it cannot start sessions although it is online.
+    pub fn problem(&self) -> Option<&str> {
+        self.optional.problem.as_deref().filter(|_| self.is_online())
+    }
+
     /// Returns true if it is an agent of `StreamSpace`, which knows sessions and their volumes only by name.
     pub fn is_streamspace(&self) -> bool {
         self.protocol == 2
@@ -147,7 +152,7 @@ impl Correct for Agent {
 }
 
 optional_fields! {
-    /// Capabilities that an agent reports when it registers.
+    /// Capabilities that an agent reports when it registers, and its health.
     AgentFields {
         /// Separation of its sessions. An agent without it is assumed to enforce nothing.
         isolation: Isolation = FIRST_LEVEL,
@@ -157,6 +162,8 @@ optional_fields! {
         host_timeout: u64 = FIRST_LEVEL,
         /// Name of the storage of its persistent homes. Agents with the same name see the same homes.
         home_storage: String = FIRST_LEVEL,
+        /// See [`Agent::problem`].
+        problem: String = FIRST_LEVEL,
     }
 }
 

@@ -20,6 +20,7 @@ use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
 use crate::record::{Action, Command, CommandState, Connection, Timestamp};
 use crate::sessions::commands as effects;
+use crate::sessions::hosts;
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
@@ -168,6 +169,11 @@ pub(crate) fn failed(txn: &mut Txn<'_>, report: &CommandReport, error: &str, ret
     };
     if is_duplicate_start(txn.state(), &command, error) {
         return completed(txn, report, "{}", None, None);
+    }
+    if let Some(session) = hosts::blocked_by_machine(txn.state(), &command) {
+        let command = finish(txn, &command, failure(txn, error));
+        hosts::leave_unhealthy(txn, &session, &command.agent);
+        return Ok(command.into());
     }
     Ok(fail(txn, &command, error, retryable).into())
 }

@@ -1,4 +1,4 @@
-//! Sessions whose machine is lost or drained.
+//! Sessions whose machine is lost, drained or unhealthy.
 //!
 //! A session leaves a lost agent without a stop command. If the agent returns, it reports the old copy, which is then
 //! stopped like any other session that it should not have (`sync`). An exclusive session first waits for the end of that
@@ -13,7 +13,7 @@ use super::lifecycle::{self, EndCause};
 use super::placement::{self, Demand};
 use super::requests::{SessionOperation, wrong_state};
 use super::sync::sessions_in;
-use crate::commands;
+use crate::commands::{self, NewCommand};
 use crate::homes::claim::Claim;
 use crate::outcome::{Applied, Outcome, Rejection, check_revision};
 use crate::policy::Permission;
@@ -184,6 +184,32 @@ pub(crate) fn begin_move(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
         return Err(wrong_state(&session, "it cannot move now"));
     };
     Ok(lifecycle::moving(txn, &session, agent, op.command.clone(), &op.reason).into())
+}
+
+/// Returns the session that waits for this start, if its agent cannot start any. Only the agent's own check says so, because a
+/// template or a user can make starts fail.
+pub(crate) fn blocked_by_machine(state: &State, command: &Command) -> Option<Arc<Session>> {
+    state.agent(&command.agent)?.problem()?;
+    super::commands::waiting_session(state, command).filter(|_| command.action == Action::StartSession)
+}
+
+/// Places a session again after its start has failed on an unhealthy agent. That is no failure of the session. It waits if its
+/// files are there.
+pub(crate) fn leave_unhealthy(txn: &mut Txn<'_>, session: &Session, agent: &AgentId) {
+    let (id, reason) = (
+        commands::derived_id(txn),
+        format!("agent {agent} cannot start sessions"),
+    );
+    if Claim::of(txn.state(), session)
+        .place()
+        .is_some_and(|place| place.is_binding)
+    {
+        // An earlier start may still use the files.
+        lifecycle::moving(txn, session, agent.clone(), id, &reason);
+    } else {
+        commands::queue(txn, NewCommand::stop(txn, id, agent.clone(), session));
+        lifecycle::move_away(txn, session, &reason);
+    }
 }
 
 /// Returns true if the session is movable and waits for no command.

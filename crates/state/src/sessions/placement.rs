@@ -1,7 +1,7 @@
 //! Selects the agent for a new session.
 //!
 //! This happens when the operation is applied, so capacity cannot be assigned twice. A suitable agent is open to the
-//! owner, eligible, online, matches the constraints (platform, region, labels), can run the template, and has enough capacity. Of those,
+//! owner, eligible, online, healthy, matches the constraints (platform, region, labels), can run the template, and has enough capacity. Of those,
 //! the least loaded one is selected that has not missed a heartbeat. A session with files runs only where they are.
 
 use std::fmt;
@@ -268,6 +268,7 @@ enum Obstacle<'a> {
     /// Contains the reason, which may be empty.
     Offline(&'a str),
     NoLeader,
+    Unhealthy,
     Cordoned,
     Draining,
     Platform {
@@ -313,6 +314,7 @@ impl fmt::Display for Obstacle<'_> {
             Self::Offline("") => f.write_str("offline"),
             Self::Offline(reason) => write!(f, "offline ({reason})"),
             Self::NoLeader => f.write_str("none of its replicas is leading"),
+            Self::Unhealthy => f.write_str("unhealthy; operators see the cause in `regent cluster status`"),
             Self::Cordoned => f.write_str("cordoned"),
             Self::Draining => f.write_str("draining"),
             Self::Platform { has, wanted } => write!(f, "platform is {has:?}, not {wanted:?}"),
@@ -372,7 +374,7 @@ fn unsuitability<'a>(state: &State, agent: &'a Agent, wanted: &'a Placement) -> 
         Scheduling::Draining { .. } => return Some(Obstacle::Draining),
         Scheduling::Eligible => {}
     }
-    mismatch(agent, wanted)
+    mismatch(agent, wanted).or(agent.problem().map(|_| Obstacle::Unhealthy))
 }
 
 /// Returns why the agent cannot run the template.

@@ -1,13 +1,14 @@
 //! Applies unsolicited reports of an agent about a session.
 //!
 //! Reports count only if they come from the agent's leading connection and are about the current start. While a
-//! session waits for a command, only the command's outcome changes its state; a report can add a URL and a reason.
+//! session waits for a command, only the command's outcome changes its state; a report can add a URL and a reason. A program
+//! that the agent should not have is stopped.
 
 use regent_types::{AgentId, Epoch};
 use serde::{Deserialize, Serialize};
 
-use super::lifecycle;
 use super::reported::{ReportedSession, ReportedState};
+use super::{lifecycle, sync};
 use crate::limits::cut;
 use crate::outcome::{Applied, Outcome};
 use crate::policy::Permission;
@@ -29,6 +30,9 @@ pub struct ReportSession {
 pub(crate) fn report(txn: &mut Txn<'_>, op: &ReportSession) -> Applied {
     txn.authorize(Permission::ActAsCluster)?;
     txn.state().require_led_by(&op.agent, op.epoch)?;
+    if sync::stop_if_stray(txn, &op.agent, &op.session) {
+        return Ok(Outcome::Done);
+    }
     let Some(session) = txn
         .state()
         .session(&op.session.name)

@@ -230,6 +230,21 @@ fn fail_command(txn: &mut Txn<'_>, session: &Session, action: &Action) -> bool {
     true
 }
 
+/// Stops a live program that an agent reports while it is connected, unless the agent should have a session of that name.
+/// Returns false if it does not.
+pub(super) fn stop_if_stray(txn: &mut Txn<'_>, agent: &AgentId, report: &ReportedSession) -> bool {
+    let is_live = matches!(report.state, ReportedState::Running | ReportedState::Hibernated);
+    let is_expected = txn.state().session(&report.name).is_some_and(|session| {
+        session.agent.as_ref() == Some(agent) && !session.state.is_final() && !is_foreign(session, report)
+    });
+    let is_stray = is_live && !is_expected && matches!(report.start, ReportedStart::Id(_));
+    if is_stray {
+        let seed = commands::derived_id(txn);
+        stop_stray(txn, agent, report, &mut Ids { seed, next: 0 });
+    }
+    is_stray
+}
+
 /// Stops a session that the agent reports but should not have: it has ended, is unknown, or belongs to another agent.
 /// The stop deletes no home. Does nothing if it is already queued, or if only the log of an ended session remains.
 fn stop_stray(txn: &mut Txn<'_>, agent: &AgentId, report: &ReportedSession, ids: &mut Ids) {

@@ -82,6 +82,7 @@ end-session web command=w4
 has-home dev2 7 old admin demo
 assign-home old~7 to=admin name=mine
 delete-home mine
+health dev2 problem=full
 host-timeout dev2
 lost dev2
 provider corp issuer=a secret=s
@@ -159,11 +160,12 @@ fn name(request: &Request) -> &'static str {
         Op::HostTimedOut { .. } => "HostTimedOut",
         Op::DeclareAgentLost { .. } => "DeclareAgentLost",
         Op::AgentSilent { .. } => "AgentSilent",
+        Op::AgentHealth { .. } => "AgentHealth",
     }
 }
 
 /// Number of operations in [`name`].
-const VARIANTS: usize = 65;
+const VARIANTS: usize = 66;
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {

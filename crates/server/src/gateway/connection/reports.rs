@@ -7,7 +7,7 @@ use axum::http::Uri;
 use regent_state::operation::{
     CommandReport, ReportFields, ReportSession, ReportedHome, ReportedSession, ReportedStart, ReportedState,
 };
-use regent_state::{Operation, Outcome, Rejection, State, record};
+use regent_state::{Operation, Outcome, Rejection, State, limits, record};
 use regent_types::frame::{
     AgentFrame, Complete, Exit, FailedFrame, Heartbeat, Homes, Progress, SessionReport,
 };
@@ -40,6 +40,9 @@ impl Connection {
             }
             AgentFrame::Heartbeat(heartbeat) => {
                 self.on_capacity(&heartbeat, epoch, state);
+                if token.is_some() {
+                    self.on_health(heartbeat.problem, epoch, state);
+                }
             }
             AgentFrame::Pong(_) => {}
             AgentFrame::Ack(ack) => {
@@ -196,6 +199,24 @@ impl Connection {
                     agent,
                     epoch,
                     capacity,
+                },
+            );
+        }
+    }
+
+    /// Reports the health in a heartbeat of the leading replica, if it changed.
+    fn on_health(&mut self, problem: Option<String>, epoch: Epoch, state: &State) {
+        let (agent, problem) = (self.params.agent.clone(), problem.map(limits::cut));
+        if state
+            .agent(&agent)
+            .is_some_and(|known| known.optional.problem != problem)
+        {
+            self.report(
+                ReportSubject::Agent,
+                Operation::AgentHealth {
+                    agent,
+                    epoch,
+                    problem,
                 },
             );
         }

@@ -405,6 +405,12 @@ pub(super) const METRICS: &[(&str, Kind, &[&str], &str)] = &[
         "Agents in the state of this node",
     ),
     (
+        "regent_agents_unhealthy",
+        Gauge,
+        &[],
+        "Online agents that cannot start sessions",
+    ),
+    (
         "regent_commands",
         Gauge,
         &["status"],

@@ -740,6 +740,18 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
             };
             (Operation::AgentConnected(op), true)
         }
+        "health" => {
+            let (agent, problem) = (agent(step.arg(0)), step.raw("problem").map(str::to_owned));
+            let epoch = leading(&agent);
+            (
+                Operation::AgentHealth {
+                    agent,
+                    epoch,
+                    problem,
+                },
+                true,
+            )
+        }
         "silent" => {
             let id = agent(step.arg(0));
             let op = Operation::AgentSilent {

@@ -1,0 +1,78 @@
+//! Checks regularly whether this machine can start sessions, and which sessions run on it.
+//!
+//! A cheap check of the disk runs often. A list of all sessions runs seldom; it also shows that the engine answers. A failed start
+//! causes a thorough check at once. Invariant: only these checks make an agent unhealthy. They use no template, so a faulty
+//! one causes nothing but a check.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use regent_runtime::{Observed, Runtime, files, run_blocking};
+use tokio::sync::{Notify, mpsc};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::execute::error_chain;
+
+/// Interval of the cheap check.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval of lists. A list reads the record or container of each session.
+const LIST_INTERVAL: Duration = Duration::from_secs(30);
+/// Minimum pause between two checks, however many starts fail. Shorter than the retries of a start take.
+const MIN_PAUSE: Duration = Duration::from_secs(1);
+/// Time after which a check counts as failed, because the disk or the engine hangs.
+const CHECK_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// Result of a check: the sessions if it has listed them, or the reason why no session can start.
+pub(crate) type Checked = Result<Option<Vec<Observed>>, String>;
+
+/// Checks until `results` is closed. `doubt` requests a thorough check.
+pub(crate) async fn run(
+    runtime: Arc<dyn Runtime>,
+    data: PathBuf,
+    doubt: Arc<Notify>,
+    results: mpsc::Sender<Checked>,
+) {
+    let (mut listed_at, mut is_healthy) = (Instant::now(), true);
+    loop {
+        let pause = if is_healthy { CHECK_INTERVAL } else { MIN_PAUSE };
+        let thorough = timeout(pause, doubt.notified()).await.is_ok() || !is_healthy;
+        let lists = thorough || listed_at.elapsed() >= LIST_INTERVAL;
+        if lists {
+            listed_at = Instant::now();
+        }
+        let mut check = std::pin::pin!(check(&*runtime, data.join("journal"), thorough, lists));
+        let checked = if let Ok(checked) = timeout(CHECK_TIMEOUT, &mut check).await {
+            checked
+        } else {
+            let hangs = Err("its disk or its engine does not answer".to_owned());
+            let _ = results.send(hangs).await;
+            // Another check would block another thread.
+            check.await
+        };
+        is_healthy = checked.is_ok();
+        if results.send(checked).await.is_err() {
+            return;
+        }
+        if thorough {
+            sleep(MIN_PAUSE).await;
+        }
+    }
+}
+
+async fn check(runtime: &dyn Runtime, journal: PathBuf, thorough: bool, lists: bool) -> Checked {
+    let writable = run_blocking(move || files::check_writable(&journal)).await;
+    writable.map_err(|error| error.to_string())?;
+    runtime
+        .check(thorough)
+        .await
+        .map_err(|error| error_chain(&error))?;
+    if !lists {
+        return Ok(None);
+    }
+    runtime
+        .list()
+        .await
+        .map(Some)
+        .map_err(|error| error_chain(&error))
+}
