@@ -139,7 +139,7 @@ groups:
           summary: "{{ $value }} agents cannot start sessions"
           runbook: docs/operations/alerts.md#regentagentsunhealthy
       - alert: RegentReplacementsPaused
-        expr: max(regent_agents{status="offline"}) > max(regent_agents{status="online"}) and sum(max by (status) (regent_agents)) >= 3
+        expr: max(regent_replacements_paused) > 0
         for: 1m
         labels:
           severity: critical

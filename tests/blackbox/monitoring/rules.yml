@@ -325,10 +325,8 @@ tests:
 
   - interval: 1m
     input_series:
-      - series: 'regent_agents{instance="a:8000",status="offline"}'
-        values: '2+0x3 2+0x3 2+0x3'
-      - series: 'regent_agents{instance="a:8000",status="online"}'
-        values: '0+0x3 2+0x3 1+0x3'
+      - series: 'regent_replacements_paused{instance="a:8000"}'
+        values: '0+0x6 1 0 1+0x2'
     alert_rule_test:
       - eval_time: 3m
         alertname: RegentReplacementsPaused

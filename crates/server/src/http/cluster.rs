@@ -36,7 +36,7 @@ const MAX_NAMED_AGENTS: usize = 5;
 /// Get the cluster status
 ///
 /// Returns the members, the leader, the replication progress of each member, and detected problems. This is the
-/// view of the node that answers; it works without a quorum. Operators also see the sessions of offline agents.
+/// view of the node that answers; it works without a quorum. Operators also see the problems of agents and sessions.
 #[utoipa::path(get, path = "/api/v1/cluster", tag = "cluster", params(Read),
     responses((status = 200, description = "The cluster as this node sees it", body = Cluster), ReadProblems))]
 pub(super) async fn get(request: ReadRequest, Query(read): Query<Read>) -> Result<Response> {
@@ -49,8 +49,8 @@ pub(super) async fn get(request: ReadRequest, Query(read): Query<Read>) -> Resul
         .await?;
     let mut body = cluster_status(request.app(), &snapshot.view);
     if snapshot.may(Permission::ListSessions(None)) {
-        body.findings.extend(findings::lost_machines(snapshot.state()));
-        body.findings.extend(findings::unhealthy_machines(snapshot.state()));
+        let now = request.app().node().cluster_now();
+        body.findings.extend(findings::of_sessions(snapshot.state(), now));
     }
     Ok(response::json(StatusCode::OK, snapshot.revision(), &body))
 }

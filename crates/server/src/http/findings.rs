@@ -1,7 +1,12 @@
 //! Describes problems of the cluster and how to resolve them, for `GET /cluster`.
 
+use std::ops::Bound;
+use std::sync::Arc;
+
 use regent_raft::{ClusterStatus, Health, MemberStatus};
-use regent_state::State;
+use regent_state::record::{Note, Scheduling, Session};
+use regent_state::{SessionFilter, State};
+use regent_types::session::SessionState;
 use regent_types::{NodeId, Time};
 
 use crate::leader::node_info::NodeInfo;
@@ -12,8 +17,32 @@ const LOW_DISK_PERCENT: u64 = 10;
 /// Offline agents, and sessions of each, that are named.
 const MAX_NAMED: usize = 10;
 
+/// Time in milliseconds after which a session in the queue is a problem. One that has lost its agent is a problem at once.
+const LONG_WAIT_MS: u64 = 5 * 60_000;
+
+/// Returns the problems of agents and sessions, which only operators may see. `now` is cluster time.
+pub(super) fn of_sessions(state: &State, now: u64) -> Vec<String> {
+    // After a restore, all agents are refused. Another finding says so.
+    if state.leases_frozen(now).is_some() {
+        return Vec::new();
+    }
+    let mut found = lost_machines(state);
+    found.extend(unhealthy_machines(state));
+    found.extend(unfinished_drains(state));
+    found.extend(waiting_sessions(state, now));
+    found.extend(delayed_stops(state));
+    if !found.is_empty() && state.replacement_is_paused() {
+        found.push(
+            "more than half of the agents are offline, so no session is replaced automatically: check the network between \
+             agents and nodes, and give up machines that are lost (`regent agent lost ID`)"
+                .to_owned(),
+        );
+    }
+    found
+}
+
 /// Returns the problems of sessions whose agent is offline.
-pub(super) fn lost_machines(state: &State) -> Vec<String> {
+fn lost_machines(state: &State) -> Vec<String> {
     let offline = state.agents().values().filter(|agent| !agent.is_online());
     let mut affected = offline.filter(|agent| agent.allocated.sessions > 0);
     let mut found: Vec<_> = (affected.by_ref().take(MAX_NAMED))
@@ -38,20 +67,74 @@ pub(super) fn lost_machines(state: &State) -> Vec<String> {
             "{more} more agents with sessions are offline; `regent agent list` shows all"
         ));
     }
-    if !found.is_empty() && state.replacement_is_paused() {
-        found.push(
-            "more than half of the agents are offline, so no session is replaced automatically: check the network between \
-             agents and nodes, and delete agents that no longer exist (`regent agent delete`)"
-                .to_owned(),
-        );
-    }
     found
 }
 
 /// Returns the problems of agents that are online but cannot start sessions.
-pub(super) fn unhealthy_machines(state: &State) -> impl Iterator<Item = String> {
-    let problems = state.agents().values().filter_map(|agent| Some((&agent.id, agent.problem()?)));
-    problems.take(MAX_NAMED).map(|(id, problem)| format!("agent {id} gets no sessions until its machine is repaired: {problem}"))
+fn unhealthy_machines(state: &State) -> impl Iterator<Item = String> {
+    let problems = state
+        .agents()
+        .values()
+        .filter_map(|agent| Some((&agent.id, agent.problem()?)));
+    problems
+        .take(MAX_NAMED)
+        .map(|(id, problem)| format!("agent {id} gets no sessions until its machine is repaired: {problem}"))
+}
+
+/// Returns the drains that no deadline will end.
+fn unfinished_drains(state: &State) -> impl Iterator<Item = String> {
+    let drained = state.agents().values().filter(|agent| {
+        agent.scheduling == Scheduling::Draining { deadline: None }
+            && agent.is_online()
+            && agent.allocated.sessions > 0
+    });
+    drained.take(MAX_NAMED).map(|agent| {
+        format!(
+            "agent {} is being drained and still has {} sessions. Those that cannot move stay until their owners delete \
+             them, or until `regent agent drain {0} --deadline DURATION` ends them",
+            agent.id, agent.allocated.sessions
+        )
+    })
+}
+
+/// Returns the sessions that no agent can run, with the reason of the oldest one.
+fn waiting_sessions(state: &State, now: u64) -> Option<String> {
+    let mut waiting = state
+        .waiting_sessions()
+        .filter(|session| session.generation > 0 || session.created_at.0.saturating_add(LONG_WAIT_MS) <= now);
+    let oldest = waiting.next()?;
+    let (reason, count) = (state.waiting_reason(oldest)?, 1 + waiting.count());
+    Some(format!(
+        "sessions without an agent: {count} (`regent session list --state pending`). The oldest, {}, is {reason}",
+        oldest.name
+    ))
+}
+
+/// Returns the sessions that an online agent fails to stop.
+fn delayed_stops(state: &State) -> impl Iterator<Item = String> {
+    let stopping = [SessionState::Terminating, SessionState::Restarting]
+        .into_iter()
+        .flat_map(|kind| {
+            let filter = SessionFilter {
+                state: Some(kind),
+                ..SessionFilter::default()
+            };
+            state.find_sessions(filter, (Bound::Unbounded, Bound::Unbounded))
+        });
+    let delayed = stopping.filter(|session| {
+        matches!(
+            session.note.as_deref(),
+            Some(Note::Retrying { .. } | Note::StopDelayed)
+        )
+    });
+    let describe = |session: &Arc<Session>| {
+        format!(
+            "session {} does not stop; check the log of its agent: {}",
+            session.name,
+            session.message()
+        )
+    };
+    delayed.take(MAX_NAMED).map(describe)
 }
 
 /// Returns all detected problems, beginning with those of the queried node and of the quorum.

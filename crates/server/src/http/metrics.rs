@@ -140,6 +140,7 @@ fn sample(app: &AppState) {
     );
     let unhealthy = state.agents().values().filter(|agent| agent.problem().is_some());
     gauge("regent_agents_unhealthy", unhealthy.count() as u64);
+    gauge("regent_replacements_paused", state.replacement_is_paused().into());
     let statuses = [
         "pending",
         "sent",

@@ -27,11 +27,14 @@ const MIN_AGENTS_FOR_PAUSE: usize = 3;
 
 impl State {
     /// Returns true if more than half of at least three agents are offline. The control plane or its network is then the
-    /// likelier fault, so no session is replaced automatically.
+    /// likelier fault, so no session is replaced automatically. Agents that were given up or have never connected do not count.
     pub fn replacement_is_paused(&self) -> bool {
-        let all = self.agents().len();
-        let offline = self.agents().values().filter(|agent| !agent.is_online());
-        all >= MIN_AGENTS_FOR_PAUSE && offline.count() * 2 > all
+        let counted = || self.agents().values().filter(|agent| !agent.is_lost);
+        let (all, offline) = (
+            counted().count(),
+            counted().filter(|agent| !agent.is_online()).count(),
+        );
+        all >= MIN_AGENTS_FOR_PAUSE && offline * 2 > all
     }
 }
 

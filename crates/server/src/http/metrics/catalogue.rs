@@ -411,6 +411,12 @@ pub(super) const METRICS: &[(&str, Kind, &[&str], &str)] = &[
         "Online agents that cannot start sessions",
     ),
     (
+        "regent_replacements_paused",
+        Gauge,
+        &[],
+        "1 while no session is replaced automatically, because most agents are offline",
+    ),
+    (
         "regent_commands",
         Gauge,
         &["status"],
