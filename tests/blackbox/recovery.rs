@@ -258,6 +258,12 @@ async fn restored_cluster_never_reuses_tokens_and_delays_leases() {
     let (code, reason) = socket.closed().await;
     assert_eq!(code, 1013);
     assert!(reason.contains("the cluster was restored"), "{reason}");
+    assert!(
+        cluster["findings"].to_string().contains("cluster unfreeze"),
+        "{cluster}"
+    );
+    assert!(api.post("cluster/unfreeze", json!({})).await.ok(200)["leasesFrozenUntil"].is_null());
+    acquire(&api, "jobs").await.ok(200);
     let last_revision = api.get("cluster").await.header("x-regent-index").to_owned();
 
     // Restore the same backup again, without a delay for leases. The backup does not know the first restored cluster.

@@ -438,7 +438,7 @@ fn print_new_cluster(
     if let Some(until) = founded.no_lease_before {
         output::line(format!(
             "the cluster grants no leases and accepts no agents before {}, because holders may still act under leases of \
-             the old cluster",
+             the old cluster; `regent cluster unfreeze` ends that wait",
             Time(until)
         ))?;
     }

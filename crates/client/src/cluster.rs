@@ -38,6 +38,14 @@ impl Client {
             .await
     }
 
+    /// Ends the wait after a restore. Safe only if the old cluster and all its lease holders have stopped.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for callers other than admins.
+    pub async fn unfreeze(&self) -> Result<Cluster, Error> {
+        self.fetch(ApiRequest::post(["cluster", "unfreeze"])).await
+    }
+
     /// Downloads a backup of the cluster. Verify the complete file with `regent cluster restore --dry-run`, because
     /// the stream can end early.
     ///

@@ -123,6 +123,7 @@ fn routes() -> OpenApiRouter<AppState> {
         .routes(routes!(events::watch))
         .routes(routes!(cluster::get))
         .routes(routes!(cluster::transfer))
+        .routes(routes!(cluster::unfreeze))
         .routes(routes!(history::get))
         .routes(routes!(backup::get))
         .routes(routes!(members::join))

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::level::FIRST_LEVEL;
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
-use crate::record::{Cluster, ClusterFields, Quota, Role, UserFields};
+use crate::record::{Cluster, ClusterFields, Quota, Restored, Role, UserFields};
 use crate::store::tables::{AnyRecord, EventKind};
 use crate::store::txn::Txn;
 use crate::templates::builtin;
@@ -104,6 +104,23 @@ pub(crate) fn audit_request(txn: &mut Txn<'_>, request: &AuditedRequest) -> Appl
             txn.authorize(Permission::TakeBackup)?;
             txn.emit(EventKind::ClusterBackupRequested, cluster, "");
         }
+    }
+    Ok(Outcome::Done)
+}
+
+/// Ends the time after a restore in which no lease is granted. Exclusive sessions still wait for their host leases.
+pub(crate) fn unfreeze(txn: &mut Txn<'_>) -> Applied {
+    txn.authorize(Permission::Unfreeze)?;
+    let state = txn.state();
+    if let Some(restored) = state
+        .restored()
+        .filter(|_| state.leases_frozen(txn.now().0).is_some())
+    {
+        let restored = Restored {
+            no_lease_before: None,
+            ..Restored::clone(restored)
+        };
+        txn.put(EventKind::ClusterUnfrozen, restored);
     }
     Ok(Outcome::Done)
 }

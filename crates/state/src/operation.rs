@@ -346,6 +346,8 @@ pub enum Operation {
         epoch: Epoch,
         problem: Option<String>,
     },
+    /// Ends the wait after a restore, because the old cluster and its lease holders have stopped.
+    Unfreeze,
 }
 
 impl Operation {
@@ -450,6 +452,7 @@ impl Operation {
             Self::ReleaseLease { name, token } => leases::release(txn, name, *token),
             Self::RevokeLease { name, reason } => leases::revoke(txn, name, reason),
             Self::ForceReleaseLease { name, reason } => leases::force_release(txn, name, reason),
+            Self::Unfreeze => cluster::unfreeze(txn),
             Self::Prune => prune::prune(txn),
             Self::Campaign(op) => leases::queue::campaign(txn, op),
             Self::Withdraw { name, candidate, at } => leases::queue::withdraw(txn, name, candidate, *at),
@@ -551,6 +554,7 @@ impl Operation {
             | Self::ReleaseLease { .. }
             | Self::ForceReleaseLease { .. }
             | Self::Prune
+            | Self::Unfreeze
             | Self::Campaign(_)
             | Self::Withdraw { .. }
             | Self::EndLeases { .. }

@@ -104,6 +104,7 @@ pub enum Permission<'a> {
     PromoteMember,
     RemoveMember,
     TakeBackup,
+    Unfreeze,
 }
 
 /// Returns true if the caller has the permission.
@@ -400,5 +401,6 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
         P::PromoteMember => admin(false, "promote members"),
         P::RemoveMember => admin(false, "remove members"),
         P::TakeBackup => admin(false, "take backups"),
+        P::Unfreeze => admin(false, "end the wait after a restore"),
     }
 }

@@ -56,6 +56,12 @@ pub(crate) enum Command {
     Restore(RestoreArgs),
     /// Create a new single-node cluster from the data of nodes that survived a loss of quorum.
     Recover(RecoverArgs),
+    /// End the wait after a restore or recovery, so that leases are granted and agents connect.
+    Unfreeze {
+        /// Confirm that all nodes of the old cluster and all its lease holders have stopped. Otherwise a lease can have two holders.
+        #[arg(long, required = true)]
+        old_cluster_is_dead: bool,
+    },
 }
 
 const COLUMNS: [&str; 11] = [
@@ -108,6 +114,7 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
         Command::Promote { id } => show(&client.promote_member(id).await?, format),
         Command::Remove { id } => show(&client.remove_member(id).await?, format),
         Command::Transfer { to } => show(&client.transfer_leadership(to).await?, format),
+        Command::Unfreeze { .. } => show(&client.unfreeze().await?, format),
         Command::Backup(args) => recovery::backup(client, args, format).await,
         Command::Restore(_) | Command::Recover(_) => {
             unreachable!("handled without a cluster")

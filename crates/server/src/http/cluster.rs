@@ -94,6 +94,22 @@ pub(super) async fn transfer(Query(NoQuery {}): Query<NoQuery>, request: WriteRe
     ))
 }
 
+/// End the wait after a restore
+///
+/// Confirms that the previous cluster and its lease holders have stopped. Leases are then granted and agents connect. Does
+/// nothing if the cluster does not wait. Requires the role admin.
+#[utoipa::path(post, path = "/api/v1/cluster/unfreeze", tag = "cluster",
+    responses((status = 200, description = "The cluster", body = Cluster), WriteProblems))]
+pub(super) async fn unfreeze(Query(NoQuery {}): Query<NoQuery>, request: WriteRequest) -> Result<Response> {
+    let done = request.propose(regent_state::Operation::Unfreeze).await?;
+    let app = &request.app;
+    Ok(response::json(
+        StatusCode::OK,
+        done.revision,
+        &cluster_status(app, &*app.read().await?),
+    ))
+}
+
 /// Returns this node's view of the cluster.
 pub(super) fn cluster_status(app: &AppState, view: &View) -> Cluster {
     let base = view.state.revision_base();
@@ -104,7 +120,8 @@ pub(super) fn cluster_status(app: &AppState, view: &View) -> Cluster {
     if let Some(until) = frozen_until {
         findings.push(format!(
             "this cluster was restored and grants no leases and accepts no agents until {until}, because lease holders of \
-             the previous cluster may still be active; no action is needed"
+             the previous cluster may still be active. Sessions cannot be reached until then. If all nodes of that cluster and \
+             all its lease holders have stopped, run `regent cluster unfreeze --old-cluster-is-dead`"
         ));
     }
     findings.extend(shared_without_isolation(&view.state));

@@ -250,6 +250,8 @@ event_kinds! {
     HomeCreated = "home.created",
     HomeUpdated = "home.updated",
     HomeDeleted = "home.deleted" removal,
+    /// An admin has ended the wait after a restore.
+    ClusterUnfrozen = "cluster.unfrozen",
 }
 
 /// A record with a table in the list.

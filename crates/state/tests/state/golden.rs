@@ -88,6 +88,7 @@ lost dev2
 provider corp issuer=a secret=s
 sign-in corp t9 subject=1 name=carol groups=corp:ops
 delete-provider corp
+unfreeze
 prune
 ";
 
@@ -136,6 +137,7 @@ fn name(request: &Request) -> &'static str {
         Op::AcquireLease { .. } => "AcquireLease",
         Op::ReleaseLease { .. } => "ReleaseLease",
         Op::ForceReleaseLease { .. } => "ForceReleaseLease",
+        Op::Unfreeze => "Unfreeze",
         Op::Prune => "Prune",
         Op::Campaign(_) => "Campaign",
         Op::Withdraw { .. } => "Withdraw",
@@ -165,7 +167,7 @@ fn name(request: &Request) -> &'static str {
 }
 
 /// Number of operations in [`name`].
-const VARIANTS: usize = 66;
+const VARIANTS: usize = 67;
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {

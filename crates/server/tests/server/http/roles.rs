@@ -150,6 +150,7 @@ GET /cluster
 GET /cluster/history
 GET /cluster/backup
 POST /cluster/transfer | | {"to":1}
+POST /cluster/unfreeze | |
 POST /cluster/members | needs a join token | {"nodeId":2,"incarnation":"","peer":"a:1","http":"http://a"}
 DELETE /cluster/members/1
 POST /cluster/members/9/promote | | | 404

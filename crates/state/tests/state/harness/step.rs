@@ -670,6 +670,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 allowed_groups: groups(step),
                 metadata: "{}".to_owned(),
                 optional: AgentFields {
+                    problem: None,
                     isolation: None,
                     runs: step
                         .raw("runs")
@@ -887,6 +888,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
             )
         }
         "move" => (Operation::MoveSession(action()), true),
+        "unfreeze" => (Operation::Unfreeze, false),
         "lost" => (
             Operation::DeclareAgentLost {
                 id: agent(step.arg(0)),
