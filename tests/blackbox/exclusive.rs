@@ -7,3 +7,4 @@ pub(crate) mod fleet;
 pub(crate) mod machines;
 pub(crate) mod operators;
 pub(crate) mod outages;
+mod records;

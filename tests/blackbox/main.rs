@@ -58,4 +58,5 @@ mod trace_settings;
 #[cfg(feature = "otlp")]
 mod traces;
 mod transfer;
+mod unhealthy_agent;
 mod upgrade;

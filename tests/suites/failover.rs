@@ -5,3 +5,4 @@
 mod machines;
 mod operators;
 mod outages;
+mod replicas;

@@ -73,8 +73,8 @@ select_covered() {
       packages='bollard|bollard-stubs'
       ;;
     failover)
-      covers=(crates/agent/src/host_lease crates/agent-docker/src/exclusive crates/agent-process/src/{guard,sandbox.rs,shim}
-        crates/runtime/src/{deadlines,watchdog} crates/state/src/sessions/{exclusive,hosts,lifecycle,placement}
+      covers=(crates/agent/src/{execute/exclusive,host_lease} crates/agent-docker/src/exclusive crates/agent-process/src/{guard,sandbox.rs,shim}
+        crates/runtime/src/{deadlines,permits,watchdog} crates/state/src/sessions/{exclusive,hosts,lifecycle,placement}
         tests/blackbox/exclusive tests/suites/failover tests/support/harness/src/{copies,disk})
       ;;
     go) covers=(clients/{go,vectors} crates/server/src/{leases,http/leases} crates/types/src/lease) ;;

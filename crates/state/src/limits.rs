@@ -167,7 +167,7 @@ fn exponential(base: u64, factor: u64, max: u64, n: u32) -> u64 {
 }
 
 /// Truncates a text to [`MAX_TEXT`] bytes, at a character boundary.
-pub(crate) fn cut(mut text: String) -> String {
+pub fn cut(mut text: String) -> String {
     if text.len() > MAX_TEXT {
         let edge = (0..=MAX_TEXT)
             .rev()

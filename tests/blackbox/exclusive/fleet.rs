@@ -223,7 +223,7 @@ pub(crate) struct Machine<'a> {
     fleet: &'a Fleet,
     pub(crate) id: AgentId,
     host: usize,
-    data: PathBuf,
+    pub(crate) data: PathBuf,
     pub(crate) command: Vec<String>,
 }
 

@@ -17,8 +17,9 @@ use crate::exclusive::machines::{Fault, partition, process_faults};
 #[tokio::test]
 #[ignore = "minutes: tests/suites/run.sh failover"]
 async fn power_loss_partitions_and_a_late_start() {
-    let fleet = Fleet::start(8, Nodes::One).await;
+    let fleet = Fleet::start(10, Nodes::One).await;
     tokio::join!(
+        longer_host_timeout(&fleet),
         power_loss(&fleet),
         partition(&fleet, Cut::Sending),
         partition(&fleet, Cut::Receiving),
@@ -128,4 +129,19 @@ async fn late_start(fleet: &Fleet) {
     pair.first.heal();
     pair.first_returns().await;
     assert!(fleet.copies.of("late").iter().all(|copy| copy.generation > 1));
+}
+
+/// M6: the lease keeps its TTL, and the restarted agent must renew it in time.
+async fn longer_host_timeout(fleet: &Fleet) {
+    let mut pair = fleet.pair("longer", &["--host-timeout", "20s"]).await;
+    let before = pair.create_exclusive().await;
+    send(pair.first.agent(), Signal::KILL);
+    let flag = pair.first.command.iter_mut().find(|word| *word == "20s");
+    "15m".clone_into(flag.unwrap());
+    pair.first.start_agent();
+    fleet
+        .copies
+        .runs_at("longer", uptime() + Duration::from_secs(25))
+        .await;
+    assert_eq!(pair.runs(|_| true).await.generation, before.generation);
 }

@@ -1,0 +1,79 @@
+//! The agent of an exclusive session loses its records, or its disk is full. "Not found" never starts a second copy.
+
+use std::fs;
+use std::time::Duration;
+
+use regent_harness::copies::uptime;
+use regent_harness::disk::FreezableDisk;
+use regent_harness::{eventually, send};
+use regent_types::agent::AgentStatus;
+use rustix::process::Signal;
+use serde_json::json;
+
+use super::fleet::{Fleet, Nodes, SHORT};
+
+#[tokio::test]
+#[ignore = "needs root and the sandbox"]
+async fn lost_records_cause_no_second_copy() {
+    let fleet = Fleet::start(4, Nodes::One).await;
+    tokio::join!(folder_is_lost(&fleet), record_is_lost(&fleet));
+}
+
+/// M1. The home stays, or the session could not start at all.
+async fn folder_is_lost(fleet: &Fleet) {
+    let pair = fleet.pair("folder", SHORT).await;
+    let before = pair.create_exclusive().await;
+    send(pair.first.agent(), Signal::KILL);
+    pair.first.becomes(AgentStatus::Offline).await;
+    for folder in ["sessions", "journal", "deadlines", "permits"] {
+        let path = pair.first.data.join(folder);
+        // The shim may be writing its log.
+        fs::rename(&path, path.with_extension("lost")).unwrap_or_default();
+    }
+    pair.first.start_agent();
+    pair.runs(|session| session.generation > before.generation).await;
+}
+
+/// The runtime finds nothing to stop, while the agent stays connected.
+async fn record_is_lost(fleet: &Fleet) {
+    let pair = fleet.pair("record", &["--host-timeout", "15s"]).await;
+    pair.create_exclusive().await;
+    let data = &pair.first.data;
+    fs::rename(data.join("sessions/record"), data.join("lost")).unwrap();
+    pair.allow_move().await;
+    fleet.dev.cli_output(&["agent", "drain", pair.first.id.as_str()]);
+    pair.moves().await;
+}
+
+/// M5.
+#[tokio::test]
+#[ignore = "needs root and the sandbox"]
+async fn full_disk_ends_no_exclusive_session() {
+    let fleet = Fleet::start(2, Nodes::One).await;
+    let disk = FreezableDisk::mount(&fleet.folder_of("full-first"));
+    let pair = fleet
+        .pair_with_prefix("full", &["--host-timeout", "10s"], disk.prefix())
+        .await;
+    let before = pair.create_exclusive().await;
+    // As root, which can also use the reserved blocks.
+    let fill = "cat /dev/zero > big; for n in $(seq 2000); do echo > small-$n || break; done 2> /dev/null";
+    let mut command = std::process::Command::new(&disk.prefix()[0]);
+    let script = format!("cd {} || exit; {fill}", fleet.folder_of("full-first").display());
+    command
+        .args([&disk.prefix()[1], "sh", "-c", &script])
+        .output()
+        .unwrap();
+    let problem = eventually("the problem of the agent", async || {
+        fleet.client.agent(&pair.first.id).await.ok()?.problem
+    });
+    assert!(problem.await.contains("No space left"));
+    fleet
+        .copies
+        .runs_at("full", uptime() + Duration::from_secs(11))
+        .await;
+    assert_eq!(pair.runs(|_| true).await.generation, before.generation);
+
+    pair.allow_move().await;
+    let next = pair.create("next", json!({})).await;
+    assert_eq!(next.agent_id.as_ref(), Some(&pair.spare.id));
+}
