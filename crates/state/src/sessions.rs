@@ -23,6 +23,7 @@ pub(crate) mod reported;
 pub(crate) mod reports;
 pub(crate) mod requests;
 mod restart;
+mod strays;
 pub(crate) mod sync;
 pub(crate) mod tags;
 mod validate;

@@ -12,7 +12,6 @@ use regent_types::{AgentId, Revision};
 use super::lifecycle::{self, EndCause};
 use super::placement::{self, Demand};
 use super::requests::{SessionOperation, wrong_state};
-use super::sync::sessions_in;
 use crate::commands::{self, NewCommand};
 use crate::homes::claim::Claim;
 use crate::outcome::{Applied, Outcome, Rejection, check_revision};
@@ -227,6 +226,20 @@ pub(crate) fn can_begin_move(session: &Session) -> bool {
 /// Returns true if an agent could take the session now. Its own must not be eligible.
 pub(crate) fn has_room_elsewhere(state: &State, session: &Session) -> bool {
     placement::choose(state, &Demand::moving(session, &Claim::of(state, session))).is_ok()
+}
+
+/// Returns the sessions of an agent whose state satisfies `is_wanted`.
+pub(super) fn sessions_in(
+    txn: &Txn<'_>,
+    agent: &AgentId,
+    is_wanted: fn(StateKind) -> bool,
+) -> Vec<Arc<Session>> {
+    let state = txn.state();
+    state
+        .summaries_of_agent(agent)
+        .filter(|(_, summary)| is_wanted(summary.state))
+        .filter_map(|(name, _)| state.session(name).cloned())
+        .collect()
 }
 
 /// Returns true if the agent has not acknowledged the first start of the session on it.

@@ -8,7 +8,7 @@ use regent_types::{AgentId, Epoch};
 use serde::{Deserialize, Serialize};
 
 use super::reported::{ReportedSession, ReportedState};
-use super::{lifecycle, sync};
+use super::{lifecycle, strays};
 use crate::limits::cut;
 use crate::outcome::{Applied, Outcome};
 use crate::policy::Permission;
@@ -30,7 +30,7 @@ pub struct ReportSession {
 pub(crate) fn report(txn: &mut Txn<'_>, op: &ReportSession) -> Applied {
     txn.authorize(Permission::ActAsCluster)?;
     txn.state().require_led_by(&op.agent, op.epoch)?;
-    if sync::stop_if_stray(txn, &op.agent, &op.session) {
+    if strays::stop_if_stray(txn, &op.agent, &op.session) {
         return Ok(Outcome::Done);
     }
     let Some(session) = txn

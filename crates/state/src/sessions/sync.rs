@@ -11,13 +11,14 @@ use std::sync::Arc;
 use regent_types::session::SessionState as StateKind;
 use regent_types::{AgentId, CommandId};
 
+use super::hosts::{self, sessions_in};
 use super::lifecycle::{self, StartCause, update};
-use super::reported::{ReportedSession, ReportedStart, ReportedState};
+use super::reported::{ReportedSession, ReportedStart};
 use super::reports::apply_report;
-use super::{hosts, placement};
-use crate::commands::{self, NewCommand};
+use super::strays::{Ids, is_foreign, stop_stray};
+use crate::commands;
 use crate::limits::{
-    HIBERNATE_TIMEOUT_MS, MAX_QUEUE, SEND_TIMEOUT_MS, START_TIMEOUT_MS, STOP_TIMEOUT_MS, WAKE_TIMEOUT_MS,
+    HIBERNATE_TIMEOUT_MS, SEND_TIMEOUT_MS, START_TIMEOUT_MS, STOP_TIMEOUT_MS, WAKE_TIMEOUT_MS,
 };
 use crate::record::{Action, Note, Session, SessionState};
 use crate::store::txn::Txn;
@@ -30,10 +31,7 @@ pub(crate) fn agent_connected(
     reports: Option<&[ReportedSession]>,
     seed: &CommandId,
 ) {
-    let mut ids = Ids {
-        seed: seed.clone(),
-        next: 0,
-    };
+    let mut ids = Ids::new(seed.clone());
     let waiting = match reports {
         Some(reports) => apply_reports(txn, agent, reports, &mut ids),
         None => sessions_in(txn, agent, StateKind::is_transitional),
@@ -120,42 +118,6 @@ pub(crate) fn agent_offline(txn: &mut Txn<'_>, agent: &AgentId) {
     }
 }
 
-/// Generates ids for commands that reconciliation creates: the seed with a number. Falls back to a derived id if that
-/// is too long or in use.
-#[derive(Debug)]
-struct Ids {
-    seed: CommandId,
-    next: u32,
-}
-
-impl Ids {
-    fn next(&mut self, txn: &mut Txn<'_>) -> CommandId {
-        let id = CommandId::new(format!("{}-{}", self.seed, self.next)).ok();
-        self.next += 1;
-        id.filter(|id| txn.state().command(id).is_none())
-            .unwrap_or_else(|| commands::derived_id(txn))
-    }
-}
-
-/// Returns the sessions of an agent whose state satisfies `is_wanted`.
-pub(super) fn sessions_in(
-    txn: &Txn<'_>,
-    agent: &AgentId,
-    is_wanted: fn(StateKind) -> bool,
-) -> Vec<Arc<Session>> {
-    let state = txn.state();
-    state
-        .summaries_of_agent(agent)
-        .filter(|(_, summary)| is_wanted(summary.state))
-        .filter_map(|(name, _)| state.session(name).cloned())
-        .collect()
-}
-
-/// Returns true if the report is about another session of the same name.
-fn is_foreign(session: &Session, report: &ReportedSession) -> bool {
-    matches!(report.start, ReportedStart::Id(id) if id.session != session.id)
-}
-
 /// Returns true if the report is about the last start of the session, or about a later one with the same home. An agent has
 /// such a start after a restore.
 fn is_current(session: &Session, report: &ReportedSession) -> bool {
@@ -228,70 +190,6 @@ fn fail_command(txn: &mut Txn<'_>, session: &Session, action: &Action) -> bool {
     let failure = commands::failure(txn, "the agent no longer has the session");
     commands::finish(txn, &command, failure);
     true
-}
-
-/// Stops a live program that an agent reports while it is connected, unless the agent should have a session of that name.
-/// Returns false if it does not.
-pub(super) fn stop_if_stray(txn: &mut Txn<'_>, agent: &AgentId, report: &ReportedSession) -> bool {
-    let is_live = matches!(report.state, ReportedState::Running | ReportedState::Hibernated);
-    let is_expected = txn.state().session(&report.name).is_some_and(|session| {
-        session.agent.as_ref() == Some(agent) && !session.state.is_final() && !is_foreign(session, report)
-    });
-    let is_stray = is_live && !is_expected && matches!(report.start, ReportedStart::Id(_));
-    if is_stray {
-        let seed = commands::derived_id(txn);
-        stop_stray(txn, agent, report, &mut Ids { seed, next: 0 });
-    }
-    is_stray
-}
-
-/// Stops a session that the agent reports but should not have: it has ended, is unknown, or belongs to another agent.
-/// The stop deletes no home. Does nothing if it is already queued, or if only the log of an ended session remains.
-fn stop_stray(txn: &mut Txn<'_>, agent: &AgentId, report: &ReportedSession, ids: &mut Ids) {
-    let runs = match report.state {
-        ReportedState::Starting | ReportedState::Running | ReportedState::Hibernated => true,
-        ReportedState::Exited | ReportedState::Failed => false,
-    };
-    let state = txn.state();
-    let session = state
-        .session(&report.name)
-        .filter(|session| !is_foreign(session, report))
-        .cloned();
-    if let Some(session) = &session {
-        // It has found no other agent, so its program can go on.
-        let is_back = session.is_queued() && session.restarted && !session.options.is_exclusive();
-        let is_intact = report.state == ReportedState::Running && report.start.is_last_of(session);
-        let has_command = state.head_of_line(agent, Some(&report.name)).is_some();
-        if is_back && is_intact && !has_command && placement::fits(state, session, agent) {
-            let mut session = session.with_details(report.url.as_deref(), None);
-            session.agent = Some(agent.clone());
-            return lifecycle::running(txn, session, "");
-        }
-        if !runs && !session.is_deleted() {
-            return;
-        }
-    }
-    let mut stop = NewCommand::new(
-        ids.seed.clone(),
-        agent.clone(),
-        Some(report.name.clone()),
-        Action::StopSession,
-    );
-    stop.start = session.map(|session| session.start()).unwrap_or_default();
-    match report.start {
-        ReportedStart::Id(id) => stop.start = id,
-        ReportedStart::Generation(number) => stop.generation = number,
-        ReportedStart::Current => {}
-    }
-    let is_queued = state.commands_named(&report.name).any(|command| {
-        let is_stop = command.agent == *agent && command.action == Action::StopSession;
-        is_stop && command.start >= stop.start && !command.state.is_final()
-    });
-    // If the queue is full, the session is stopped after a later connect.
-    if !is_queued && state.queued(agent) < MAX_QUEUE {
-        stop.id = ids.next(txn);
-        commands::queue(txn, stop);
-    }
 }
 
 /// Restarts the deadline of a session after its agent has reconnected.

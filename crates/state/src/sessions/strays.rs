@@ -1,0 +1,100 @@
+//! Stops programs that an agent reports but should not have, when it connects or later.
+
+use regent_types::{AgentId, CommandId};
+
+use super::reported::{ReportedSession, ReportedStart, ReportedState};
+use super::{lifecycle, placement};
+use crate::commands::{self, NewCommand};
+use crate::limits::MAX_QUEUE;
+use crate::record::{Action, Session};
+use crate::store::txn::Txn;
+
+/// Stops a live program that an agent reports while it is connected, unless the agent should have a session of that name.
+/// Returns false if it does not.
+pub(super) fn stop_if_stray(txn: &mut Txn<'_>, agent: &AgentId, report: &ReportedSession) -> bool {
+    let is_live = matches!(report.state, ReportedState::Running | ReportedState::Hibernated);
+    let is_expected = txn.state().session(&report.name).is_some_and(|session| {
+        session.agent.as_ref() == Some(agent) && !session.state.is_final() && !is_foreign(session, report)
+    });
+    let is_stray = is_live && !is_expected && matches!(report.start, ReportedStart::Id(_));
+    if is_stray {
+        let seed = commands::derived_id(txn);
+        stop_stray(txn, agent, report, &mut Ids::new(seed));
+    }
+    is_stray
+}
+
+/// Stops a session that the agent reports but should not have: it has ended, is unknown, or belongs to another agent.
+/// The stop deletes no home. Does nothing if it is already queued, or if only the log of an ended session remains.
+pub(super) fn stop_stray(txn: &mut Txn<'_>, agent: &AgentId, report: &ReportedSession, ids: &mut Ids) {
+    let runs = match report.state {
+        ReportedState::Starting | ReportedState::Running | ReportedState::Hibernated => true,
+        ReportedState::Exited | ReportedState::Failed => false,
+    };
+    let state = txn.state();
+    let session = state
+        .session(&report.name)
+        .filter(|session| !is_foreign(session, report))
+        .cloned();
+    if let Some(session) = &session {
+        // It has found no other agent, so its program can go on.
+        let is_back = session.is_queued() && session.restarted && !session.options.is_exclusive();
+        let is_intact = report.state == ReportedState::Running && report.start.is_last_of(session);
+        let has_command = state.head_of_line(agent, Some(&report.name)).is_some();
+        if is_back && is_intact && !has_command && placement::fits(state, session, agent) {
+            let mut session = session.with_details(report.url.as_deref(), None);
+            session.agent = Some(agent.clone());
+            return lifecycle::running(txn, session, "");
+        }
+        if !runs && !session.is_deleted() {
+            return;
+        }
+    }
+    let mut stop = NewCommand::new(
+        ids.seed.clone(),
+        agent.clone(),
+        Some(report.name.clone()),
+        Action::StopSession,
+    );
+    stop.start = session.map(|session| session.start()).unwrap_or_default();
+    match report.start {
+        ReportedStart::Id(id) => stop.start = id,
+        ReportedStart::Generation(number) => stop.generation = number,
+        ReportedStart::Current => {}
+    }
+    let is_queued = state.commands_named(&report.name).any(|command| {
+        let is_stop = command.agent == *agent && command.action == Action::StopSession;
+        is_stop && command.start >= stop.start && !command.state.is_final()
+    });
+    // If the queue is full, the session is stopped after a later connect.
+    if !is_queued && state.queued(agent) < MAX_QUEUE {
+        stop.id = ids.next(txn);
+        commands::queue(txn, stop);
+    }
+}
+
+/// Returns true if the report is about another session of the same name.
+pub(super) fn is_foreign(session: &Session, report: &ReportedSession) -> bool {
+    matches!(report.start, ReportedStart::Id(id) if id.session != session.id)
+}
+
+/// Generates ids for commands that reconciliation creates: the seed with a number. Falls back to a derived id if that
+/// is too long or in use.
+#[derive(Debug)]
+pub(super) struct Ids {
+    seed: CommandId,
+    next: u32,
+}
+
+impl Ids {
+    pub(super) fn new(seed: CommandId) -> Self {
+        Self { seed, next: 0 }
+    }
+
+    pub(super) fn next(&mut self, txn: &mut Txn<'_>) -> CommandId {
+        let id = CommandId::new(format!("{}-{}", self.seed, self.next)).ok();
+        self.next += 1;
+        id.filter(|id| txn.state().command(id).is_none())
+            .unwrap_or_else(|| commands::derived_id(txn))
+    }
+}
