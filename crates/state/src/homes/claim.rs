@@ -241,7 +241,8 @@ pub(crate) fn for_start(
                 .id()
                 .map(|id| HomeName::generated(base_name(session), id));
             take(txn, session, Claim::New);
-            let note = left.map(|left| {
+            // No user has seen files that the agent never confirmed.
+            let note = left.filter(|_| place.is_binding).map(|left| {
                 format!(
                     "with an empty home; agent {} keeps its previous files for 24 hours, as home {left}",
                     place.agent
