@@ -104,6 +104,14 @@ impl TargetState {
         self.watchdogs.watch(&mut self.sessions, now);
     }
 
+    /// Replaces the data folder by an empty one. Its programs run until their deadlines.
+    pub fn lose_folder(&mut self, now: u64) {
+        self.watchdogs.reboot(true, now);
+        self.sessions.clear();
+        self.journal.clear();
+        (self.fence, self.membership) = (FencingToken::default(), None);
+    }
+
     fn admit(&mut self, token: FencingToken) -> Result<(), Outcome> {
         if token < self.fence {
             return Err(failed(
@@ -133,7 +141,10 @@ impl TargetState {
         let Some(target) = target_of(action) else {
             return Ok(serde_json::Value::Null);
         };
-        self.admit(target.token)?;
+        // An exclusive start has passed the fence with its permit, possibly long ago.
+        if !matches!(action, Action::Start(spec) if spec.exclusive.is_some()) {
+            self.admit(target.token)?;
+        }
         let here = self.sessions.get(&target.session);
         if let Some(here) = here
             && here.start_id > target.start_id
@@ -146,15 +157,14 @@ impl TargetState {
         let same = here.is_some_and(|here| here.start_id == target.start_id);
         let has_exited = here.is_some_and(|here| matches!(here.state, ObservedState::Exited(_)));
         let is_admitted = match action {
-            Action::Start(spec) => same || self.watchdogs.admit(&target.session, spec.exclusive, now),
+            Action::Start(spec) => same || self.watchdogs.admit(spec, now),
             Action::Hibernate(_) | Action::Wake(_) if has_exited => {
                 return Err(failed("the program has exited".to_owned(), false));
             }
-            Action::Wake(_) => self.watchdogs.admit(&target.session, None, now),
-            Action::Stop(..) | Action::RemoveHome(..) | Action::Hibernate(_) => true,
+            Action::Stop(..) | Action::RemoveHome(..) | Action::Hibernate(_) | Action::Wake(_) => true,
         };
         if !is_admitted {
-            return Err(failed("the host lease has no valid deadline".to_owned(), true));
+            return Err(failed("the watchdog refuses the start".to_owned(), true));
         }
         let state = match action {
             Action::Start(_) if same => ObservedState::Running,
@@ -180,6 +190,7 @@ impl TargetState {
             }
             Action::Stop(..) | Action::RemoveHome(..) => {
                 self.sessions.remove(&target.session);
+                self.watchdogs.revoke(&target.session, target.start_id, now);
                 return Ok(serde_json::Value::Null);
             }
             Action::Hibernate(_) => ObservedState::Hibernated,
@@ -540,7 +551,11 @@ impl Agent {
 
     fn start_command(&mut self, command: Box<CommandFrame>) {
         let (config, target, events) = (self.config.clone(), self.target.clone(), self.events.clone());
-        let (record, act) = (self.rng.random_range(1..80), self.rng.random_range(1..600));
+        let (record, mut act) = (self.rng.random_range(1..80), self.rng.random_range(1..600));
+        // An engine can take longer than the agent leads.
+        if config.host_timeout_ms.is_some() && self.rng.random_bool(0.1) {
+            act *= 20;
+        }
         let (permit, context) = (self.permit.clone(), self.context.clone());
         tokio::spawn(async move {
             let permitted = |token: FencingToken| {
@@ -611,14 +626,29 @@ async fn execute(
             return outcome.clone();
         }
     }
-    if let Action::Start(spec) = &action
-        && let Some((exclusive, ttl_ms)) = spec.exclusive.zip(config.host_timeout_ms)
-        && !host_lease::confirm(context, target, exclusive.host_token, ttl_ms).await
-    {
-        return failed("the host lease is lost".to_owned(), true);
+    let exclusive = match &action {
+        Action::Start(spec) => spec
+            .exclusive
+            .zip(config.host_timeout_ms)
+            .map(|lease| (spec, lease)),
+        Action::Stop(..) | Action::RemoveHome(..) | Action::Hibernate(_) | Action::Wake(_) => None,
+    };
+    if let Some((spec, (exclusive, ttl_ms))) = exclusive {
+        if !host_lease::confirm(context, target, exclusive.host_token, ttl_ms).await {
+            return failed("the host lease is lost".to_owned(), true);
+        }
+        let mut host = target.lock();
+        if !permitted(command.token) || host.admit(command.token).is_err() {
+            return not_permitted();
+        }
+        let earlier = StartId::new(spec.start_id.session.0, spec.start_id.revision.0 - 1);
+        host.watchdogs.revoke(&spec.session, earlier, context.now());
+        host.watchdogs.grant(&spec.session, spec.start_id);
     }
     sleep(Duration::from_millis(act_ms)).await;
-    if !permitted(command.token) {
+    // Nothing but its permit keeps an exclusive start from completing late.
+    let is_late = !permitted(command.token) || target.lock().fence > command.token;
+    if exclusive.is_none() && !permitted(command.token) {
         return not_permitted();
     }
     let mut host = target.lock();
@@ -629,7 +659,9 @@ async fn execute(
             let lease = LeaseName::of_agent(&config.agent).to_string();
             let by = format!("{}: {} at the target", config.name(), command.action);
             let (token, now) = (command.token.0, context.now());
-            context.history().accepted(&lease, by, token, now);
+            if !is_late {
+                context.history().accepted(&lease, by, token, now);
+            }
             Outcome::Completed { result }
         }
         Err(outcome) => outcome,

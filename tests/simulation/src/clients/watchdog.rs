@@ -3,9 +3,9 @@
 //! Watchdogs belong to the target, so they also work while the agent is dead or frozen. They are as late as the real ones may
 //! be: a program runs until its deadline, also if the agent knows that the lease is lost. All times are simulated time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use regent_runtime::{Exclusive, Exit, Observed, ObservedState, StartId};
+use regent_runtime::{Exclusive, Exit, Observed, ObservedState, StartId, StartSpec};
 use regent_types::{FencingToken, SessionName};
 
 /// Uninterrupted run of an exclusive session's program.
@@ -13,7 +13,7 @@ use regent_types::{FencingToken, SessionName};
 pub struct Run {
     /// Name of the session.
     pub session: SessionName,
-    /// Start of the session. A wake begins another run of the same start.
+    /// Start of the session.
     pub start_id: StartId,
     /// Tokens of the start command.
     pub tokens: Exclusive,
@@ -23,6 +23,8 @@ pub struct Run {
     pub ended: Option<u64>,
     /// Whether it ran until its deadline.
     pub was_fenced: bool,
+    /// Whether the runtime has lost its record.
+    is_orphan: bool,
 }
 
 /// Grant of `host/{id}` as a machine knows it.
@@ -45,21 +47,48 @@ pub struct Watchdogs {
     pub runs: Vec<Run>,
     /// Exits that no command caused, in their order.
     pub exits: Vec<(SessionName, StartId, Exit)>,
+    /// Starts with a permit.
+    permits: BTreeSet<(SessionName, StartId)>,
     /// Tokens of the latest start of each session.
     tokens: BTreeMap<SessionName, Exclusive>,
 }
 
 impl Watchdogs {
-    /// Accepts the start of a program if its grant has a valid deadline. Without `tokens`, those of the last start count.
-    pub fn admit(&mut self, session: &SessionName, tokens: Option<Exclusive>, now: u64) -> bool {
-        let Some(tokens) = tokens.or_else(|| self.tokens.get(session).copied()) else {
+    /// Grants the permit of a start.
+    pub fn grant(&mut self, session: &SessionName, start_id: StartId) {
+        self.permits.insert((session.clone(), start_id));
+    }
+
+    /// Revokes the permits of a session up to and including this start, and ends the programs that only they know of.
+    pub fn revoke(&mut self, session: &SessionName, last: StartId, now: u64) {
+        self.permits
+            .retain(|(name, start_id)| name != session || *start_id > last);
+        for run in self
+            .runs
+            .iter_mut()
+            .filter(|run| run.is_orphan && run.session == *session && run.start_id <= last)
+        {
+            run.ended.get_or_insert(now);
+        }
+    }
+
+    /// Accepts the start of a program if it has a permit that no other copy holds, and its grant has a valid deadline.
+    pub fn admit(&mut self, spec: &StartSpec, now: u64) -> bool {
+        let Some(tokens) = spec.exclusive else {
             return true;
         };
-        let is_valid = now < deadline(&self.grants, tokens);
+        let is_held = (self.runs.iter()).any(|run| run.ended.is_none() && run.start_id == spec.start_id);
+        let has_permit = self.permits.contains(&(spec.session.clone(), spec.start_id));
+        let is_valid = has_permit && !is_held && now < deadline(&self.grants, tokens);
         if is_valid {
-            self.tokens.insert(session.clone(), tokens);
+            self.tokens.insert(spec.session.clone(), tokens);
         }
         is_valid
+    }
+
+    /// Lets all programs run on without their records. The caller must remove the sessions.
+    pub fn lose_records(&mut self) {
+        self.runs.iter_mut().for_each(|run| run.is_orphan = true);
     }
 
     /// Ends the programs whose deadline has come, and records which runs have begun or ended. Must be called in every step,
@@ -74,6 +103,7 @@ impl Watchdogs {
                     self.exits.push((run.session.clone(), run.start_id, Exit::Fenced));
                     run.was_fenced = true;
                 }
+                None if run.is_orphan && now < deadline(&self.grants, run.tokens) => continue,
                 None => {}
             }
             run.ended = Some(now);
@@ -85,7 +115,7 @@ impl Watchdogs {
             let is_recorded = || {
                 self.runs
                     .iter()
-                    .any(|run| run.ended.is_none() && run.session == *session)
+                    .any(|run| run.ended.is_none() && !run.is_orphan && run.session == *session)
             };
             if let Some(here) = running.filter(|_| !is_recorded()) {
                 self.runs.push(Run {
@@ -95,6 +125,7 @@ impl Watchdogs {
                     from: now,
                     ended: None,
                     was_fenced: false,
+                    is_orphan: false,
                 });
             }
         }
@@ -113,6 +144,7 @@ impl Watchdogs {
         }
         self.boot += 1;
         self.grants.clear();
+        self.permits.clear();
         self.tokens.clear();
     }
 }

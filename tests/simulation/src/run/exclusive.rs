@@ -89,9 +89,21 @@ impl Simulation {
             }
         };
         let what = match self.rng.random_range(0..100) {
-            0..30 => {
+            0..18 => {
                 switch_off(self, false);
                 "is killed"
+            }
+            18..24 => {
+                switch_off(self, false);
+                target.lock().lose_folder(self.now);
+                "gets another data folder"
+            }
+            24..30 => {
+                switch_off(self, false);
+                let mut host = target.lock();
+                host.watchdogs.lose_records();
+                host.sessions.clear();
+                "loses the records of its sessions"
             }
             30..45 => {
                 switch_off(self, true);
@@ -148,8 +160,7 @@ impl Simulation {
         });
         effects::one_at_a_time(&intervals.collect::<Vec<_>>())?;
         for (before, after) in successions(&runs) {
-            let is_wake = before.0 == after.0 && before.1.start_id == after.1.start_id;
-            if !is_wake && after.1.start_id.revision <= before.1.start_id.revision {
+            if after.1.start_id.revision <= before.1.start_id.revision {
                 let what = format!(
                     "{} started at {} with a stale token",
                     after.1.session, after.1.from
