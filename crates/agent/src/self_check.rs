@@ -61,7 +61,14 @@ pub(crate) async fn run(
 }
 
 async fn check(runtime: &dyn Runtime, journal: PathBuf, thorough: bool, lists: bool) -> Checked {
-    let writable = run_blocking(move || files::check_writable(&journal)).await;
+    let deadlines = runtime.deadlines().cloned();
+    let writable = run_blocking(move || {
+        files::check_writable(&journal)?;
+        let Some(deadlines) = deadlines else { return Ok(()) };
+        deadlines.permits().check()?;
+        files::check_writable(deadlines.folder())
+    })
+    .await;
     writable.map_err(|error| error.to_string())?;
     runtime
         .check(thorough)

@@ -54,8 +54,7 @@ impl Deadline {
 pub struct Deadlines {
     folder: PathBuf,
     boot_id: String,
-    /// Identifies the folder of the permits. Empty in a watchdog.
-    permits_id: String,
+    permits: Permits,
 }
 
 impl Deadlines {
@@ -63,9 +62,9 @@ impl Deadlines {
     pub fn create(folder: PathBuf) -> io::Result<Self> {
         fs::create_dir_all(&folder)?;
         fs::set_permissions(&folder, Permissions::from_mode(0o755))?;
-        let permits_id = Permits::next_to(&folder).create()?;
+        let permits = Permits::next_to(&folder).create()?;
         Ok(Self {
-            permits_id,
+            permits,
             ..Self::open(folder)?
         })
     }
@@ -75,9 +74,9 @@ impl Deadlines {
         let boot_id = procfs::sys::kernel::random::boot_id().map_err(io::Error::other)?;
         let boot_id = boot_id.trim().to_owned();
         Ok(Self {
+            permits: Permits::next_to(&folder),
             folder,
             boot_id,
-            permits_id: String::new(),
         })
     }
 
@@ -88,13 +87,13 @@ impl Deadlines {
 
     /// Returns the permits of the starts.
     pub fn permits(&self) -> Permits {
-        Permits::next_to(&self.folder)
+        self.permits.clone()
     }
 
     /// Returns the `bootId` of the agent. It changes with each boot and each new data folder, because the agent then cannot tell
     /// which of its earlier programs still run.
     pub fn boot_id(&self) -> String {
-        format!("{}/{}", self.boot_id, self.permits_id)
+        format!("{}/{}", self.boot_id, self.permits.id)
     }
 
     /// Returns the deadline of a grant, or `None` if this boot has none.
@@ -113,8 +112,9 @@ impl Deadlines {
         )))
     }
 
-    /// Replaces the deadline of a grant.
+    /// Replaces the deadline of a grant. Fails if the data folder was replaced, so that the programs of the earlier one end.
     pub fn write(&self, token: FencingToken, deadline: Deadline) -> io::Result<()> {
+        self.permits.require_same_folder()?;
         let file = File::options()
             .write(true)
             .create(true)

@@ -17,6 +17,8 @@ use std::time::UNIX_EPOCH;
 
 use regent_types::{FencingToken, SessionName, StartId};
 
+use crate::files;
+
 /// Name of the folder, which is next to that of the deadlines.
 const FOLDER: &str = "permits";
 
@@ -24,22 +26,49 @@ const FOLDER: &str = "permits";
 #[derive(Debug, Clone)]
 pub struct Permits {
     folder: PathBuf,
+    /// Identity of the folder when this process opened it. A missing permit proves nothing in another one.
+    pub(crate) id: String,
 }
 
 impl Permits {
-    /// Returns the permits that belong to a folder of deadlines.
+    /// Returns the permits that belong to a folder of deadlines. They only tell their paths.
     pub fn next_to(deadlines: &Path) -> Self {
         let folder = deadlines.with_file_name(FOLDER);
-        Self { folder }
+        Self {
+            folder,
+            id: String::new(),
+        }
     }
 
-    /// Creates the folder if it is missing. Returns a text that differs after the folder was deleted, replaced or copied. The
-    /// absence of a permit proves something only in the folder that would have it.
-    pub(crate) fn create(&self) -> io::Result<String> {
+    /// Creates the folder if it is missing, and records its identity.
+    pub(crate) fn create(mut self) -> io::Result<Self> {
         DirBuilder::new()
             .recursive(true)
             .mode(0o700)
             .create(&self.folder)?;
+        self.id = self.identity()?;
+        Ok(self)
+    }
+
+    /// Fails if the folder was deleted or replaced, or if no permit can be granted in it.
+    pub fn check(&self) -> io::Result<()> {
+        self.require_same_folder()?;
+        files::check_writable(&self.folder)
+    }
+
+    pub(crate) fn require_same_folder(&self) -> io::Result<()> {
+        match self.identity() {
+            Ok(id) if id == self.id => Ok(()),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Err(io::Error::other(format!(
+                "{} was deleted or replaced; restart the agent",
+                self.folder.display()
+            ))),
+        }
+    }
+
+    /// Returns a text that differs after the folder was deleted, replaced or copied.
+    fn identity(&self) -> io::Result<String> {
         let folder = fs::metadata(&self.folder)?;
         let created = folder
             .created()
@@ -74,6 +103,7 @@ impl Permits {
         // The user of a container is not known here.
         let granted = (file.set_permissions(Permissions::from_mode(0o644)))
             .and_then(|()| confirm())
+            .and_then(|()| self.require_same_folder())
             .and_then(|()| ignore(io::ErrorKind::AlreadyExists, fs::hard_link(&draft, path)));
         granted.and(remove(&draft))
     }
@@ -81,6 +111,7 @@ impl Permits {
     /// Revokes the permits of a session up to and including this start. Returns false while a watchdog still holds one; it
     /// then ends its program.
     pub fn revoke(&self, session: &SessionName, last: StartId) -> io::Result<bool> {
+        self.require_same_folder()?;
         let mut have_ended = true;
         for entry in fs::read_dir(&self.folder)? {
             let entry = entry?;
@@ -103,7 +134,7 @@ impl Permits {
                 Err(TryLockError::Error(error)) => return Err(error),
             }
         }
-        Ok(have_ended)
+        self.require_same_folder().map(|()| have_ended)
     }
 }
 
@@ -156,8 +187,7 @@ mod tests {
     fn permits() -> (tempfile::TempDir, Permits, SessionName) {
         let folder = tempfile::tempdir().unwrap();
         let permits = Permits::next_to(&folder.path().join("deadlines"));
-        permits.create().unwrap();
-        (folder, permits, "web".parse().unwrap())
+        (folder, permits.create().unwrap(), "web".parse().unwrap())
     }
 
     #[test]
@@ -193,14 +223,16 @@ mod tests {
     #[test]
     fn loss_of_the_folder_ends_its_permits() {
         let (folder, permits, web) = permits();
-        let identity = permits.create().unwrap();
-        assert_eq!(permits.create().unwrap(), identity);
+        assert_eq!(permits.clone().create().unwrap().id, permits.id);
         permits.grant(&web, START, FencingToken(1), || Ok(())).unwrap();
         let held = HeldPermit::take(&permits.path(&web, START)).unwrap();
         let moved = folder.path().join("moved");
         fs::rename(&permits.folder, &moved).unwrap();
+        assert_ne!(permits.clone().create().unwrap().id, permits.id);
         permits.revoke(&web, START).unwrap_err();
-        assert_ne!(permits.create().unwrap(), identity);
+        permits
+            .grant(&web, START, FencingToken(1), || Ok(()))
+            .unwrap_err();
         fs::remove_dir_all(moved).unwrap();
         assert!(!held.is_valid());
     }

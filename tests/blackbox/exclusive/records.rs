@@ -12,26 +12,45 @@ use serde_json::json;
 
 use super::fleet::{Fleet, Nodes, SHORT};
 
+/// M1. The home stays, or the session could not start at all.
 #[tokio::test]
 #[ignore = "needs root and the sandbox"]
-async fn lost_records_cause_no_second_copy() {
-    let fleet = Fleet::start(4, Nodes::One).await;
-    tokio::join!(folder_is_lost(&fleet), record_is_lost(&fleet));
-}
-
-/// M1. The home stays, or the session could not start at all.
-async fn folder_is_lost(fleet: &Fleet) {
+async fn lost_folder_causes_no_second_copy() {
+    let fleet = Fleet::start(2, Nodes::One).await;
     let pair = fleet.pair("folder", SHORT).await;
     let before = pair.create_exclusive().await;
     send(pair.first.agent(), Signal::KILL);
     pair.first.becomes(AgentStatus::Offline).await;
     for folder in ["sessions", "journal", "deadlines", "permits"] {
         let path = pair.first.data.join(folder);
-        // The shim may be writing its log.
         fs::rename(&path, path.with_extension("lost")).unwrap_or_default();
     }
     pair.first.start_agent();
     pair.runs(|session| session.generation > before.generation).await;
+}
+
+#[tokio::test]
+#[ignore = "needs root and the sandbox"]
+async fn stop_that_finds_nothing_is_no_proof() {
+    let fleet = Fleet::start(4, Nodes::One).await;
+    tokio::join!(record_is_lost(&fleet), folder_is_replaced(&fleet));
+}
+
+/// An older copy of the data folder takes its place while the agent runs.
+async fn folder_is_replaced(fleet: &Fleet) {
+    let pair = fleet.pair("replaced", SHORT).await;
+    let (data, older) = (&pair.first.data, pair.first.data.with_file_name("older"));
+    let copied = std::process::Command::new("cp")
+        .arg("-a")
+        .args([data, &older])
+        .status();
+    assert!(copied.unwrap().success());
+    pair.create_exclusive().await;
+    fs::rename(data, data.with_file_name("newer")).unwrap();
+    fs::rename(older, data).unwrap();
+    pair.allow_move().await;
+    fleet.dev.cli_output(&["agent", "drain", pair.first.id.as_str()]);
+    pair.moves().await;
 }
 
 /// The runtime finds nothing to stop, while the agent stays connected.
@@ -63,16 +82,16 @@ async fn full_disk_ends_no_exclusive_session() {
         .args([&disk.prefix()[1], "sh", "-c", &script])
         .output()
         .unwrap();
-    let problem = eventually("the problem of the agent", async || {
-        fleet.client.agent(&pair.first.id).await.ok()?.problem
-    });
-    assert!(problem.await.contains("No space left"));
     fleet
         .copies
         .runs_at("full", uptime() + Duration::from_secs(11))
         .await;
     assert_eq!(pair.runs(|_| true).await.generation, before.generation);
 
+    let problem = eventually("the problem of the agent", async || {
+        fleet.client.agent(&pair.first.id).await.ok()?.problem
+    });
+    assert!(problem.await.contains("No space left"));
     pair.allow_move().await;
     let next = pair.create("next", json!({})).await;
     assert_eq!(next.agent_id.as_ref(), Some(&pair.spare.id));
