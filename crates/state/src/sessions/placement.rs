@@ -56,10 +56,13 @@ pub(super) fn choose(state: &State, demand: &Demand<'_>) -> Result<AgentId, Vec<
         return choose_among(state, demand, &|_| true);
     };
     let last = state.agent(place.agent).filter(|agent| place.includes(agent));
-    if last.is_some_and(|agent| obstacle(state, agent, demand).is_none()) {
+    let why = last.map(|agent| obstacle(state, agent, demand));
+    if matches!(why, Some(None)) {
         return Ok(place.agent.clone());
     }
-    if !place.is_binding || demand.may_leave_files {
+    // An unhealthy machine is not lost. Another user may only have filled its disk.
+    let may_leave = demand.may_leave_files && !matches!(why, Some(Some(Obstacle::Unhealthy)));
+    if !place.is_binding || may_leave {
         return choose_among(state, demand, &|_| true);
     }
     choose_among(state, demand, &|agent| place.includes(agent)).map_err(|reasons| explain(place, reasons))

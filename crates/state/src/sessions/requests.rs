@@ -203,6 +203,16 @@ pub(crate) fn restart(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
     );
     if !txn.may(Permission::ActAsCluster) {
         require_admitted(txn.state(), &session, &agent)?;
+        if txn
+            .state()
+            .agent(&agent)
+            .is_some_and(|agent| agent.problem().is_some())
+        {
+            return Err(wrong_state(
+                &session,
+                &format!("agent {agent} cannot start sessions now; try again later"),
+            ));
+        }
         let mut history = session.history();
         // A session in its backoff has counted this restart already.
         let is_counted = matches!(session.state, SessionState::Restarting { .. });
