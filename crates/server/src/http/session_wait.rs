@@ -9,12 +9,14 @@ use regent_raft::View;
 use regent_state::record::Session;
 use regent_state::{Permission, State};
 use regent_types::Revision;
+use regent_types::SessionName;
 use regent_types::duration::HumanDuration;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::event_limits::{Permit, Streams};
 use crate::api::error::{ApiError, Result};
+use crate::app::AppState;
 use crate::auth::caller::AuthenticatedCaller;
 use crate::request::WriteRequest;
 
@@ -89,4 +91,17 @@ impl Wait {
 fn latest<'a>(state: &'a State, created: &Session) -> Option<&'a Arc<Session>> {
     let session = state.session(&created.name)?;
     (session.id == created.id && session.changed >= created.changed).then_some(session)
+}
+
+/// Waits briefly for the stop that follows the exit of an exclusive session. A script that has just seen the exit can then use
+/// the name again.
+pub(super) async fn await_confirmed_end(app: &AppState, name: &SessionName) {
+    /// A stop on Docker takes some hundred milliseconds.
+    const TIMEOUT: Duration = Duration::from_secs(2);
+    let mut applied = app.node().applied();
+    let confirmed = async {
+        while app.node().view().state.is_end_unconfirmed(name) && applied.changed().await.is_ok() {}
+    };
+    // The operation is refused if the wait was not enough.
+    let _ = tokio::time::timeout(TIMEOUT, confirmed).await;
 }

@@ -21,7 +21,7 @@ use serde_json::Value;
 use utoipa::IntoParams;
 
 use super::custom_session::Customization;
-use super::session_wait::{CreateQuery, Wait};
+use super::session_wait::{CreateQuery, Wait, await_confirmed_end};
 use super::stored_json;
 use super::templates::{stored_on_host_lost, stored_restart};
 use super::users::names;
@@ -221,6 +221,7 @@ pub(super) async fn create(Query(query): Query<CreateQuery>, request: WriteReque
         },
         queue: body.when_full == WhenFull::Queue,
     };
+    await_confirmed_end(&request.app, &operation.name).await;
     for attempt in 0..ATTEMPTS {
         operation.manifest = custom
             .manifest(&request, &operation.template, attempt > 0)
@@ -336,6 +337,7 @@ pub(super) async fn restart(
         action.optional.empty_home = body.empty_home.then_some(true);
         Operation::RestartSession(action)
     };
+    await_confirmed_end(&request.app, &name.0).await;
     propose_action(name, query, request, restart).await
 }
 

@@ -30,6 +30,18 @@ impl State {
         (lease.token == grant.token && !faults::seeded(Fault::HostLeaseIgnored)).then_some(lease)
     }
 
+    /// Returns true if an exclusive session has ended, and a connected agent is about to confirm that.
+    pub fn is_end_unconfirmed(&self, name: &SessionName) -> bool {
+        let ended = self.session(name).filter(|session| session.state.is_final());
+        let lease = ended.and_then(|session| self.lease_of_copy(session));
+        let agent = lease
+            .filter(|lease| !lease.is_revoked())
+            .and_then(|lease| self.agent(&lease.name.host()?));
+        agent.is_some_and(|agent| {
+            agent.leading().is_some() && self.head_of_line(&agent.id, Some(name)).is_some()
+        })
+    }
+
     /// Returns true if a copy of an exclusive session may still run. Its record must then stay, because it reserves the name.
     pub(crate) fn copy_may_run(&self, name: &SessionName) -> bool {
         self.session(name)
@@ -116,6 +128,8 @@ pub(super) fn require_ended(state: &State, session: &Session) -> Result<(), Reje
     };
     let remedy = if lease.is_revoked() {
         format!("try again when lease {} has expired", lease.name)
+    } else if state.is_end_unconfirmed(&session.name) {
+        "try again when its agent has confirmed the end".to_owned()
     } else {
         "delete it, or try again later".to_owned()
     };
