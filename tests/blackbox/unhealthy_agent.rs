@@ -33,6 +33,9 @@ async fn sessions_avoid_a_broken_agent() {
     );
     assert!(run(&dev, "agent list").contains("unhealthy"));
 
+    run(&dev, &format!("agent drain {}", good.id));
+    assert!(run(&dev, "cluster status").contains("is being drained and still has 3 sessions"));
+
     fs::remove_file(&folder).unwrap();
     fs::create_dir(&folder).unwrap();
     eventually("the agent to recover", async || {

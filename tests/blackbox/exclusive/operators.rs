@@ -27,6 +27,8 @@ async fn powered_off(fleet: &Fleet) {
     fleet.dev.cli_output(&["agent", "lost", id]);
     let waiting = fleet.client.session(&"off".parse().unwrap()).await.unwrap();
     assert!(waiting.reason.contains("waiting for the expiry"), "{waiting:?}");
+    let status = fleet.dev.cli_output(&["cluster", "status"]);
+    assert!(status.contains("sessions that have lost their agent"), "{status}");
     fleet.dev.cli_output(&["agent", "lost", id, "--powered-off"]);
     pair.moves().await;
 }

@@ -47,11 +47,11 @@ pub(super) async fn get(request: ReadRequest, Query(read): Query<Read>) -> Resul
             ..read
         })
         .await?;
-    let mut body = cluster_status(request.app(), &snapshot.view);
-    if snapshot.may(Permission::ListSessions(None)) {
-        let now = request.app().node().cluster_now();
-        body.findings.extend(findings::of_sessions(snapshot.state(), now));
-    }
+    let body = if snapshot.may(Permission::ListSessions(None)) {
+        cluster_status(request.app(), &snapshot.view)
+    } else {
+        public_status(request.app(), &snapshot.view)
+    };
     Ok(response::json(StatusCode::OK, snapshot.revision(), &body))
 }
 
@@ -110,8 +110,17 @@ pub(super) async fn unfreeze(Query(NoQuery {}): Query<NoQuery>, request: WriteRe
     ))
 }
 
-/// Returns this node's view of the cluster.
+/// Returns this node's view of the cluster, for operators.
 pub(super) fn cluster_status(app: &AppState, view: &View) -> Cluster {
+    let mut status = public_status(app, view);
+    status
+        .findings
+        .extend(findings::of_sessions(&view.state, app.node().cluster_now()));
+    status
+}
+
+/// Returns this node's view of the cluster, without the problems of agents and sessions.
+fn public_status(app: &AppState, view: &View) -> Cluster {
     let base = view.state.revision_base();
     let status = app.node().status();
     let node_info = |id| app.node_info().of(id);

@@ -97,17 +97,17 @@ fn unfinished_drains(state: &State) -> impl Iterator<Item = String> {
     })
 }
 
-/// Returns the sessions that no agent can run, with the reason of the oldest one.
-fn waiting_sessions(state: &State, now: u64) -> Option<String> {
-    let mut waiting = state
-        .waiting_sessions()
-        .filter(|session| session.generation > 0 || session.created_at.0.saturating_add(LONG_WAIT_MS) <= now);
-    let oldest = waiting.next()?;
-    let (reason, count) = (state.waiting_reason(oldest)?, 1 + waiting.count());
-    Some(format!(
-        "sessions without an agent: {count} (`regent session list --state pending`). The oldest, {}, is {reason}",
-        oldest.name
-    ))
+/// Returns the sessions that no agent can run, each kind with the reason of its oldest one.
+fn waiting_sessions(state: &State, now: u64) -> impl Iterator<Item = String> {
+    let waits_long = move |session: &Session| session.created_at.0.saturating_add(LONG_WAIT_MS) <= now;
+    [(true, "that have lost their agent"), (false, "in the queue for long")].into_iter().filter_map(move |(has_run, kind)| {
+        let mut waiting = state
+            .waiting_sessions()
+            .filter(|session| (session.generation > 0) == has_run && (has_run || waits_long(session)));
+        let (oldest, reason) = waiting.find_map(|session| Some((&session.name, state.waiting_reason(session)?)))?;
+        let count = 1 + waiting.count();
+        Some(format!("sessions {kind}: {count} (`regent session list --state pending`). The oldest, {oldest}, is {reason}"))
+    })
 }
 
 /// Returns the sessions that an online agent fails to stop.
