@@ -1,7 +1,8 @@
-//! Tests the sandbox when the agent starts, with a session that belongs to no user.
+//! Tests the sandbox when the agent starts and after a failed start, with a session that belongs to no user.
 //!
 //! Invariant: an agent that was asked for a sandbox either passes this test or does not start.
 
+use std::fs::File;
 use std::io;
 use std::net::TcpStream;
 use std::process::ExitCode;
@@ -35,7 +36,9 @@ impl Engine {
             }
         }
         let spec = spec();
-        let lock = self.layout.lock(&spec.session)?;
+        // Replicas share the folder. The lock of a name would not do, because a user's session can have any.
+        let lock = File::open(self.layout.data().join("locks"))?;
+        lock.lock()?;
         let folder = SessionFolder {
             path: self.layout.data().join("probe"),
         };
@@ -61,9 +64,7 @@ impl Engine {
                 ))),
             }
         };
-        let result = run().and(self.remove(&folder, Duration::ZERO));
-        lock.remove();
-        result
+        run().and(self.remove(&folder, Duration::ZERO))
     }
 }
 

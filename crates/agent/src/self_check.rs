@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::TryFutureExt as _;
 use regent_runtime::{Observed, Runtime, files, run_blocking};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep, timeout};
@@ -41,7 +42,9 @@ pub(crate) async fn run(
         if lists {
             listed_at = Instant::now();
         }
-        let mut check = std::pin::pin!(check(&*runtime, data.join("journal"), thorough, lists));
+        let attempt = || check(&*runtime, data.join("journal"), thorough, lists);
+        // One failure can be a race with a session that ends.
+        let mut check = std::pin::pin!(attempt().or_else(|_| attempt()));
         let checked = if let Ok(checked) = timeout(CHECK_TIMEOUT, &mut check).await {
             checked
         } else {
