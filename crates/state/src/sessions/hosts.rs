@@ -1,7 +1,7 @@
 //! Sessions whose machine is lost, drained or unhealthy.
 //!
 //! A session leaves a lost agent without a stop command. If the agent returns, it reports the old copy, which is then
-//! stopped like any other session that it should not have (`sync`). An exclusive session first waits for the end of that
+//! stopped like any other session that it should not have (`strays`). An exclusive session first waits for the end of that
 //! copy (`exclusive`).
 
 use std::sync::Arc;
@@ -202,11 +202,11 @@ pub(crate) fn leave_unhealthy(txn: &mut Txn<'_>, session: &Session, agent: &Agen
         commands::derived_id(txn),
         format!("agent {agent} cannot start sessions"),
     );
-    if Claim::of(txn.state(), session)
+    let is_bound = Claim::of(txn.state(), session)
         .place()
-        .is_some_and(|place| place.is_binding)
-    {
-        // An earlier start may still use the files.
+        .is_some_and(|place| place.is_binding);
+    if is_bound || session.options.is_exclusive() {
+        // An earlier start may still use the files. An exclusive session keeps its agent's lease until the stop has completed.
         lifecycle::moving(txn, session, agent.clone(), id, &reason);
     } else {
         commands::queue(txn, NewCommand::stop(txn, id, agent.clone(), session));
