@@ -90,6 +90,11 @@ bench-failover:
     cargo build --release --locked
     benches/failover.py --regent target/release/regent
 
+# Measure how fast a session starts behind 9,000 queued ones that no agent can run.
+bench-queue:
+    cargo build --release --locked
+    benches/fair_queue.py --regent target/release/regent
+
 # Measure the memory that a node needs for each session.
 bench-memory:
     cargo run --release --locked -p regent-memory --features jemalloc
