@@ -1,8 +1,8 @@
 //! Checks regularly whether this machine can start sessions, and which sessions run on it.
 //!
-//! A cheap check of the disk runs often. A list of all sessions runs seldom; it also shows that the engine answers. A failed start
-//! causes a thorough check at once. Invariant: only these checks make an agent unhealthy. They use no template, so a faulty
-//! one causes nothing but a check.
+//! A cheap check of the disk runs often. A list of all sessions runs seldom; it also shows that the engine answers.
+//! A failed start causes a thorough check. Invariant: only these checks make an agent unhealthy. They use no template, so a
+//! faulty template causes nothing but a check.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -134,7 +134,7 @@ pub enum Rejection {
     HomeInUse {
         home: HomeName,
         session: SessionName,
-        /// The session was told to end, but its program may still run.
+        /// The session is ending or has ended, but its program may still run.
         is_ending: bool,
     },
     /// The name belongs to a session that the new one cannot replace. Contains the reason and the remedy.

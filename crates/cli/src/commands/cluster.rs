@@ -58,7 +58,8 @@ pub(crate) enum Command {
     Recover(RecoverArgs),
     /// End the wait after a restore or recovery, so that leases are granted and agents connect.
     Unfreeze {
-        /// Confirm that all nodes of the old cluster and all its lease holders have stopped. Otherwise a lease can have two holders.
+        /// Confirm that all nodes of the old cluster and all its lease holders have stopped. Otherwise a lease can have two
+        /// holders.
         #[arg(long, required = true)]
         old_cluster_is_dead: bool,
     },

@@ -99,15 +99,22 @@ fn unfinished_drains(state: &State) -> impl Iterator<Item = String> {
 
 /// Returns the sessions that no agent can run, each kind with the reason of its oldest one.
 fn waiting_sessions(state: &State, now: u64) -> impl Iterator<Item = String> {
-    let waits_long = move |session: &Session| session.created_at.0.saturating_add(LONG_WAIT_MS) <= now;
-    [(true, "that have lost their agent"), (false, "in the queue for long")].into_iter().filter_map(move |(has_run, kind)| {
-        let mut waiting = state
-            .waiting_sessions()
-            .filter(|session| (session.generation > 0) == has_run && (has_run || waits_long(session)));
-        let (oldest, reason) = waiting.find_map(|session| Some((&session.name, state.waiting_reason(session)?)))?;
+    let describe = |kind: &str, is_of_kind: &dyn Fn(&Session) -> bool| {
+        let mut waiting = state.waiting_sessions().filter(|session| is_of_kind(session));
+        let with_reason =
+            |session: &Arc<Session>| Some((session.name.clone(), state.waiting_reason(session)?));
+        let (oldest, reason) = waiting.find_map(with_reason)?;
         let count = 1 + waiting.count();
-        Some(format!("sessions {kind}: {count} (`regent session list --state pending`). The oldest, {oldest}, is {reason}"))
-    })
+        Some(format!(
+            "sessions {kind}: {count} (`regent session list --state pending`). The oldest, {oldest}, is {reason}"
+        ))
+    };
+    let has_run = |session: &Session| session.generation > 0;
+    let waits_long =
+        |session: &Session| !has_run(session) && session.created_at.0.saturating_add(LONG_WAIT_MS) <= now;
+    let lost = describe("that have lost their agent", &has_run);
+    lost.into_iter()
+        .chain(describe("in the queue for long", &waits_long))
 }
 
 /// Returns the sessions that an online agent fails to stop.

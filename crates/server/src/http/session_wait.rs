@@ -8,9 +8,8 @@ use std::time::Duration;
 use regent_raft::View;
 use regent_state::record::Session;
 use regent_state::{Permission, State};
-use regent_types::Revision;
-use regent_types::SessionName;
 use regent_types::duration::HumanDuration;
+use regent_types::{Revision, SessionName};
 use serde::Deserialize;
 use utoipa::IntoParams;
 

@@ -1,7 +1,7 @@
 //! Selects the queued sessions that start next. Pure: the time is a parameter.
 //!
-//! Users take turns. In its turn, a user gets its oldest session that an agent can run, so no session waits behind one that cannot
-//! be placed. The order of the turns is in the leader's memory; a new leader begins with the oldest users.
+//! Users take turns. In its turn, a user gets its oldest session that an agent can run, so no session waits behind one
+//! that cannot be placed. The order of the turns is in the leader's memory; a new leader begins with the oldest user.
 
 use std::collections::{BTreeMap, VecDeque};
 

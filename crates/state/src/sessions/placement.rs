@@ -1,8 +1,9 @@
 //! Selects the agent for a new session.
 //!
 //! This happens when the operation is applied, so capacity cannot be assigned twice. A suitable agent is open to the
-//! owner, eligible, online, healthy, matches the constraints (platform, region, labels), can run the template, and has enough capacity. Of those,
-//! the least loaded one is selected that has not missed a heartbeat. A session with files runs only where they are.
+//! owner, eligible, online, healthy, matches the constraints (platform, region, labels), can run the template, and has enough
+//! capacity. Of those, the least loaded one is selected that has not missed a heartbeat. A session with files runs only where
+//! they are.
 
 use std::fmt;
 use std::sync::Arc;
