@@ -279,15 +279,15 @@ class AsyncSession:
         source = Path(local).resolve(strict=True)
         await self._upload(path, lambda name: _archive.pack_path(name, source))
 
-    async def _upload(self, path: str, pack: Callable[[str], AsyncIterator[bytes]]) -> None:
+    async def _upload(self, path: str, pack: Callable[[str], AsyncGenerator[bytes, None]]) -> None:
         folder, name = posixpath.split(path)
         if name in ("", ".", ".."):
             raise ValueError(f"{path!r} does not end with a name: name the file or folder to create")
         target, local_errors = self._route("files", path=folder or "."), []
 
-        async def body(silence: asyncio.Timeout) -> AsyncGenerator[bytes, None]:
+        async def body(chunks: AsyncIterator[bytes], silence: asyncio.Timeout) -> AsyncGenerator[bytes, None]:
             try:
-                async for chunk in pack(name):
+                async for chunk in chunks:
                     with contextlib.suppress(RuntimeError):  # the attempt has ended
                         silence.reschedule(now() + COPY_SILENCE_TIMEOUT)
                     yield chunk
@@ -296,13 +296,17 @@ class AsyncSession:
                 raise
 
         async def attempt(node: int) -> None:
+            chunks = pack(name)
             try:
                 async with asyncio.timeout(COPY_SILENCE_TIMEOUT) as silence:
-                    headers = {"Content-Type": "application/x-tar"}
-                    (await self._transport.open(node, "PUT", target, None, headers, data=body(silence))).release()
+                    headers, data = {"Content-Type": "application/x-tar"}, body(chunks, silence)
+                    (await self._transport.open(node, "PUT", target, None, headers, data=data)).release()
             except TimeoutError:
                 raise StreamError(f"the upload of {path!r} made no progress for {COPY_SILENCE_TIMEOUT} s") from None
             finally:
+                # Closes the file of a broken attempt. A generator that is reading ends when aiohttp cancels it.
+                with contextlib.suppress(RuntimeError):
+                    await chunks.aclose()
                 if local_errors:  # aiohttp reports them as a broken connection
                     raise local_errors[0]
 
