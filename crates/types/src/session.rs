@@ -507,7 +507,8 @@ pub struct Session {
     /// `null` for all other sessions.
     #[serde(default)]
     pub files_kept_until: Option<Time>,
-    /// Last end of its program; `null` unless the program exited by itself and its agent reported how.
+    /// Last end of its program; `null` unless the program exited by itself and its agent reported how. A `terminated` session
+    /// has it only if its last start has completed.
     #[serde(default)]
     pub exit: Option<SessionExit>,
     /// Last lines of the output before the last failure, up to 4 KiB; `null` without a failure and in events.

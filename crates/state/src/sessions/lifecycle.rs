@@ -195,6 +195,10 @@ pub(super) fn end(
         },
         EndCause::Stopped(command) => {
             exclusive::confirm_end(txn.state(), &mut session);
+            // Clients take `terminated` with an exit for a program that has completed.
+            if let Some(history) = &mut session.optional.history {
+                Arc::make_mut(history).exit = None;
+            }
             done = command.map_or(done, |command| &command.payload);
             SessionState::Terminated {
                 at,

@@ -282,6 +282,10 @@ fn control(world: &mut World, step: &Step<'_>) -> Option<String> {
                 writeln!(text, "wake at {}", show::time(at)).unwrap();
             }
         }
+        "exit" => {
+            let exit = world.state.session(&session(step.arg(0))).unwrap().history().exit;
+            writeln!(text, "last exit: {exit:?}").unwrap();
+        }
         "rights" => text = rights(world, step.arg(0), step.arg(1)),
         "due" => text = due(world),
         "timers" => text = run_timers(world, step),
