@@ -67,7 +67,10 @@ export function SessionPage({ name }: { name: string }) {
       {session.drainDeadline && (
         <p class="attention warning">
           Agent {session.agentId} is being drained. This session ends or moves at <strong>{fullTime(session.drainDeadline)}</strong>.
-          Its files are kept.
+          {' '}
+          {session.onHostLost === 'replace' && !session.home
+            ? 'It moves with an empty home. Its files stay on that agent for 24 hours.'
+            : 'Its files are kept.'}
         </p>
       )}
       {session.filesKeptUntil && !isGuest(session) && (
