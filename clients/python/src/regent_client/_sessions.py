@@ -86,7 +86,7 @@ class AsyncSessions:
                 session = AsyncSession(self._transport, await created)
                 try:
                     if not inherits_files:
-                        await session._delete_by_name()
+                        await session.delete()
                 except RegentError as failure:
                     log.warning("failed to delete session %s; delete it yourself: %s", session.name, failure)
             if isinstance(error, TimeoutError):
@@ -177,27 +177,25 @@ class AsyncSession:
     async def delete(self) -> None:
         """Ends the session and deletes its files, except a persistent home. Returns before it has ended."""
         with contextlib.suppress(NotFound):
-            await self.refresh()  # protects a later session with this name
-            await self._delete_by_name()
+            await self._act("DELETE")
 
     async def stop(self) -> None:
         """Alias of `delete`."""
         await self.delete()
 
-    async def _delete_by_name(self) -> None:
-        with contextlib.suppress(NotFound):
-            await self._transport.call("DELETE", self._route())
+    async def _act(self, method: str, *action: str, body: Any = None) -> None:
+        # The id protects a later session with this name.
+        await self._transport.call(method, self._route(*action, id=self.record.get("id")), body)
 
     async def hibernate(self) -> None:
-        await self._transport.call("PUT", self._route("hibernate"))
+        await self._act("PUT", "hibernate")
 
     async def wake(self) -> None:
-        await self._transport.call("PUT", self._route("wake"))
+        await self._act("PUT", "wake")
 
     async def restart(self, *, empty_home: bool = False) -> None:
         """Starts the program again. With `empty_home`, it starts without its files."""
-        await self.refresh()  # protects a later session with this name
-        await self._transport.call("POST", self._route("restart"), {"emptyHome": True} if empty_home else None)
+        await self._act("POST", "restart", body={"emptyHome": True} if empty_home else None)
 
     async def exec(
         self,

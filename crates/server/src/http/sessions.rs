@@ -15,7 +15,7 @@ use regent_state::{
 use regent_types::duration::HumanDuration;
 use regent_types::session::{self as api, SessionState, WhenFull};
 use regent_types::template::{AppProtocol, Manifest, ManifestPort};
-use regent_types::{AgentId, Code, Cpu, Memory, Revision, SessionName, Time, UserName};
+use regent_types::{AgentId, Code, Cpu, Memory, Revision, SessionId, SessionName, Time, UserName};
 use serde::Deserialize;
 use serde_json::Value;
 use utoipa::IntoParams;
@@ -71,6 +71,16 @@ pub(super) struct ListSessions {
     /// Minimum revision to read, such as the `X-Regent-Index` of an earlier response.
     #[param(value_type = Option<u64>)]
     min_index: Option<Revision>,
+}
+
+/// Query of the actions on a session.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct Target {
+    /// `id` of the session. Answers 404 if a later session has its name.
+    #[param(value_type = Option<u64>)]
+    id: Option<SessionId>,
 }
 
 /// List sessions
@@ -309,11 +319,11 @@ pub(super) async fn patch(
 /// The agent stops the session asynchronously and deletes its temporary home, also if the session has ended. A
 /// persistent home stays. Repeating the request returns the command of the first one.
 #[utoipa::path(delete, path = "/api/v1/sessions/{name}", tag = "sessions",
-    params(("name" = String, Path, description = "Session name")),
+    params(("name" = String, Path, description = "Session name"), Target),
     responses((status = 202, description = "The session is terminating", body = api::SessionAction), WriteProblems))]
 pub(super) async fn delete(
     name: Name<SessionName>,
-    query: Query<NoQuery>,
+    query: Query<Target>,
     request: WriteRequest,
 ) -> Result<Response> {
     propose_action(name, query, request, Operation::DeleteSession).await
@@ -324,12 +334,12 @@ pub(super) async fn delete(
 /// Starts the program again, with the same name, address, settings and home. Also for sessions that have ended.
 /// Answers 409 if the session was deleted or is changing its state, or if the agent with its files cannot run it.
 #[utoipa::path(post, path = "/api/v1/sessions/{name}/restart", tag = "sessions", request_body = Option<api::RestartSession>,
-    params(("name" = String, Path, description = "Session name"),
+    params(("name" = String, Path, description = "Session name"), Target,
         ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 202, description = "The session is starting", body = api::SessionAction), WriteProblems))]
 pub(super) async fn restart(
     name: Name<SessionName>,
-    query: Query<NoQuery>,
+    query: Query<Target>,
     request: WriteRequest,
 ) -> Result<Response> {
     let body: api::RestartSession = request.json_or_default()?;
@@ -345,11 +355,11 @@ pub(super) async fn restart(
 ///
 /// The agent stops the running session asynchronously and keeps what it needs to wake it.
 #[utoipa::path(put, path = "/api/v1/sessions/{name}/hibernate", tag = "sessions",
-    params(("name" = String, Path, description = "Session name")),
+    params(("name" = String, Path, description = "Session name"), Target),
     responses((status = 202, description = "The session is hibernating", body = api::SessionAction), WriteProblems))]
 pub(super) async fn hibernate(
     name: Name<SessionName>,
-    query: Query<NoQuery>,
+    query: Query<Target>,
     request: WriteRequest,
 ) -> Result<Response> {
     propose_action(name, query, request, Operation::HibernateSession).await
@@ -359,11 +369,11 @@ pub(super) async fn hibernate(
 ///
 /// The agent starts the hibernated session asynchronously.
 #[utoipa::path(put, path = "/api/v1/sessions/{name}/wake", tag = "sessions",
-    params(("name" = String, Path, description = "Session name")),
+    params(("name" = String, Path, description = "Session name"), Target),
     responses((status = 202, description = "The session is waking", body = api::SessionAction), WriteProblems))]
 pub(super) async fn wake(
     name: Name<SessionName>,
-    query: Query<NoQuery>,
+    query: Query<Target>,
     request: WriteRequest,
 ) -> Result<Response> {
     propose_action(name, query, request, Operation::WakeSession).await
@@ -371,7 +381,7 @@ pub(super) async fn wake(
 
 async fn propose_action(
     Name(name): Name<SessionName>,
-    Query(NoQuery {}): Query<NoQuery>,
+    Query(Target { id }): Query<Target>,
     request: WriteRequest,
     operation: impl FnOnce(SessionOperation) -> Operation,
 ) -> Result<Response> {
@@ -380,7 +390,10 @@ async fn propose_action(
         command: ids::command_id(),
         reason: String::new(),
         if_match: None,
-        optional: RequestFields::default(),
+        optional: RequestFields {
+            id,
+            ..RequestFields::default()
+        },
     };
     let done = request.propose(operation(action)).await?;
     let Outcome::SessionAction { session, command } = &done.outcome else {

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use regent_types::{AgentId, CommandId, Revision, SessionName};
+use regent_types::{AgentId, CommandId, Revision, SessionId, SessionName};
 use serde::{Deserialize, Serialize};
 
 use super::lifecycle::{self, EndCause, StartCause};
@@ -21,7 +21,7 @@ use crate::record::{
 };
 use crate::state::State;
 use crate::store::optional::optional_fields;
-use crate::store::tables::EventKind;
+use crate::store::tables::{EventKind, RecordKind};
 use crate::store::txn::Txn;
 
 /// Arguments of [`Operation::PatchSession`](crate::Operation::PatchSession). `None` leaves a field unchanged,
@@ -65,8 +65,12 @@ optional_fields! {
     RequestFields {
         /// A restart gets a new home.
         empty_home: bool = FIRST_LEVEL,
+        /// Id that the session must have. A later session of the same name then counts as not found.
+        id: SessionId = FIRST_LEVEL,
     }
 }
+
+impl crate::time::Correct for SessionId {}
 
 /// Fate of a session that is stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -139,12 +143,7 @@ pub(crate) fn share(txn: &mut Txn<'_>, name: &SessionName, with: &Audience, is_s
 
 /// Hibernates a running session.
 pub(crate) fn hibernate(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
-    let session = find(
-        txn,
-        &op.name,
-        |session| Permission::HibernateSession(session),
-        op.if_match,
-    )?;
+    let session = find_target(txn, op, |session| Permission::HibernateSession(session))?;
     let (Some(agent), &SessionState::Running { since }) = (session.agent.clone(), &session.state) else {
         return Err(wrong_state(&session, "only a running session can hibernate"));
     };
@@ -158,12 +157,7 @@ pub(crate) fn hibernate(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
 
 /// Wakes a hibernated session, or starts it again if it is exclusive or its agent has lost it.
 pub(crate) fn wake(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
-    let session = find(
-        txn,
-        &op.name,
-        |session| Permission::WakeSession(session),
-        op.if_match,
-    )?;
+    let session = find_target(txn, op, |session| Permission::WakeSession(session))?;
     let (Some(agent), &SessionState::Hibernated { needs_restart }) = (session.agent.clone(), &session.state)
     else {
         return Err(wrong_state(&session, "only a hibernated session can wake"));
@@ -187,12 +181,7 @@ pub(crate) fn wake(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
 /// Starts the next generation of a session, with its files unless the request asks for an empty home. The
 /// cluster does that at the end of a backoff.
 pub(crate) fn restart(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
-    let session = find(
-        txn,
-        &op.name,
-        |session| Permission::RestartSession(session),
-        op.if_match,
-    )?;
+    let session = find_target(txn, op, |session| Permission::RestartSession(session))?;
     txn.state().require_absent::<Command>(&op.command)?;
     require_restartable(txn, &session)?;
     let is_empty = op.optional.empty_home == Some(true);
@@ -295,12 +284,7 @@ pub(crate) fn end(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
 }
 
 fn stop(txn: &mut Txn<'_>, op: &SessionOperation, ending: Ending) -> Applied {
-    let mut session = find(
-        txn,
-        &op.name,
-        |session| Permission::DeleteSession(session),
-        op.if_match,
-    )?;
+    let mut session = find_target(txn, op, |session| Permission::DeleteSession(session))?;
     let is_new_deletion = ending == Ending::Delete && !session.is_deleted();
     let may_run = txn
         .state()
@@ -423,6 +407,20 @@ pub(super) fn wrong_state(session: &Session, possible: &str) -> Rejection {
         session.name,
         session.state.as_str()
     ))
+}
+
+/// Returns the session of a request, like [`find`].
+fn find_target(
+    txn: &Txn<'_>,
+    op: &SessionOperation,
+    permission: fn(&Session) -> Permission<'_>,
+) -> Result<Arc<Session>, Rejection> {
+    let session = txn.state().require::<Session>(&op.name)?;
+    if let Some(id) = op.optional.id.filter(|id| *id != session.id) {
+        let (noun, name) = (RecordKind::Session, format!("{} with id {id}", op.name));
+        return Err(Rejection::NotFound { noun, name });
+    }
+    find(txn, &op.name, permission, op.if_match)
 }
 
 /// Returns a session if the caller has the permission and has seen its current revision.

@@ -55,7 +55,11 @@ async fn session_is_created_updated_and_terminated() {
         "a stale read omits the last activity"
     );
 
-    node.put(&format!("{path}/wake"), Value::Null)
+    let of_earlier_session = node.request(Method::DELETE, &format!("{path}?id=1"));
+    node.send(of_earlier_session)
+        .await
+        .problem(404, "session_not_found");
+    node.put(&format!("{path}/wake?id={}", made.body["id"]), Value::Null)
         .await
         .problem(409, "wrong_state");
     let ended = node.delete(&path).await.is(202);
