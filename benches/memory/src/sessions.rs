@@ -100,6 +100,7 @@ fn start(id: &CommandId, agent: &AgentId, epoch: Epoch) -> [Operation; 3] {
             result: "{}".to_owned(),
             url: None,
             metadata: None,
+            optional: regent_state::operation::OutcomeFields::default(),
         },
     ]
 }

@@ -53,7 +53,7 @@ export function SessionPage({ name }: { name: string }) {
   }
   const tab = Object.hasOwn(tabs, wanted) ? wanted : 'details';
   // Hidden tabs start no new shell after a wake or restart, and a hidden desktop would only cause traffic.
-  for (const id of INTERACTIVE) if (id !== tab && (id === 'desktop' || session.state !== 'running')) opened.delete(id);
+  for (const id of INTERACTIVE) if (id !== tab && (id === 'desktop' || !session.programRuns)) opened.delete(id);
   if (isChosen.value || !INTERACTIVE.includes(tab)) opened.add(tab);
   return (
     <>

@@ -17,7 +17,7 @@ export function hasEnded(session: Session): boolean {
 }
 
 export function canRestart(session: Session): boolean {
-  return hasEnded(session) ? !session.deleted : RESTARTABLE.includes(session.state);
+  return hasEnded(session) ? !session.deleted : session.programRuns || RESTARTABLE.includes(session.state);
 }
 
 export function canDelete(session: Session): boolean {

@@ -37,7 +37,7 @@ export function Details({ session, more }: { session: Session; more: Session | n
           <pre class="output" tabIndex={0}>{more.lastOutput}</pre>
         </Panel>
       )}
-      {isOwner && session.state === 'running' && <Charts session={session} />}
+      {isOwner && session.programRuns && <Charts session={session} />}
       <div class="halves">
         <div>
           {isLive && ports.length > 0 && (

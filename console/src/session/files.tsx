@@ -43,7 +43,7 @@ export function Files({ session, shown }: { session: Session; shown: boolean }) 
   const [home, setHome] = useState('');
   const [entries, setEntries] = useState<Entry[]>([]);
   const [status, setStatus] = useState('Loading');
-  const isRunning = session.state === 'running';
+  const isRunning = session.programRuns === true;
 
   const list = async (path: string) => {
     try {

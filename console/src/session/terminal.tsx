@@ -18,7 +18,7 @@ export function Terminal({ session, focused }: { session: Session; focused: bool
   const area = useRef<HTMLDivElement>(null);
   const [end, setEnd] = useState<string | null>(null);
   const [attempt, setAttempt] = useState(0);
-  const isRunning = session.state === 'running';
+  const isRunning = session.programRuns === true;
 
   useEffect(() => {
     if (!isRunning) return;

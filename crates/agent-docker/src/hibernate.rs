@@ -3,18 +3,13 @@
 //! The template selects the mode: `Pause` pauses the container and keeps its memory, `Restart` stops the container and
 //! starts it again on wake.
 
-use std::time::Duration;
-
-use regent_runtime::{HibernateMode, Observed, RuntimeError, SessionRef};
+use regent_runtime::{HibernateMode, Observed, READY_TIMEOUT, RuntimeError, SessionRef};
 
 use crate::backend::Backend;
 use crate::containers::{ContainerPhase, SessionContainer};
 use crate::error::{engine_error, is_conflict};
 use crate::names::{self, Scope, VolumePurpose};
 use crate::stop::REPLACE_GRACE_PERIOD;
-
-/// Timeout for the session's port after a wake. The template's own timeout is known only during the start.
-const WAKE_READY_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Backend {
     pub(crate) async fn hibernate(&self, session: &SessionRef) -> Result<Observed, RuntimeError> {
@@ -113,7 +108,7 @@ impl Backend {
             },
             ContainerPhase::Hibernated => {
                 self.start_container(&container.id).await.map_err(failed())?;
-                if let Err(error) = self.wait_until_ready(&container.id, WAKE_READY_TIMEOUT).await {
+                if let Err(error) = self.wait_until_ready(&container.id, READY_TIMEOUT).await {
                     tracing::warn!(%error, "failed to check readiness; the session runs");
                 }
             }

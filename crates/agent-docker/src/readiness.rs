@@ -14,8 +14,8 @@ use crate::error::{engine_error, is_missing};
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(45);
 /// Interval at which an engine that does not respond is called again.
 const ENGINE_PING_INTERVAL: Duration = Duration::from_millis(500);
-/// Timeout for the image's health check if the template has no port.
-pub(crate) const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for the image's own health check.
+const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Backend {
     /// Waits until the engine responds. Returns the last error after `ENGINE_TIMEOUT`.
@@ -36,7 +36,8 @@ impl Backend {
     ///
     /// Also returns `Ok` when the container exits or the timeout passes, because the session was started in any case.
     pub(crate) async fn wait_until_ready(&self, id: &str, timeout: Duration) -> Result<(), RuntimeError> {
-        let deadline = Instant::now() + timeout;
+        let began = Instant::now();
+        let mut deadline = began + timeout;
         loop {
             let inspected = match self.docker.inspect_container(id, None).await {
                 Ok(inspected) => inspected,
@@ -49,7 +50,10 @@ impl Backend {
             }
             let ready = match state.health.and_then(|health| health.status) {
                 Some(HealthStatusEnum::HEALTHY) => true,
-                Some(HealthStatusEnum::STARTING | HealthStatusEnum::UNHEALTHY) => false,
+                Some(HealthStatusEnum::STARTING | HealthStatusEnum::UNHEALTHY) => {
+                    deadline = began + timeout.max(HEALTH_CHECK_TIMEOUT);
+                    false
+                }
                 Some(HealthStatusEnum::NONE | HealthStatusEnum::EMPTY) | None => {
                     match main_port(&inspected) {
                         Some(port) => {

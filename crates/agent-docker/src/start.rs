@@ -19,7 +19,6 @@ use crate::error::{engine_error, is_conflict, is_missing, message, status};
 use crate::exclusive::add_watchdog;
 use crate::images::{self, ImageError};
 use crate::names::{self, ContainerIdentity, Scope, VolumePurpose};
-use crate::readiness::HEALTH_CHECK_TIMEOUT;
 use crate::regent_image::REGENT_PATH;
 use crate::spec::{self, ContainerPlan};
 use crate::stop::{REPLACE_GRACE_PERIOD, reject_stale_start};
@@ -238,7 +237,7 @@ impl Backend {
         let timeout = spec
             .port
             .as_ref()
-            .map_or(HEALTH_CHECK_TIMEOUT, |port| port.ready_timeout);
+            .map_or(Duration::ZERO, |port| port.ready_timeout);
         if let Err(error) = self.wait_until_ready(id, timeout).await {
             tracing::warn!(%error, "failed to check readiness; the session runs");
         }

@@ -29,6 +29,7 @@ use regent_types::frame::{
     Ack, AgentFrame, CommandFrame, Empty, Heartbeat, HeldLease, Hello, Homes, PROTOCOL, ServerFrame, Welcome,
 };
 use regent_types::{ClusterId, FencingToken, SessionName, stream};
+use serde::Deserialize as _;
 
 pub use self::effect::{Effect, Fatal};
 pub use self::exited::EXITED_SESSION_RETENTION;
@@ -41,7 +42,7 @@ pub use self::membership::ClusterIdentity;
 pub use self::runs::{MAX_PARALLEL, MAX_QUEUED, MAX_REMEMBERED, key_of};
 use self::runs::{RunStatus, RunTable};
 pub use crate::clock::Millis;
-use crate::execute::action::CommandScope;
+use crate::execute::action::{CommandScope, mark_ready};
 use crate::execute::journal::{Outcome, RunKey};
 use regent_runtime::{Exit, HomeReport, Observed, SessionRef, StartId};
 
@@ -337,6 +338,23 @@ impl Controller {
             self.inventory.unhealthy.remove(&session.session);
         }
         self.start_queued(now);
+    }
+
+    /// Reports a session as ready, unless it `waits_for` a condition. Returns false if this process must not report now.
+    pub fn readiness(
+        &mut self,
+        now: Millis,
+        session: SessionName,
+        start_id: StartId,
+        waits_for: Option<String>,
+    ) -> bool {
+        if self.may_act(now) {
+            self.inventory
+                .ready
+                .extend(waits_for.is_none().then_some(start_id));
+            self.send(report::readiness(session, start_id, waits_for));
+        }
+        self.may_act(now)
     }
 
     /// Reports a change of a running session, such as a new URL.
@@ -701,7 +719,14 @@ impl Controller {
     }
 
     /// Reports the outcome of a run, now or once the lease's guard is valid again.
-    fn report(&mut self, now: Millis, key: RunKey, outcome: Outcome) {
+    fn report(&mut self, now: Millis, key: RunKey, mut outcome: Outcome) {
+        // The control plane ignores a report of readiness that comes before the outcome.
+        if let Outcome::Completed { result } = &mut outcome
+            && StartId::deserialize(&result["startId"])
+                .is_ok_and(|start_id| self.inventory.ready.contains(&start_id))
+        {
+            mark_ready(result);
+        }
         if self.may_act(now) {
             self.send(report::outcome(key, outcome));
         } else {

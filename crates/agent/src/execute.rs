@@ -28,11 +28,12 @@ use std::time::Duration;
 use regent_types::frame::CommandFrame;
 use regent_types::{AgentId, FencingToken};
 
-use self::action::{Action, CommandScope, STOP_GRACE, result_of};
+use self::action::{Action, CommandScope, STOP_GRACE, mark_ready, result_of};
 use self::journal::{Intent, Journal, Outcome, RunKey};
 use self::permit::{NotPermitted, Permit};
 use crate::clock::unix_ms;
 use crate::control::runs::key_of;
+use crate::health::readiness;
 use crate::host_lease::HostLease;
 use crate::logs::SessionLogs;
 use regent_runtime::fence::{Fence, FenceError};
@@ -350,7 +351,7 @@ impl Executor {
                 } else {
                     start.await
                 };
-                started.map(|one| result_of(&one))
+                Ok(self.result_of_start(&started?).await)
             }
             Action::Stop(session, grace, home) => {
                 let stop = self.runtime.stop(session, *grace);
@@ -378,8 +379,16 @@ impl Executor {
                 let hibernated = self.keep_log(session, self.runtime.hibernate(session)).await;
                 hibernated.map(|one| result_of(&one))
             }
-            Action::Wake(session) => self.runtime.wake(session).await.map(|one| result_of(&one)),
+            Action::Wake(session) => Ok(self.result_of_start(&self.runtime.wake(session).await?).await),
         }
+    }
+
+    async fn result_of_start(&self, started: &Observed) -> serde_json::Value {
+        let mut result = result_of(started);
+        if readiness::is_ready_at_once(&*self.runtime, started).await {
+            mark_ready(&mut result);
+        }
+        result
     }
 
     /// Runs an action that ends the program but keeps the session. Saves the log if the runtime loses it then.

@@ -1,16 +1,17 @@
-//! Health checks of running sessions, with one task for each session that has a check.
+//! Watches running sessions: their `readiness`, and then their health, each with a task.
 //!
 //! The runtime stores the check in the metadata of the start, so a restarted agent or another replica continues it.
 //! Invariants: a session is not checked while a command for it runs, and a failure of the engine never counts.
 
 mod probe;
+pub(crate) mod readiness;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use regent_runtime::{Observed, ObservedState, Runtime, SessionCheck, StartId};
+use regent_runtime::{Observed, ObservedState, Runtime, StartId, StartNotes};
 use regent_types::SessionName;
 use regent_types::duration::HumanDuration;
 use tokio::sync::mpsc;
@@ -27,12 +28,20 @@ const DEFAULT_START_PERIOD: Duration = Duration::from_mins(1);
 /// Lower bound of the interval, also for manifests that the control plane did not validate.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A session that failed too many checks in a row. Repeated at each interval until it is halted or passes a check.
-pub(crate) struct Unhealthy {
+/// Result of watching a session.
+pub(crate) enum Finding {
+    Ready,
+    /// Contains the condition that keeps it from being ready.
+    WaitsFor(String),
+    /// It has failed too many checks in a row, the last with this error. Repeated until it is halted or passes a check.
+    Unhealthy(String),
+}
+
+/// A finding with its session.
+pub(crate) struct Report {
     pub(crate) session: SessionName,
     pub(crate) start_id: StartId,
-    /// Error of the last check, for users.
-    pub(crate) error: String,
+    pub(crate) finding: Finding,
     /// Cancelled if a command for the session has started since.
     pub(crate) outdated: CancellationToken,
 }
@@ -40,23 +49,23 @@ pub(crate) struct Unhealthy {
 /// Health checks of an agent's sessions.
 pub(crate) struct HealthChecks {
     runtime: Arc<dyn Runtime>,
-    unhealthy: mpsc::Sender<Unhealthy>,
+    reports: mpsc::Sender<Report>,
     enabled: Arc<AtomicBool>,
     sessions: BTreeMap<SessionName, CheckedSession>,
 }
 
 struct CheckedSession {
     start_id: StartId,
-    check: SessionCheck,
-    /// Ends the task when it is dropped. `None` during hibernation and commands.
+    notes: StartNotes,
+    /// Ends its tasks when it is dropped. `None` during hibernation and commands.
     task: Option<DropGuard>,
 }
 
 impl HealthChecks {
-    pub(crate) fn new(runtime: Arc<dyn Runtime>, unhealthy: mpsc::Sender<Unhealthy>) -> Self {
+    pub(crate) fn new(runtime: Arc<dyn Runtime>, reports: mpsc::Sender<Report>) -> Self {
         Self {
             runtime,
-            unhealthy,
+            reports,
             enabled: Arc::default(),
             sessions: BTreeMap::new(),
         }
@@ -72,10 +81,10 @@ impl HealthChecks {
         self.sessions.clear();
         for one in found {
             if !matches!(one.state, ObservedState::Exited(_)) {
-                self.insert(&one.session, one.start_id, one.notes.health_check.clone());
+                self.insert(&one.session, one.start_id, one.notes.clone());
             }
             if one.state == ObservedState::Running {
-                self.resume(&one.session);
+                self.resume(&one.session, false);
             }
         }
     }
@@ -87,18 +96,19 @@ impl HealthChecks {
         }
     }
 
-    /// Handles the end of a command. `completed` is its action, or `None` if it failed.
-    pub(crate) fn finished(&mut self, session: &SessionName, completed: Option<&Action>) {
+    /// Handles the end of a command. `completed` is its action, or `None` if it failed. `is_ready` is true if its result
+    /// says that the session is ready.
+    pub(crate) fn finished(&mut self, session: &SessionName, completed: Option<&Action>, is_ready: bool) {
         match completed {
             Some(Action::Start(spec)) => {
-                self.insert(session, spec.start_id, spec.health_check.clone());
-                self.resume(session);
+                self.insert(session, spec.start_id, spec.notes());
+                self.resume(session, is_ready);
             }
             Some(Action::Stop(target, ..)) => {
                 self.remove(session, target.start_id);
             }
             Some(Action::Hibernate(_) | Action::RemoveHome(..)) => {}
-            Some(Action::Wake(_)) | None => self.resume(session),
+            Some(Action::Wake(_)) | None => self.resume(session, is_ready),
         }
     }
 
@@ -110,45 +120,90 @@ impl HealthChecks {
         }
     }
 
-    fn insert(&mut self, session: &SessionName, start_id: StartId, check: Option<SessionCheck>) {
-        self.sessions.remove(session);
-        if let Some(check) = check {
-            self.sessions.insert(
-                session.clone(),
-                CheckedSession {
-                    start_id,
-                    check,
-                    task: None,
-                },
-            );
-        }
+    fn insert(&mut self, session: &SessionName, start_id: StartId, notes: StartNotes) {
+        let task = None;
+        self.sessions.insert(
+            session.clone(),
+            CheckedSession {
+                start_id,
+                notes,
+                task,
+            },
+        );
     }
 
-    fn resume(&mut self, session: &SessionName) {
+    /// Starts the checks of a session anew.
+    pub(crate) fn resume(&mut self, session: &SessionName, is_ready: bool) {
         let Some(checked) = self.sessions.get_mut(session) else {
             return;
         };
         let cancel = CancellationToken::new();
         checked.task = Some(cancel.clone().drop_guard());
+        let (check, has_port) = (checked.notes.health_check.as_ref(), checked.notes.has_port);
+        let settings = check.map(|check| check.settings.clone()).unwrap_or_default();
         let probe = Probe {
             runtime: self.runtime.clone(),
             session: session.clone(),
             start_id: checked.start_id,
-            check: checked.check.settings.clone(),
-            listed_port: checked.check.listed_port.clone(),
-            timeout: checked
-                .check
-                .settings
-                .timeout
-                .map_or(DEFAULT_TIMEOUT, HumanDuration::duration),
+            listed_port: check.and_then(|check| check.listed_port.clone()),
+            timeout: settings.timeout.map_or(DEFAULT_TIMEOUT, HumanDuration::duration),
+            check: settings,
             cancel,
         };
-        tokio::spawn(monitor(probe, self.enabled.clone(), self.unhealthy.clone()));
+        let monitor = Monitor {
+            probe,
+            enabled: self.enabled.clone(),
+            reports: self.reports.clone(),
+        };
+        if !is_ready && (has_port || check.is_some()) {
+            tokio::spawn(readiness::wait(monitor.clone(), has_port));
+        }
+        if check.is_some() {
+            tokio::spawn(watch_health(monitor));
+        }
+    }
+}
+
+/// Everything that a task needs to watch one session.
+#[derive(Clone)]
+struct Monitor {
+    probe: Probe,
+    enabled: Arc<AtomicBool>,
+    reports: mpsc::Sender<Report>,
+}
+
+impl Monitor {
+    /// Sleeps for one interval, or for more while checks are suspended. Returns false if they were cancelled.
+    async fn sleep(&self, interval: Duration) -> bool {
+        while self
+            .probe
+            .cancel
+            .run_until_cancelled(sleep(interval))
+            .await
+            .is_some()
+        {
+            if self.enabled.load(Ordering::Relaxed) {
+                return true;
+            }
+        }
+        false
+    }
+
+    async fn report(&self, finding: Finding) {
+        let report = Report {
+            session: self.probe.session.clone(),
+            start_id: self.probe.start_id,
+            finding,
+            outdated: self.probe.cancel.clone(),
+        };
+        // Fails only while the agent is exiting.
+        let _ = self.reports.send(report).await;
     }
 }
 
 /// Repeats a check until it is cancelled or the session no longer exists.
-async fn monitor(probe: Probe, enabled: Arc<AtomicBool>, unhealthy: mpsc::Sender<Unhealthy>) {
+async fn watch_health(monitor: Monitor) {
+    let probe = &monitor.probe;
     let (session, check) = (&probe.session, &probe.check);
     let interval = check.interval.map_or(DEFAULT_INTERVAL, HumanDuration::duration);
     let mut start_period = check
@@ -156,14 +211,7 @@ async fn monitor(probe: Probe, enabled: Arc<AtomicBool>, unhealthy: mpsc::Sender
         .map_or(DEFAULT_START_PERIOD, HumanDuration::duration);
     let limit = check.failures.unwrap_or(DEFAULT_FAILURES).max(1);
     let (started, mut failures, mut last_error) = (Instant::now(), 0_u32, String::new());
-    while let Some(()) = probe
-        .cancel
-        .run_until_cancelled(sleep(interval.max(MIN_INTERVAL)))
-        .await
-    {
-        if !enabled.load(Ordering::Relaxed) {
-            continue;
-        }
+    while monitor.sleep(interval.max(MIN_INTERVAL)).await {
         let counts = started.elapsed() >= start_period;
         match probe.run().await {
             Ok(()) => (failures, start_period) = (0, Duration::ZERO),
@@ -177,14 +225,7 @@ async fn monitor(probe: Probe, enabled: Arc<AtomicBool>, unhealthy: mpsc::Sender
             Err(ProbeError::Gone) => return,
         }
         if failures >= limit {
-            let report = Unhealthy {
-                session: session.clone(),
-                start_id: probe.start_id,
-                error: last_error.clone(),
-                outdated: probe.cancel.clone(),
-            };
-            // Fails only while the agent is exiting.
-            let _ = unhealthy.send(report).await;
+            monitor.report(Finding::Unhealthy(last_error.clone())).await;
         }
     }
 }

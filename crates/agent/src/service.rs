@@ -31,11 +31,11 @@ use crate::connection::{Connection, ConnectionEvent, NodeAddress};
 use crate::control::membership::cluster_file;
 use crate::control::{ClusterIdentity, Controller, Effect, Fatal, InitialState};
 use crate::error::Error;
-use crate::execute::action::{Action, ActionKind, CommandScope, early_exit};
+use crate::execute::action::{Action, ActionKind, CommandScope, WAITS_FOR, early_exit};
 use crate::execute::journal::Outcome;
 use crate::execute::permit::Permit;
 use crate::execute::{Executor, Recovered, Takeover, error_chain};
-use crate::health::{HealthChecks, Unhealthy};
+use crate::health::{Finding, HealthChecks, Report};
 use crate::host_lease::HostLease;
 use crate::options::Options;
 use crate::self_check::{self, Checked};
@@ -113,7 +113,7 @@ struct AgentService {
     permit: Permit,
     streams: SessionStreams,
     health: HealthChecks,
-    unhealthy: mpsc::Receiver<Unhealthy>,
+    findings: mpsc::Receiver<Report>,
     checked: mpsc::Receiver<Checked>,
     /// Requests a thorough check of the machine.
     doubt: Arc<Notify>,
@@ -204,7 +204,7 @@ impl AgentService {
             parallel: options.parallel,
         });
         let (result_sender, results) = mpsc::channel(RESULT_QUEUE_CAPACITY);
-        let (unhealthy_sender, unhealthy) = mpsc::channel(RESULT_QUEUE_CAPACITY);
+        let (finding_sender, findings) = mpsc::channel(RESULT_QUEUE_CAPACITY);
         let ((check_sender, checked), doubt) = (mpsc::channel(1), Arc::<Notify>::default());
         let checks = self_check::run(runtime.clone(), options.data.clone(), doubt.clone(), check_sender);
         tokio::spawn(ended.run_until_cancelled_owned(checks));
@@ -212,8 +212,8 @@ impl AgentService {
             client,
             checked,
             doubt,
-            health: HealthChecks::new(runtime.clone(), unhealthy_sender),
-            unhealthy,
+            health: HealthChecks::new(runtime.clone(), finding_sender),
+            findings,
             streams: SessionStreams::new(runtime.clone(), executor.logs().clone()),
             runtime,
             executor,
@@ -265,7 +265,7 @@ impl AgentService {
                 connection_event = or_pending(self.connection.as_mut().map(|connection| connection.next().boxed())) => {
                     self.handle_connection_event(connection_event);
                 }
-                Some(unhealthy) = self.unhealthy.recv() => self.halt(unhealthy),
+                Some(report) = self.findings.recv() => self.handle_finding(report),
                 Some(checked) = self.checked.recv() => self.handle_check(checked),
             }
             self.run_effects().await?;
@@ -597,11 +597,14 @@ impl AgentService {
         let CommandScope::Session(session) = CommandScope::of(command) else {
             return;
         };
-        let completed = match outcome {
-            Outcome::Completed { .. } => Action::parse(&self.options.agent_id, command).ok(),
-            Outcome::Failed { .. } => None,
+        let (completed, is_ready) = match outcome {
+            Outcome::Completed { result } => (
+                Action::parse(&self.options.agent_id, command).ok(),
+                result[WAITS_FOR].is_null(),
+            ),
+            Outcome::Failed { .. } => (None, false),
         };
-        self.health.finished(&session, completed.as_ref());
+        self.health.finished(&session, completed.as_ref(), is_ready);
         // The exit of the program may arrive before the outcome of its start.
         if let Some(Action::Start(spec)) = completed
             && self.session.has_exited(&session, spec.start_id)
@@ -610,20 +613,32 @@ impl AgentService {
         }
     }
 
-    /// Halts a session that failed its health check, unless this process must not act now.
-    fn halt(&mut self, unhealthy: Unhealthy) {
-        if unhealthy.outdated.is_cancelled() {
-            return;
-        }
-        let Unhealthy {
+    fn handle_finding(&mut self, report: Report) {
+        let Report {
             session,
             start_id,
-            error,
-            ..
-        } = unhealthy;
+            finding,
+            outdated,
+        } = report;
+        let waits_for = match finding {
+            _ if outdated.is_cancelled() => return,
+            Finding::Unhealthy(error) => return self.halt(session, start_id, &error),
+            Finding::WaitsFor(condition) => Some(condition),
+            Finding::Ready => None,
+        };
+        if !self
+            .session
+            .readiness(boot_ms(), session.clone(), start_id, waits_for)
+        {
+            self.health.resume(&session, false);
+        }
+    }
+
+    /// Halts a session that failed its health check, unless this process must not act now.
+    fn halt(&mut self, session: SessionName, start_id: StartId, error: &str) {
         let Some(target) = self
             .session
-            .begin_halt(boot_ms(), session, start_id, error.clone())
+            .begin_halt(boot_ms(), session, start_id, error.to_owned())
         else {
             return;
         };

@@ -58,8 +58,8 @@ pub use regent_types::StartId;
 pub use regent_types::agent::TemplateKind;
 pub use regent_types::frame::{Exclusive, Exit, HomeReport};
 pub use spec::{
-    ContainerSpec, ENV_GENERATION, ENV_SESSION, ENV_TOKEN, HibernateMode, HomeSpec, PortSpec, SessionCheck,
-    SessionRef, StartNotes, StartSpec, requested_capabilities, requested_user,
+    ContainerSpec, ENV_GENERATION, ENV_SESSION, ENV_TOKEN, HibernateMode, HomeSpec, PortSpec, READY_TIMEOUT,
+    SessionCheck, SessionRef, StartNotes, StartSpec, requested_capabilities, requested_user,
 };
 
 /// Backend that runs an agent's sessions.

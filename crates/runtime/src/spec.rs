@@ -10,8 +10,8 @@ use regent_types::template::{
 use regent_types::{AgentId, FencingToken, HomeId, SessionName, StartId, TemplateName, UserId, UserName};
 use serde::{Deserialize, Serialize};
 
-/// Maximum time that a start waits for the session's port. The session keeps running after that.
-const READY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time that a start waits for the session's port. A program that is ready by then needs no report of its own.
+pub const READY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Capabilities of `security.startAsRoot`: they change owners, modes and users, signal processes of other users, and listen on
 /// low ports. All are in the default set of Docker and in the pod security standard `baseline`.
@@ -54,6 +54,9 @@ pub struct StartNotes {
     pub home: HomeId,
     /// Health check, if the template has one.
     pub health_check: Option<SessionCheck>,
+    /// True if its main port is a TCP port.
+    #[serde(default)]
+    pub has_port: bool,
 }
 
 /// Way to hibernate a session.
@@ -290,6 +293,7 @@ impl StartSpec {
         StartNotes {
             home: self.home.id,
             health_check: self.health_check.clone(),
+            has_port: ManifestPort::find(&self.container.ports, None).is_some(),
         }
     }
 

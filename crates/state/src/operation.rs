@@ -28,7 +28,7 @@ use crate::{
 pub use crate::agents::{AgentConnected, RegisterAgent};
 pub use crate::cluster::{AuditedRequest, InitCluster};
 pub use crate::commands::CreateCommand;
-pub use crate::commands::delivery::CommandReport;
+pub use crate::commands::delivery::{CommandReport, OutcomeFields};
 pub use crate::homes::{HomePath, ReportedHome};
 pub use crate::leases::queue::Campaign;
 pub use crate::members::AdmitMember;
@@ -168,6 +168,7 @@ pub enum Operation {
         url: Option<String>,
         /// New metadata of the session, as JSON text.
         metadata: Option<String>,
+        optional: OutcomeFields,
     },
     /// Marks a run of a command as failed by its agent.
     CommandFailed {
@@ -439,7 +440,15 @@ impl Operation {
                 result,
                 url,
                 metadata,
-            } => commands::delivery::completed(txn, report, result, url.as_deref(), metadata.as_deref()),
+                optional,
+            } => commands::delivery::completed(
+                txn,
+                report,
+                result,
+                url.as_deref(),
+                metadata.as_deref(),
+                optional,
+            ),
             Self::CommandFailed {
                 report,
                 error,
@@ -506,6 +515,7 @@ impl Operation {
             | Self::RestartSession(op)
             | Self::MoveSession(op) => op.optional.level(),
             Self::PatchSession(op) => op.optional.level(),
+            Self::CommandCompleted { optional, .. } => optional.level(),
             Self::ReportSession(op) => op.session.optional.level(),
             Self::AgentConnected(op) => {
                 let reports = op.sessions.iter().flatten();
@@ -545,7 +555,6 @@ impl Operation {
             | Self::CreateCommand(_)
             | Self::CommandSent { .. }
             | Self::CommandAcked(_)
-            | Self::CommandCompleted { .. }
             | Self::CommandFailed { .. }
             | Self::CommandOverdue { .. }
             | Self::CancelCommand { .. }

@@ -19,9 +19,9 @@ use crate::{AgentId, Cpu, HomeName, Memory, SessionId, SessionName, TemplateName
 pub enum SessionState {
     /// Waits for an agent with free capacity, or for its agent to acknowledge the start.
     Pending,
-    /// The agent starts the session.
+    /// The agent starts the session, or its program runs but is not ready yet.
     Starting,
-    /// Running.
+    /// Ready: its main port has accepted a connection, and its health check has passed.
     Running,
     /// The agent hibernates the session.
     Hibernating,
@@ -455,6 +455,9 @@ pub struct Session {
     /// `true` if the session has not ended and its agent is offline. `state` is then the last known state.
     #[serde(default)]
     pub agent_offline: bool,
+    /// `true` if its program runs, also while the session is `starting`. It can then run programs and copy files.
+    #[serde(default)]
+    pub program_runs: bool,
     /// Separation from the other sessions of its agent; `null` if the agent does not report it, and in events.
     #[serde(default, deserialize_with = "lenient::or_unknown")]
     pub isolation: Option<Isolation>,
@@ -576,6 +579,9 @@ pub struct SessionProgram {
     pub args: Vec<String>,
     /// Environment variables that the creator of the session has set. Those of the template are not shown.
     pub env: BTreeMap<String, String>,
+    /// Health check of the template.
+    #[serde(default, rename = "healthCheck", skip_serializing_if = "Option::is_none")]
+    pub health_check: Option<crate::template::HealthCheck>,
 }
 
 /// Status of a session in the format of StreamSpace.

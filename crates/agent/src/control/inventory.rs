@@ -29,6 +29,8 @@ pub(crate) struct SessionInventory {
     pub(crate) unhealthy: BTreeMap<SessionName, (StartId, String)>,
     /// Starts that the last list showed as live although they are not in `live`.
     pub(crate) unexpected: BTreeSet<StartId>,
+    /// Live starts that have become ready after their last command. The report about that may have been lost.
+    pub(crate) ready: BTreeSet<StartId>,
 }
 
 impl SessionInventory {
@@ -96,9 +98,12 @@ impl SessionInventory {
                 self.exited.forget(&one.session);
             }
             let mut session = report::session(one);
+            session.ready = self.ready.contains(&one.start_id);
             session.last_output = self.exited.last_output(&one.session).cloned();
             sessions.push(self.with_health(session));
         }
+        let live: BTreeSet<_> = self.live.values().map(|(start_id, _)| start_id).collect();
+        self.ready.retain(|start_id| live.contains(start_id));
         sessions
     }
 
@@ -127,6 +132,7 @@ impl SessionInventory {
             return;
         }
         self.live.remove(session);
+        self.ready.remove(&start_id);
         if track_exit {
             self.exited.record(session, start_id, exit, last_output);
         }
@@ -142,6 +148,9 @@ impl SessionInventory {
         else {
             return;
         };
+        if let Some((live, _)) = self.live.get(&session).filter(|(live, _)| *live <= start_id) {
+            self.ready.remove(live);
+        }
         match ActionKind::from_name(&command.action) {
             // A later session has the name.
             Some(ActionKind::Stop) if self.live.get(&session).is_some_and(|(live, _)| *live > start_id) => {}
@@ -168,5 +177,6 @@ impl SessionInventory {
     pub(crate) fn stop_tracking_exits(&mut self) {
         self.exited = ExitedSessions::default();
         self.unhealthy.clear();
+        self.ready.clear();
     }
 }

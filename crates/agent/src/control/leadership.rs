@@ -54,6 +54,10 @@ pub struct Candidacy {
 
 /// Action that the session must carry out.
 #[derive(Debug, PartialEq)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "most effects are frames, and few are queued"
+)]
 pub(crate) enum LeadershipEffect {
     Send(AgentFrame),
     /// Raise the fence, list the sessions, recover the journal, then call [`Leadership::taken_over`].

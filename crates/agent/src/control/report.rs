@@ -52,6 +52,15 @@ pub(crate) fn changed(one: Observed, reason: String) -> AgentFrame {
     })
 }
 
+/// Returns the frame that reports a running session as ready, unless it `waits_for` a condition.
+pub(crate) fn readiness(session_id: SessionName, start_id: StartId, waits_for: Option<String>) -> AgentFrame {
+    AgentFrame::Status(SessionReport {
+        ready: waits_for.is_none(),
+        waits_for,
+        ..in_state(session_id, start_id, ObservedState::Running)
+    })
+}
+
 /// Returns the frame that reports the progress of a run.
 pub(crate) fn progress(key: RunKey, message: String, percent: Option<u32>) -> AgentFrame {
     AgentFrame::Progress(Progress {
@@ -90,5 +99,7 @@ fn in_state(session_id: SessionName, start_id: StartId, state: ObservedState) ->
         metadata: Value::Null,
         exit,
         last_output: None,
+        ready: false,
+        waits_for: None,
     }
 }

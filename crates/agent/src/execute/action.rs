@@ -10,6 +10,10 @@ use regent_types::{AgentId, FencingToken, HomeId, SessionName};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use crate::health::readiness;
+
+/// Field of a result whose session is not ready yet.
+pub(crate) const WAITS_FOR: &str = "waitsFor";
 /// Default grace period of a stop.
 pub(crate) const STOP_GRACE: Duration = Duration::from_secs(10);
 /// Maximum grace period that a payload can request.
@@ -145,10 +149,20 @@ pub fn result_of(observed: &Observed) -> Value {
         metadata.insert("port".to_owned(), port.into());
     }
     let mut result = json!({ "url": observed.url, "metadata": metadata });
+    if let Some(condition) = readiness::first_condition(observed) {
+        (result[WAITS_FOR], result["startId"]) = (condition.into(), json!(observed.start_id));
+    }
     if let ObservedState::Exited(exit) = observed.state {
         result["exit"] = json!(exit);
     }
     result
+}
+
+/// Changes a result so that it says that the session is ready.
+pub(crate) fn mark_ready(result: &mut Value) {
+    if let Some(fields) = result.as_object_mut() {
+        fields.retain(|name, _| name != WAITS_FOR && name != "startId");
+    }
 }
 
 /// Returns the session, its start and its exit if the program exited before the command completed.

@@ -41,6 +41,7 @@ pub(super) enum ProbeError {
 }
 
 /// Health check of one start of a session.
+#[derive(Clone)]
 pub(super) struct Probe {
     pub(super) runtime: Arc<dyn Runtime>,
     pub(super) session: SessionName,
@@ -77,7 +78,7 @@ impl Probe {
             .any(|one| (&one.session, one.start_id, one.state) == expected)
     }
 
-    async fn connect(&self, port: Option<u16>) -> Result<BoxedDuplex, ProbeError> {
+    pub(super) async fn connect(&self, port: Option<u16>) -> Result<BoxedDuplex, ProbeError> {
         opened(self.runtime.open(&self.session, self.start_id, PortTarget(port))).await
     }
 

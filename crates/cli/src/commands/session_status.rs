@@ -8,6 +8,8 @@ use regent_client::{Client, SessionFilter};
 use regent_types::agent::Isolation;
 use regent_types::observe::{SessionUsage, TimelineEntry};
 use regent_types::session::{Resources, Session, SessionExit, SessionState};
+use regent_types::stream::PortTarget;
+use regent_types::template::HealthCheck;
 use regent_types::{AgentId, Code, Cpu, Memory, SessionName, Time, UserName};
 use serde::Serialize;
 
@@ -62,10 +64,11 @@ pub(super) async fn top(client: &Client, args: TopArgs, format: Format) -> anyho
         let filter = SessionFilter {
             user: args.user,
             agent: args.agent,
-            state: Some(SessionState::Running),
+            live: Some(true),
             ..SessionFilter::default()
         };
         sessions = client.all_sessions(&filter).await?;
+        sessions.retain(|session| session.program_runs);
     }
     let lines = stream::iter(sessions).map(|session| async move {
         let usage = measure(client, &session).await;
@@ -166,7 +169,7 @@ fn fields(s: &Session, usage: &Result<SessionUsage, String>) -> Vec<(&'static st
         .map(|port| format!("{} ({})", port.container_port, port.app_protocol.as_str()));
     let cpu = used.map(|used| millis(Cpu(used.cpu_millis)));
     let memory = used.map(|used| size(Memory(used.memory_bytes)));
-    let failure = usage.as_ref().err().filter(|_| s.state == SessionState::Running);
+    let failure = usage.as_ref().err().filter(|_| s.program_runs);
     let exclusive = if s.exclusive { ", exclusive" } else { "" };
     vec![
         ("Name", Some(s.name.to_string())),
@@ -182,6 +185,12 @@ fn fields(s: &Session, usage: &Result<SessionUsage, String>) -> Vec<(&'static st
         (
             "Command",
             program.map(|program| [&*program.command, &*program.args].concat().join(" ")),
+        ),
+        (
+            "Health check",
+            program
+                .and_then(|program| program.health_check.as_ref())
+                .map(health_check),
         ),
         ("Created", Some(ago(s.created_at))),
         ("Last used", s.status.last_activity.map(ago)),
@@ -277,7 +286,7 @@ fn state(session: &Session) -> &'static str {
 }
 
 async fn measure(client: &Client, session: &Session) -> Result<SessionUsage, String> {
-    if session.agent_offline || session.state != SessionState::Running {
+    if session.agent_offline || !session.program_runs {
         return Err(format!("the session is {}", state(session)));
     }
     let usage = client
@@ -285,6 +294,19 @@ async fn measure(client: &Client, session: &Session) -> Result<SessionUsage, Str
         .session_usage(&session.name)
         .await;
     usage.map_err(|error| error.to_string())
+}
+
+fn health_check(check: &HealthCheck) -> String {
+    let port = |number| PortTarget(number).to_string();
+    match (&check.http, check.tcp) {
+        (Some(http), _) => format!(
+            "GET {} on {}",
+            http.path.as_deref().unwrap_or("/"),
+            port(http.port)
+        ),
+        (None, Some(tcp)) => format!("a connection to {}", port(tcp.port)),
+        (None, None) => check.command.join(" "),
+    }
 }
 
 fn exit(exit: SessionExit) -> String {

@@ -88,7 +88,7 @@ fn entries<'a>(session: &Session, events: impl Iterator<Item = &'a Event>) -> Ve
     }
     if shown_state != Some(session.state.kind()) {
         let since = match session.state {
-            SessionState::Running { since } => Some(since),
+            SessionState::Running { since, .. } => Some(since),
             ref state => state.ended_at(),
         };
         changes.push_back(entry(
@@ -195,7 +195,14 @@ mod tests {
             actor: "system".to_owned(),
             reason: None,
         };
-        let own = session(2, SessionState::Running { since: Timestamp(5) }, "");
+        let own = session(
+            2,
+            SessionState::Running {
+                since: Timestamp(5),
+                is_ready: true,
+            },
+            "",
+        );
         let found = entries(&own, [&foreign].into_iter());
         let found: Vec<_> = found
             .iter()

@@ -10,7 +10,6 @@ use axum::response::Response;
 use regent_state::Permission;
 use regent_state::record::Session;
 use regent_types::observe::SessionUsage;
-use regent_types::session::SessionState;
 use regent_types::stream::StreamTarget;
 use regent_types::{Code, SessionName};
 use tokio::io::AsyncReadExt as _;
@@ -48,7 +47,7 @@ pub(super) async fn get(
         let snapshot = request.view(read).await?;
         let session = find::<Session>(snapshot.state(), &name)?;
         snapshot.authorize(Permission::ReadSession(session))?;
-        if session.state.kind() != SessionState::Running {
+        if !session.state.has_program() {
             let detail = format!("{}; only a running session can be measured", describe(session));
             return Err(ApiError::new(Code::WrongState, detail));
         }

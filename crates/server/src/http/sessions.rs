@@ -561,6 +561,7 @@ pub(super) fn view(record: &record::Session, last_activity: Option<u64>) -> api:
         reason: record.message().into_owned(),
         agent_id: record.agent.clone(),
         agent_offline: false,
+        program_runs: record.state.has_program(),
         isolation: None,
         resources: api::Resources {
             memory: Some(Memory(record.memory)),
@@ -712,6 +713,7 @@ fn program(record: &record::Session) -> api::SessionProgram {
         image: spec.base_image,
         command: spec.command,
         args: spec.args,
+        health_check: spec.health_check,
         env: spec
             .env
             .into_iter()

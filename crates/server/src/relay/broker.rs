@@ -11,7 +11,7 @@ use regent_types::stream::{StreamId, StreamReply, StreamTarget};
 use regent_types::{Code, Problem, SessionName, StartId};
 use tokio::time::{Instant, timeout_at};
 
-use super::reasons::{RECONNECT_TIMEOUT, agent_offline, describe};
+use super::reasons::{RECONNECT_TIMEOUT, agent_offline, describe, is_open};
 use crate::agents::waiting_streams::WaitingStreams;
 use crate::leader::client::{LeaderClient, StreamRequestError};
 
@@ -114,14 +114,22 @@ impl StreamBroker {
             let Some(session) = self.session_of(target) else {
                 return Err(refused);
             };
-            let state = session.state.kind();
-            let is_restarting = matches!(
-                state,
-                SessionState::Restarting | SessionState::Pending | SessionState::Starting
-            );
+            let port = match target.target {
+                StreamTarget::Port(port) => Some(port),
+                StreamTarget::Log(_)
+                | StreamTarget::Exec(_)
+                | StreamTarget::Files(_)
+                | StreamTarget::Usage => None,
+            };
+            let is_open = is_open(&session, port);
+            let is_restarting = !is_open
+                && matches!(
+                    session.state.kind(),
+                    SessionState::Restarting | SessionState::Pending | SessionState::Starting
+                );
             let timeout = if is_restarting {
                 RESTART_TIMEOUT
-            } else if state != SessionState::Running {
+            } else if !is_open {
                 return Err(refused);
             } else if session.start() != target.start {
                 let mut next = target.clone();
@@ -189,8 +197,7 @@ impl StreamBroker {
         let view = self.leader.node().view();
         let needs_program = !matches!(target.target, StreamTarget::Log(_));
         let session = self.session_of(target).filter(|session| {
-            session.start() == target.start
-                && (session.state.kind() == SessionState::Running || !needs_program)
+            session.start() == target.start && (session.state.has_program() || !needs_program)
         });
         let session = session.ok_or_else(|| {
             let detail = format!("session {} does not run any more", target.session);

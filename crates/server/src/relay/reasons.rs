@@ -1,13 +1,30 @@
-//! Explains to clients why they cannot reach a session.
+//! Decides whether clients can reach a session, and explains to them why not.
 
 use std::time::Duration;
 
 use regent_state::State;
 use regent_state::record::Session;
+use regent_types::session::SessionState;
+use regent_types::stream::PortTarget;
+use regent_types::template::Manifest;
 use regent_types::{Code, Problem};
 
 /// Time for which new connections wait for an agent that went offline. An agent tries to reconnect at least every 5 s.
 pub(crate) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Returns true if clients can reach a port of a session now, or start programs if there is no `port`. The main port waits until
+/// the session is ready. The others do not, because they may serve to find out why it is not.
+pub(crate) fn is_open(session: &Session, port: Option<PortTarget>) -> bool {
+    let is_main = |PortTarget(number)| {
+        let manifest = serde_json::from_str::<Manifest>(&session.manifest.text);
+        let main = manifest
+            .ok()
+            .and_then(|manifest| Some(manifest.spec.ports.first()?.container_port));
+        number.is_none() || number == main
+    };
+    session.state.kind() == SessionState::Running
+        || (session.state.has_program() && !port.is_some_and(is_main))
+}
 
 /// Returns the state of a session with its reason.
 pub(crate) fn describe(session: &Session) -> String {

@@ -23,7 +23,6 @@ use axum::response::{IntoResponse, Response};
 use regent_state::operation::SessionAccess;
 use regent_state::record::Session;
 use regent_types::cluster::REQUEST_ID_HEADER;
-use regent_types::session::SessionState;
 use regent_types::stream::{PortTarget, StreamTarget};
 use regent_types::{Code, SessionName};
 
@@ -39,6 +38,7 @@ use crate::app::AppState;
 use crate::auth::caller::{AuthenticatedCaller, bearer_token};
 use crate::ids;
 use crate::relay::broker::SessionTarget;
+use crate::relay::reasons::is_open;
 pub(crate) use crate::session_domain::SessionDomain;
 
 /// Path of entry links. Requests to it never reach the session, nor a service worker of the session (`headers`).
@@ -170,18 +170,27 @@ impl BrowserAccess {
             check_port(&self.app, &caller, &session, port)?;
         }
         let listed = listed_ports::for_browser(&session, host.port)?;
-        if session.state.kind() != SessionState::Running {
+        let port = PortTarget(host.port);
+        if !is_open(&session, Some(port)) {
             if is_navigation(&request) && !session.state.is_final() {
                 wake(&self.app, &caller, &session).await?;
                 return Ok(page::starting(&session));
             }
-            session = wait_until_running(&self.app, &caller, &host.session, &access, if_hibernated).await?;
+            session = wait_until_running(
+                &self.app,
+                &caller,
+                &host.session,
+                &access,
+                Some(port),
+                if_hibernated,
+            )
+            .await?;
         }
         let client = admit(&self.app, &caller, &session, access).await?;
         let target = SessionTarget {
             session: session.name.clone(),
             start: session.start(),
-            target: StreamTarget::Port(PortTarget(host.port)),
+            target: StreamTarget::Port(port),
         };
         let peer = request
             .extensions()

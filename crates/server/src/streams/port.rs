@@ -48,12 +48,21 @@ pub(crate) async fn connect(
         .parse()
         .map_err(|_| ApiError::field("port", "must be a port: 0 to 65535"))?;
     let (response, upgraded) = upgrade(request)?;
-    let session = wait_until_running(&app, &caller, &name, &SessionAccess::Ports, IfHibernated::Wake).await?;
+    let main_or_other = PortTarget((port != 0).then_some(port));
+    let session = wait_until_running(
+        &app,
+        &caller,
+        &name,
+        &SessionAccess::Ports,
+        Some(main_or_other),
+        IfHibernated::Wake,
+    )
+    .await?;
     let client = admit(&app, &caller, &session, SessionAccess::Ports).await?;
     let target = SessionTarget {
         session: name.clone(),
         start: session.start(),
-        target: StreamTarget::Port(PortTarget((port != 0).then_some(port))),
+        target: StreamTarget::Port(main_or_other),
     };
     let stream = app.streams().open(&target).await?;
     let serve = async move {

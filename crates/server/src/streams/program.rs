@@ -32,7 +32,7 @@ pub(super) async fn start(
     // Linearizable, because the local state may be stale right after `session create --wait`.
     app.read().await?;
     let access = SessionAccess::Program(purpose);
-    let session = wait_until_running(app, caller, name, &access, IfHibernated::Wake).await?;
+    let session = wait_until_running(app, caller, name, &access, None, IfHibernated::Wake).await?;
     let client = admit(app, caller, &session, access).await?;
     let target = SessionTarget {
         session: name.clone(),

@@ -8,6 +8,7 @@ use regent_state::operation::{SessionAccess, SessionOperation};
 use regent_state::record::{self, Action, CommandState, Session};
 use regent_state::{Caller, Operation, Permission, Request, State};
 use regent_types::session::SessionState;
+use regent_types::stream::PortTarget;
 use regent_types::{Code, SessionName};
 use tokio::time::{Instant, timeout};
 
@@ -15,7 +16,7 @@ use crate::api::error::{ApiError, Result, find, not_serving};
 use crate::app::AppState;
 use crate::auth::caller::AuthenticatedCaller;
 use crate::ids;
-use crate::relay::reasons::{RECONNECT_TIMEOUT, agent_offline, describe};
+use crate::relay::reasons::{RECONNECT_TIMEOUT, agent_offline, describe, is_open};
 
 /// Maximum time that a client waits for its session. After that it can repeat the request.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -109,12 +110,13 @@ fn failed_wake(state: &State, session: &Session) -> Option<u64> {
     }
 }
 
-/// Returns the session once it runs. Fails if it has ended or its agent is offline.
+/// Returns the session once a port of it is open, or once its program runs. Fails if it has ended or its agent is offline.
 pub(super) async fn wait_until_running(
     app: &AppState,
     caller: &AuthenticatedCaller,
     name: &SessionName,
     access: &SessionAccess,
+    port: Option<PortTarget>,
     if_hibernated: IfHibernated,
 ) -> Result<Arc<Session>> {
     let deadline = Instant::now() + START_TIMEOUT;
@@ -123,7 +125,7 @@ pub(super) async fn wait_until_running(
         applied.mark_unchanged();
         let session = session_of(app, caller, name, access).await?;
         match session.state.kind() {
-            SessionState::Running => return Ok(session),
+            _ if is_open(&session, port) => return Ok(session),
             SessionState::Hibernating | SessionState::Hibernated if if_hibernated == IfHibernated::Refuse => {
                 let detail = format!("{}; load the page again to wake it", describe(&session));
                 return Err(ApiError::new(Code::WrongState, detail));

@@ -329,6 +329,7 @@ mod tests {
             result: "null".to_owned(),
             url: None,
             metadata: None,
+            optional: regent_state::operation::OutcomeFields::default(),
         };
         apply_own(&mut state, START, done);
 

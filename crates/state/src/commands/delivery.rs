@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{delete_if_stray, failure, finish, next_run};
 use crate::faults::{self, Fault};
+use crate::level::FIRST_LEVEL;
 use crate::limits::{
     ACK_TIMEOUT_MS, ACK_TIMEOUT_V2_MS, MAX_AUTOMATIC_RUNS, MAX_STOP_RUNS, MAX_UNANSWERED, backoff,
     bounded_json, cut, stop_backoff,
@@ -22,6 +23,7 @@ use crate::record::{Action, Command, CommandState, Connection, Timestamp};
 use crate::sessions::commands as effects;
 use crate::sessions::hosts;
 use crate::state::State;
+use crate::store::optional::optional_fields;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
 
@@ -39,6 +41,14 @@ pub struct CommandReport {
     pub agent: AgentId,
     /// Epoch of the reporting connection.
     pub epoch: Epoch,
+}
+
+optional_fields! {
+    /// Optional details of a command's outcome.
+    OutcomeFields {
+        /// Condition that keeps the program of a start or wake from being ready.
+        waits_for: String = FIRST_LEVEL,
+    }
 }
 
 /// Marks a command as sent. The gateway sends it once this was applied.
@@ -141,6 +151,7 @@ pub(crate) fn completed(
     result: &str,
     url: Option<&str>,
     metadata: Option<&str>,
+    optional: &OutcomeFields,
 ) -> Applied {
     let Some(command) = current_in_flight(txn, report)? else {
         return Ok(Outcome::Stale);
@@ -157,7 +168,7 @@ pub(crate) fn completed(
         ..(*command).clone()
     };
     let command = txn.put(EventKind::CommandStatus, next);
-    effects::completed(txn, &command, url, metadata);
+    effects::completed(txn, &command, url, metadata, optional.waits_for.as_deref());
     delete_if_stray(txn, &command);
     Ok(command.into())
 }
@@ -168,7 +179,7 @@ pub(crate) fn failed(txn: &mut Txn<'_>, report: &CommandReport, error: &str, ret
         return Ok(Outcome::Stale);
     };
     if is_duplicate_start(txn.state(), &command, error) {
-        return completed(txn, report, "{}", None, None);
+        return completed(txn, report, "{}", None, None, &OutcomeFields::default());
     }
     if let Some(session) = hosts::blocked_by_machine(txn.state(), &command) {
         let command = finish(txn, &command, failure(txn, error));

@@ -90,10 +90,16 @@ pub(crate) fn assume_started(txn: &mut Txn<'_>) {
     }
 }
 
-/// Handles the success of a command. `url` and `metadata` are those that the agent reported with it.
-pub(crate) fn completed(txn: &mut Txn<'_>, command: &Command, url: Option<&str>, metadata: Option<&str>) {
+/// Handles the success of a command. The other arguments are those that the agent reported with it.
+pub(crate) fn completed(
+    txn: &mut Txn<'_>,
+    command: &Command,
+    url: Option<&str>,
+    metadata: Option<&str>,
+    waits_for: Option<&str>,
+) {
     let has_ended_copy = command.action == Action::StopSession && confirm_stop(txn, command);
-    advance(txn, command, url, metadata);
+    advance(txn, command, url, metadata, waits_for);
     if let Payload::RemoveHome(id) = command.payload {
         homes::removed(txn, id);
     }
@@ -122,14 +128,20 @@ fn confirm_stop(txn: &mut Txn<'_>, command: &Command) -> bool {
     is_confirmed
 }
 
-fn advance(txn: &mut Txn<'_>, command: &Command, url: Option<&str>, metadata: Option<&str>) {
+fn advance(
+    txn: &mut Txn<'_>,
+    command: &Command,
+    url: Option<&str>,
+    metadata: Option<&str>,
+    waits_for: Option<&str>,
+) {
     let Some(session) = waiting_session(txn.state(), command) else {
         return;
     };
     match command.action {
         Action::StartSession | Action::WakeSession => {
             let reason = if session.restarted { &*session.reason } else { "" };
-            lifecycle::running(txn, session.with_details(url, metadata), reason);
+            lifecycle::running(txn, session.with_details(url, metadata), reason, waits_for);
         }
         Action::HibernateSession => {
             lifecycle::hibernated(txn, session.with_details(url, metadata), &session.reason);
@@ -279,7 +291,7 @@ pub(crate) fn may_retry(state: &State, command: &Command) -> Result<(), Rejectio
         (Action::Custom(_) | Action::RemoveHome, _) => Ok(()),
         (Action::StopSession, state) if state.is_final() => Ok(()),
         (Action::StopSession, _) => Err(wrong_state(session, "delete the session instead")),
-        (Action::HibernateSession, SessionState::Running { .. })
+        (Action::HibernateSession, SessionState::Running { is_ready: true, .. })
         | (Action::WakeSession, SessionState::Hibernated { needs_restart: false })
             if is_current =>
         {
@@ -300,7 +312,9 @@ pub(crate) fn rerun(txn: &mut Txn<'_>, command: &Command) {
     let Some(session) = txn.state().session_of(command).cloned() else {
         return;
     };
-    if let (Action::HibernateSession, &SessionState::Running { since }) = (&command.action, &session.state) {
+    if let (Action::HibernateSession, &SessionState::Running { since, .. }) =
+        (&command.action, &session.state)
+    {
         lifecycle::hibernating(txn, &session, since, "");
     } else if command.action == Action::WakeSession {
         lifecycle::waking(txn, &session, "");

@@ -289,7 +289,9 @@ pub(super) fn revert(txn: &mut Txn<'_>, session: &Session, reason: &str) {
         SessionState::Pending { .. } | SessionState::Starting { .. } => {
             return exited(txn, session.clone(), true, None, reason);
         }
-        SessionState::Hibernating { running_since, .. } => SessionState::Running { since: running_since },
+        SessionState::Hibernating { running_since, .. } => {
+            PreviousState::Running { since: running_since }.into()
+        }
         SessionState::Waking { needs_restart, .. } => SessionState::Hibernated { needs_restart },
         SessionState::Terminating {
             previous: Some(previous),
@@ -315,11 +317,20 @@ pub(super) fn starting(txn: &mut Txn<'_>, mut session: Session, deadline: Option
     txn.put(EventKind::SessionState, session);
 }
 
-/// Marks a session as running from now on.
-pub(super) fn running(txn: &mut Txn<'_>, mut session: Session, reason: &str) {
+/// Marks the program of a session as running from now on. It is ready unless it `waits_for` a condition.
+pub(super) fn running(txn: &mut Txn<'_>, mut session: Session, reason: &str, waits_for: Option<&str>) {
     confirm_home(txn, &mut session);
-    let since = txn.now();
-    enter(txn, session, SessionState::Running { since }, reason);
+    let (since, is_ready) = (txn.now(), waits_for.is_none());
+    let state = SessionState::Running { since, is_ready };
+    let is_new = state.kind() != session.state.kind();
+    let kind = if is_new {
+        EventKind::SessionState
+    } else {
+        EventKind::SessionUpdated
+    };
+    set_state(txn, &mut session, state, reason);
+    session.note = waits_for.map(|condition| Box::new(Note::NotReady(cut(condition.to_owned()))));
+    txn.put(kind, session);
 }
 
 /// Records that the agent of a session has its files.
@@ -388,7 +399,7 @@ pub(super) fn terminate(
     }
     commands::queue(txn, stop);
     let previous = match session.state {
-        SessionState::Running { since } => Some(PreviousState::Running { since }),
+        SessionState::Running { since, is_ready } => is_ready.then_some(PreviousState::Running { since }),
         SessionState::Hibernated { needs_restart } => Some(PreviousState::Hibernated { needs_restart }),
         SessionState::Pending { .. }
         | SessionState::Starting { .. }

@@ -359,7 +359,11 @@ impl SessionTimer {
                 Some(session.created_at.plus(limit).0)
             }
             Self::Idle => {
-                let SessionState::Running { since } = session.state else {
+                let SessionState::Running {
+                    since,
+                    is_ready: true,
+                } = session.state
+                else {
                     return None;
                 };
                 Some(since.plus(session.options.idle_timeout?).0)
@@ -408,10 +412,12 @@ pub enum SessionState {
         /// Time at which the state is overdue.
         deadline: Option<Deadline>,
     },
-    /// Running.
+    /// Its program runs.
     Running {
         /// Time at which it last started or woke.
         since: Timestamp,
+        /// False until its port accepts connections and its health check has passed. Users see it as `starting` until then.
+        is_ready: bool,
     },
     /// Waiting for its agent to hibernate it.
     Hibernating {
@@ -478,7 +484,7 @@ pub enum SessionState {
 impl Correct for SessionState {
     fn correct(&mut self, correction: Correction) {
         match self {
-            Self::Running { since: at }
+            Self::Running { since: at, .. }
             | Self::Hibernating {
                 running_since: at, ..
             }
@@ -521,7 +527,10 @@ pub enum PreviousState {
 impl From<PreviousState> for SessionState {
     fn from(previous: PreviousState) -> Self {
         match previous {
-            PreviousState::Running { since } => Self::Running { since },
+            PreviousState::Running { since } => Self::Running {
+                since,
+                is_ready: true,
+            },
             PreviousState::Hibernated { needs_restart } => Self::Hibernated { needs_restart },
         }
     }
@@ -532,8 +541,8 @@ impl SessionState {
     pub fn kind(&self) -> StateKind {
         match self {
             Self::Pending { .. } => StateKind::Pending,
-            Self::Starting { .. } => StateKind::Starting,
-            Self::Running { .. } => StateKind::Running,
+            Self::Starting { .. } | Self::Running { is_ready: false, .. } => StateKind::Starting,
+            Self::Running { is_ready: true, .. } => StateKind::Running,
             Self::Hibernating { .. } => StateKind::Hibernating,
             Self::Hibernated { .. } => StateKind::Hibernated,
             Self::Waking { .. } => StateKind::Waking,
@@ -550,6 +559,11 @@ impl SessionState {
         self.kind().as_str()
     }
 
+    /// Returns true if the program runs, also if it is not ready yet.
+    pub fn has_program(&self) -> bool {
+        matches!(self, Self::Running { .. })
+    }
+
     /// Returns true if the session has ended.
     pub fn is_final(&self) -> bool {
         self.ended_at().is_some()
@@ -560,7 +574,7 @@ impl SessionState {
         self.is_final() || matches!(self, Self::Terminating { .. })
     }
 
-    /// Returns true if the session waits for its agent, or for capacity.
+    /// Returns true if the session waits for its agent, for capacity, or for its program to become ready.
     pub fn is_transitional(&self) -> bool {
         self.kind().is_transitional()
     }
@@ -668,6 +682,8 @@ pub enum Note {
         /// Error of the last attempt.
         error: String,
     },
+    /// The program runs, but is not ready. Contains the condition, which completes "waiting for".
+    NotReady(String),
 }
 
 impl fmt::Display for Note {
@@ -685,6 +701,7 @@ impl fmt::Display for Note {
                 write!(f, "retrying: {action} failed: {error} (next run: {run})")
             }
             Self::StopBlocked { by } => write!(f, "stop is queued behind {by}"),
+            Self::NotReady(condition) => write!(f, "waiting for {condition}"),
             Self::StopDelayed => f.write_str("the agent has not stopped it yet"),
             Self::CleanupFailed { agent, error } => {
                 write!(f, "cleanup on agent {agent} failed: {error}")

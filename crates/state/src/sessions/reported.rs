@@ -63,6 +63,10 @@ optional_fields! {
         last_output: ArcStr = FIRST_LEVEL,
         /// Home of the start.
         home: HomeId = FIRST_LEVEL,
+        /// The program has become ready.
+        is_ready: bool = FIRST_LEVEL,
+        /// Condition that keeps the program from being ready.
+        waits_for: String = FIRST_LEVEL,
     }
 }
 

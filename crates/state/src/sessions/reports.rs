@@ -2,7 +2,7 @@
 //!
 //! Reports count only if they come from the agent's leading connection and are about the current start. While a
 //! session waits for a command, only the command's outcome changes its state; a report can add a URL and a reason. A program
-//! that the agent should not have is stopped.
+//! that the agent should not have is stopped. A program that has become ready stays so until it starts again.
 
 use regent_types::{AgentId, Epoch};
 use serde::{Deserialize, Serialize};
@@ -12,7 +12,7 @@ use super::{lifecycle, strays};
 use crate::limits::cut;
 use crate::outcome::{Applied, Outcome};
 use crate::policy::Permission;
-use crate::record::{Session, SessionState};
+use crate::record::{Note, Session, SessionState};
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
 
@@ -81,7 +81,13 @@ pub(crate) fn apply_report(txn: &mut Txn<'_>, session: &Session, report: &Report
             true
         }
         (ReportedState::Running, SessionState::Hibernated { .. }) => {
-            lifecycle::running(txn, with_details(), "running according to its agent");
+            lifecycle::running(txn, with_details(), "running according to its agent", None);
+            true
+        }
+        (ReportedState::Running, SessionState::Running { is_ready: false, .. })
+            if report.optional.is_ready == Some(true) =>
+        {
+            lifecycle::running(txn, with_details(), &session.reason, None);
             true
         }
         (ReportedState::Hibernated, SessionState::Running { .. }) => {
@@ -100,8 +106,13 @@ pub(crate) fn apply_report(txn: &mut Txn<'_>, session: &Session, report: &Report
             // An agent with nothing to explain sends no reason; the previous one stays.
             if !report.reason.is_empty() {
                 next.reason = cut(report.reason.clone()).into();
-                next.note = None;
+                next.note.take_if(|note| !matches!(**note, Note::NotReady(_)));
                 next.restarted = false;
+            }
+            if let (Some(condition), SessionState::Running { is_ready: false, .. }) =
+                (&report.optional.waits_for, &session.state)
+            {
+                next.note = Some(Box::new(Note::NotReady(cut(condition.clone()))));
             }
             let is_changed = next != *session;
             if is_changed {

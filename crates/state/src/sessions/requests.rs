@@ -144,7 +144,14 @@ pub(crate) fn share(txn: &mut Txn<'_>, name: &SessionName, with: &Audience, is_s
 /// Hibernates a running session.
 pub(crate) fn hibernate(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
     let session = find_target(txn, op, |session| Permission::HibernateSession(session))?;
-    let (Some(agent), &SessionState::Running { since }) = (session.agent.clone(), &session.state) else {
+    let (
+        Some(agent),
+        &SessionState::Running {
+            since,
+            is_ready: true,
+        },
+    ) = (session.agent.clone(), &session.state)
+    else {
         return Err(wrong_state(&session, "only a running session can hibernate"));
     };
     txn.state().require_absent::<Command>(&op.command)?;

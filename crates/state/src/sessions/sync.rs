@@ -107,7 +107,8 @@ fn apply_reports(
 
 /// Pauses the deadlines of an agent's sessions while no connection leads it, and notes why.
 pub(crate) fn agent_offline(txn: &mut Txn<'_>, agent: &AgentId) {
-    for session in sessions_in(txn, agent, StateKind::is_transitional) {
+    let waiting = sessions_in(txn, agent, StateKind::is_transitional);
+    for session in waiting.into_iter().filter(|session| !session.state.has_program()) {
         let note = lifecycle::offline_note(txn.state(), Some(agent));
         update(txn, &session, |session| {
             session.state.set_deadline(None);

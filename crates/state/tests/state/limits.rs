@@ -219,6 +219,7 @@ fn work(state: &mut State) {
                 result: "{}".to_owned(),
                 url: None,
                 metadata: None,
+                optional: regent_state::operation::OutcomeFields::default(),
             };
             apply(state, NODE, completed).unwrap();
         }

@@ -43,7 +43,8 @@ pub struct Complete {
     /// Number of the run [default: the current one].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub run: Option<u32>,
-    /// Result of the action as custom JSON. For started sessions it contains `url` and `metadata`.
+    /// Result of the action as custom JSON. For started sessions it contains `url` and `metadata`, and `waitsFor` as in
+    /// [`SessionReport`] if the program is not ready yet.
     #[serde(default)]
     pub result: Value,
 }
@@ -105,6 +106,12 @@ pub struct SessionReport {
     /// Last lines of the output of a failed session.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_output: Option<String>,
+    /// `true` if the program has become ready since the result of its start or wake.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ready: bool,
+    /// Condition that keeps the program from being ready. It completes "waiting for".
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub waits_for: Option<String>,
 }
 
 /// Payload of `homes`.

@@ -5,7 +5,8 @@
 
 use axum::http::Uri;
 use regent_state::operation::{
-    CommandReport, ReportFields, ReportSession, ReportedHome, ReportedSession, ReportedStart, ReportedState,
+    CommandReport, OutcomeFields, ReportFields, ReportSession, ReportedHome, ReportedSession, ReportedStart,
+    ReportedState,
 };
 use regent_state::{Operation, Outcome, Rejection, State, limits, record};
 use regent_types::frame::{
@@ -52,7 +53,7 @@ impl Connection {
             AgentFrame::Progress(progress) => self.on_progress(&progress, epoch, state),
             AgentFrame::Complete(complete) => self.on_complete(complete, None, epoch, state),
             AgentFrame::Failed(failed) => self.on_failed(failed, epoch, state),
-            AgentFrame::Status(status) => self.on_status(status, epoch),
+            AgentFrame::Status(status) => self.on_status(status, epoch, state),
             AgentFrame::Homes(homes) => self.on_homes(homes, epoch, state),
             AgentFrame::LeaseKeepalive(keepalive) => self.on_keepalive(keepalive, token, wall, state),
             AgentFrame::LeaseRelease(release) => self.on_release(release),
@@ -109,6 +110,11 @@ impl Connection {
             result: stored_json(result),
             url: result["url"].as_str().and_then(http_url),
             metadata: in_result.map(stored_json).or(metadata),
+            optional: OutcomeFields {
+                waits_for: result["waitsFor"]
+                    .as_str()
+                    .map(|text| limits::cut(text.to_owned())),
+            },
         };
         self.report(subject, completed);
     }
@@ -150,10 +156,17 @@ impl Connection {
         )
     }
 
-    fn on_status(&mut self, status: SessionReport, epoch: Epoch) {
+    fn on_status(&mut self, status: SessionReport, epoch: Epoch, state: &State) {
         if status.state == SessionState::Unknown {
             metrics::counter!("regent_agent_frames_ignored_total", "reason" => "unknown_state").increment(1);
             return tracing::debug!(session = %status.session_id, "ignored an unknown session state");
+        }
+        // A restarted agent checks all its sessions again, and most of them are known to be ready.
+        let is_ready = state
+            .session(&status.session_id)
+            .is_some_and(|session| session.state.kind() == SessionState::Running);
+        if is_ready && (status.ready || status.waits_for.is_some()) {
+            return;
         }
         let subject = ReportSubject::Session(status.session_id.clone());
         let (agent, session) = (self.params.agent.clone(), reported(status));
@@ -353,6 +366,8 @@ pub(crate) fn reported(report: SessionReport) -> ReportedSession {
             home: report.home_id,
             exit,
             last_output: report.last_output.map(Into::into),
+            is_ready: report.ready.then_some(true),
+            waits_for: report.waits_for.map(limits::cut),
         },
     }
 }

@@ -12,9 +12,9 @@ use std::fmt::Write as _;
 
 use regent_state::operation::{
     AdmitMember, AgentConnected, AuditedRequest, Campaign, CommandReport, CreateCommand, CreateSession,
-    CreateToken, CreateUser, HomePath, InitCluster, PatchFields, PatchSession, PutTemplate, RegisterAgent,
-    ReportFields, ReportSession, ReportedHome, ReportedSession, ReportedStart, ReportedState, RequestFields,
-    SessionOperation,
+    CreateToken, CreateUser, HomePath, InitCluster, OutcomeFields, PatchFields, PatchSession, PutTemplate,
+    RegisterAgent, ReportFields, ReportSession, ReportedHome, ReportedSession, ReportedStart, ReportedState,
+    RequestFields, SessionOperation,
 };
 use regent_state::record::{
     AgentFields, Audience, Capacity, CapacityFields, HostLostPolicy, JoinScope, Labels, Manifest, Needs,
@@ -949,6 +949,8 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                         }),
                         last_output: None,
                         home: None,
+                        is_ready: step.flag("ready").then_some(true),
+                        waits_for: outcome(step).waits_for,
                     },
                 },
             };
@@ -1003,6 +1005,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 result: step.text("result", "{}"),
                 url: step.raw("url").map(str::to_owned),
                 metadata: step.raw("metadata").map(str::to_owned),
+                optional: outcome(step),
             };
             (op, true)
         }
@@ -1241,6 +1244,12 @@ fn capacity(step: &Step<'_>) -> Capacity {
         cpu: step.number("cpu"),
         memory: step.number("memory"),
         optional: CapacityFields::default(),
+    }
+}
+
+fn outcome(step: &Step<'_>) -> OutcomeFields {
+    OutcomeFields {
+        waits_for: step.raw("waits-for").map(|_| step.text("waits-for", "")),
     }
 }
 

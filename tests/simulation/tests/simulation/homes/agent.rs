@@ -298,6 +298,7 @@ impl Agent {
                 result: String::new(),
                 url: None,
                 metadata: None,
+                optional: regent_state::operation::OutcomeFields::default(),
             },
             AgentFrame::Failed(failed) => Operation::CommandFailed {
                 report: report(failed.command_id, failed.run),
