@@ -617,6 +617,7 @@ impl Controller {
                     command.token, self.highest
                 ),
                 retryable: true,
+                is_home_missing: false,
             };
             self.send(report::outcome(key, refusal));
             return;
@@ -749,5 +750,6 @@ fn stale_token(requested: FencingToken, highest: FencingToken) -> Outcome {
     Outcome::Failed {
         error: regent_runtime::fence::FenceError::Fenced { requested, highest }.to_string(),
         retryable: false,
+        is_home_missing: false,
     }
 }

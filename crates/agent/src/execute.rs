@@ -186,6 +186,7 @@ impl Executor {
                 return Outcome::Failed {
                     error,
                     retryable: false,
+                    is_home_missing: false,
                 };
             }
         };
@@ -213,6 +214,7 @@ impl Executor {
                 return Outcome::Failed {
                     error: error_chain(&error),
                     retryable,
+                    is_home_missing: false,
                 };
             }
         }
@@ -228,11 +230,13 @@ impl Executor {
             Ok(Ok(result)) => Outcome::Completed { result },
             Ok(Err(error)) => Outcome::Failed {
                 retryable: error.is_retryable(),
+                is_home_missing: matches!(error, RuntimeError::HomeNotFound { .. }),
                 error: error_chain(&error),
             },
             Err(_) => Outcome::Failed {
                 error: format!("{} timed out after {} ms", command.action, within.as_millis()),
                 retryable: true,
+                is_home_missing: false,
             },
         };
         self.finish(key, intent, outcome).await
@@ -407,6 +411,7 @@ fn not_permitted(error: &NotPermitted) -> Outcome {
     Outcome::Failed {
         error: error.to_string(),
         retryable: true,
+        is_home_missing: false,
     }
 }
 

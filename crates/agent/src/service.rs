@@ -736,12 +736,13 @@ impl AgentService {
             let outcome = outcome.unwrap_or_else(|_| Outcome::Failed {
                 error: "internal error of the agent; see its log".to_owned(),
                 retryable: true,
+                is_home_missing: false,
             });
             match &outcome {
                 Outcome::Completed { .. } => {
                     tracing::info!("completed");
                 }
-                Outcome::Failed { error, retryable } => {
+                Outcome::Failed { error, retryable, .. } => {
                     execute.record("otel.status_description", error);
                     tracing::warn!(error, retryable, "failed");
                 }

@@ -176,6 +176,7 @@ pub enum Operation {
         error: String,
         /// The agent considers a retry useful.
         retryable: bool,
+        optional: OutcomeFields,
     },
     /// Handles a command that was not acknowledged or completed in time, or has expired.
     CommandOverdue {
@@ -453,7 +454,8 @@ impl Operation {
                 report,
                 error,
                 retryable,
-            } => commands::delivery::failed(txn, report, error, *retryable),
+                optional,
+            } => commands::delivery::failed(txn, report, error, *retryable, optional),
             Self::CommandOverdue { id, changed } => commands::delivery::overdue(txn, id, *changed),
             Self::CancelCommand { id } => commands::cancel(txn, id),
             Self::RetryCommand { id } => commands::retry(txn, id),
@@ -515,7 +517,9 @@ impl Operation {
             | Self::RestartSession(op)
             | Self::MoveSession(op) => op.optional.level(),
             Self::PatchSession(op) => op.optional.level(),
-            Self::CommandCompleted { optional, .. } => optional.level(),
+            Self::CommandCompleted { optional, .. } | Self::CommandFailed { optional, .. } => {
+                optional.level()
+            }
             Self::ReportSession(op) => op.session.optional.level(),
             Self::AgentConnected(op) => {
                 let reports = op.sessions.iter().flatten();
@@ -555,7 +559,6 @@ impl Operation {
             | Self::CreateCommand(_)
             | Self::CommandSent { .. }
             | Self::CommandAcked(_)
-            | Self::CommandFailed { .. }
             | Self::CommandOverdue { .. }
             | Self::CancelCommand { .. }
             | Self::RetryCommand { .. }

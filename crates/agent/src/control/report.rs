@@ -19,11 +19,16 @@ pub(crate) fn outcome(key: RunKey, outcome: Outcome) -> AgentFrame {
             run: Some(key.run),
             result,
         }),
-        Outcome::Failed { error, retryable } => AgentFrame::Failed(FailedFrame {
+        Outcome::Failed {
+            error,
+            retryable,
+            is_home_missing,
+        } => AgentFrame::Failed(FailedFrame {
             command_id: key.command,
             run: Some(key.run),
             error,
             retryable,
+            home_missing: is_home_missing,
         }),
     }
 }

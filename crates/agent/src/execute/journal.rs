@@ -67,6 +67,9 @@ pub enum Outcome {
         error: String,
         /// True if a retry may succeed.
         retryable: bool,
+        /// True if a start has failed because its home is not on this agent.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_home_missing: bool,
     },
 }
 

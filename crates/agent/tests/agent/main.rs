@@ -541,7 +541,7 @@ async fn expired_permit_prevents_action_and_records() {
     permit.set(Some((FencingToken(9), boot_ms())));
     let refused = executor.execute(&one).await;
     assert!(
-        matches!(&refused, Outcome::Failed { retryable: true, error } if error.starts_with("not started")),
+        matches!(&refused, Outcome::Failed { retryable: true, error, .. } if error.starts_with("not started")),
         "{refused:?}"
     );
     assert_eq!(runtime.starts.load(Ordering::SeqCst), 0);
@@ -587,7 +587,7 @@ async fn permit_expiring_during_journal_write_prevents_the_action() {
     drop(writer);
     let refused = with_timeout("the refusal", executing).await.unwrap();
     assert!(
-        matches!(&refused, Outcome::Failed { retryable: true, error } if error.starts_with("not started")),
+        matches!(&refused, Outcome::Failed { retryable: true, error, .. } if error.starts_with("not started")),
         "{refused:?}"
     );
     assert_eq!(runtime.starts.load(Ordering::SeqCst), 0);

@@ -111,6 +111,7 @@ fn failed() -> Outcome {
     Outcome::Failed {
         error: "fenced".to_owned(),
         retryable: false,
+        is_home_missing: false,
     }
 }
 

@@ -48,6 +48,8 @@ optional_fields! {
     OutcomeFields {
         /// Condition that keeps the program of a start or wake from being ready.
         waits_for: String = FIRST_LEVEL,
+        /// A start has failed because its home is not on the agent.
+        is_home_missing: bool = FIRST_LEVEL,
     }
 }
 
@@ -174,7 +176,13 @@ pub(crate) fn completed(
 }
 
 /// Marks a run as failed.
-pub(crate) fn failed(txn: &mut Txn<'_>, report: &CommandReport, error: &str, retryable: bool) -> Applied {
+pub(crate) fn failed(
+    txn: &mut Txn<'_>,
+    report: &CommandReport,
+    error: &str,
+    retryable: bool,
+    optional: &OutcomeFields,
+) -> Applied {
     let Some(command) = current_in_flight(txn, report)? else {
         return Ok(Outcome::Stale);
     };
@@ -184,6 +192,13 @@ pub(crate) fn failed(txn: &mut Txn<'_>, report: &CommandReport, error: &str, ret
     if let Some(session) = hosts::blocked_by_machine(txn.state(), &command) {
         let command = finish(txn, &command, failure(txn, error));
         hosts::leave_unhealthy(txn, &session, &command.agent);
+        return Ok(command.into());
+    }
+    if optional.is_home_missing == Some(true)
+        && let Some(session) = hosts::may_start_empty(txn.state(), &command)
+    {
+        let command = finish(txn, &command, failure(txn, error));
+        hosts::start_empty(txn, &session, &command.agent);
         return Ok(command.into());
     }
     Ok(fail(txn, &command, error, retryable).into())

@@ -9,14 +9,14 @@ use std::sync::Arc;
 use regent_types::session::SessionState as StateKind;
 use regent_types::{AgentId, Revision};
 
-use super::lifecycle::{self, EndCause};
+use super::lifecycle::{self, EndCause, StartCause};
 use super::placement::{self, Demand};
 use super::requests::{SessionOperation, wrong_state};
 use crate::commands::{self, NewCommand};
-use crate::homes::claim::Claim;
+use crate::homes::claim::{self, Claim};
 use crate::outcome::{Applied, Outcome, Rejection, check_revision};
 use crate::policy::Permission;
-use crate::record::{Action, Agent, Command, CommandState, Lease, Session, SessionState};
+use crate::record::{Action, Agent, Command, CommandState, Lease, Payload, Session, SessionState};
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
@@ -212,6 +212,21 @@ pub(crate) fn leave_unhealthy(txn: &mut Txn<'_>, session: &Session, agent: &Agen
         commands::queue(txn, NewCommand::stop(txn, id, agent.clone(), session));
         lifecycle::move_away(txn, session, &reason);
     }
+}
+
+/// Returns the session that waits for this start, if it would also leave its files behind on a lost machine.
+pub(crate) fn may_start_empty(state: &State, command: &Command) -> Option<Arc<Session>> {
+    let session = super::commands::waiting_session(state, command)?;
+    let may_leave = session.options.is_movable() && !session.options.has_persistent_home();
+    (may_leave && matches!(command.payload, Payload::UseHome(_))).then_some(session)
+}
+
+/// Starts a session with a new home, because its agent does not find the previous one. That one is left behind, not deleted.
+pub(crate) fn start_empty(txn: &mut Txn<'_>, session: &Session, agent: &AgentId) {
+    let (mut session, id) = (session.clone(), commands::derived_id(txn));
+    claim::take(txn, &mut session, Claim::New);
+    let reason = format!("started with an empty home, because agent {agent} no longer has its files");
+    lifecycle::start_generation(txn, session, agent.clone(), id, StartCause::Restarted(&reason));
 }
 
 /// Returns true if the session is movable and waits for no command.

@@ -359,6 +359,7 @@ fn sessions_with_files_are_never_evicted() {
                 report,
                 error: String::new(),
                 retryable: false,
+                optional: regent_state::operation::OutcomeFields::default(),
             },
         )
         .unwrap();

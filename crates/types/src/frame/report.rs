@@ -64,6 +64,9 @@ pub struct FailedFrame {
     /// `true` if a retry may succeed.
     #[serde(default)]
     pub retryable: bool,
+    /// `true` if a start has failed because its home is not on the agent.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub home_missing: bool,
 }
 
 /// Payload of `status`, and a session in `hello`.

@@ -221,7 +221,11 @@ fn target_of(action: &Action) -> Option<SessionRef> {
 }
 
 fn failed(error: String, retryable: bool) -> Outcome {
-    Outcome::Failed { error, retryable }
+    Outcome::Failed {
+        error,
+        retryable,
+        is_home_missing: false,
+    }
 }
 
 type Socket = WebSocketStream<Join<Box<dyn AsyncRead + Send + Unpin>, Box<dyn AsyncWrite + Send + Unpin>>>;

@@ -114,6 +114,7 @@ impl Connection {
                 waits_for: result["waitsFor"]
                     .as_str()
                     .map(|text| limits::cut(text.to_owned())),
+                is_home_missing: None,
             },
         };
         self.report(subject, completed);
@@ -128,6 +129,10 @@ impl Connection {
                 report,
                 error,
                 retryable,
+                optional: OutcomeFields {
+                    is_home_missing: failed.home_missing.then_some(true),
+                    waits_for: None,
+                },
             },
         );
     }

@@ -182,6 +182,7 @@ impl Connection {
             run: Some(repair.run),
             error,
             retryable,
+            home_missing: false,
         };
         self.on_failed(failed, epoch, state);
     }

@@ -1021,6 +1021,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 },
                 error: step.text("error", "broken"),
                 retryable: step.flag("retryable"),
+                optional: outcome(step),
             };
             (op, true)
         }
@@ -1250,6 +1251,7 @@ fn capacity(step: &Step<'_>) -> Capacity {
 fn outcome(step: &Step<'_>) -> OutcomeFields {
     OutcomeFields {
         waits_for: step.raw("waits-for").map(|_| step.text("waits-for", "")),
+        is_home_missing: step.flag("home-missing").then_some(true),
     }
 }
 

@@ -189,6 +189,7 @@ impl Agent {
                         Err(error) => RunOutcome::Failed {
                             error: error.to_owned(),
                             retryable: false,
+                            is_home_missing: false,
                         },
                     };
                     self.controller.finished(0, &command, outcome);
@@ -304,6 +305,7 @@ impl Agent {
                 report: report(failed.command_id, failed.run),
                 error: failed.error,
                 retryable: failed.retryable,
+                optional: regent_state::operation::OutcomeFields::default(),
             },
             AgentFrame::Status(status) => Operation::ReportSession(ReportSession {
                 agent,
