@@ -6,7 +6,7 @@ import { go, to } from '../router';
 import { useHomes } from '../state/homes';
 import { isOperator, user } from '../state/login';
 import { findTemplate } from '../template';
-import { plural } from '../text';
+import { bytes, plural } from '../text';
 import { Field, FormDialog, ask, attempt } from '../ui/dialog';
 import { Search, matchesSearch } from '../ui/filters';
 import { Heading, State, TimeLeft } from '../ui/show';
@@ -29,6 +29,7 @@ export function Homes() {
     { title: 'Owner', show: (home) => home.user, by: (home) => home.user ?? '', class: isOperator.value ? 'wide' : 'hidden' },
     { title: 'Template', show: (home) => home.template, by: (home) => home.template ?? '', class: 'wide' },
     { title: 'Stored on', show: (home) => home.storage ?? home.agentId ?? '–', by: (home) => home.storage ?? home.agentId ?? '', class: 'wide' },
+    { title: 'Size', show: (home) => (home.bytes == null ? '–' : bytes(home.bytes)), by: (home) => home.bytes ?? 0, class: 'wide age' },
     {
       title: 'Session',
       show: ({ session }) => (session ? <a href={to(['sessions', session])}>{session}</a> : '–'),

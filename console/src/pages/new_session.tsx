@@ -27,7 +27,7 @@ export function NewSession({ template }: { template: Template }) {
 
 function SessionForm({ template }: { template: Template }) {
   const { spec } = template.manifest;
-  const { cpu, memory } = spec.defaultResources ?? {};
+  const { cpu, memory, disk } = spec.defaultResources ?? {};
   const short = (amount: number) => `${Number(amount.toFixed(3))}`;
   const [variables, setVariables] = useState(1);
   /** The page Homes links here with the name of a home. */
@@ -49,6 +49,7 @@ function SessionForm({ template }: { template: Template }) {
           <Field label="Name" name="name" placeholder="chosen for you" hint="Lower-case letters, digits and hyphens" />
           <Field label="CPU cores" name="cpu" type="amount" placeholder={short(quantity(cpu ?? DEFAULT_CPU))} />
           <Field label="Memory in GiB" name="memory" type="amount" placeholder={short(quantity(memory ?? DEFAULT_MEMORY) / GIB)} />
+          <Field label="Disk in GiB" name="disk" type="amount" placeholder={disk ? short(quantity(disk) / GIB) : 'default'} />
         </div>
         <div class="columns">
           <Field
@@ -135,6 +136,7 @@ export function bodyOf(template: string, values: Record<string, string>): Record
     resources: {
       ...(values.cpu && { cpu: `${Math.round(Number(values.cpu) * 1000)}m` }),
       ...(values.memory && { memory: `${Math.round(Number(values.memory) * 1024)}Mi` }),
+      ...(values.disk && { disk: `${Math.round(Number(values.disk) * 1024)}Mi` }),
     },
     ...given('name', 'idleTimeout', 'maxSessionDuration', 'image', 'user', 'restart', 'home'),
     ...(values.onHostLost === 'exclusive' ? { exclusive: true } : given('onHostLost')),

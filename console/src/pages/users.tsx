@@ -105,11 +105,12 @@ function QuotaFields({ user }: { user?: User }) {
         <Field label="Sessions" name="sessions" type="number" placeholder="default" value={`${user?.quota.sessions ?? ''}`} />
         <Field label="CPU" name="cpu" placeholder="no limit" value={`${user?.quota.cpu ?? ''}`} />
         <Field label="Memory" name="memory" placeholder="no limit" value={`${user?.quota.memory ?? ''}`} />
+        <Field label="Disk" name="disk" placeholder="no limit" value={`${user?.quota.disk ?? ''}`} />
       </div>
     </fieldset>
   );
 }
 
-function quotaOf({ sessions, cpu, memory }: Record<string, string>) {
-  return { ...(sessions && { sessions: Number(sessions) }), ...(cpu && { cpu }), ...(memory && { memory }) };
+function quotaOf({ sessions, cpu, memory, disk }: Record<string, string>) {
+  return { ...(sessions && { sessions: Number(sessions) }), ...(cpu && { cpu }), ...(memory && { memory }), ...(disk && { disk }) };
 }

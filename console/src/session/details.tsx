@@ -80,12 +80,15 @@ function Charts({ session }: { session: Session }) {
     return poll(stale(`/sessions/${session.name}/usage`), USAGE_INTERVAL_MS, add, (error) => setError(error.message));
   }, [session.name]);
   const points = (value: (usage: SessionUsage) => number) => samples.map((sample) => ({ time: sample.time, value: value(sample) }));
-  const { cpu, memory } = session.resources;
+  const { cpu, memory, disk } = session.resources;
   if (error) return <p class="attention warning">CPU and memory cannot be measured: {error}</p>;
   return (
     <section class="history" aria-label="Measured use">
       <Chart title="CPU cores" points={points((usage) => usage.cpuMillis / 1000)} format={cores} limit={quantity(cpu)} />
       <Chart title="Memory" points={points((usage) => usage.memoryBytes)} format={bytes} limit={quantity(memory)} />
+      {samples.some((sample) => sample.diskBytes != null) && (
+        <Chart title="Disk" points={points((usage) => usage.diskBytes ?? 0)} format={bytes} limit={quantity(disk) || undefined} />
+      )}
       <Chart title="Processes" points={points((usage) => usage.processes)} />
     </section>
   );
@@ -130,6 +133,7 @@ function About({ session, more }: { session: Session; more: Session | null }) {
           ['Template', template ? titleOf(template) : session.template],
           ['Owner', session.user],
           ['Size', sizeOf(session.resources)],
+          ['Disk limit', session.resources.disk && bytes(quantity(session.resources.disk))],
           ['Created', <Ago time={session.createdAt} />],
           ['Last activity', <Ago time={activity} />],
           ['Last exit', exitText(session.exit)],

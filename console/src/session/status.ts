@@ -36,6 +36,7 @@ export function exitText(exit: Session['exit']): string {
   if (exit.unhealthy) return 'failed its health check';
   if (exit.fenced) return 'stopped by its watchdog';
   if (exit.outOfMemory) return 'out of memory';
+  if (exit.outOfDisk) return 'used too much disk space';
   if (exit.signal != null) return `signal ${exit.signal}`;
   return exit.code != null ? `code ${exit.code}` : 'unknown';
 }

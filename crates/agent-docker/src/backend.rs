@@ -104,6 +104,8 @@ impl Backend {
 pub(crate) struct EngineInfo {
     /// The engine's socket if it is on this host. Sessions cannot mount it.
     pub(crate) socket: Option<PathBuf>,
+    /// Data folder of the engine, on its machine.
+    pub(crate) root: PathBuf,
     /// Whether the engine logs to JSON files, which grow without bound unless a container sets a limit.
     pub(crate) logs_to_json_files: bool,
     /// Whether the engine has an init process that it can run in containers.

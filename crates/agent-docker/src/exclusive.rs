@@ -150,6 +150,7 @@ mod tests {
         let words = |text: &str| (!text.is_empty()).then(|| vec![text.to_owned()]);
         let deadlines = Deadlines::open(PathBuf::new()).unwrap();
         let engine = EngineInfo {
+            root: "/var/lib/docker".into(),
             deadlines: Some(SharedDeadlines {
                 deadlines,
                 source: String::new(),

@@ -8,6 +8,7 @@ use bollard::{API_DEFAULT_VERSION, Docker};
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use regent_runtime::deadlines::Deadlines;
+use regent_runtime::disk::{DiskSpace, DiskTarget, DiskUsage};
 use regent_runtime::exec::{LogStream, StartedProgram};
 use regent_runtime::fence::Fence;
 use regent_runtime::{
@@ -70,6 +71,7 @@ impl DockerRuntime {
         })??;
         let mut engine_info = EngineInfo {
             socket: options.host.strip_prefix("unix://").map(PathBuf::from),
+            root: info.docker_root_dir.unwrap_or_default().into(),
             logs_to_json_files: info.logging_driver.as_deref() == Some("json-file"),
             // The engine reports the commit "N/A" if it cannot run its init.
             has_init: info
@@ -280,6 +282,14 @@ impl Runtime for DockerRuntime {
         start_id: StartId,
     ) -> BoxFuture<'a, Result<SessionUsage, RuntimeError>> {
         Box::pin(self.backend.usage(session, start_id))
+    }
+
+    fn disk_usage<'a>(&'a self, target: &'a DiskTarget) -> BoxFuture<'a, Result<DiskUsage, RuntimeError>> {
+        Box::pin(self.backend.disk_usage(self, target))
+    }
+
+    fn disk_space(&self) -> BoxFuture<'_, Vec<DiskSpace>> {
+        Box::pin(self.backend.disk_space())
     }
 
     fn watch(&self) -> BoxStream<'static, RuntimeEvent> {

@@ -225,6 +225,7 @@ mod tests {
                 is_persistent: false,
             },
             exclusive: None,
+            disk: None,
             port: Some(PortSpec {
                 container_port: Some(3000),
                 ready_timeout: Duration::ZERO,
@@ -250,6 +251,7 @@ mod tests {
 
     fn planned(options: &DockerOptions, spec: &StartSpec) -> Result<ContainerPlan, String> {
         let engine_info = EngineInfo {
+            root: "/var/lib/docker".into(),
             socket: Some("/run/docker.sock".into()),
             logs_to_json_files: true,
             has_init: true,

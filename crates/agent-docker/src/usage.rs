@@ -1,16 +1,18 @@
-//! Measures sessions through the statistics of the engine, with the formulas of `docker stats`.
+//! Measures sessions through the statistics of the engine, with the formulas of `docker stats`, and their disk space.
 
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use bollard::models::{ContainerCpuStats, ContainerStatsResponse};
-use bollard::query_parameters::{StatsOptionsBuilder, TopOptionsBuilder};
+use bollard::models::{ContainerCpuStats, ContainerInspectResponse, ContainerStatsResponse};
+use bollard::query_parameters::{InspectContainerOptionsBuilder, StatsOptionsBuilder, TopOptionsBuilder};
 use futures::TryStreamExt as _;
-use regent_runtime::{RuntimeError, StartId, usage};
+use regent_runtime::disk::{self, DiskSpace, DiskTarget, DiskUsage};
+use regent_runtime::{Runtime, RuntimeError, StartId, usage};
 use regent_types::SessionName;
 use regent_types::observe::SessionUsage;
 
 use crate::backend::Backend;
-use crate::error::engine_error;
+use crate::error::{engine_error, is_missing};
 
 impl Backend {
     /// Measures the container of a running session.
@@ -38,6 +40,70 @@ impl Backend {
             state: "has just ended, or its Docker engine runs without control groups".to_owned(),
         })
     }
+
+    /// Measures the volumes of a session and the writable layer of its container. An agent that cannot read the engine's folders
+    /// needs a running container with `du`.
+    pub(crate) async fn disk_usage(
+        &self,
+        runtime: &dyn Runtime,
+        target: &DiskTarget,
+    ) -> Result<DiskUsage, RuntimeError> {
+        let scope = self.require_scope()?;
+        let (home, container) = (
+            scope.home(target.home),
+            scope.container(&target.session, target.start_id),
+        );
+        let with_size = InspectContainerOptionsBuilder::new().size(true).build();
+        let inspected = match self.docker.inspect_container(&container, Some(with_size)).await {
+            Err(error) if is_missing(&error) => ContainerInspectResponse::default(),
+            inspected => inspected.map_err(engine_error("cannot measure the container"))?,
+        };
+        let volume = self.docker.inspect_volume(&home).await;
+        let folder = PathBuf::from(
+            volume
+                .map_err(engine_error("cannot inspect the home"))?
+                .mountpoint,
+        );
+        let mut volumes = inspected.mounts.unwrap_or_default();
+        volumes.retain(|mount| {
+            mount.name.as_ref().is_some_and(|name| !name.is_empty()) && mount.rw == Some(true)
+        });
+        volumes.sort_by_key(|mount| mount.name.as_ref() != Some(&home));
+        // A volume of another driver may not be mounted without its container.
+        let mut usage =
+            if folder.starts_with(&self.engine_info.root) && tokio::fs::read_dir(&folder).await.is_ok() {
+                let others = volumes
+                    .into_iter()
+                    .skip(1)
+                    .filter_map(|mount| mount.source.map(PathBuf::from));
+                disk::measure(&std::iter::once(folder).chain(others).collect::<Vec<_>>()).await?
+            } else {
+                let folders = volumes
+                    .into_iter()
+                    .filter_map(|mount| mount.destination.map(PathBuf::from));
+                disk::measure_inside(runtime, target, &folders.collect::<Vec<_>>()).await?
+            };
+        let layer = inspected.size_rw.and_then(|bytes| u64::try_from(bytes).ok());
+        usage.total.bytes = usage.total.bytes.saturating_add(layer.unwrap_or_default());
+        Ok(usage)
+    }
+
+    /// Returns the space of the engine's disk, if the engine is on this machine.
+    pub(crate) async fn disk_space(&self) -> Vec<DiskSpace> {
+        if self.engine_info.socket.is_none() {
+            return Vec::new();
+        }
+        // An agent in a container does not see the engine's folder, but its own root is on that disk.
+        let own_root = Path::new("/.dockerenv").exists().then(|| PathBuf::from("/"));
+        let mut spaces = disk::space_of(
+            std::iter::once(self.engine_info.root.clone())
+                .chain(own_root)
+                .collect(),
+        )
+        .await;
+        spaces.truncate(1);
+        spaces
+    }
 }
 
 /// `processes` is `None` if the engine has no `ps`. Threads then count, too.
@@ -53,5 +119,6 @@ fn convert(stats: ContainerStatsResponse, processes: Option<u64>) -> Option<Sess
         cpu_millis: usage::cpu_millis(used, elapsed)?,
         memory_bytes: memory.usage?.saturating_sub(cache.unwrap_or_default()),
         processes: processes.or_else(|| stats.pids_stats?.current)?,
+        disk_bytes: None,
     })
 }

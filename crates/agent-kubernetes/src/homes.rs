@@ -25,10 +25,12 @@ impl Backend {
         {
             return Ok(());
         }
-        match claims
-            .create(&manifests::claim(scope, &self.options, &spec.new_home()?))
-            .await
-        {
+        let mut claim = manifests::claim(scope, &self.options, &spec.new_home()?);
+        if let Some(limit) = spec.disk {
+            claim["spec"]["resources"]["requests"]["storage"] =
+                regent_types::Memory(limit.bytes).to_string().into();
+        }
+        match claims.create(&claim).await {
             Err(error) if !error.is_already_exists() => Err(create_error(
                 error,
                 &claims.display_name(&name),

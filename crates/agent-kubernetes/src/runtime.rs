@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
+use regent_runtime::disk::{DiskTarget, DiskUsage};
 use regent_runtime::exec::{LogStream, StartedProgram};
 use regent_runtime::{
     HomeReport, Observed, Runtime, RuntimeError, RuntimeEvent, RuntimeKind, SessionRef, StartId, StartSpec,
@@ -176,6 +177,10 @@ impl Runtime for KubernetesRuntime {
         start_id: StartId,
     ) -> BoxFuture<'a, Result<SessionUsage, RuntimeError>> {
         Box::pin(self.backend.usage(session, start_id))
+    }
+
+    fn disk_usage<'a>(&'a self, target: &'a DiskTarget) -> BoxFuture<'a, Result<DiskUsage, RuntimeError>> {
+        Box::pin(self.backend.disk_usage(self, target))
     }
 
     fn watch(&self) -> BoxStream<'static, RuntimeEvent> {

@@ -36,6 +36,7 @@ pub(crate) fn spec() -> StartSpec {
             is_persistent: false,
         },
         exclusive: None,
+        disk: None,
         port: None,
         network: regent_types::template::Network::Outbound,
         hibernate: None,

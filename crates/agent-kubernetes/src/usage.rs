@@ -5,7 +5,8 @@
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use regent_runtime::{RuntimeError, StartId, usage};
+use regent_runtime::disk::{self, DiskTarget, DiskUsage};
+use regent_runtime::{Runtime, RuntimeError, StartId, usage};
 use regent_types::SessionName;
 use regent_types::observe::SessionUsage;
 use regent_types::stream::ExecRequest;
@@ -47,6 +48,32 @@ impl Backend {
                 .to_owned(),
         })
     }
+
+    /// Measures the volumes of a running session and its `/tmp`.
+    pub(crate) async fn disk_usage(
+        &self,
+        runtime: &dyn Runtime,
+        target: &DiskTarget,
+    ) -> Result<DiskUsage, RuntimeError> {
+        let deployment = self
+            .client
+            .deployments()
+            .get(&self.scope()?.object(&target.session))
+            .await?;
+        let container = deployment
+            .as_ref()
+            .map(|found| &found.data["spec"]["template"]["spec"]["containers"][0]);
+        // The home is the first one.
+        let mounts = container
+            .and_then(|container| container["volumeMounts"].as_array())
+            .into_iter()
+            .flatten();
+        let paths = mounts.filter_map(|mount| mount["mountPath"].as_str());
+        let paths = paths
+            .filter(|path| !["/dev/shm", "/tmp"].contains(path))
+            .chain(["/tmp"]);
+        disk::measure_inside(runtime, target, &paths.map(Into::into).collect::<Vec<_>>()).await
+    }
 }
 
 fn parse(output: &str) -> Option<SessionUsage> {
@@ -61,6 +88,7 @@ fn parse(output: &str) -> Option<SessionUsage> {
         cpu_millis: usage::cpu_millis(used, uptime(last)?.saturating_sub(uptime(first)?))?,
         memory_bytes: usage::memory(|name| file(last, name))?,
         processes: file(last, "processes").parse().ok()?,
+        disk_bytes: None,
     })
 }
 
@@ -84,6 +112,7 @@ mod tests {
         let v1 = "uptime 7.50 1.00\ncpuacct.usage 100000000\n\nuptime 9.50 2.00\ncpuacct.usage 600000000\n\
             memory.usage_in_bytes 900\nmemory.stat inactive_file 100\nprocesses 3\n";
         let expected = SessionUsage {
+            disk_bytes: None,
             cpu_millis: 250,
             memory_bytes: 800,
             processes: 3,

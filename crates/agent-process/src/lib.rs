@@ -34,6 +34,7 @@ use tokio::sync::{Semaphore, broadcast};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use regent_runtime::deadlines::Deadlines;
+use regent_runtime::disk::{self, DiskSpace, DiskTarget, DiskUsage};
 use regent_runtime::exec::{LogStream, StartedProgram};
 use regent_runtime::lifeline::{self, ProcessId};
 use regent_runtime::{
@@ -358,6 +359,28 @@ impl Runtime for ProcessRuntime {
         start_id: StartId,
     ) -> BoxFuture<'a, Result<SessionUsage, RuntimeError>> {
         Box::pin(usage::measure(&self.state, session, start_id))
+    }
+
+    fn disk_usage<'a>(&'a self, target: &'a DiskTarget) -> BoxFuture<'a, Result<DiskUsage, RuntimeError>> {
+        let target = target.clone();
+        Box::pin(async move {
+            disk::measure(
+                &self
+                    .state
+                    .blocking(move |engine| engine.folders_of(&target))
+                    .await?,
+            )
+            .await
+        })
+    }
+
+    fn disk_space(&self) -> BoxFuture<'_, Vec<DiskSpace>> {
+        let layout = &self.state.engine.layout;
+        Box::pin(disk::space_of(vec![
+            layout.sessions(),
+            layout.temporary_homes(),
+            layout.homes(),
+        ]))
     }
 
     fn watch(&self) -> BoxStream<'static, RuntimeEvent> {

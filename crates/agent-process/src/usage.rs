@@ -43,6 +43,7 @@ pub(crate) async fn measure(
         cpu_millis: usage::cpu_millis(used, last.at - first.at).unwrap_or_default(),
         memory_bytes: last.memory_bytes,
         processes: last.processes,
+        disk_bytes: None,
     })
 }
 

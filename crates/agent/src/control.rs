@@ -26,7 +26,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::num::NonZeroUsize;
 
 use regent_types::frame::{
-    Ack, AgentFrame, CommandFrame, Empty, Heartbeat, HeldLease, Hello, Homes, PROTOCOL, ServerFrame, Welcome,
+    Ack, AgentFrame, CommandFrame, DiskReport, Empty, Heartbeat, HeldLease, Hello, HomeSize, Homes, PROTOCOL,
+    ServerFrame, Welcome,
 };
 use regent_types::{ClusterId, FencingToken, SessionName, stream};
 use serde::Deserialize as _;
@@ -86,6 +87,9 @@ pub struct Controller {
     inventory: SessionInventory,
     /// Reason why this machine cannot start sessions.
     problem: Option<String>,
+    disk: Option<DiskReport>,
+    /// Description of a lack of disk space.
+    shortage: Option<String>,
     /// When the last progress report about a session was sent.
     progress_sent_at: BTreeMap<SessionName, Millis>,
     effects: VecDeque<Effect>,
@@ -107,6 +111,8 @@ impl Controller {
             runs: RunTable::new(known.parallel.map_or(MAX_PARALLEL, NonZeroUsize::get)),
             inventory: SessionInventory::default(),
             problem: None,
+            disk: None,
+            shortage: None,
             progress_sent_at: BTreeMap::new(),
             effects: VecDeque::new(),
         };
@@ -301,19 +307,47 @@ impl Controller {
         }
     }
 
+    /// Reports the use of the disk, and whether little of it is left.
+    pub fn set_disk(&mut self, disk: DiskReport, shortage: Option<String>) {
+        self.disk = Some(disk);
+        if shortage.is_some() == self.shortage.is_some() {
+            return;
+        }
+        if let Some(problem) = &shortage {
+            tracing::error!(
+                problem,
+                "this machine is low on disk space; it gets no new sessions"
+            );
+        } else {
+            tracing::info!("this machine has enough disk space again");
+        }
+        self.shortage = shortage;
+        if self.is_up() {
+            self.heartbeat();
+        }
+    }
+
+    /// Reports the size of a home.
+    pub fn home_measured(&mut self, now: Millis, size: HomeSize) {
+        if self.may_act(now) {
+            self.send(AgentFrame::HomeSize(size));
+        }
+    }
+
     /// Returns whether this or a newer start of the session has exited.
     pub fn has_exited(&self, session: &SessionName, start_id: StartId) -> bool {
         self.inventory.exited.has_exited(session, start_id)
     }
 
-    /// Handles a session that failed its health check with `error`. Returns it if the caller must halt it now. Its commands
-    /// then wait until [`Controller::halt_finished`] is called.
+    /// Handles a session that must end with `exit`, as `details` explain. Returns it if the caller must halt it now. Its
+    /// commands then wait until [`Controller::halt_finished`] is called.
     pub fn begin_halt(
         &mut self,
         now: Millis,
         session: SessionName,
         start_id: StartId,
-        error: String,
+        exit: Exit,
+        details: String,
     ) -> Option<SessionRef> {
         let busy = self.runs.running_for(&session).is_some() || self.runs.halting.contains(&session);
         if busy || self.shutting_down || !self.may_act(now) || self.has_exited(&session, start_id) {
@@ -321,8 +355,8 @@ impl Controller {
         }
         self.runs.halting.insert(session.clone());
         self.inventory
-            .unhealthy
-            .insert(session.clone(), (start_id, error));
+            .halted
+            .insert(session.clone(), (start_id, exit, details));
         self.highest = self.highest.max(self.granted.unwrap_or_default());
         Some(SessionRef {
             session,
@@ -335,7 +369,7 @@ impl Controller {
     pub fn halt_finished(&mut self, now: Millis, session: &SessionRef) {
         self.runs.halting.remove(&session.session);
         if !self.has_exited(&session.session, session.start_id) {
-            self.inventory.unhealthy.remove(&session.session);
+            self.inventory.halted.remove(&session.session);
         }
         self.start_queued(now);
     }
@@ -567,7 +601,7 @@ impl Controller {
                 LeadershipEffect::Send(frame) => self.send(frame),
                 LeadershipEffect::TakeOver(token) => self.effects.push_back(Effect::TakeOver(token)),
                 LeadershipEffect::Resume => {
-                    if self.problem.is_some() {
+                    if self.problem.is_some() || self.shortage.is_some() {
                         self.heartbeat();
                     }
                     self.effects.push_back(Effect::ListHomes);
@@ -686,13 +720,13 @@ impl Controller {
     fn report_exits(&mut self, now: Millis) {
         for (session, start_id, exit, last_output) in self.inventory.exited.take_unreported(now) {
             let report = report::exit(session, start_id, exit, last_output);
-            self.send(AgentFrame::Status(self.inventory.with_health(report)));
+            self.send(AgentFrame::Status(self.inventory.with_cause(report)));
         }
     }
 
     fn remove_exited(&mut self, now: Millis) {
         for (session, start_id) in self.inventory.exited.take_removable(now) {
-            self.inventory.unhealthy.remove(&session);
+            self.inventory.halted.remove(&session);
             let token = self.highest;
             self.effects.push_back(Effect::Remove(SessionRef {
                 session,
@@ -707,7 +741,9 @@ impl Controller {
             status: "online".to_owned(),
             active_sessions: u32::try_from(self.inventory.live_count()).unwrap_or(u32::MAX),
             capacity: None,
-            problem: self.problem.clone(),
+            problem: self.problem.clone().or_else(|| self.shortage.clone()),
+            low_on_disk: self.problem.is_none() && self.shortage.is_some(),
+            disk: self.disk,
         }));
         self.effects.push_back(Effect::Ping);
     }

@@ -28,11 +28,12 @@ use std::time::Duration;
 use regent_types::frame::CommandFrame;
 use regent_types::{AgentId, FencingToken};
 
-use self::action::{Action, CommandScope, STOP_GRACE, mark_ready, result_of};
+use self::action::{Action, CommandScope, mark_ready, result_of};
 use self::journal::{Intent, Journal, Outcome, RunKey};
 use self::permit::{NotPermitted, Permit};
 use crate::clock::unix_ms;
 use crate::control::runs::key_of;
+use crate::disk;
 use crate::health::readiness;
 use crate::host_lease::HostLease;
 use crate::logs::SessionLogs;
@@ -274,13 +275,13 @@ impl Executor {
         }
     }
 
-    /// Ends the program of an unhealthy session. Needs no journal entry, because no command requested it.
-    pub(crate) async fn halt(&self, session: &SessionRef) -> Result<(), String> {
+    /// Ends the program of a session that is unhealthy or too large. Needs no journal entry, because no command requested it.
+    pub(crate) async fn halt(&self, session: &SessionRef, grace: Duration) -> Result<(), String> {
         let (this, token) = (self.clone(), session.token);
         run_blocking(move || this.admit(token))
             .await
             .map_err(|error| error_chain(&error))?;
-        let halt = self.keep_log(session, self.runtime.halt(session, STOP_GRACE));
+        let halt = self.keep_log(session, self.runtime.halt(session, grace));
         let halted = tokio::time::timeout(HALT_TIMEOUT, halt).await;
         let halted = halted.map_err(|error| error.to_string())?;
         halted.map_err(|error| error_chain(&error))
@@ -343,6 +344,7 @@ impl Executor {
     async fn act(&self, action: &Action) -> Result<serde_json::Value, RuntimeError> {
         match action {
             Action::Start(spec) => {
+                let spec = &disk::with_tolerance(&*self.runtime, spec).await;
                 if let Some(exclusive) = spec.exclusive {
                     self.permit_start(spec, exclusive.host_token).await?;
                 }

@@ -1,4 +1,5 @@
-//! Watches running sessions: their `readiness`, and then their health, each with a task.
+//! Watches running sessions: their `readiness`, and then their health, each with a task. It also tells `disk` which
+//! sessions run.
 //!
 //! The runtime stores the check in the metadata of the start, so a restarted agent or another replica continues it.
 //! Invariants: a session is not checked while a command for it runs, and a failure of the engine never counts.
@@ -19,6 +20,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::probe::{Probe, ProbeError};
+use crate::disk::Disk;
 use crate::execute::action::Action;
 
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(10);
@@ -35,6 +37,8 @@ pub(crate) enum Finding {
     WaitsFor(String),
     /// It has failed too many checks in a row, the last with this error. Repeated until it is halted or passes a check.
     Unhealthy(String),
+    /// It takes too much disk space, as this text explains. Repeated like `Unhealthy`.
+    OutOfDisk(String),
 }
 
 /// A finding with its session.
@@ -50,7 +54,8 @@ pub(crate) struct Report {
 pub(crate) struct HealthChecks {
     runtime: Arc<dyn Runtime>,
     reports: mpsc::Sender<Report>,
-    enabled: Arc<AtomicBool>,
+    pub(crate) enabled: Arc<AtomicBool>,
+    disk: Arc<Disk>,
     sessions: BTreeMap<SessionName, CheckedSession>,
 }
 
@@ -62,11 +67,12 @@ struct CheckedSession {
 }
 
 impl HealthChecks {
-    pub(crate) fn new(runtime: Arc<dyn Runtime>, reports: mpsc::Sender<Report>) -> Self {
+    pub(crate) fn new(runtime: Arc<dyn Runtime>, disk: Arc<Disk>, reports: mpsc::Sender<Report>) -> Self {
         Self {
             runtime,
             reports,
             enabled: Arc::default(),
+            disk,
             sessions: BTreeMap::new(),
         }
     }
@@ -79,9 +85,10 @@ impl HealthChecks {
     /// Replaces all checks with those of `found`, a list of all sessions.
     pub(crate) fn adopt(&mut self, found: &[Observed]) {
         self.sessions.clear();
+        self.disk.ledger.lock().clear();
         for one in found {
             if !matches!(one.state, ObservedState::Exited(_)) {
-                self.insert(&one.session, one.start_id, one.notes.clone());
+                self.insert(&one.session, one.start_id, one.notes.clone(), false);
             }
             if one.state == ObservedState::Running {
                 self.resume(&one.session, false);
@@ -101,7 +108,7 @@ impl HealthChecks {
     pub(crate) fn finished(&mut self, session: &SessionName, completed: Option<&Action>, is_ready: bool) {
         match completed {
             Some(Action::Start(spec)) => {
-                self.insert(session, spec.start_id, spec.notes());
+                self.insert(session, spec.start_id, spec.notes(), spec.home.may_create);
                 self.resume(session, is_ready);
             }
             Some(Action::Stop(target, ..)) => {
@@ -117,10 +124,15 @@ impl HealthChecks {
         let checked = self.sessions.get(session);
         if checked.is_some_and(|checked| checked.start_id <= start_id) {
             self.sessions.remove(session);
+            self.disk.ledger.lock().close(session);
         }
     }
 
-    fn insert(&mut self, session: &SessionName, start_id: StartId, notes: StartNotes) {
+    fn insert(&mut self, session: &SessionName, start_id: StartId, notes: StartNotes, has_new_home: bool) {
+        self.disk
+            .ledger
+            .lock()
+            .open(Instant::now(), session, start_id, &notes, has_new_home);
         let task = None;
         self.sessions.insert(
             session.clone(),
@@ -139,6 +151,7 @@ impl HealthChecks {
         };
         let cancel = CancellationToken::new();
         checked.task = Some(cancel.clone().drop_guard());
+        self.disk.ledger.lock().activate(session, cancel.clone());
         let (check, has_port) = (checked.notes.health_check.as_ref(), checked.notes.has_port);
         let settings = check.map(|check| check.settings.clone()).unwrap_or_default();
         let probe = Probe {

@@ -5,7 +5,8 @@
 //! - [`control`] decides what to send, execute and reject. It is a pure state machine without I/O.
 //! - [`execute`] executes commands while its permit is valid: it checks the fence, records the intent in the journal, runs
 //!   the action on the [runtime](regent_runtime) and records the outcome.
-//! - `health` runs the health checks of sessions, and `host_lease` renews the lease of exclusive ones.
+//! - `health` runs the health checks of sessions, `disk` watches their disk space, and `host_lease` renews the lease of
+//!   exclusive ones.
 //! - `streams` connects clients to ports, `logs` and programs of sessions.
 //!
 //! Sessions outlive the agent, which may be killed and restarted at any time.
@@ -14,6 +15,7 @@ mod attempt;
 mod clock;
 mod connection;
 pub mod control;
+mod disk;
 mod error;
 pub mod execute;
 #[cfg(feature = "testing")]

@@ -56,6 +56,8 @@ pub struct Options {
     pub host_timeout: Duration,
     /// Name of the storage of persistent homes. Agents with the same name see the same homes.
     pub home_storage: Option<String>,
+    /// Free disk space in bytes below which the agent takes no new sessions [default: 5 %, at most 1 GiB].
+    pub disk_reserve: Option<u64>,
     /// Maximum number of commands executed in parallel [default: [`crate::control::MAX_PARALLEL`]].
     pub parallel: Option<NonZeroUsize>,
     /// Stops all sessions when the agent exits, as `regent dev` does. Otherwise they keep running and the
@@ -81,6 +83,7 @@ impl Options {
             capacity: machine_capacity(RuntimeKind::Process),
             host_timeout: HOST_TIMEOUT,
             home_storage: None,
+            disk_reserve: None,
             parallel: None,
             stop_sessions_on_exit: false,
         }

@@ -30,8 +30,9 @@ use crate::attempt::{ConnectAttempt, ConnectError, NewConnection};
 use crate::connection::{Connection, ConnectionEvent, NodeAddress};
 use crate::control::membership::cluster_file;
 use crate::control::{ClusterIdentity, Controller, Effect, Fatal, InitialState};
+use crate::disk::{Disk, DiskEvent};
 use crate::error::Error;
-use crate::execute::action::{Action, ActionKind, CommandScope, WAITS_FOR, early_exit};
+use crate::execute::action::{Action, ActionKind, CommandScope, DISK, STOP_GRACE, WAITS_FOR, early_exit};
 use crate::execute::journal::Outcome;
 use crate::execute::permit::Permit;
 use crate::execute::{Executor, Recovered, Takeover, error_chain};
@@ -63,6 +64,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of a takeover. After that the replica releases the lease, because another replica may reach the
 /// engine.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Grace period of a session that takes too much disk space. It may go on writing for that long.
+const DISK_GRACE: Duration = Duration::from_secs(2);
 /// Capacity of the queue for task results. Tasks wait if it is full.
 const RESULT_QUEUE_CAPACITY: usize = 64;
 
@@ -99,8 +102,8 @@ enum TaskResult {
     Homes(Vec<HomeReport>),
     /// A session exited; with its last output if it failed.
     Exited(SessionName, StartId, Exit, Option<String>),
-    /// The halt of an unhealthy session ended; with its last output if it succeeded.
-    Halted(SessionRef, Result<Option<String>, String>),
+    /// The halt of a session ended; with its last output if it succeeded.
+    Halted(SessionRef, Exit, Result<Option<String>, String>),
     TookOver(FencingToken, Result<Takeover, String>),
 }
 
@@ -114,6 +117,7 @@ struct AgentService {
     streams: SessionStreams,
     health: HealthChecks,
     findings: mpsc::Receiver<Report>,
+    disk_events: mpsc::Receiver<DiskEvent>,
     checked: mpsc::Receiver<Checked>,
     /// Requests a thorough check of the machine.
     doubt: Arc<Notify>,
@@ -207,14 +211,22 @@ impl AgentService {
         let (finding_sender, findings) = mpsc::channel(RESULT_QUEUE_CAPACITY);
         let ((check_sender, checked), doubt) = (mpsc::channel(1), Arc::<Notify>::default());
         let checks = self_check::run(runtime.clone(), options.data.clone(), doubt.clone(), check_sender);
-        tokio::spawn(ended.run_until_cancelled_owned(checks));
+        tokio::spawn(ended.clone().run_until_cancelled_owned(checks));
+        let disk = Arc::new(Disk::new(runtime.clone(), options.disk_reserve));
+        let health = HealthChecks::new(runtime.clone(), disk.clone(), finding_sender);
+        let (disk_sender, disk_events) = mpsc::channel(RESULT_QUEUE_CAPACITY);
+        let watch = disk
+            .clone()
+            .watch(options.data.join("ballast"), health.enabled.clone(), disk_sender);
+        tokio::spawn(ended.run_until_cancelled_owned(watch));
         Ok(Self {
             client,
             checked,
             doubt,
-            health: HealthChecks::new(runtime.clone(), finding_sender),
+            health,
+            disk_events,
             findings,
-            streams: SessionStreams::new(runtime.clone(), executor.logs().clone()),
+            streams: SessionStreams::new(runtime.clone(), executor.logs().clone(), disk),
             runtime,
             executor,
             session,
@@ -266,6 +278,11 @@ impl AgentService {
                     self.handle_connection_event(connection_event);
                 }
                 Some(report) = self.findings.recv() => self.handle_finding(report),
+                Some(event) = self.disk_events.recv() => match event {
+                    DiskEvent::Halt(report) => self.handle_finding(report),
+                    DiskEvent::Space(report, shortage) => self.session.set_disk(report, shortage),
+                    DiskEvent::HomeSize(size) => self.session.home_measured(boot_ms(), size),
+                },
                 Some(checked) = self.checked.recv() => self.handle_check(checked),
             }
             self.run_effects().await?;
@@ -480,12 +497,12 @@ impl AgentService {
                 self.update_health_check(&command, &outcome);
                 self.session.finished(boot_ms(), &command, outcome);
             }
-            TaskResult::Halted(halted, result) => {
+            TaskResult::Halted(halted, exit, result) => {
                 let (session, start_id) = (&halted.session, halted.start_id);
                 match result {
-                    Ok(output) => self.record_exit(session, start_id, Exit::Unhealthy, output),
+                    Ok(output) => self.record_exit(session, start_id, exit, output),
                     Err(error) => {
-                        tracing::warn!(%session, error, "failed to halt unhealthy session; retrying");
+                        tracing::warn!(%session, error, "failed to halt session; retrying");
                     }
                 }
                 self.session.halt_finished(boot_ms(), &halted);
@@ -597,13 +614,16 @@ impl AgentService {
         let CommandScope::Session(session) = CommandScope::of(command) else {
             return;
         };
-        let (completed, is_ready) = match outcome {
+        let (mut completed, is_ready) = match outcome {
             Outcome::Completed { result } => (
                 Action::parse(&self.options.agent_id, command).ok(),
                 result[WAITS_FOR].is_null(),
             ),
             Outcome::Failed { .. } => (None, false),
         };
+        if let (Some(Action::Start(spec)), Outcome::Completed { result }) = (&mut completed, outcome) {
+            spec.disk = serde_json::from_value(result[DISK].clone()).ok().or(spec.disk);
+        }
         self.health.finished(&session, completed.as_ref(), is_ready);
         // The exit of the program may arrive before the outcome of its start.
         if let Some(Action::Start(spec)) = completed
@@ -622,7 +642,12 @@ impl AgentService {
         } = report;
         let waits_for = match finding {
             _ if outdated.is_cancelled() => return,
-            Finding::Unhealthy(error) => return self.halt(session, start_id, &error),
+            Finding::Unhealthy(error) => {
+                return self.halt(session, start_id, Exit::Unhealthy, &error, STOP_GRACE);
+            }
+            Finding::OutOfDisk(why) => {
+                return self.halt(session, start_id, Exit::OutOfDisk, &why, DISK_GRACE);
+            }
             Finding::WaitsFor(condition) => Some(condition),
             Finding::Ready => None,
         };
@@ -634,25 +659,25 @@ impl AgentService {
         }
     }
 
-    /// Halts a session that failed its health check, unless this process must not act now.
-    fn halt(&mut self, session: SessionName, start_id: StartId, error: &str) {
+    /// Halts a session, unless this process must not act now.
+    fn halt(&mut self, session: SessionName, start_id: StartId, exit: Exit, why: &str, grace: Duration) {
         let Some(target) = self
             .session
-            .begin_halt(boot_ms(), session, start_id, error.to_owned())
+            .begin_halt(boot_ms(), session, start_id, exit, why.to_owned())
         else {
             return;
         };
-        tracing::warn!(session = %target.session, start = %start_id, error, "session is unhealthy; halting it");
+        tracing::warn!(session = %target.session, start = %start_id, why, "session {exit}; halting it");
         let (executor, result_sender) = (self.executor.clone(), self.result_sender.clone());
         self.tasks.spawn(async move {
             // A panic in a runtime must not block later commands for the same session.
-            let result = match contain(executor.halt(&target)).await {
+            let result = match contain(executor.halt(&target, grace)).await {
                 Ok(Ok(())) => Ok(executor.logs().last_output(&target.session, start_id).await),
                 Ok(Err(error)) => Err(error),
                 Err(_) => Err("the runtime panicked".to_owned()),
             };
             // Fails only while the agent is exiting.
-            let _ = result_sender.send(TaskResult::Halted(target, result)).await;
+            let _ = result_sender.send(TaskResult::Halted(target, exit, result)).await;
         });
     }
 

@@ -26,6 +26,7 @@ use tokio::time::Instant;
 use tracing::Instrument as _;
 
 use crate::connection::NodeAddress;
+use crate::disk::Disk;
 use crate::execute::error_chain;
 use crate::logs::SessionLogs;
 use regent_runtime::exec::{self, LogStream, StartedProgram};
@@ -46,16 +47,18 @@ const MAX_UNREACHABLE: usize = 64;
 pub(crate) struct SessionStreams {
     runtime: Arc<dyn Runtime>,
     logs: SessionLogs,
+    disk: Arc<Disk>,
     slots: Arc<Mutex<Slots>>,
     /// URLs of nodes that could not be reached, with the time until which others relay for them.
     unreachable: Arc<Mutex<BTreeMap<String, Instant>>>,
 }
 
 impl SessionStreams {
-    pub(crate) fn new(runtime: Arc<dyn Runtime>, logs: SessionLogs) -> Self {
+    pub(crate) fn new(runtime: Arc<dyn Runtime>, logs: SessionLogs, disk: Arc<Disk>) -> Self {
         Self {
             runtime,
             logs,
+            disk,
             slots: Arc::new(Mutex::new(Slots::within_descriptor_limit())),
             unreachable: Arc::default(),
         }
@@ -67,6 +70,7 @@ impl SessionStreams {
         let slot = Slot::take(&self.slots, &request.session_id);
         let (runtime, logs, unreachable) =
             (self.runtime.clone(), self.logs.clone(), self.unreachable.clone());
+        let disk = self.disk.clone();
         let span = tracing::debug_span!("stream", session = %request.session_id, target = %request.target);
         let serve = async move {
             let timeout = Duration::from_millis(request.timeout_ms);
@@ -77,7 +81,7 @@ impl SessionStreams {
                         "the session or its agent has too many streams".to_owned(),
                     ));
                 }
-                let opened = open_target(&*runtime, &logs, &request);
+                let opened = open_target(&*runtime, &logs, &disk, &request);
                 match tokio::time::timeout(timeout, opened).await {
                     Ok(Ok(target)) => Ok(target),
                     Ok(Err(error)) => Err((code_of(&error, &request.target), error_chain(&error))),
@@ -157,12 +161,16 @@ enum OpenTarget {
 async fn open_target(
     runtime: &dyn Runtime,
     logs: &SessionLogs,
+    disk: &Disk,
     request: &StreamOpenFrame,
 ) -> Result<OpenTarget, RuntimeError> {
     let (session, start_id) = (&request.session_id, request.start_id);
     match &request.target {
         StreamTarget::Port(port) => runtime.open(session, start_id, *port).await.map(OpenTarget::Port),
-        StreamTarget::Usage => runtime.usage(session, start_id).await.map(OpenTarget::Usage),
+        StreamTarget::Usage => {
+            let (usage, disk_bytes) = tokio::join!(runtime.usage(session, start_id), disk.bytes_of(session));
+            Ok(OpenTarget::Usage(SessionUsage { disk_bytes, ..usage? }))
+        }
         StreamTarget::Log(log) => logs.open(session, start_id, log).await.map(OpenTarget::Log),
         StreamTarget::Files(arguments) => {
             let mut program = ExecRequest {

@@ -1,4 +1,4 @@
-//! Parses the option `--memory`.
+//! Parses options such as `--memory` and `--disk`.
 
 use regent_types::Memory;
 

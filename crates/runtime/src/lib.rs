@@ -33,12 +33,14 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast;
 
 use crate::deadlines::Deadlines;
+use crate::disk::{DiskSpace, DiskTarget, DiskUsage};
 use crate::exec::{LogStream, StartedProgram};
 
 mod blocking;
 #[cfg(feature = "testing")]
 pub mod conformance;
 pub mod deadlines;
+pub mod disk;
 pub mod engine_log;
 mod error;
 pub mod exec;
@@ -343,6 +345,17 @@ pub trait Runtime: Send + Sync + 'static {
         session: &'a SessionName,
         start_id: StartId,
     ) -> BoxFuture<'a, Result<SessionUsage, RuntimeError>>;
+
+    /// Measures the files of a session, also after its end where that is possible.
+    fn disk_usage<'a>(&'a self, target: &'a DiskTarget) -> BoxFuture<'a, Result<DiskUsage, RuntimeError>> {
+        let _ = target;
+        Box::pin(async { Err(disk::failed(std::io::ErrorKind::Unsupported.into())) })
+    }
+
+    /// Returns the space of the file systems that sessions fill, as far as this process can see them. Must be cheap.
+    fn disk_space(&self) -> BoxFuture<'_, Vec<DiskSpace>> {
+        Box::pin(async { Vec::new() })
+    }
 
     /// Returns a stream of future events. Sessions started by an earlier agent process send events only after
     /// the first `list`.

@@ -10,6 +10,8 @@ use regent_types::template::{
 use regent_types::{AgentId, FencingToken, HomeId, SessionName, StartId, TemplateName, UserId, UserName};
 use serde::{Deserialize, Serialize};
 
+use crate::disk::DiskLimit;
+
 /// Maximum time that a start waits for the session's port. A program that is ready by then needs no report of its own.
 pub const READY_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -57,6 +59,12 @@ pub struct StartNotes {
     /// True if its main port is a TCP port.
     #[serde(default)]
     pub has_port: bool,
+    /// True if its home outlives it.
+    #[serde(default)]
+    pub has_persistent_home: bool,
+    /// See [`StartSpec::disk`].
+    #[serde(default)]
+    pub disk: Option<DiskLimit>,
 }
 
 /// Way to hibernate a session.
@@ -186,6 +194,9 @@ pub struct StartSpec {
     pub cpu_milli: Option<u64>,
     /// Memory limit in bytes. `None` is unlimited.
     pub memory_bytes: Option<u64>,
+    /// Limit of disk space, which the agent enforces. `None` is unlimited.
+    #[serde(default)]
+    pub disk: Option<DiskLimit>,
     /// Home of the session.
     pub home: HomeSpec,
     /// Set for an exclusive session. A runtime without a [`Runtime::deadlines`](crate::Runtime::deadlines) must reject the start.
@@ -243,6 +254,10 @@ impl StartSpec {
             env: spec.env.into_iter().map(|one| (one.name, one.value)).collect(),
             cpu_milli: payload.cpu.map(|cpu| cpu.0).filter(|&milli| milli > 0),
             memory_bytes: payload.memory.map(|memory| memory.0).filter(|&bytes| bytes > 0),
+            disk: payload.disk.map(|disk| DiskLimit {
+                bytes: disk.0,
+                tolerated: (payload.create_home || !payload.may_exceed_disk).then_some(0),
+            }),
             home: HomeSpec {
                 id: payload.home_id,
                 may_create: payload.create_home,
@@ -294,6 +309,8 @@ impl StartSpec {
             home: self.home.id,
             health_check: self.health_check.clone(),
             has_port: ManifestPort::find(&self.container.ports, None).is_some(),
+            has_persistent_home: self.home.is_persistent,
+            disk: self.disk,
         }
     }
 

@@ -591,9 +591,16 @@ pub(crate) fn silent(txn: &mut Txn<'_>, id: &AgentId, epoch: Epoch, is_silent: b
 }
 
 /// Records the result of the agent's check of its machine.
-pub(crate) fn health(txn: &mut Txn<'_>, id: &AgentId, epoch: Epoch, problem: Option<&str>) -> Applied {
+pub(crate) fn health(
+    txn: &mut Txn<'_>,
+    id: &AgentId,
+    epoch: Epoch,
+    problem: Option<&str>,
+    is_low_on_disk: bool,
+) -> Applied {
     let mut agent = find_led_by(txn, id, epoch)?;
     agent.optional.problem = problem.map(|problem| cut(problem.to_owned()));
+    agent.optional.is_low_on_disk = is_low_on_disk.then_some(true);
     let reason = problem.map_or("it can start sessions again", |_| "it cannot start sessions");
     txn.put_with_reason(EventKind::AgentUpdated, agent, reason);
     Ok(Outcome::Done)

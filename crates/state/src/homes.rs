@@ -163,6 +163,7 @@ pub(crate) fn assign(
         state: HomeState::Persistent,
         optional: HomeFields {
             lock_id: template.lock_id(),
+            ..home.optional
         },
         ..home
     };
@@ -218,6 +219,22 @@ pub(crate) fn report(txn: &mut Txn<'_>, agent: &AgentId, epoch: Epoch, homes: &[
         put(txn, home);
     }
     Ok(Outcome::Count(unknown.len() as u64))
+}
+
+/// Records the size of a home. Only the agent that has used it last can report that.
+pub(crate) fn measured(txn: &mut Txn<'_>, agent: &AgentId, epoch: Epoch, id: HomeId, bytes: u64) -> Applied {
+    txn.authorize(Permission::ActAsCluster)?;
+    txn.state().require_led_by(agent, epoch)?;
+    let Some(home) = txn
+        .state()
+        .home(&id)
+        .filter(|home| home.files.agent() == Some(agent))
+    else {
+        return Ok(Outcome::Stale);
+    };
+    let mut home = Home::clone(home);
+    home.optional.bytes = Some(bytes);
+    Ok(put(txn, home).into())
 }
 
 /// Deletes a home, at once or as soon as an agent can.

@@ -187,6 +187,11 @@ pub(crate) fn bounded_json(text: String) -> String {
     }
 }
 
+/// Smallest limit of disk space, in bytes. A smaller number probably lacks its unit.
+pub const MIN_DISK: u64 = 1 << 20;
+/// Part of a quota, in bytes, that a session without a disk limit gets at most. The rest stays for other sessions.
+pub const DEFAULT_DISK: u64 = 10 << 30;
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -347,9 +347,19 @@ pub enum Operation {
         /// Epoch of its leading connection.
         epoch: Epoch,
         problem: Option<String>,
+        /// See [`Agent::is_broken`](crate::record::Agent::is_broken).
+        is_low_on_disk: bool,
     },
     /// Ends the wait after a restore, because the old cluster and its lease holders have stopped.
     Unfreeze,
+    /// Records the size of a home.
+    HomeMeasured {
+        agent: AgentId,
+        /// Epoch of the reporting connection.
+        epoch: Epoch,
+        home: regent_types::HomeId,
+        bytes: u64,
+    },
 }
 
 impl Operation {
@@ -427,7 +437,14 @@ impl Operation {
                 agent,
                 epoch,
                 problem,
-            } => agents::health(txn, agent, *epoch, problem.as_deref()),
+                is_low_on_disk,
+            } => agents::health(txn, agent, *epoch, problem.as_deref(), *is_low_on_disk),
+            Self::HomeMeasured {
+                agent,
+                epoch,
+                home,
+                bytes,
+            } => homes::measured(txn, agent, *epoch, *home, *bytes),
             Self::CreateCommand(op) => commands::create(txn, op),
             Self::CommandSent {
                 id,
@@ -528,7 +545,8 @@ impl Operation {
                     .fold(FIRST_LEVEL, u32::max)
             }
             Self::RegisterAgent(op) => op.optional.level(),
-            Self::CreateUser(op) => op.optional.level(),
+            Self::CreateUser(op) => op.optional.level().max(op.quota.optional.level()),
+            Self::SetQuota { quota, .. } => quota.optional.level(),
             Self::CreateToken(token) | Self::EnrolAgent { token, .. } => token.optional.level(),
             // Proposed only after all members have confirmed that they support the new level.
             Self::RaiseFeatureLevel { .. }
@@ -548,7 +566,7 @@ impl Operation {
             | Self::SessionOverdue { .. }
             | Self::DeleteTemplate { .. }
             | Self::SetPassword { .. }
-            | Self::SetQuota { .. }
+            | Self::HomeMeasured { .. }
             | Self::SetRole { .. }
             | Self::SetGroups { .. }
             | Self::ShareSession { .. }

@@ -140,6 +140,9 @@ pub struct AllocatedResources {
     pub cpu: Cpu,
     /// Reserved memory.
     pub memory: Memory,
+    /// Disk space that counts against a quota. Only in the list of users, for those who have one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk: Option<Memory>,
 }
 
 /// Body of `POST /agents/register`. Unknown fields are ignored, because StreamSpace agents send additional ones.

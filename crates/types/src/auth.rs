@@ -57,6 +57,10 @@ pub struct Quota {
     /// Maximum memory [default: no limit].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<Memory>,
+    /// Maximum disk space. Sessions count with their limits, also ended ones that keep a temporary home. Homes without a session
+    /// count with their sizes [default: no limit].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk: Option<Memory>,
 }
 
 /// A user account.

@@ -16,7 +16,9 @@ use crate::{ClusterId, Epoch, FencingToken, LeaseName, NodeId, ReplicaName, Sess
 
 pub use command::{CommandFrame, Exclusive, RemoveHome, SessionTarget, StartSession, StopSession};
 pub use parse::{Envelope, FrameError};
-pub use report::{Ack, Complete, Exit, FailedFrame, HomeReport, Homes, Progress, SessionReport};
+pub use report::{
+    Ack, Complete, DiskReport, Exit, FailedFrame, HomeReport, HomeSize, Homes, Progress, SessionReport,
+};
 
 /// Version of the protocol that this crate implements.
 pub const PROTOCOL: u32 = 3;
@@ -75,6 +77,8 @@ pub enum AgentFrame {
     Status(SessionReport),
     /// Homes of the agent. The leader sends all of them after `welcome`, in as many frames as it needs.
     Homes(Homes),
+    /// Size of a persistent home whose session has ended.
+    HomeSize(HomeSize),
     /// Requests a lease and waits for it in the queue.
     LeaseCampaign(LeaseCampaignFrame),
     /// Renews a lease.
@@ -169,6 +173,12 @@ pub struct Heartbeat {
     /// Reason why the agent cannot start sessions; absent if it can.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
+    /// `true` if the problem is only that little disk space is left. Sessions whose files are there can then start.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub low_on_disk: bool,
+    /// Use of its disk, for metrics.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk: Option<DiskReport>,
 }
 
 /// Payload of `stream_open`. `stream` describes how the agent answers.

@@ -31,6 +31,9 @@ pub struct Home {
     pub storage: Option<String>,
     /// Session that uses it; `null` if none does, and in events.
     pub session: Option<SessionName>,
+    /// Size in bytes at the end of its last session; `null` if it was not measured yet.
+    #[serde(default)]
+    pub bytes: Option<u64>,
     /// Time at which the cluster recorded it.
     pub created_at: Time,
 }

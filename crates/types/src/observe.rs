@@ -15,6 +15,9 @@ pub struct SessionUsage {
     pub memory_bytes: u64,
     /// Number of processes, without threads.
     pub processes: u64,
+    /// Disk space in bytes: the home, `/tmp`, and other files that a container has written. `null` if it is not known.
+    #[serde(default)]
+    pub disk_bytes: Option<u64>,
 }
 
 /// Response to `GET /sessions/{name}/timeline`.

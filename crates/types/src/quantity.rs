@@ -16,13 +16,20 @@ pub struct Cpu(
     pub u64,
 );
 
-/// Amount of memory in bytes with an optional unit, such as `512Mi`, `2Gi` or `1500M`.
+/// Amount of memory or disk space in bytes with an optional unit, such as `512Mi`, `2Gi` or `1500M`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = String, example = "512Mi"))]
 pub struct Memory(
     /// Bytes.
     pub u64,
 );
+
+impl Memory {
+    /// Returns a measured size, rounded up to whole mebibytes for people.
+    pub fn rounded(bytes: u64) -> Self {
+        Self(bytes.checked_next_multiple_of(1 << 20).unwrap_or(bytes))
+    }
+}
 
 const MEMORY_UNITS: [(&str, u64); 18] = [
     ("", 1),

@@ -119,7 +119,7 @@ impl SessionState {
     }
 }
 
-/// CPU and memory of a session.
+/// CPU, memory and disk space of a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -130,6 +130,10 @@ pub struct Resources {
     /// CPU [default: from the template].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu: Option<Cpu>,
+    /// Limit of its files, from `1Mi`. Above it, the session fails and keeps them [default: from the template; otherwise no
+    /// limit, or up to `10Gi` of a quota].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk: Option<Memory>,
 }
 
 /// Requirements for the agent of a session [default: any agent].
@@ -249,7 +253,7 @@ pub struct CreateSession {
     /// operators can read their values.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub env: BTreeMap<String, String>,
-    /// CPU and memory.
+    /// CPU, memory and disk space.
     #[serde(default)]
     pub resources: Resources,
     /// Use the persistent home with the name of the template [default: from the template, or `false`]. Otherwise the home is
@@ -343,6 +347,13 @@ impl CreateSession {
     #[must_use]
     pub fn memory(mut self, memory: Memory) -> Self {
         self.resources.memory = Some(memory);
+        self
+    }
+
+    /// Sets the limit of disk space.
+    #[must_use]
+    pub fn disk(mut self, disk: Memory) -> Self {
+        self.resources.disk = Some(disk);
         self
     }
 
@@ -461,7 +472,7 @@ pub struct Session {
     /// Separation from the other sessions of its agent; `null` if the agent does not report it, and in events.
     #[serde(default, deserialize_with = "lenient::or_unknown")]
     pub isolation: Option<Isolation>,
-    /// Reserved CPU and memory.
+    /// Reserved CPU and memory, and the limit of disk space.
     #[serde(deserialize_with = "lenient::resources")]
     pub resources: Resources,
     /// `true` if the home directory is kept when the session ends.
@@ -552,6 +563,7 @@ pub struct ShareSession {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "camelCase")]
+#[expect(clippy::struct_excessive_bools, reason = "each cause is a field of the API")]
 pub struct SessionExit {
     /// Exit code.
     pub code: Option<i32>,
@@ -565,6 +577,9 @@ pub struct SessionExit {
     /// `true` if it ended by or with the watchdog of an exclusive session.
     #[serde(default)]
     pub fenced: bool,
+    /// `true` if it was stopped because it exceeded its disk limit, or filled the disk of its agent.
+    #[serde(default)]
+    pub out_of_disk: bool,
 }
 
 /// Program of a session: the settings of its template with the changes of the request that created the session.

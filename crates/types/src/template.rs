@@ -191,6 +191,7 @@ fn default_resources<'de, D: Deserializer<'de>>(from: D) -> Result<Resources, D:
     struct Amounts {
         cpu: Option<Cpu>,
         memory: Option<Memory>,
+        disk: Option<Memory>,
         limits: Option<Box<Amounts>>,
         requests: Option<Box<Amounts>>,
     }
@@ -199,6 +200,7 @@ fn default_resources<'de, D: Deserializer<'de>>(from: D) -> Result<Resources, D:
     Ok(Resources {
         cpu: all.iter().flatten().find_map(|amounts| amounts.cpu),
         memory: all.iter().flatten().find_map(|amounts| amounts.memory),
+        disk: all.iter().flatten().find_map(|amounts| amounts.disk),
     })
 }
 

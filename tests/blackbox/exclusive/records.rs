@@ -5,14 +5,15 @@ use std::time::Duration;
 
 use regent_harness::copies::uptime;
 use regent_harness::disk::FreezableDisk;
-use regent_harness::{eventually, send};
+use regent_harness::{eventually, send, session_state};
 use regent_types::agent::AgentStatus;
+use regent_types::session::SessionState;
 use rustix::process::Signal;
 use serde_json::json;
 
-use super::fleet::{Fleet, Nodes, SHORT};
+use super::fleet::{Fleet, Nodes, Pair, SHORT};
 
-/// M1. The home stays, or the session could not start at all.
+/// M1.
 #[tokio::test]
 #[ignore = "needs root and the sandbox"]
 async fn lost_folder_causes_no_second_copy() {
@@ -21,12 +22,13 @@ async fn lost_folder_causes_no_second_copy() {
     let before = pair.create_exclusive().await;
     send(pair.first.agent(), Signal::KILL);
     pair.first.becomes(AgentStatus::Offline).await;
-    for folder in ["sessions", "journal", "deadlines", "permits"] {
+    for folder in ["sessions", "journal", "deadlines", "permits", "temporary"] {
         let path = pair.first.data.join(folder);
         fs::rename(&path, path.with_extension("lost")).unwrap_or_default();
     }
     pair.first.start_agent();
-    pair.runs(|session| session.generation > before.generation).await;
+    let after = pair.runs(|session| session.generation > before.generation).await;
+    assert!(after.reason.contains("with an empty home"), "{after:?}");
 }
 
 #[tokio::test]
@@ -88,11 +90,55 @@ async fn full_disk_ends_no_exclusive_session() {
         .await;
     assert_eq!(pair.runs(|_| true).await.generation, before.generation);
 
-    let problem = eventually("the problem of the agent", async || {
-        fleet.client.agent(&pair.first.id).await.ok()?.problem
-    });
-    assert!(problem.await.contains("No space left"));
+    has_problem(&pair, "No space left").await;
     pair.allow_move().await;
     let next = pair.create("next", json!({})).await;
     assert_eq!(next.agent_id.as_ref(), Some(&pair.spare.id));
+}
+
+/// M5, with a session that fills the disk.
+#[tokio::test]
+#[ignore = "needs root and the sandbox"]
+async fn session_that_fills_the_disk_is_halted() {
+    let fleet = Fleet::start(2, Nodes::One).await;
+    let disk = FreezableDisk::mount(&fleet.folder_of("filled-first"));
+    let pair = fleet.pair_with_prefix("filled", &[], disk.prefix()).await;
+    let before = pair.create_exclusive().await;
+    let name = pair.create("mal", json!({ "restart": "always" })).await.name;
+    let shell = |flag: &str, script: &str| {
+        fleet
+            .dev
+            .cli(&["session", "exec", flag, "mal", "--", "sh", "-c", script])
+    };
+    shell(
+        "--detach",
+        "mkdir hidden; exec > hidden/big; chmod 0 hidden; cat /dev/zero",
+    );
+    let failed = session_state(&fleet.client, &name, SessionState::Failed).await;
+    assert!(
+        failed.reason.contains("its agent's disk is almost full"),
+        "{failed:?}"
+    );
+    has_problem(&pair, "its disk has room for less").await;
+
+    crate::homes::run(&fleet.dev, "session restart mal --wait");
+    shell("--cwd=.", "chmod 700 hidden; rm -r hidden");
+    eventually("the agent to recover", async || {
+        fleet
+            .client
+            .agent(&pair.first.id)
+            .await
+            .ok()
+            .filter(|agent| agent.problem.is_none())
+    })
+    .await;
+    assert_eq!(pair.runs(|_| true).await.generation, before.generation);
+}
+
+async fn has_problem(pair: &Pair<'_>, text: &str) {
+    eventually("the problem of the agent", async || {
+        let problem = pair.fleet.client.agent(&pair.first.id).await.ok()?.problem;
+        problem.filter(|problem| problem.contains(text))
+    })
+    .await;
 }

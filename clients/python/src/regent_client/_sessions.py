@@ -45,6 +45,7 @@ class AsyncSessions:
         args: Sequence[str] | None = None,
         cpu: str | None = None,
         memory: str | None = None,
+        disk: str | None = None,
         tags: Sequence[str] | None = None,
         **fields: Any,
     ) -> "AsyncSession":
@@ -54,7 +55,8 @@ class AsyncSessions:
         `home` names a persistent home, which one session uses at a time.
         `fields` are further fields of `POST /sessions`: `idle_timeout="1h"` sets `idleTimeout`.
         """
-        resources = {kind: amount for kind, amount in (("cpu", cpu), ("memory", memory)) if amount is not None}
+        amounts = {"cpu": cpu, "memory": memory, "disk": disk}
+        resources = {kind: amount for kind, amount in amounts.items() if amount is not None}
         fields = {"env": env and dict(env), "args": args, "tags": tags, "resources": resources, **fields}
         fields |= {"name": name, "home": home}
         body = {_camel_case(field): value for field, value in fields.items() if value is not None}

@@ -128,6 +128,7 @@ pub(crate) fn spec(agent: &AgentId, session: &str, script: &str) -> StartSpec {
         generation: 1,
         home: regent_runtime::conformance::home(session),
         exclusive: None,
+        disk: None,
         port: None,
         network: regent_types::template::Network::Outbound,
         hibernate: None,

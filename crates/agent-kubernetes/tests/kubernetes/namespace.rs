@@ -279,6 +279,7 @@ pub(crate) fn shell(name: SessionName, line: &str) -> StartSpec {
         memory_bytes: Some(32 << 20),
         generation: 1,
         exclusive: None,
+        disk: None,
         port: None,
         network: regent_types::template::Network::Outbound,
         hibernate: None,

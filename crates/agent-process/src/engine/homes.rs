@@ -9,6 +9,7 @@ use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use regent_runtime::disk::DiskTarget;
 use regent_runtime::{HomeReport, RuntimeError, StartSpec, files};
 use regent_types::{FencingToken, HomeId};
 
@@ -57,6 +58,17 @@ impl Engine {
         let removed = trash.discard(&home);
         let removed = removed.and_then(|()| files::remove_synced(&home.with_added_extension(NOTE)));
         removed.map(drop).map_err(io_error("cannot delete the home"))
+    }
+
+    /// Returns the folders in which a session has files, beginning with its home.
+    pub(crate) fn folders_of(&self, target: &DiskTarget) -> Result<Vec<PathBuf>, RuntimeError> {
+        let (session, home) = (target.session.clone(), target.home);
+        let (tmp, found) = (
+            self.layout.session(&session).tmp(),
+            self.find_home(&self.home_name(home)?)?,
+        );
+        let (folder, _) = found.ok_or(RuntimeError::HomeNotFound { session, home })?;
+        Ok(vec![folder.join("."), tmp])
     }
 
     pub(crate) fn homes(&self) -> Result<Vec<HomeReport>, RuntimeError> {

@@ -64,6 +64,7 @@ fn spec(session: &str, script: &str) -> StartSpec {
         generation: 1,
         home: conformance::home(session),
         exclusive: None,
+        disk: None,
         port: None,
         network: regent_types::template::Network::Outbound,
         hibernate: None,

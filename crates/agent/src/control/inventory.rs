@@ -24,9 +24,9 @@ pub(crate) struct SessionInventory {
     live: BTreeMap<SessionName, (StartId, HomeId)>,
     /// Exited sessions whose folders or containers still exist.
     pub(crate) exited: ExitedSessions,
-    /// Sessions that are halted because of their health check, with the error of the last check. The runtime knows only
-    /// how their programs reacted to the signal.
-    pub(crate) unhealthy: BTreeMap<SessionName, (StartId, String)>,
+    /// Sessions that the agent halts, with the cause and its details. The runtime knows only how their programs reacted to the
+    /// signal.
+    pub(crate) halted: BTreeMap<SessionName, (StartId, Exit, String)>,
     /// Starts that the last list showed as live although they are not in `live`.
     pub(crate) unexpected: BTreeSet<StartId>,
     /// Live starts that have become ready after their last command. The report about that may have been lost.
@@ -100,21 +100,21 @@ impl SessionInventory {
             let mut session = report::session(one);
             session.ready = self.ready.contains(&one.start_id);
             session.last_output = self.exited.last_output(&one.session).cloned();
-            sessions.push(self.with_health(session));
+            sessions.push(self.with_cause(session));
         }
         let live: BTreeSet<_> = self.live.values().map(|(start_id, _)| start_id).collect();
         self.ready.retain(|start_id| live.contains(start_id));
         sessions
     }
 
-    /// Replaces the exit in a report if the session was halted because of its health check.
-    pub(crate) fn with_health(&self, mut report: SessionReport) -> SessionReport {
-        if let Some((start_id, error)) = self.unhealthy.get(&report.session_id)
+    /// Replaces the exit in a report if the agent has halted the session.
+    pub(crate) fn with_cause(&self, mut report: SessionReport) -> SessionReport {
+        if let Some((start_id, exit, details)) = self.halted.get(&report.session_id)
             && report.start_id == Some(*start_id)
             && report.exit.is_some()
         {
-            (report.state, report.exit) = (SessionState::Failed, Some(Exit::Unhealthy));
-            report.reason = format!("{}: {error}", Exit::Unhealthy);
+            (report.state, report.exit) = (SessionState::Failed, Some(*exit));
+            report.reason = format!("{exit}: {details}");
         }
         report
     }
@@ -155,7 +155,7 @@ impl SessionInventory {
             // A later session has the name.
             Some(ActionKind::Stop) if self.live.get(&session).is_some_and(|(live, _)| *live > start_id) => {}
             Some(ActionKind::Stop) => {
-                self.unhealthy.remove(&session);
+                self.halted.remove(&session);
                 self.live.remove(&session);
                 self.exited.forget(&session);
             }
@@ -163,7 +163,7 @@ impl SessionInventory {
             Some(ActionKind::Start | ActionKind::Wake | ActionKind::Hibernate)
                 if !self.exited.has_exited(&session, start_id) =>
             {
-                self.unhealthy.remove(&session);
+                self.halted.remove(&session);
                 self.exited.forget(&session);
                 let home = home_of(command).or(self.live.get(&session).map(|(_, home)| *home));
                 self.live.insert(session, (start_id, home.unwrap_or_default()));
@@ -176,7 +176,7 @@ impl SessionInventory {
     /// Drops all tracked exits after this replica lost its leadership. The new leader reports them.
     pub(crate) fn stop_tracking_exits(&mut self) {
         self.exited = ExitedSessions::default();
-        self.unhealthy.clear();
+        self.halted.clear();
         self.ready.clear();
     }
 }

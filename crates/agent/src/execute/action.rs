@@ -14,6 +14,8 @@ use crate::health::readiness;
 
 /// Field of a result whose session is not ready yet.
 pub(crate) const WAITS_FOR: &str = "waitsFor";
+/// Field of a result with the disk limit, as the start has determined it.
+pub(crate) const DISK: &str = "disk";
 /// Default grace period of a stop.
 pub(crate) const STOP_GRACE: Duration = Duration::from_secs(10);
 /// Maximum grace period that a payload can request.
@@ -149,6 +151,9 @@ pub fn result_of(observed: &Observed) -> Value {
         metadata.insert("port".to_owned(), port.into());
     }
     let mut result = json!({ "url": observed.url, "metadata": metadata });
+    if let Some(limit) = observed.notes.disk {
+        result[DISK] = json!(limit);
+    }
     if let Some(condition) = readiness::first_condition(observed) {
         (result[WAITS_FOR], result["startId"]) = (condition.into(), json!(observed.start_id));
     }

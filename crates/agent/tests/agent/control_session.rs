@@ -566,7 +566,13 @@ fn commands_wait_for_the_halt_of_an_unhealthy_session() {
     let name = SessionName::new("a").unwrap();
     let mut session = up();
     let halted = session
-        .begin_halt(0, name.clone(), StartId::new(1, 1), "slow".to_owned())
+        .begin_halt(
+            0,
+            name.clone(),
+            StartId::new(1, 1),
+            Exit::Unhealthy,
+            "slow".to_owned(),
+        )
         .unwrap();
     session.frame(0, ServerFrame::Command(start("one", "a")));
     assert_eq!(effects(&mut session), ["ack one.1"]);

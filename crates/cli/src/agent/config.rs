@@ -176,6 +176,12 @@ pub(crate) struct AgentConfig {
     #[arg(long, value_name = "SIZE", value_parser = memory_size::parse, help_heading = "Placement of sessions")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) memory: Option<Memory>,
+    /// Free disk space to keep, or 0 for none [default: 5 %, at most 1Gi].
+    ///
+    /// Below it, the agent takes no new sessions, and halts the one that has grown most.
+    #[arg(long, value_name = "SIZE", value_parser = memory_size::parse, help_heading = "Placement of sessions")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) disk_reserve: Option<Memory>,
     /// Time offline after which this machine counts as lost, from 5s to 1h [default: 60s].
     ///
     /// Sessions with `onHostLost: replace` then start on another agent. Exclusive sessions stop if the agent cannot reach a
@@ -312,7 +318,7 @@ pub(crate) struct AgentConfig {
     #[arg(long, value_name = "NAME", help_heading = "Kubernetes runtime")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) kubernetes_storage_class: Option<String>,
-    /// Size of a home directory [default: 10Gi].
+    /// Size of a home directory whose session has no disk limit [default: 10Gi].
     #[arg(long, value_name = "SIZE", help_heading = "Kubernetes runtime")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) kubernetes_home_size: Option<String>,

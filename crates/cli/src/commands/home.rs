@@ -3,7 +3,7 @@
 use clap::Subcommand;
 use regent_client::Client;
 use regent_types::home::{AssignHome, Home, HomeState};
-use regent_types::{AgentId, HomeName, UserName};
+use regent_types::{AgentId, HomeName, Memory, UserName};
 
 use crate::output::{self, Format, or_dash};
 
@@ -46,7 +46,9 @@ pub(crate) struct HomeArgs {
     user: Option<UserName>,
 }
 
-const COLUMNS: [&str; 7] = ["NAME", "USER", "TEMPLATE", "AGENT", "SESSION", "AGE", "KEPT"];
+const COLUMNS: [&str; 8] = [
+    "NAME", "USER", "TEMPLATE", "AGENT", "SESSION", "SIZE", "AGE", "KEPT",
+];
 
 pub(crate) async fn run(client: &Client, command: Command, format: Format) -> anyhow::Result<()> {
     let home = match command {
@@ -80,6 +82,7 @@ fn row(home: &Home) -> Vec<String> {
         home.template.to_string(),
         or_dash(home.agent_id.as_ref()),
         or_dash(home.session.as_ref()),
+        or_dash(home.bytes.map(Memory::rounded).as_ref()),
         output::age(home.created_at),
         kept(home),
     ]
@@ -95,6 +98,12 @@ fn describe(home: &Home) -> anyhow::Result<()> {
         ("Agent", or_dash(home.agent_id.as_ref())),
         ("Storage", or_dash(home.storage.as_ref())),
         ("Session", or_dash(home.session.as_ref())),
+        (
+            "Size",
+            home.bytes.map_or("-".to_owned(), |bytes| {
+                format!("{} at the end of its last session", Memory::rounded(bytes))
+            }),
+        ),
         ("Created", home.created_at.to_string()),
         ("Kept", kept(home)),
     ] {

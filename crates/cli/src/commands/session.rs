@@ -61,7 +61,7 @@ pub(crate) enum Command {
         /// Name of the session.
         name: SessionName,
     },
-    /// Measure CPU, memory and processes of running sessions.
+    /// Measure CPU, memory, disk space and processes of running sessions.
     Top(TopArgs),
     /// Start the programs of sessions again, with the same names, addresses and files; also after a failure.
     Restart {
@@ -164,6 +164,9 @@ pub(crate) struct CreateArgs {
     /// Memory, such as 512Mi or 2Gi [default: from the template].
     #[arg(long, value_name = "SIZE", value_parser = memory_size::parse)]
     memory: Option<Memory>,
+    /// Limit of disk space, such as 5Gi. Above it, the session fails and keeps its files [default: from the template].
+    #[arg(long, value_name = "SIZE", value_parser = memory_size::parse)]
+    disk: Option<Memory>,
     /// Tag for finding the session; repeatable.
     #[arg(long = "tag", value_name = "TAG")]
     tags: Vec<String>,
@@ -395,6 +398,7 @@ fn body(create: CreateArgs) -> CreateSession {
     body.user = create.user;
     body.resources = Resources {
         memory: create.memory,
+        disk: create.disk,
         cpu: create.cpu,
     };
     body.persistent_home = create.persistent_home;

@@ -90,6 +90,8 @@ pub(super) async fn top(client: &Client, args: TopArgs, format: Format) -> anyho
         "MEMORY",
         "MEMORY LIMIT",
         "PROCESSES",
+        "DISK",
+        "DISK LIMIT",
     ];
     output::records(format, &lines, &columns, |line| {
         let used = |text: fn(SessionUsage) -> String| line.usage.map(text).unwrap_or_default();
@@ -101,6 +103,8 @@ pub(super) async fn top(client: &Client, args: TopArgs, format: Format) -> anyho
             used(|usage| size(Memory(usage.memory_bytes))),
             line.resources.memory.map(size).unwrap_or_default(),
             used(|usage| usage.processes.to_string()),
+            used(|usage| usage.disk_bytes.map(Memory).map(size).unwrap_or_default()),
+            line.resources.disk.map(size).unwrap_or_default(),
         ]
     })?;
     let is_complete = args.names.is_empty() || lines.iter().all(|line| line.usage.is_some());
@@ -169,6 +173,7 @@ fn fields(s: &Session, usage: &Result<SessionUsage, String>) -> Vec<(&'static st
         .map(|port| format!("{} ({})", port.container_port, port.app_protocol.as_str()));
     let cpu = used.map(|used| millis(Cpu(used.cpu_millis)));
     let memory = used.map(|used| size(Memory(used.memory_bytes)));
+    let disk = used.and_then(|used| used.disk_bytes).map(Memory).map(size);
     let failure = usage.as_ref().err().filter(|_| s.program_runs);
     let exclusive = if s.exclusive { ", exclusive" } else { "" };
     vec![
@@ -196,6 +201,7 @@ fn fields(s: &Session, usage: &Result<SessionUsage, String>) -> Vec<(&'static st
         ("Last used", s.status.last_activity.map(ago)),
         ("CPU", of(cpu, s.resources.cpu.map(millis))),
         ("Memory", of(memory, s.resources.memory.map(size))),
+        ("Disk", of(disk.clone(), s.resources.disk.map(size)).or(disk)),
         ("Processes", used.map(|used| used.processes.to_string())),
         ("Not measured", failure.cloned()),
         ("CPU limit", reported("cpuLimit")),
@@ -313,6 +319,7 @@ fn exit(exit: SessionExit) -> String {
     let causes = [
         (exit.out_of_memory, "killed at its memory limit"),
         (exit.unhealthy, "stopped after its health check failed"),
+        (exit.out_of_disk, "stopped for its disk space"),
         (exit.fenced, "stopped by its watchdog"),
     ];
     let cause = causes

@@ -87,6 +87,9 @@ pub(crate) struct QuotaArgs {
     /// Maximum memory of all sessions, such as 8Gi [default: unlimited].
     #[arg(long, value_name = "SIZE", value_parser = memory_size::parse)]
     memory: Option<Memory>,
+    /// Maximum disk space of all sessions and homes, such as 50Gi [default: unlimited].
+    #[arg(long, value_name = "SIZE", value_parser = memory_size::parse)]
+    disk: Option<Memory>,
 }
 
 impl From<QuotaArgs> for Quota {
@@ -95,6 +98,7 @@ impl From<QuotaArgs> for Quota {
             sessions: args.sessions,
             cpu: args.cpu,
             memory: args.memory,
+            disk: args.disk,
         }
     }
 }
@@ -106,7 +110,9 @@ fn role(text: &str) -> Result<Role, String> {
         .ok_or_else(|| "unknown role: use user, operator or admin".to_owned())
 }
 
-const COLUMNS: [&str; 7] = ["NAME", "ROLE", "SESSIONS", "CPU", "MEMORY", "AGE", "GROUPS"];
+const COLUMNS: [&str; 8] = [
+    "NAME", "ROLE", "SESSIONS", "CPU", "MEMORY", "DISK", "AGE", "GROUPS",
+];
 
 fn row(u: &User) -> Vec<String> {
     vec![
@@ -115,6 +121,10 @@ fn row(u: &User) -> Vec<String> {
         output::used_of(&u.used.sessions, u.quota.sessions.as_ref()),
         output::used_of(&u.used.cpu, u.quota.cpu.as_ref()),
         output::used_of(&u.used.memory, u.quota.memory.as_ref()),
+        output::used_of(
+            &output::or_dash(u.used.disk.as_ref()),
+            u.quota.disk.map(|max| max.to_string()).as_ref(),
+        ),
         output::age(u.created_at),
         u.groups.join(","),
     ]

@@ -109,6 +109,15 @@ pub(crate) fn resources(field: &str, resources: &Resources) -> Result<(Option<u6
     Ok((cpu, memory))
 }
 
+/// Validates a requested limit of disk space.
+pub(crate) fn disk(field: &str, resources: &Resources) -> Result<Option<u64>> {
+    let (field, disk) = (format!("{field}.disk"), resources.disk.map(|disk| disk.0));
+    if disk.is_some_and(|bytes| bytes < regent_state::limits::MIN_DISK) {
+        return Err(ApiError::field(field, "must be at least 1Mi"));
+    }
+    amount(&field, disk, 0, MAX_MEMORY)
+}
+
 /// Validates the capacity of an agent, which may be zero.
 pub(crate) fn capacity(capacity: &agent::Capacity) -> Result<Capacity> {
     Ok(Capacity {
@@ -135,7 +144,14 @@ pub(crate) fn quota(field: &str, quota: &auth::Quota) -> Result<Quota> {
             0,
             MAX_MEMORY,
         )?,
-        optional: QuotaFields::default(),
+        optional: QuotaFields {
+            disk: amount(
+                &format!("{field}disk"),
+                quota.disk.map(|disk| disk.0),
+                0,
+                MAX_MEMORY,
+            )?,
+        },
     })
 }
 
@@ -211,6 +227,7 @@ mod tests {
             resources(
                 "resources",
                 &Resources {
+                    disk: None,
                     cpu: Some(Cpu(cpu)),
                     memory: Some(Memory(memory)),
                 },

@@ -443,6 +443,7 @@ fn capabilities(reported: api::Capabilities) -> record::AgentFields {
         api::TemplateKind::Unknown => None,
     };
     record::AgentFields {
+        is_low_on_disk: None,
         problem: None,
         isolation: reported.isolation.and_then(|isolation| match isolation {
             api::Isolation::None => Some(record::Isolation::None),

@@ -76,9 +76,9 @@ fn unhealthy_machines(state: &State) -> impl Iterator<Item = String> {
         .agents()
         .values()
         .filter_map(|agent| Some((&agent.id, agent.problem()?)));
-    problems
-        .take(MAX_NAMED)
-        .map(|(id, problem)| format!("agent {id} gets no sessions until its machine is repaired: {problem}"))
+    problems.take(MAX_NAMED).map(|(id, problem)| {
+        format!("agent {id} gets no new sessions until its machine is repaired: {problem}")
+    })
 }
 
 /// Returns the drains that no deadline will end.

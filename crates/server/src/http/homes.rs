@@ -208,6 +208,7 @@ pub(super) fn view(home: &record::Home) -> api::Home {
         agent_id: home.files.agent().cloned(),
         storage: home.storage.clone(),
         session: None,
+        bytes: home.optional.bytes,
         created_at: home.created_at.into(),
     }
 }

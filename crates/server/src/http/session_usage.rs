@@ -1,7 +1,7 @@
 //! Serves `/sessions/{name}/usage`: the agent measures a session, and sends the result through a stream.
 //!
 //! Invariant: a measurement writes nothing to the log, does not count as use, and does not wake the session. It needs no
-//! audit, because no byte of the client reaches the session, and only three numbers leave it.
+//! audit, because no byte of the client reaches the session, and only four numbers leave it.
 
 use std::time::Duration;
 
@@ -26,12 +26,12 @@ use crate::request::ReadRequest;
 static MEASUREMENTS: Streams = Streams::new("measurements in progress");
 /// Timeout for the result, which the agent sends together with its reply.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum size of the result. It has fewer than 120 bytes.
+/// Maximum size of the result. It has fewer than 160 bytes.
 const MAX_RESULT_BYTES: u64 = 4 << 10;
 
 /// Measure a session
 ///
-/// CPU, memory and processes, measured now by its agent. Takes one or two seconds. Answers 409 unless the session runs. Does
+/// CPU, memory, processes and disk space, measured now by its agent. Takes one or two seconds. Answers 409 unless the session runs. Does
 /// not wake the session, and does not count as its use.
 #[utoipa::path(get, path = "/api/v1/sessions/{name}/usage", tag = "sessions",
     params(("name" = String, Path, description = "Session name"), Read),

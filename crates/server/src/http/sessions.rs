@@ -225,6 +225,7 @@ pub(super) async fn create(Query(query): Query<CreateQuery>, request: WriteReque
                 on_host_lost: body.on_host_lost.map(stored_on_host_lost),
                 home: body.home,
                 exclusive: body.exclusive,
+                disk: validate::disk("resources", &body.resources)?,
                 own_env: custom.variable_names(),
                 ..OptionFields::default()
             },
@@ -566,6 +567,7 @@ pub(super) fn view(record: &record::Session, last_activity: Option<u64>) -> api:
         resources: api::Resources {
             memory: Some(Memory(record.memory)),
             cpu: Some(Cpu(record.cpu)),
+            disk: record.options.optional.disk.map(Memory),
         },
         persistent_home: record.options.has_persistent_home(),
         home: record.options.optional.home.clone(),
@@ -688,6 +690,7 @@ fn exit(exit: record::Exit) -> api::SessionExit {
         record::Exit::Signal(signal) => shown.signal = Some(signal),
         record::Exit::OutOfMemory => shown.out_of_memory = true,
         record::Exit::Unhealthy => shown.unhealthy = true,
+        record::Exit::OutOfDisk => shown.out_of_disk = true,
         record::Exit::Fenced => shown.fenced = true,
         record::Exit::Removed | record::Exit::Unknown => {}
     }

@@ -194,6 +194,7 @@ async fn put_manifest(
         if_match,
         optional: record::TemplateFields {
             lock_id: None,
+            disk: validate::disk("spec.defaultResources", &spec.default_resources)?,
             persistent_home: spec.persistent_home,
             idle_timeout: validate::span("spec.idleTimeout", spec.idle_timeout)?,
             restart: spec.restart.map(stored_restart),

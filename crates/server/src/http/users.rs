@@ -38,7 +38,15 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
         found.filter(|user| snapshot.may(Permission::ReadUser(&user.name)))
     };
     let (records, total, next_cursor) = page.take(records, |user| user.name.to_string());
-    let users = records.into_iter().map(|user| view(user)).collect();
+    let with_disk = |user: &record::User| {
+        let mut shown = view(user);
+        shown.used.disk = shown
+            .quota
+            .disk
+            .map(|_| Memory::rounded(snapshot.state().disk_of(user)));
+        shown
+    };
+    let users = records.into_iter().map(|user| with_disk(user)).collect();
     Ok(response::json(
         StatusCode::OK,
         snapshot.revision(),
@@ -232,6 +240,7 @@ pub(super) fn view(record: &record::User) -> api::User {
             sessions: record.quota.sessions,
             cpu: record.quota.cpu.map(Cpu),
             memory: record.quota.memory.map(Memory),
+            disk: record.quota.optional.disk.map(Memory),
         },
         used: allocated(record.used),
         created_at: record.created_at.into(),
@@ -258,5 +267,6 @@ pub(super) fn allocated(usage: record::Usage) -> AllocatedResources {
         sessions: usage.sessions,
         cpu: Cpu(usage.cpu),
         memory: Memory(usage.memory),
+        disk: None,
     }
 }

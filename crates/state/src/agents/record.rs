@@ -91,6 +91,12 @@ impl Agent {
         self.optional.problem.as_deref().filter(|_| self.is_online())
     }
 
+    /// Returns true if it can start no session at all. One that is only low on disk space still starts those whose files it has,
+    /// so that their owners can delete some.
+    pub fn is_broken(&self) -> bool {
+        self.problem().is_some() && self.optional.is_low_on_disk.is_none()
+    }
+
     /// Returns true if it is an agent of `StreamSpace`, which knows sessions and their volumes only by name.
     pub fn is_streamspace(&self) -> bool {
         self.protocol == 2
@@ -164,6 +170,8 @@ optional_fields! {
         home_storage: String = FIRST_LEVEL,
         /// See [`Agent::problem`].
         problem: String = FIRST_LEVEL,
+        /// See [`Agent::is_broken`].
+        is_low_on_disk: bool = FIRST_LEVEL,
     }
 }
 

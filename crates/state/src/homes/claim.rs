@@ -346,6 +346,7 @@ fn record(txn: &Txn<'_>, session: &Session, id: HomeId, name: HomeName, files: F
         changed: Revision(0),
         optional: HomeFields {
             lock_id: session.options.optional.lock_id,
+            bytes: None,
         },
     }
 }

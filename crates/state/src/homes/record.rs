@@ -46,6 +46,8 @@ optional_fields! {
     HomeFields {
         /// Id of the lock that its template had when it got the home.
         lock_id: Revision = FIRST_LEVEL,
+        /// Size at the end of its last session.
+        bytes: u64 = FIRST_LEVEL,
     }
 }
 

@@ -1,5 +1,7 @@
 //! Creates sessions, and places those that wait for capacity.
 
+use std::sync::Arc;
+
 use arcstr::ArcStr;
 use imbl::OrdSet;
 use regent_types::{CommandId, Principal, Revision, SessionId, SessionName, TemplateName, UserName};
@@ -117,6 +119,10 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
         user,
         replaced.as_deref().filter(|ended| ended.user_id == user.id),
     )?;
+    let disk = quota::check_disk(state, user, &session, &home)?;
+    if disk != session.options.optional.disk {
+        Arc::make_mut(&mut session.options).optional.disk = disk;
+    }
     let agent = match placement::choose(state, &Demand::new(&session, &home)) {
         Ok(agent) => Ok(agent),
         Err(reasons) if op.queue => {
@@ -214,6 +220,7 @@ fn with_defaults(mut options: SessionOptions, template: &Template) -> SessionOpt
     own.max_restarts = own.max_restarts.or(template.max_restarts);
     own.on_host_lost = own.on_host_lost.or(template.on_host_lost);
     own.exclusive = own.exclusive.or(template.exclusive);
+    own.disk = own.disk.or(template.disk);
     own.allow_exec = template.allow_exec;
     own.is_restricted = template.allowed.is_some().then_some(true);
     options

@@ -191,7 +191,7 @@ pub(crate) fn begin_move(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
 /// Returns the session that waits for this start, if its agent cannot start any. Only the agent's own check says so, because a
 /// template or a user can make starts fail.
 pub(crate) fn blocked_by_machine(state: &State, command: &Command) -> Option<Arc<Session>> {
-    state.agent(&command.agent)?.problem()?;
+    state.agent(&command.agent).filter(|agent| agent.is_broken())?;
     super::commands::waiting_session(state, command).filter(|_| command.action == Action::StartSession)
 }
 

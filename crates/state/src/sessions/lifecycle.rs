@@ -142,6 +142,9 @@ pub(super) fn exited(
     }
     let decision = if session.options.is_exclusive() && matches!(exit, Some(Exit::Fenced | Exit::Unknown)) {
         restart::Decision::After(restart_backoff(history.restarts_in_a_row))
+    } else if exit == Some(Exit::OutOfDisk) {
+        // Its files are still there, so it would fail again.
+        restart::Decision::End
     } else {
         restart::decide(&session.options.optional, failed, history.restarts_in_a_row)
     };

@@ -213,11 +213,27 @@ fn obstacle<'a>(state: &State, agent: &'a Agent, demand: &Demand<'a>) -> Option<
         return Some(Obstacle::Reserved);
     }
     unsuitability(state, agent, &session.options.placement)
+        .or_else(|| missing_disk(agent, demand))
         .or_else(|| incompatibility(agent, session.manifest.needs))
         .or_else(|| missing_watchdog(state, agent, &session.options))
         .or_else(|| missing_storage(agent, &session.options))
         .or_else(|| foreign_volume(state, agent, demand))
         .or_else(|| missing_capacity(agent, session.cpu, session.memory))
+}
+
+/// An agent that is low on disk space takes no new homes. One of `StreamSpace` ignores limits.
+fn missing_disk(agent: &Agent, demand: &Demand<'_>) -> Option<Obstacle<'static>> {
+    let has_files = || {
+        demand
+            .home
+            .place()
+            .is_some_and(|place| place.is_binding && place.includes(agent))
+    };
+    if agent.problem().is_some() && !has_files() {
+        return Some(Obstacle::LowOnDisk);
+    }
+    (demand.session.options.optional.disk.is_some() && agent.is_streamspace())
+        .then_some(Obstacle::CannotEnforce("disk"))
 }
 
 /// An exclusive session needs a watchdog, and a lease that can be renewed.
@@ -273,6 +289,7 @@ enum Obstacle<'a> {
     Offline(&'a str),
     NoLeader,
     Unhealthy,
+    LowOnDisk,
     Cordoned,
     Draining,
     Platform {
@@ -319,6 +336,7 @@ impl fmt::Display for Obstacle<'_> {
             Self::Offline(reason) => write!(f, "offline ({reason})"),
             Self::NoLeader => f.write_str("none of its replicas is leading"),
             Self::Unhealthy => f.write_str("unhealthy; operators see the cause in `regent cluster status`"),
+            Self::LowOnDisk => f.write_str("its disk is almost full"),
             Self::Cordoned => f.write_str("cordoned"),
             Self::Draining => f.write_str("draining"),
             Self::Platform { has, wanted } => write!(f, "platform is {has:?}, not {wanted:?}"),
@@ -378,7 +396,7 @@ fn unsuitability<'a>(state: &State, agent: &'a Agent, wanted: &'a Placement) -> 
         Scheduling::Draining { .. } => return Some(Obstacle::Draining),
         Scheduling::Eligible => {}
     }
-    mismatch(agent, wanted).or(agent.problem().map(|_| Obstacle::Unhealthy))
+    mismatch(agent, wanted).or(agent.is_broken().then_some(Obstacle::Unhealthy))
 }
 
 /// Returns why the agent cannot run the template.

@@ -3,11 +3,16 @@
 //! They are checked when a session is created, in the same step that changes the usage. A session that is being stopped
 //! counts until its agent has stopped it. If the agent stays offline, the session stops counting after a while, because
 //! its user cannot do anything about it.
+//!
+//! Files outlive sessions, so disk space is not part of [`Usage`]. It is added up when a user with such a quota starts a session.
 
-use crate::limits::{MAX_LIVE_EACH, OFFLINE_QUOTA_TIMEOUT_MS};
+use regent_types::Memory;
+
+use crate::homes::claim::Claim;
+use crate::limits::{DEFAULT_DISK, MAX_LIVE_EACH, MIN_DISK, OFFLINE_QUOTA_TIMEOUT_MS};
 use crate::outcome::Rejection;
 use crate::policy::has_limits;
-use crate::record::{Session, SessionState, Usage, User};
+use crate::record::{Home, HomeState, Session, SessionState, Usage, User};
 use crate::state::State;
 
 /// Maximum number of sessions that a rejection lists.
@@ -37,6 +42,75 @@ pub(crate) fn check(state: &State, user: &User, cpu: u64, memory: u64) -> Result
         };
         Rejection::QuotaExceeded(format!("{detail}{sessions}"))
     })
+}
+
+impl State {
+    /// Returns the disk space that counts against the quota of a user, in bytes.
+    pub fn disk_of(&self, user: &User) -> u64 {
+        let sessions = self
+            .sessions_of_user(&user.name)
+            .map(|session| disk_of_session(session));
+        let homes = self.homes_of_user(user.id).map(|home| disk_of_home(self, home));
+        sessions.chain(homes).fold(0, u64::saturating_add)
+    }
+}
+
+/// A session counts with its limit for as long as it can have files.
+fn disk_of_session(session: &Session) -> u64 {
+    let counts = !session.state.is_final() || session.home.temporary_on().is_some();
+    session
+        .options
+        .optional
+        .disk
+        .filter(|_| counts)
+        .unwrap_or_default()
+}
+
+/// A home counts with the part of its size that its session does not cover.
+fn disk_of_home(state: &State, home: &Home) -> u64 {
+    let size = home.optional.bytes.filter(|_| home.state != HomeState::Deleting);
+    let covered = state
+        .session_in(home)
+        .map_or(0, |session| disk_of_session(session));
+    size.unwrap_or_default().saturating_sub(covered)
+}
+
+/// Returns the disk limit of a session that is about to get this home, or rejects it. A session that needs no more than its
+/// files take already is always allowed, so that a user above the quota can delete some.
+pub(crate) fn check_disk(
+    state: &State,
+    user: &User,
+    session: &Session,
+    home: &Claim,
+) -> Result<Option<u64>, Rejection> {
+    let (Some(max), limit) = (user.quota.optional.disk, session.options.optional.disk) else {
+        return Ok(session.options.optional.disk);
+    };
+    let held = match home {
+        Claim::New => 0,
+        Claim::Temporary(..) => state
+            .session(&session.name)
+            .map_or(0, |ended| disk_of_session(ended)),
+        Claim::Recorded(home) => disk_of_home(state, home),
+    };
+    let others = state.disk_of(user).saturating_sub(held);
+    let free = max.saturating_sub(others);
+    let limit = limit.unwrap_or_else(|| {
+        (free.min(DEFAULT_DISK) / MIN_DISK * MIN_DISK)
+            .max(held)
+            .max(MIN_DISK)
+    });
+    if limit <= free.max(held) {
+        return Ok(Some(limit));
+    }
+    Err(Rejection::QuotaExceeded(format!(
+        "other sessions and homes of {} take {} of {} disk space, and the session needs {}; choose less with --disk, or \
+         delete sessions or homes",
+        user.name,
+        Memory::rounded(others),
+        Memory(max),
+        Memory(limit)
+    )))
 }
 
 /// Returns true if the session is being stopped on an agent that has been offline for long.

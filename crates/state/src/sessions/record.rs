@@ -269,6 +269,8 @@ pub enum Exit {
     Unhealthy,
     /// Ended by or with the watchdog of an exclusive session.
     Fenced,
+    /// Stopped because it exceeded its disk limit, or filled the disk of its agent.
+    OutOfDisk,
 }
 
 impl Correct for Exit {}
@@ -329,6 +331,8 @@ optional_fields! {
         is_restricted: bool = FIRST_LEVEL,
         /// Id of its template's lock. The session uses only homes with the same one.
         lock_id: Revision = FIRST_LEVEL,
+        /// Limit of disk space in bytes.
+        disk: u64 = FIRST_LEVEL,
     }
 }
 

@@ -193,17 +193,20 @@ pub(crate) fn restart(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
     require_restartable(txn, &session)?;
     let is_empty = op.optional.empty_home == Some(true);
     let home = claim::select_again(txn.state(), &session, is_empty)?;
+    if let Some(owner) = txn
+        .state()
+        .owner_of(&session)
+        .filter(|_| session.state.is_final())
+    {
+        quota::check_disk(txn.state(), owner, &session, &home)?;
+    }
     let (agent, mut session) = (
         agent_for_restart(txn.state(), &session, &home)?,
         Session::clone(&session),
     );
     if !txn.may(Permission::ActAsCluster) {
         require_admitted(txn.state(), &session, &agent)?;
-        if txn
-            .state()
-            .agent(&agent)
-            .is_some_and(|agent| agent.problem().is_some())
-        {
+        if txn.state().agent(&agent).is_some_and(|agent| agent.is_broken()) {
             return Err(wrong_state(
                 &session,
                 &format!("agent {agent} cannot start sessions now; try again later"),

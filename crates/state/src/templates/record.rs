@@ -92,6 +92,8 @@ optional_fields! {
         /// Revision at which it first had `allow_exec: false`. Tells it from a deleted template of that name, which had other
         /// secrets. Only the state machine sets it.
         lock_id: Revision = FIRST_LEVEL,
+        /// See [`OptionFields`](crate::record::OptionFields).
+        disk: u64 = FIRST_LEVEL,
     }
 }
 

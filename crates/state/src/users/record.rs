@@ -111,7 +111,10 @@ pub struct Quota {
 optional_fields! {
     /// Optional fields of [`Quota`].
     #[derive(Copy)]
-    QuotaFields {}
+    QuotaFields {
+        /// Disk space in bytes.
+        disk: u64 = FIRST_LEVEL,
+    }
 }
 
 /// Users and groups that have access to a record.

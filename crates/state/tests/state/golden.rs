@@ -163,11 +163,12 @@ fn name(request: &Request) -> &'static str {
         Op::DeclareAgentLost { .. } => "DeclareAgentLost",
         Op::AgentSilent { .. } => "AgentSilent",
         Op::AgentHealth { .. } => "AgentHealth",
+        Op::HomeMeasured { .. } => "HomeMeasured",
     }
 }
 
 /// Number of operations in [`name`].
-const VARIANTS: usize = 67;
+const VARIANTS: usize = 68;
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {

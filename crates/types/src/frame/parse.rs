@@ -55,7 +55,7 @@ impl FrameError {
     }
 }
 
-const AGENT_FRAME_TYPES: [&str; 12] = [
+const AGENT_FRAME_TYPES: [&str; 13] = [
     "hello",
     "heartbeat",
     "pong",
@@ -65,6 +65,7 @@ const AGENT_FRAME_TYPES: [&str; 12] = [
     "failed",
     "status",
     "homes",
+    "home_size",
     "lease_campaign",
     "lease_keepalive",
     "lease_release",

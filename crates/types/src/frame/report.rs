@@ -145,6 +145,28 @@ pub struct HomeReport {
     pub persistent: bool,
 }
 
+/// Payload of `home_size`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct HomeSize {
+    /// Id of the home.
+    pub home_id: HomeId,
+    /// Disk space of its files.
+    pub bytes: u64,
+}
+
+/// Disk of an agent in `heartbeat`, in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct DiskReport {
+    /// Free space of the fullest file system that sessions use.
+    pub free: u64,
+    /// Size of that file system; 0 if it is not known.
+    pub size: u64,
+    /// Sum of the last measurements of its sessions.
+    pub used_by_sessions: u64,
+}
+
 /// Exit status of a session's program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "how", content = "value", rename_all = "lowercase")]
@@ -159,6 +181,8 @@ pub enum Exit {
     Removed,
     /// Stopped because its health check failed.
     Unhealthy,
+    /// Stopped because it exceeded its disk limit, or filled the disk of its agent.
+    OutOfDisk,
     /// Ended by or with the watchdog of an exclusive session, which is not a failure of the program.
     Fenced,
     /// The exit was not observed, for example because the machine went down.
@@ -177,6 +201,7 @@ impl fmt::Display for Exit {
             Self::OutOfMemory => f.write_str("ran out of memory: it exceeded its limit"),
             Self::Removed => f.write_str("was removed outside of Regent"),
             Self::Unhealthy => f.write_str("failed its health check"),
+            Self::OutOfDisk => f.write_str("used too much disk space"),
             Self::Fenced => f.write_str("was stopped by its watchdog"),
             Self::Unknown => f.write_str("exited with unknown status"),
         }

@@ -10,7 +10,7 @@ use regent_state::operation::{
 };
 use regent_state::{Operation, Outcome, Rejection, State, limits, record};
 use regent_types::frame::{
-    AgentFrame, Complete, Exit, FailedFrame, Heartbeat, Homes, Progress, SessionReport,
+    AgentFrame, Complete, Exit, FailedFrame, Heartbeat, HomeSize, Homes, Progress, SessionReport,
 };
 use regent_types::session::SessionState;
 use regent_types::{CommandId, Epoch, FencingToken, Time};
@@ -18,6 +18,7 @@ use serde_json::Value;
 
 use super::{CLOSE_TRY_LATER, Connection, ConnectionPhase, Effect};
 use crate::api::validate::{MAX_JSON_DEPTH, is_shallow};
+use crate::gateway::disk_gauges::DiskGauges;
 use crate::gateway::report_queues::ReportSubject;
 
 /// Maximum stored length of a progress message, in characters.
@@ -42,7 +43,7 @@ impl Connection {
             AgentFrame::Heartbeat(heartbeat) => {
                 self.on_capacity(&heartbeat, epoch, state);
                 if token.is_some() {
-                    self.on_health(heartbeat.problem, epoch, state);
+                    self.on_health(heartbeat, epoch, state);
                 }
             }
             AgentFrame::Pong(_) => {}
@@ -55,6 +56,23 @@ impl Connection {
             AgentFrame::Failed(failed) => self.on_failed(failed, epoch, state),
             AgentFrame::Status(status) => self.on_status(status, epoch, state),
             AgentFrame::Homes(homes) => self.on_homes(homes, epoch, state),
+            AgentFrame::HomeSize(HomeSize { home_id: home, bytes }) => {
+                if state
+                    .home(&home)
+                    .is_some_and(|home| home.optional.bytes != Some(bytes))
+                {
+                    let agent = self.params.agent.clone();
+                    self.report(
+                        ReportSubject::Agent,
+                        Operation::HomeMeasured {
+                            agent,
+                            epoch,
+                            home,
+                            bytes,
+                        },
+                    );
+                }
+            }
             AgentFrame::LeaseKeepalive(keepalive) => self.on_keepalive(keepalive, token, wall, state),
             AgentFrame::LeaseRelease(release) => self.on_release(release),
             AgentFrame::LeaseCampaign(campaign) => self.on_campaign(campaign, epoch, now, wall),
@@ -223,8 +241,13 @@ impl Connection {
     }
 
     /// Reports the health in a heartbeat of the leading replica, if it changed.
-    fn on_health(&mut self, problem: Option<String>, epoch: Epoch, state: &State) {
-        let (agent, problem) = (self.params.agent.clone(), problem.map(limits::cut));
+    fn on_health(&mut self, heartbeat: Heartbeat, epoch: Epoch, state: &State) {
+        let (agent, problem) = (self.params.agent.clone(), heartbeat.problem.map(limits::cut));
+        if let Some(disk) = heartbeat.disk {
+            self.disk_gauges
+                .get_or_insert_with(|| DiskGauges::new(&agent))
+                .set(disk);
+        }
         if state
             .agent(&agent)
             .is_some_and(|known| known.optional.problem != problem)
@@ -235,6 +258,7 @@ impl Connection {
                     agent,
                     epoch,
                     problem,
+                    is_low_on_disk: heartbeat.low_on_disk,
                 },
             );
         }
@@ -352,6 +376,7 @@ pub(crate) fn reported(report: SessionReport) -> ReportedSession {
         Exit::OutOfMemory => record::Exit::OutOfMemory,
         Exit::Removed => record::Exit::Removed,
         Exit::Unhealthy => record::Exit::Unhealthy,
+        Exit::OutOfDisk => record::Exit::OutOfDisk,
         Exit::Fenced => record::Exit::Fenced,
         Exit::Unknown => record::Exit::Unknown,
     });

@@ -14,7 +14,7 @@ pub(super) enum Kind {
 use Kind::{Counter, Gauge, Histogram};
 
 /// Name, kind, labels and help text of each metric. Label values are bounded sets (routes, states, kinds,
-/// members) and never contain names chosen by users.
+/// members, agents) and never contain names chosen by users.
 pub(super) const METRICS: &[(&str, Kind, &[&str], &str)] = &[
     (
         "regent_build_info",
@@ -409,6 +409,24 @@ pub(super) const METRICS: &[(&str, Kind, &[&str], &str)] = &[
         Gauge,
         &[],
         "Online agents that cannot start sessions",
+    ),
+    (
+        "regent_agent_disk_free_bytes",
+        Gauge,
+        &["agent"],
+        "Free space on the fullest disk of an agent that this node serves; otherwise 0",
+    ),
+    (
+        "regent_agent_disk_size_bytes",
+        Gauge,
+        &["agent"],
+        "Size of that disk; 0 if it is not known",
+    ),
+    (
+        "regent_agent_session_disk_bytes",
+        Gauge,
+        &["agent"],
+        "Disk space of the sessions of that agent, as last measured",
     ),
     (
         "regent_replacements_paused",

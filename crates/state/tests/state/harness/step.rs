@@ -286,6 +286,15 @@ fn control(world: &mut World, step: &Step<'_>) -> Option<String> {
             let exit = world.state.session(&session(step.arg(0))).unwrap().history().exit;
             writeln!(text, "last exit: {exit:?}").unwrap();
         }
+        "disk" => {
+            let owner = world.state.user(&user(step.arg(0))).unwrap();
+            writeln!(
+                text,
+                "{} of disk space",
+                regent_types::Memory(world.state.disk_of(owner))
+            )
+            .unwrap();
+        }
         "rights" => text = rights(world, step.arg(0), step.arg(1)),
         "due" => text = due(world),
         "timers" => text = run_timers(world, step),
@@ -674,6 +683,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 allowed_groups: groups(step),
                 metadata: "{}".to_owned(),
                 optional: AgentFields {
+                    is_low_on_disk: None,
                     problem: None,
                     isolation: None,
                     runs: step
@@ -753,6 +763,24 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                     agent,
                     epoch,
                     problem,
+                    is_low_on_disk: step.flag("low-on-disk"),
+                },
+                true,
+            )
+        }
+        "home-size" => {
+            let agent = agent(step.arg(0));
+            let (epoch, home, bytes) = (
+                leading(&agent),
+                regent_types::HomeId(number(step.arg(1))),
+                number(step.arg(2)),
+            );
+            (
+                Operation::HomeMeasured {
+                    agent,
+                    epoch,
+                    home,
+                    bytes,
                 },
                 true,
             )
@@ -817,6 +845,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                     optional: options(step),
                 },
             };
+            op.options.optional.disk = step.number("disk");
             op.options.optional.home = step.raw("home").map(|name| name.parse().unwrap());
             let current = state
                 .template(&op.template)
@@ -944,6 +973,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                     metadata: step.text("metadata", ""),
                     optional: ReportFields {
                         exit: step.raw("exit").map(|exit| match exit {
+                            "disk" => regent_state::record::Exit::OutOfDisk,
                             "fenced" => regent_state::record::Exit::Fenced,
                             code => regent_state::record::Exit::Code(code.parse().unwrap()),
                         }),
@@ -1260,7 +1290,9 @@ fn quota(step: &Step<'_>) -> Quota {
         sessions: step.number("sessions").map(|n| u32::try_from(n).unwrap()),
         cpu: step.number("cpu"),
         memory: step.number("memory"),
-        optional: QuotaFields::default(),
+        optional: QuotaFields {
+            disk: step.number("disk"),
+        },
     }
 }
 

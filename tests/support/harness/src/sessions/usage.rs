@@ -12,6 +12,7 @@ impl Scenarios {
         let top: serde_json::Value = serde_json::from_str(&top).unwrap();
         let value = |key: &str| top[0][key].as_u64().unwrap();
         assert!(value("processes") > 0 && value("memoryBytes") > 0, "{top}");
+        assert!(top[0]["diskBytes"].is_u64(), "{top}");
         self.succeed(2, &["hibernate", "measured", "--wait"]);
         let (code, _, errors) = self.run(1, &["top", "measured"]);
         assert!(code == 1 && errors.contains("is hibernated"), "{errors}");

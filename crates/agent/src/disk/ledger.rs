@@ -1,0 +1,439 @@
+//! Decides which sessions to measure, and which ones take too much disk space. Receives times and measurements; does no I/O.
+//!
+//! A measurement reads all folders of a session, while free space costs one system call. So the changes of free space are added
+//! up, and a session is measured when it could have reached its limit since its last measurement. An idle disk costs nothing.
+//!
+//! Invariant: only a session that has grown by a tenth of the reserve is blamed for a full disk.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use regent_runtime::StartNotes;
+use regent_runtime::disk::{Amount, DiskLimit, DiskSpace, DiskTarget, DiskUsage};
+use regent_types::frame::DiskReport;
+use regent_types::{Memory, SessionName, StartId};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::health::{Finding, Report};
+
+/// The default reserve is this fraction of a file system, up to [`MAX_RESERVE`].
+const RESERVE_SHARE: u64 = 20;
+const MAX_RESERVE: Amount = Amount {
+    bytes: 1 << 30,
+    files: 100_000,
+};
+/// Growth by this fraction of the reserve makes a session a suspect. A shortage ends that much above the reserve.
+const STEP_SHARE: u64 = 10;
+/// A home above its limit may grow by this fraction of the limit, and by at least [`MIN_MARGIN`] bytes.
+const MARGIN_SHARE: u64 = 10;
+const MIN_MARGIN: u64 = 1 << 20;
+/// Bytes for which one file counts in the changes of a disk.
+const FILE_BYTES: u64 = 4096;
+/// Interval for sessions with a limit while the disk changes at all, because deletions can hide writes.
+const LIMITED_INTERVAL: Duration = Duration::from_secs(10);
+/// The same if the free space is not known.
+const BLIND_INTERVAL: Duration = Duration::from_secs(30);
+/// Interval for the other sessions while the disk changes at all.
+const UNLIMITED_INTERVAL: Duration = Duration::from_mins(5);
+/// A session near its limit is measured for at most this fraction of the time.
+const URGENT_PAUSE: u32 = 5;
+/// All others together take at most this fraction of the time.
+const ROUTINE_PAUSE: u32 = 20;
+/// Time for which the choice of a suspect waits for slow measurements.
+const CHOICE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Disk space of an agent's sessions.
+#[derive(Debug, Default)]
+pub(crate) struct Ledger {
+    /// Reserve in bytes, instead of the default.
+    reserve: Option<u64>,
+    spaces: Vec<DiskSpace>,
+    /// Sum of all changes of the free space, in bytes.
+    changes: u64,
+    shortage: Option<Shortage>,
+    accounts: BTreeMap<SessionName, Account>,
+    /// Persistent homes to measure after the end of their sessions, with the last known size.
+    pub(super) ended: Vec<(DiskTarget, Option<u64>)>,
+}
+
+/// Free space is below the reserve.
+#[derive(Debug, Clone, Copy)]
+struct Shortage {
+    /// Otherwise bytes are short.
+    is_of_files: bool,
+    reserve: u64,
+    since: Instant,
+}
+
+impl Shortage {
+    fn part(self, amount: Amount) -> u64 {
+        if self.is_of_files {
+            amount.files
+        } else {
+            amount.bytes
+        }
+    }
+
+    fn describe(self, number: u64) -> String {
+        if self.is_of_files {
+            format!("{number} files")
+        } else {
+            Memory::rounded(number).to_string()
+        }
+    }
+}
+
+#[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
+struct Account {
+    target: DiskTarget,
+    limit: Option<DiskLimit>,
+    is_persistent: bool,
+    /// Cancelled during commands and hibernation. `None` before the session first runs.
+    active: Option<CancellationToken>,
+    last: Option<DiskUsage>,
+    /// Size at the last time at which the disk had room.
+    base: Option<Amount>,
+    /// Start of the last measurement, with [`Ledger::changes`] at that time.
+    measured: Option<(Instant, u64)>,
+    /// Duration of the last measurement.
+    cost: Duration,
+    is_in_flight: bool,
+    has_failed: bool,
+    is_blamed: bool,
+}
+
+impl Account {
+    fn is_active(&self) -> bool {
+        self.active.as_ref().is_some_and(|token| !token.is_cancelled())
+    }
+
+    fn is_measured_after(&self, time: Instant) -> bool {
+        let has_result = self.last.is_some() || self.has_failed;
+        has_result && self.measured.is_some_and(|(at, _)| at >= time)
+    }
+
+    /// Returns the size above which the session is halted.
+    fn ceiling(&self) -> Option<u64> {
+        let DiskLimit { bytes, tolerated } = self.limit?;
+        let margin = (bytes / MARGIN_SHARE).max(MIN_MARGIN);
+        Some(bytes.max(tolerated.unwrap_or_default().saturating_add(margin)))
+    }
+
+    fn bytes(&self) -> u64 {
+        self.last.map_or(0, |last| last.total.bytes)
+    }
+
+    fn halt(&self, why: &str) -> Option<Report> {
+        Some(Report {
+            session: self.target.session.clone(),
+            start_id: self.target.start_id,
+            finding: Finding::OutOfDisk(format!("{why}. Restart it to delete files")),
+            outdated: self.active.clone()?,
+        })
+    }
+}
+
+impl Ledger {
+    pub(crate) fn new(reserve: Option<u64>) -> Self {
+        Self {
+            reserve,
+            ..Self::default()
+        }
+    }
+
+    /// Adds a session. One with a new home and no limit is measured only when the disk changes.
+    pub(crate) fn open(
+        &mut self,
+        now: Instant,
+        session: &SessionName,
+        start_id: StartId,
+        notes: &StartNotes,
+        is_new: bool,
+    ) {
+        self.close(session);
+        self.ended.retain(|(target, _)| target.home != notes.home);
+        let account = Account {
+            target: DiskTarget {
+                session: session.clone(),
+                start_id,
+                home: notes.home,
+            },
+            limit: notes.disk,
+            is_persistent: notes.has_persistent_home,
+            active: None,
+            last: None,
+            base: is_new.then(Amount::default),
+            measured: (is_new && notes.disk.is_none()).then_some((now, self.changes)),
+            cost: Duration::ZERO,
+            is_in_flight: false,
+            has_failed: false,
+            is_blamed: false,
+        };
+        self.accounts.insert(session.clone(), account);
+    }
+
+    /// Watches a session until the token is cancelled.
+    pub(crate) fn activate(&mut self, session: &SessionName, until: CancellationToken) {
+        if let Some(account) = self.accounts.get_mut(session) {
+            account.active = Some(until);
+        }
+    }
+
+    /// Removes a session that has ended.
+    pub(crate) fn close(&mut self, session: &SessionName) {
+        let Some(account) = self.accounts.remove(session) else {
+            return;
+        };
+        if account.is_blamed {
+            self.forgive();
+        }
+        if account.is_persistent {
+            self.ended
+                .push((account.target, account.last.map(|last| last.home_bytes)));
+        }
+    }
+
+    /// Removes all sessions, which may still run.
+    pub(crate) fn clear(&mut self) {
+        self.accounts.clear();
+    }
+
+    /// Returns a session with its last size.
+    pub(super) fn find(&self, session: &SessionName) -> Option<(DiskTarget, Option<DiskUsage>)> {
+        self.accounts
+            .get(session)
+            .map(|account| (account.target.clone(), account.last))
+    }
+
+    /// Records the free space. Returns the session to halt for a shortage.
+    pub(super) fn observe(&mut self, now: Instant, spaces: Vec<DiskSpace>) -> Option<Report> {
+        let change = |(old, new): (&DiskSpace, &DiskSpace)| {
+            weight(Amount {
+                bytes: old.free.bytes.abs_diff(new.free.bytes),
+                files: old.free.files.abs_diff(new.free.files),
+            })
+        };
+        // Several folders are usually on the same file system.
+        let changed = self
+            .spaces
+            .iter()
+            .zip(&spaces)
+            .map(change)
+            .max()
+            .unwrap_or_default();
+        self.changes = self.changes.saturating_add(changed);
+        self.spaces = spaces;
+        self.shortage = self.find_shortage(now);
+        let Some(shortage) = self.shortage else {
+            self.forgive();
+            return None;
+        };
+        let growth = |account: &Account| {
+            Some(
+                shortage
+                    .part(account.last?.total)
+                    .saturating_sub(shortage.part(account.base?)),
+            )
+        };
+        let is_complete = self.is_measured(now);
+        let suspects = self
+            .accounts
+            .values_mut()
+            .filter(|account| is_complete && account.is_active());
+        let (grown, account) = suspects
+            .filter_map(|account| Some((growth(account)?, account)))
+            .max_by_key(|(grown, _)| *grown)?;
+        if grown <= shortage.reserve / STEP_SHARE {
+            return None;
+        }
+        account.is_blamed = true;
+        account.halt(&format!(
+            "it grew by {}, and its agent's disk is almost full",
+            shortage.describe(grown)
+        ))
+    }
+
+    fn find_shortage(&self, now: Instant) -> Option<Shortage> {
+        let since = self.shortage.map_or(now, |shortage| shortage.since);
+        let mut candidates = self
+            .spaces
+            .iter()
+            .flat_map(|space| [(space, false), (space, true)]);
+        candidates.find_map(|(space, is_of_files)| {
+            let mut shortage = Shortage {
+                is_of_files,
+                reserve: 0,
+                since,
+            };
+            shortage.reserve = shortage.part(self.reserve_of(space));
+            let slack = self.shortage.map_or(0, |_| shortage.reserve / STEP_SHARE);
+            let is_short = shortage.part(space.size) > 0
+                && shortage.part(space.free) < shortage.reserve.saturating_add(slack);
+            is_short.then_some(shortage)
+        })
+    }
+
+    fn reserve_of(&self, space: &DiskSpace) -> Amount {
+        let bytes = self
+            .reserve
+            .unwrap_or((space.size.bytes / RESERVE_SHARE).min(MAX_RESERVE.bytes));
+        let files = (space.size.files / RESERVE_SHARE).min(MAX_RESERVE.files);
+        Amount {
+            bytes,
+            files: if bytes == 0 { 0 } else { files },
+        }
+    }
+
+    /// Counts growth from the last measurements on.
+    fn forgive(&mut self) {
+        for account in self.accounts.values_mut() {
+            account.base = account.last.map(|last| last.total).or(account.base);
+        }
+    }
+
+    /// Returns true if there is a shortage, and its suspects are known.
+    pub(super) fn is_measured(&self, now: Instant) -> bool {
+        self.shortage.is_some_and(|Shortage { since, .. }| {
+            let is_current = |account: &Account| !account.is_in_flight && account.is_measured_after(since);
+            now >= since + CHOICE_TIMEOUT
+                || self
+                    .accounts
+                    .values()
+                    .all(|account| !account.is_active() || is_current(account))
+        })
+    }
+
+    /// Returns true if all file systems have this many bytes besides twice their reserve.
+    pub(super) fn has_room_for(&self, bytes: u64) -> bool {
+        let is_enough =
+            |space: &DiskSpace| space.free.bytes.saturating_sub(bytes) / 2 >= self.reserve_of(space).bytes;
+        self.shortage.is_none() && !self.spaces.is_empty() && self.spaces.iter().all(is_enough)
+    }
+
+    /// Returns the most urgent session to measure now. The caller must then call [`Ledger::record`].
+    pub(super) fn next(&mut self, now: Instant) -> Option<DiskTarget> {
+        let reserves = self.spaces.iter().map(|space| self.reserve_of(space));
+        let parts = reserves.flat_map(|reserve| [reserve.bytes, reserve.files * FILE_BYTES]);
+        let step = parts
+            .filter(|part| *part > 0)
+            .min()
+            .map_or(u64::MAX, |part| part / STEP_SHARE);
+        let routine_pause = self
+            .accounts
+            .values()
+            .map(|account| account.cost)
+            .sum::<Duration>()
+            * ROUTINE_PAUSE;
+        let (is_blind, shortage, changes) = (self.spaces.is_empty(), self.shortage, self.changes);
+        let urgency = |account: &Account| {
+            let Some((at, seen)) = account.measured else {
+                return (!is_blind || account.limit.is_some()).then_some(true);
+            };
+            let (age, changed) = (now - at, changes - seen);
+            let is_suspect =
+                shortage.is_some_and(|shortage| !account.is_measured_after(shortage.since) || changed > step);
+            let may_exceed = account
+                .ceiling()
+                .is_some_and(|ceiling| changed > ceiling.saturating_sub(account.bytes()));
+            let is_old = match account.limit {
+                Some(_) if is_blind => age >= BLIND_INTERVAL,
+                Some(_) => changed > 0 && age >= LIMITED_INTERVAL,
+                None => changed > 0 && age >= UNLIMITED_INTERVAL,
+            };
+            let is_urgent = is_suspect || (may_exceed && age >= account.cost * URGENT_PAUSE);
+            (is_urgent || ((is_old || changed > step) && age >= routine_pause)).then_some(is_urgent)
+        };
+        let idle = self
+            .accounts
+            .values_mut()
+            .filter(|account| account.is_active() && !account.is_in_flight);
+        let due = idle.filter_map(|account| Some((urgency(account)?, account)));
+        let (_, account) = due.min_by_key(|(is_urgent, account)| (!is_urgent, account.measured))?;
+        (account.is_in_flight, account.measured) = (true, Some((now, changes)));
+        Some(account.target.clone())
+    }
+
+    /// Records the end of a measurement. `usage` is `None` if it has failed. Returns true for the first failure in a row of a
+    /// session with a limit.
+    pub(super) fn record(&mut self, now: Instant, target: &DiskTarget, usage: Option<DiskUsage>) -> bool {
+        let Some(account) = self
+            .accounts
+            .get_mut(&target.session)
+            .filter(|account| account.target == *target)
+        else {
+            return false;
+        };
+        account.is_in_flight = false;
+        account.cost = account.measured.map(|(at, _)| now - at).unwrap_or_default();
+        let has_failed = std::mem::replace(&mut account.has_failed, usage.is_none());
+        let Some(DiskUsage { total, .. }) = usage else {
+            return !has_failed && account.limit.is_some();
+        };
+        account.last = usage;
+        account.base.get_or_insert(total);
+        if let Some(limit) = &mut account.limit {
+            // Space that the owner has freed is no longer tolerated.
+            limit.tolerated = Some(
+                limit
+                    .tolerated
+                    .map_or(total.bytes, |bytes| bytes.min(total.bytes)),
+            );
+        }
+        false
+    }
+
+    /// Returns the sessions to halt because of their limits.
+    pub(super) fn above_limits(&self) -> Vec<Report> {
+        let above = self.accounts.values().filter(|account| {
+            account.is_active() && account.ceiling().is_some_and(|ceiling| account.bytes() > ceiling)
+        });
+        let halt = |account: &Account| {
+            account.halt(&format!(
+                "{} of {}",
+                Memory::rounded(account.bytes()),
+                Memory(account.limit?.bytes)
+            ))
+        };
+        above.filter_map(halt).collect()
+    }
+
+    /// Returns the figures for metrics, and the description of a shortage. That changes only with its cause.
+    pub(super) fn summary(&self) -> (DiskReport, Option<String>) {
+        let fullest = self
+            .spaces
+            .iter()
+            .min_by_key(|space| space.free.bytes)
+            .copied()
+            .unwrap_or_default();
+        let used_by_sessions = self
+            .accounts
+            .values()
+            .map(Account::bytes)
+            .fold(0, u64::saturating_add);
+        let describe = |shortage: Shortage| {
+            format!(
+                "its disk has room for less than {}; delete sessions or homes, or enlarge it",
+                shortage.describe(shortage.reserve)
+            )
+        };
+        (
+            DiskReport {
+                free: fullest.free.bytes,
+                size: fullest.size.bytes,
+                used_by_sessions,
+            },
+            self.shortage.map(describe),
+        )
+    }
+}
+
+fn weight(amount: Amount) -> u64 {
+    amount
+        .bytes
+        .saturating_add(amount.files.saturating_mul(FILE_BYTES))
+}
+
+#[cfg(test)]
+mod tests;
