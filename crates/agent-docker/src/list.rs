@@ -1,7 +1,7 @@
 //! Lists sessions and describes their containers to the agent.
 
 use std::collections::BTreeMap;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
 use regent_runtime::{Exit, Observed, ObservedState, RuntimeError};
 use regent_types::{SessionName, Time};
@@ -12,24 +12,23 @@ use crate::names::{self, VolumePurpose};
 use crate::pruned;
 
 impl Backend {
-    /// Lists all sessions, each with its newest start.
+    /// Lists all sessions, each with its newest start. Removes older starts that run beside it.
     pub(crate) async fn list(&self) -> Result<Vec<Observed>, RuntimeError> {
         let Some(scope) = self.scope() else {
             return Ok(Vec::new());
         };
         let mut newest: BTreeMap<SessionName, SessionContainer> = BTreeMap::new();
-        for container in self.list_containers(&scope, None).await? {
-            let is_newer = newest
-                .get(&container.identity.session)
-                .is_none_or(|other| other.identity.start_id < container.identity.start_id);
+        let mut containers = self.list_containers(&scope, None).await?;
+        containers.sort_by_key(|container| container.identity.start_id);
+        for container in containers {
             // A container that was created and never started belongs to an unfinished start, which is not a session
             // yet.
             let is_session = !matches!(
                 container.phase(),
                 ContainerPhase::Created | ContainerPhase::Removing
             );
-            if is_newer && is_session {
-                newest.insert(container.identity.session.clone(), container);
+            if is_session && let Some(older) = newest.insert(container.identity.session.clone(), container) {
+                self.remove_replaced(&older).await;
             }
         }
         let volumes = self.list_volumes(&scope.filter(None)).await?;
@@ -59,6 +58,15 @@ impl Backend {
         }
         sessions.sort_by(|a, b| a.session.cmp(&b.session));
         Ok(sessions)
+    }
+
+    /// Removes a container that a former leader has started too late. Needs no fence: the newer start has replaced it for good.
+    async fn remove_replaced(&self, container: &SessionContainer) {
+        let (session, start) = (&container.identity.session, container.identity.start_id);
+        tracing::warn!(%session, %start, "found the container of a replaced start; removing it");
+        if let Err(error) = self.remove_container(session, container, Duration::ZERO).await {
+            tracing::warn!(%session, %error, "failed to remove the container; retrying with the next list");
+        }
     }
 
     /// Returns the start time of the engine in milliseconds since the Unix epoch, if it is known. The API does not have it,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use regent_agent_docker::DockerRuntime;
 use regent_harness::docker::Engine;
 use regent_runtime::{Exit, ObservedState, Runtime as _, RuntimeError, StartSpec};
-use regent_types::{ClusterId, FencingToken};
+use regent_types::{ClusterId, FencingToken, StartId};
 
 use crate::agent::{SLEEP, TestAgent, next_exit, spec, stop};
 
@@ -179,4 +179,24 @@ async fn container_of_a_deposed_leader_is_adopted() {
     let how = Duration::ZERO;
     new.stop(&newer.session_ref(), how).await.unwrap();
     assert_eq!(agent.leftovers("late-1"), Vec::<String>::new());
+}
+
+/// Regression: the late container of a former leader ran beside the newer start, on the same home.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn late_container_of_an_older_start_is_removed() {
+    let engine = &Engine::start();
+    let agent = TestAgent::new(engine, "late");
+    let (runtime, older) = (agent.open().await, spec(&agent.id, "late", SLEEP));
+    runtime.start(&older).await.unwrap();
+    // The image keeps the labels and the command.
+    engine.docker(&["commit", &agent.container("late"), "late:1"]);
+    let newer = StartSpec {
+        start_id: StartId::new(1, 2),
+        ..older
+    };
+    let (started, container) = (runtime.start(&newer).await.unwrap(), agent.container("late"));
+    engine.docker(&["run", "--detach", "--network=none", "late:1"]);
+    assert_eq!(runtime.list().await.unwrap(), [started]);
+    assert_eq!(agent.container("late"), container);
 }
