@@ -187,6 +187,11 @@ pub(crate) fn bounded_json(text: String) -> String {
     }
 }
 
+/// Queued sessions that a request checks before it takes free room. Every node does that for every start.
+pub const MAX_PROMISED: usize = 256;
+/// The same for each user, from the oldest session on.
+pub const MAX_PROMISED_EACH: usize = 4;
+
 /// Smallest limit of disk space, in bytes. A smaller number probably lacks its unit.
 pub const MIN_DISK: u64 = 1 << 20;
 /// Part of a quota, in bytes, that a session without a disk limit gets at most. The rest stays for other sessions.

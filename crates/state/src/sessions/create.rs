@@ -123,7 +123,7 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
     if disk != session.options.optional.disk {
         Arc::make_mut(&mut session.options).optional.disk = disk;
     }
-    let agent = match placement::choose(state, &Demand::new(&session, &home)) {
+    let agent = match placement::choose(state, &Demand::requested(&session, &home)) {
         Ok(agent) => Ok(agent),
         Err(reasons) if op.queue => {
             check_waiting_limits(state, user)?;

@@ -12,7 +12,7 @@ use regent_types::AgentId;
 
 use crate::agents::load::Load;
 use crate::homes::claim::{Claim, Place};
-use crate::limits::{MAX_PLACEMENT_REASONS, cut};
+use crate::limits::{MAX_PLACEMENT_REASONS, MAX_PROMISED, MAX_PROMISED_EACH, cut};
 use crate::policy::may_run_on;
 use crate::record::{
     Agent, Capacity, Files, Isolation, Needs, Placement, Scheduling, Session, SessionHome, SessionOptions,
@@ -26,6 +26,8 @@ pub(super) struct Demand<'a> {
     home: &'a Claim,
     /// The session may start with an empty home if the place of its files cannot run it.
     may_leave_files: bool,
+    /// Room goes to the queued sessions of other users first.
+    yields_to_queue: bool,
     /// Number of agents for which a refusal gives the reason.
     max_reasons: usize,
 }
@@ -37,7 +39,16 @@ impl<'a> Demand<'a> {
             session,
             home,
             may_leave_files: false,
+            yields_to_queue: false,
             max_reasons: MAX_PLACEMENT_REASONS,
+        }
+    }
+
+    /// Returns the demand of a session that a user creates, or restarts after its end.
+    pub(super) fn requested(session: &'a Session, home: &'a Claim) -> Self {
+        Self {
+            yields_to_queue: true,
+            ..Self::new(session, home)
         }
     }
 
@@ -218,7 +229,27 @@ fn obstacle<'a>(state: &State, agent: &'a Agent, demand: &Demand<'a>) -> Option<
         .or_else(|| missing_watchdog(state, agent, &session.options))
         .or_else(|| missing_storage(agent, &session.options))
         .or_else(|| foreign_volume(state, agent, demand))
-        .or_else(|| missing_capacity(agent, session.cpu, session.memory))
+        .or_else(|| missing_capacity(agent, 1, session.cpu, session.memory))
+        .or_else(|| {
+            (demand.yields_to_queue && is_promised(state, agent, session)).then_some(Obstacle::Promised)
+        })
+}
+
+/// Returns true if a session would take room that the leader is about to give to a queued session of another user.
+fn is_promised(state: &State, agent: &Agent, session: &Session) -> bool {
+    let others = state
+        .waiting_by_user()
+        .filter(|(user, _)| *user != session.user_id);
+    let oldest = others.flat_map(|(_, queue)| queue.take(MAX_PROMISED_EACH));
+    oldest.take(MAX_PROMISED).any(|waiting| {
+        let (cpu, memory) = (
+            session.cpu.saturating_add(waiting.cpu),
+            session.memory.saturating_add(waiting.memory),
+        );
+        missing_capacity(agent, 2, cpu, memory).is_some()
+            && fits(state, waiting, &agent.id)
+            && choose_for_waiting(state, waiting, false, 0).is_ok_and(|chosen| chosen == agent.id)
+    })
 }
 
 /// An agent that is low on disk space takes no new homes. One of `StreamSpace` ignores limits.
@@ -313,6 +344,7 @@ enum Obstacle<'a> {
     HostLeaseRevoked,
     HomeStorage,
     NameHasVolume,
+    Promised,
     Sessions {
         max: u32,
     },
@@ -337,6 +369,7 @@ impl fmt::Display for Obstacle<'_> {
             Self::NoLeader => f.write_str("none of its replicas is leading"),
             Self::Unhealthy => f.write_str("unhealthy; operators see the cause in `regent cluster status`"),
             Self::LowOnDisk => f.write_str("its disk is almost full"),
+            Self::Promised => f.write_str("its free room goes to a queued session"),
             Self::Cordoned => f.write_str("cordoned"),
             Self::Draining => f.write_str("draining"),
             Self::Platform { has, wanted } => write!(f, "platform is {has:?}, not {wanted:?}"),
@@ -438,8 +471,8 @@ fn mismatch<'a>(agent: &'a Agent, wanted: &'a Placement) -> Option<Obstacle<'a>>
     Some(Obstacle::Label { key, has, wanted })
 }
 
-/// Returns which resource the agent lacks.
-fn missing_capacity(agent: &Agent, cpu: u64, memory: u64) -> Option<Obstacle<'static>> {
+/// Returns which resource the agent lacks for `count` more sessions with these sums.
+fn missing_capacity(agent: &Agent, count: u32, cpu: u64, memory: u64) -> Option<Obstacle<'static>> {
     let Capacity {
         max_sessions,
         cpu: max_cpu,
@@ -452,7 +485,7 @@ fn missing_capacity(agent: &Agent, cpu: u64, memory: u64) -> Option<Obstacle<'st
         memory: used_memory,
         ..
     } = agent.allocated;
-    if let Some(max) = max_sessions.filter(|max| sessions >= *max) {
+    if let Some(max) = max_sessions.filter(|max| sessions.saturating_add(count) > *max) {
         return Some(Obstacle::Sessions { max });
     }
     if let Some(max) = max_cpu.filter(|max| used_cpu.saturating_add(cpu) > *max) {

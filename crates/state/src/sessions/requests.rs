@@ -269,7 +269,7 @@ fn agent_for_restart(state: &State, session: &Session, home: &Claim) -> Result<A
     if let Some(agent) = session.agent.clone().filter(|_| !session.state.is_final()) {
         return Ok(agent);
     }
-    placement::choose(state, &Demand::new(session, home)).map_err(|reasons| {
+    placement::choose(state, &Demand::requested(session, home)).map_err(|reasons| {
         if home.place().is_none_or(|place| !place.is_binding) {
             return Rejection::NoAgents(reasons);
         }
