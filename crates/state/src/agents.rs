@@ -13,6 +13,7 @@ use regent_types::{
 };
 use serde::{Deserialize, Serialize};
 
+use crate::faults::{self, Fault};
 use crate::leases::queue;
 use crate::limits::{MAX_AGENTS, cut};
 use crate::outcome::{Applied, Outcome, Rejection, check_limit};
@@ -344,7 +345,7 @@ pub(crate) fn connected(txn: &mut Txn<'_>, op: &AgentConnected) -> Applied {
     } else {
         queue::connection_replaced(txn, &lease_name, &op.replica, epoch, op.at);
     }
-    if is_other_boot {
+    if is_other_boot && !faults::seeded(Fault::NotFoundTrusted) {
         // A restarted machine cannot be told from a copy of one that still runs. A new data folder knows no earlier program.
         hosts::revoke_lease(
             txn,

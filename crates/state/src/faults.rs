@@ -33,6 +33,8 @@ pub enum Fault {
     SnapshotDropsTable,
     /// An exclusive session moves without waiting for the lease of its old machine.
     HostLeaseIgnored,
+    /// An exclusive session counts as ended if its agent does not find it, also in another data folder.
+    NotFoundTrusted,
 }
 
 /// A promise about files that can be broken. Only the model test of homes sets these faults, each for one thread.
@@ -48,7 +50,7 @@ pub enum HomeFault {
 
 impl Fault {
     /// All faults.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::AcknowledgedBeforeSynced,
         Self::VoteNotPersisted,
         Self::StaleRead,
@@ -59,6 +61,7 @@ impl Fault {
         Self::RetryAppliedTwice,
         Self::SnapshotDropsTable,
         Self::HostLeaseIgnored,
+        Self::NotFoundTrusted,
     ];
 
     /// Returns the fault's name in environment variables.
@@ -74,6 +77,7 @@ impl Fault {
             Self::RetryAppliedTwice => "retry-applied-twice",
             Self::SnapshotDropsTable => "snapshot-drops-table",
             Self::HostLeaseIgnored => "host-lease-ignored",
+            Self::NotFoundTrusted => "not-found-trusted",
         }
     }
 }

@@ -17,6 +17,7 @@ use super::reported::{ReportedSession, ReportedStart};
 use super::reports::apply_report;
 use super::strays::{Ids, is_foreign, stop_stray};
 use crate::commands;
+use crate::faults::{self, Fault};
 use crate::limits::{
     HIBERNATE_TIMEOUT_MS, SEND_TIMEOUT_MS, START_TIMEOUT_MS, STOP_TIMEOUT_MS, WAKE_TIMEOUT_MS,
 };
@@ -75,7 +76,9 @@ fn apply_reports(
             .is_some_and(|lease| !lease.is_revoked())
             && !report.is_some_and(|report| is_current(session, report))
     };
-    if let Some((missing, _)) = differing.iter().find(is_in_doubt) {
+    if let Some((missing, _)) = differing.iter().find(is_in_doubt)
+        && !faults::seeded(Fault::NotFoundTrusted)
+    {
         let reason = format!(
             "agent {agent} no longer finds the exclusive session {}",
             missing.name

@@ -89,6 +89,17 @@ pub struct TargetState {
     fence: FencingToken,
     journal: BTreeMap<RunKey, (Intent, Option<Outcome>)>,
     membership: Option<ClusterIdentity>,
+    /// Last copy of the data folder.
+    pub copy: DataFolder,
+}
+
+/// Copy of an agent's data folder. The default is an empty folder.
+#[derive(Clone, Default)]
+pub struct DataFolder {
+    sessions: BTreeMap<SessionName, Observed>,
+    fence: FencingToken,
+    journal: BTreeMap<RunKey, (Intent, Option<Outcome>)>,
+    membership: Option<ClusterIdentity>,
 }
 
 impl Target {
@@ -104,12 +115,29 @@ impl TargetState {
         self.watchdogs.watch(&mut self.sessions, now);
     }
 
-    /// Replaces the data folder by an empty one. Its programs run until their deadlines.
-    pub fn lose_folder(&mut self, now: u64) {
+    /// Makes a new [`TargetState::copy`].
+    pub fn copy_folder(&mut self) {
+        self.copy = DataFolder {
+            sessions: self.sessions.clone(),
+            fence: self.fence,
+            journal: self.journal.clone(),
+            membership: self.membership.clone(),
+        };
+    }
+
+    /// Replaces the data folder. The programs of the old one run until their deadlines, and those of the new one seem to have
+    /// exited.
+    pub fn replace_folder(&mut self, folder: DataFolder, now: u64) {
         self.watchdogs.reboot(true, now);
-        self.sessions.clear();
-        self.journal.clear();
-        (self.fence, self.membership) = (FencingToken::default(), None);
+        (self.sessions, self.journal) = (folder.sessions, folder.journal);
+        (self.fence, self.membership) = (folder.fence, folder.membership);
+        for session in self
+            .sessions
+            .values_mut()
+            .filter(|session| session.state == ObservedState::Running)
+        {
+            session.state = ObservedState::Exited(regent_runtime::Exit::Unknown);
+        }
     }
 
     fn admit(&mut self, token: FencingToken) -> Result<(), Outcome> {

@@ -14,6 +14,7 @@ use regent_runtime::{Exit, ObservedState};
 use regent_types::AgentId;
 
 use super::{END_TIMEOUT_MS, Plan, Simulation};
+use crate::clients::agents::DataFolder;
 use crate::clients::watchdog::Run;
 use crate::clients::{AGENT_MACHINES, CLIENT_MACHINES, exclusive};
 use crate::fault_injector::FaultInjector;
@@ -89,14 +90,20 @@ impl Simulation {
             }
         };
         let what = match self.rng.random_range(0..100) {
-            0..18 => {
+            0..12 => {
                 switch_off(self, false);
                 "is killed"
             }
+            12..18 => {
+                switch_off(self, false);
+                let host = &mut *target.lock();
+                host.replace_folder(host.copy.clone(), self.now);
+                "gets an older copy of its data folder"
+            }
             18..24 => {
                 switch_off(self, false);
-                target.lock().lose_folder(self.now);
-                "gets another data folder"
+                target.lock().replace_folder(DataFolder::default(), self.now);
+                "gets an empty data folder"
             }
             24..30 => {
                 switch_off(self, false);
@@ -142,6 +149,7 @@ impl Simulation {
                 "has programs that exit"
             }
         };
+        target.lock().copy_folder();
         self.trace
             .note(self.now, format_args!("fault: agent {} {what}", config.agent));
     }

@@ -13,7 +13,7 @@ pub(crate) fn assert_detected(fault: &str, seeds: u64, seconds: u64, by: &[&str]
     assert_detected_with(&[], fault, seeds, seconds, by);
 }
 
-fn assert_detected_with(flags: &[&str], fault: &str, seeds: u64, seconds: u64, by: &[&str]) {
+pub(crate) fn assert_detected_with(flags: &[&str], fault: &str, seeds: u64, seconds: u64, by: &[&str]) {
     let (seeds, seconds) = (seeds.to_string(), seconds.to_string());
     let run = Command::new(env!("CARGO_BIN_EXE_simulate"))
         .args([

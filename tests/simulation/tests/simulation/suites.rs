@@ -1,11 +1,11 @@
 //! The suite `simulation`: broken rules that show only in rare situations, for example a power cut between an
 //! acknowledgement and its sync, or a node that leads, loses the leadership and leads again within one tenure.
 
-use regent_history::{digest, lease, monotonic, register};
+use regent_history::{digest, effects, lease, monotonic, register};
 use regent_simulation::observer::UNEXPECTED_EXIT;
 use regent_simulation::verdict::PANICS;
 
-use crate::faults::assert_detected;
+use crate::faults::{assert_detected, assert_detected_with};
 
 #[test]
 #[ignore = "minutes: tests/suites/run.sh simulation"]
@@ -42,4 +42,16 @@ fn unconfirmed_keepalive_is_detected() {
 #[ignore = "minutes: tests/suites/run.sh simulation"]
 fn lease_expiry_by_a_deposed_leader_is_detected() {
     assert_detected("foreign-expiry", 60, 60, &[lease::CHECKER]);
+}
+
+#[test]
+#[ignore = "minutes: tests/suites/run.sh simulation"]
+fn second_copy_after_a_lost_folder_is_detected() {
+    assert_detected_with(
+        &["--exclusive"],
+        "not-found-trusted",
+        60,
+        60,
+        &[effects::ONE_PROCESS],
+    );
 }
