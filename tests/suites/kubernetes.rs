@@ -151,6 +151,12 @@ async fn persistent_home_outlives_its_sessions() {
 
 #[tokio::test]
 #[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
+async fn readiness_and_disk_limit_apply() {
+    scenarios::readiness_and_disk_limit_apply(&Namespace::new("ready")).await;
+}
+
+#[tokio::test]
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
 async fn killed_leader_does_not_cause_duplicate_starts() {
     let namespace = Namespace::new("killed");
     scenarios::killed_leader_does_not_cause_duplicate_starts(&namespace).await;

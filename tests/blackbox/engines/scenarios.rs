@@ -56,6 +56,40 @@ pub(crate) async fn agent_restart_keeps_sessions(target: &impl Target) {
     stop_sessions(&cluster, target, &sessions).await;
 }
 
+/// A session is `starting` until its program listens, and fails above its disk limit.
+pub(crate) async fn readiness_and_disk_limit_apply(target: &impl Target) {
+    let cluster = TestCluster::with_single_agent(target, &[]).await;
+    let mut spec = target.sleeper();
+    spec["args"] = json!(["until [ -e /tmp/listen ]; do sleep 1; done; exec httpd -f -p 8080"]);
+    spec["ports"] = json!([{ "containerPort": 8080 }]);
+    spec["defaultResources"] = json!({ "cpu": "500m", "memory": "128Mi", "disk": "2Mi" });
+    cluster.create_template("slow", spec).await;
+    let (client, name) = (
+        &cluster.client,
+        cluster.create_sessions("slow", 1).await.remove(0).name,
+    );
+    let shell = |script| {
+        cluster
+            .dev
+            .cli(&["session", "exec", name.as_str(), "--", "sh", "-c", script])
+    };
+    let waiting = eventually("the program to run", async || {
+        client
+            .session(&name)
+            .await
+            .ok()
+            .filter(|session| session.program_runs)
+    })
+    .await;
+    assert_eq!(waiting.state, SessionState::Starting);
+    shell("touch /tmp/listen");
+    session_state(client, &name, SessionState::Running).await;
+
+    shell("head -c 5000000 /dev/urandom > /tmp/big");
+    let failed = session_state(client, &name, SessionState::Failed).await;
+    assert!(failed.exit.unwrap().out_of_disk, "{failed:?}");
+}
+
 /// StreamSpace's test 3.2: commands sent while the agent is offline wait, and are executed when it is back.
 pub(crate) async fn commands_for_an_offline_agent_are_executed_later(target: &impl Target) {
     let mut cluster = TestCluster::with_single_agent(target, &[]).await;

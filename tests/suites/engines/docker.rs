@@ -266,3 +266,24 @@ async fn agent_runs_unprivileged_in_the_sockets_group() {
     let sessions = scenarios::run_sessions(&cluster, 1).await;
     scenarios::stop_sessions(&cluster, &engine, &sessions).await;
 }
+
+#[tokio::test]
+#[ignore = "minutes: tests/suites/run.sh engines"]
+async fn readiness_and_disk_limit_apply() {
+    scenarios::readiness_and_disk_limit_apply(&Engine::start()).await;
+}
+
+#[tokio::test]
+#[ignore = "minutes: tests/suites/run.sh engines"]
+async fn agent_is_unhealthy_while_its_engine_is_down() {
+    let engine = Engine::start();
+    let cluster = TestCluster::with_single_agent(&engine, &[]).await;
+    for (command, is_unhealthy) in [("stop TERM", true), ("start", false)] {
+        engine.control(command);
+        eventually("the health of the agent to change", async || {
+            let agent = cluster.client.agent(&cluster.agent).await.ok()?;
+            (agent.problem.is_some() == is_unhealthy).then_some(())
+        })
+        .await;
+    }
+}
