@@ -22,8 +22,8 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
 use self::ledger::Ledger;
-use crate::execute::error_chain;
-use crate::health::Report;
+use crate::error_chain::error_chain;
+use crate::finding::Report;
 
 /// Interval at which the free space is read.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -16,6 +16,7 @@
 //! sessions can be stopped when the disk is full.
 
 pub mod action;
+pub(crate) mod condition;
 mod exclusive;
 pub mod journal;
 pub mod permit;
@@ -34,7 +35,7 @@ use self::permit::{NotPermitted, Permit};
 use crate::clock::unix_ms;
 use crate::control::runs::key_of;
 use crate::disk;
-use crate::health::readiness;
+use crate::error_chain::error_chain;
 use crate::host_lease::HostLease;
 use crate::logs::SessionLogs;
 use regent_runtime::fence::{Fence, FenceError};
@@ -391,7 +392,7 @@ impl Executor {
 
     async fn result_of_start(&self, started: &Observed) -> serde_json::Value {
         let mut result = result_of(started);
-        if readiness::is_ready_at_once(&*self.runtime, started).await {
+        if condition::is_ready_at_once(&*self.runtime, started).await {
             mark_ready(&mut result);
         }
         result
@@ -415,16 +416,4 @@ fn not_permitted(error: &NotPermitted) -> Outcome {
         retryable: true,
         is_home_missing: false,
     }
-}
-
-/// Joins the messages of an error and all its causes.
-pub(crate) fn error_chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        text.push_str(": ");
-        text.push_str(&error.to_string());
-        cause = error.source();
-    }
-    text
 }

@@ -5,7 +5,7 @@
 //! Invariants: a session is not checked while a command for it runs, and a failure of the engine never counts.
 
 mod probe;
-pub(crate) mod readiness;
+mod readiness;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,6 +22,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use self::probe::{Probe, ProbeError};
 use crate::disk::Disk;
 use crate::execute::action::Action;
+use crate::finding::{Finding, Report};
 
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(10);
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -29,26 +30,6 @@ const DEFAULT_FAILURES: u32 = 3;
 const DEFAULT_START_PERIOD: Duration = Duration::from_mins(1);
 /// Lower bound of the interval, also for manifests that the control plane did not validate.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Result of watching a session.
-pub(crate) enum Finding {
-    Ready,
-    /// Contains the condition that keeps it from being ready.
-    WaitsFor(String),
-    /// It has failed too many checks in a row, the last with this error. Repeated until it is halted or passes a check.
-    Unhealthy(String),
-    /// It takes too much disk space, as this text explains. Repeated like `Unhealthy`.
-    OutOfDisk(String),
-}
-
-/// A finding with its session.
-pub(crate) struct Report {
-    pub(crate) session: SessionName,
-    pub(crate) start_id: StartId,
-    pub(crate) finding: Finding,
-    /// Cancelled if a command for the session has started since.
-    pub(crate) outdated: CancellationToken,
-}
 
 /// Health checks of an agent's sessions.
 pub(crate) struct HealthChecks {
@@ -144,7 +125,7 @@ impl HealthChecks {
         );
     }
 
-    /// Starts the checks of a session anew.
+    /// Restarts the checks of a session.
     pub(crate) fn resume(&mut self, session: &SessionName, is_ready: bool) {
         let Some(checked) = self.sessions.get_mut(session) else {
             return;

@@ -17,7 +17,9 @@ mod connection;
 pub mod control;
 mod disk;
 mod error;
+mod error_chain;
 pub mod execute;
+mod finding;
 #[cfg(feature = "testing")]
 #[doc(hidden)]
 pub mod fuzzing;

@@ -13,7 +13,7 @@ use regent_runtime::{Observed, Runtime, files, run_blocking};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::execute::error_chain;
+use crate::error_chain::error_chain;
 
 /// Interval of the cheap check.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);

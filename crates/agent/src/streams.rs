@@ -27,7 +27,7 @@ use tracing::Instrument as _;
 
 use crate::connection::NodeAddress;
 use crate::disk::Disk;
-use crate::execute::error_chain;
+use crate::error_chain::error_chain;
 use crate::logs::SessionLogs;
 use regent_runtime::exec::{self, LogStream, StartedProgram};
 use regent_runtime::{Runtime, RuntimeError, RuntimeKind};

@@ -12,6 +12,7 @@ pub mod duration;
 pub mod event;
 pub mod exec;
 pub mod frame;
+mod health_check;
 pub mod home;
 pub mod id;
 pub mod image;

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::agent::Isolation;
 use crate::duration::HumanDuration;
+use crate::health_check::HealthCheck;
 use crate::lenient::{self, Fallback};
 pub use crate::port::SessionPort;
 use crate::{AgentId, Cpu, HomeName, Memory, SessionId, SessionName, TemplateName, Time, UserName};
@@ -596,7 +597,7 @@ pub struct SessionProgram {
     pub env: BTreeMap<String, String>,
     /// Health check of the template.
     #[serde(default, rename = "healthCheck", skip_serializing_if = "Option::is_none")]
-    pub health_check: Option<crate::template::HealthCheck>,
+    pub health_check: Option<HealthCheck>,
 }
 
 /// Status of a session in the format of StreamSpace.

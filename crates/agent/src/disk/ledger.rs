@@ -15,7 +15,7 @@ use regent_types::{Memory, SessionName, StartId};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::health::{Finding, Report};
+use crate::finding::{Finding, Report};
 
 /// The default reserve is this fraction of a file system, up to [`MAX_RESERVE`].
 const RESERVE_SHARE: u64 = 20;

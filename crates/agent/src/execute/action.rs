@@ -10,7 +10,7 @@ use regent_types::{AgentId, FencingToken, HomeId, SessionName};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::health::readiness;
+use super::condition::first_condition;
 
 /// Field of a result whose session is not ready yet.
 pub(crate) const WAITS_FOR: &str = "waitsFor";
@@ -154,7 +154,7 @@ pub fn result_of(observed: &Observed) -> Value {
     if let Some(limit) = observed.notes.disk {
         result[DISK] = json!(limit);
     }
-    if let Some(condition) = readiness::first_condition(observed) {
+    if let Some(condition) = first_condition(observed) {
         (result[WAITS_FOR], result["startId"]) = (condition.into(), json!(observed.start_id));
     }
     if let ObservedState::Exited(exit) = observed.state {

@@ -10,8 +10,9 @@ use regent_runtime::deadlines::Deadlines;
 use regent_runtime::{RuntimeError, SessionRef, StartSpec, run_blocking};
 use regent_types::FencingToken;
 
+use super::Executor;
 use super::action::STOP_GRACE;
-use super::{Executor, error_chain};
+use crate::error_chain::error_chain;
 
 /// Interval at which a revoked permit is checked for the end of its watchdog.
 const LOCK_INTERVAL: Duration = Duration::from_millis(100);

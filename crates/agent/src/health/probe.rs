@@ -19,7 +19,7 @@ use tokio::io::AsyncReadExt as _;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::execute::error_chain;
+use crate::error_chain::error_chain;
 use crate::streams::programs;
 
 /// Timeout for the runtime to connect or to start a program. The check's own timeout starts after that, so that a slow

@@ -4,41 +4,16 @@
 
 use std::time::Duration;
 
-use regent_runtime::{Observed, ObservedState, Runtime};
-use regent_types::stream::PortTarget;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
+use super::Monitor;
 use super::probe::ProbeError;
-use super::{Finding, Monitor};
+use crate::execute::condition::CHECK;
+use crate::finding::Finding;
 
 /// Bounds of the interval between attempts. It is a twentieth of the time waited.
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_INTERVAL: Duration = Duration::from_secs(3);
-/// Time for which a command waits for a connection before it completes.
-const FIRST_TIMEOUT: Duration = Duration::from_secs(1);
-
-const PORT: &str = "the program to listen on its main port";
-const CHECK: &str = "its health check";
-
-/// Returns the first condition of a session that has just started, or `None` if it has none.
-pub(crate) fn first_condition(started: &Observed) -> Option<&'static str> {
-    let check = started.notes.health_check.as_ref().map(|_| CHECK);
-    let condition = started.notes.has_port.then_some(PORT).or(check);
-    condition.filter(|_| started.state == ObservedState::Running)
-}
-
-/// Returns true if a session that has just started waits only for its port, and that is open.
-pub(crate) async fn is_ready_at_once(runtime: &dyn Runtime, started: &Observed) -> bool {
-    let connect = || {
-        timeout(
-            FIRST_TIMEOUT,
-            runtime.open(&started.session, started.start_id, PortTarget(None)),
-        )
-    };
-    first_condition(started) == Some(PORT)
-        && started.notes.health_check.is_none()
-        && matches!(connect().await, Ok(Ok(_)))
-}
 
 /// Repeats the checks until they pass or are cancelled. Reports the first failure of the health check, and the success.
 pub(super) async fn wait(monitor: Monitor, mut needs_port: bool) {
