@@ -6,7 +6,7 @@ const RANKS: Record<string, number> = { running: 0, hibernated: 2, failed: 3, lo
 
 export function stateOf(session: Session, offline = offlineAgents.value): Session['state'] | 'unreachable' {
   const isOffline = offline.get(session.agentId ?? '') ?? session.agentOffline;
-  return session.state === 'running' && isOffline ? 'unreachable' : session.state;
+  return (session.state === 'running' || session.programRuns) && isOffline ? 'unreachable' : session.state;
 }
 
 /** Returns the reason for the state, or the remedy if the session is unreachable. */

@@ -27,9 +27,9 @@ export function start(): void {
 async function poll(signal: AbortSignal): Promise<void> {
   while (!signal.aborted) {
     await pause(POLL_MS, signal);
-    if (signal.aborted || !sessions.all.value.some((session) => session.state === 'running')) continue;
+    if (signal.aborted || !sessions.all.value.some((session) => session.programRuns)) continue;
     // The last result stays valid until a node answers.
-    const page = await read<{ sessions: Session[] }>('/sessions?state=running&limit=1000', signal).catch(() => null);
+    const page = await read<{ sessions: Session[] }>('/sessions?live=true&limit=1000', signal).catch(() => null);
     if (page) polled.value = new Map(page.sessions.map((session) => [session.agentId ?? '', session.agentOffline === true]));
   }
 }

@@ -43,7 +43,7 @@ pub use self::membership::ClusterIdentity;
 pub use self::runs::{MAX_PARALLEL, MAX_QUEUED, MAX_REMEMBERED, key_of};
 use self::runs::{RunStatus, RunTable};
 pub use crate::clock::Millis;
-use crate::execute::action::{CommandScope, mark_ready};
+use crate::execute::action::{CommandScope, WAITS_FOR, mark_ready};
 use crate::execute::journal::{Outcome, RunKey};
 use regent_runtime::{Exit, HomeReport, Observed, SessionRef, StartId};
 
@@ -186,8 +186,9 @@ impl Controller {
         if let CommandScope::Session(session) = CommandScope::of(command) {
             self.progress_sent_at.remove(&session);
         }
-        if let Outcome::Completed { .. } = outcome {
-            self.inventory.record_completed(command);
+        if let Outcome::Completed { result } = &outcome {
+            self.inventory
+                .record_completed(command, result[WAITS_FOR].as_str());
         }
         let redelivered = redelivered.filter(|redelivered| self.accepts_token(redelivered.token));
         if matches!(outcome, Outcome::Failed { .. }) && !self.is_current_leadership(command.token) {
@@ -383,9 +384,7 @@ impl Controller {
         waits_for: Option<String>,
     ) -> bool {
         if self.may_act(now) {
-            self.inventory
-                .ready
-                .extend(waits_for.is_none().then_some(start_id));
+            self.inventory.waits_for.insert(start_id, waits_for.clone());
             self.send(report::readiness(session, start_id, waits_for));
         }
         self.may_act(now)
@@ -760,7 +759,7 @@ impl Controller {
         // The control plane ignores a report of readiness that comes before the outcome.
         if let Outcome::Completed { result } = &mut outcome
             && StartId::deserialize(&result["startId"])
-                .is_ok_and(|start_id| self.inventory.ready.contains(&start_id))
+                .is_ok_and(|start_id| self.inventory.waits_for.get(&start_id) == Some(&None))
         {
             mark_ready(result);
         }

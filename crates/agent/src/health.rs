@@ -146,6 +146,7 @@ impl HealthChecks {
         };
         let monitor = Monitor {
             probe,
+            has_passed: Arc::default(),
             enabled: self.enabled.clone(),
             reports: self.reports.clone(),
         };
@@ -162,6 +163,8 @@ impl HealthChecks {
 #[derive(Clone)]
 struct Monitor {
     probe: Probe,
+    /// Set by the first check that passes, which ends the start period.
+    has_passed: Arc<AtomicBool>,
     enabled: Arc<AtomicBool>,
     reports: mpsc::Sender<Report>,
 }
@@ -200,15 +203,18 @@ async fn watch_health(monitor: Monitor) {
     let probe = &monitor.probe;
     let (session, check) = (&probe.session, &probe.check);
     let interval = check.interval.map_or(DEFAULT_INTERVAL, HumanDuration::duration);
-    let mut start_period = check
+    let start_period = check
         .start_period
         .map_or(DEFAULT_START_PERIOD, HumanDuration::duration);
     let limit = check.failures.unwrap_or(DEFAULT_FAILURES).max(1);
     let (started, mut failures, mut last_error) = (Instant::now(), 0_u32, String::new());
     while monitor.sleep(interval.max(MIN_INTERVAL)).await {
-        let counts = started.elapsed() >= start_period;
+        let counts = started.elapsed() >= start_period || monitor.has_passed.load(Ordering::Relaxed);
         match probe.run().await {
-            Ok(()) => (failures, start_period) = (0, Duration::ZERO),
+            Ok(()) => {
+                failures = 0;
+                monitor.has_passed.store(true, Ordering::Relaxed);
+            }
             Err(ProbeError::Failed(error)) if counts && probe.engine_confirms().await => {
                 tracing::debug!(%session, error, "health check failed");
                 (failures, last_error) = (failures.saturating_add(1), error);

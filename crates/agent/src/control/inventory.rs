@@ -14,6 +14,7 @@ use super::exited::ExitedSessions;
 use super::report;
 use crate::clock::Millis;
 use crate::execute::action::{ActionKind, home_of};
+use crate::execute::condition::first_condition;
 use crate::logs::LAST_OUTPUT;
 use regent_runtime::{Exit, Observed, ObservedState, StartId};
 
@@ -29,8 +30,8 @@ pub(crate) struct SessionInventory {
     pub(crate) halted: BTreeMap<SessionName, (StartId, Exit, String)>,
     /// Starts that the last list showed as live although they are not in `live`.
     pub(crate) unexpected: BTreeSet<StartId>,
-    /// Live starts that have become ready after their last command. The report about that may have been lost.
-    pub(crate) ready: BTreeSet<StartId>,
+    /// Last known condition of live starts, or `None` for those that are ready. The control plane may have lost that report.
+    pub(crate) waits_for: BTreeMap<StartId, Option<String>>,
 }
 
 impl SessionInventory {
@@ -98,12 +99,19 @@ impl SessionInventory {
                 self.exited.forget(&one.session);
             }
             let mut session = report::session(one);
-            session.ready = self.ready.contains(&one.start_id);
+            if let Some(first) = first_condition(one) {
+                session.waits_for = self
+                    .waits_for
+                    .get(&one.start_id)
+                    .cloned()
+                    .unwrap_or_else(|| Some(first.to_owned()));
+                session.ready = session.waits_for.is_none();
+            }
             session.last_output = self.exited.last_output(&one.session).cloned();
             sessions.push(self.with_cause(session));
         }
         let live: BTreeSet<_> = self.live.values().map(|(start_id, _)| start_id).collect();
-        self.ready.retain(|start_id| live.contains(start_id));
+        self.waits_for.retain(|start_id, _| live.contains(start_id));
         sessions
     }
 
@@ -132,14 +140,14 @@ impl SessionInventory {
             return;
         }
         self.live.remove(session);
-        self.ready.remove(&start_id);
+        self.waits_for.remove(&start_id);
         if track_exit {
             self.exited.record(session, start_id, exit, last_output);
         }
     }
 
-    /// Records a completed command.
-    pub(crate) fn record_completed(&mut self, command: &CommandFrame) {
+    /// Records a completed command, with the condition in its result.
+    pub(crate) fn record_completed(&mut self, command: &CommandFrame, waits_for: Option<&str>) {
         let Ok(SessionTarget {
             session_id: session,
             start_id,
@@ -149,7 +157,7 @@ impl SessionInventory {
             return;
         };
         if let Some((live, _)) = self.live.get(&session).filter(|(live, _)| *live <= start_id) {
-            self.ready.remove(live);
+            self.waits_for.remove(live);
         }
         match ActionKind::from_name(&command.action) {
             // A later session has the name.
@@ -165,6 +173,7 @@ impl SessionInventory {
             {
                 self.halted.remove(&session);
                 self.exited.forget(&session);
+                self.waits_for.insert(start_id, waits_for.map(str::to_owned));
                 let home = home_of(command).or(self.live.get(&session).map(|(_, home)| *home));
                 self.live.insert(session, (start_id, home.unwrap_or_default()));
             }
@@ -177,6 +186,6 @@ impl SessionInventory {
     pub(crate) fn stop_tracking_exits(&mut self) {
         self.exited = ExitedSessions::default();
         self.halted.clear();
-        self.ready.clear();
+        self.waits_for.clear();
     }
 }

@@ -2,43 +2,53 @@
 //!
 //! Invariant: the wait has no timeout and ends no program. Only the health check does that, after its start period.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use super::Monitor;
 use super::probe::ProbeError;
-use crate::execute::condition::CHECK;
+use crate::execute::condition::{CHECK, PORT};
 use crate::finding::Finding;
 
 /// Bounds of the interval between attempts. It is a twentieth of the time waited.
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_INTERVAL: Duration = Duration::from_secs(3);
+/// Time after which the error of a closed port is reported. Most programs listen before that.
+const PORT_ERROR_DELAY: Duration = Duration::from_secs(15);
+/// Errors of one wait that are reported. Each is a write to the replicated log.
+const MAX_ERRORS: usize = 4;
 
-/// Repeats the checks until they pass or are cancelled. Reports the first failure of the health check, and the success.
+/// Repeats the checks until they pass or are cancelled. Reports changes of their error, and the success.
 pub(super) async fn wait(monitor: Monitor, mut needs_port: bool) {
-    let (began, mut is_explained) = (Instant::now(), false);
+    let (began, mut reported) = (Instant::now(), Vec::new());
     while monitor
         .sleep((began.elapsed() / 20).clamp(MIN_INTERVAL, MAX_INTERVAL))
         .await
     {
-        if needs_port {
-            match monitor.probe.connect(None).await {
-                Ok(_) => needs_port = false,
-                Err(ProbeError::Failed(_) | ProbeError::Inconclusive(_)) => continue,
-                Err(ProbeError::Gone) => return,
+        let checks = async {
+            if needs_port {
+                monitor.probe.connect(None).await?;
+                needs_port = false;
             }
-        }
-        match monitor.probe.run().await {
-            Ok(()) => return monitor.report(Finding::Ready).await,
-            // Each report is a write to the replicated log.
-            Err(ProbeError::Failed(error)) if !std::mem::replace(&mut is_explained, true) => {
-                monitor
-                    .report(Finding::WaitsFor(format!("{CHECK} ({error})")))
-                    .await;
+            monitor.probe.run().await
+        };
+        let condition = match checks.await {
+            Ok(()) => {
+                monitor.has_passed.store(true, Ordering::Relaxed);
+                return monitor.report(Finding::Ready).await;
             }
-            Err(ProbeError::Failed(_) | ProbeError::Inconclusive(_)) => {}
+            Err(ProbeError::Failed(error)) if !needs_port => format!("{CHECK} ({error})"),
+            Err(ProbeError::Failed(error)) if began.elapsed() >= PORT_ERROR_DELAY => {
+                format!("{PORT} ({error})")
+            }
+            Err(ProbeError::Failed(_) | ProbeError::Inconclusive(_)) => continue,
             Err(ProbeError::Gone) => return,
+        };
+        if reported.len() < MAX_ERRORS && reported.last() != Some(&condition) {
+            reported.push(condition.clone());
+            monitor.report(Finding::WaitsFor(condition)).await;
         }
     }
 }

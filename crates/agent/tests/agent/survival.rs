@@ -30,10 +30,14 @@ async fn start_checked(link: &mut Link, start_id: u64, check: Value) {
     assert_eq!(complete.result["metadata"].get("healthCheck"), None);
 }
 
+/// Returns the next report that is not about readiness.
 async fn status(link: &mut Link) -> SessionReport {
-    match link.outcome().await {
-        AgentFrame::Status(status) => status,
-        other => panic!("expected status, got {other:?}"),
+    loop {
+        match link.outcome().await {
+            AgentFrame::Status(status) if status.ready || status.waits_for.is_some() => {}
+            AgentFrame::Status(status) => return status,
+            other => panic!("expected status, got {other:?}"),
+        }
     }
 }
 

@@ -284,7 +284,7 @@ pub(super) fn guests(session: &Session) -> Option<String> {
 
 /// Returns the state as tables show it.
 fn state(session: &Session) -> &'static str {
-    if session.agent_offline && session.state == SessionState::Running {
+    if session.agent_offline && (session.state == SessionState::Running || session.program_runs) {
         "unreachable"
     } else {
         session.state.as_str()

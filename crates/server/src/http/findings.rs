@@ -4,7 +4,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use regent_raft::{ClusterStatus, Health, MemberStatus};
-use regent_state::record::{Note, Scheduling, Session};
+use regent_state::record::{self, Exit, Note, Scheduling, Session};
 use regent_state::{SessionFilter, State};
 use regent_types::session::SessionState;
 use regent_types::{NodeId, Time};
@@ -17,7 +17,7 @@ const LOW_DISK_PERCENT: u64 = 10;
 /// Offline agents, and sessions of each, that are named.
 const MAX_NAMED: usize = 10;
 
-/// Time in milliseconds after which a session in the queue is a problem. One that has lost its agent is a problem at once.
+/// Time in milliseconds after which a queued or unready session is a problem. One that has lost its agent is a problem at once.
 const LONG_WAIT_MS: u64 = 5 * 60_000;
 
 /// Returns the problems of agents and sessions, which only operators may see. `now` is cluster time.
@@ -30,6 +30,7 @@ pub(super) fn of_sessions(state: &State, now: u64) -> Vec<String> {
     found.extend(unhealthy_machines(state));
     found.extend(unfinished_drains(state));
     found.extend(waiting_sessions(state, now));
+    found.extend(unready_sessions(state, now));
     found.extend(delayed_stops(state));
     if !found.is_empty() && state.replacement_is_paused() {
         found.push(
@@ -77,7 +78,26 @@ fn unhealthy_machines(state: &State) -> impl Iterator<Item = String> {
         .values()
         .filter_map(|agent| Some((&agent.id, agent.problem()?)));
     problems.take(MAX_NAMED).map(|(id, problem)| {
-        format!("agent {id} gets no new sessions until its machine is repaired: {problem}")
+        let is_full = state.agent(id).is_some_and(|agent| !agent.is_broken());
+        let is_halted = |session: &&Arc<Session>| {
+            is_full
+                && session.state.is_final()
+                && !session.is_deleted()
+                && session.history().exit == Some(Exit::OutOfDisk)
+        };
+        let halted = state.sessions_of_agent(id).filter(is_halted).take(MAX_NAMED);
+        let names: Vec<_> = halted
+            .map(|session| format!("{} of {}", session.name, session.user))
+            .collect();
+        let lead = if names.is_empty() {
+            ""
+        } else {
+            ". These sessions have used too much disk space: "
+        };
+        format!(
+            "agent {id} gets no new sessions until its machine is repaired: {problem}{lead}{}",
+            names.join(", ")
+        )
     })
 }
 
@@ -115,6 +135,22 @@ fn waiting_sessions(state: &State, now: u64) -> impl Iterator<Item = String> {
     let lost = describe("that have lost their agent", &has_run);
     lost.into_iter()
         .chain(describe("in the queue for long", &waits_long))
+}
+
+/// Returns the number of sessions that have not become ready for long, with an example. No idle timeout ends them.
+fn unready_sessions(state: &State, now: u64) -> Option<String> {
+    let filter = SessionFilter {
+        state: Some(SessionState::Starting),
+        ..SessionFilter::default()
+    };
+    let mut late = state.find_sessions(filter, (Bound::Unbounded, Bound::Unbounded)).filter(|session| {
+        matches!(session.state, record::SessionState::Running { since, .. } if since.0.saturating_add(LONG_WAIT_MS) <= now)
+    });
+    let first = &late.next()?.name;
+    Some(format!(
+        "sessions that do not become ready: {}, such as {first} (`regent session list --state starting`)",
+        1 + late.count()
+    ))
 }
 
 /// Returns the sessions that an online agent fails to stop.

@@ -160,5 +160,10 @@ pub(crate) fn ended(session: &Session) -> ApiError {
 
 /// Returns the error for a session that does not run yet.
 fn not_running(session: &Session) -> ApiError {
-    ApiError::new(Code::AgentUnreachable, describe(session)).retry_after(RETRY_AFTER)
+    let code = if session.state.has_program() {
+        Code::PortUnreachable
+    } else {
+        Code::AgentUnreachable
+    };
+    ApiError::new(code, describe(session)).retry_after(RETRY_AFTER)
 }

@@ -81,7 +81,12 @@ pub(crate) fn apply_report(txn: &mut Txn<'_>, session: &Session, report: &Report
             true
         }
         (ReportedState::Running, SessionState::Hibernated { .. }) => {
-            lifecycle::running(txn, with_details(), "running according to its agent", None);
+            lifecycle::running(
+                txn,
+                with_details(),
+                "running according to its agent",
+                report.optional.waits_for.as_deref(),
+            );
             true
         }
         (ReportedState::Running, SessionState::Running { is_ready: false, .. })

@@ -32,9 +32,9 @@ pub(super) fn decide(options: &OptionFields, failed: bool, in_a_row: u32) -> Dec
     }
 }
 
-/// Returns true if the program has run for so long that earlier restarts no longer count.
+/// Returns true if the program has been ready for so long that earlier restarts no longer count.
 pub(super) fn has_run_long(state: &SessionState, now: Timestamp) -> bool {
-    matches!(state, SessionState::Running { since, .. } if since.plus(RESTART_RESET_MS) <= now)
+    matches!(state, SessionState::Running { since, is_ready: true } if since.plus(RESTART_RESET_MS) <= now)
 }
 
 /// Begins a new row of failures, because the last run has ended in another way.
