@@ -155,5 +155,5 @@ function specOf(session: Session) {
 }
 
 function path(session: Session, action?: string): string {
-  return `/sessions/${session.name}${action ? `/${action}` : ''}`;
+  return `/sessions/${session.name}${action ? `/${action}` : ''}?id=${session.id}`;
 }

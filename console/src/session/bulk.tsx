@@ -37,10 +37,13 @@ export function BulkActions({ sessions, select }: { sessions: readonly Session[]
     if (action.effect && !(await ask(`${title}?`, `${listed}. ${action.effect}`, title))) return;
     setBusy(true);
     const failures = new Map<string, string>();
+    // The ids protect later sessions with these names.
+    const ids = new Map(sessions.map((session) => [session.name, session.id]));
     const queue = names.values();
     const work = async () => {
       for (const name of queue) {
-        await send(action.method, `/sessions/${name}${action.path}`).catch((error) => failures.set(name, `${name}: ${error.message}`));
+        const path = `/sessions/${name}${action.path}?id=${ids.get(name)}`;
+        await send(action.method, path).catch((error) => failures.set(name, `${name}: ${error.message}`));
       }
     };
     await Promise.all(Array.from({ length: PARALLEL }, work));
