@@ -129,7 +129,13 @@ impl Data {
     }
 
     fn processes(&self) -> Vec<u32> {
-        marked(self.path().to_str().unwrap())
+        let mut found = marked(self.path().to_str().unwrap());
+        // The trash is emptied in the background, by a process that belongs to no session.
+        found.retain(|pid| {
+            let arguments = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+            !arguments.is_empty() && !arguments.contains("\0internal\0empty\0")
+        });
+        found
     }
 
     async fn wait_for_empty_trash(&self) {
