@@ -44,6 +44,11 @@ async fn start_costs_four_log_entries_with_any_home() {
         assert!(entries <= 4, "{flags}: {entries} entries");
         let name = flags.split(' ').nth(1).unwrap();
         run(&dev, &format!("session delete {name} --wait"));
+        // The size of the home follows the end, and must not count for the next start.
+        if name == "new" {
+            let (client, home) = (dev.client(), "kept".parse().unwrap());
+            eventually("its size", async || client.home(&home, None).await.unwrap().bytes).await;
+        }
     }
 }
 

@@ -80,6 +80,7 @@ restart web command=w2
 move web command=w3
 end-session web command=w4
 has-home dev2 7 old admin demo
+home-size dev2 7 1Gi
 assign-home old~7 to=admin name=mine
 delete-home mine
 health dev2 problem=full

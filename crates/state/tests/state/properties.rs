@@ -87,8 +87,14 @@ fn line(world: &World, at: usize, (kind, a, b): Choice) -> String {
             None => format!("sent {open}"),
         },
         12..=13 => format!("ack {open}"),
-        14..=18 => format!("complete {open} {}", pick(&["", "url=http://a", "run=1"], b)),
-        19 => format!("fail {open} {}", pick(&["retryable", ""], b)),
+        14..=18 => format!(
+            "complete {open} {}",
+            pick(
+                &["", "url=http://a", "run=1", "", "url=http://a", "waits-for=x"],
+                b
+            )
+        ),
+        19 => format!("fail {open} {}", pick(&["retryable", "", "home-missing"], b)),
         20 => format!("stop {session} command=c{at} as={caller}"),
         21 => format!("hibernate {session} command=c{at} as={caller}"),
         22 => format!("wake {session} command=c{at}"),
@@ -109,7 +115,7 @@ fn line(world: &World, at: usize, (kind, a, b): Choice) -> String {
         25 => format!("overdue {open}"),
         26 => format!(
             "report {agent} {session} {}",
-            pick(&["running", "exited", "failed", "hibernated"], b)
+            pick(&["running ready", "exited", "failed", "hibernated"], b)
         ),
         27 => {
             let id = agent.parse().unwrap();
@@ -420,7 +426,7 @@ fn random_stories_reach_all_states() {
 
     let mut runner = TestRunner::deterministic();
     let mut seen = BTreeMap::<String, usize>::new();
-    for _ in 0..40 {
+    for _ in 0..100 {
         let story = choices(160).new_tree(&mut runner).unwrap().current();
         for (_, event) in tell(&story, 0).state.events().iter() {
             *seen.entry(event.name()).or_default() += 1;
