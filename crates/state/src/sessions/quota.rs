@@ -95,12 +95,8 @@ pub(crate) fn check_disk(
     };
     let others = state.disk_of(user).saturating_sub(held);
     let free = max.saturating_sub(others);
-    let limit = limit.unwrap_or_else(|| {
-        (free.min(DEFAULT_DISK) / MIN_DISK * MIN_DISK)
-            .max(held)
-            .max(MIN_DISK)
-    });
-    if limit <= free.max(held) {
+    let limit = limit.unwrap_or_else(|| (free.min(DEFAULT_DISK) / MIN_DISK * MIN_DISK).max(MIN_DISK));
+    if limit <= free.max(Memory::rounded(held).0) {
         return Ok(Some(limit));
     }
     Err(Rejection::QuotaExceeded(format!(

@@ -196,7 +196,7 @@ pub(crate) fn restart(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
     if let Some(owner) = txn
         .state()
         .owner_of(&session)
-        .filter(|_| session.state.is_final())
+        .filter(|_| is_empty || session.state.is_final())
     {
         quota::check_disk(txn.state(), owner, &session, &home)?;
     }
