@@ -37,7 +37,10 @@ impl Backend {
             let purpose = VolumePurpose::HaltMarker;
             let marker = scope.volume(name, container.identity.start_id, purpose.as_str());
             let labels = scope.volume_labels(&container.session_ref(session.token), purpose);
-            self.create_volume(&marker, labels).await?;
+            // Fails on a full disk. The caller must still learn that the halt has ended the program.
+            if let Err(error) = self.create_volume(&marker, labels).await {
+                tracing::warn!(session = %name, %error, "failed to record the halt; a restart of the engine hides its exit code");
+            }
         }
         for marker in self.hibernation_markers(&scope, Some(name)).await? {
             if names::start_of(&marker.labels) <= Some(session.start_id) {

@@ -53,11 +53,14 @@ impl Backend {
             scope.home(target.home),
             scope.container(&target.session, target.start_id),
         );
-        let with_size = InspectContainerOptionsBuilder::new().size(true).build();
-        let inspected = match self.docker.inspect_container(&container, Some(with_size)).await {
-            Err(error) if is_missing(&error) => ContainerInspectResponse::default(),
-            inspected => inspected.map_err(engine_error("cannot measure the container"))?,
+        let inspect = async |size| {
+            let options = InspectContainerOptionsBuilder::new().size(size).build();
+            match self.docker.inspect_container(&container, Some(options)).await {
+                Err(error) if is_missing(&error) => Ok(ContainerInspectResponse::default()),
+                inspected => inspected.map_err(engine_error("cannot measure the container")),
+            }
         };
+        let inspected = inspect(false).await?;
         let volume = self.docker.inspect_volume(&home).await;
         let folder = PathBuf::from(
             volume
@@ -70,21 +73,38 @@ impl Backend {
         });
         volumes.sort_by_key(|mount| mount.name.as_ref() != Some(&home));
         // A volume of another driver may not be mounted without its container.
-        let mut usage =
-            if folder.starts_with(&self.engine_info.root) && tokio::fs::read_dir(&folder).await.is_ok() {
-                let others = volumes
-                    .into_iter()
-                    .skip(1)
-                    .filter_map(|mount| mount.source.map(PathBuf::from));
-                disk::measure(&std::iter::once(folder).chain(others).collect::<Vec<_>>()).await?
-            } else {
-                let folders = volumes
-                    .into_iter()
-                    .filter_map(|mount| mount.destination.map(PathBuf::from));
-                disk::measure_inside(runtime, target, &folders.collect::<Vec<_>>()).await?
-            };
-        let layer = inspected.size_rw.and_then(|bytes| u64::try_from(bytes).ok());
-        usage.total.bytes = usage.total.bytes.saturating_add(layer.unwrap_or_default());
+        let is_readable =
+            folder.starts_with(&self.engine_info.root) && tokio::fs::read_dir(&folder).await.is_ok();
+        let layer = inspected
+            .graph_driver
+            .and_then(|mut driver| driver.data.remove("UpperDir"))
+            .filter(|_| is_readable);
+        let mut usage = if is_readable {
+            let others = volumes
+                .into_iter()
+                .skip(1)
+                .filter_map(|mount| mount.source)
+                .chain(layer.clone());
+            disk::measure(
+                &std::iter::once(folder)
+                    .chain(others.map(PathBuf::from))
+                    .collect::<Vec<_>>(),
+            )
+            .await?
+        } else {
+            let folders = volumes
+                .into_iter()
+                .filter_map(|mount| mount.destination.map(PathBuf::from));
+            disk::measure_inside(runtime, target, &folders.collect::<Vec<_>>()).await?
+        };
+        // The engine's figure has no inodes, and counts the holes of sparse files.
+        if layer.is_none() {
+            let bytes = inspect(true)
+                .await?
+                .size_rw
+                .and_then(|bytes| u64::try_from(bytes).ok());
+            usage.total.bytes = usage.total.bytes.saturating_add(bytes.unwrap_or_default());
+        }
         Ok(usage)
     }
 
