@@ -383,6 +383,10 @@ async fn create_or_find(client: &Client, request: &CreateSession) -> anyhow::Res
                 is_same_home,
                 "session {name} already exists with {home}; choose another name"
             );
+            anyhow::ensure!(
+                request.resources.disk.is_none() || request.resources.disk == found.resources.disk,
+                "session {name} already exists with another disk limit; that can change only after it has ended"
+            );
             Ok(found)
         }
         _ => Err(error.into()),

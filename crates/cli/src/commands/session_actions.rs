@@ -170,7 +170,12 @@ async fn wait(
         if session.state == SessionState::Failed {
             note_output(&session);
         }
-        anyhow::bail!("session {name} is {}: {}", session.state.as_str(), session.reason);
+        let colon = if session.reason.is_empty() { "" } else { ": " };
+        anyhow::bail!(
+            "session {name} is {}{colon}{}",
+            session.state.as_str(),
+            session.reason
+        );
     }
     if matches!(action, Action::Restart { .. } | Action::Wake) {
         let state = if session.state.is_final() {
