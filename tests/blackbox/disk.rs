@@ -24,6 +24,19 @@ async fn disk_limit_halts_a_container() {
     limit_halts_and_keeps_files(&dev, json!({ "baseImage": "regent-test:1" }), "/big").await;
 }
 
+/// Regression: a program that exited before each measurement grew with each restart.
+#[tokio::test(flavor = "multi_thread")]
+async fn automatic_restart_is_refused_above_the_limit() {
+    let dev = Dev::single();
+    let script = "head -c 3000000 /dev/urandom >> $HOME/big; sync $HOME/big; exit 1";
+    let spec = json!({ "command": ["sh", "-c", script], "restart": "always", "maxRestarts": 1 });
+    let template = json!({ "metadata": { "name": "grows" }, "spec": spec });
+    dev.api(0).post("templates", template).await.ok(201);
+    run(&dev, "session create grows --name s --disk 1Mi --queue");
+    let failed = session_state(&dev.client(), &"s".parse().unwrap(), SessionState::Failed).await;
+    assert!(failed.reason.contains("Mi of 1Mi"), "{failed:?}");
+}
+
 async fn limit_halts_and_keeps_files(dev: &Dev, mut spec: Value, last_file: &str) {
     let (client, name) = (dev.client(), "s".parse().unwrap());
     spec["command"] = json!(["sh", "-c", "trap exit TERM; sleep 1000 & wait"]);

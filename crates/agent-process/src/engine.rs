@@ -14,6 +14,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::process::Child;
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -79,6 +80,7 @@ pub(crate) struct Engine {
     pub(crate) layout: Layout,
     /// `None` if sessions run without isolation.
     pub(crate) sandboxes: Option<Sandboxes>,
+    is_probed: AtomicBool,
     pub(crate) trash: Trash,
     /// Persistent home folders may be on another file system than the other data.
     homes_trash: Trash,
@@ -105,6 +107,7 @@ impl Engine {
             trash: trash(layout.data().join("trash"))?,
             homes_trash: trash(layout.homes().join(".trash"))?,
             fence: Fence::open(layout.data())?,
+            is_probed: AtomicBool::new(false),
             cluster: OnceLock::new(),
             boot: boot_id(),
             ports: Mutex::default(),
@@ -112,10 +115,25 @@ impl Engine {
             layout,
             options,
         };
-        if let Some(sandboxes) = &engine.sandboxes {
-            engine.probe(sandboxes.unassigned_user()).map_err(no_sandbox())?;
+        // An agent must start on a full disk, because it renews the host lease and deletes homes.
+        if !files::is_full(engine.layout.data()) {
+            engine.probe_once()?;
         }
         Ok(engine)
+    }
+
+    /// Fails unless a sandbox has worked since the agent started. No session starts before that.
+    fn probe_once(&self) -> Result<(), RuntimeError> {
+        if let Some(sandboxes) = self
+            .sandboxes
+            .as_ref()
+            .filter(|_| !self.is_probed.load(Ordering::Relaxed))
+        {
+            self.probe(sandboxes.unassigned_user())
+                .map_err(io_error("cannot run sessions in a sandbox"))?;
+            self.is_probed.store(true, Ordering::Relaxed);
+        }
+        Ok(())
     }
 
     pub(crate) fn check_machine(&self, thorough: bool) -> Result<(), RuntimeError> {
@@ -175,8 +193,15 @@ impl Engine {
             exit: ended.map_or(Exit::Signal(Signal::KILL.as_raw()), |ended| ended.exit),
             is_halted: true,
         };
-        files::write_reserved(&folder.exit_file(), &record)
-            .map_err(io_error("cannot record the exit status"))?;
+        match files::write_reserved(&folder.exit_file(), &record) {
+            // The shim has used the reserved space for its own record.
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => {}
+            written => written.map_err(io_error("cannot record the exit status"))?,
+        }
+        // No later start gets these files, and they may be what fills the disk.
+        if let Err(error) = self.trash.discard(&folder.tmp()) {
+            tracing::warn!(%session, %error, "failed to delete /tmp; it stays until the session is removed");
+        }
         files::remove_synced(&folder.hibernated_file())
             .map(drop)
             .map_err(io_error("cannot remove the hibernation mark"))

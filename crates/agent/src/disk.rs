@@ -1,26 +1,25 @@
 //! Watches the disk space of sessions and of their machine (decision 0043).
 //!
 //! Each second it reads the free space, measures the sessions that the `ledger` names, and reports those that must be halted. A
-//! program can fill a disk within that second. So the agent keeps a ballast file, and deletes it after the halt. That leaves room
-//! to start the session again and to delete files in it.
+//! program can fill a disk within that second, so the agent also keeps a `ballast`.
 
+pub(crate) mod ballast;
 pub(crate) mod ledger;
 
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use parking_lot::Mutex;
-use regent_runtime::disk::{DiskTarget, DiskUsage};
-use regent_runtime::{Runtime, StartSpec, run_blocking};
-use regent_types::SessionName;
+use regent_runtime::disk::{DiskSpace, DiskTarget, DiskUsage};
+use regent_runtime::{Exit, Runtime, RuntimeError, StartId, StartSpec, run_blocking};
 use regent_types::frame::{DiskReport, HomeSize};
-use rustix::fs::{FallocateFlags, fallocate};
+use regent_types::{Memory, SessionName};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
+use self::ballast::Ballast;
 use self::ledger::Ledger;
 use crate::error_chain::error_chain;
 use crate::finding::Report;
@@ -31,12 +30,10 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const MAX_MEASUREMENTS: usize = 4;
 /// Timeout of a measurement. Enough for some million files.
 const MEASURE_TIMEOUT: Duration = Duration::from_mins(2);
-/// Time for which a start waits for the size of its home.
+/// Time for which a start or an exit waits for the size of its home.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time for which a user waits for a measurement. The last one is shown after that.
 const USER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Size of the ballast: twice what a start needs.
-const BALLAST_BYTES: u64 = 2 << 20;
 
 /// Result of watching the disk.
 pub(crate) enum DiskEvent {
@@ -76,23 +73,20 @@ impl Disk {
     /// Watches until `events` is closed. Measures sessions only while it is `enabled`.
     pub(crate) async fn watch(
         self: Arc<Self>,
-        ballast: PathBuf,
+        ballast: Ballast,
         enabled: Arc<AtomicBool>,
         events: mpsc::Sender<DiskEvent>,
     ) {
         let (mut ticks, mut running) = (interval(INTERVAL), FuturesUnordered::new());
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut has_ballast = None;
         while !events.is_closed() {
             let mut found = Vec::new();
             tokio::select! {
                 _ = ticks.tick() => {
-                    let spaces = self.runtime.disk_space().await;
-                    let wants_ballast = self.observe(spaces, &mut found).filter(|_| enabled.load(Ordering::Relaxed));
-                    if let Some(is_wanted) = wants_ballast.filter(|_| wants_ballast != has_ballast) {
-                        let path = ballast.clone();
-                        run_blocking(move || set_ballast(&path, is_wanted)).await;
-                        has_ballast = wants_ballast;
+                    found = self.observe(self.runtime.disk_space().await);
+                    let (has_room, ballast) = (self.ledger.lock().has_room_for(ballast::BYTES), ballast.clone());
+                    if has_room && let Err(error) = run_blocking(move || ballast.fill()).await {
+                        tracing::debug!(%error, "failed to create the ballast; retrying");
                     }
                 }
                 Some(size) = running.next() => found.extend(Option::map(size, DiskEvent::HomeSize)),
@@ -114,25 +108,35 @@ impl Disk {
         }
     }
 
-    /// Records the free space. Returns whether the ballast should exist, or `None` to leave it as it is.
-    fn observe(
-        &self,
-        spaces: Vec<regent_runtime::disk::DiskSpace>,
-        found: &mut Vec<DiskEvent>,
-    ) -> Option<bool> {
-        let (mut ledger, now) = (self.ledger.lock(), Instant::now());
-        let blamed = ledger.observe(now, spaces);
-        found.extend(
-            ledger
-                .above_limits()
-                .into_iter()
-                .chain(blamed)
-                .map(DiskEvent::Halt),
-        );
-        let is_quiet = found.is_empty() && ledger.is_measured(now);
+    /// Records the free space.
+    fn observe(&self, spaces: Vec<DiskSpace>) -> Vec<DiskEvent> {
+        let mut ledger = self.ledger.lock();
+        let blamed = ledger.observe(Instant::now(), spaces);
+        let halts = ledger
+            .above_limits()
+            .into_iter()
+            .chain(blamed)
+            .map(DiskEvent::Halt);
         let (report, shortage) = ledger.summary();
-        found.push(DiskEvent::Space(report, shortage));
-        (is_quiet || ledger.has_room_for(BALLAST_BYTES)).then_some(!is_quiet)
+        halts.chain([DiskEvent::Space(report, shortage)]).collect()
+    }
+
+    /// Replaces the exit code of a program that has failed after it filled the disk. Most programs fail before they are halted.
+    pub(crate) async fn cause_of(&self, session: &SessionName, start_id: StartId, exit: Exit) -> Exit {
+        let has_filled = async {
+            let (target, _) = self
+                .ledger
+                .lock()
+                .find(session)
+                .filter(|(target, _)| target.start_id == start_id)?;
+            let spaces = self.runtime.disk_space().await;
+            let is_suspect = self.ledger.lock().suspicion(Instant::now(), &spaces, session)?;
+            self.runtime.disk_usage(&target).await.ok().map(is_suspect)
+        };
+        if matches!(exit, Exit::Code(_)) && timeout(START_TIMEOUT, has_filled).await == Ok(Some(true)) {
+            return Exit::OutOfDisk;
+        }
+        exit
     }
 
     /// Measures a live session for the ledger, or returns the size of an ended one's home. That is `last` if it fails.
@@ -153,21 +157,35 @@ impl Disk {
     }
 }
 
-/// Returns a start that tolerates the current size of its home, if it may and that can be measured.
-pub(crate) async fn with_tolerance(runtime: &dyn Runtime, spec: &StartSpec) -> StartSpec {
+/// Returns a start that tolerates the current size of its home. Rejects an automatic restart above the limit, because its program
+/// may exit before each measurement.
+pub(crate) async fn with_tolerance(
+    runtime: &dyn Runtime,
+    spec: &StartSpec,
+) -> Result<StartSpec, RuntimeError> {
     let mut spec = spec.clone();
-    if let Some(limit) = spec.disk.as_mut().filter(|limit| limit.tolerated.is_none()) {
-        let target = DiskTarget {
-            session: spec.session.clone(),
-            start_id: spec.start_id,
-            home: spec.home.id,
-        };
-        limit.tolerated = measure(runtime, &target, START_TIMEOUT)
-            .await
-            .ok()
-            .map(|usage| usage.home_bytes);
+    let Some(limit) = spec.disk.as_mut().filter(|_| !spec.home.may_create) else {
+        return Ok(spec);
+    };
+    let target = DiskTarget {
+        session: spec.session.clone(),
+        start_id: spec.start_id,
+        home: spec.home.id,
+    };
+    let size = measure(runtime, &target, START_TIMEOUT)
+        .await
+        .ok()
+        .map(|usage| usage.home_bytes);
+    if let Some(size) = size.filter(|size| limit.tolerated.is_some() && *size > limit.bytes) {
+        let (size, limit) = (Memory::rounded(size), Memory(limit.bytes));
+        let reason = format!("its home has {size} of {limit}; use `regent session restart` to delete files");
+        return Err(RuntimeError::InvalidSpec {
+            session: target.session,
+            reason,
+        });
     }
-    spec
+    limit.tolerated = limit.tolerated.or(size);
+    Ok(spec)
 }
 
 async fn measure(runtime: &dyn Runtime, target: &DiskTarget, limit: Duration) -> Result<DiskUsage, String> {
@@ -175,16 +193,4 @@ async fn measure(runtime: &dyn Runtime, target: &DiskTarget, limit: Duration) ->
     measured
         .map_err(|error| error.to_string())?
         .map_err(|error| error_chain(&error))
-}
-
-fn set_ballast(path: &Path, is_wanted: bool) {
-    let allocate = |file| Ok(fallocate(file, FallocateFlags::empty(), 0, BALLAST_BYTES)?);
-    let result = if is_wanted {
-        std::fs::File::create(path).and_then(allocate)
-    } else {
-        std::fs::remove_file(path)
-    };
-    if let Err(error) = result {
-        tracing::debug!(%error, is_wanted, "failed to change the ballast; continuing without it");
-    }
 }

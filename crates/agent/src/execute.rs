@@ -34,7 +34,7 @@ use self::journal::{Intent, Journal, Outcome, RunKey};
 use self::permit::{NotPermitted, Permit};
 use crate::clock::unix_ms;
 use crate::control::runs::key_of;
-use crate::disk;
+use crate::disk::{self, ballast::Ballast};
 use crate::error_chain::error_chain;
 use crate::host_lease::HostLease;
 use crate::logs::SessionLogs;
@@ -90,6 +90,7 @@ pub struct Executor {
     runtime: Arc<dyn Runtime>,
     fence: Fence,
     journal: Journal,
+    ballast: Ballast,
     permit: Permit,
     logs: SessionLogs,
     /// `None` if the runtime rejects exclusive sessions.
@@ -117,6 +118,7 @@ impl Executor {
         let journal = Journal::open(data).map_err(ExecutorError::Journal)?;
         Ok(Self {
             agent,
+            ballast: Ballast::of(data),
             logs: SessionLogs::new(runtime.clone(), SavedLogs::new(data)),
             runtime,
             fence,
@@ -203,6 +205,10 @@ impl Executor {
             started_at_ms: unix_ms(),
         };
         let starts = matches!(action, Action::Start(_));
+        if starts || matches!(action, Action::Wake(_)) {
+            let ballast = self.ballast.clone();
+            run_blocking(move || ballast.relieve()).await;
+        }
         match self.begin(key.clone(), intent.clone(), starts).await {
             Ok(None) => {}
             Ok(Some(outcome)) => return outcome,
@@ -345,7 +351,7 @@ impl Executor {
     async fn act(&self, action: &Action) -> Result<serde_json::Value, RuntimeError> {
         match action {
             Action::Start(spec) => {
-                let spec = &disk::with_tolerance(&*self.runtime, spec).await;
+                let spec = &disk::with_tolerance(&*self.runtime, spec).await?;
                 if let Some(exclusive) = spec.exclusive {
                     self.permit_start(spec, exclusive.host_token).await?;
                 }

@@ -36,7 +36,7 @@ pub(crate) struct HealthChecks {
     runtime: Arc<dyn Runtime>,
     reports: mpsc::Sender<Report>,
     pub(crate) enabled: Arc<AtomicBool>,
-    disk: Arc<Disk>,
+    pub(crate) disk: Arc<Disk>,
     sessions: BTreeMap<SessionName, CheckedSession>,
 }
 

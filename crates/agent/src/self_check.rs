@@ -2,8 +2,9 @@
 //!
 //! A cheap check of the disk runs often. A list of all sessions runs seldom; it also shows that the engine answers.
 //! A failed start causes a thorough check. Invariant: only these checks make an agent unhealthy. They use no template, so a
-//! faulty template causes nothing but a check.
+//! faulty template causes nothing but a check. A full disk counts only once the ballast is used up.
 
+use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +14,7 @@ use regent_runtime::{Observed, Runtime, files, run_blocking};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::disk::ballast::Ballast;
 use crate::error_chain::error_chain;
 
 /// Interval of the cheap check.
@@ -42,7 +44,7 @@ pub(crate) async fn run(
         if lists {
             listed_at = Instant::now();
         }
-        let attempt = || check(&*runtime, data.join("journal"), thorough, lists);
+        let attempt = || check(&*runtime, data.clone(), thorough, lists);
         // One failure can be a race with a session that ends.
         let mut check = std::pin::pin!(attempt().or_else(|_| attempt()));
         let checked = if let Ok(checked) = timeout(CHECK_TIMEOUT, &mut check).await {
@@ -63,20 +65,26 @@ pub(crate) async fn run(
     }
 }
 
-async fn check(runtime: &dyn Runtime, journal: PathBuf, thorough: bool, lists: bool) -> Checked {
+async fn check(runtime: &dyn Runtime, data: PathBuf, thorough: bool, lists: bool) -> Checked {
     let deadlines = runtime.deadlines().cloned();
-    let writable = run_blocking(move || {
-        files::check_writable(&journal)?;
-        let Some(deadlines) = deadlines else { return Ok(()) };
-        deadlines.permits().check()?;
-        files::check_writable(deadlines.folder())
-    })
-    .await;
-    writable.map_err(|error| error.to_string())?;
-    runtime
-        .check(thorough)
-        .await
-        .map_err(|error| error_chain(&error))?;
+    let has_space = run_blocking(move || {
+        let exclusive = deadlines.map_or(Ok(()), |deadlines| {
+            deadlines.permits().check()?;
+            files::check_writable(deadlines.folder())
+        });
+        match exclusive.and_then(|()| files::check_writable(&data.join("journal"))) {
+            Err(error) if error.kind() == ErrorKind::StorageFull && Ballast::of(&data).can_relieve() => {
+                Ok(false)
+            }
+            checked => checked.map(|()| true),
+        }
+    });
+    if has_space.await.map_err(|error| error.to_string())? {
+        runtime
+            .check(thorough)
+            .await
+            .map_err(|error| error_chain(&error))?;
+    }
     if !lists {
         return Ok(None);
     }

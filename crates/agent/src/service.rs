@@ -30,6 +30,7 @@ use crate::attempt::{ConnectAttempt, ConnectError, NewConnection};
 use crate::connection::{Connection, ConnectionEvent, NodeAddress};
 use crate::control::membership::cluster_file;
 use crate::control::{ClusterIdentity, Controller, Effect, Fatal, InitialState};
+use crate::disk::ballast::Ballast;
 use crate::disk::{Disk, DiskEvent};
 use crate::error::Error;
 use crate::error_chain::error_chain;
@@ -219,7 +220,7 @@ impl AgentService {
         let (disk_sender, disk_events) = mpsc::channel(RESULT_QUEUE_CAPACITY);
         let watch = disk
             .clone()
-            .watch(options.data.join("ballast"), health.enabled.clone(), disk_sender);
+            .watch(Ballast::of(&options.data), health.enabled.clone(), disk_sender);
         tokio::spawn(ended.run_until_cancelled_owned(watch));
         Ok(Self {
             client,
@@ -598,8 +599,12 @@ impl AgentService {
             return self.record_exit(&session, start_id, exit, None);
         }
         let (logs, result_sender) = (self.executor.logs().clone(), self.result_sender.clone());
+        let disk = self.health.disk.clone();
         self.tasks.spawn(async move {
-            let output = logs.last_output(&session, start_id).await;
+            let (output, exit) = tokio::join!(
+                logs.last_output(&session, start_id),
+                disk.cause_of(&session, start_id, exit)
+            );
             let result = TaskResult::Exited(session, start_id, exit, output);
             // Fails only while the agent is exiting.
             let _ = result_sender.send(result).await;

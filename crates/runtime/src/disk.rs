@@ -92,7 +92,7 @@ pub async fn measure(folders: &[PathBuf]) -> Result<DiskUsage, RuntimeError> {
     for unit in UNITS {
         let mut du = tokio::process::Command::new("du");
         du.args(["-sx", unit, "--"]).args(folders).kill_on_drop(true);
-        // It fails if a file vanishes meanwhile, and still prints the sums. Its errors would have no bound.
+        // It fails if a file is deleted during the scan, and still prints the sums. Its errors would have no bound.
         let child = du
             .stdin(Stdio::null())
             .stdout(Stdio::piped())

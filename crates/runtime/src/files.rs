@@ -220,7 +220,17 @@ pub fn check_writable(folder: &Path) -> io::Result<()> {
             || (disk.f_files > 0 && disk.f_favail < MIN_INODES);
         if is_full { Err(Errno::NOSPC) } else { Ok(()) }
     };
-    check().map_err(|error| io::Error::other(format!("cannot write to {}: {error}", folder.display())))
+    check().map_err(|error| {
+        io::Error::new(
+            error.kind(),
+            format!("cannot write to {}: {error}", folder.display()),
+        )
+    })
+}
+
+/// Returns true if [`check_writable`] fails for lack of space or inodes.
+pub fn is_full(folder: &Path) -> bool {
+    check_writable(folder).is_err_and(|error| error.kind() == io::ErrorKind::StorageFull)
 }
 
 #[cfg(test)]

@@ -76,21 +76,14 @@ async fn full_disk_ends_no_exclusive_session() {
         .pair_with_prefix("full", &["--host-timeout", "10s"], disk.prefix())
         .await;
     let before = pair.create_exclusive().await;
-    // As root, which can also use the reserved blocks.
-    let fill = "cat /dev/zero > big; for n in $(seq 2000); do echo > small-$n || break; done 2> /dev/null";
-    let mut command = std::process::Command::new(&disk.prefix()[0]);
-    let script = format!("cd {} || exit; {fill}", fleet.folder_of("full-first").display());
-    command
-        .args([&disk.prefix()[1], "sh", "-c", &script])
-        .output()
-        .unwrap();
+    fill(&disk, &fleet.folder_of("full-first").join("big"));
     fleet
         .copies
         .runs_at("full", uptime() + Duration::from_secs(11))
         .await;
     assert_eq!(pair.runs(|_| true).await.generation, before.generation);
 
-    has_problem(&pair, "No space left").await;
+    has_problem(&pair, "its disk has room for less").await;
     pair.allow_move().await;
     let next = pair.create("next", json!({})).await;
     assert_eq!(next.agent_id.as_ref(), Some(&pair.spare.id));
@@ -105,24 +98,35 @@ async fn session_that_fills_the_disk_is_halted() {
     let pair = fleet.pair_with_prefix("filled", &[], disk.prefix()).await;
     let before = pair.create_exclusive().await;
     let name = pair.create("mal", json!({ "restart": "always" })).await.name;
-    let shell = |flag: &str, script: &str| {
-        fleet
-            .dev
-            .cli(&["session", "exec", flag, "mal", "--", "sh", "-c", script])
-    };
-    shell(
-        "--detach",
-        "mkdir hidden; exec > hidden/big; chmod 0 hidden; cat /dev/zero",
-    );
+    let bytes = "cd; mkdir hidden; exec > hidden/big; chmod 0 hidden; cat /dev/zero";
+    fleet
+        .dev
+        .cli(&["session", "exec", "--detach", "mal", "--", "sh", "-c", bytes]);
     let failed = session_state(&fleet.client, &name, SessionState::Failed).await;
     assert!(
         failed.reason.contains("its agent's disk is almost full"),
         "{failed:?}"
     );
     has_problem(&pair, "its disk has room for less").await;
+    let status = crate::homes::run(&fleet.dev, "cluster status");
+    assert!(status.contains("too much disk space: mal of admin"), "{status}");
 
-    crate::homes::run(&fleet.dev, "session restart mal --wait");
-    shell("--cwd=.", "chmod 700 hidden; rm -r hidden");
+    // Regression: the agent did not start on a full disk, and had room for one start only.
+    for round in 0..2 {
+        send(pair.first.agent(), Signal::KILL);
+        pair.first.becomes(AgentStatus::Offline).await;
+        fill(
+            &disk,
+            &fleet.folder_of("filled-first").join(format!("round-{round}")),
+        );
+        pair.first.start_agent();
+        pair.first.becomes(AgentStatus::Online).await;
+        crate::homes::run(&fleet.dev, "session restart mal --wait");
+    }
+    let clean_up = "cd; chmod 700 hidden; rm -r hidden";
+    fleet
+        .dev
+        .cli_output(&["session", "exec", "mal", "--", "sh", "-c", clean_up]);
     eventually("the agent to recover", async || {
         fleet
             .client
@@ -133,6 +137,17 @@ async fn session_that_fills_the_disk_is_halted() {
     })
     .await;
     assert_eq!(pair.runs(|_| true).await.generation, before.generation);
+}
+
+/// Takes all blocks, also those that are reserved for root.
+fn fill(disk: &FreezableDisk, file: &std::path::Path) {
+    let script = r#"cat /dev/zero > "$0"; for n in $(seq 2000); do echo > "$0-$n" || break; done"#;
+    let mut command = std::process::Command::new(&disk.prefix()[0]);
+    command
+        .args([&disk.prefix()[1], "sh", "-c", script])
+        .arg(file)
+        .output()
+        .unwrap();
 }
 
 async fn has_problem(pair: &Pair<'_>, text: &str) {

@@ -46,6 +46,7 @@ impl Engine {
         if let Err(reason) = self.check(spec) {
             return Err(RuntimeError::InvalidSpec { session, reason });
         }
+        self.probe_once()?;
         let (home, owner) = (self.open_home(spec)?, files::folder_name(&spec.home_owner()));
         let user = self
             .sandboxes

@@ -75,6 +75,13 @@ impl Shortage {
         }
     }
 
+    /// Returns the growth of a session, if that makes it a suspect.
+    fn suspicious_growth(self, base: Amount, now: Amount) -> Option<u64> {
+        self.part(now)
+            .checked_sub(self.part(base))
+            .filter(|grown| *grown > self.reserve / STEP_SHARE)
+    }
+
     fn describe(self, number: u64) -> String {
         if self.is_of_files {
             format!("{number} files")
@@ -225,18 +232,12 @@ impl Ledger {
             .unwrap_or_default();
         self.changes = self.changes.saturating_add(changed);
         self.spaces = spaces;
-        self.shortage = self.find_shortage(now);
+        self.shortage = self.find_shortage(now, &self.spaces);
         let Some(shortage) = self.shortage else {
             self.forgive();
             return None;
         };
-        let growth = |account: &Account| {
-            Some(
-                shortage
-                    .part(account.last?.total)
-                    .saturating_sub(shortage.part(account.base?)),
-            )
-        };
+        let growth = |account: &Account| shortage.suspicious_growth(account.base?, account.last?.total);
         let is_complete = self.is_measured(now);
         let suspects = self
             .accounts
@@ -245,9 +246,6 @@ impl Ledger {
         let (grown, account) = suspects
             .filter_map(|account| Some((growth(account)?, account)))
             .max_by_key(|(grown, _)| *grown)?;
-        if grown <= shortage.reserve / STEP_SHARE {
-            return None;
-        }
         account.is_blamed = true;
         account.halt(&format!(
             "it grew by {}, and its agent's disk is almost full",
@@ -255,12 +253,23 @@ impl Ledger {
         ))
     }
 
-    fn find_shortage(&self, now: Instant) -> Option<Shortage> {
+    /// If these spaces are short, returns a test of whether the size of a session makes it a suspect.
+    pub(super) fn suspicion(
+        &self,
+        now: Instant,
+        spaces: &[DiskSpace],
+        session: &SessionName,
+    ) -> Option<impl Fn(DiskUsage) -> bool + use<>> {
+        let (shortage, base) = (
+            self.find_shortage(now, spaces)?,
+            self.accounts.get(session)?.base?,
+        );
+        Some(move |usage: DiskUsage| shortage.suspicious_growth(base, usage.total).is_some())
+    }
+
+    fn find_shortage(&self, now: Instant, spaces: &[DiskSpace]) -> Option<Shortage> {
         let since = self.shortage.map_or(now, |shortage| shortage.since);
-        let mut candidates = self
-            .spaces
-            .iter()
-            .flat_map(|space| [(space, false), (space, true)]);
+        let mut candidates = spaces.iter().flat_map(|space| [(space, false), (space, true)]);
         candidates.find_map(|(space, is_of_files)| {
             let mut shortage = Shortage {
                 is_of_files,
@@ -294,7 +303,7 @@ impl Ledger {
     }
 
     /// Returns true if there is a shortage, and its suspects are known.
-    pub(super) fn is_measured(&self, now: Instant) -> bool {
+    fn is_measured(&self, now: Instant) -> bool {
         self.shortage.is_some_and(|Shortage { since, .. }| {
             let is_current = |account: &Account| !account.is_in_flight && account.is_measured_after(since);
             now >= since + CHOICE_TIMEOUT

@@ -5,6 +5,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use regent_types::agent::Isolation;
 use tokio::time::Instant;
 
 use super::Monitor;
@@ -41,7 +42,11 @@ pub(super) async fn wait(monitor: Monitor, mut needs_port: bool) {
             }
             Err(ProbeError::Failed(error)) if !needs_port => format!("{CHECK} ({error})"),
             Err(ProbeError::Failed(error)) if began.elapsed() >= PORT_ERROR_DELAY => {
-                format!("{PORT} ({error})")
+                let is_assigned = monitor.probe.runtime.isolation() == Isolation::None;
+                format!(
+                    "{PORT}{} ({error})",
+                    if is_assigned { ", which is $PORT" } else { "" }
+                )
             }
             Err(ProbeError::Failed(_) | ProbeError::Inconclusive(_)) => continue,
             Err(ProbeError::Gone) => return,

@@ -131,6 +131,28 @@ async fn start_period_ends_with_the_first_passed_check() {
     assert_eq!(status(&mut link).await.exit, Some(Exit::Unhealthy));
 }
 
+/// Regression: after a restore, the control plane did not learn which programs were ready.
+#[tokio::test]
+async fn hello_repeats_the_readiness_of_a_start() {
+    for response in [None, Some("HTTP/1.1 200 OK\r\n\r\n")] {
+        let mut node = Gateway::start().await;
+        let agent = start(&[&node.url]);
+        let (mut link, _) = node.welcomed(0).await;
+        *agent.runtime.response.lock().unwrap() = response;
+        let mut command = start_command("start", "a", 5);
+        command.payload["templateManifest"]["spec"]["ports"] = json!([{ "containerPort": 80 }]);
+        link.send(&json!({ "type": "command", "payload": command }));
+        assert_eq!(describe(&link.outcome().await), "complete start");
+        drop(link);
+        let (_link, hello) = node.welcomed(0).await;
+        let report = &hello.sessions[0];
+        assert_eq!(
+            (report.ready, report.waits_for.is_none()),
+            (response.is_some(), response.is_some())
+        );
+    }
+}
+
 #[tokio::test]
 async fn engine_failure_and_hibernation_fail_no_check() {
     let mut node = Gateway::start().await;

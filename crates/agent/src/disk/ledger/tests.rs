@@ -170,3 +170,35 @@ fn session_that_takes_all_inodes_is_halted() {
     machine.used.get_mut("files").unwrap().files = 9_900;
     assert_eq!(machine.run(60), ["files"]);
 }
+
+#[test]
+fn exit_on_a_full_disk_counts_only_after_growth() {
+    let mut machine = Machine::new();
+    machine.start("a", 500, None);
+    machine.run(3);
+    let is_suspect = |free, size| {
+        let free = Amount {
+            bytes: free * MIB,
+            ..SIZE
+        };
+        let total = Amount {
+            bytes: size * MIB,
+            files: 0,
+        };
+        let test = machine.ledger.suspicion(
+            machine.now,
+            &[DiskSpace { free, size: SIZE }],
+            &"a".parse().unwrap(),
+        );
+        test.is_some_and(|test| {
+            test(DiskUsage {
+                home_bytes: total.bytes,
+                total,
+            })
+        })
+    };
+    assert_eq!(
+        [is_suspect(0, 1000), is_suspect(0, 501), is_suspect(100, 900)],
+        [true, false, false]
+    );
+}
