@@ -170,7 +170,7 @@ def test_session_is_not_mistaken_for_a_later_one(client: Client) -> None:
     with client.sessions.create("workspace", name="reused") as second:
         assert second.id != first.id
         for call in (first.wait, first.logs, first.restart, lambda: list(first.follow_logs())):
-            with pytest.raises(errors.NotFound, match="later session|with id"):
+            with pytest.raises(errors.NotFound, match=r"later session|with id"):
                 call()
         first.delete()
         second.refresh()
