@@ -32,8 +32,8 @@ const MAX_MEASUREMENTS: usize = 4;
 const MEASURE_TIMEOUT: Duration = Duration::from_mins(2);
 /// Time for which a start or an exit waits for the size of its home.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
-/// Time for which a user waits for a measurement. The last one is shown after that.
-const USER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for which a user waits for a measurement, which takes seconds in a busy pod. The last one is shown after that.
+const USER_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Result of watching the disk.
 pub(crate) enum DiskEvent {
