@@ -13,7 +13,7 @@
 use std::sync::Arc;
 
 use regent_types::frame::HomeReport;
-use regent_types::{AgentId, Epoch, HomeId, HomeName, Revision, UserId, UserName};
+use regent_types::{AgentId, Epoch, HomeId, HomeName, Revision, SessionName, UserId, UserName};
 use serde::{Deserialize, Serialize};
 
 use self::record::{Files, Home, HomeFields, HomeState, SessionHome};
@@ -46,7 +46,7 @@ pub struct HomePath {
 #[allow(missing_docs, reason = "the names and types of most fields say everything")]
 pub struct ReportedHome {
     pub id: HomeId,
-    pub session: regent_types::SessionName,
+    pub session: SessionName,
     pub user: UserName,
     pub template: regent_types::TemplateName,
     pub is_persistent: bool,
@@ -291,6 +291,29 @@ pub(crate) fn continue_deletions(txn: &mut Txn<'_>, agent: &AgentId) {
         .collect();
     for home in waiting {
         remove(txn, Home::clone(&home));
+    }
+}
+
+/// Moves the deletions in the line of a name behind a stop that was just queued. An agent deletes no home that a program uses,
+/// so the deletion and the stop could otherwise wait for each other.
+pub(crate) fn defer_removals(txn: &mut Txn<'_>, agent: &AgentId, name: &SessionName) {
+    let line = txn.state().commands_named(name);
+    let open = line.filter(|command| command.agent == *agent && !command.state.is_final());
+    let removals: Vec<_> = open
+        .filter(|command| command.action == Action::RemoveHome)
+        .cloned()
+        .collect();
+    for removal in removals {
+        let state = commands::cancelled(txn, "queued again behind the stop of an unexpected program");
+        let removal = commands::finish(txn, &removal, state);
+        commands::delete_if_stray(txn, &removal);
+        let again = NewCommand::new(
+            commands::derived_id(txn),
+            agent.clone(),
+            Some(name.clone()),
+            Action::RemoveHome,
+        );
+        commands::queue(txn, again.with(removal.payload.clone()));
     }
 }
 

@@ -5,6 +5,7 @@ use regent_types::{AgentId, CommandId};
 use super::reported::{ReportedSession, ReportedStart, ReportedState};
 use super::{lifecycle, placement};
 use crate::commands::{self, NewCommand};
+use crate::homes;
 use crate::limits::MAX_QUEUE;
 use crate::record::{Action, Session};
 use crate::store::txn::Txn;
@@ -70,6 +71,7 @@ pub(super) fn stop_stray(txn: &mut Txn<'_>, agent: &AgentId, report: &ReportedSe
     if !is_queued && state.queued(agent) < MAX_QUEUE {
         stop.id = ids.next(txn);
         commands::queue(txn, stop);
+        homes::defer_removals(txn, agent, &report.name);
     }
 }
 
