@@ -205,9 +205,14 @@ impl Executor {
             started_at_ms: unix_ms(),
         };
         let starts = matches!(action, Action::Start(_));
-        if starts || matches!(action, Action::Wake(_)) {
+        let needs_room = match &action {
+            Action::Start(spec) => Some((spec.session.clone(), Some(spec.user.clone()))),
+            Action::Wake(target) => Some((target.session.clone(), None)),
+            Action::Stop(..) | Action::RemoveHome(..) | Action::Hibernate(_) => None,
+        };
+        if let Some(recipient) = needs_room {
             let ballast = self.ballast.clone();
-            run_blocking(move || ballast.relieve()).await;
+            run_blocking(move || ballast.relieve(recipient)).await;
         }
         match self.begin(key.clone(), intent.clone(), starts).await {
             Ok(None) => {}

@@ -1,12 +1,16 @@
 //! Space and inodes that the agent holds back, so that owners can start their sessions on a full disk and delete files.
 //!
-//! Invariant: only a start or a wake releases some of it. Otherwise any program that writes would take it. All calls block.
+//! Invariants: only a start or a wake releases a share of it, because any program that writes would take it otherwise. One user
+//! cannot use it up, which would make the agent unhealthy. All calls block.
 
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use regent_runtime::files;
+use regent_types::{SessionName, UserName};
 use rustix::fs::{FallocateFlags, fallocate};
 
 /// Files of the ballast: enough for eight starts, if other programs take the rest each time.
@@ -14,16 +18,30 @@ const FILES: u64 = 8 * FILES_PER_START as u64;
 /// Files that one start releases: a little more than [`files::check_writable`] asks for.
 const FILES_PER_START: usize = 40;
 const FILE_BYTES: u64 = 32 << 10;
+/// The last three shares are kept for users who have had none.
+const KEPT_FILES: u64 = 3 * FILES_PER_START as u64;
+/// Leaves shares to the owner of a program that restarts in a loop and fills the disk each time.
+const MAX_SHARES_PER_SESSION: usize = 2;
 /// Size of the whole ballast.
 pub(super) const BYTES: u64 = FILES * FILE_BYTES;
 
 /// The folder `DATA/ballast`. Its files are created from the highest number down, and deleted from 0 up.
 #[derive(Debug, Clone)]
-pub(crate) struct Ballast(PathBuf);
+pub(crate) struct Ballast {
+    folder: PathBuf,
+    /// One entry per share that was released since the ballast was complete.
+    recipients: Arc<Mutex<Vec<Recipient>>>,
+}
+
+/// Session that needs room to start. A wake names no user, so all wakes count as one user.
+pub(crate) type Recipient = (SessionName, Option<UserName>);
 
 impl Ballast {
     pub(crate) fn of(data: &Path) -> Self {
-        Self(data.join("ballast"))
+        Self {
+            folder: data.join("ballast"),
+            recipients: Arc::default(),
+        }
     }
 
     /// Creates the files, unless all exist.
@@ -32,8 +50,8 @@ impl Ballast {
             return Ok(());
         }
         // Only this folder, because a missing data folder must stay missing.
-        if !self.0.exists() {
-            fs::create_dir(&self.0)?;
+        if !self.folder.exists() {
+            fs::create_dir(&self.folder)?;
         }
         for number in (0..FILES).rev() {
             fallocate(
@@ -48,22 +66,76 @@ impl Ballast {
 
     /// Returns true if the disk is full, and the ballast has room for another start.
     pub(crate) fn can_relieve(&self) -> bool {
-        files::is_full(&self.0) && self.file(FILES - FILES_PER_START as u64).exists()
+        files::is_full(&self.folder) && self.file(FILES - FILES_PER_START as u64).exists()
     }
 
-    /// Frees the room for one start if the disk is full.
-    pub(crate) fn relieve(&self) {
-        if files::is_full(&self.0) {
-            let deleted = (0..FILES).filter(|number| fs::remove_file(self.file(*number)).is_ok());
-            let files = deleted.take(FILES_PER_START).count();
+    /// Frees the room for one start if the disk is full, unless the recipient has had its part.
+    pub(crate) fn relieve(&self, recipient: Recipient) {
+        // Held during the check, so that concurrent starts use one share.
+        let mut recipients = self.recipients.lock();
+        if files::is_full(&self.folder) {
+            let files = self.release(&mut recipients, recipient);
             tracing::warn!(
                 files,
-                "the disk is full; deleted files of the ballast for a start"
+                "the disk is full; deleted the files of the ballast that this start may have"
             );
         }
     }
 
+    /// Deletes the files of one share, and returns their number.
+    fn release(&self, recipients: &mut Vec<Recipient>, (session, user): Recipient) -> usize {
+        if self.file(0).exists() {
+            recipients.clear();
+        }
+        let of_session = recipients
+            .iter()
+            .filter(|(earlier, _)| *earlier == session)
+            .count();
+        let end = if of_session >= MAX_SHARES_PER_SESSION {
+            0
+        } else if recipients.iter().any(|(_, earlier)| *earlier == user) {
+            FILES - KEPT_FILES
+        } else {
+            FILES
+        };
+        let deleted = (0..end).filter(|number| fs::remove_file(self.file(*number)).is_ok());
+        let files = deleted.take(FILES_PER_START).count();
+        if files > 0 {
+            recipients.push((session, user));
+        }
+        files
+    }
+
     fn file(&self, number: u64) -> PathBuf {
-        self.0.join(number.to_string())
+        self.folder.join(number.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: a restart loop on a full disk made the agent unhealthy.
+    #[test]
+    fn one_user_cannot_use_up_the_ballast() {
+        let data = tempfile::tempdir().unwrap();
+        let (ballast, mut recipients) = (Ballast::of(data.path()), Vec::new());
+        let mut shares = |session: &str, user: Option<&str>| {
+            let recipient = (session.parse().unwrap(), user.map(|user| user.parse().unwrap()));
+            let files: usize = (0..10)
+                .map(|_| ballast.release(&mut recipients, Recipient::clone(&recipient)))
+                .sum();
+            files / FILES_PER_START
+        };
+        // A refill forgets the recipients.
+        for _ in 0..2 {
+            ballast.fill().unwrap();
+            assert_eq!(
+                ["a", "b", "c", "d"].map(|name| shares(name, Some("mal"))),
+                [2, 2, 1, 0]
+            );
+            assert_eq!(["e", "f"].map(|name| shares(name, None)), [1, 0]);
+            assert_eq!(shares("g", Some("alice")), 1);
+        }
     }
 }
