@@ -17,7 +17,7 @@ const LOW_DISK_PERCENT: u64 = 10;
 /// Offline agents, and sessions of each, that are named.
 const MAX_NAMED: usize = 10;
 
-/// Time in milliseconds after which a queued or unready session is a problem. One that has lost its agent is a problem at once.
+/// Time in milliseconds after which a queued or unready session is a problem. The loss of its agent is a problem at once.
 const LONG_WAIT_MS: u64 = 5 * 60_000;
 
 /// Returns the problems of agents and sessions, which only operators may see. `now` is cluster time.

@@ -91,7 +91,7 @@ impl Agent {
         self.optional.problem.as_deref().filter(|_| self.is_online())
     }
 
-    /// Returns true if it can start no session at all. One that is only low on disk space still starts those whose files it has,
+    /// Returns true if it can start no session at all. An agent that is only low on disk space still starts those whose files it has,
     /// so that their owners can delete some.
     pub fn is_broken(&self) -> bool {
         self.problem().is_some() && self.optional.is_low_on_disk.is_none()
