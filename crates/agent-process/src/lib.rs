@@ -69,7 +69,6 @@ mod users;
 use engine::{Engine, LaunchedSession, NO_LISTENER, Route, unreachable};
 pub use internal::run_internal;
 pub use options::{ProcessOptions, SandboxOptions, own_executable};
-pub use trash::empty_folder;
 pub use users::UserIds;
 
 /// Capacity of the event channel. More than the number of sessions that can exit at the same time on one

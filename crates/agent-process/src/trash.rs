@@ -3,14 +3,15 @@
 //! The agent only moves such a folder into a trash folder. A child process with the rights of the folder's owner then
 //! empties it in the background. Invariant: the agent never reads a folder of a session, and deleting follows no link.
 
-use std::fs::{self, File, Permissions};
+use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown};
+use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::mpsc::{self, SyncSender};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use regent_runtime::files::removal::{empty_folder, open_up};
 use rustix::process::{Gid, Uid};
 
 use crate::layout::private_folder;
@@ -104,44 +105,4 @@ pub(crate) fn main(folder: &Path) -> ExitCode {
         },
         |()| ExitCode::SUCCESS,
     )
-}
-
-/// Deletes everything in a folder, whatever its depth and permissions. No other process may change the folder meanwhile.
-///
-/// Moves nested folders up instead of descending into them, so paths stay short and memory use is constant.
-pub fn empty_folder(top: &Path) -> io::Result<()> {
-    let mut is_empty = false;
-    while !std::mem::replace(&mut is_empty, true) {
-        for entry in fs::read_dir(top)? {
-            is_empty = false;
-            let entry = entry?;
-            if delete_leaf(&entry)? {
-                continue;
-            }
-            open_up(&entry.path())?;
-            for inner in fs::read_dir(entry.path())? {
-                let inner = inner?;
-                if !delete_leaf(&inner)? {
-                    open_up(&inner.path())?;
-                    let names = (inner.metadata()?.ino()..).map(|number| top.join(number.to_string()));
-                    let mut free = names.filter(|name| fs::symlink_metadata(name).is_err());
-                    fs::rename(inner.path(), free.next().ok_or(io::ErrorKind::AlreadyExists)?)?;
-                }
-            }
-            fs::remove_dir(entry.path())?;
-        }
-    }
-    Ok(())
-}
-
-/// Deletes a file or an empty folder. Returns false for any other folder.
-fn delete_leaf(entry: &fs::DirEntry) -> io::Result<bool> {
-    if entry.file_type()?.is_dir() {
-        return Ok(fs::remove_dir(entry.path()).is_ok());
-    }
-    fs::remove_file(entry.path()).map(|()| true)
-}
-
-fn open_up(folder: &Path) -> io::Result<()> {
-    fs::set_permissions(folder, Permissions::from_mode(0o700))
 }

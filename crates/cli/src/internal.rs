@@ -44,7 +44,7 @@ pub(crate) fn run(command: Command) -> ExitCode {
         #[cfg(feature = "docker")]
         Command::Relay => exit_code(regent_agent_docker::relay::run()),
         #[cfg(feature = "docker")]
-        Command::EmptyVolume => exit_code(regent_agent_process::empty_folder(
+        Command::EmptyVolume => exit_code(regent_runtime::files::removal::empty_folder(
             regent_agent_docker::cleaner::VOLUME_PATH.as_ref(),
         )),
         Command::Openapi => match output::line(regent_server::openapi_json()) {
