@@ -6,6 +6,7 @@
 pub(crate) mod ballast;
 pub(crate) mod ledger;
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -19,7 +20,7 @@ use regent_types::{Memory, SessionName};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
-use self::ballast::Ballast;
+use self::ballast::{Ballast, Recipient};
 use self::ledger::Ledger;
 use crate::error_chain::error_chain;
 use crate::finding::Report;
@@ -35,6 +36,10 @@ const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time for which a user waits for a measurement, which takes seconds in a busy pod. The last one is shown after that.
 const USER_TIMEOUT: Duration = Duration::from_secs(6);
 
+/// Remedy for a disk on which no session can start.
+pub(crate) const FULL: &str =
+    "the agent's disk is full; free space with `regent session delete` or `regent home delete`";
+
 /// Result of watching the disk.
 pub(crate) enum DiskEvent {
     Halt(Report),
@@ -47,14 +52,16 @@ pub(crate) enum DiskEvent {
 pub(crate) struct Disk {
     runtime: Arc<dyn Runtime>,
     pub(crate) ledger: Mutex<Ledger>,
+    ballast: Ballast,
     of_users: Semaphore,
 }
 
 impl Disk {
-    pub(crate) fn new(runtime: Arc<dyn Runtime>, reserve: Option<u64>) -> Self {
+    pub(crate) fn new(runtime: Arc<dyn Runtime>, data: &Path) -> Self {
         Self {
             runtime,
-            ledger: Mutex::new(Ledger::new(reserve)),
+            ledger: Mutex::default(),
+            ballast: Ballast::of(data),
             of_users: Semaphore::new(MAX_MEASUREMENTS),
         }
     }
@@ -71,12 +78,7 @@ impl Disk {
     }
 
     /// Watches until `events` is closed. Measures sessions only while it is `enabled`.
-    pub(crate) async fn watch(
-        self: Arc<Self>,
-        ballast: Ballast,
-        enabled: Arc<AtomicBool>,
-        events: mpsc::Sender<DiskEvent>,
-    ) {
+    pub(crate) async fn watch(self: Arc<Self>, enabled: Arc<AtomicBool>, events: mpsc::Sender<DiskEvent>) {
         let (mut ticks, mut running) = (interval(INTERVAL), FuturesUnordered::new());
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while !events.is_closed() {
@@ -84,8 +86,8 @@ impl Disk {
             tokio::select! {
                 _ = ticks.tick() => {
                     found = self.observe(self.runtime.disk_space().await);
-                    let (has_room, ballast) = (self.ledger.lock().has_room_for(ballast::BYTES), ballast.clone());
-                    if has_room && let Err(error) = run_blocking(move || ballast.fill()).await {
+                    let (has_room, this) = (self.ledger.lock().has_room_for(ballast::BYTES), self.clone());
+                    if has_room && let Err(error) = run_blocking(move || this.ballast.fill()).await {
                         tracing::debug!(%error, "failed to create the ballast; retrying");
                     }
                 }
@@ -124,13 +126,11 @@ impl Disk {
     /// Replaces the exit code of a program that has failed after it filled the disk. Most programs fail before they are halted.
     pub(crate) async fn cause_of(&self, session: &SessionName, start_id: StartId, exit: Exit) -> Exit {
         let has_filled = async {
-            let (target, _) = self
-                .ledger
-                .lock()
-                .find(session)
-                .filter(|(target, _)| target.start_id == start_id)?;
             let spaces = self.runtime.disk_space().await;
-            let is_suspect = self.ledger.lock().suspicion(Instant::now(), &spaces, session)?;
+            let (target, is_suspect) =
+                self.ledger
+                    .lock()
+                    .suspicion(Instant::now(), &spaces, session, start_id)?;
             self.runtime.disk_usage(&target).await.ok().map(is_suspect)
         };
         if matches!(exit, Exit::Code(_)) && timeout(START_TIMEOUT, has_filled).await == Ok(Some(true)) {
@@ -155,37 +155,56 @@ impl Disk {
         }
         None
     }
-}
 
-/// Returns a start that tolerates the current size of its home. Rejects an automatic restart above the limit, because its program
-/// may exit before each measurement.
-pub(crate) async fn with_tolerance(
-    runtime: &dyn Runtime,
-    spec: &StartSpec,
-) -> Result<StartSpec, RuntimeError> {
-    let mut spec = spec.clone();
-    let Some(limit) = spec.disk.as_mut().filter(|_| !spec.home.may_create) else {
-        return Ok(spec);
-    };
-    let target = DiskTarget {
-        session: spec.session.clone(),
-        start_id: spec.start_id,
-        home: spec.home.id,
-    };
-    let size = measure(runtime, &target, START_TIMEOUT)
-        .await
-        .ok()
-        .map(|usage| usage.home_bytes);
-    if let Some(size) = size.filter(|size| limit.tolerated.is_some() && *size > limit.bytes) {
-        let (size, limit) = (Memory::rounded(size), Memory(limit.bytes));
-        let reason = format!("its home has {size} of {limit}; use `regent session restart` to delete files");
-        return Err(RuntimeError::InvalidSpec {
-            session: target.session,
-            reason,
-        });
+    /// Frees the room for a start or a wake if the disk is full.
+    pub(crate) async fn make_room(self: Arc<Self>, recipient: Recipient) {
+        run_blocking(move || {
+            if self.ballast.relieve(recipient.clone()) {
+                self.ledger.lock().released(&recipient.0);
+            }
+        })
+        .await;
     }
-    limit.tolerated = limit.tolerated.or(size);
-    Ok(spec)
+
+    pub(crate) async fn is_full(self: Arc<Self>) -> bool {
+        run_blocking(move || self.ballast.is_disk_full()).await
+    }
+
+    /// Measures the home of a start that has a limit or begins in a shortage, because its program may fill the disk at once.
+    /// Returns a start that tolerates that size. Rejects an automatic restart above the limit.
+    pub(crate) async fn with_tolerance(&self, spec: &StartSpec) -> Result<StartSpec, RuntimeError> {
+        let (mut spec, is_short) = (spec.clone(), self.ledger.lock().is_short());
+        if spec.home.may_create || (spec.disk.is_none() && !is_short) {
+            return Ok(spec);
+        }
+        let target = DiskTarget {
+            session: spec.session.clone(),
+            start_id: spec.start_id,
+            home: spec.home.id,
+        };
+        let Ok(usage) = measure(&*self.runtime, &target, START_TIMEOUT).await else {
+            return Ok(spec);
+        };
+        if is_short {
+            self.ledger
+                .lock()
+                .before_start
+                .insert(spec.session.clone(), (target, usage.total));
+        }
+        if let Some(limit) = &mut spec.disk {
+            if limit.tolerated.is_some() && usage.home_bytes > limit.bytes {
+                let (size, limit) = (Memory::rounded(usage.home_bytes), Memory(limit.bytes));
+                let reason =
+                    format!("its home has {size} of {limit}; use `regent session restart` to delete files");
+                return Err(RuntimeError::InvalidSpec {
+                    session: spec.session,
+                    reason,
+                });
+            }
+            limit.tolerated.get_or_insert(usage.home_bytes);
+        }
+        Ok(spec)
+    }
 }
 
 async fn measure(runtime: &dyn Runtime, target: &DiskTarget, limit: Duration) -> Result<DiskUsage, String> {

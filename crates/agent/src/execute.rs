@@ -27,20 +27,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use regent_types::frame::CommandFrame;
-use regent_types::{AgentId, FencingToken};
+use regent_types::{AgentId, FencingToken, SessionName, StartId};
 
-use self::action::{Action, CommandScope, mark_ready, result_of};
+use self::action::{Action, ActionKind, CommandScope, mark_ready, result_of};
 use self::journal::{Intent, Journal, Outcome, RunKey};
 use self::permit::{NotPermitted, Permit};
 use crate::clock::unix_ms;
 use crate::control::runs::key_of;
-use crate::disk::{self, ballast::Ballast};
+use crate::disk::{self, Disk};
 use crate::error_chain::error_chain;
 use crate::host_lease::HostLease;
 use crate::logs::SessionLogs;
 use regent_runtime::fence::{Fence, FenceError};
 use regent_runtime::saved_logs::SavedLogs;
-use regent_runtime::{Observed, Runtime, RuntimeError, SessionRef, run_blocking};
+use regent_runtime::{Exit, Observed, Runtime, RuntimeError, SessionRef, run_blocking};
 
 /// Maximum duration of an action, also if the control plane sets no deadline. Later commands for the session
 /// wait for it, and an engine may never answer.
@@ -90,7 +90,7 @@ pub struct Executor {
     runtime: Arc<dyn Runtime>,
     fence: Fence,
     journal: Journal,
-    ballast: Ballast,
+    pub(crate) disk: Arc<Disk>,
     permit: Permit,
     logs: SessionLogs,
     /// `None` if the runtime rejects exclusive sessions.
@@ -118,7 +118,7 @@ impl Executor {
         let journal = Journal::open(data).map_err(ExecutorError::Journal)?;
         Ok(Self {
             agent,
-            ballast: Ballast::of(data),
+            disk: Arc::new(Disk::new(runtime.clone(), data)),
             logs: SessionLogs::new(runtime.clone(), SavedLogs::new(data)),
             runtime,
             fence,
@@ -131,6 +131,19 @@ impl Executor {
     /// Returns the logs of the sessions.
     pub(crate) fn logs(&self) -> &SessionLogs {
         &self.logs
+    }
+
+    /// Returns the last output of a program that has failed, and the cause of its exit.
+    pub(crate) async fn examine(
+        &self,
+        session: &SessionName,
+        start_id: StartId,
+        exit: Exit,
+    ) -> (Option<String>, Exit) {
+        tokio::join!(
+            self.logs.last_output(session, start_id),
+            self.disk.cause_of(session, start_id, exit)
+        )
     }
 
     /// Returns the highest fencing token seen. Blocks.
@@ -183,6 +196,22 @@ impl Executor {
 
     /// Executes a command and returns its outcome. Returns the recorded outcome if the run already finished.
     pub async fn execute(&self, command: &CommandFrame) -> Outcome {
+        let mut outcome = self.run(command).await;
+        // Runtimes report a lack of space in many ways.
+        if let Outcome::Failed {
+            error,
+            retryable: true,
+            ..
+        } = &mut outcome
+            && ActionKind::from_name(&command.action) == Some(ActionKind::Start)
+            && self.disk.clone().is_full().await
+        {
+            *error = format!("{} ({error})", disk::FULL);
+        }
+        outcome
+    }
+
+    async fn run(&self, command: &CommandFrame) -> Outcome {
         let key = key_of(command);
         let action = match Action::parse(&self.agent, command) {
             Ok(action) => action,
@@ -211,8 +240,7 @@ impl Executor {
             Action::Stop(..) | Action::RemoveHome(..) | Action::Hibernate(_) => None,
         };
         if let Some(recipient) = needs_room {
-            let ballast = self.ballast.clone();
-            run_blocking(move || ballast.relieve(recipient)).await;
+            self.disk.clone().make_room(recipient).await;
         }
         match self.begin(key.clone(), intent.clone(), starts).await {
             Ok(None) => {}
@@ -356,7 +384,7 @@ impl Executor {
     async fn act(&self, action: &Action) -> Result<serde_json::Value, RuntimeError> {
         match action {
             Action::Start(spec) => {
-                let spec = &disk::with_tolerance(&*self.runtime, spec).await?;
+                let spec = &self.disk.with_tolerance(spec).await?;
                 if let Some(exclusive) = spec.exclusive {
                     self.permit_start(spec, exclusive.host_token).await?;
                 }

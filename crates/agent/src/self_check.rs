@@ -14,6 +14,7 @@ use regent_runtime::{Observed, Runtime, files, run_blocking};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::disk::FULL;
 use crate::disk::ballast::Ballast;
 use crate::error_chain::error_chain;
 
@@ -73,13 +74,13 @@ async fn check(runtime: &dyn Runtime, data: PathBuf, thorough: bool, lists: bool
             files::check_writable(deadlines.folder())
         });
         match exclusive.and_then(|()| files::check_writable(&data.join("journal"))) {
-            Err(error) if error.kind() == ErrorKind::StorageFull && Ballast::of(&data).can_relieve() => {
-                Ok(false)
-            }
-            checked => checked.map(|()| true),
+            Ok(()) => Ok(true),
+            Err(error) if error.kind() != ErrorKind::StorageFull => Err(error.to_string()),
+            Err(_) if Ballast::of(&data).can_relieve() => Ok(false),
+            Err(error) => Err(format!("{FULL} ({error})")),
         }
     });
-    if has_space.await.map_err(|error| error.to_string())? {
+    if has_space.await? {
         runtime
             .check(thorough)
             .await

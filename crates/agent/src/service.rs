@@ -30,8 +30,7 @@ use crate::attempt::{ConnectAttempt, ConnectError, NewConnection};
 use crate::connection::{Connection, ConnectionEvent, NodeAddress};
 use crate::control::membership::cluster_file;
 use crate::control::{ClusterIdentity, Controller, Effect, Fatal, InitialState};
-use crate::disk::ballast::Ballast;
-use crate::disk::{Disk, DiskEvent};
+use crate::disk::DiskEvent;
 use crate::error::Error;
 use crate::error_chain::error_chain;
 use crate::execute::action::{Action, ActionKind, CommandScope, DISK, STOP_GRACE, WAITS_FOR, early_exit};
@@ -215,12 +214,11 @@ impl AgentService {
         let ((check_sender, checked), doubt) = (mpsc::channel(1), Arc::<Notify>::default());
         let checks = self_check::run(runtime.clone(), options.data.clone(), doubt.clone(), check_sender);
         tokio::spawn(ended.clone().run_until_cancelled_owned(checks));
-        let disk = Arc::new(Disk::new(runtime.clone(), options.disk_reserve));
+        let disk = executor.disk.clone();
+        disk.ledger.lock().reserve = options.disk_reserve;
         let health = HealthChecks::new(runtime.clone(), disk.clone(), finding_sender);
         let (disk_sender, disk_events) = mpsc::channel(RESULT_QUEUE_CAPACITY);
-        let watch = disk
-            .clone()
-            .watch(Ballast::of(&options.data), health.enabled.clone(), disk_sender);
+        let watch = disk.clone().watch(health.enabled.clone(), disk_sender);
         tokio::spawn(ended.run_until_cancelled_owned(watch));
         Ok(Self {
             client,
@@ -598,13 +596,9 @@ impl AgentService {
         if exit == Exit::Code(0) {
             return self.record_exit(&session, start_id, exit, None);
         }
-        let (logs, result_sender) = (self.executor.logs().clone(), self.result_sender.clone());
-        let disk = self.health.disk.clone();
+        let (executor, result_sender) = (self.executor.clone(), self.result_sender.clone());
         self.tasks.spawn(async move {
-            let (output, exit) = tokio::join!(
-                logs.last_output(&session, start_id),
-                disk.cause_of(&session, start_id, exit)
-            );
+            let (output, exit) = executor.examine(&session, start_id, exit).await;
             let result = TaskResult::Exited(session, start_id, exit, output);
             // Fails only while the agent is exiting.
             let _ = result_sender.send(result).await;
@@ -784,9 +778,9 @@ impl AgentService {
             if let Outcome::Completed { result } = &outcome
                 && let Some((session, start_id, exit)) = early_exit(&command, result)
             {
-                let output = match exit {
-                    Exit::Code(0) => None,
-                    _ => executor.logs().last_output(&session, start_id).await,
+                let (output, exit) = match exit {
+                    Exit::Code(0) => (None, exit),
+                    _ => executor.examine(&session, start_id, exit).await,
                 };
                 let _ = result_sender
                     .send(TaskResult::Exited(session, start_id, exit, output))

@@ -6,9 +6,10 @@
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use regent_runtime::disk::Amount;
 use regent_runtime::files;
 use regent_types::{SessionName, UserName};
 use rustix::fs::{FallocateFlags, fallocate};
@@ -22,15 +23,23 @@ const FILE_BYTES: u64 = 32 << 10;
 const KEPT_FILES: u64 = 3 * FILES_PER_START as u64;
 /// Leaves shares to the owner of a program that restarts in a loop and fills the disk each time.
 const MAX_SHARES_PER_SESSION: usize = 2;
+/// Time between the shares of a session, in which the agent halts a program that has taken the first one. The last retry of a
+/// start comes later.
+const SHARE_INTERVAL: Duration = Duration::from_secs(5);
+/// Room for one start.
+pub(super) const SHARE: Amount = Amount {
+    bytes: FILES_PER_START as u64 * FILE_BYTES,
+    files: FILES_PER_START as u64,
+};
 /// Size of the whole ballast.
 pub(super) const BYTES: u64 = FILES * FILE_BYTES;
 
 /// The folder `DATA/ballast`. Its files are created from the highest number down, and deleted from 0 up.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 pub(crate) struct Ballast {
     folder: PathBuf,
     /// One entry per share that was released since the ballast was complete.
-    recipients: Arc<Mutex<Vec<Recipient>>>,
+    recipients: Mutex<Vec<(Recipient, Instant)>>,
 }
 
 /// Session that needs room to start. A wake names no user, so all wakes count as one user.
@@ -40,7 +49,7 @@ impl Ballast {
     pub(crate) fn of(data: &Path) -> Self {
         Self {
             folder: data.join("ballast"),
-            recipients: Arc::default(),
+            recipients: Mutex::default(),
         }
     }
 
@@ -66,44 +75,44 @@ impl Ballast {
 
     /// Returns true if the disk is full, and the ballast has room for another start.
     pub(crate) fn can_relieve(&self) -> bool {
-        files::is_full(&self.folder) && self.file(FILES - FILES_PER_START as u64).exists()
+        self.is_disk_full() && self.file(FILES - FILES_PER_START as u64).exists()
     }
 
-    /// Frees the room for one start if the disk is full, unless the recipient has had its part.
-    pub(crate) fn relieve(&self, recipient: Recipient) {
+    /// Frees the room for one start if the disk is full, unless the recipient has had its part. Returns true if it did.
+    pub(super) fn relieve(&self, recipient: Recipient) -> bool {
         // Held during the check, so that concurrent starts use one share.
         let mut recipients = self.recipients.lock();
-        if files::is_full(&self.folder) {
-            let files = self.release(&mut recipients, recipient);
-            tracing::warn!(
-                files,
-                "the disk is full; deleted the files of the ballast that this start may have"
-            );
-        }
+        self.is_disk_full() && self.release(&mut recipients, recipient, Instant::now())
     }
 
-    /// Deletes the files of one share, and returns their number.
-    fn release(&self, recipients: &mut Vec<Recipient>, (session, user): Recipient) -> usize {
+    pub(super) fn is_disk_full(&self) -> bool {
+        files::is_full(&self.folder)
+    }
+
+    fn release(
+        &self,
+        recipients: &mut Vec<(Recipient, Instant)>,
+        (session, user): Recipient,
+        now: Instant,
+    ) -> bool {
         if self.file(0).exists() {
             recipients.clear();
         }
-        let of_session = recipients
-            .iter()
-            .filter(|(earlier, _)| *earlier == session)
-            .count();
-        let end = if of_session >= MAX_SHARES_PER_SESSION {
-            0
-        } else if recipients.iter().any(|(_, earlier)| *earlier == user) {
-            FILES - KEPT_FILES
-        } else {
-            FILES
-        };
+        let mut of_session = recipients.iter().filter(|((earlier, _), _)| *earlier == session);
+        if of_session.clone().count() >= MAX_SHARES_PER_SESSION
+            || of_session.any(|(_, at)| now < *at + SHARE_INTERVAL)
+        {
+            return false;
+        }
+        let is_first = recipients.iter().all(|((_, earlier), _)| *earlier != user);
+        let end = if is_first { FILES } else { FILES - KEPT_FILES };
         let deleted = (0..end).filter(|number| fs::remove_file(self.file(*number)).is_ok());
         let files = deleted.take(FILES_PER_START).count();
         if files > 0 {
-            recipients.push((session, user));
+            tracing::warn!(%session, files, "the disk is full; deleted files of the ballast for a start");
+            recipients.push(((session, user), now));
         }
-        files
+        files > 0
     }
 
     fn file(&self, number: u64) -> PathBuf {
@@ -122,10 +131,10 @@ mod tests {
         let (ballast, mut recipients) = (Ballast::of(data.path()), Vec::new());
         let mut shares = |session: &str, user: Option<&str>| {
             let recipient = (session.parse().unwrap(), user.map(|user| user.parse().unwrap()));
-            let files: usize = (0..10)
-                .map(|_| ballast.release(&mut recipients, Recipient::clone(&recipient)))
-                .sum();
-            files / FILES_PER_START
+            let times = (0..10).map(|n| Instant::now() + SHARE_INTERVAL * n);
+            times
+                .filter(|now| ballast.release(&mut recipients, Recipient::clone(&recipient), *now))
+                .count()
         };
         // A refill forgets the recipients.
         for _ in 0..2 {

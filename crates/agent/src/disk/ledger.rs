@@ -3,7 +3,8 @@
 //! A measurement reads all folders of a session, while free space costs one system call. So the changes of free space are added
 //! up, and a session is measured when it could have reached its limit since its last measurement. An idle disk costs nothing.
 //!
-//! Invariant: only a session that has grown by a tenth of the reserve is blamed for a full disk.
+//! Invariant: only a session that has grown by a tenth of the reserve, or by half a share of the ballast, is blamed for a
+//! full disk.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,6 +16,7 @@ use regent_types::{Memory, SessionName, StartId};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::ballast::SHARE;
 use crate::finding::{Finding, Report};
 
 /// The default reserve is this fraction of a file system, up to [`MAX_RESERVE`].
@@ -47,12 +49,16 @@ const CHOICE_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     /// Reserve in bytes, instead of the default.
-    reserve: Option<u64>,
+    pub(crate) reserve: Option<u64>,
     spaces: Vec<DiskSpace>,
     /// Sum of all changes of the free space, in bytes.
     changes: u64,
     shortage: Option<Shortage>,
     accounts: BTreeMap<SessionName, Account>,
+    /// Sizes of homes before their last start during this shortage.
+    pub(super) before_start: BTreeMap<SessionName, (DiskTarget, Amount)>,
+    /// The ballast has released a share, which may be gone before the free space is read.
+    has_released: bool,
     /// Persistent homes to measure after the end of their sessions, with the last known size.
     pub(super) ended: Vec<(DiskTarget, Option<u64>)>,
 }
@@ -63,6 +69,7 @@ struct Shortage {
     /// Otherwise bytes are short.
     is_of_files: bool,
     reserve: u64,
+    free: u64,
     since: Instant,
 }
 
@@ -80,6 +87,18 @@ impl Shortage {
         self.part(now)
             .checked_sub(self.part(base))
             .filter(|grown| *grown > self.reserve / STEP_SHARE)
+    }
+
+    /// Returns true if a start needs a share of the ballast.
+    fn is_full(self) -> bool {
+        self.free < self.part(SHARE)
+    }
+
+    /// Returns the growth of a session, if that has taken most of a share.
+    fn taken_share(self, before: Amount, now: Amount) -> Option<u64> {
+        self.part(now)
+            .checked_sub(self.part(before))
+            .filter(|grown| self.is_full() && *grown > self.part(SHARE) / 2)
     }
 
     fn describe(self, number: u64) -> String {
@@ -102,6 +121,8 @@ struct Account {
     last: Option<DiskUsage>,
     /// Size at the last time at which the disk had room.
     base: Option<Amount>,
+    /// Size before the ballast released a share for another session.
+    before_share: Option<Amount>,
     /// Start of the last measurement, with [`Ledger::changes`] at that time.
     measured: Option<(Instant, u64)>,
     /// Duration of the last measurement.
@@ -143,13 +164,6 @@ impl Account {
 }
 
 impl Ledger {
-    pub(crate) fn new(reserve: Option<u64>) -> Self {
-        Self {
-            reserve,
-            ..Self::default()
-        }
-    }
-
     /// Adds a session. One with a new home and no limit is measured only when the disk changes.
     pub(crate) fn open(
         &mut self,
@@ -171,7 +185,10 @@ impl Ledger {
             is_persistent: notes.has_persistent_home,
             active: None,
             last: None,
-            base: is_new.then(Amount::default),
+            base: is_new
+                .then(Amount::default)
+                .or(self.started(session, start_id).map(|(_, size)| *size)),
+            before_share: None,
             measured: (is_new && notes.disk.is_none()).then_some((now, self.changes)),
             cost: Duration::ZERO,
             is_in_flight: false,
@@ -179,6 +196,24 @@ impl Ledger {
             is_blamed: false,
         };
         self.accounts.insert(session.clone(), account);
+    }
+
+    fn started(&self, session: &SessionName, start_id: StartId) -> Option<&(DiskTarget, Amount)> {
+        self.before_start
+            .get(session)
+            .filter(|(target, _)| target.start_id == start_id)
+    }
+
+    pub(super) fn is_short(&self) -> bool {
+        self.shortage.is_some()
+    }
+
+    /// Records that the ballast has released a share. Another session that takes it is halted.
+    pub(super) fn released(&mut self, recipient: &SessionName) {
+        self.has_released = true;
+        for (name, account) in &mut self.accounts {
+            account.before_share = account.last.map(|last| last.total).filter(|_| name != recipient);
+        }
     }
 
     /// Watches a session until the token is cancelled.
@@ -230,14 +265,33 @@ impl Ledger {
             .map(change)
             .max()
             .unwrap_or_default();
-        self.changes = self.changes.saturating_add(changed);
+        let released = if std::mem::take(&mut self.has_released) {
+            weight(SHARE)
+        } else {
+            0
+        };
+        self.changes = self.changes.saturating_add(changed.max(released));
         self.spaces = spaces;
         self.shortage = self.find_shortage(now, &self.spaces);
+        if self
+            .shortage
+            .is_none_or(|shortage| shortage.free > 2 * shortage.part(SHARE))
+        {
+            self.accounts
+                .values_mut()
+                .for_each(|account| account.before_share = None);
+        }
         let Some(shortage) = self.shortage else {
+            self.before_start.clear();
             self.forgive();
             return None;
         };
-        let growth = |account: &Account| shortage.suspicious_growth(account.base?, account.last?.total);
+        let growth = |account: &Account| {
+            let now = account.last?.total;
+            shortage
+                .suspicious_growth(account.base?, now)
+                .or_else(|| shortage.taken_share(account.before_share?, now))
+        };
         let is_complete = self.is_measured(now);
         let suspects = self
             .accounts
@@ -253,18 +307,33 @@ impl Ledger {
         ))
     }
 
-    /// If these spaces are short, returns a test of whether the size of a session makes it a suspect.
+    /// If these spaces are short, returns a start that has failed, and a test of whether its size makes it a suspect.
     pub(super) fn suspicion(
         &self,
         now: Instant,
         spaces: &[DiskSpace],
         session: &SessionName,
-    ) -> Option<impl Fn(DiskUsage) -> bool + use<>> {
-        let (shortage, base) = (
+        start_id: StartId,
+    ) -> Option<(DiskTarget, impl Fn(DiskUsage) -> bool + use<>)> {
+        let (shortage, started) = (
             self.find_shortage(now, spaces)?,
-            self.accounts.get(session)?.base?,
+            self.started(session, start_id).cloned(),
         );
-        Some(move |usage: DiskUsage| shortage.suspicious_growth(base, usage.total).is_some())
+        let account = self
+            .accounts
+            .get(session)
+            .filter(|account| account.target.start_id == start_id);
+        let before = started.as_ref().map(|(_, size)| *size);
+        // A program can exit before it has an account.
+        let (target, base) = account
+            .and_then(|account| Some((account.target.clone(), account.base?)))
+            .or(started)?;
+        Some((target, move |DiskUsage { total, .. }| {
+            shortage
+                .suspicious_growth(base, total)
+                .or_else(|| shortage.taken_share(before?, total))
+                .is_some()
+        }))
     }
 
     fn find_shortage(&self, now: Instant, spaces: &[DiskSpace]) -> Option<Shortage> {
@@ -274,12 +343,14 @@ impl Ledger {
             let mut shortage = Shortage {
                 is_of_files,
                 reserve: 0,
+                free: 0,
                 since,
             };
             shortage.reserve = shortage.part(self.reserve_of(space));
+            shortage.free = shortage.part(space.free);
             let slack = self.shortage.map_or(0, |_| shortage.reserve / STEP_SHARE);
-            let is_short = shortage.part(space.size) > 0
-                && shortage.part(space.free) < shortage.reserve.saturating_add(slack);
+            let is_short =
+                shortage.part(space.size) > 0 && shortage.free < shortage.reserve.saturating_add(slack);
             is_short.then_some(shortage)
         })
     }
@@ -351,7 +422,10 @@ impl Ledger {
                 Some(_) => changed > 0 && age >= LIMITED_INTERVAL,
                 None => changed > 0 && age >= UNLIMITED_INTERVAL,
             };
-            let is_urgent = is_suspect || (may_exceed && age >= account.cost * URGENT_PAUSE);
+            let may_take_share =
+                shortage.is_some_and(Shortage::is_full) && changed > SHARE.bytes / STEP_SHARE;
+            let is_urgent =
+                is_suspect || ((may_exceed || may_take_share) && age >= account.cost * URGENT_PAUSE);
             (is_urgent || ((is_old || changed > step) && age >= routine_pause)).then_some(is_urgent)
         };
         let idle = self

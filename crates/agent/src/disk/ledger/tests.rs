@@ -19,7 +19,7 @@ struct Machine {
 
 impl Machine {
     fn new() -> Self {
-        let (ledger, now) = (Ledger::new(None), Instant::now());
+        let (ledger, now) = (Ledger::default(), Instant::now());
         let mut machine = Self {
             ledger,
             now,
@@ -189,8 +189,9 @@ fn exit_on_a_full_disk_counts_only_after_growth() {
             machine.now,
             &[DiskSpace { free, size: SIZE }],
             &"a".parse().unwrap(),
+            StartId::new(1, 1),
         );
-        test.is_some_and(|test| {
+        test.is_some_and(|(_, test)| {
             test(DiskUsage {
                 home_bytes: total.bytes,
                 total,
@@ -201,4 +202,21 @@ fn exit_on_a_full_disk_counts_only_after_growth() {
         [is_suspect(0, 1000), is_suspect(0, 501), is_suspect(100, 900)],
         [true, false, false]
     );
+}
+
+/// Regression: the free space was 0 before and after, so the session was not even measured.
+#[test]
+fn session_that_takes_the_share_of_another_is_halted() {
+    let mut machine = Machine::new();
+    for name in ["writer", "idle"] {
+        machine.start(name, 2, None);
+    }
+    machine.write("other", 996);
+    assert!(machine.run(5).is_empty());
+    for (recipient, size, halted) in [("writer", 3, vec![]), ("neighbour", 4, vec!["writer"])] {
+        machine.ledger.released(&recipient.parse().unwrap());
+        machine.write("other", 998 - size);
+        machine.write("writer", size);
+        assert_eq!(machine.run(3), halted);
+    }
 }
