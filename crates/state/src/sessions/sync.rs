@@ -199,19 +199,19 @@ fn fail_command(txn: &mut Txn<'_>, session: &Session, action: &Action) -> bool {
 /// Restarts the deadline of a session after its agent has reconnected.
 fn restart_deadline(txn: &mut Txn<'_>, session: &Session) {
     let ms = match session.state {
-        SessionState::Pending { .. } => SEND_TIMEOUT_MS,
-        SessionState::Starting { .. } => START_TIMEOUT_MS,
-        SessionState::Hibernating { .. } => HIBERNATE_TIMEOUT_MS,
-        SessionState::Waking { .. } => WAKE_TIMEOUT_MS,
-        SessionState::Terminating { .. } | SessionState::Moving { .. } => STOP_TIMEOUT_MS,
+        SessionState::Pending { .. } => Some(SEND_TIMEOUT_MS),
+        SessionState::Starting { .. } => Some(START_TIMEOUT_MS),
+        SessionState::Hibernating { .. } => Some(HIBERNATE_TIMEOUT_MS),
+        SessionState::Waking { .. } => Some(WAKE_TIMEOUT_MS),
+        SessionState::Terminating { .. } | SessionState::Moving { .. } => Some(STOP_TIMEOUT_MS),
+        SessionState::Restarting { .. } => None,
         SessionState::Running { .. }
         | SessionState::Hibernated { .. }
         | SessionState::Terminated { .. }
         | SessionState::Failed { .. }
-        | SessionState::Restarting { .. }
         | SessionState::Lost { .. } => return,
     };
-    let deadline = lifecycle::deadline(txn, session.agent.as_ref(), ms);
+    let deadline = ms.and_then(|ms| lifecycle::deadline(txn, session.agent.as_ref(), ms));
     let waited = matches!(session.note.as_deref(), Some(Note::AgentOffline { .. }));
     if session.state.deadline() != deadline || waited {
         update(txn, session, |session| {
