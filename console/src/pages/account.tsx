@@ -1,6 +1,7 @@
 // The user's own quota, password and API tokens.
-import { useState } from 'preact/hooks';
-import { send } from '../api/client';
+import { useEffect, useState } from 'preact/hooks';
+import { poll, send } from '../api/client';
+import type { User } from '../api/types';
 import { sessions } from '../state/live';
 import { logOut, user } from '../state/login';
 import { bytes, cores, quantity } from '../text';
@@ -9,6 +10,8 @@ import { Field, FormDialog } from '../ui/dialog';
 import { Facts, Heading, Panel, Usage } from '../ui/show';
 import { Tokens } from '../ui/tokens';
 
+const DISK_INTERVAL_MS = 5000;
+
 export function Account() {
   const [changing, setChanging] = useState(false);
   const { username = '', role = '', quota = {}, provider } = user.value ?? {};
@@ -16,6 +19,9 @@ export function Account() {
   const sum = (value: (session: (typeof own)[number]) => number) => own.reduce((sum, session) => sum + value(session), 0);
   const cpu = sum((session) => quantity(session.resources.cpu));
   const memory = sum((session) => quantity(session.resources.memory));
+  // Homes and ended sessions count too, so only the cluster knows this sum.
+  const [disk, setDisk] = useState(user.value?.used.disk);
+  useEffect(() => poll<User>('/auth/me', DISK_INTERVAL_MS, ({ used }) => setDisk(used.disk)), []);
   return (
     <>
       <Heading title="Account" note={`${username}, ${role}${provider ? `, signed in with ${provider}` : ''}`}>
@@ -27,6 +33,7 @@ export function Account() {
             ['Sessions', <Usage label="Sessions" used={own.length} total={quota.sessions ?? null} />],
             ['CPU', <Usage label="CPU" used={cpu} total={quantity(quota.cpu) || null} format={cores} />],
             ['Memory', <Usage label="Memory" used={memory} total={quantity(quota.memory) || null} format={bytes} />],
+            ['Disk', <Usage label="Disk" used={quantity(disk)} total={quantity(quota.disk) || null} format={bytes} />],
           ]}
         />
       </Panel>

@@ -49,7 +49,7 @@ function SessionForm({ template }: { template: Template }) {
           <Field label="Name" name="name" placeholder="chosen for you" hint="Lower-case letters, digits and hyphens" />
           <Field label="CPU cores" name="cpu" type="amount" placeholder={short(quantity(cpu ?? DEFAULT_CPU))} />
           <Field label="Memory in GiB" name="memory" type="amount" placeholder={short(quantity(memory ?? DEFAULT_MEMORY) / GIB)} />
-          <Field label="Disk in GiB" name="disk" type="amount" placeholder={disk ? short(quantity(disk) / GIB) : 'default'} />
+          <Field label="Disk in GiB" name="disk" type="amount" placeholder={disk ? short(quantity(disk) / GIB) : 'optional'} />
         </div>
         <div class="columns">
           <Field

@@ -215,7 +215,7 @@ function BusiestAgents() {
         {busiest.map(({ agent, load }) => (
           <li>
             <a href={to(['agents', agent.agentId])}>{agent.agentId}</a>
-            <State value={agent.status === 'online' && agent.scheduling !== 'eligible' ? agent.scheduling : agent.status} />
+            <State value={agent.problem ? 'unhealthy' : agent.status === 'online' && agent.scheduling !== 'eligible' ? agent.scheduling : agent.status} />
             <span>{plural(usageOf(agent).sessions, 'session')}</span>
             <Usage label="Load" used={load} total={1} text={`${Math.round(load * 100)} %`} />
           </li>

@@ -35,6 +35,12 @@ export function Users() {
       class: 'wide',
     },
     {
+      title: 'Disk',
+      show: (user) => <Usage label="Disk" used={quantity(user.used.disk)} total={quantity(user.quota.disk) || null} format={bytes} />,
+      by: (user) => quantity(user.used.disk),
+      class: 'wide',
+    },
+    {
       title: 'Actions',
       show: (user) => (
         <>
