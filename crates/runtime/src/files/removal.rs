@@ -36,9 +36,19 @@ pub fn empty_folder(top: &Path) -> io::Result<()> {
 /// Deletes a file or an empty folder. Returns false for any other folder.
 fn delete_leaf(entry: &fs::DirEntry) -> io::Result<bool> {
     if entry.file_type()?.is_dir() {
-        return Ok(fs::remove_dir(entry.path()).is_ok());
+        return remove_if_empty(&entry.path());
     }
     fs::remove_file(entry.path()).map(|()| true)
+}
+
+/// Returns true if it has deleted a folder. Fails for a mount point, because its files belong elsewhere.
+pub fn remove_if_empty(folder: &Path) -> io::Result<bool> {
+    match fs::remove_dir(folder) {
+        Err(error) if error.kind() == io::ErrorKind::ResourceBusy => Err(io::Error::other(
+            "a folder to delete is a mount point; unmount it",
+        )),
+        removed => Ok(removed.is_ok()),
+    }
 }
 
 /// Gives the owner all rights to a folder. Follows a link.
