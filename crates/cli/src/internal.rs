@@ -2,6 +2,8 @@
 //!
 //! Those of the process runtime are in [`regent_agent_process::run_internal`].
 
+use std::io::{stdin, stdout};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Subcommand;
@@ -18,6 +20,11 @@ pub(crate) enum Command {
     /// Delete the files of a Docker volume, in a container that mounts it.
     #[cfg(feature = "docker")]
     EmptyVolume,
+    /// Save or restore a home, with the messages of `regent_saves::protocol` on standard input and output.
+    Home {
+        /// Folder of the home.
+        folder: PathBuf,
+    },
     /// Print the OpenAPI document, from which the types of the web console are generated.
     Openapi,
     /// Run until `regent dev` ends. All processes of `dev` watch this one.
@@ -47,6 +54,7 @@ pub(crate) fn run(command: Command) -> ExitCode {
         Command::EmptyVolume => exit_code(regent_runtime::files::removal::empty_folder(
             regent_agent_docker::cleaner::VOLUME_PATH.as_ref(),
         )),
+        Command::Home { folder } => exit_code(regent_saves::run(&folder, stdin(), stdout())),
         Command::Openapi => match output::line(regent_server::openapi_json()) {
             Ok(()) => ExitCode::SUCCESS,
             Err(_) => ExitCode::FAILURE,
@@ -65,7 +73,6 @@ pub(crate) fn run(command: Command) -> ExitCode {
     }
 }
 
-#[cfg(feature = "docker")]
 fn exit_code(result: std::io::Result<()>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,

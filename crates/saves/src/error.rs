@@ -1,0 +1,64 @@
+//! Reasons why a job fails. The owner of the home reads them, so names of files are escaped and shortened.
+
+use std::io;
+use std::path::Path;
+
+use rustic_core::{ErrorKind, RusticError};
+
+/// Characters of a path or a foreign message that an error shows.
+const MAX_CHARS: usize = 300;
+
+pub(crate) type Result<T> = std::result::Result<T, Error>;
+
+/// Contains texts, because it leaves the process as one.
+#[derive(Debug, Clone, thiserror::Error)]
+pub(crate) enum Error {
+    #[error("file {path:?}: {cause}")]
+    File { path: String, cause: String },
+    #[error("invalid pattern of excluded files: {0}")]
+    Exclude(#[from] ignore::Error),
+    #[error("the store has failed: {0}")]
+    Store(String),
+    #[error("the repository is damaged or has another password: {}", .0.replace(char::is_control, " "))]
+    Damaged(String),
+    #[error("the save lacks files that were read, and was discarded; please report this")]
+    Incomplete,
+}
+
+impl Error {
+    pub(crate) fn at(path: &Path, cause: impl Into<String>) -> Self {
+        let path = Path::new("~")
+            .join(path)
+            .to_string_lossy()
+            .chars()
+            .take(MAX_CHARS)
+            .collect();
+        Self::File {
+            path,
+            cause: cause.into(),
+        }
+    }
+}
+
+impl From<Box<RusticError>> for Error {
+    fn from(error: Box<RusticError>) -> Self {
+        Self::Damaged(error.display_log().chars().take(MAX_CHARS).collect())
+    }
+}
+
+impl From<Error> for Box<RusticError> {
+    fn from(error: Error) -> Self {
+        RusticError::new(ErrorKind::Backend, error.to_string())
+    }
+}
+
+/// Adds a path in the home to the error of a system call.
+pub(crate) trait At<T> {
+    fn at(self, path: &Path) -> Result<T>;
+}
+
+impl<T, E: Into<io::Error>> At<T> for std::result::Result<T, E> {
+    fn at(self, path: &Path) -> Result<T> {
+        self.map_err(|error| Error::at(path, error.into().to_string()))
+    }
+}

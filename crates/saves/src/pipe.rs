@@ -1,0 +1,72 @@
+//! The helper's end of the pipe, which all threads of a job share.
+//!
+//! `rustic_core` skips a file that it cannot read or store, and goes on. So the pipe keeps the first failure of any thread.
+//! Invariant: after a failure, the only message is the report of that failure.
+
+use std::io::{self, Read, Write};
+use std::sync::OnceLock;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use crate::error::{Error, Result};
+use crate::protocol::{self, Outcome, Reply, Request};
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(crate) struct Pipe {
+    ends: Mutex<(Box<dyn Read + Send>, Box<dyn Write + Send>)>,
+    failure: OnceLock<Error>,
+    /// Bytes so far, and the time of their last report.
+    progress: Mutex<(u64, Instant)>,
+}
+
+impl Pipe {
+    pub(crate) fn new(input: impl Read + Send + 'static, output: impl Write + Send + 'static) -> Self {
+        Self {
+            ends: Mutex::new((Box::new(input), Box::new(output))),
+            failure: OnceLock::new(),
+            progress: Mutex::new((0, Instant::now())),
+        }
+    }
+
+    /// Returns the body of the reply, or `None` for a refusal.
+    pub(crate) fn ask(&self, request: &Request, body: &[u8]) -> Result<Option<Vec<u8>>> {
+        let (input, output) = &mut *self.ends.lock();
+        self.check()?;
+        match protocol::write(output, request, body).and_then(|()| protocol::read(input)) {
+            Ok((Reply::Yes, body)) => Ok(Some(body)),
+            Ok((Reply::No, _)) => Ok(None),
+            Ok((Reply::Failed(text), _)) => Err(self.fail(Error::Store(text))),
+            Err(error) => Err(self.fail(Error::Store(error.to_string()))),
+        }
+    }
+
+    /// Counts bytes that were read or written. Fails if the job has failed.
+    pub(crate) fn advance(&self, bytes: usize) -> Result<()> {
+        let (sum, reported_at) = &mut *self.progress.lock();
+        *sum += bytes as u64;
+        if reported_at.elapsed() >= PROGRESS_INTERVAL {
+            self.ask(&Request::Progress(*sum), &[])?;
+            *reported_at = Instant::now();
+        }
+        self.check()
+    }
+
+    /// Fails the job, and returns its first failure.
+    pub(crate) fn fail(&self, error: Error) -> Error {
+        self.failure.get_or_init(|| error).clone()
+    }
+
+    pub(crate) fn check(&self) -> Result<()> {
+        self.failure.get().cloned().map_or(Ok(()), Err)
+    }
+
+    pub(crate) fn finish(&self, outcome: Result<Outcome>) -> io::Result<()> {
+        let outcome = self
+            .check()
+            .and(outcome)
+            .map_err(|error| self.fail(error).to_string());
+        protocol::write(&mut self.ends.lock().1, &Request::Done(outcome), &[])
+    }
+}

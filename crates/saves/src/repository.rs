@@ -1,0 +1,254 @@
+//! Opens a repository, and reads and writes its snapshots with `rustic_core`.
+//!
+//! Invariant: a folder or chunk that this module returns has the hash that its snapshot names, and each name in a folder is one
+//! ordinary component of a path.
+
+use std::collections::BTreeSet;
+use std::io::Read;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use rustic_core::repofile::{BlobType, Chunker, ConfigFile, MasterKey, Node, SnapshotFile, Tree};
+use rustic_core::{
+    BackupOptions, Credentials, DataId, FileType, Id, IndexedFullStatus, KeyOptions, OpenStatus, ReadSource,
+    ReadSourceEntry, RepositoryBackends, RepositoryOptions, RusticResult, TreeId,
+};
+use sha2::{Digest as _, Sha512};
+
+use crate::backend::{Backend, hash};
+use crate::entry::Entry;
+use crate::error::{Error, Result};
+use crate::pipe::Pipe;
+
+/// Size of all chunks of a file but the last. Databases and logs change in place or grow, so fixed chunks suit them.
+pub(crate) const CHUNK_BYTES: usize = 256 << 10;
+/// A pack is in the memory of the helper, the agent and a node, so it is smaller than restic's.
+const PACK_BYTES: u32 = 4 << 20;
+/// Fixed chunks do not use it, but restic requires an irreducible polynomial.
+const POLYNOMIAL: u64 = 0x003D_A335_8B4D_C173;
+/// The first version of the format with compression. Needs restic 0.14.
+const VERSION: u32 = 2;
+
+/// Content of a file. `None` for other entries, and for a file that the parent snapshot certainly has.
+pub(crate) type Content = Option<Box<dyn Read + Send>>;
+
+pub(crate) struct Repository {
+    backend: Arc<Backend>,
+    closed: rustic_core::Repository<()>,
+    key: Credentials,
+}
+
+impl Repository {
+    pub(crate) fn open(pipe: &Arc<Pipe>, password: &str, may_create: bool) -> Result<Self> {
+        let backend = Arc::new(Backend::new(pipe.clone()));
+        let options = RepositoryOptions::default().no_cache(true);
+        let closed = rustic_core::Repository::new(&options, &RepositoryBackends::new(backend.clone(), None))?;
+        // The key file is only for restic. Opening it takes 128 MiB and half a second.
+        let (bytes, mut key) = (Sha512::digest(password), MasterKey::new());
+        (key.encrypt, key.mac.k, key.mac.r) =
+            (bytes[..32].to_vec(), bytes[32..48].to_vec(), bytes[48..].to_vec());
+        let (key, config) = (Credentials::Masterkey(key), new_config());
+        let open = if may_create && backend.find(FileType::Config, &Id::default())?.is_none() {
+            let open = closed
+                .clone()
+                .init_with_config(&key, &KeyOptions::default(), config.clone())?;
+            open.add_key(password, &KeyOptions::default())?;
+            backend.publish()?;
+            open
+        } else {
+            closed.clone().open(&key)?
+        };
+        if !open.config().has_same_chunker(&config) {
+            return Err(Error::Damaged("its chunks have another size".to_owned()));
+        }
+        Ok(Self { backend, closed, key })
+    }
+
+    /// Loads a published snapshot. Further snapshots share its chunks.
+    pub(crate) fn load(&self, id: Id) -> Result<Snapshot> {
+        let mut file: SnapshotFile = self.unlock()?.get_file(&id.into())?;
+        let indexes = file.description.iter().flat_map(|text| text.split_whitespace());
+        *self.backend.indexes.lock() = indexes.map(str::parse).collect::<RusticResult<BTreeSet<_>>>()?;
+        file.id = id.into();
+        self.index(file)
+    }
+
+    /// Writes entries, which are sorted by path, as a snapshot that only this job sees. Reads the content of those that differ
+    /// from the parent. The caller must check the result, because `rustic_core` skips an entry after an error.
+    pub(crate) fn write(
+        &self,
+        parent: Option<&Snapshot>,
+        entries: impl Iterator<Item = Result<(Entry, Content)>> + Send + 'static,
+    ) -> Result<Snapshot> {
+        let pipe = self.backend.pipe.clone();
+        let entries = entries.map_while(move |entry| {
+            let (Entry { path, node }, open) = pipe
+                .advance(0)
+                .and(entry)
+                .map_err(|error| pipe.fail(error))
+                .ok()?;
+            Some(Ok(ReadSourceEntry { path, node, open }))
+        });
+        let mut options = BackupOptions::default();
+        options
+            .parent_opts
+            .parents
+            .extend(parent.map(|parent| parent.file.id.to_hex().to_string()));
+        options.parent_opts.force = parent.is_none();
+        // Version 0.13 has this condition the wrong way round, and compares inodes only if it is set.
+        options.parent_opts.ignore_inode = true;
+        let source = Source(Mutex::new(Some(entries.fuse())));
+        let file = self.unlock()?.to_indexed_ids()?.archive(
+            &options,
+            &source,
+            SnapshotFile::default(),
+            &["/".into()],
+        )?;
+        self.backend.pipe.check()?;
+        self.index(file)
+    }
+
+    /// Stores a snapshot of [`Repository::write`], and returns its id.
+    pub(crate) fn publish(&self, snapshot: &Snapshot, tag: &str) -> Result<Id> {
+        let indexes: Vec<_> = self
+            .backend
+            .indexes
+            .lock()
+            .iter()
+            .map(|id| id.to_hex().to_string())
+            .collect();
+        let mut file = SnapshotFile {
+            description: Some(indexes.join(" ")),
+            parent: None,
+            parents: Vec::new(),
+            ..snapshot.file.clone()
+        };
+        file.tags.add(tag.to_owned());
+        self.unlock()?.save_snapshots(vec![file])?;
+        self.backend.publish()
+    }
+
+    /// Sends no request, because the backend keeps the configuration.
+    fn unlock(&self) -> Result<rustic_core::Repository<OpenStatus>> {
+        Ok(self.closed.clone().open(&self.key)?)
+    }
+
+    fn index(&self, file: SnapshotFile) -> Result<Snapshot> {
+        Ok(Snapshot {
+            file,
+            blobs: Arc::new(self.unlock()?.to_indexed()?),
+        })
+    }
+}
+
+fn new_config() -> ConfigFile {
+    ConfigFile {
+        chunker: Some(Chunker::FixedSize),
+        chunk_size: Some(CHUNK_BYTES),
+        datapack_size_limit: Some(PACK_BYTES),
+        treepack_size_limit: Some(PACK_BYTES),
+        ..ConfigFile::new(VERSION, Id::random().into(), POLYNOMIAL)
+    }
+}
+
+/// One state of a home.
+#[derive(Clone)]
+pub(crate) struct Snapshot {
+    file: SnapshotFile,
+    blobs: Arc<rustic_core::Repository<IndexedFullStatus>>,
+}
+
+impl Snapshot {
+    pub(crate) fn root(&self) -> TreeId {
+        self.file.tree
+    }
+
+    pub(crate) fn has_tag(&self, tag: &str) -> bool {
+        self.file.tags.contains(tag)
+    }
+
+    /// Returns all entries, sorted by path. Has no limits, so it is only for snapshots of this job.
+    pub(crate) fn entries(&self) -> impl Iterator<Item = Result<Entry>> + Send + use<> {
+        let (this, mut stack) = (self.clone(), Vec::new());
+        let mut unread = Some((PathBuf::new(), self.root()));
+        let mut next = move || {
+            if let Some((folder, tree)) = unread.take() {
+                stack.extend(
+                    this.folder(tree)?
+                        .into_iter()
+                        .rev()
+                        .map(|node| Entry::new(&folder, node)),
+                );
+            }
+            let entry = stack.pop();
+            unread = entry
+                .as_ref()
+                .and_then(|entry| entry.node.subtree.map(|tree| (entry.path.clone(), tree)));
+            Ok(entry)
+        };
+        std::iter::from_fn(move || next().transpose())
+    }
+
+    /// Returns the entries of a folder, sorted by name.
+    pub(crate) fn folder(&self, id: TreeId) -> Result<Vec<Node>> {
+        let is_valid = |node: &Node| {
+            let name = node.name();
+            let is_special = matches!(name.as_bytes(), b"" | b"." | b"..");
+            !is_special && !name.as_bytes().contains(&b'/') && node.is_dir() == node.subtree.is_some()
+        };
+        let nodes = serde_json::from_slice(&self.blob(BlobType::Tree, *id)?)
+            .ok()
+            .map(|tree: Tree| tree.nodes);
+        nodes
+            .filter(|nodes| nodes.iter().all(is_valid) && nodes.is_sorted_by(|a, b| a.name() < b.name()))
+            .ok_or_else(|| Error::Damaged(format!("folder {id} has invalid entries")))
+    }
+
+    /// Returns the length of a file. That differs from its recorded size if it shrank while it was read.
+    pub(crate) fn length(&self, node: &Node) -> Result<u64> {
+        node.content
+            .iter()
+            .flatten()
+            .enumerate()
+            .try_fold(0, |sum, (number, id)| {
+                let location = self.blobs.get_index_entry(id)?.location;
+                let length = location.uncompressed_length.map(|length| u64::from(length.get()));
+                let length = length
+                    .filter(|length| *length <= CHUNK_BYTES as u64 && sum == (number * CHUNK_BYTES) as u64);
+                Ok(sum + length.ok_or_else(|| Error::Damaged(format!("chunk {id} has a wrong length")))?)
+            })
+    }
+
+    pub(crate) fn chunk(&self, id: DataId) -> Result<Bytes> {
+        self.blob(BlobType::Data, *id)
+    }
+
+    fn blob(&self, kind: BlobType, id: Id) -> Result<Bytes> {
+        let blob = self.blobs.cat_blob(kind, &id.to_hex())?;
+        if hash(&blob) != id {
+            return Err(Error::Damaged(format!("blob {id} has another hash")));
+        }
+        Ok(blob)
+    }
+}
+
+/// Gives an iterator to `rustic_core`.
+struct Source<I>(Mutex<Option<I>>);
+
+impl<I: Iterator<Item = RusticResult<ReadSourceEntry<Box<dyn Read + Send>>>> + Send> ReadSource
+    for Source<I>
+{
+    type Open = Box<dyn Read + Send>;
+    type Iter = I;
+
+    fn size(&self) -> RusticResult<Option<u64>> {
+        Ok(None)
+    }
+
+    fn entries(&self) -> I {
+        self.0.lock().take().expect("an archive reads its source once")
+    }
+}

@@ -1,0 +1,446 @@
+//! Makes a home equal to a save, from any earlier state, including that of a broken restore.
+//!
+//! It writes only the chunks that differ. If the home has the fingerprint of the base, that save says which chunks each file has.
+//! Otherwise the files are read and hashed; their sizes and times prove nothing.
+//!
+//! Invariant: a file with several names is kept as it is or replaced, but never changed, because its other names may need
+//! another content.
+
+use std::collections::{HashMap, HashSet};
+use std::fs::{self, File, Permissions};
+use std::io::{self, Read as _};
+use std::os::unix::fs::{
+    FileExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, lchown, symlink,
+};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use itertools::Itertools as _;
+use regent_runtime::files::removal::{empty_folder, open_up, remove_if_empty};
+use rustic_core::repofile::{Node, NodeType};
+use rustic_core::{DataId, Id, TreeId};
+use rustix::fs::{
+    AtFlags, CWD, FileType, Mode, Timespec, Timestamps, linkat, mkdir, mknodat, syncfs, utimensat,
+};
+
+use crate::backend::hash;
+use crate::entry::{ATTRIBUTE_PREFIX, Budget, digest, permissions};
+use crate::error::{At as _, Result};
+use crate::protocol::{Job, Mark, Outcome};
+use crate::repository::{CHUNK_BYTES, Repository, Snapshot};
+use crate::save::EXACT;
+use crate::stable::wait_for_tick;
+use crate::walk::{Handle, Home};
+
+/// Smallest hole of most file systems.
+const BLOCK_BYTES: usize = 4096;
+
+pub(crate) fn run(home: &Home, job: &Job, save: Id, keeps_owners: bool) -> Result<Outcome> {
+    let (top, repository) = (Path::new(""), Repository::open(&home.pipe, &job.password, false)?);
+    // A home that cannot be saved can still be restored.
+    let scan = || home.scan(|_| {}).unwrap_or_default();
+    let base = job
+        .base
+        .filter(|base| scan().equals(base))
+        .map(|base| repository.load(base.save))
+        .transpose()?;
+    let (target, known) = (repository.load(save)?, base.as_ref().map(Snapshot::root));
+    let mut restore = Restore {
+        home,
+        base,
+        target: &target,
+        keeps_owners,
+        budget: home.budget,
+        has_excluded: false,
+        first_names: HashMap::new(),
+        kept_inodes: HashSet::new(),
+    };
+    restore.prune(&home.root, top, target.root(), known)?;
+    restore.budget = home.budget;
+    restore.folder(&home.root, top, target.root(), known)?;
+    syncfs(File::open(home.root.path()).at(top)?).at(top)?;
+    let scan = scan();
+    if let Some(time) = scan.changed_at {
+        wait_for_tick(time);
+    }
+    let mark = Mark {
+        save,
+        fingerprint: scan.fingerprint.filter(|_| !restore.has_excluded),
+    };
+    Ok(Outcome {
+        mark,
+        is_exact: target.has_tag(EXACT),
+        bytes: restore.budget.bytes,
+    })
+}
+
+struct Restore<'a> {
+    home: &'a Home,
+    /// Save that the home equals at the beginning.
+    base: Option<Snapshot>,
+    target: &'a Snapshot,
+    keeps_owners: bool,
+    budget: Budget,
+    /// The save has entries that are now excluded, so no fingerprint covers it.
+    has_excluded: bool,
+    /// First restored name of each file that has several.
+    first_names: HashMap<u128, PathBuf>,
+    /// Existing files with several names that were kept for an entry, and so cannot serve another one.
+    kept_inodes: HashSet<(u64, u64)>,
+}
+
+/// An entry of the save, and its place in the home.
+struct Place<'a> {
+    folder: &'a Handle,
+    /// Relative to the home.
+    path: PathBuf,
+    /// For system calls. Its last component can be a link.
+    short: PathBuf,
+    wanted: &'a Node,
+    /// Entry of the base at this place.
+    known: Option<&'a Node>,
+}
+
+impl Restore<'_> {
+    /// Deletes the entries that the save lacks. Runs first, so that a file which has moved does not need its space twice.
+    fn prune(&mut self, folder: &Handle, path: &Path, wanted: TreeId, known: Option<TreeId>) -> Result<()> {
+        if known == Some(wanted) {
+            return Ok(());
+        }
+        self.budget.add(path, 0)?;
+        allow(folder, 0o700).at(path)?;
+        let (wanted, known) = (self.target.folder(wanted)?, self.known(known)?);
+        for item in fs::read_dir(folder.path()).at(path)? {
+            let item = item.at(path)?;
+            let path = path.join(item.file_name());
+            let is_folder = item.file_type().at(&path)?.is_dir();
+            match named(&wanted, &path).map(|node| node.subtree) {
+                _ if self.home.excludes(&path, is_folder) => {}
+                None => remove(&item.path()).at(&path)?,
+                Some(Some(tree)) if is_folder => {
+                    let known = named(&known, &path).and_then(|node| node.subtree);
+                    self.prune(&folder.child(&item.file_name()).at(&path)?, &path, tree, known)?;
+                }
+                Some(_) => {}
+            }
+            self.home.pipe.advance(0)?;
+        }
+        Ok(())
+    }
+
+    /// Restores the entries of a folder. The budget limits the depth of the recursion.
+    fn folder(&mut self, folder: &Handle, path: &Path, wanted: TreeId, known: Option<TreeId>) -> Result<()> {
+        allow(folder, 0o700).at(path)?;
+        let is_same = known == Some(wanted);
+        let known = self.known(known.filter(|_| !is_same))?;
+        for wanted in &self.target.folder(wanted)? {
+            let (path, short) = (path.join(wanted.name()), folder.path().join(wanted.name()));
+            self.has_excluded |= self.home.excludes(&path, wanted.is_dir());
+            let known = if is_same {
+                Some(wanted)
+            } else {
+                named(&known, &path)
+            };
+            self.entry(&Place {
+                folder,
+                path,
+                short,
+                wanted,
+                known,
+            })?;
+        }
+        Ok(())
+    }
+
+    fn known(&self, folder: Option<TreeId>) -> Result<Vec<Node>> {
+        self.base
+            .as_ref()
+            .zip(folder)
+            .map_or(Ok(Vec::new()), |(base, tree)| base.folder(tree))
+    }
+
+    fn entry(&mut self, place: &Place<'_>) -> Result<()> {
+        let Place { path, wanted, .. } = place;
+        let length = self.target.length(wanted)?;
+        self.budget.add(path, length)?;
+        self.home.pipe.advance(0)?;
+        if wanted.meta.links > 1 && !wanted.is_dir() {
+            // In an inexact save, two files can have the same inode number.
+            let file = digest(&(
+                wanted.meta.device_id,
+                wanted.meta.inode,
+                wanted.meta.mode,
+                wanted.meta.mtime,
+                &wanted.content,
+            ));
+            if let Some(first) = self.first_names.get(&file) {
+                return self.link(first, place).at(path);
+            }
+            self.first_names.insert(file, path.clone());
+        }
+        let (handle, chunks) = match self.reuse(place).at(path)? {
+            Some(existing) => existing,
+            None => (create(place).at(path)?, Vec::new()),
+        };
+        if let Some(tree) = wanted.subtree {
+            self.folder(&handle, path, tree, place.known.and_then(|known| known.subtree))?;
+        } else if wanted.is_file() && chunks != chunks_of(wanted) {
+            self.write(&handle, place, &chunks, length)?;
+        }
+        if !self.has_metadata(&handle, wanted) {
+            self.set_metadata(&handle, place).at(path)?;
+        }
+        Ok(())
+    }
+
+    /// Makes a place another name of a restored file.
+    fn link(&self, first: &Path, place: &Place<'_>) -> io::Result<()> {
+        let file = first.iter().try_fold(self.home.root.clone(), |folder, name| {
+            folder.child(name).map(Arc::new)
+        })?;
+        let existing = place.folder.find(&place.wanted.name())?;
+        if existing.map(|(_, stat)| inode(&stat)) != Some(inode(&file.stat()?)) {
+            remove(&place.short)?;
+            // Follows only the link in /proc.
+            linkat(CWD, file.path(), CWD, &place.short, AtFlags::SYMLINK_FOLLOW)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the existing entry at a place with its chunks, unless it must be replaced.
+    fn reuse(&mut self, place: &Place<'_>) -> io::Result<Option<(Handle, Vec<DataId>)>> {
+        let (wanted, name) = (place.wanted, place.wanted.name());
+        let Some((handle, stat)) = place.folder.find(&name)? else {
+            return Ok(None);
+        };
+        if !handle
+            .describe(&name, &stat)
+            .is_ok_and(|node| node.node_type == wanted.node_type)
+        {
+            return Ok(None);
+        }
+        let chunks = match place.known {
+            _ if !stat.is_file() => Vec::new(),
+            Some(known) => chunks_of(known).to_vec(),
+            // One more chunk shows that the file is too long.
+            None => match self.read_chunks(&handle, chunks_of(wanted).len() + 1) {
+                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Ok(None),
+                chunks => chunks?,
+            },
+        };
+        let is_usable = stat.is_dir()
+            || stat.nlink() == 1
+            || (chunks == chunks_of(wanted)
+                && self.has_metadata(&handle, wanted)
+                && self.kept_inodes.insert(inode(&stat)));
+        Ok(is_usable.then_some((handle, chunks)))
+    }
+
+    fn read_chunks(&self, file: &Handle, limit: usize) -> io::Result<Vec<DataId>> {
+        let (file, mut chunk, mut ids) = (File::open(file.path())?, Vec::new(), Vec::new());
+        while ids.len() < limit && (&file).take(CHUNK_BYTES as u64).read_to_end(&mut chunk)? > 0 {
+            self.home.pipe.advance(chunk.len()).map_err(io::Error::other)?;
+            ids.push(hash(&chunk).into());
+            chunk.clear();
+        }
+        Ok(ids)
+    }
+
+    /// Writes the chunks of a file that differ from the `existing` ones.
+    fn write(&self, file: &Handle, place: &Place<'_>, existing: &[DataId], length: u64) -> Result<()> {
+        let path = &place.path;
+        allow(file, 0o600).at(path)?;
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .open(file.path())
+            .at(path)?;
+        file.set_len(length).at(path)?;
+        let chunks = chunks_of(place.wanted).iter().enumerate();
+        let changed = chunks.filter(|(number, id)| existing.get(*number) != Some(id));
+        // A large hole is the same chunk many times.
+        for (id, run) in &changed.chunk_by(|(_, id)| **id) {
+            let chunk = self.target.chunk(id)?;
+            for (number, _) in run {
+                write_chunk(
+                    &file,
+                    (number * CHUNK_BYTES) as u64,
+                    &chunk,
+                    number >= existing.len(),
+                )
+                .at(path)?;
+                self.home.pipe.advance(chunk.len())?;
+            }
+        }
+        Ok(())
+    }
+
+    fn has_metadata(&self, handle: &Handle, wanted: &Node) -> bool {
+        let compare = || {
+            let stat = handle.stat()?;
+            let mut node = handle.describe(&wanted.name(), &stat)?;
+            let has_basics = (permissions(&node), node.meta.mtime)
+                == (safe_permissions(wanted, &stat), wanted.meta.mtime)
+                && (!self.keeps_owners || has_owner(wanted, &stat));
+            io::Result::Ok(
+                has_basics
+                    && handle.open(&mut node).is_ok()
+                    && node.meta.extended_attributes == wanted.meta.extended_attributes,
+            )
+        };
+        compare().unwrap_or(false)
+    }
+
+    fn set_metadata(&self, handle: &Handle, Place { short, wanted, .. }: &Place<'_>) -> io::Result<()> {
+        if wanted.is_file() || wanted.is_dir() {
+            allow(handle, 0o600)?;
+            match set_attributes(short, wanted) {
+                // As `cp -a` does on such a file system.
+                Err(error) if error.kind() == io::ErrorKind::Unsupported => {}
+                set => set?,
+            }
+        }
+        // Before the permissions, because it clears setuid.
+        if self.keeps_owners {
+            lchown(short, wanted.meta.uid, wanted.meta.gid)?;
+        }
+        if !wanted.is_symlink() {
+            fs::set_permissions(
+                handle.path(),
+                Permissions::from_mode(safe_permissions(wanted, &handle.stat()?)),
+            )?;
+        }
+        let time = wanted.meta.mtime.unwrap_or_default();
+        let time = Timespec {
+            tv_sec: time.as_second() - i64::from(time.subsec_nanosecond() < 0),
+            tv_nsec: time.subsec_nanosecond().rem_euclid(1_000_000_000).into(),
+        };
+        Ok(utimensat(
+            CWD,
+            short,
+            &Timestamps {
+                last_access: time,
+                last_modification: time,
+            },
+            AtFlags::SYMLINK_NOFOLLOW,
+        )?)
+    }
+}
+
+/// Replaces whatever is at a place with an empty entry of the right type.
+fn create(
+    Place {
+        folder,
+        short,
+        wanted,
+        ..
+    }: &Place<'_>,
+) -> io::Result<Handle> {
+    remove(short)?;
+    let special = |kind| mknodat(CWD, short, kind, Mode::empty(), 0);
+    match wanted.node_type {
+        NodeType::File => drop(
+            File::options()
+                .write(true)
+                .create_new(true)
+                .mode(0o600)
+                .open(short)?,
+        ),
+        NodeType::Dir => mkdir(short, Mode::RWXU)?,
+        NodeType::Symlink { .. } => symlink(wanted.node_type.to_link(), short)?,
+        NodeType::Fifo => special(FileType::Fifo)?,
+        NodeType::Socket => special(FileType::Socket)?,
+        NodeType::Dev { .. } | NodeType::Chardev { .. } => {
+            return Err(io::Error::other("a device is never restored"));
+        }
+    }
+    folder.child(&wanted.name())
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::IsADirectory => {
+            if remove_if_empty(path)? {
+                return Ok(());
+            }
+            open_up(path)?;
+            empty_folder(path)?;
+            fs::remove_dir(path)
+        }
+        removed => removed,
+    }
+}
+
+/// Writes only the blocks of a chunk that differ, so that holes stay holes. `is_hole` saves the read.
+fn write_chunk(file: &File, mut offset: u64, chunk: &[u8], is_hole: bool) -> io::Result<()> {
+    let mut old = vec![0; chunk.len()];
+    if !is_hole {
+        file.read_exact_at(&mut old, offset)?;
+    }
+    for (new, old) in chunk.chunks(BLOCK_BYTES).zip(old.chunks(BLOCK_BYTES)) {
+        if new != old {
+            file.write_all_at(new, offset)?;
+        }
+        offset += new.len() as u64;
+    }
+    Ok(())
+}
+
+fn set_attributes(path: &Path, wanted: &Node) -> io::Result<()> {
+    for name in
+        xattr::list(path)?.filter(|name| name.as_encoded_bytes().starts_with(ATTRIBUTE_PREFIX.as_bytes()))
+    {
+        xattr::remove(path, name)?;
+    }
+    for attribute in wanted
+        .meta
+        .extended_attributes
+        .iter()
+        .filter(|one| one.name.starts_with(ATTRIBUTE_PREFIX))
+    {
+        xattr::set(
+            path,
+            &attribute.name,
+            attribute.value.as_deref().unwrap_or_default(),
+        )?;
+    }
+    Ok(())
+}
+
+/// Drops setuid and setgid from a file with another owner than in the save, as `cp -a` does.
+fn safe_permissions(wanted: &Node, stat: &fs::Metadata) -> u32 {
+    permissions(wanted)
+        & if wanted.is_dir() || has_owner(wanted, stat) {
+            0o7777
+        } else {
+            0o1777
+        }
+}
+
+fn has_owner(wanted: &Node, stat: &fs::Metadata) -> bool {
+    (wanted.meta.uid, wanted.meta.gid) == (Some(stat.uid()), Some(stat.gid()))
+}
+
+/// Adds rights for the owner of a file or folder.
+fn allow(handle: &Handle, rights: u32) -> io::Result<()> {
+    let mode = handle.stat()?.mode();
+    if mode & rights == rights {
+        return Ok(());
+    }
+    fs::set_permissions(handle.path(), Permissions::from_mode(mode | rights))
+}
+
+/// Finds the last component of a path among the entries of its folder.
+fn named<'a>(nodes: &'a [Node], path: &Path) -> Option<&'a Node> {
+    let name = path.file_name()?;
+    nodes.get(nodes.binary_search_by(|node| (*node.name()).cmp(name)).ok()?)
+}
+
+fn chunks_of(node: &Node) -> &[DataId] {
+    node.content.as_deref().unwrap_or_default()
+}
+
+fn inode(stat: &fs::Metadata) -> (u64, u64) {
+    (stat.dev(), stat.ino())
+}

@@ -1,0 +1,214 @@
+//! Saves a home while its program runs.
+//!
+//! 1. If the home has the fingerprint of the base, the save ends without a request.
+//! 2. A *pass* writes a draft, and reads only the files that differ from the previous snapshot.
+//! 3. If a second walk finds the same entries, the draft is *exact*: all of its files existed at one moment.
+//! 4. Otherwise the session is frozen, and a third walk copies the changed files into memory. After the thaw, these and the
+//!    unchanged entries of the draft give an exact snapshot. So the pause includes no hashing and no upload.
+//!
+//! If the changes are too large, another pass may reduce them. If that or the freeze fails, the draft is published as inexact.
+
+use std::collections::HashSet;
+use std::io::{Cursor, Read as _};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use bytes::Bytes;
+use itertools::Itertools as _;
+use jiff::Timestamp;
+
+use crate::entry::{Entry, Stamp};
+use crate::error::{At as _, Error, Result};
+use crate::protocol::{Job, Mark, Outcome, Request};
+use crate::repository::{Content, Repository, Snapshot};
+use crate::stable::StableReads;
+use crate::walk::Home;
+
+/// A program that changes more than can be copied usually goes on doing so.
+const MAX_PASSES: usize = 3;
+/// Memory of a copied entry besides its content.
+const ENTRY_BYTES: u64 = 1024;
+/// Tags of snapshots, for `restic restore latest --tag`.
+pub(crate) const EXACT: &str = "exact";
+const INEXACT: &str = "inexact";
+
+pub(crate) fn run(home: &Home, job: &Job, max_copy_bytes: u64) -> Result<Outcome> {
+    // Also checks the limits before anything is stored.
+    let scan = home.scan(|_| {})?;
+    if let Some(mark) = job.base.filter(|base| scan.equals(base)) {
+        return Ok(Outcome {
+            mark,
+            is_exact: true,
+            bytes: scan.bytes,
+        });
+    }
+    let repository = Repository::open(&home.pipe, &job.password, job.base.is_none())?;
+    let parent = job.base.map(|base| repository.load(base.save)).transpose()?;
+    let save = Save {
+        home,
+        repository,
+        max_copy_bytes,
+    };
+
+    let mut draft = save.pass(parent.as_ref())?;
+    let mut changed_bytes = save.changed_bytes(&draft)?;
+    for _ in 1..MAX_PASSES {
+        if changed_bytes > Some(max_copy_bytes) {
+            draft = save.pass(Some(&draft.snapshot))?;
+            changed_bytes = save.changed_bytes(&draft)?;
+        }
+    }
+    let (draft, is_exact) = match changed_bytes {
+        None => (draft, true),
+        Some(bytes) if bytes > max_copy_bytes => (draft, false),
+        Some(_) => save
+            .frozen_pass(&draft)?
+            .map_or((draft, false), |frozen| (frozen, true)),
+    };
+    let mark = Mark {
+        save: save
+            .repository
+            .publish(&draft.snapshot, if is_exact { EXACT } else { INEXACT })?,
+        fingerprint: changed_bytes.is_none().then_some(draft.fingerprint),
+    };
+    Ok(Outcome {
+        mark,
+        is_exact,
+        bytes: draft.bytes,
+    })
+}
+
+struct Save<'a> {
+    home: &'a Home,
+    repository: Repository,
+    max_copy_bytes: u64,
+}
+
+/// Snapshot that is complete, but not published.
+struct Draft {
+    snapshot: Snapshot,
+    stamps: HashSet<Stamp>,
+    fingerprint: u128,
+    bytes: u64,
+}
+
+/// A frozen home, as the difference from a draft.
+#[derive(Default)]
+struct Frozen {
+    unchanged: HashSet<Stamp>,
+    copies: Vec<(Entry, Bytes)>,
+}
+
+type Entries = Box<dyn Iterator<Item = Result<(Entry, Content)>> + Send>;
+
+impl Save<'_> {
+    fn pass(&self, parent: Option<&Snapshot>) -> Result<Draft> {
+        self.write(parent, &|| {
+            let reads = StableReads::new(self.home.pipe.clone());
+            Box::new(self.home.walk().map(move |found| {
+                let (entry, file) = found?.open()?;
+                let content = file.map(|file| reads.content(&entry, file));
+                Ok((entry, content))
+            }))
+        })
+    }
+
+    /// Returns the memory for copies of all changed entries, or `None` if the home equals the draft.
+    fn changed_bytes(&self, draft: &Draft) -> Result<Option<u64>> {
+        let mut bytes = 0_u64;
+        let scan = self.home.scan(|entry| {
+            if !draft.stamps.contains(&entry.stamp()) {
+                bytes = bytes.saturating_add(entry.node.meta.size + ENTRY_BYTES);
+            }
+        })?;
+        Ok((scan.fingerprint != Some(draft.fingerprint)).then_some(bytes))
+    }
+
+    /// Returns `None` if the session was not frozen for long enough.
+    fn frozen_pass(&self, draft: &Draft) -> Result<Option<Draft>> {
+        if self.home.pipe.ask(&Request::Freeze, &[])?.is_none() {
+            return Ok(None);
+        }
+        let frozen = self.copy_changes(draft);
+        let was_in_time = self.home.pipe.ask(&Request::Thaw, &[])?.is_some();
+        let Some(frozen) = frozen?.filter(|_| was_in_time).map(Arc::new) else {
+            return Ok(None);
+        };
+        let merged = self.write(Some(&draft.snapshot), &|| {
+            let (frozen, copies) = (frozen.clone(), frozen.copies.clone().into_iter());
+            let copies =
+                copies.map(|(entry, bytes)| Ok((entry, Content::Some(Box::new(Cursor::new(bytes))))));
+            let unchanged = draft
+                .snapshot
+                .entries()
+                .filter_ok(move |entry| frozen.unchanged.contains(&entry.stamp()));
+            Box::new(
+                unchanged
+                    .map_ok(|entry| (entry, None))
+                    .merge_by(copies, |a, b| match (a, b) {
+                        (Ok((a, _)), Ok((b, _))) => a.path < b.path,
+                        _ => true,
+                    }),
+            )
+        });
+        merged.map(Some)
+    }
+
+    /// Returns `None` if the changes have become too large.
+    fn copy_changes(&self, draft: &Draft) -> Result<Option<Frozen>> {
+        let (mut frozen, mut bytes) = (Frozen::default(), 0);
+        for found in self.home.walk() {
+            let found = found?;
+            let (stamp, size) = (found.entry.stamp(), found.entry.node.meta.size);
+            if draft.stamps.contains(&stamp) {
+                frozen.unchanged.insert(stamp);
+                continue;
+            }
+            bytes += size + ENTRY_BYTES;
+            if bytes > self.max_copy_bytes {
+                return Ok(None);
+            }
+            let (mut entry, file) = found.open()?;
+            let mut content = Vec::with_capacity(usize::try_from(size).unwrap_or_default());
+            if let Some(file) = file {
+                file.take(size).read_to_end(&mut content).at(&entry.path)?;
+                // A stable read would take too long. With this time, the next save reads the file again.
+                entry.node.meta.ctime = Some(Timestamp::UNIX_EPOCH);
+            }
+            frozen.copies.push((entry, content.into()));
+        }
+        Ok(Some(frozen))
+    }
+
+    /// Writes a snapshot, and reads its folders back to check that it has all entries and chunks.
+    ///
+    /// If a chunk equals the list of a folder, `rustic_core` 0.13 may store only one of them. A file with `{"nodes":[]}` and an
+    /// empty folder are enough. A second attempt adds the other one.
+    fn write(&self, parent: Option<&Snapshot>, entries: &dyn Fn() -> Entries) -> Result<Draft> {
+        let attempt = || {
+            let count = Arc::new(AtomicUsize::new(0));
+            let counter = count.clone();
+            let entries = entries().inspect(move |_| _ = counter.fetch_add(1, Ordering::Relaxed));
+            let snapshot = self.repository.write(parent, entries)?;
+            let (mut stamps, mut fingerprint, mut bytes) = (HashSet::new(), 0_u128, 0);
+            for entry in snapshot.entries() {
+                let entry = entry?;
+                let stamp = entry.stamp();
+                stamps.insert(stamp);
+                fingerprint = fingerprint.wrapping_add(stamp);
+                self.home.pipe.advance(0)?;
+                bytes += snapshot.length(&entry.node)?;
+            }
+            let is_complete = stamps.len() == count.load(Ordering::Relaxed);
+            is_complete
+                .then_some(Draft {
+                    snapshot,
+                    stamps,
+                    fingerprint,
+                    bytes,
+                })
+                .ok_or(Error::Incomplete)
+        };
+        attempt().or_else(|_| self.home.pipe.check().and_then(|()| attempt()))
+    }
+}

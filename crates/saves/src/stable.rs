@@ -1,0 +1,102 @@
+//! Reads a file so that each write that the read misses gives the file another change time.
+//!
+//! Saves recognize changes only by that time, and three kinds of writes would not set it:
+//!
+//! | write | remedy before the read |
+//! | --- | --- |
+//! | in the same tick of the clock as the last one | wait for the next tick |
+//! | a long one that has set the time and is still copying | take the lock of the inode; except with `O_DIRECT` |
+//! | through `mmap`, to a page that is dirty already | write the pages back, which protects them again; except on tmpfs |
+
+use std::fs::File;
+use std::io::{self, Read, Seek as _};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use parking_lot::Mutex;
+use rustix::fs::{SeekFrom, seek, syncfs};
+
+use crate::entry::Entry;
+use crate::error::At as _;
+use crate::pipe::Pipe;
+
+/// Twice the longest tick of the kernel's clock.
+const TICK: Duration = Duration::from_millis(20);
+/// After this many files, one sync of the file system is faster than one for each file.
+const MAX_SINGLE_SYNCS: usize = 256;
+
+/// Opens the files of one pass over a home.
+pub(crate) struct StableReads {
+    pipe: Arc<Pipe>,
+    /// Files that were read, and the time at which the sync of the file system began.
+    syncs: Mutex<(usize, Timestamp)>,
+}
+
+impl StableReads {
+    pub(crate) fn new(pipe: Arc<Pipe>) -> Arc<Self> {
+        Arc::new(Self {
+            pipe,
+            syncs: Mutex::new((0, Timestamp::MIN)),
+        })
+    }
+
+    /// Returns the content of a file, up to its recorded size. Costs nothing until it is read. An error fails the job.
+    pub(crate) fn content(self: &Arc<Self>, entry: &Entry, file: File) -> Box<dyn Read + Send> {
+        Box::new(Reader {
+            reads: self.clone(),
+            path: entry.path.clone(),
+            file: file.take(entry.node.meta.size),
+            unstable_since: entry.node.meta.ctime,
+        })
+    }
+
+    fn stabilize(&self, mut file: &File, changed_at: Timestamp) -> io::Result<()> {
+        wait_for_tick(changed_at);
+        // Only for its lock. It fails for a file without data.
+        let _ = seek(file, SeekFrom::Data(0));
+        file.rewind()?;
+        let (count, synced_at) = &mut *self.syncs.lock();
+        *count += 1;
+        if *count == MAX_SINGLE_SYNCS {
+            *synced_at = Timestamp::now();
+            syncfs(file)?;
+        } else if changed_at + tick_of(changed_at) >= *synced_at {
+            file.sync_data()?;
+        }
+        Ok(())
+    }
+}
+
+/// Waits until a change would get a later time than this one.
+pub(crate) fn wait_for_tick(changed_at: Timestamp) {
+    // A time far in the future is from before a correction of the clock.
+    let age = Timestamp::now().duration_since(changed_at).unsigned_abs();
+    std::thread::sleep(tick_of(changed_at).saturating_sub(age));
+}
+
+/// Some file systems store only whole seconds.
+fn tick_of(time: Timestamp) -> Duration {
+    TICK + Duration::from_secs((time.subsec_nanosecond() == 0).into())
+}
+
+struct Reader {
+    reads: Arc<StableReads>,
+    path: PathBuf,
+    file: io::Take<File>,
+    /// Change time of the file, until the first read.
+    unstable_since: Option<Timestamp>,
+}
+
+impl Read for Reader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let stable = self
+            .unstable_since
+            .take()
+            .map_or(Ok(()), |time| self.reads.stabilize(self.file.get_ref(), time));
+        let read = stable.and_then(|()| self.file.read(buffer)).at(&self.path);
+        read.and_then(|bytes| self.reads.pipe.advance(bytes).map(|()| bytes))
+            .map_err(|error| io::Error::other(self.reads.pipe.fail(error)))
+    }
+}

@@ -1,0 +1,255 @@
+//! Lists a home while a hostile program may be changing it.
+//!
+//! Invariant: each system call has an open folder and one name in it, and follows no link. So a folder that is swapped for a link
+//! leads nowhere else, and the length of a path does not matter. An entry is omitted only if it is excluded or has vanished.
+
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::AsRawFd as _;
+use std::os::unix::ffi::OsStringExt as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use ignore::gitignore::{Gitignore, GitignoreBuilder};
+use jiff::Timestamp;
+use rustic_core::repofile::Node;
+use rustix::fs::{Mode, OFlags, ResolveFlags, openat, openat2, readlinkat};
+use rustix::io::Errno;
+
+use crate::entry::{Budget, Entry, MAX_FOLDER_ENTRIES, describe, read_attributes};
+use crate::error::{At as _, Error, Result};
+use crate::pipe::Pipe;
+use crate::protocol::{Job, Mark};
+
+/// A program that has a lease on a file gets one second to release it. A blocking call would wait for 45.
+const LEASE_ATTEMPTS: usize = 50;
+const LEASE_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Folder of a job, with its rules.
+#[derive(Clone)]
+pub(crate) struct Home {
+    pub(crate) root: Arc<Handle>,
+    pub(crate) budget: Budget,
+    pub(crate) pipe: Arc<Pipe>,
+    excluded: Arc<Gitignore>,
+}
+
+impl Home {
+    pub(crate) fn open(folder: &Path, job: &Job, pipe: Arc<Pipe>) -> Result<Self> {
+        let mut excluded = GitignoreBuilder::new(".");
+        for line in &job.exclude {
+            excluded.add_line(None, line)?;
+        }
+        let root =
+            rustix::fs::open(folder, Handle::FLAGS | OFlags::DIRECTORY, Mode::empty()).at(Path::new(""))?;
+        Ok(Self {
+            root: Arc::new(Handle(root.into())),
+            budget: Budget::new(job.max_bytes),
+            pipe,
+            excluded: Arc::new(excluded.build()?),
+        })
+    }
+
+    pub(crate) fn excludes(&self, path: &Path, is_folder: bool) -> bool {
+        self.excluded.matched(path, is_folder).is_ignore()
+    }
+
+    /// Returns all entries, sorted by path. The caller must stop at the first error.
+    pub(crate) fn walk(&self) -> Walk {
+        Walk {
+            unread: Some((PathBuf::new(), self.root.clone())),
+            home: self.clone(),
+            levels: Vec::new(),
+            has_missed: false,
+        }
+    }
+
+    /// Visits all entries, and sums them up.
+    pub(crate) fn scan(&self, mut visit: impl FnMut(&Entry)) -> Result<Scan> {
+        // The top folder has no stamp that would show a rename in it.
+        let top = || {
+            self.root
+                .stat()
+                .map(|stat| (stat.ctime(), stat.ctime_nsec()))
+                .at(Path::new(""))
+        };
+        let (before, mut walk, mut sum, mut changed_at) = (top()?, self.walk(), 0_u128, None);
+        for found in &mut walk {
+            let entry = found?.entry;
+            (sum, changed_at) = (
+                sum.wrapping_add(entry.stamp()),
+                changed_at.max(entry.node.meta.ctime),
+            );
+            visit(&entry);
+        }
+        let fingerprint = (!walk.has_missed && top()? == before).then_some(sum);
+        Ok(Scan {
+            fingerprint,
+            bytes: walk.home.budget.bytes,
+            changed_at,
+        })
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Scan {
+    /// Sum of all stamps. `None` if a rename may have hidden an entry.
+    pub(crate) fingerprint: Option<u128>,
+    pub(crate) bytes: u64,
+    /// Latest change time of any entry.
+    pub(crate) changed_at: Option<Timestamp>,
+}
+
+impl Scan {
+    pub(crate) fn equals(&self, mark: &Mark) -> bool {
+        self.fingerprint.is_some() && self.fingerprint == mark.fingerprint
+    }
+}
+
+/// Reference to an inode of any type. It stays the same whatever happens to the name, and opens no pipe or device.
+pub(crate) struct Handle(File);
+
+impl Handle {
+    const FLAGS: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+
+    pub(crate) fn child(&self, name: &OsStr) -> io::Result<Self> {
+        let child = match openat2(&self.0, name, Self::FLAGS, Mode::empty(), ResolveFlags::NO_XDEV) {
+            Err(Errno::XDEV) => None,
+            // Before Linux 5.6, or under an old filter of system calls. This misses a bind mount of the same file system.
+            Err(Errno::NOSYS | Errno::PERM) => {
+                let child = Self(openat(&self.0, name, Self::FLAGS, Mode::empty())?.into());
+                let stat = child.stat()?;
+                (!stat.is_dir() || stat.dev() == self.stat()?.dev()).then_some(child)
+            }
+            child => Some(Self(child?.into())),
+        };
+        child.ok_or_else(|| io::Error::other("it is a mount point; unmount or exclude it"))
+    }
+
+    /// Returns a child with its status, or `None` if it does not exist.
+    pub(crate) fn find(&self, name: &OsStr) -> io::Result<Option<(Self, fs::Metadata)>> {
+        match self.child(name) {
+            Ok(child) => child.stat().map(|stat| Some((child, stat))),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns a short path that leads to this inode.
+    pub(crate) fn path(&self) -> PathBuf {
+        format!("/proc/self/fd/{}", self.0.as_raw_fd()).into()
+    }
+
+    pub(crate) fn stat(&self) -> io::Result<fs::Metadata> {
+        self.0.metadata()
+    }
+
+    pub(crate) fn describe(&self, name: &OsStr, stat: &fs::Metadata) -> io::Result<Node> {
+        describe(name, stat, || {
+            Ok(OsString::from_vec(readlinkat(&self.0, "", [])?.into_bytes()).into())
+        })
+    }
+
+    /// Adds the extended attributes to the description of a file or folder. Returns a file, open for reading.
+    pub(crate) fn open(&self, node: &mut Node) -> io::Result<Option<File>> {
+        if !node.is_file() && !node.is_dir() {
+            return Ok(None);
+        }
+        let mut attempts = 1..LEASE_ATTEMPTS;
+        let file = loop {
+            match rustix::fs::open(self.path(), OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty()) {
+                Err(Errno::WOULDBLOCK) if attempts.next().is_some() => std::thread::sleep(LEASE_INTERVAL),
+                opened => break opened?.into(),
+            }
+        };
+        read_attributes(&file, node)?;
+        Ok(node.is_file().then_some(file))
+    }
+}
+
+/// Entry of a walk, without its extended attributes.
+pub(crate) struct Found {
+    pub(crate) entry: Entry,
+    handle: Arc<Handle>,
+}
+
+impl Found {
+    /// Returns the complete entry. A file is open for reading.
+    pub(crate) fn open(mut self) -> Result<(Entry, Option<File>)> {
+        let file = self.handle.open(&mut self.entry.node).at(&self.entry.path)?;
+        Ok((self.entry, file))
+    }
+}
+
+pub(crate) struct Walk {
+    home: Home,
+    /// Folder to list next.
+    unread: Option<(PathBuf, Arc<Handle>)>,
+    /// Open folders, with their remaining names.
+    levels: Vec<(PathBuf, Arc<Handle>, std::vec::IntoIter<OsString>)>,
+    /// A listed name has vanished.
+    has_missed: bool,
+}
+
+impl Iterator for Walk {
+    type Item = Result<Found>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.step().transpose()
+    }
+}
+
+impl Walk {
+    fn step(&mut self) -> Result<Option<Found>> {
+        self.home.pipe.advance(0)?;
+        if let Some((path, folder)) = self.unread.take() {
+            let names = self.list(&path, &folder)?;
+            self.levels.push((path, folder, names.into_iter()));
+        }
+        while let Some((parent, folder, names)) = self.levels.last_mut() {
+            let Some(name) = names.next() else {
+                self.levels.pop();
+                continue;
+            };
+            let path = parent.join(&name);
+            let Some((handle, stat)) = folder.find(&name).at(&path)? else {
+                self.has_missed = true;
+                continue;
+            };
+            let (node, handle) = (handle.describe(&name, &stat).at(&path)?, Arc::new(handle));
+            self.home.budget.add(&path, node.meta.size)?;
+            self.unread = node.is_dir().then(|| (path.clone(), handle.clone()));
+            return Ok(Some(Found {
+                entry: Entry { path, node },
+                handle,
+            }));
+        }
+        Ok(None)
+    }
+
+    fn list(&self, path: &Path, folder: &Handle) -> Result<Vec<OsString>> {
+        let mut names = Vec::new();
+        for item in fs::read_dir(folder.path()).at(path)? {
+            let item = item.at(path)?;
+            if !self.home.excludes(
+                &path.join(item.file_name()),
+                item.file_type().is_ok_and(|kind| kind.is_dir()),
+            ) {
+                names.push(item.file_name());
+            }
+            if names.len() > MAX_FOLDER_ENTRIES {
+                return Err(Error::at(
+                    path,
+                    format!("it has more than {MAX_FOLDER_ENTRIES} entries; split or exclude it"),
+                ));
+            }
+        }
+        names.sort_unstable();
+        // A name that is deleted and created during the listing can appear twice.
+        names.dedup();
+        Ok(names)
+    }
+}
