@@ -61,7 +61,7 @@ properties ROUNDS="20":
     for _ in $(seq {{ROUNDS}}); do
         export PROPTEST_RNG_SEED=$((RANDOM << 15 | RANDOM))
         echo "PROPTEST_RNG_SEED=$PROPTEST_RNG_SEED"
-        cargo test --quiet --locked --workspace --test state --test properties
+        cargo test --quiet --locked --workspace --test state --test properties --test saves
         cargo test --quiet --locked -p regent-history --lib
     done
 

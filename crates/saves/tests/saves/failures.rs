@@ -1,0 +1,110 @@
+//! A failed job says why, and harms no earlier save.
+
+use std::fs;
+
+use regent_saves::protocol::{Reply, Request};
+use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
+
+use crate::caller::{Caller, Hook};
+
+const FULL: &str = "the store has failed: it is full";
+
+/// Fails one request.
+fn fail_at(step: usize) -> impl Hook {
+    let mut steps = 0..;
+    move |_: &Request| (steps.next() == Some(step)).then(|| Reply::Failed("it is full".to_owned()))
+}
+
+#[test]
+fn save_fails_with_any_of_its_requests() {
+    let (caller, mut base) = (Caller::new("mkdir -p ../store/snapshots"), None);
+    for earlier in 0..2 {
+        caller.sh("head -c 300k /dev/urandom >> a");
+        let save = (0..20).find_map(|step| {
+            assert_eq!(caller.sh("ls ../store/snapshots | wc -l"), format!("{earlier}\n"));
+            caller
+                .try_save(base, fail_at(step))
+                .map_err(|error| assert_eq!(error, FULL))
+                .ok()
+        });
+        caller.restore(*base.insert(save.unwrap().mark), None);
+        caller.assert_equal("home", "other");
+    }
+}
+
+#[test]
+fn broken_restore_is_completed_or_undone_by_the_next() {
+    let fill = "for f in a d/b e; do head -c 800k /dev/urandom > $f; done";
+    let caller = Caller::new(&format!("mkdir d; {fill}; cp -a . ../older"));
+    let older = caller.save(None);
+    caller.sh(fill);
+    let newer = caller.save(Some(older));
+    for step in 0..20 {
+        let base = Some(caller.restore(older, None));
+        let Err(error) = caller.try_restore(newer, base, fail_at(step)) else {
+            return caller.assert_equal("home", "other");
+        };
+        assert_eq!(error, FULL);
+        let (save, expected) = [(older, "older"), (newer, "home")][step % 2];
+        caller.restore(save, base);
+        caller.assert_equal(expected, "other");
+    }
+    panic!("the restore never succeeded");
+}
+
+#[test]
+fn unreadable_entry_fails_the_save_by_name() {
+    let caller = Caller::new("mkdir folder; echo 1 | tee file folder/inner");
+    // The threads of the helper inherit this.
+    let mut rights = capabilities(None).unwrap();
+    rights.effective = CapabilitySet::empty();
+    set_capabilities(None, rights).unwrap();
+    for name in ["file", "folder"] {
+        caller.sh(&format!("chmod 700 *; chmod 0 {name}"));
+        let error = caller.try_save(None, |_| None).unwrap_err();
+        assert!(
+            error.starts_with(&format!("file \"~/{name}\": Permission denied")),
+            "{error}"
+        );
+    }
+    assert!(!caller.path("store/snapshots").exists());
+}
+
+#[test]
+fn damage_to_any_file_fails_the_restore() {
+    let caller = Caller::new("echo 1 > a");
+    let save = caller.save(None);
+    for name in caller
+        .sh("cd ..; ls store/config store/index/* store/snapshots/* store/data/*/*")
+        .lines()
+    {
+        let (path, fail) = (caller.path(name), || {
+            caller.try_restore(save, None, |_| None).unwrap_err()
+        });
+        let mut content = fs::read(&path).unwrap();
+        fs::remove_file(&path).unwrap();
+        for _ in 0..2 {
+            assert!(
+                fail().starts_with("the repository is damaged"),
+                "{name}: {}",
+                fail()
+            );
+            content[20] ^= 1;
+            fs::write(&path, &content).unwrap();
+        }
+    }
+}
+
+#[test]
+fn lost_repository_is_not_created_again() {
+    let caller = Caller::new("echo 1 > a");
+    let base = caller.save(None);
+    caller.sh("rm -r ../store; echo 2 > a");
+    assert!(
+        caller
+            .try_save(Some(base), |_| None)
+            .unwrap_err()
+            .contains("config is missing")
+    );
+    assert!(!caller.path("store").exists());
+}
