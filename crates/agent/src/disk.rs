@@ -6,19 +6,20 @@
 pub(crate) mod ballast;
 pub(crate) mod ledger;
 
+use std::future::ready;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures::stream::{FuturesUnordered, StreamExt as _};
+use futures::stream::{self, FuturesUnordered, StreamExt as _};
 use parking_lot::Mutex;
 use regent_runtime::disk::{DiskSpace, DiskTarget, DiskUsage};
 use regent_runtime::{Exit, Runtime, RuntimeError, StartId, StartSpec, run_blocking};
 use regent_types::frame::{DiskReport, HomeSize};
 use regent_types::{Memory, SessionName};
 use tokio::sync::{Semaphore, mpsc};
-use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use self::ballast::{Ballast, Recipient};
 use self::ledger::Ledger;
@@ -33,6 +34,8 @@ const MAX_MEASUREMENTS: usize = 4;
 const MEASURE_TIMEOUT: Duration = Duration::from_mins(2);
 /// Time for which a start or an exit waits for the size of its home.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time for which a start on a full disk waits for the sizes of other sessions, and again for their halts.
+const ROOM_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for which a user waits for a measurement, which takes seconds in a busy pod. The last one is shown after that.
 const USER_TIMEOUT: Duration = Duration::from_secs(6);
 
@@ -156,14 +159,34 @@ impl Disk {
         None
     }
 
-    /// Frees the room for a start or a wake if the disk is full.
-    pub(crate) async fn make_room(self: Arc<Self>, recipient: Recipient) {
-        run_blocking(move || {
-            if self.ballast.relieve(recipient.clone()) {
-                self.ledger.lock().released(&recipient.0);
-            }
-        })
-        .await;
+    /// Frees the room for a start or a wake if the disk is full. First halts the sessions that have taken the room of its last
+    /// attempt.
+    pub(crate) async fn make_room(self: Arc<Self>, recipient: Recipient, is_retry: bool) {
+        if !self.clone().is_full().await {
+            return;
+        }
+        let size_of = |target: DiskTarget| async {
+            self.runtime
+                .disk_usage(&target)
+                .await
+                .ok()
+                .map(|usage| (target, usage.total))
+        };
+        let active = self.ledger.lock().active();
+        let sizes = stream::iter(active)
+            .map(size_of)
+            .buffer_unordered(MAX_MEASUREMENTS);
+        let sizes = sizes
+            .filter_map(ready)
+            .take_until(sleep(ROOM_TIMEOUT))
+            .collect()
+            .await;
+        let takers = self.ledger.lock().find_takers(&recipient.0, &sizes, is_retry);
+        let deadline = Instant::now() + ROOM_TIMEOUT;
+        while takers.iter().any(|name| self.ledger.lock().find(name).is_some()) && Instant::now() < deadline {
+            sleep(INTERVAL).await;
+        }
+        run_blocking(move || self.ballast.relieve(recipient, !takers.is_empty())).await;
     }
 
     pub(crate) async fn is_full(self: Arc<Self>) -> bool {

@@ -240,7 +240,7 @@ impl Executor {
             Action::Stop(..) | Action::RemoveHome(..) | Action::Hibernate(_) => None,
         };
         if let Some(recipient) = needs_room {
-            self.disk.clone().make_room(recipient).await;
+            self.disk.clone().make_room(recipient, command.run > 1).await;
         }
         match self.begin(key.clone(), intent.clone(), starts).await {
             Ok(None) => {}

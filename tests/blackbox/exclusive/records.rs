@@ -159,7 +159,7 @@ async fn writer_on_a_full_disk_blocks_no_restart() {
     exec("cd; cat /dev/zero > big");
     session_state(&fleet.client, &name, SessionState::Failed).await;
     crate::homes::run(&fleet.dev, "session restart mal --wait");
-    exec("cd; for n in $(seq 6000); do cat /dev/zero >> big; sleep 0.02; done");
+    exec("cd; for n in $(seq 50000); do cat /dev/zero >> big 2> /dev/null; done");
     eventually("a full disk", async || {
         (fleet
             .dev
@@ -171,8 +171,6 @@ async fn writer_on_a_full_disk_blocks_no_restart() {
     })
     .await;
     crate::homes::run(&fleet.dev, "session restart neighbour --wait");
-    let failed = session_state(&fleet.client, &name, SessionState::Failed).await;
-    assert!(failed.exit.unwrap().out_of_disk, "{failed:?}");
 }
 
 /// Takes all blocks, also those that are reserved for root.

@@ -6,7 +6,6 @@
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use regent_runtime::disk::Amount;
@@ -23,9 +22,6 @@ const FILE_BYTES: u64 = 32 << 10;
 const KEPT_FILES: u64 = 3 * FILES_PER_START as u64;
 /// Leaves shares to the owner of a program that restarts in a loop and fills the disk each time.
 const MAX_SHARES_PER_SESSION: usize = 2;
-/// Time between the shares of a session, in which the agent halts a program that has taken the first one. The last retry of a
-/// start comes later.
-const SHARE_INTERVAL: Duration = Duration::from_secs(5);
 /// Room for one start.
 pub(super) const SHARE: Amount = Amount {
     bytes: FILES_PER_START as u64 * FILE_BYTES,
@@ -39,10 +35,10 @@ pub(super) const BYTES: u64 = FILES * FILE_BYTES;
 pub(crate) struct Ballast {
     folder: PathBuf,
     /// One entry per share that was released since the ballast was complete.
-    recipients: Mutex<Vec<(Recipient, Instant)>>,
+    recipients: Mutex<Vec<Recipient>>,
 }
 
-/// Session that needs room to start. A wake names no user, so all wakes count as one user.
+/// Session that needs room to start. A wake names no user, so it gets none of the kept shares.
 pub(crate) type Recipient = (SessionName, Option<UserName>);
 
 impl Ballast {
@@ -78,39 +74,44 @@ impl Ballast {
         self.is_disk_full() && self.file(FILES - FILES_PER_START as u64).exists()
     }
 
-    /// Frees the room for one start if the disk is full, unless the recipient has had its part. Returns true if it did.
-    pub(super) fn relieve(&self, recipient: Recipient) -> bool {
+    /// Frees the room for one start if the disk is full, unless the recipient has had its part. `was_taken` says that another
+    /// session has taken its previous share.
+    pub(super) fn relieve(&self, recipient: Recipient, was_taken: bool) {
         // Held during the check, so that concurrent starts use one share.
         let mut recipients = self.recipients.lock();
-        self.is_disk_full() && self.release(&mut recipients, recipient, Instant::now())
+        if self.is_disk_full() {
+            self.release(&mut recipients, recipient, was_taken);
+        }
     }
 
     pub(super) fn is_disk_full(&self) -> bool {
         files::is_full(&self.folder)
     }
 
-    fn release(
-        &self,
-        recipients: &mut Vec<(Recipient, Instant)>,
-        (session, user): Recipient,
-        now: Instant,
-    ) -> bool {
+    fn release(&self, recipients: &mut Vec<Recipient>, (session, user): Recipient, was_taken: bool) -> bool {
         if self.file(0).exists() {
             recipients.clear();
         }
-        let mut of_session = recipients.iter().filter(|((earlier, _), _)| *earlier == session);
-        if of_session.clone().count() >= MAX_SHARES_PER_SESSION
-            || of_session.any(|(_, at)| now < *at + SHARE_INTERVAL)
+        let end = if user.is_some() && recipients.iter().all(|(_, earlier)| *earlier != user) {
+            FILES
+        } else if was_taken {
+            // The taker may belong to the same user.
+            FILES - SHARE.files
+        } else if recipients
+            .iter()
+            .filter(|(earlier, _)| *earlier == session)
+            .count()
+            < MAX_SHARES_PER_SESSION
         {
-            return false;
-        }
-        let is_first = recipients.iter().all(|((_, earlier), _)| *earlier != user);
-        let end = if is_first { FILES } else { FILES - KEPT_FILES };
+            FILES - KEPT_FILES
+        } else {
+            0
+        };
         let deleted = (0..end).filter(|number| fs::remove_file(self.file(*number)).is_ok());
         let files = deleted.take(FILES_PER_START).count();
         if files > 0 {
             tracing::warn!(%session, files, "the disk is full; deleted files of the ballast for a start");
-            recipients.push(((session, user), now));
+            recipients.push((session, user));
         }
         files > 0
     }
@@ -131,9 +132,10 @@ mod tests {
         let (ballast, mut recipients) = (Ballast::of(data.path()), Vec::new());
         let mut shares = |session: &str, user: Option<&str>| {
             let recipient = (session.parse().unwrap(), user.map(|user| user.parse().unwrap()));
-            let times = (0..10).map(|n| Instant::now() + SHARE_INTERVAL * n);
-            times
-                .filter(|now| ballast.release(&mut recipients, Recipient::clone(&recipient), *now))
+            (0..10)
+                .filter(|_| {
+                    ballast.release(&mut recipients, Recipient::clone(&recipient), session == "taken")
+                })
                 .count()
         };
         // A refill forgets the recipients.
@@ -143,7 +145,7 @@ mod tests {
                 ["a", "b", "c", "d"].map(|name| shares(name, Some("mal"))),
                 [2, 2, 1, 0]
             );
-            assert_eq!(["e", "f"].map(|name| shares(name, None)), [1, 0]);
+            assert_eq!([shares("e", None), shares("taken", Some("mal"))], [0, 2]);
             assert_eq!(shares("g", Some("alice")), 1);
         }
     }

@@ -57,11 +57,14 @@ pub(crate) struct Ledger {
     accounts: BTreeMap<SessionName, Account>,
     /// Sizes of homes before their last start during this shortage.
     pub(super) before_start: BTreeMap<SessionName, (DiskTarget, Amount)>,
-    /// The ballast has released a share, which may be gone before the free space is read.
-    has_released: bool,
+    /// For each start that has had a share of the ballast in this shortage, the sizes of the other sessions before that.
+    before_share: BTreeMap<SessionName, Sizes>,
     /// Persistent homes to measure after the end of their sessions, with the last known size.
     pub(super) ended: Vec<(DiskTarget, Option<u64>)>,
 }
+
+/// Current sizes of sessions.
+pub(super) type Sizes = Vec<(DiskTarget, Amount)>;
 
 /// Free space is below the reserve.
 #[derive(Debug, Clone, Copy)]
@@ -89,18 +92,6 @@ impl Shortage {
             .filter(|grown| *grown > self.reserve / STEP_SHARE)
     }
 
-    /// Returns true if a start needs a share of the ballast.
-    fn is_full(self) -> bool {
-        self.free < self.part(SHARE)
-    }
-
-    /// Returns the growth of a session, if that has taken most of a share.
-    fn taken_share(self, before: Amount, now: Amount) -> Option<u64> {
-        self.part(now)
-            .checked_sub(self.part(before))
-            .filter(|grown| self.is_full() && *grown > self.part(SHARE) / 2)
-    }
-
     fn describe(self, number: u64) -> String {
         if self.is_of_files {
             format!("{number} files")
@@ -121,8 +112,7 @@ struct Account {
     last: Option<DiskUsage>,
     /// Size at the last time at which the disk had room.
     base: Option<Amount>,
-    /// Size before the ballast released a share for another session.
-    before_share: Option<Amount>,
+    has_taken_share: bool,
     /// Start of the last measurement, with [`Ledger::changes`] at that time.
     measured: Option<(Instant, u64)>,
     /// Duration of the last measurement.
@@ -174,6 +164,7 @@ impl Ledger {
         is_new: bool,
     ) {
         self.close(session);
+        self.before_share.remove(session);
         self.ended.retain(|(target, _)| target.home != notes.home);
         let account = Account {
             target: DiskTarget {
@@ -188,7 +179,7 @@ impl Ledger {
             base: is_new
                 .then(Amount::default)
                 .or(self.started(session, start_id).map(|(_, size)| *size)),
-            before_share: None,
+            has_taken_share: false,
             measured: (is_new && notes.disk.is_none()).then_some((now, self.changes)),
             cost: Duration::ZERO,
             is_in_flight: false,
@@ -208,12 +199,43 @@ impl Ledger {
         self.shortage.is_some()
     }
 
-    /// Records that the ballast has released a share. Another session that takes it is halted.
-    pub(super) fn released(&mut self, recipient: &SessionName) {
-        self.has_released = true;
-        for (name, account) in &mut self.accounts {
-            account.before_share = account.last.map(|last| last.total).filter(|_| name != recipient);
+    /// Returns the sessions that can write.
+    pub(super) fn active(&self) -> Vec<DiskTarget> {
+        self.accounts
+            .values()
+            .filter(|account| account.is_active())
+            .map(|account| account.target.clone())
+            .collect()
+    }
+
+    /// Records the sizes before an attempt to start on a full disk. For a retry, blames and returns the sessions that have taken
+    /// the room of the failed attempt.
+    pub(super) fn find_takers(
+        &mut self,
+        recipient: &SessionName,
+        sizes: &Sizes,
+        is_retry: bool,
+    ) -> Vec<SessionName> {
+        let before = self
+            .before_share
+            .insert(recipient.clone(), sizes.clone())
+            .filter(|_| is_retry)
+            .unwrap_or_default();
+        let mut takers = Vec::new();
+        for (target, now) in sizes {
+            if before
+                .iter()
+                .any(|(earlier, size)| earlier == target && is_most_of_a_share(*size, *now))
+                && let Some(account) = self
+                    .accounts
+                    .get_mut(&target.session)
+                    .filter(|account| account.target == *target)
+            {
+                account.has_taken_share = true;
+                takers.push(target.session.clone());
+            }
         }
+        takers
     }
 
     /// Watches a session until the token is cancelled.
@@ -265,33 +287,16 @@ impl Ledger {
             .map(change)
             .max()
             .unwrap_or_default();
-        let released = if std::mem::take(&mut self.has_released) {
-            weight(SHARE)
-        } else {
-            0
-        };
-        self.changes = self.changes.saturating_add(changed.max(released));
+        self.changes = self.changes.saturating_add(changed);
         self.spaces = spaces;
         self.shortage = self.find_shortage(now, &self.spaces);
-        if self
-            .shortage
-            .is_none_or(|shortage| shortage.free > 2 * shortage.part(SHARE))
-        {
-            self.accounts
-                .values_mut()
-                .for_each(|account| account.before_share = None);
-        }
         let Some(shortage) = self.shortage else {
             self.before_start.clear();
+            self.before_share.clear();
             self.forgive();
             return None;
         };
-        let growth = |account: &Account| {
-            let now = account.last?.total;
-            shortage
-                .suspicious_growth(account.base?, now)
-                .or_else(|| shortage.taken_share(account.before_share?, now))
-        };
+        let growth = |account: &Account| shortage.suspicious_growth(account.base?, account.last?.total);
         let is_complete = self.is_measured(now);
         let suspects = self
             .accounts
@@ -328,11 +333,10 @@ impl Ledger {
         let (target, base) = account
             .and_then(|account| Some((account.target.clone(), account.base?)))
             .or(started)?;
+        let is_full = shortage.free < shortage.part(SHARE) / STEP_SHARE;
         Some((target, move |DiskUsage { total, .. }| {
-            shortage
-                .suspicious_growth(base, total)
-                .or_else(|| shortage.taken_share(before?, total))
-                .is_some()
+            shortage.suspicious_growth(base, total).is_some()
+                || (is_full && before.is_some_and(|size| is_most_of_a_share(size, total)))
         }))
     }
 
@@ -422,10 +426,7 @@ impl Ledger {
                 Some(_) => changed > 0 && age >= LIMITED_INTERVAL,
                 None => changed > 0 && age >= UNLIMITED_INTERVAL,
             };
-            let may_take_share =
-                shortage.is_some_and(Shortage::is_full) && changed > SHARE.bytes / STEP_SHARE;
-            let is_urgent =
-                is_suspect || ((may_exceed || may_take_share) && age >= account.cost * URGENT_PAUSE);
+            let is_urgent = is_suspect || (may_exceed && age >= account.cost * URGENT_PAUSE);
             (is_urgent || ((is_old || changed > step) && age >= routine_pause)).then_some(is_urgent)
         };
         let idle = self
@@ -467,7 +468,7 @@ impl Ledger {
         false
     }
 
-    /// Returns the sessions to halt because of their limits.
+    /// Returns the sessions to halt because of their limits, or of a share that they have taken.
     pub(super) fn above_limits(&self) -> Vec<Report> {
         let above = self.accounts.values().filter(|account| {
             account.is_active() && account.ceiling().is_some_and(|ceiling| account.bytes() > ceiling)
@@ -479,7 +480,14 @@ impl Ledger {
                 Memory(account.limit?.bytes)
             ))
         };
-        above.filter_map(halt).collect()
+        let takers = self
+            .accounts
+            .values()
+            .filter(|account| account.is_active() && account.has_taken_share);
+        let takers = takers.filter_map(|account| {
+            account.halt("it kept writing to a full disk, so that another session could not start")
+        });
+        above.filter_map(halt).chain(takers).collect()
     }
 
     /// Returns the figures for metrics, and the description of a shortage. That changes only with its cause.
@@ -510,6 +518,11 @@ impl Ledger {
             self.shortage.map(describe),
         )
     }
+}
+
+fn is_most_of_a_share(before: Amount, now: Amount) -> bool {
+    now.bytes.saturating_sub(before.bytes) > SHARE.bytes / 2
+        || now.files.saturating_sub(before.files) > SHARE.files / 2
 }
 
 fn weight(amount: Amount) -> u64 {

@@ -204,19 +204,25 @@ fn exit_on_a_full_disk_counts_only_after_growth() {
     );
 }
 
-/// Regression: the free space was 0 before and after, so the session was not even measured.
 #[test]
-fn session_that_takes_the_share_of_another_is_halted() {
+fn writer_is_halted_only_after_it_has_failed_a_start() {
     let mut machine = Machine::new();
     for name in ["writer", "idle"] {
         machine.start(name, 2, None);
     }
-    machine.write("other", 996);
-    assert!(machine.run(5).is_empty());
-    for (recipient, size, halted) in [("writer", 3, vec![]), ("neighbour", 4, vec!["writer"])] {
-        machine.ledger.released(&recipient.parse().unwrap());
-        machine.write("other", 998 - size);
+    machine.write("other", 990);
+    for (size, is_retry, halted) in [
+        (2, false, vec![]),
+        (3, false, vec![]),
+        (3, true, vec![]),
+        (4, true, vec!["writer"]),
+    ] {
         machine.write("writer", size);
+        let size_of = |target: DiskTarget| (target.clone(), machine.used[target.session.as_str()]);
+        let sizes = machine.ledger.active().into_iter().map(size_of).collect();
+        machine
+            .ledger
+            .find_takers(&"neighbour".parse().unwrap(), &sizes, is_retry);
         assert_eq!(machine.run(3), halted);
     }
 }
