@@ -70,6 +70,8 @@ async fn limit_halts_and_keeps_files(dev: &Dev, mut spec: Value, last_file: &str
     assert!(size.await > 2 << 20);
 
     run(dev, "session restart s --wait");
+    run(dev, "user quota admin --disk 1Gi");
+    assert!(dev.api(0).get("auth/me").await.ok(200)["used"]["disk"].is_string());
     let measured = async || dev.api(0).metric("regent_agent_session_disk_bytes", "").await;
     eventually("the metric", async || (measured().await > 2 << 20).then_some(())).await;
     let description = run(dev, "session describe s");

@@ -33,7 +33,7 @@ export function Account() {
             ['Sessions', <Usage label="Sessions" used={own.length} total={quota.sessions ?? null} />],
             ['CPU', <Usage label="CPU" used={cpu} total={quantity(quota.cpu) || null} format={cores} />],
             ['Memory', <Usage label="Memory" used={memory} total={quantity(quota.memory) || null} format={bytes} />],
-            ['Disk', <Usage label="Disk" used={quantity(disk)} total={quantity(quota.disk) || null} format={bytes} />],
+            ['Disk', disk && <Usage label="Disk" used={quantity(disk)} total={quantity(quota.disk) || null} format={bytes} />],
           ]}
         />
       </Panel>

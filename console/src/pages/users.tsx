@@ -15,7 +15,7 @@ export function Users() {
   const [creating, setCreating] = useState(false);
   const [editing, setEditing] = useState<User | null>(null);
   const columns: Column<User>[] = [
-    { title: 'User', show: (user) => user.username, by: (user) => user.username, class: 'grow' },
+    { title: 'User', show: (user) => user.username, by: (user) => user.username },
     { title: 'Role', show: (user) => user.role, by: (user) => user.role },
     {
       title: 'Sessions',
@@ -36,7 +36,10 @@ export function Users() {
     },
     {
       title: 'Disk',
-      show: (user) => <Usage label="Disk" used={quantity(user.used.disk)} total={quantity(user.quota.disk) || null} format={bytes} />,
+      // Only a list has the sum; an event does not.
+      show: ({ used, quota }) =>
+        used.disk ? <Usage label="Disk" used={quantity(used.disk)} total={quantity(quota.disk)} format={bytes} />
+        : quota.disk ? `limit ${bytes(quantity(quota.disk))}` : 'no limit',
       by: (user) => quantity(user.used.disk),
       class: 'wide',
     },

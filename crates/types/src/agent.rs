@@ -140,7 +140,7 @@ pub struct AllocatedResources {
     pub cpu: Cpu,
     /// Reserved memory.
     pub memory: Memory,
-    /// Disk space that counts against a quota. Only in the list of users, for those who have one.
+    /// Disk space that counts against a quota. Only in the list of users and in `/auth/me`, for those who have one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk: Option<Memory>,
 }

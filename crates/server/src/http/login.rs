@@ -132,6 +132,6 @@ pub(super) async fn me(request: ReadRequest, Query(read): Query<Read>) -> Result
         StatusCode::OK,
         snapshot.revision(),
         user.changed,
-        &users::view(user),
+        &users::view_with_disk(snapshot.state(), user),
     ))
 }

@@ -38,15 +38,10 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
         found.filter(|user| snapshot.may(Permission::ReadUser(&user.name)))
     };
     let (records, total, next_cursor) = page.take(records, |user| user.name.to_string());
-    let with_disk = |user: &record::User| {
-        let mut shown = view(user);
-        shown.used.disk = shown
-            .quota
-            .disk
-            .map(|_| Memory::rounded(snapshot.state().disk_of(user)));
-        shown
-    };
-    let users = records.into_iter().map(|user| with_disk(user)).collect();
+    let users = records
+        .into_iter()
+        .map(|user| view_with_disk(snapshot.state(), user))
+        .collect();
     Ok(response::json(
         StatusCode::OK,
         snapshot.revision(),
@@ -245,6 +240,13 @@ pub(super) fn view(record: &record::User) -> api::User {
         used: allocated(record.used),
         created_at: record.created_at.into(),
     }
+}
+
+/// Adds the disk space that counts against a quota, which is in no record.
+pub(super) fn view_with_disk(state: &regent_state::State, user: &record::User) -> api::User {
+    let mut shown = view(user);
+    shown.used.disk = shown.quota.disk.map(|_| Memory::rounded(state.disk_of(user)));
+    shown
 }
 
 pub(super) fn role(role: Role) -> api::Role {
