@@ -31,7 +31,7 @@ pub mod verdict;
 /// Breaks a rule in this process. See `regent_state::faults`.
 ///
 /// # Errors
-/// Fails if the rule does not exist, or if this build does not have the feature `faults`.
+/// Fails if the rule does not exist, or if this build does not have the feature `testing`.
 pub fn seed_fault(name: &str) -> Result<(), String> {
     let fault: regent_state::faults::Fault = name.parse()?;
     #[cfg(feature = "testing")]
@@ -40,5 +40,5 @@ pub fn seed_fault(name: &str) -> Result<(), String> {
         Ok(())
     }
     #[cfg(not(feature = "testing"))]
-    Err(format!("cannot break {fault}; build with the feature `faults`"))
+    Err(format!("cannot break {fault}; build with the feature `testing`"))
 }

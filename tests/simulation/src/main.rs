@@ -38,7 +38,7 @@ struct Args {
     /// Number of seeds to run in parallel [default: number of processors]
     #[arg(long)]
     jobs: Option<usize>,
-    /// Rule to break on purpose (needs a build with the feature `faults`)
+    /// Rule to break on purpose (needs a build with the feature `testing`)
     #[arg(long)]
     fault: Option<String>,
     /// Write a trace of the seed to this file, to compare two runs
