@@ -183,10 +183,21 @@ impl Disk {
             .await;
         let takers = self.ledger.lock().find_takers(&recipient.0, &sizes, is_retry);
         let deadline = Instant::now() + ROOM_TIMEOUT;
-        while takers.iter().any(|name| self.ledger.lock().find(name).is_some()) && Instant::now() < deadline {
+        while takers
+            .iter()
+            .any(|taker| self.ledger.lock().find(&taker.session).is_some())
+            && Instant::now() < deadline
+        {
             sleep(INTERVAL).await;
         }
-        run_blocking(move || self.ballast.relieve(recipient, !takers.is_empty())).await;
+        if let Some(taker) = takers.first()
+            && let Ok(Ok(homes)) = timeout(ROOM_TIMEOUT, self.runtime.homes()).await
+            && let Some(home) = homes.into_iter().find(|home| home.home_id == taker.home)
+        {
+            self.ballast
+                .charge(&recipient, (taker.session.clone(), Some(home.user)));
+        }
+        run_blocking(move || self.ballast.relieve(recipient)).await;
     }
 
     pub(crate) async fn is_full(self: Arc<Self>) -> bool {

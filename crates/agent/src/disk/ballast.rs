@@ -74,13 +74,24 @@ impl Ballast {
         self.is_disk_full() && self.file(FILES - FILES_PER_START as u64).exists()
     }
 
-    /// Frees the room for one start if the disk is full, unless the recipient has had its part. `was_taken` says that another
-    /// session has taken its previous share.
-    pub(super) fn relieve(&self, recipient: Recipient, was_taken: bool) {
+    /// Frees the room for one start if the disk is full, unless the recipient has had its part.
+    pub(super) fn relieve(&self, recipient: Recipient) {
         // Held during the check, so that concurrent starts use one share.
         let mut recipients = self.recipients.lock();
         if self.is_disk_full() {
-            self.release(&mut recipients, recipient, was_taken);
+            self.release(&mut recipients, recipient);
+        }
+    }
+
+    /// Counts the last share of a recipient against the session that has taken it.
+    pub(super) fn charge(&self, recipient: &Recipient, taker: Recipient) {
+        if let Some(entry) = self
+            .recipients
+            .lock()
+            .iter_mut()
+            .rfind(|entry| *entry == recipient)
+        {
+            *entry = taker;
         }
     }
 
@@ -88,15 +99,12 @@ impl Ballast {
         files::is_full(&self.folder)
     }
 
-    fn release(&self, recipients: &mut Vec<Recipient>, (session, user): Recipient, was_taken: bool) -> bool {
+    fn release(&self, recipients: &mut Vec<Recipient>, (session, user): Recipient) -> bool {
         if self.file(0).exists() {
             recipients.clear();
         }
         let end = if user.is_some() && recipients.iter().all(|(_, earlier)| *earlier != user) {
             FILES
-        } else if was_taken {
-            // The taker may belong to the same user.
-            FILES - SHARE.files
         } else if recipients
             .iter()
             .filter(|(earlier, _)| *earlier == session)
@@ -129,24 +137,21 @@ mod tests {
     #[test]
     fn one_user_cannot_use_up_the_ballast() {
         let data = tempfile::tempdir().unwrap();
-        let (ballast, mut recipients) = (Ballast::of(data.path()), Vec::new());
-        let mut shares = |session: &str, user: Option<&str>| {
-            let recipient = (session.parse().unwrap(), user.map(|user| user.parse().unwrap()));
+        let ballast = Ballast::of(data.path());
+        let of = |session: &str, user: &str| (session.parse().unwrap(), user.parse().ok());
+        let shares = |session, user| {
             (0..10)
-                .filter(|_| {
-                    ballast.release(&mut recipients, Recipient::clone(&recipient), session == "taken")
-                })
+                .filter(|_| ballast.release(&mut ballast.recipients.lock(), of(session, user)))
                 .count()
         };
         // A refill forgets the recipients.
         for _ in 0..2 {
             ballast.fill().unwrap();
-            assert_eq!(
-                ["a", "b", "c", "d"].map(|name| shares(name, Some("mal"))),
-                [2, 2, 1, 0]
-            );
-            assert_eq!([shares("e", None), shares("taken", Some("mal"))], [0, 2]);
-            assert_eq!(shares("g", Some("alice")), 1);
+            assert_eq!(["a", "b", "c", "d"].map(|name| shares(name, "mal")), [2, 2, 1, 0]);
+            assert_eq!([shares("wakes", ""), shares("e", "alice")], [0, 1]);
+            ballast.charge(&of("c", "mal"), of("a", "mal"));
+            ballast.charge(&of("e", "alice"), of("b", "mal"));
+            assert_eq!([shares("c", "mal"), shares("e", "alice")], [0, 1]);
         }
     }
 }

@@ -215,7 +215,7 @@ impl Ledger {
         recipient: &SessionName,
         sizes: &Sizes,
         is_retry: bool,
-    ) -> Vec<SessionName> {
+    ) -> Vec<DiskTarget> {
         let before = self
             .before_share
             .insert(recipient.clone(), sizes.clone())
@@ -232,7 +232,7 @@ impl Ledger {
                     .filter(|account| account.target == *target)
             {
                 account.has_taken_share = true;
-                takers.push(target.session.clone());
+                takers.push(target.clone());
             }
         }
         takers
