@@ -190,6 +190,8 @@ fn describe(mut agent: Agent, op: &RegisterAgent, by_operator: bool) -> Agent {
     }
     if takes(false, op.metadata.is_empty()) {
         agent.metadata.clone_from(&op.metadata);
+    }
+    if takes(false, op.optional == AgentFields::default()) {
         agent.optional.clone_from(&op.optional);
     }
     agent

@@ -31,6 +31,19 @@ async fn registering_an_agent_again_updates_it() {
         .problem(404, "agent_not_found");
 }
 
+/// Regression: an operator's registration took the capabilities if and only if it had metadata.
+#[tokio::test]
+async fn metadata_of_an_operator_keeps_the_capabilities() {
+    let node = Node::start().await;
+    for body in [
+        json!({ "agentId": "a", "capabilities": { "isolation": "sandbox" } }),
+        json!({ "agentId": "a", "metadata": { "rack": 7 } }),
+    ] {
+        let agent = node.post("/api/v1/agents/register", body).await;
+        assert_eq!(agent.body["isolation"], "sandbox");
+    }
+}
+
 /// StreamSpace fault 14: a bootstrap key was valid for every agent id.
 #[tokio::test]
 async fn agent_token_is_valid_only_for_its_own_agent() {
