@@ -722,7 +722,7 @@ async fn connect(
         "capacity": {"maxSessions": 1_000, "cpu": "1000 cores", "memory": "4Ti"},
     });
     if let Some(ms) = config.host_timeout_ms {
-        body["metadata"] = json!({"hostTimeout": HumanDuration(ms)});
+        body["capabilities"] = json!({"hostTimeout": HumanDuration(ms)});
     }
     if registers {
         client

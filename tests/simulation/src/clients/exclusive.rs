@@ -59,11 +59,14 @@ pub async fn run_operator(context: ClientContext, location: Location, mut rng: S
     let mut client = Client::new(context.clone(), location.host, "operator".to_owned());
     let post = |agent, verb| ApiRequest::new(Method::POST, format!("/agents/{agent}/{verb}"), Value::Null);
     let delete = |path: String| ApiRequest::new(Method::DELETE, path, Value::Null);
+    // An operator who revokes leases hides the cases in which the cluster must do that.
+    let only_drains = rng.random_bool(0.5);
     while !context.is_stopping() {
         sleep(Duration::from_millis(rng.random_range(100..900))).await;
         let agent = AGENTS[rng.random_range(0..AGENTS.len())];
         let request = match rng.random_range(0..100) {
             0..6 => post(agent, "drain"),
+            _ if only_drains => post(agent, "uncordon"),
             // The cluster rejects this while the agent is online.
             6..46 => post(agent, "lost"),
             46..48 => delete(format!("/agents/{agent}?force=true")),

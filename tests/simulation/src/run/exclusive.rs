@@ -28,6 +28,8 @@ const CALM: Range<u64> = 1..6;
 const PAUSE_MS: Range<u64> = 2_500..7_000;
 /// Duration of a fault of an agent, in milliseconds: shorter or longer than the host timeout.
 const DURATION_MS: Range<u64> = 100..12_000;
+/// The same if the agent loses records, which matters only if it returns while their programs run.
+const SHORT_DURATION_MS: Range<u64> = 100..1_500;
 /// Interval of checks during the faults, so that a run which has failed ends early.
 const CHECK_INTERVAL_MS: u64 = 500;
 /// Index in `Simulation::agents` of one process for each target.
@@ -79,7 +81,14 @@ impl Simulation {
         let (config, target) = self.agents[TARGETS[self.rng.random_range(0..TARGETS.len())]].clone();
         let processes = (0..AGENT_MACHINES).filter(|agent| self.agents[*agent].0.agent == config.agent);
         let machines: Vec<usize> = processes.map(|agent| CLIENT_MACHINES + agent).collect();
-        let (nodes, until) = (self.cluster.len(), self.now + self.rng.random_range(DURATION_MS));
+        let kind = self.rng.random_range(0..100);
+        let loses_records = (12..30).contains(&kind);
+        let duration = if loses_records {
+            SHORT_DURATION_MS
+        } else {
+            DURATION_MS
+        };
+        let (nodes, until) = (self.cluster.len(), self.now + self.rng.random_range(duration));
         let mut switch_off = |simulation: &mut Self, power: bool| {
             for &machine in &machines {
                 if power {
@@ -89,7 +98,7 @@ impl Simulation {
                 injector.agent_starts.push((until, machine));
             }
         };
-        let what = match self.rng.random_range(0..100) {
+        let what = match kind {
             0..12 => {
                 switch_off(self, false);
                 "is killed"

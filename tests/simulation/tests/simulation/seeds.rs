@@ -36,9 +36,9 @@ fn exclusive_sessions_move_and_never_run_twice() {
         let run = simulate(&["--exclusive", "--seed", &seed.to_string(), "--seconds", "20"]);
         let output = text(&run);
         assert!(run.status.success(), "{output}");
-        output.contains(" moves, ") && !output.contains(" 0 moves, ")
+        output.contains(" moves after fencing") && !output.contains(" 0 moves after fencing")
     });
-    assert!(has_moved, "no session moved to another agent");
+    assert!(has_moved, "no session moved after its watchdog had ended it");
 }
 
 /// Guarantees that a failed seed can be reproduced: all machines receive the same bytes again.
