@@ -9,16 +9,16 @@ use crate::caller::Caller;
 use crate::trees::{ODD, random_changes};
 
 #[test]
-fn odd_tree_is_restored_as_cp_copies_it() {
+fn odd_tree_is_restored() {
     let caller = Caller::new(ODD);
     mknodat(CWD, caller.path("home/socket"), FileType::Socket, Mode::RWXU, 0).unwrap();
     caller
-        .sh(r#"ln -s "$(printf '\377')" raw; ln pipe pipe-too; ln -P outside outside-too; cp -a . ../copy"#);
+        .sh(r#"ln -s "$(printf '\377')" raw; ln pipe pipe-too; ln -P outside outside-too"#);
     let save = caller.save(None);
     // Into an empty folder, and over its own result.
     for _ in 0..2 {
         caller.restore(save, None);
-        caller.assert_equal("copy", "other");
+        caller.assert_equal("home", "other");
     }
     caller.sh("[ $(stat -c %b ../other/hole) -le $(($(stat -c %b hole) + 1024)) ]");
 }
@@ -40,6 +40,8 @@ fn restic_checks_and_restores_a_save() {
         first.save
     ));
     caller.assert_equal("older", "third");
+    caller.restore(first, None);
+    caller.assert_equal("older", "other");
 }
 
 #[test]

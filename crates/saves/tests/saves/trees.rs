@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_64;
 pub(crate) const ODD: &str = r#"
     mkdir -p empty a/b/c a.b 'a b' read-only/inner sticky
     for name in 'new\nline' 'back\\slash' '\377\376' 'quote"' '\001' 'ü' ' ' '...' '%0255d'; do
-        echo "$name" > "a/$(printf "$name")"
+        echo "$name" > "a/$(printf "$name")" || true # ZFS and eCryptfs refuse some names.
     done
     : > none; echo x > -rf; echo x > read-only/inner/file; echo x > setuid
     for size in 262143 262144 262145 600000; do head -c $size /dev/urandom > size-$size; done
