@@ -3,7 +3,7 @@
 
 use regent_history::{digest, effects, lease, monotonic, register};
 use regent_simulation::observer::UNEXPECTED_EXIT;
-use regent_simulation::verdict::PANICS;
+use regent_simulation::verdict::{FENCING_TOKENS, PANICS};
 
 use crate::faults::{assert_detected, assert_detected_with};
 
@@ -52,6 +52,7 @@ fn second_copy_after_a_lost_folder_is_detected() {
         "not-found-trusted",
         60,
         60,
-        &[effects::ONE_PROCESS],
+        // The second copy can also be a repetition of the same start.
+        &[effects::ONE_PROCESS, FENCING_TOKENS],
     );
 }
