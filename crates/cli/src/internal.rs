@@ -54,6 +54,7 @@ pub(crate) fn run(command: Command) -> ExitCode {
         Command::EmptyVolume => exit_code(regent_runtime::files::removal::empty_folder(
             regent_agent_docker::cleaner::VOLUME_PATH.as_ref(),
         )),
+        #[expect(clippy::disallowed_methods, reason = "the output is a binary protocol")]
         Command::Home { folder } => exit_code(regent_saves::run(&folder, stdin(), stdout())),
         Command::Openapi => match output::line(regent_server::openapi_json()) {
             Ok(()) => ExitCode::SUCCESS,

@@ -12,8 +12,7 @@ use crate::trees::{ODD, random_changes};
 fn odd_tree_is_restored() {
     let caller = Caller::new(ODD);
     mknodat(CWD, caller.path("home/socket"), FileType::Socket, Mode::RWXU, 0).unwrap();
-    caller
-        .sh(r#"ln -s "$(printf '\377')" raw; ln pipe pipe-too; ln -P outside outside-too"#);
+    caller.sh(r#"ln -s "$(printf '\377')" raw; ln pipe pipe-too; ln -P outside outside-too"#);
     let save = caller.save(None);
     // Into an empty folder, and over its own result.
     for _ in 0..2 {
