@@ -152,8 +152,12 @@ def licence_texts(subject: str, licence: str, folder: Path, authors: list[str]) 
     texts = [read(file) for file in files]
     if not any(file.parent == folder for file in files):
         texts.append(f"Authors: {', '.join(authors) or f'the authors of {subject}'}")
-        for name in re.split(r" OR | AND | WITH ", re.sub(r"[()]", "", licence)):
-            standard = rust_documents() / "licenses" / f"{name}.txt"
+        names = re.split(r" OR | AND | WITH ", re.sub(r"[()]", "", licence))
+        standards = [rust_documents() / "licenses" / f"{name}.txt" for name in names]
+        if not re.search(" AND | WITH ", licence):
+            # Any one of the alternatives is enough.
+            standards = [standard for standard in standards if standard.exists()] or standards
+        for standard in standards:
             if not standard.exists():
                 sys.exit(f"{subject} has no licence file, and {standard} is missing; ask its authors to include the text")
             texts.append(read(standard))
