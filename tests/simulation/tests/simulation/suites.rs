@@ -3,7 +3,7 @@
 
 use regent_history::{digest, effects, lease, monotonic, register};
 use regent_simulation::observer::UNEXPECTED_EXIT;
-use regent_simulation::verdict::{FENCING_TOKENS, PANICS};
+use regent_simulation::verdict::PANICS;
 
 use crate::faults::{assert_detected, assert_detected_with};
 
@@ -48,11 +48,11 @@ fn lease_expiry_by_a_deposed_leader_is_detected() {
 #[ignore = "minutes: tests/suites/run.sh simulation"]
 fn second_copy_after_a_lost_folder_is_detected() {
     assert_detected_with(
-        &["--exclusive"],
+        // In seed 1, the check of fencing tokens ends the run before two copies overlap.
+        &["--exclusive", "--seed", "2"],
         "not-found-trusted",
         60,
         60,
-        // The second copy can also be a repetition of the same start.
-        &[effects::ONE_PROCESS, FENCING_TOKENS],
+        &[effects::ONE_PROCESS],
     );
 }
