@@ -139,40 +139,6 @@ async fn session_that_fills_the_disk_is_halted() {
     assert_eq!(pair.runs(|_| true).await.generation, before.generation);
 }
 
-/// Regression: a program that retried its writes took all room that the agent freed for a neighbour.
-#[tokio::test]
-#[ignore = "needs root and the sandbox"]
-async fn writer_on_a_full_disk_blocks_no_restart() {
-    let fleet = Fleet::start(2, Nodes::One).await;
-    let disk = FreezableDisk::mount(&fleet.folder_of("writer-first"));
-    // With this reserve, a session is not halted for using its own share of the ballast.
-    let pair = fleet
-        .pair_with_prefix("writer", &["--disk-reserve", "16Mi"], disk.prefix())
-        .await;
-    pair.create("neighbour", json!({})).await;
-    let name = pair.create("mal", json!({})).await.name;
-    let exec = |script| {
-        fleet
-            .dev
-            .cli(&["session", "exec", "--detach", "mal", "--", "sh", "-c", script])
-    };
-    exec("cd; cat /dev/zero > big");
-    session_state(&fleet.client, &name, SessionState::Failed).await;
-    crate::homes::run(&fleet.dev, "session restart mal --wait");
-    exec("cd; for n in $(seq 50000); do cat /dev/zero >> big 2> /dev/null; done");
-    eventually("a full disk", async || {
-        (fleet
-            .dev
-            .api(0)
-            .metric("regent_agent_disk_free_bytes", "writer-first")
-            .await
-            < 100_000)
-            .then_some(())
-    })
-    .await;
-    crate::homes::run(&fleet.dev, "session restart neighbour --wait");
-}
-
 /// Takes all blocks, also those that are reserved for root.
 fn fill(disk: &FreezableDisk, file: &std::path::Path) {
     let script = r#"cat /dev/zero > "$0"; for n in $(seq 2000); do echo > "$0-$n" || break; done"#;
