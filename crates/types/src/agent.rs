@@ -37,7 +37,7 @@ pub enum SchedulingState {
     /// Accepts no new sessions. Running sessions continue.
     Cordoned,
     /// Accepts no new sessions. Sessions with `onHostLost: replace` move to other agents. The others continue until they
-    /// end or until the drain deadline, when they are ended. Their files are kept.
+    /// end or until the drain deadline, when they move with their saved homes, or else are ended and keep their files.
     Draining,
     /// A state of a newer version. Servers never send this value.
     #[serde(skip_deserializing)]
@@ -110,6 +110,24 @@ pub struct Capabilities {
     pub host_timeout: Option<HumanDuration>,
     /// Name of the storage of its persistent homes. Agents with the same name see the same homes [default: none].
     pub home_storage: Option<String>,
+    /// Boot id of its machine, if the agent can save and restore homes. Their store is then on another machine where possible.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub saves_on: Option<String>,
+}
+
+/// Progress of a drain.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "camelCase")]
+pub struct DrainStatus {
+    /// `true` if the agent has no sessions, and can be switched off without losing a saved home.
+    pub complete: bool,
+    /// Number of homes that still have to be saved or moved.
+    pub homes: usize,
+    /// Number of homes that are not saved, and stay on the agent.
+    pub unsaved_homes: usize,
+    /// Errors and progress of up to ten homes, as text.
+    pub details: Vec<String>,
 }
 
 /// Capacity of an agent. A resource without a limit is not considered when sessions are placed.
@@ -219,6 +237,9 @@ pub struct Agent {
     pub allocated: AllocatedResources,
     /// Number of sessions that are neither hibernated nor ended.
     pub active_sessions: u32,
+    /// Progress of its drain; absent unless it is being drained, and in events.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drain: Option<DrainStatus>,
     /// Labels that sessions can request.
     pub labels: BTreeMap<String, String>,
     /// Users that may have sessions on it. Without users and groups, it runs the sessions of all.

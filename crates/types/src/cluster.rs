@@ -33,6 +33,9 @@ pub struct Cluster {
     /// Problems of the cluster with instructions to solve them, as text; empty if there are none.
     #[serde(default)]
     pub findings: Vec<String>,
+    /// Members that have a store for homes; absent if there is none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub home_stores: Vec<NodeId>,
 }
 
 /// A member of the cluster as seen by the node that answers.

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::lenient::{self, Fallback};
-use crate::{AgentId, HomeId, HomeName, SessionName, TemplateName, Time, UserName};
+use crate::{AgentId, HomeId, HomeName, SaveId, SessionName, SnapshotName, TemplateName, Time, UserName};
 
 /// A home directory that does not end with a session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,11 +31,89 @@ pub struct Home {
     pub storage: Option<String>,
     /// Session that uses it; `null` if none does, and in events.
     pub session: Option<SessionName>,
-    /// Size in bytes at the end of its last session; `null` if it was not measured yet.
+    /// Size in bytes at the end of its last session, or else at its last save; `null` if it was not measured yet.
     #[serde(default)]
     pub bytes: Option<u64>,
     /// Time at which the cluster recorded it.
     pub created_at: Time,
+    /// State of its saves. Empty in events, except in `home.saves`.
+    #[serde(flatten)]
+    pub saves: HomeSaves,
+}
+
+/// State of the saves of a home.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "camelCase")]
+pub struct HomeSaves {
+    /// Time of the save that it would have after the loss of its machine; `null` if there is none. An unchanged home is not
+    /// saved again.
+    pub saved_at: Option<Time>,
+    /// Snapshots, oldest first.
+    #[serde(default)]
+    pub snapshots: Vec<Snapshot>,
+    /// Progress of a requested save, a revert or a move, as text; `null` if there is none.
+    pub transfer: Option<String>,
+    /// Reason why the last save or restore has failed; `null` after a success.
+    pub save_error: Option<String>,
+}
+
+/// A named save of a home.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "camelCase")]
+pub struct Snapshot {
+    /// Name, unique for its home.
+    pub name: SnapshotName,
+    /// Time of the save.
+    pub created_at: Time,
+    /// Summed lengths of its files.
+    pub bytes: u64,
+    /// `false` if the files are from different moments, which can break a database.
+    pub exact: bool,
+}
+
+/// Body of `POST /homes/{name}/save`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct SaveHome {
+    /// Keeps the save as a snapshot of this name.
+    pub snapshot: Option<SnapshotName>,
+}
+
+/// Body of `POST /homes/{name}/revert`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct RevertHome {
+    /// Snapshot whose files the home gets.
+    pub snapshot: SnapshotName,
+}
+
+/// Body of `POST /homes/{name}/copy`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct CopyHome {
+    /// Name of the new home.
+    pub name: HomeName,
+    /// Snapshot to copy [default: the save of `savedAt`].
+    pub snapshot: Option<SnapshotName>,
+}
+
+/// Response to `GET /homes/{name}/key`: everything that `restic` needs to restore a save. Without `Debug`, because of the password.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct HomeKey {
+    /// Value of `RESTIC_REPOSITORY`.
+    pub repository: String,
+    /// Value of `RESTIC_PASSWORD`. It also opens the later repositories of the home.
+    pub password: String,
+    /// Id of the save, for `restic restore`.
+    pub save: SaveId,
+    /// Nodes that have the store.
+    pub nodes: Vec<crate::NodeId>,
 }
 
 /// State of a home.

@@ -227,6 +227,39 @@ text_id!(
     "1 to 64 letters, digits, `.`, `_` or `-`, beginning with a letter or digit",
     |t| is_word(t, 64)
 );
+text_id!(
+    /// Name of a snapshot, unique for its home: 1 to 63 letters, digits, `.`, `_` or `-`.
+    SnapshotName, "snapshot name",
+    "1 to 63 letters, digits, `.`, `_` or `-`, beginning with a letter or digit",
+    |t| is_word(t, 63)
+);
+text_id!(
+    /// Id of a save, which restic calls a snapshot id.
+    SaveId, "save id",
+    "64 hexadecimal digits in lower case",
+    |t| t.len() == 64 && consists_of(t, &const { alphabet(b"0123456789abcdef") })
+);
+text_id!(
+    /// Id of a repository, and the name of its folder in a store: `HOME-REVISION-CLUSTER`.
+    RepositoryId, "repository id",
+    "1 to 128 letters, digits, `.`, `_` or `-`, beginning with a letter or digit",
+    |t| is_word(t, 128)
+);
+text_id!(
+    /// Id of a store of homes, generated when a node first uses it.
+    StoreId, "store id",
+    "1 to 64 letters, digits, `.`, `_` or `-`, beginning with a letter or digit",
+    |t| is_word(t, 64)
+);
+text_id!(
+    /// Path of a file in a repository.
+    FileName, "name of a repository file",
+    "`config`, `keys/ID`, `index/ID`, `snapshots/ID` or `data/XX/ID`",
+    |t| t == "config" || t.rsplit_once('/').is_some_and(|(folder, id)| {
+        SaveId::new(id).is_ok()
+            && (matches!(folder, "keys" | "index" | "snapshots") || folder.strip_prefix("data/") == id.get(..2))
+    })
+);
 
 macro_rules! number_id {
     ($(#[$doc:meta])* $name:ident) => {

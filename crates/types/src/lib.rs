@@ -24,6 +24,7 @@ mod port;
 pub mod problem;
 pub mod provider;
 pub mod quantity;
+pub mod save;
 pub mod session;
 pub mod stream;
 pub mod template;
@@ -31,8 +32,8 @@ pub mod time;
 
 pub use id::{
     AgentId, CandidateId, ClusterId, CommandId, Epoch, FencingToken, HomeId, HomeName, IdError, LeaseName,
-    NodeId, Principal, ProviderName, ReplicaName, Revision, SessionId, SessionName, StartId, TemplateName,
-    TokenId, UserId, UserName,
+    NodeId, Principal, ProviderName, ReplicaName, RepositoryId, Revision, SaveId, SessionId, SessionName,
+    SnapshotName, StartId, StoreId, TemplateName, TokenId, UserId, UserName,
 };
 pub use log_time::LogTime;
 pub use problem::{Code, FieldError, Problem};

@@ -23,6 +23,8 @@ pub enum Code {
     SessionNotFound,
     /// 404: the home does not exist.
     HomeNotFound,
+    /// 404: the home has no snapshot of this name.
+    SnapshotNotFound,
     /// 404: the agent does not exist.
     AgentNotFound,
     /// 404: the command does not exist.
@@ -113,6 +115,7 @@ impl Code {
             Self::RouteNotFound
             | Self::SessionNotFound
             | Self::HomeNotFound
+            | Self::SnapshotNotFound
             | Self::AgentNotFound
             | Self::CommandNotFound
             | Self::LeaseNotFound
@@ -159,6 +162,7 @@ impl Code {
             Self::QuotaExceeded => "Quota exceeded",
             Self::RouteNotFound => "No such route",
             Self::SessionNotFound => "No such session",
+            Self::SnapshotNotFound => "Snapshot not found",
             Self::HomeNotFound => "No such home",
             Self::AgentNotFound => "No such agent",
             Self::CommandNotFound => "No such command",

@@ -522,6 +522,12 @@ pub struct Session {
     /// `null` for all other sessions.
     #[serde(default)]
     pub files_kept_until: Option<Time>,
+    /// Time of the save that it would get after the loss of its machine; absent if there is none, and in events.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub saved_at: Option<Time>,
+    /// Progress or error of the save or restore of its home; absent if there is neither, and in events.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub save_status: Option<String>,
     /// Last end of its program; `null` unless the program exited by itself and its agent reported how. A `terminated` session
     /// has it only if its last start has completed.
     #[serde(default)]

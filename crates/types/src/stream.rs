@@ -93,6 +93,8 @@ pub enum StreamTarget {
     Files(Vec<String>),
     /// Measured usage. The stream carries one [`SessionUsage`](crate::observe::SessionUsage) as JSON.
     Usage,
+    /// A save of a home, which needs no session. The stream carries a tar archive, and breaks if that is incomplete.
+    Export(Box<crate::save::HomeJob>),
 }
 
 impl fmt::Display for StreamTarget {
@@ -101,6 +103,7 @@ impl fmt::Display for StreamTarget {
             Self::Port(port) => port.fmt(f),
             Self::Log(_) => f.write_str("log"),
             Self::Files(_) => f.write_str("files"),
+            Self::Export(_) => f.write_str("export"),
             Self::Usage => f.write_str("usage"),
             // Without its arguments, which may contain secrets.
             Self::Exec(request) => write!(f, "program {:?}", request.program()),

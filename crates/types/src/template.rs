@@ -155,6 +155,15 @@ pub struct ManifestSpec {
     /// [default: 10].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_restarts: Option<u32>,
+    /// Save the homes of its sessions, if the cluster has a store [default: `true`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub save: Option<bool>,
+    /// Time between the saves of a home, at least `5s` [default: `5m`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub save_interval: Option<HumanDuration>,
+    /// Files that saves omit and moves lose, as lines of `.gitignore`, such as `/.cache`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub save_exclude: Vec<String>,
     /// Default of `onHostLost` for its sessions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on_host_lost: Option<HostLostPolicy>,

@@ -130,7 +130,7 @@ impl Homes {
 }
 
 /// A home that an agent has, with the session that created it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct HomeReport {
     /// Id of the home.

@@ -1,0 +1,186 @@
+//! Bodies with which agents save and restore homes.
+//!
+//! An agent follows its [`HomeWorkList`]. For a home that has work, it asks for a [`HomeJob`], runs that, and sends a
+//! [`JobReport`]. The cluster derives list and job from its current state, so a lost message only causes a repetition.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::frame::HomeReport;
+use crate::{HomeId, RepositoryId, Revision, SaveId, SessionName, StartId, UserId, UserName};
+
+/// Maximum size of a file of a repository. Most have 4 MiB, but the list of a folder is never split.
+pub const MAX_FILE_BYTES: u32 = 64 << 20;
+/// Seconds for which a node waits for a change of a [`HomeWorkList`].
+pub const POLL_SECONDS: u64 = 25;
+
+/// Response to `GET /agents/{id}/homes`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct HomeWorkList {
+    /// Homes that may change, or for which a job is due.
+    pub homes: Vec<HomeWork>,
+    /// Hash of `homes`, for the parameter `seen`.
+    pub version: String,
+}
+
+/// A home for which an agent has work.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "camelCase")]
+pub struct HomeWork {
+    /// Id of the home.
+    pub home_id: HomeId,
+    /// Last session that got the home.
+    pub session_id: SessionName,
+    /// Owner. Agents limit the jobs of each user.
+    pub user: UserName,
+    /// Start that may change the home; `null` if the home needs no periodic saves.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub start_id: Option<StartId>,
+    /// Time between periodic saves, in milliseconds.
+    pub interval_ms: u64,
+    /// Revision of the home's saves if a job is due now; otherwise `null`.
+    pub due: Option<Revision>,
+    /// Revision of the last request of a user or a drain. A new one ends the backoff after a failure.
+    pub requested: Revision,
+    /// `true` if a snapshot or a stopped session waits for the job. It then overtakes the others.
+    pub awaited: bool,
+}
+
+/// Body of `POST /agents/{id}/homes/jobs`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct JobRequest {
+    /// Id of the home.
+    pub home_id: HomeId,
+    /// Session as in the list of work.
+    pub session_id: SessionName,
+    /// Asks for a save although none is due.
+    pub periodic: bool,
+}
+
+/// One piece of work on a home.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "camelCase")]
+pub struct HomeJob {
+    /// Revision from which the job was derived. The cluster rejects its result if the home was saved, moved or reverted since.
+    pub ticket: Revision,
+    /// The home, as in the frame `homes`.
+    #[cfg_attr(feature = "openapi", schema(value_type = Object))]
+    pub home: HomeReport,
+    /// Id of the owner, or 0 if that user was deleted.
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
+    pub user_id: UserId,
+    /// Kind of the job.
+    pub duty: Duty,
+    /// Repository to use; `null` if the duty needs none, or if no store is online.
+    pub repository: Option<RepositoryKey>,
+    /// Lines as in `.gitignore`.
+    pub exclude: Vec<String>,
+    /// Limit of the summed lengths of all files.
+    pub max_bytes: u64,
+    /// `true` if a user or a move waits for the job. It then runs with normal priority, and reports its progress.
+    pub urgent: bool,
+}
+
+/// Kind of a job.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "camelCase")]
+pub enum Duty {
+    /// Save the home.
+    Save {
+        /// Previous save in this repository.
+        base: Option<SaveId>,
+        /// Begin only when no program uses the home.
+        last: bool,
+        /// Read the whole save back, because the files are about to be overwritten.
+        verify: bool,
+    },
+    /// Make the agent's copy equal to a save.
+    Restore {
+        /// Id of the save.
+        save: SaveId,
+        /// Identifies the move. Its restores may overwrite each other.
+        transfer: Revision,
+        /// Overwrite any copy, because it was saved before.
+        overwrite: bool,
+    },
+    /// Delete the copy if this move has created it.
+    Cancel(Revision),
+    /// Delete the copy if it equals this save, and otherwise report `found`.
+    Discard(Option<SaveId>),
+    /// Write this save as a tar archive to a stream.
+    Export(SaveId),
+}
+
+/// A repository with its password.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RepositoryKey {
+    /// Id of the repository.
+    pub id: RepositoryId,
+    /// Password for `restic`.
+    pub password: String,
+}
+
+// Not derived, so that the password does not appear in logs.
+impl fmt::Debug for RepositoryKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.id.fmt(f)
+    }
+}
+
+/// Body of `POST /agents/{id}/homes/reports`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct JobReport {
+    /// Id of the home.
+    pub home_id: HomeId,
+    /// Ticket of the job.
+    pub ticket: Revision,
+    /// Repository of the job.
+    pub repository: Option<RepositoryId>,
+    /// Bytes that the job has added to the repository; 0 with `progress`.
+    pub stored_bytes: u64,
+    /// Result so far.
+    pub result: JobResult,
+}
+
+/// Result of a job.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "camelCase")]
+pub enum JobResult {
+    /// The job goes on, and has read or written this many bytes.
+    Progress(u64),
+    /// The store has a complete save.
+    Saved {
+        /// Id of the save.
+        save: SaveId,
+        /// Summed lengths of its files.
+        bytes: u64,
+        /// `true` if all files are from one moment.
+        exact: bool,
+        /// As in the duty.
+        last: bool,
+    },
+    /// The copy equals the save, durably.
+    Restored,
+    /// The agent has no copy, or only a part of one.
+    Missing,
+    /// The agent has a copy that may contain unsaved files, and has not touched it.
+    Found,
+    /// The job has failed.
+    Failed {
+        /// Reason for the owner.
+        error: String,
+        /// `true` if files of the repository are missing or wrong.
+        damaged: bool,
+    },
+}
