@@ -23,7 +23,8 @@ fn only_the_domain_has_import_cycles() {
     }
     let expected = [
         "state: agents leases leases::queue tokens",
-        "state: commands homes sessions::commands sessions::lifecycle sessions::requests",
+        "state: commands homes homes::saves homes::saves::snapshots sessions::commands sessions::lifecycle \
+         sessions::placement sessions::requests sessions::transfers",
     ];
     assert_eq!(Vec::from_iter(cycles), expected);
 }

@@ -222,7 +222,7 @@ pub(crate) fn delete(txn: &mut Txn<'_>, id: &AgentId, force: bool) -> Applied {
         && txn
             .state()
             .sessions_of_agent(id)
-            .any(|session| session.options.is_movable())
+            .any(|session| session.options.is_movable() || session.state.is_restoring())
     {
         // Its sessions must not be placed on it again.
         txn.put(
@@ -347,6 +347,9 @@ pub(crate) fn connected(txn: &mut Txn<'_>, op: &AgentConnected) -> Applied {
     } else {
         queue::connection_replaced(txn, &lease_name, &op.replica, epoch, op.at);
     }
+    if token.is_some() {
+        homes::saves::agent_returned(txn, &op.agent);
+    }
     if is_other_boot && !faults::seeded(Fault::NotFoundTrusted) {
         // A restarted machine cannot be told from a copy of one that still runs. A new data folder knows no earlier program.
         hosts::revoke_lease(
@@ -460,7 +463,13 @@ fn running_session(txn: &Txn<'_>, agent: &AgentId) -> Option<regent_types::Sessi
     let state = txn.state();
     let mut sessions = state.sessions_of_agent(agent);
     sessions
-        .find(|s| !s.state.is_final() && !matches!(s.state, SessionState::Pending { .. }))
+        .find(|s| {
+            !s.state.is_final()
+                && !matches!(
+                    s.state,
+                    SessionState::Pending { .. } | SessionState::Restoring { .. }
+                )
+        })
         .map(|s| s.name.clone())
 }
 

@@ -7,7 +7,8 @@
 //! 2. Files are deleted only on request, or after a time that their owner can see.
 //! 3. Nothing passes from one session to another by way of a name. Agents know homes by ids, which are never reused.
 //!
-//! `claim` gives homes to sessions and takes them back. This file has the requests about a home, and the deletion: the record
+//! `claim` gives homes to sessions and takes them back, and `saves` keeps a second copy of each.
+//! This file has the requests about a home, and the deletion: the record
 //! stays in the state `Deleting` until its agent has confirmed that the files are gone.
 
 use std::sync::Arc;
@@ -22,8 +23,8 @@ use crate::limits::{
     ENDED_RETENTION_MS, MAX_HOMES, MAX_HOMES_EACH, MAX_SESSIONS_EACH, MAX_UNKNOWN_HOMES, ORPHAN_RETENTION_MS,
 };
 use crate::outcome::{Applied, Outcome, Rejection, check_limit};
-use crate::policy::{Permission, has_limits};
-use crate::record::{Action, Agent, Payload, Session, Template, Timestamp, User};
+use crate::policy::{Permission, has_limits, may_run_on};
+use crate::record::{Action, Agent, Payload, Saves, Session, Template, Timestamp, User};
 use crate::sessions::lifecycle::update;
 use crate::state::State;
 use crate::store::tables::{EventKind, RecordKind};
@@ -31,6 +32,7 @@ use crate::store::txn::Txn;
 
 pub(crate) mod claim;
 pub(crate) mod record;
+pub(crate) mod saves;
 
 /// A home as requests name it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -116,8 +118,24 @@ impl State {
         let is_temporary = self.session(&home.session).is_some_and(|session| {
             session.home.id() == Some(home.id) && session.home.temporary_on().is_some()
         });
-        let was_issued = home.id <= self.last_home || is_from_before_restore(self, home.id);
+        let was_issued = home.id <= self.last_home || self.predates_restore(home.id);
         was_issued && !is_temporary && self.home(&home.id).is_none()
+    }
+
+    /// Returns the saves of a home if the log does not know this agent's copy. The cluster from before a restore may have moved
+    /// the home there.
+    pub fn saves_of_unknown_copy(&self, agent: &AgentId, home: &ReportedHome) -> Option<Arc<Saves>> {
+        let record = self
+            .agent(agent)
+            .filter(|agent| self.predates_restore(home.id) && agent.can_save(home.is_persistent))?;
+        let saves::SavedHome { saves, user, .. } = self.saved_home(home.id, Some(&home.session))?;
+        self.user(&user).filter(|owner| may_run_on(owner, record))?;
+        let is_unknown = saves.agents().all(|known| known != agent);
+        is_unknown.then_some(saves)
+    }
+
+    fn predates_restore(&self, id: HomeId) -> bool {
+        self.restored().is_some_and(|restored| id.0 < restored.revision.0)
     }
 }
 
@@ -218,6 +236,11 @@ pub(crate) fn report(txn: &mut Txn<'_>, agent: &AgentId, epoch: Epoch, homes: &[
         };
         put(txn, home);
     }
+    for home in homes {
+        if let Some(saves) = txn.state().saves_of_unknown_copy(agent, home) {
+            saves::found(txn, &saves, agent);
+        }
+    }
     Ok(Outcome::Count(unknown.len() as u64))
 }
 
@@ -240,6 +263,7 @@ pub(crate) fn measured(txn: &mut Txn<'_>, agent: &AgentId, epoch: Epoch, id: Hom
 /// Deletes a home, at once or as soon as an agent can.
 pub(crate) fn remove(txn: &mut Txn<'_>, home: Home) -> Arc<Home> {
     let home = retire(txn, home, HomeState::Deleting);
+    remove_saves(txn, &home);
     let state = txn.state();
     let own = home.files.agent().and_then(|id| state.agent(id));
     let shares_storage = |agent: &&Arc<Agent>| home.storage == agent.optional.home_storage;
@@ -263,8 +287,26 @@ pub(crate) fn remove(txn: &mut Txn<'_>, home: Home) -> Arc<Home> {
     home
 }
 
+/// Deletes the saves of a home, and its copies on other agents than its own.
+fn remove_saves(txn: &mut Txn<'_>, home: &Home) {
+    for agent in saves::forget(txn, home.id) {
+        queue_removal(txn, &agent, home);
+    }
+}
+
+/// Handles a deletion that an agent has completed. That agent may have had only an old copy.
+pub(crate) fn removed_by(txn: &mut Txn<'_>, id: HomeId, agent: &AgentId) {
+    if txn
+        .state()
+        .home(&id)
+        .is_some_and(|home| home.storage.is_some() || home.files.agent() == Some(agent))
+    {
+        removed(txn, id);
+    }
+}
+
 /// Deletes the record of a home after its files are gone.
-pub(crate) fn removed(txn: &mut Txn<'_>, id: HomeId) {
+fn removed(txn: &mut Txn<'_>, id: HomeId) {
     if txn
         .state()
         .home(&id)
@@ -382,12 +424,7 @@ pub(crate) fn restore(txn: &mut Txn<'_>) {
         }
         txn.put_without_event(home);
     }
-}
-
-fn is_from_before_restore(state: &State, id: HomeId) -> bool {
-    state
-        .restored()
-        .is_some_and(|restored| id.0 < restored.revision.0)
+    saves::restore(txn);
 }
 
 fn expiring(txn: &Txn<'_>, for_ms: u64) -> HomeState {

@@ -55,6 +55,7 @@ pub mod record {
     pub use crate::cluster::record::*;
     pub use crate::commands::record::*;
     pub use crate::homes::record::*;
+    pub use crate::homes::saves::record::*;
     pub use crate::leases::record::*;
     pub use crate::members::record::*;
     pub use crate::providers::record::*;
@@ -69,6 +70,7 @@ pub mod record {
 
 pub use actor::Identity;
 pub use event::{Event, EventId};
+pub use homes::saves::SavedHome;
 pub use level::{FIRST_LEVEL, UnsupportedLevel, check_level, supported_level};
 pub use limits::ENDED_RETENTION_MS;
 pub use members::MAX_MEMBERS;

@@ -197,6 +197,41 @@ pub const MIN_DISK: u64 = 1 << 20;
 /// Part of a quota, in bytes, that a session without a disk limit gets at most. The rest stays for other sessions.
 pub const DEFAULT_DISK: u64 = 10 << 30;
 
+/// Length of a day.
+pub const DAY_MS: u64 = 24 * 3_600_000;
+/// Time between the saves of a home, unless its template sets another.
+pub const DEFAULT_SAVE_INTERVAL_MS: u64 = 300_000;
+/// Minimum of that time, because each save of a changed home is an entry in the log.
+pub const MIN_SAVE_INTERVAL_MS: u64 = 5_000;
+/// Maximum of the summed lengths of the files in a save. Holes count, so a sparse file cannot occupy an agent for hours.
+pub const MAX_SAVE_BYTES: u64 = 256 << 30;
+/// Number of saves after which a home begins a new repository. Each job reads an index file for each earlier save.
+pub const MAX_REPOSITORY_SAVES: u32 = 200;
+/// A home also begins a new repository when the old one has this multiple of its size.
+pub const MAX_REPOSITORY_GROWTH: u64 = 4;
+/// Size in bytes with which a smaller home counts for that rule.
+pub const MIN_REPOSITORY_BYTES: u64 = 64 << 20;
+/// Retention of a replaced repository. A backup of the cluster may still refer to it.
+pub const REPOSITORY_RETENTION_MS: u64 = DAY_MS;
+/// Maximum number of named snapshots per home. Each event of its saves lists them all.
+pub const MAX_SNAPSHOTS: usize = 32;
+/// Maximum number of named snapshots per user.
+pub const MAX_SNAPSHOTS_EACH: usize = 100;
+/// Number of daily snapshots that a home keeps.
+pub const DAILY_SNAPSHOTS: usize = 7;
+/// Number of snapshots from before a step back that a home keeps.
+pub const UNDO_SNAPSHOTS: usize = 10;
+/// Maximum number of rescued snapshots per home. Further copies stay on their machines.
+pub const MAX_RESCUED_SNAPSHOTS: usize = 16;
+/// Retention of the rescued files of a temporary home.
+pub const RESCUE_RETENTION_MS: u64 = 7 * DAY_MS;
+/// Maximum number of old copies that are remembered per home. Lost machines never confirm a deletion.
+pub const MAX_OLD_COPIES: usize = 16;
+/// Number of running sessions per agent whose homes a drain copies at a time. Their targets reserve no capacity yet.
+pub const MAX_PREFETCHES: usize = 4;
+/// Time for which a session runs again after its move has failed.
+pub const MOVE_BACKOFF_MS: u64 = 15_000;
+
 #[cfg(test)]
 mod tests {
     use super::*;

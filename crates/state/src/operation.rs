@@ -10,14 +10,16 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use regent_types::{
-    AgentId, CandidateId, CommandId, Epoch, FencingToken, HomeName, LeaseName, NodeId, Principal,
-    ProviderName, ReplicaName, Revision, SessionName, TemplateName, TokenId, UserName,
+    AgentId, CandidateId, CommandId, Epoch, FencingToken, HomeId, HomeName, LeaseName, NodeId, Principal,
+    ProviderName, ReplicaName, RepositoryId, Revision, SessionName, TemplateName, TokenId, UserName,
 };
 
 use crate::level::{FIRST_LEVEL, LATEST_LEVEL, UnsupportedLevel, check_level};
 use crate::meta::{Caller, Idempotency, Leadership};
 use crate::outcome::Applied;
-use crate::record::{Audience, Capacity, IdentityProvider, Quota, Role, Scheduling, WaiterLocation};
+use crate::record::{
+    Audience, Capacity, IdentityProvider, Password, Quota, Role, Scheduling, Store, WaiterLocation,
+};
 use crate::store::codec::{self, CodecError};
 use crate::store::txn::Txn;
 use crate::{
@@ -29,6 +31,8 @@ pub use crate::agents::{AgentConnected, RegisterAgent};
 pub use crate::cluster::{AuditedRequest, InitCluster};
 pub use crate::commands::CreateCommand;
 pub use crate::commands::delivery::{CommandReport, OutcomeFields};
+pub use crate::homes::saves::jobs::{JobResult, ReportJob};
+pub use crate::homes::saves::snapshots::SaveRequest;
 pub use crate::homes::{HomePath, ReportedHome};
 pub use crate::leases::queue::Campaign;
 pub use crate::members::AdmitMember;
@@ -357,9 +361,27 @@ pub enum Operation {
         agent: AgentId,
         /// Epoch of the reporting connection.
         epoch: Epoch,
-        home: regent_types::HomeId,
+        home: HomeId,
         bytes: u64,
     },
+    /// Records the store of a member, or that it has none.
+    SetStore { node: NodeId, store: Option<Store> },
+    /// Gives an agent a repository for its next save of a home.
+    PrepareSave {
+        agent: AgentId,
+        home: HomeId,
+        session: SessionName,
+        /// Used if the home has none yet.
+        password: Password,
+    },
+    /// Applies the result of a save, a restore or the removal of a copy.
+    ReportJob(ReportJob),
+    /// Continues the move or repair of a home.
+    ReviewHome(HomeId),
+    /// Applies the request of a user about the saves of a home.
+    RequestSave(HomePath, SaveRequest),
+    /// Removes the record of a retired repository.
+    RepositoryDeleted(RepositoryId),
 }
 
 impl Operation {
@@ -445,6 +467,17 @@ impl Operation {
                 home,
                 bytes,
             } => homes::measured(txn, agent, *epoch, *home, *bytes),
+            Self::SetStore { node, store } => homes::saves::stores::set(txn, *node, store.as_ref()),
+            Self::PrepareSave {
+                agent,
+                home,
+                session,
+                password,
+            } => homes::saves::jobs::prepare(txn, agent, *home, session, password),
+            Self::ReportJob(op) => homes::saves::jobs::report(txn, op),
+            Self::ReviewHome(id) => sessions::transfers::review(txn, *id),
+            Self::RequestSave(path, request) => homes::saves::snapshots::request(txn, path, request),
+            Self::RepositoryDeleted(id) => homes::saves::stores::deleted(txn, id),
             Self::CreateCommand(op) => commands::create(txn, op),
             Self::CommandSent {
                 id,
@@ -567,6 +600,12 @@ impl Operation {
             | Self::DeleteTemplate { .. }
             | Self::SetPassword { .. }
             | Self::HomeMeasured { .. }
+            | Self::SetStore { .. }
+            | Self::PrepareSave { .. }
+            | Self::ReportJob(_)
+            | Self::ReviewHome(_)
+            | Self::RequestSave(..)
+            | Self::RepositoryDeleted(_)
             | Self::SetRole { .. }
             | Self::SetGroups { .. }
             | Self::ShareSession { .. }

@@ -44,6 +44,10 @@ pub enum Permission<'a> {
     ListHomes(Option<&'a UserName>),
     ReadHome(&'a Home),
     DeleteHome(&'a Home),
+    /// Saving, reverting and copying a home, and deleting its snapshots.
+    ChangeSaves(&'a Home),
+    /// Reading its saved files or their key. Like [`Permission::ExecInSession`].
+    ExportHome(&'a Home),
     AssignHome,
 
     ListAgents,
@@ -233,6 +237,16 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
                 AnyRecord::Session(session) if session.agent.as_ref().is_some_and(is_agent) => Ok(()),
                 AnyRecord::Session(session) => same_as(P::ReadSession(session)),
                 AnyRecord::Home(home) => same_as(P::ReadHome(home)),
+                AnyRecord::Saves(saves) => match state.home(&saves.id) {
+                    Some(home) => same_as(P::ReadHome(home)),
+                    None => operator(
+                        state
+                            .session(&saves.session)
+                            .is_some_and(|session| session.home.id() == Some(saves.id) && owns(session)),
+                        "watch saves of other users",
+                    ),
+                },
+                AnyRecord::Repository(_) => same_as(P::ActAsCluster),
                 AnyRecord::Agent(agent) => same_as(P::ReadAgent(&agent.id)),
                 AnyRecord::Command(command) => same_as(P::ReadCommand(command)),
                 AnyRecord::Lease(lease) => same_as(P::ListLeases(&lease.owner)),
@@ -289,7 +303,7 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
         P::WakeSession(session) => operator(owns(session), "wake sessions of other users"),
 
         P::ListHomes(owner) => operator(owner.is_some_and(is_user), "list homes of other users"),
-        P::ReadHome(home) | P::DeleteHome(home) => match home.user_id {
+        P::ReadHome(home) | P::DeleteHome(home) | P::ChangeSaves(home) => match home.user_id {
             Some(id) => operator(
                 user().is_some_and(|user| user.id == id),
                 "access homes of other users",
@@ -297,6 +311,18 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
             None if home.state == HomeState::Unknown => operator(false, "access unknown homes"),
             None => admin(false, "access homes without an owner"),
         },
+        P::ExportHome(home) => {
+            same_as(P::ReadHome(home))?;
+            let template = state.template(&home.template);
+            let is_open = |template: &Template| {
+                template.optional.allow_exec != Some(false)
+                    && decide(state, who, role, P::UseTemplate(template)).is_ok()
+            };
+            operator(
+                !home.is_locked && template.is_some_and(|template| is_open(template)),
+                "read the files of a home whose template sets `allowExec: false`, is reserved for others or was deleted",
+            )
+        }
         P::AssignHome => operator(false, "assign homes"),
 
         P::ListAgents => operator(role == Role::Agent, "list agents"),

@@ -3,9 +3,9 @@
 //! A request (`create`, `requests`) changes the session's state and queues a command in the same step. The outcome of the
 //! command changes the state again (`commands`), and so do the agent's own reports (`reports`) and its connections (`sync`).
 //! Each transitional state has a deadline (`overdue`), which does not run while the agent is offline. `hosts` moves
-//! sessions between agents. All of them call `lifecycle`, the only module that sets the state of a session.
+//! sessions between agents, and `transfers` their homes. All of them call `lifecycle`, the only module that sets the state of a session.
 //!
-//! Invariant: a transitional session either has the open command that it waits for, or waits for capacity or a backoff.
+//! Invariant: a transitional session either has the open command that it waits for, or waits for capacity, its files or a backoff.
 
 pub(crate) mod access;
 pub(crate) mod commands;
@@ -26,4 +26,5 @@ mod restart;
 mod strays;
 pub(crate) mod sync;
 pub(crate) mod tags;
+pub(crate) mod transfers;
 mod validate;

@@ -5,12 +5,15 @@
 //! the operation is applied, so a late or duplicate proposal is harmless.
 
 use regent_types::duration::HumanDuration;
-use regent_types::{AgentId, CommandId, Revision, SessionName};
+use regent_types::{CommandId, Revision, SessionName};
 
 use crate::commands::delivery;
+use crate::homes::saves::SavedHome;
+use crate::limits::MAX_PREFETCHES;
 use crate::operation::{Operation, RequestFields, SessionOperation};
-use crate::record::{Session, SessionState, SessionTimer, Timestamp};
-use crate::sessions::{hosts, overdue};
+use crate::record::{Agent, Session, SessionState, SessionTimer, Timestamp};
+use crate::sessions::hosts::{self, DrainStep};
+use crate::sessions::{overdue, transfers};
 use crate::state::State;
 use crate::store::index::Timer;
 
@@ -102,26 +105,16 @@ impl Search<'_> {
                     self.session(at, *timer, session);
                 }
             }
-            Timer::Drain(agent) => {
-                let live = state
-                    .sessions_of_agent(agent)
-                    .filter(|session| !session.state.is_ending())
-                    .filter(|session| !session.options.is_movable() || hosts::can_begin_move(session));
-                for session in live.take(self.limit) {
-                    self.drain(at, agent, session);
+            // It only wakes the leader.
+            Timer::Drain(_) => {}
+            Timer::Move(agent) => {
+                if let Some(agent) = state.agent(agent) {
+                    self.drain(agent);
                 }
             }
-            Timer::Move(agent) => {
-                // One at a time, so that the capacity which was found is still free when the program has ended.
-                let mut sessions = state.sessions_of_agent(agent);
-                if sessions.any(|session| matches!(session.state, SessionState::Moving { .. })) {
-                    return;
-                }
-                let next = (state.sessions_of_agent(agent)).find(|session| {
-                    hosts::can_begin_move(session) && hosts::has_room_elsewhere(state, session)
-                });
-                if let Some(session) = next {
-                    self.drain(at, agent, session);
+            Timer::Transfer(id) => {
+                if let Some(home) = state.saved_home(*id, None) {
+                    self.review(&home);
                 }
             }
             Timer::HostLost(id) => {
@@ -139,14 +132,49 @@ impl Search<'_> {
         }
     }
 
-    fn drain(&mut self, at: u64, agent: &AgentId, session: &Session) {
-        let request = self.request(session, format!("agent {agent} is being drained"));
-        let operation = if session.options.is_movable() {
-            Operation::MoveSession(request)
-        } else {
-            Operation::EndSession(request)
-        };
-        self.push(format!("drain {}", session.name), at, session.changed, operation);
+    fn drain(&mut self, agent: &Agent) {
+        let (state, id) = (self.state, &agent.id);
+        let late_at = agent.drain_deadline().map(|at| at.0).filter(|at| *at <= self.now);
+        let (mut prefetches, mut sessions) = (0, state.sessions_of_agent(id));
+        let mut is_moving = sessions.any(|session| matches!(session.state, SessionState::Moving { .. }));
+        for home in state.saved_homes_on(id).filter(|home| home.saves.writer == *id) {
+            match (&home.session, &home.saves.target) {
+                (None, None) => self.review(&home),
+                (Some(_), Some(_)) if home.saves.obstacle().is_none() => prefetches += 1,
+                _ => {}
+            }
+        }
+        for session in state.sessions_of_agent(id) {
+            let saves = state.saves_of_session(session);
+            let operation = match hosts::drain_step(state, session, agent, self.now) {
+                Some(DrainStep::End) => Operation::EndSession,
+                Some(DrainStep::Prefetch(..)) if prefetches < MAX_PREFETCHES => {
+                    prefetches += 1;
+                    Operation::MoveSession
+                }
+                // One at a time, so that the capacity which was found is still free when the program has ended.
+                Some(DrainStep::Move) if !is_moving || (late_at.is_some() && saves.is_none()) => {
+                    is_moving = true;
+                    Operation::MoveSession
+                }
+                Some(DrainStep::Prefetch(..) | DrainStep::Move) | None => continue,
+            };
+            let operation = operation(self.request(session, format!("agent {id} is being drained")));
+            let changed = saves.map_or(session.changed, |saves| saves.changed.max(session.changed));
+            self.push(
+                format!("drain {}", session.name),
+                late_at.unwrap_or(0),
+                changed,
+                operation,
+            );
+        }
+    }
+
+    fn review(&mut self, home: &SavedHome) {
+        if transfers::next_step(self.state, home).is_some() {
+            let (id, changed) = (home.saves.id, home.saves.changed);
+            self.push(format!("home {id}"), 0, changed, Operation::ReviewHome(id));
+        }
     }
 
     fn session(&mut self, at: u64, timer: SessionTimer, session: &Session) {

@@ -115,6 +115,16 @@ impl Agent {
         (!self.is_online() && !self.is_lost).then(|| self.offline_since.plus(self.host_timeout()))
     }
 
+    /// Returns true if it can save and restore a home. A move must never touch the persistent homes of a shared storage.
+    pub(crate) fn can_save(&self, is_persistent: bool) -> bool {
+        self.optional.machine.is_some() && !(is_persistent && self.optional.home_storage.is_some())
+    }
+
+    /// Returns true if it is being drained.
+    pub fn is_draining(&self) -> bool {
+        matches!(self.scheduling, Scheduling::Draining { .. })
+    }
+
     /// Returns the time at which a drain ends the remaining sessions.
     pub fn drain_deadline(&self) -> Option<Deadline> {
         match self.scheduling {
@@ -172,6 +182,8 @@ optional_fields! {
         problem: String = FIRST_LEVEL,
         /// See [`Agent::is_broken`].
         is_low_on_disk: bool = FIRST_LEVEL,
+        /// Boot id of its machine. Only agents that can save homes report it.
+        machine: String = FIRST_LEVEL,
     }
 }
 

@@ -195,10 +195,10 @@ pub(crate) fn failed(
         return Ok(command.into());
     }
     if optional.is_home_missing == Some(true)
-        && let Some(session) = hosts::may_start_empty(txn.state(), &command)
+        && let Some(session) = hosts::may_replace_home(txn.state(), &command)
     {
         let command = finish(txn, &command, failure(txn, error));
-        hosts::start_empty(txn, &session, &command.agent);
+        hosts::replace_home(txn, &session, &command.agent);
         return Ok(command.into());
     }
     Ok(fail(txn, &command, error, retryable).into())

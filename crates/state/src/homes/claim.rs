@@ -3,17 +3,19 @@
 //! A request first selects a [`Claim`], which checks everything and changes nothing, and then [`take`]s it. A start learns
 //! from [`for_start`] whether its home is new, and [`advance`] records what its agent did.
 
+use std::sync::Arc;
+
 use regent_types::{AgentId, HomeId, HomeName, Revision, SessionName};
 
 use super::record::{Files, Home, HomeFields, HomeState, SessionHome};
 use super::{
-    check_limits, expiring, is_from_before_restore, put, remove, require_chosen, require_not_deleting,
-    require_unused, retire,
+    check_limits, expiring, put, remove, remove_saves, require_chosen, require_not_deleting, require_unused,
+    retire,
 };
 use crate::faults::{self, HomeFault};
 use crate::limits::ENDED_RETENTION_MS;
 use crate::outcome::Rejection;
-use crate::record::{Agent, Payload, Session, User};
+use crate::record::{Agent, Payload, Saves, Session, User};
 use crate::state::State;
 use crate::store::txn::Txn;
 
@@ -73,6 +75,16 @@ impl Claim {
             storage,
             is_binding: matches!(files, Files::Created(_)),
         })
+    }
+
+    /// Returns the saves of the home if it can move with them.
+    pub(crate) fn saves(&self, state: &State, session: &Session) -> Option<Arc<Saves>> {
+        let saves = match self {
+            Self::New => None,
+            Self::Temporary(id, files) => state.saves_of_temporary(*id, files, session),
+            Self::Recorded(home) => state.saves_of_record(home),
+        };
+        saves.filter(|saves| !saves.rules.is_disabled)
     }
 
     /// Returns the id of a home that has a record.
@@ -252,7 +264,7 @@ pub(crate) fn for_start(
         }
         None => {
             // The former cluster may have created files under this id.
-            if matches!(claim, Claim::Temporary(id, _) if is_from_before_restore(state, id)) {
+            if matches!(claim, Claim::Temporary(id, _) if state.predates_restore(id)) {
                 take(txn, session, Claim::New);
             }
             (true, None)
@@ -308,9 +320,10 @@ pub(crate) fn for_deletion(state: &State, session: &Session) -> Payload {
 /// Takes the home from a session that is deleted or has expired, and deletes a temporary one. `done` is the payload of the
 /// stop command that its agent has completed.
 pub(crate) fn release(txn: &mut Txn<'_>, session: &mut Session, done: &Payload) {
-    if let Some(home) = record_of_temporary(txn, session).filter(|home| *done != Payload::RemoveHome(home.id))
-    {
-        remove(txn, home);
+    match record_of_temporary(txn, session) {
+        Some(home) if *done == Payload::RemoveHome(home.id) => remove_saves(txn, &home),
+        Some(home) => drop(remove(txn, home)),
+        None => {}
     }
     // An exclusive program that may still run keeps other sessions from its persistent home.
     let is_guarding =

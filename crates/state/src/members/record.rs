@@ -36,7 +36,10 @@ pub struct Member {
 
 optional_fields! {
     /// Optional fields of [`Member`].
-    MemberFields {}
+    MemberFields {
+        /// Its store for homes.
+        store: crate::record::Store = crate::level::FIRST_LEVEL,
+    }
 }
 
 impl Member {

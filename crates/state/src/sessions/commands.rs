@@ -101,7 +101,7 @@ pub(crate) fn completed(
     let has_ended_copy = command.action == Action::StopSession && confirm_stop(txn, command);
     advance(txn, command, url, metadata, waits_for);
     if let Payload::RemoveHome(id) = command.payload {
-        homes::removed(txn, id);
+        homes::removed_by(txn, id, &command.agent);
     }
     if has_ended_copy {
         exclusive::release_if_unused(txn, &command.agent);
@@ -147,7 +147,7 @@ fn advance(
             lifecycle::hibernated(txn, session.with_details(url, metadata), &session.reason);
         }
         Action::StopSession if matches!(session.state, SessionState::Moving { .. }) => {
-            lifecycle::move_away(txn, &session, &session.reason);
+            lifecycle::stopped_for_move(txn, &session);
         }
         Action::StopSession => {
             let cause = EndCause::Stopped(Some(command));

@@ -14,9 +14,10 @@ use super::placement::{self, Demand};
 use super::requests::{SessionOperation, wrong_state};
 use crate::commands::{self, NewCommand};
 use crate::homes::claim::{self, Claim};
+use crate::homes::saves;
 use crate::outcome::{Applied, Outcome, Rejection, check_revision};
 use crate::policy::Permission;
-use crate::record::{Action, Agent, Command, CommandState, Lease, Payload, Session, SessionState};
+use crate::record::{Action, Agent, Command, CommandState, Lease, Payload, Saves, Session};
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
@@ -47,10 +48,14 @@ pub(crate) fn timed_out(txn: &mut Txn<'_>, id: &AgentId, changed: Revision) -> A
         return Ok(Outcome::Stale);
     }
     let reason = format!("agent {id} has been offline for its host timeout");
+    saves::abandon(txn, id, |home| {
+        (home.session.as_ref())
+            .is_some_and(|session| session.options.is_movable() && !session.state.is_ending())
+    });
     for session in sessions_in(txn, id, |state| !state.is_final()) {
         let state = txn.state();
         let is_new = never_started(state, &session) && has_room_elsewhere(state, &session);
-        let moves = moves_unconfirmed(&session) || is_new;
+        let moves = moves_unconfirmed(state, &session) || is_new;
         // A machine that still renews its lease is not lost.
         if moves && state.lease_of_copy(&session).is_none() {
             fail_commands_of(txn, &session, &reason);
@@ -143,9 +148,10 @@ pub(crate) fn give_up(txn: &mut Txn<'_>, id: &AgentId, why: &str) {
     let open = txn.state().queue(id).cloned().collect();
     fail_commands(txn, open, &format!("the agent {why}"));
     let reason = format!("agent {id} {why}");
+    saves::abandon(txn, id, |_| true);
     revoke_lease(txn, id, &reason);
     for session in sessions_in(txn, id, |state| !state.is_final()) {
-        if moves_unconfirmed(&session) {
+        if moves_unconfirmed(txn.state(), &session) {
             lifecycle::move_away(txn, &session, &reason);
         } else {
             lifecycle::end(txn, Session::clone(&session), EndCause::AgentLost, &reason);
@@ -157,11 +163,12 @@ pub(crate) fn give_up(txn: &mut Txn<'_>, id: &AgentId, why: &str) {
 }
 
 /// Returns true if the session moves although its agent has not confirmed the end of its program. Two copies of a `replace`
-/// session must not write to one persistent home.
-fn moves_unconfirmed(session: &Session) -> bool {
+/// session must not write to one persistent folder.
+fn moves_unconfirmed(state: &State, session: &Session) -> bool {
     let options = &session.options;
-    let is_safe = options.is_exclusive() || !options.has_persistent_home();
-    options.is_movable() && is_safe && !session.state.is_ending()
+    let is_safe =
+        options.is_exclusive() || !options.has_persistent_home() || restorable_home(state, session).is_some();
+    session.state.is_restoring() || (options.is_movable() && is_safe && !session.state.is_ending())
 }
 
 /// Sets or clears the drain deadline of the live sessions of an agent.
@@ -176,16 +183,65 @@ pub(crate) fn announce_drain(txn: &mut Txn<'_>, agent: &Agent) {
     }
 }
 
-/// Begins to move a session from an agent that is being drained: its program ends, then it starts elsewhere.
+/// Begins to move a session from an agent that is being drained: its program ends, then it starts elsewhere. For a
+/// saved home, the first call only chooses the target, so that most files are copied while the program runs.
 pub(crate) fn begin_move(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
     txn.authorize(Permission::ActAsCluster)?;
     let session = txn.state().require::<Session>(&op.name)?.clone();
     check_revision(session.changed, op.if_match)?;
     txn.state().require_absent::<Command>(&op.command)?;
-    let Some(agent) = session.agent.clone().filter(|_| can_begin_move(&session)) else {
-        return Err(wrong_state(&session, "it cannot move now"));
-    };
-    Ok(lifecycle::moving(txn, &session, agent, op.command.clone(), &op.reason).into())
+    let agent = session
+        .agent
+        .as_ref()
+        .and_then(|id| txn.state().agent(id))
+        .cloned();
+    let step = agent.and_then(|agent| Some((drain_step(txn.state(), &session, &agent, txn.now().0)?, agent)));
+    match step {
+        Some((DrainStep::Prefetch(saves, target), _)) => {
+            saves::aim(txn, &saves, Some(&target));
+            Ok(session.into())
+        }
+        Some((DrainStep::Move, agent)) => {
+            Ok(lifecycle::moving(txn, &session, agent.id.clone(), op.command.clone(), &op.reason).into())
+        }
+        Some((DrainStep::End, _)) | None => Err(wrong_state(&session, "it cannot move now")),
+    }
+}
+
+/// Next action of a drain on a session.
+pub(crate) enum DrainStep {
+    /// Copies its home to this agent.
+    Prefetch(Arc<Saves>, AgentId),
+    Move,
+    End,
+}
+
+/// Returns the action that a drain can take at `now`. A session whose home fails to be saved or restored runs on, also after the
+/// deadline.
+pub(crate) fn drain_step(state: &State, session: &Session, agent: &Agent, now: u64) -> Option<DrainStep> {
+    let is_late = agent.drain_deadline().is_some_and(|at| at.0 <= now);
+    let is_movable = session.options.is_movable() || session.state.is_restoring();
+    if !agent.is_draining() || session.state.is_ending() || !(is_movable || is_late) {
+        return None;
+    }
+    let home = Claim::of(state, session);
+    let saves = home.saves(state, session);
+    let target = placement::choose(state, &Demand::moving(session, &home)).ok();
+    match (saves, target) {
+        (None, _) if !is_movable => Some(DrainStep::End),
+        _ if !session.state.is_settled() => None,
+        (Some(saves), _) if !agent.is_online() || saves.revert_to.is_some() => None,
+        (_, None) => is_late.then_some(if is_movable {
+            DrainStep::Move
+        } else {
+            DrainStep::End
+        }),
+        (Some(saves), Some(target)) if saves.target.is_none() => Some(DrainStep::Prefetch(saves, target)),
+        (Some(saves), Some(_)) if !session.state.is_restoring() => {
+            (saves.is_prefetched() && saves.retry_at.is_none_or(|at| at.0 <= now)).then_some(DrainStep::Move)
+        }
+        (_, Some(_)) => Some(DrainStep::Move),
+    }
 }
 
 /// Returns the session that waits for this start, if its agent cannot start any. Only the agent's own check says so, because a
@@ -214,32 +270,37 @@ pub(crate) fn leave_unhealthy(txn: &mut Txn<'_>, session: &Session, agent: &Agen
     }
 }
 
-/// Returns the session that waits for this start, if it would also leave its files behind on a lost machine.
-pub(crate) fn may_start_empty(state: &State, command: &Command) -> Option<Arc<Session>> {
+/// Returns the session that waits for this start, if its home has a save, or if it would also leave its files behind on a lost
+/// machine.
+pub(crate) fn may_replace_home(state: &State, command: &Command) -> Option<Arc<Session>> {
     let session = super::commands::waiting_session(state, command)?;
     let may_leave = session.options.is_movable() && !session.options.has_persistent_home();
-    (may_leave && matches!(command.payload, Payload::UseHome(_))).then_some(session)
+    let can_go_on = may_leave || restorable_home(state, &session).is_some();
+    (can_go_on && matches!(command.payload, Payload::UseHome(_))).then_some(session)
 }
 
-/// Starts a session with a new home, because its agent does not find the previous one. That one is left behind, not deleted.
-pub(crate) fn start_empty(txn: &mut Txn<'_>, session: &Session, agent: &AgentId) {
+fn restorable_home(state: &State, session: &Session) -> Option<saves::SavedHome> {
+    let home = state.saved_home(session.home.id()?, None)?;
+    (home.saves.latest.is_some() && !home.saves.rules.is_disabled).then_some(home)
+}
+
+/// Starts a session whose agent does not find its home: from the last save, or else with a new home. The previous one is then
+/// left behind, not deleted.
+pub(crate) fn replace_home(txn: &mut Txn<'_>, session: &Session, agent: &AgentId) {
     let (mut session, id) = (session.clone(), commands::derived_id(txn));
+    if let Some(home) = restorable_home(txn.state(), &session) {
+        saves::lose_files(txn, &home);
+        let reason = format!("restored, because agent {agent} no longer had its files");
+        lifecycle::start_generation(txn, session, agent.clone(), id, StartCause::Restarted(&reason));
+        return;
+    }
     claim::take(txn, &mut session, Claim::New);
     let reason = format!("started with an empty home, because agent {agent} no longer has its files");
     lifecycle::start_generation(txn, session, agent.clone(), id, StartCause::Restarted(&reason));
 }
 
-/// Returns true if the session is movable and waits for no command.
-pub(crate) fn can_begin_move(session: &Session) -> bool {
-    let is_settled = matches!(
-        session.state,
-        SessionState::Running { .. } | SessionState::Hibernated { .. } | SessionState::Restarting { .. }
-    );
-    session.options.is_movable() && is_settled
-}
-
 /// Returns true if an agent could take the session now. Its own must not be eligible.
-pub(crate) fn has_room_elsewhere(state: &State, session: &Session) -> bool {
+fn has_room_elsewhere(state: &State, session: &Session) -> bool {
     placement::choose(state, &Demand::moving(session, &Claim::of(state, session))).is_ok()
 }
 

@@ -12,7 +12,7 @@ use regent_types::{AgentId, CommandId};
 use super::reported::ReportFields;
 use super::{exclusive, placement, restart};
 use crate::commands::{self, NewCommand};
-use crate::homes::claim;
+use crate::homes::{claim, saves};
 use crate::limits::{
     HIBERNATE_TIMEOUT_MS, MAX_JSON, SEND_TIMEOUT_MS, STOP_TIMEOUT_MS, WAKE_TIMEOUT_MS, cut, restart_backoff,
 };
@@ -54,7 +54,7 @@ pub(super) enum EndCause<'a> {
 }
 
 /// Starts the next generation of a session on an agent. The session fails instead if its owner has lost access to the
-/// template or the agent.
+/// template or the agent. If its home has to be restored first, `transfers` calls this again afterwards.
 pub(super) fn start_generation(
     txn: &mut Txn<'_>,
     mut session: Session,
@@ -64,6 +64,9 @@ pub(super) fn start_generation(
 ) -> Arc<Session> {
     if let Some(why) = exclusion(txn.state(), &session, Some(&agent)) {
         return end(txn, session, EndCause::Exited { failed: true }, &why);
+    }
+    if saves::fetch(txn, &session, &agent) {
+        return restoring(txn, session, agent, cause);
     }
     let pending = SessionState::Pending {
         deadline: deadline(txn, Some(&agent), SEND_TIMEOUT_MS),
@@ -93,7 +96,7 @@ pub(super) fn start_generation(
         StartCause::MissingAtWake => (EventKind::SessionState, waking, again("had")),
         StartCause::Woken(reason) => (EventKind::SessionState, waking, reason.to_owned()),
     };
-    let reason = match left_behind {
+    let reason = match saves::started(txn, &session).or(left_behind) {
         Some(note) if reason.is_empty() => format!("started {note}"),
         Some(note) => format!("{reason}, {note}"),
         None => reason,
@@ -115,6 +118,27 @@ pub(super) fn start_generation(
         txn,
         NewCommand::for_session(command, agent, &session, Action::StartSession).with(home),
     );
+    txn.put(kind, session)
+}
+
+/// Lets a session wait for its home. It takes its room on the agent now, and has the reason for its start.
+fn restoring(txn: &mut Txn<'_>, mut session: Session, agent: AgentId, cause: StartCause<'_>) -> Arc<Session> {
+    let is_move = matches!(cause, StartCause::Placed) && session.restarted;
+    let (kind, reason) = match cause {
+        StartCause::Created(note) => (EventKind::SessionCreated, note.to_owned()),
+        StartCause::Restarted(reason) | StartCause::Woken(reason) => {
+            (EventKind::SessionState, reason.to_owned())
+        }
+        StartCause::Placed if is_move => (
+            EventKind::SessionUpdated,
+            format!("moved to agent {agent} with its home"),
+        ),
+        StartCause::Placed | StartCause::Missing | StartCause::MissingAtWake => {
+            (EventKind::SessionUpdated, String::new())
+        }
+    };
+    (session.agent, session.url) = (Some(agent), None);
+    set_state(txn, &mut session, SessionState::Restoring { is_move }, &reason);
     txn.put(kind, session)
 }
 
@@ -252,6 +276,27 @@ pub(super) fn move_away(txn: &mut Txn<'_>, session: &Session, reason: &str) {
     place(txn, &session, command, true);
 }
 
+/// Continues after the program of a `Moving` session has ended. A revert keeps the agent, also if that is cordoned.
+pub(super) fn stopped_for_move(txn: &mut Txn<'_>, session: &Session) {
+    let is_revert = txn
+        .state()
+        .saves_of_session(session)
+        .is_some_and(|saves| saves.revert_to.is_some());
+    match session.agent.clone().filter(|_| is_revert) {
+        Some(agent) => {
+            let command = commands::derived_id(txn);
+            start_generation(
+                txn,
+                session.clone(),
+                agent,
+                command,
+                StartCause::Restarted(&session.reason),
+            );
+        }
+        None => move_away(txn, session, &session.reason),
+    }
+}
+
 /// Starts a waiting session. Returns false, and notes the reason, if it must wait on. See [`placement::choose_again`] for
 /// `may_leave`.
 pub(super) fn place(txn: &mut Txn<'_>, session: &Session, command: CommandId, may_leave: bool) -> bool {
@@ -306,6 +351,7 @@ pub(super) fn revert(txn: &mut Txn<'_>, session: &Session, reason: &str) {
         | SessionState::Terminated { .. }
         | SessionState::Failed { .. }
         | SessionState::Restarting { .. }
+        | SessionState::Restoring { .. }
         | SessionState::Moving { .. }
         | SessionState::Lost { .. } => return,
     };
@@ -412,6 +458,7 @@ pub(super) fn terminate(
         | SessionState::Terminated { .. }
         | SessionState::Failed { .. }
         | SessionState::Restarting { .. }
+        | SessionState::Restoring { .. }
         | SessionState::Moving { .. }
         | SessionState::Lost { .. } => None,
     };

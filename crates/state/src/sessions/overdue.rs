@@ -61,6 +61,7 @@ pub(crate) fn overdue(
             SessionState::Running { .. }
             | SessionState::Hibernated { .. }
             | SessionState::Restarting { .. }
+            | SessionState::Restoring { .. }
             | SessionState::Terminated { .. }
             | SessionState::Failed { .. }
             | SessionState::Lost { .. },

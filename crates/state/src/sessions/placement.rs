@@ -3,7 +3,7 @@
 //! This happens when the operation is applied, so capacity cannot be assigned twice. A suitable agent is open to the
 //! owner, eligible, online, healthy, matches the constraints (platform, region, labels), can run the template, and has enough
 //! capacity. Of those, the least loaded one is selected that has not missed a heartbeat. A session with files runs only where
-//! they are.
+//! they are, unless they are saved and can follow it.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,11 +12,12 @@ use regent_types::AgentId;
 
 use crate::agents::load::Load;
 use crate::homes::claim::{Claim, Place};
+use crate::homes::saves::SavedHome;
 use crate::limits::{MAX_PLACEMENT_REASONS, MAX_PROMISED, MAX_PROMISED_EACH, cut};
 use crate::policy::may_run_on;
 use crate::record::{
-    Agent, Capacity, Files, Isolation, Needs, Placement, Scheduling, Session, SessionHome, SessionOptions,
-    TemplateKind, Usage,
+    Agent, Capacity, Files, Isolation, Needs, Placement, Saves, Scheduling, Session, SessionHome,
+    SessionOptions, TemplateKind, Usage,
 };
 use crate::state::State;
 
@@ -73,11 +74,84 @@ pub(super) fn choose(state: &State, demand: &Demand<'_>) -> Result<AgentId, Vec<
         return Ok(place.agent.clone());
     }
     // An unhealthy machine is not lost. Another user may only have filled its disk.
-    let may_leave = demand.may_leave_files && !matches!(why, Some(Some(Obstacle::Unhealthy)));
+    let mut may_leave = demand.may_leave_files && !matches!(why, Some(Some(Obstacle::Unhealthy)));
+    if let Some(saves) = demand.home.saves(state, demand.session) {
+        let is_final = saves.is_final() || last.is_none_or(|writer| is_given_up(writer, demand));
+        let can_follow = if is_final {
+            saves.latest.is_some()
+        } else {
+            last.is_some_and(|writer| writer.is_online())
+        };
+        if can_follow {
+            let is_able = |agent: &Agent| can_restore(agent, &saves, demand.home.recorded_id().is_some());
+            let target = saves
+                .target
+                .as_ref()
+                .and_then(|target| state.agent(&target.agent));
+            let target = target.filter(|agent| is_able(agent) && obstacle(state, agent, demand).is_none());
+            return target.map_or_else(
+                || choose_among(state, demand, &is_able),
+                |agent| Ok(agent.id.clone()),
+            );
+        }
+        may_leave &= is_final;
+    }
     if !place.is_binding || may_leave {
         return choose_among(state, demand, &|_| true);
     }
     choose_among(state, demand, &|agent| place.includes(agent)).map_err(|reasons| explain(place, reasons))
+}
+
+/// Returns true if a session does not wait for the unsaved changes on an offline agent. One that a drain has stopped waits as
+/// long as it would have waited there. For an exclusive one, [`choose_again`] has decided that.
+fn is_given_up(writer: &Agent, demand: &Demand<'_>) -> bool {
+    let session = demand.session;
+    let is_new = demand.yields_to_queue || session.generation == 0;
+    let is_fenced = !is_new
+        && session.options.is_exclusive()
+        && session.host_grant().is_some_and(|grant| !grant.has_ended);
+    !writer.is_online() && (is_fenced || (writer.is_lost && (is_new || session.options.is_movable())))
+}
+
+fn can_restore(agent: &Agent, saves: &Saves, is_persistent: bool) -> bool {
+    let has_stuck_copy = saves.old_copies.contains_key(&agent.id) && saves.errors.contains_key(&agent.id);
+    agent.can_save(is_persistent)
+        && !has_stuck_copy
+        && saves.is_container == (agent.optional.isolation == Some(Isolation::Container))
+}
+
+/// Returns an agent for a home without a session: one that could run its last session, whatever its load is.
+pub(super) fn choose_for_home(state: &State, home: &SavedHome) -> Option<AgentId> {
+    let (saves, (placement, needs)) = (&home.saves, &home.saves.demands);
+    let owner = state
+        .user(&home.user)
+        .filter(|user| Some(user.id) == home.user_id);
+    let is_able = |agent: &&Arc<Agent>| {
+        let why = unsuitability(state, agent, placement).or_else(|| incompatibility(agent, *needs));
+        let is_open = why.is_none() && agent.problem().is_none();
+        can_restore(agent, saves, home.record.is_some())
+            && owner.map_or(agent.allowed.is_none(), |owner| may_run_on(owner, agent))
+            && (is_open || (agent.id == saves.writer && matches!(why, None | Some(Obstacle::Cordoned))))
+    };
+    let preferred = saves
+        .target
+        .iter()
+        .map(|target| &target.agent)
+        .chain([&saves.writer]);
+    let homes = |agent: &&Arc<Agent>| {
+        state
+            .index
+            .saves_of_agent
+            .get(&agent.id)
+            .map_or(0, imbl::OrdSet::len)
+    };
+    let chosen = preferred.filter_map(|id| state.agent(id)).find(is_able);
+    Some(
+        chosen
+            .or_else(|| state.agents().values().filter(is_able).min_by_key(homes))?
+            .id
+            .clone(),
+    )
 }
 
 /// Adds to the reasons why only these agents were considered.
@@ -190,7 +264,10 @@ fn choose_for_waiting(
         ..demand
     };
     if let Some(previous) = session.host_grant().and_then(|grant| state.agent(&grant.agent)) {
-        if obstacle(state, previous, &demand).is_none() {
+        let has_files = home
+            .saves(state, session)
+            .is_none_or(|saves| saves.writer == previous.id);
+        if has_files && obstacle(state, previous, &demand).is_none() {
             return Ok(previous.id.clone());
         }
         let is_revoked = state
@@ -227,7 +304,7 @@ fn obstacle<'a>(state: &State, agent: &'a Agent, demand: &Demand<'a>) -> Option<
         .or_else(|| missing_disk(agent, demand))
         .or_else(|| incompatibility(agent, session.manifest.needs))
         .or_else(|| missing_watchdog(state, agent, &session.options))
-        .or_else(|| missing_storage(agent, &session.options))
+        .or_else(|| missing_storage(state, agent, demand))
         .or_else(|| foreign_volume(state, agent, demand))
         .or_else(|| missing_capacity(agent, 1, session.cpu, session.memory))
         .or_else(|| {
@@ -281,10 +358,16 @@ fn missing_watchdog(state: &State, agent: &Agent, options: &SessionOptions) -> O
     }
 }
 
-/// A persistent home can move only on shared storage.
-fn missing_storage(agent: &Agent, options: &SessionOptions) -> Option<Obstacle<'static>> {
-    let needs_it = options.is_movable() && options.has_persistent_home();
-    (needs_it && agent.optional.home_storage.is_none()).then_some(Obstacle::HomeStorage)
+/// A persistent home can move only if it is saved, or on shared storage.
+fn missing_storage(
+    state: &State,
+    agent: &Agent,
+    Demand { session, home, .. }: &Demand<'_>,
+) -> Option<Obstacle<'static>> {
+    let needs_it = session.options.is_movable() && session.options.has_persistent_home();
+    let is_saved =
+        || state.would_save(agent, &session.template, true) || home.saves(state, session).is_some();
+    (needs_it && agent.optional.home_storage.is_none() && !is_saved()).then_some(Obstacle::HomeStorage)
 }
 
 /// An agent of `StreamSpace` would give the session the volume of an earlier one of its name.
@@ -395,7 +478,7 @@ impl fmt::Display for Obstacle<'_> {
             Self::HostLeaseRevoked => f.write_str("its host lease was revoked and has not expired yet"),
             Self::NameHasVolume => f.write_str("it keeps another home under this session name; choose another name"),
             Self::HomeStorage => {
-                f.write_str("`persistentHome` with `onHostLost: replace` or `exclusive` needs an agent with --home-storage")
+                f.write_str("`persistentHome` with `onHostLost: replace` or `exclusive` needs saves (--home-store of the nodes) or an agent with --home-storage")
             }
             Self::Sessions { max } => write!(f, "it has its maximum of {max} sessions"),
             Self::Cpu { wanted, free, max } => {

@@ -483,6 +483,11 @@ pub enum SessionState {
         /// The stop command.
         command: CommandId,
     },
+    /// Waiting for its home to arrive on its agent. It has no deadline, because agents end a job that makes no progress.
+    Restoring {
+        /// True if it has left another agent, to which it returns if its home cannot follow.
+        is_move: bool,
+    },
 }
 
 impl Correct for SessionState {
@@ -503,6 +508,7 @@ impl Correct for SessionState {
             Self::Pending { .. }
             | Self::Starting { .. }
             | Self::Hibernated { .. }
+            | Self::Restoring { .. }
             | Self::Waking { .. }
             | Self::Moving { .. }
             | Self::Terminating { .. } => {}
@@ -544,7 +550,7 @@ impl SessionState {
     /// Returns the state without its data, as the API shows it.
     pub fn kind(&self) -> StateKind {
         match self {
-            Self::Pending { .. } => StateKind::Pending,
+            Self::Pending { .. } | Self::Restoring { .. } => StateKind::Pending,
             Self::Starting { .. } | Self::Running { is_ready: false, .. } => StateKind::Starting,
             Self::Running { is_ready: true, .. } => StateKind::Running,
             Self::Hibernating { .. } => StateKind::Hibernating,
@@ -566,6 +572,19 @@ impl SessionState {
     /// Returns true if the program runs, also if it is not ready yet.
     pub fn has_program(&self) -> bool {
         matches!(self, Self::Running { .. })
+    }
+
+    /// Returns true if the session is live and waits for no command.
+    pub(crate) fn is_settled(&self) -> bool {
+        matches!(
+            self,
+            Self::Running { .. } | Self::Hibernated { .. } | Self::Restarting { .. } | Self::Restoring { .. }
+        )
+    }
+
+    /// Returns true if the session waits for its home.
+    pub fn is_restoring(&self) -> bool {
+        matches!(self, Self::Restoring { .. })
     }
 
     /// Returns true if the session has ended.
@@ -592,6 +611,7 @@ impl SessionState {
             | Self::Running { .. }
             | Self::Hibernating { .. }
             | Self::Hibernated { .. }
+            | Self::Restoring { .. }
             | Self::Waking { .. }
             | Self::Restarting { .. }
             | Self::Moving { .. }
@@ -609,6 +629,7 @@ impl SessionState {
             | Self::Running { .. }
             | Self::Hibernating { .. }
             | Self::Hibernated { .. }
+            | Self::Restoring { .. }
             | Self::Waking { .. }
             | Self::Restarting { .. }
             | Self::Moving { .. }
@@ -627,6 +648,7 @@ impl SessionState {
             | Self::Terminating { deadline, .. } => *deadline,
             Self::Running { .. }
             | Self::Hibernated { .. }
+            | Self::Restoring { .. }
             | Self::Terminated { .. }
             | Self::Failed { .. }
             | Self::Restarting { .. }
@@ -645,6 +667,7 @@ impl SessionState {
             | Self::Terminating { deadline, .. } => *deadline = at,
             Self::Running { .. }
             | Self::Hibernated { .. }
+            | Self::Restoring { .. }
             | Self::Terminated { .. }
             | Self::Failed { .. }
             | Self::Restarting { .. }

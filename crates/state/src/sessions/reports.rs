@@ -63,6 +63,7 @@ pub(crate) fn apply_report(txn: &mut Txn<'_>, session: &Session, report: &Report
             | SessionState::Terminating { .. }
             | SessionState::Moving { .. }
             | SessionState::Restarting { .. }
+            | SessionState::Restoring { .. }
             | SessionState::Pending { .. },
         ) => false,
         (ReportedState::Exited | ReportedState::Failed, _) => {

@@ -192,6 +192,12 @@ pub(crate) fn restart(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
     txn.state().require_absent::<Command>(&op.command)?;
     require_restartable(txn, &session)?;
     let is_empty = op.optional.empty_home == Some(true);
+    if session.state.is_restoring() && !is_empty {
+        return Err(wrong_state(
+            &session,
+            "it starts when its files have arrived; --empty-home starts it without them",
+        ));
+    }
     let home = claim::select_again(txn.state(), &session, is_empty)?;
     if let Some(owner) = txn
         .state()
@@ -225,10 +231,9 @@ pub(crate) fn restart(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
     } else {
         &op.reason
     });
-    Ok(Outcome::SessionAction {
-        session: lifecycle::start_generation(txn, session, agent, op.command.clone(), cause),
-        command: Some(op.command.clone()),
-    })
+    let session = lifecycle::start_generation(txn, session, agent, op.command.clone(), cause);
+    let command = (!session.state.is_restoring()).then(|| op.command.clone());
+    Ok(Outcome::SessionAction { session, command })
 }
 
 /// Rejects a request for a start that would end the session, because its owner has lost access.
@@ -242,10 +247,7 @@ fn require_restartable(txn: &Txn<'_>, session: &Session) -> Result<(), Rejection
     if session.is_deleted() {
         return Err(wrong_state(session, "it was deleted; create a new session"));
     }
-    if matches!(
-        session.state,
-        SessionState::Running { .. } | SessionState::Hibernated { .. } | SessionState::Restarting { .. }
-    ) {
+    if session.state.is_settled() {
         return Ok(());
     }
     if !session.state.is_final() {

@@ -15,7 +15,10 @@ use crate::store::txn::Txn;
 pub(super) fn stop_if_stray(txn: &mut Txn<'_>, agent: &AgentId, report: &ReportedSession) -> bool {
     let is_live = matches!(report.state, ReportedState::Running | ReportedState::Hibernated);
     let is_expected = txn.state().session(&report.name).is_some_and(|session| {
-        session.agent.as_ref() == Some(agent) && !session.state.is_final() && !is_foreign(session, report)
+        session.agent.as_ref() == Some(agent)
+            && !session.state.is_final()
+            && !session.state.is_restoring()
+            && !is_foreign(session, report)
     });
     let is_stray = is_live && !is_expected && matches!(report.start, ReportedStart::Id(_));
     if is_stray {
@@ -42,7 +45,10 @@ pub(super) fn stop_stray(txn: &mut Txn<'_>, agent: &AgentId, report: &ReportedSe
         let is_back = session.is_queued() && session.restarted && !session.options.is_exclusive();
         let is_intact = report.state == ReportedState::Running && report.start.is_last_of(session);
         let has_command = state.head_of_line(agent, Some(&report.name)).is_some();
-        if is_back && is_intact && !has_command && placement::fits(state, session, agent) {
+        let has_files = state
+            .saves_of_session(session)
+            .is_none_or(|saves| saves.is_ready_on(agent) && !saves.is_final());
+        if is_back && has_files && is_intact && !has_command && placement::fits(state, session, agent) {
             let mut session = session.with_details(report.url.as_deref(), None);
             session.agent = Some(agent.clone());
             return lifecycle::running(txn, session, "", report.optional.waits_for.as_deref());

@@ -88,9 +88,9 @@ fn apply_reports(
         return apply_reports(txn, agent, all, ids);
     }
     // Before the starts below, which may need the name or the home of a stray.
-    let foreign = differing
-        .iter()
-        .filter_map(|(session, report)| report.filter(|report| is_foreign(session, report)));
+    let foreign = differing.iter().filter_map(|(session, report)| {
+        report.filter(|report| is_foreign(session, report) || session.state.is_restoring())
+    });
     for stray in strays.into_iter().chain(reports).chain(foreign) {
         stop_stray(txn, agent, stray, ids);
     }
@@ -177,6 +177,7 @@ fn recover(txn: &mut Txn<'_>, session: &Session, agent: &AgentId, ids: &mut Ids)
         | SessionState::Starting { .. }
         | SessionState::Terminating { .. }
         | SessionState::Restarting { .. }
+        | SessionState::Restoring { .. }
         | SessionState::Moving { .. }
         | SessionState::Hibernated { .. }
         | SessionState::Terminated { .. }
@@ -204,7 +205,7 @@ fn restart_deadline(txn: &mut Txn<'_>, session: &Session) {
         SessionState::Hibernating { .. } => Some(HIBERNATE_TIMEOUT_MS),
         SessionState::Waking { .. } => Some(WAKE_TIMEOUT_MS),
         SessionState::Terminating { .. } | SessionState::Moving { .. } => Some(STOP_TIMEOUT_MS),
-        SessionState::Restarting { .. } => None,
+        SessionState::Restarting { .. } | SessionState::Restoring { .. } => None,
         SessionState::Running { .. }
         | SessionState::Hibernated { .. }
         | SessionState::Terminated { .. }

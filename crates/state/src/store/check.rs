@@ -23,6 +23,7 @@ impl State {
         self.check_usage()?;
         self.check_connections()?;
         self.check_queues()?;
+        self.check_saves()?;
         self.check_commands()
     }
 
@@ -114,6 +115,29 @@ impl State {
                         lease.name
                     ));
                 }
+            }
+        }
+        Ok(())
+    }
+
+    fn check_saves(&self) -> Result<(), String> {
+        for saves in self.all_saves().values() {
+            let (id, session) = (saves.id, self.session(&saves.session));
+            let temporary = || {
+                session
+                    .filter(|session| session.home.id() == Some(id))?
+                    .home
+                    .temporary_on()
+            };
+            if self.home(&id).map_or_else(temporary, |home| home.files.agent()) != Some(&saves.writer) {
+                return Err(format!("home {id} is not on its writer {}", saves.writer));
+            }
+            let is_kept = |name| {
+                self.repository(name)
+                    .is_some_and(|kept| kept.homes.contains(&id) && kept.delete_at.is_none())
+            };
+            if !saves.repositories().iter().all(is_kept) {
+                return Err(format!("home {id} needs a retired repository"));
             }
         }
         Ok(())

@@ -57,6 +57,7 @@ fn sessions_with_deadline(tables: &Tables, index: &Indexes) -> impl Iterator<Ite
         | Timer::CommandExpiry(_)
         | Timer::Move(_)
         | Timer::HostLost(_)
+        | Timer::Transfer(_)
         | Timer::Drain(_) => None,
         Timer::Session(_, name) => Some(name),
     });

@@ -7,13 +7,13 @@ use imbl::{OrdMap, OrdSet};
 
 use regent_types::session::SessionState as StateKind;
 use regent_types::{
-    AgentId, CandidateId, CommandId, Epoch, HomeId, HomeName, LeaseName, Principal, Revision, SessionName,
-    TokenId, UserId,
+    AgentId, CandidateId, CommandId, Epoch, HomeId, HomeName, LeaseName, Principal, RepositoryId, Revision,
+    SessionName, TokenId, UserId,
 };
 
 use crate::agents::load::Load;
 use crate::record::{
-    Agent, ApiToken, Candidate, Command, CommandState, Home, Lease, Scheduling, Session, SessionTimer,
+    Agent, ApiToken, Candidate, Command, CommandState, Home, Lease, Repository, Saves, Session, SessionTimer,
     Subject, Timestamp,
 };
 use crate::sessions::reported::SessionSummary;
@@ -28,6 +28,8 @@ pub(crate) enum Timer {
     /// Due for as long as the agent is being drained.
     Move(AgentId),
     HostLost(AgentId),
+    /// Due for as long as the home moves, or needs an agent.
+    Transfer(HomeId),
 }
 
 /// Returns a timer of an agent, with its time.
@@ -83,6 +85,9 @@ pub(crate) struct Indexes {
     pub(crate) homes_of_user: OrdMap<UserId, OrdMap<HomeName, HomeId>>,
     pub(crate) homes_of_agent: OrdMap<AgentId, OrdSet<HomeId>>,
     pub(crate) home_expiry: OrdSet<(Timestamp, HomeId)>,
+    /// Saves by each agent that has a copy, or is getting one.
+    pub(crate) saves_of_agent: OrdMap<AgentId, OrdSet<HomeId>>,
+    pub(crate) retired_repositories: OrdSet<RepositoryId>,
     pub(crate) token_hashes: OrdMap<[u8; 32], TokenId>,
     pub(crate) tokens_of: OrdMap<Subject, OrdSet<TokenId>>,
     pub(crate) token_expiry: OrdSet<(Timestamp, TokenId)>,
@@ -161,6 +166,32 @@ impl Indexes {
         change_in_set(&mut self.home_expiry, old.and_then(expiry), new.and_then(expiry));
     }
 
+    pub(super) fn change_saves(&mut self, old: Option<&Saves>, new: Option<&Saves>) {
+        let Some(Saves { id, .. }) = new.or(old) else {
+            return;
+        };
+        for agent in old.into_iter().flat_map(Saves::agents) {
+            drop_from_set(&mut self.saves_of_agent, agent, id);
+        }
+        for agent in new.into_iter().flat_map(Saves::agents) {
+            self.saves_of_agent.entry(agent.clone()).or_default().insert(*id);
+        }
+        let timer = |saves: &Saves| {
+            let is_open = saves.target.is_some() || saves.is_abandoned || !saves.is_ready_on(&saves.writer);
+            is_open.then_some((0, Timer::Transfer(*id)))
+        };
+        change_in_set(&mut self.timers, old.and_then(timer), new.and_then(timer));
+    }
+
+    pub(super) fn change_repository(&mut self, old: Option<&Repository>, new: Option<&Repository>) {
+        let retired = |repository: &Repository| repository.delete_at.map(|_| repository.id.clone());
+        change_in_set(
+            &mut self.retired_repositories,
+            old.and_then(retired),
+            new.and_then(retired),
+        );
+    }
+
     /// Updates the indexes for a changed session. Does nothing if no index key has changed, which is the common case.
     pub(crate) fn change_session(&mut self, old: Option<&Session>, new: Option<&Session>) {
         let (before, after) = (
@@ -233,10 +264,7 @@ impl Indexes {
         self.change_load(old.and_then(Load::of), new.and_then(Load::of));
         let timers: [AgentTimer; 3] = [
             |agent| Some((agent.drain_deadline()?.0, Timer::Drain(agent.id.clone()))),
-            |agent| {
-                matches!(agent.scheduling, Scheduling::Draining { .. })
-                    .then(|| (0, Timer::Move(agent.id.clone())))
-            },
+            |agent| agent.is_draining().then(|| (0, Timer::Move(agent.id.clone()))),
             |agent| Some((agent.host_lost_at()?.0, Timer::HostLost(agent.id.clone()))),
         ];
         for timer in timers {

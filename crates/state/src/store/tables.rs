@@ -154,6 +154,8 @@ tables! {
     LeasePrefix(record::LeasePrefix) in lease_prefixes: "lease prefix", LeasePrefixNotFound;
     Provider(record::IdentityProvider) in providers, provider: "identity provider", ProviderNotFound;
     Home(record::Home) in homes, home: "home", HomeNotFound, Indexes::change_home;
+    Saves(record::Saves) in all_saves, saves: "snapshot", SnapshotNotFound, Indexes::change_saves;
+    Repository(record::Repository) in repositories, repository: "repository", Internal, Indexes::change_repository;
 }
 
 /// Declares the kinds of events. Each line is `Kind = "name" [removal],`.
@@ -252,6 +254,11 @@ event_kinds! {
     HomeDeleted = "home.deleted" removal,
     /// An admin has ended the wait after a restore.
     ClusterUnfrozen = "cluster.unfrozen",
+    /// The home was saved or restored, or its snapshots or its move have changed.
+    HomeSaves = "home.saves",
+    HomeSavesDeleted = "home.saves_deleted" removal,
+    /// A user has exported the home, or has read its key. The reason says which.
+    HomeAccessed = "home.accessed",
 }
 
 /// A record with a table in the list.

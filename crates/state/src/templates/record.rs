@@ -43,6 +43,19 @@ impl Template {
     }
 }
 
+/// Rules of a template for saves.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct SaveRules {
+    /// The template has `save: false`.
+    pub is_disabled: bool,
+    /// Time between saves in milliseconds.
+    pub interval: Option<u64>,
+    /// Lines as in `.gitignore`.
+    pub exclude: Vec<String>,
+}
+
+impl Correct for Box<SaveRules> {}
+
 impl Record for Template {
     type Key = TemplateName;
 
@@ -94,6 +107,8 @@ optional_fields! {
         lock_id: Revision = FIRST_LEVEL,
         /// See [`OptionFields`](crate::record::OptionFields).
         disk: u64 = FIRST_LEVEL,
+        /// Rules for the saves of its homes.
+        saves: Box<SaveRules> = FIRST_LEVEL,
     }
 }
 

@@ -91,6 +91,12 @@ sign-in corp t9 subject=1 name=carol groups=corp:ops
 delete-provider corp
 unfreeze
 prune
+store 4 machine=m full
+prepare-save dev2 7 old
+report-job dev2 7
+review-home 7
+save-home mine snapshot=one
+repository-deleted 7-8-c
 ";
 
 /// Returns the name of the operation. The compiler enforces that new operations are added here.
@@ -164,12 +170,18 @@ fn name(request: &Request) -> &'static str {
         Op::DeclareAgentLost { .. } => "DeclareAgentLost",
         Op::AgentSilent { .. } => "AgentSilent",
         Op::AgentHealth { .. } => "AgentHealth",
+        Op::SetStore { .. } => "SetStore",
+        Op::PrepareSave { .. } => "PrepareSave",
+        Op::ReportJob { .. } => "ReportJob",
+        Op::ReviewHome { .. } => "ReviewHome",
+        Op::RequestSave { .. } => "RequestSave",
+        Op::RepositoryDeleted { .. } => "RepositoryDeleted",
         Op::HomeMeasured { .. } => "HomeMeasured",
     }
 }
 
 /// Number of operations in [`name`].
-const VARIANTS: usize = 68;
+const VARIANTS: usize = 74;
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {

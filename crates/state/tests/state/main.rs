@@ -8,4 +8,5 @@ mod limits;
 mod properties;
 mod restore;
 mod restored;
+mod saves;
 mod story;

@@ -59,6 +59,15 @@ fn record(record: &AnyRecord) -> String {
     match record {
         AnyRecord::Session(r) => session(r),
         AnyRecord::Home(r) => home(r),
+        AnyRecord::Saves(r) => {
+            let names: Vec<_> = r.snapshots.iter().map(|snapshot| &snapshot.name).collect();
+            let (agents, errors): (Vec<_>, Vec<_>) = (r.agents().collect(), r.errors.values().collect());
+            format!(
+                "home {} {:?} on {agents:?}, snapshots {names:?}, errors {errors:?}",
+                r.id, r.folder
+            )
+        }
+        AnyRecord::Repository(r) => format!("repository {}", r.id),
         AnyRecord::Agent(r) => agent(r),
         AnyRecord::Command(r) => command(r),
         AnyRecord::Lease(r) => lease(r),

@@ -12,17 +12,18 @@ use std::fmt::Write as _;
 
 use regent_state::operation::{
     AdmitMember, AgentConnected, AuditedRequest, Campaign, CommandReport, CreateCommand, CreateSession,
-    CreateToken, CreateUser, HomePath, InitCluster, OutcomeFields, PatchFields, PatchSession, PutTemplate,
-    RegisterAgent, ReportFields, ReportSession, ReportedHome, ReportedSession, ReportedStart, ReportedState,
-    RequestFields, SessionOperation,
+    CreateToken, CreateUser, HomePath, InitCluster, JobResult, OutcomeFields, PatchFields, PatchSession,
+    PutTemplate, RegisterAgent, ReportFields, ReportJob, ReportSession, ReportedHome, ReportedSession,
+    ReportedStart, ReportedState, RequestFields, SaveRequest, SessionOperation,
 };
 use regent_state::record::{
     AgentFields, Audience, Capacity, CapacityFields, HostLostPolicy, JoinScope, Labels, Manifest, Needs,
-    OptionFields, Payload, Placement, PlacementFields, ProviderFields, Quota, QuotaFields, RestartPolicy,
-    Role, Scheduling, SessionOptions, Subject, TemplateFields, TemplateKind, TokenFields, UserFields,
-    WaiterLocation,
+    OptionFields, Password, Payload, Placement, PlacementFields, ProviderFields, Quota, QuotaFields,
+    RestartPolicy, Role, SaveFields, Scheduling, SessionOptions, Store, Subject, TemplateFields,
+    TemplateKind, TokenFields, UserFields, WaiterLocation,
 };
 use regent_state::{Caller, Idempotency, Leadership, Operation, Permission, policy};
+use regent_types::save::Duty;
 use regent_types::{
     AgentId, CandidateId, ClusterId, CommandId, Epoch, FencingToken, LeaseName, NodeId, Principal,
     ReplicaName, Revision, SessionName, TemplateName, TokenId, UserName,
@@ -314,6 +315,7 @@ fn control(world: &mut World, step: &Step<'_>) -> Option<String> {
             )
             .unwrap();
         }
+        "work" => text = work(world, step),
         _ => return None,
     }
     Some(text)
@@ -361,6 +363,67 @@ fn obey(world: &mut World, id: &AgentId) -> String {
         if world.state.command(&command.id).is_some() {
             run(world, &format!("complete {}", command.id));
         }
+    }
+    text
+}
+
+/// Completes the jobs of an agent, or fails them with `error=`. Also lists the repositories.
+fn work(world: &mut World, step: &Step<'_>) -> String {
+    let (id, mut text) = (agent(step.arg(0)), String::new());
+    for work in world
+        .state
+        .home_work(&id)
+        .iter()
+        .filter(|work| work.due.is_some() || step.flag("periodic"))
+    {
+        run(
+            world,
+            &format!("prepare-save {id} {} {}", work.home_id, work.session_id),
+        );
+        let job = world
+            .state
+            .home_job(&world.state.saved_home(work.home_id, None).unwrap(), &id, true)
+            .unwrap();
+        let (save, bytes) = (
+            format!("{:064x}", job.ticket.0).parse().unwrap(),
+            step.number("bytes").unwrap_or(1),
+        );
+        let result = match (step.raw("error"), job.duty) {
+            (Some(error), _) => JobResult::Failed {
+                error: error.to_owned(),
+                damaged: false,
+            },
+            (_, Duty::Save { last, .. }) => JobResult::Saved {
+                save,
+                bytes,
+                exact: true,
+                last,
+            },
+            (_, Duty::Restore { .. }) => JobResult::Restored,
+            _ => JobResult::Missing,
+        };
+        text += &world.apply(Operation::ReportJob(ReportJob {
+            agent: id.clone(),
+            home: work.home_id,
+            ticket: job.ticket,
+            repository: job.repository.map(|key| key.id),
+            stored_bytes: step.number("stored").unwrap_or(0),
+            result,
+        }));
+    }
+    for repository in world.state.repositories().values() {
+        let end = repository
+            .delete_at
+            .map(|at| format!(", deleted at {}", show::time(at.0)));
+        writeln!(
+            text,
+            "repository {} in {} has {} saves{}",
+            repository.id,
+            repository.store,
+            repository.saves,
+            end.unwrap_or_default()
+        )
+        .unwrap();
     }
     text
 }
@@ -683,6 +746,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 allowed_groups: groups(step),
                 metadata: "{}".to_owned(),
                 optional: AgentFields {
+                    machine: step.raw("machine").map(str::to_owned),
                     is_low_on_disk: None,
                     problem: None,
                     isolation: None,
@@ -767,6 +831,69 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 },
                 true,
             )
+        }
+        "store" => {
+            let store = Some(Store {
+                id: format!("store-{}", step.arg(0)).parse().unwrap(),
+                location: "/store".to_owned(),
+                machine: step.text("machine", ""),
+                is_full: step.flag("full"),
+                problem: None,
+                unknown: Vec::new(),
+                optional: SaveFields::default(),
+            });
+            (
+                Operation::SetStore {
+                    node: NodeId(number(step.arg(0))),
+                    store,
+                },
+                true,
+            )
+        }
+        "prepare-save" => {
+            let (agent, home, session) = (
+                agent(step.arg(0)),
+                number(step.arg(1)).into(),
+                session(step.arg(2)),
+            );
+            (
+                Operation::PrepareSave {
+                    agent,
+                    home,
+                    session,
+                    password: Password("secret".to_owned()),
+                },
+                true,
+            )
+        }
+        "report-job" => {
+            let (agent, home, result) = (
+                agent(step.arg(0)),
+                number(step.arg(1)).into(),
+                JobResult::Progress(1),
+            );
+            (
+                Operation::ReportJob(ReportJob {
+                    agent,
+                    home,
+                    ticket: state.revision(),
+                    repository: None,
+                    stored_bytes: 0,
+                    result,
+                }),
+                true,
+            )
+        }
+        "review-home" => (Operation::ReviewHome(number(step.arg(0)).into()), true),
+        "repository-deleted" => (Operation::RepositoryDeleted(step.arg(0).parse().unwrap()), true),
+        "save-home" | "revert-home" | "copy-home" | "read-home" => {
+            let request = match step.word {
+                "save-home" => SaveRequest::Save(step.raw("snapshot").map(|name| name.parse().unwrap())),
+                "revert-home" => SaveRequest::Revert(step.arg(1).parse().unwrap()),
+                "copy-home" => SaveRequest::Copy(None, step.arg(1).parse().unwrap()),
+                _ => SaveRequest::Read("exported".to_owned()),
+            };
+            (Operation::RequestSave(home_path(step), request), false)
         }
         "home-size" => {
             let agent = agent(step.arg(0));

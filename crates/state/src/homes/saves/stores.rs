@@ -1,0 +1,154 @@
+//! Stores of the members, and the repositories in them.
+//!
+//! No file of a repository is ever deleted. A home begins a new repository instead, and nodes delete the old one as a whole
+//! once no save needs it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use regent_types::{AgentId, HomeId, NodeId, RepositoryId, StoreId};
+
+use super::record::{Password, Repository, SaveFields, Saves, Store};
+use crate::limits::{MAX_REPOSITORY_GROWTH, MAX_REPOSITORY_SAVES, MIN_REPOSITORY_BYTES};
+use crate::outcome::{Applied, Outcome};
+use crate::policy::Permission;
+use crate::record::Member;
+use crate::state::State;
+use crate::store::tables::EventKind;
+use crate::store::txn::Txn;
+
+impl State {
+    /// Returns the members that have a store.
+    pub fn stores(&self) -> impl Iterator<Item = (NodeId, &Store)> {
+        let live = self.members().values().filter(|member| member.is_live());
+        live.filter_map(|member| Some((member.id, member.optional.store.as_ref()?)))
+    }
+
+    /// Returns the repositories that no home needs.
+    pub fn retired_repositories(&self) -> impl Iterator<Item = &Arc<Repository>> {
+        self.index
+            .retired_repositories
+            .iter()
+            .filter_map(|id| self.repository(id))
+    }
+
+    fn online_stores(&self) -> impl Iterator<Item = &Store> {
+        self.stores()
+            .map(|(_, store)| store)
+            .filter(|store| store.problem.is_none())
+    }
+
+    fn online_store(&self, id: &StoreId) -> Option<&Store> {
+        self.online_stores().find(|store| store.id == *id)
+    }
+
+    /// Returns the store of a repository, unless that is offline or lost.
+    pub fn store_of(&self, repository: &RepositoryId) -> Option<&Store> {
+        self.online_store(&self.repository(repository)?.store)
+    }
+
+    pub(super) fn is_intact(&self, id: &RepositoryId) -> bool {
+        self.store_of(id).is_some()
+            && self
+                .repository(id)
+                .is_some_and(|repository| !repository.is_damaged)
+    }
+
+    /// Returns true if the next save of a home should go to this repository.
+    pub(super) fn takes_saves(&self, id: &RepositoryId, saves: &Saves) -> bool {
+        let (Some(repository), Some(store)) = (self.repository(id), self.store_of(id)) else {
+            return false;
+        };
+        let size = saves
+            .latest
+            .as_ref()
+            .map_or(0, |save| save.bytes)
+            .max(MIN_REPOSITORY_BYTES);
+        let is_large =
+            repository.saves >= MAX_REPOSITORY_SAVES || repository.bytes / MAX_REPOSITORY_GROWTH > size;
+        // A move must not wait for a complete upload.
+        let is_replaced = store.is_full || (is_large && saves.target.is_none());
+        !(repository.is_damaged || is_replaced && self.online_stores().any(|store| !store.is_full))
+    }
+}
+
+/// Records the store of a member.
+pub(crate) fn set(txn: &mut Txn<'_>, id: NodeId, store: Option<&Store>) -> Applied {
+    txn.authorize(Permission::ActAsCluster)?;
+    let mut member = Member::clone(txn.state().require(&id)?);
+    member.optional.store = store.cloned();
+    Ok(txn.put(EventKind::MemberUpdated, member).into())
+}
+
+/// Creates a repository, in a store with room and on another machine than the agent if possible. A home keeps its password,
+/// so that a key which was printed earlier opens all its repositories.
+pub(super) fn create(
+    txn: &mut Txn<'_>,
+    saves: &Saves,
+    agent: &AgentId,
+    password: &Password,
+) -> Option<RepositoryId> {
+    let state = txn.state();
+    let machine = state.agent(agent)?.optional.machine.as_ref();
+    let rank = |store: &&Store| (store.is_full, Some(&store.machine) == machine);
+    let best = state.online_stores().map(|store| rank(&store)).min()?;
+    let stores: Vec<_> = state
+        .online_stores()
+        .filter(|store| rank(store) == best)
+        .collect();
+    let earlier = (saves.repositories().iter())
+        .find_map(|id| state.repository(id).filter(|earlier| earlier.is_of(saves.id)));
+    let repository = Repository {
+        id: RepositoryId::new(format!("{}-{}-{}", saves.id, txn.revision(), state.cluster_id()?)).ok()?,
+        store: stores[state.repositories().len() % stores.len()].id.clone(),
+        password: earlier.map_or(password, |earlier| &earlier.password).clone(),
+        homes: BTreeSet::new(),
+        saves: 0,
+        bytes: 0,
+        is_damaged: false,
+        delete_at: None,
+        optional: SaveFields::default(),
+    };
+    Some(txn.put_without_event(repository).id.clone())
+}
+
+/// Records that a home needs other repositories. One that no home needs is deleted after `retention_ms`, or at once if it
+/// has no save.
+pub(super) fn track(
+    txn: &mut Txn<'_>,
+    home: HomeId,
+    old: &BTreeSet<RepositoryId>,
+    new: &BTreeSet<RepositoryId>,
+    retention_ms: u64,
+) {
+    let now = txn.now();
+    for id in old.symmetric_difference(new) {
+        update(txn, id, |repository| {
+            repository.homes.remove(&home);
+            repository.homes.extend(new.contains(id).then_some(home));
+            let retention_ms = if repository.saves > 0 { retention_ms } else { 0 };
+            repository.delete_at = repository.homes.is_empty().then(|| now.after(retention_ms));
+        });
+    }
+}
+
+/// Changes a repository. Returns false if it stays the same.
+pub(super) fn update(txn: &mut Txn<'_>, id: &RepositoryId, edit: impl FnOnce(&mut Repository)) -> bool {
+    let Some(old) = txn.state().repository(id) else {
+        return false;
+    };
+    let mut new = Repository::clone(old);
+    edit(&mut new);
+    (new != **old).then(|| txn.put_without_event(new)).is_some()
+}
+
+/// Removes the record of a retired repository, after its files were deleted or its store was lost.
+pub(crate) fn deleted(txn: &mut Txn<'_>, id: &RepositoryId) -> Applied {
+    txn.authorize(Permission::ActAsCluster)?;
+    let is_retired = txn
+        .state()
+        .repository(id)
+        .is_some_and(|repository| repository.delete_at.is_some());
+    let removed = is_retired.then(|| txn.remove_without_event::<Repository>(id));
+    Ok(removed.map_or(Outcome::Stale, |_| Outcome::Done))
+}

@@ -1,0 +1,188 @@
+//! Moves saved homes between agents, and starts the sessions that wait for them.
+//!
+//! [`next_step`] is the only rule, for drains, lost machines, reverts and repairs alike. It reads only the current state. The
+//! result of a job applies it at once, and the leader's timer applies it after all other changes.
+//!
+//! Invariant: a home changes its agent only while no session uses it, or while its session waits for it.
+
+use std::sync::Arc;
+
+use regent_types::{AgentId, HomeId, SnapshotName};
+
+use super::lifecycle::{self, StartCause};
+use super::placement::{self, Demand};
+use super::requests::wrong_state;
+use crate::commands;
+use crate::homes::claim::Claim;
+use crate::homes::saves::{self, SavedHome, snapshots};
+use crate::limits::MOVE_BACKOFF_MS;
+use crate::outcome::{Applied, Outcome, Rejection};
+use crate::policy::Permission;
+use crate::record::{Session, SessionState};
+use crate::state::State;
+use crate::store::txn::Txn;
+
+/// More steps than can follow each other without a job in between.
+const MAX_STEPS: usize = 8;
+
+pub(crate) enum Step {
+    Revert,
+    /// Chooses another target, or none.
+    Aim(Option<AgentId>),
+    HandOver(AgentId),
+    /// Starts the session on the writer. Contains the error that ends its move.
+    Start(Arc<Session>, Option<String>),
+    /// Places the session again, because its files cannot arrive.
+    Place(Arc<Session>),
+}
+
+/// Applies all steps that a home can take now.
+pub(crate) fn review(txn: &mut Txn<'_>, id: HomeId) -> Applied {
+    txn.authorize(Permission::ActAsCluster)?;
+    settle(txn, id);
+    Ok(Outcome::Done)
+}
+
+pub(crate) fn settle(txn: &mut Txn<'_>, id: HomeId) {
+    for _ in 0..MAX_STEPS {
+        let Some(home) = txn.state().saved_home(id, None) else {
+            return;
+        };
+        match next_step(txn.state(), &home) {
+            None => return,
+            Some(Step::Revert) => snapshots::revert(txn, &home.saves),
+            Some(Step::Aim(agent)) => saves::aim(txn, &home.saves, agent.as_ref()),
+            Some(Step::HandOver(agent)) => saves::hand_over(txn, &home, &agent),
+            Some(Step::Place(session)) => {
+                lifecycle::move_away(txn, &session, "its files were lost before their first save");
+            }
+            Some(Step::Start(session, error)) => {
+                let (writer, command) = (home.saves.writer.clone(), commands::derived_id(txn));
+                let reason = error.map_or(session.reason.to_string(), |error| {
+                    saves::postpone(txn, &home.saves, MOVE_BACKOFF_MS);
+                    format!("started with its unchanged files on agent {writer}, because {error}")
+                });
+                lifecycle::start_generation(
+                    txn,
+                    Session::clone(&session),
+                    writer,
+                    command,
+                    StartCause::Restarted(&reason),
+                );
+            }
+        }
+    }
+}
+
+/// Returns the step that a home can take without waiting for an agent.
+pub(crate) fn next_step(state: &State, home: &SavedHome) -> Option<Step> {
+    let (saves, writer) = (&home.saves, &home.saves.writer);
+    let waiting = home.session.as_ref().and_then(|session| match session.state {
+        SessionState::Restoring { is_move } => Some((session, is_move)),
+        _ => None,
+    });
+    let is_free = waiting.is_some() || home.session.is_none();
+    if saves.revert_to.is_some() && saves.is_final() && is_free {
+        return Some(Step::Revert);
+    }
+    if let Some((session, is_move)) = waiting {
+        let error = saves.obstacle().cloned();
+        let can_return = || {
+            let is_drained = state
+                .agent(writer)
+                .is_some_and(|agent| agent.is_draining() && agent.is_online());
+            let is_fenced = state.host_lease(writer).is_some_and(|lease| lease.is_revoked());
+            (is_move && is_drained && !is_fenced) || placement::fits(state, session, writer)
+        };
+        if saves.is_ready_on(writer)
+            && (session.agent.as_ref() == Some(writer) || (error.is_some() && can_return()))
+        {
+            return Some(Step::Start(session.clone(), error));
+        }
+        if saves.latest.is_none() && saves.is_final() {
+            return Some(Step::Place(session.clone()));
+        }
+    }
+    let (wanted, target) = (wanted_target(state, home), saves.target.as_ref());
+    if wanted.as_ref() != target.map(|target| &target.agent) {
+        return Some(Step::Aim(wanted));
+    }
+    let arrived = target.filter(|target| is_free && target.is_done() && saves.is_final())?;
+    Some(Step::HandOver(arrived.agent.clone()))
+}
+
+fn wanted_target(state: &State, home: &SavedHome) -> Option<AgentId> {
+    let saves = &home.saves;
+    let drained = state.agent(&saves.writer).filter(|agent| agent.is_draining());
+    match &home.session {
+        _ if saves.rules.is_disabled => None,
+        Some(session) if session.state.is_restoring() => session.agent.clone(),
+        // The drain chooses the first target, so that it moves only a few sessions at a time.
+        Some(session) => {
+            let moves = session.options.is_movable() || drained?.drain_deadline().is_some();
+            saves
+                .target
+                .as_ref()
+                .and(drained)
+                .filter(|_| moves && !session.state.is_ending())?;
+            placement::choose(state, &Demand::moving(session, &Claim::of(state, session))).ok()
+        }
+        None => {
+            let must_move = drained.is_some() || saves.is_abandoned || !saves.writer_has_files();
+            (must_move && saves.is_final() && saves.latest.is_some())
+                .then(|| placement::choose_for_home(state, home))?
+        }
+    }
+}
+
+/// Ends the program of a session whose home is about to be reverted. The session then waits for its files.
+pub(crate) fn stop_for_revert(
+    txn: &mut Txn<'_>,
+    session: &Session,
+    snapshot: &SnapshotName,
+) -> Result<(), Rejection> {
+    match session.agent.clone() {
+        Some(_) if session.state.is_restoring() => {}
+        Some(agent) if session.state.is_settled() => {
+            let command = commands::derived_id(txn);
+            lifecycle::moving(
+                txn,
+                session,
+                agent,
+                command,
+                &format!("restarted for the revert to snapshot {snapshot}"),
+            );
+        }
+        _ => return Err(wrong_state(session, "wait until that has finished")),
+    }
+    Ok(())
+}
+
+impl State {
+    /// Returns the saved homes that still need an agent which is being drained. A home that no other agent can take only
+    /// needs its last save.
+    pub fn homes_to_drain(&self, agent: &AgentId) -> impl Iterator<Item = SavedHome> {
+        self.saved_homes_on(agent).filter(move |home| {
+            let saves = &home.saves;
+            let stays =
+                || !saves.rules.is_disabled && (!saves.is_final() || wanted_target(self, home).is_some());
+            saves.writer != *agent || self.is_job_due(home, agent) || stays()
+        })
+    }
+
+    /// Returns the number of homes that only this agent has, and that no drain saves.
+    pub fn unsaved_homes(&self, agent: &AgentId) -> usize {
+        let recorded = self
+            .homes_of_agent(agent)
+            .filter(|home| home.storage.is_none() && home.state != crate::record::HomeState::Deleting);
+        let sessions = self
+            .sessions_of_agent(agent)
+            .filter(|session| session.home.temporary_on() == Some(agent));
+        let saves = recorded
+            .map(|home| self.saves_of_record(home))
+            .chain(sessions.map(|session| self.saves_of_session(session)));
+        saves
+            .filter(|saves| saves.as_ref().is_none_or(|saves| saves.rules.is_disabled))
+            .count()
+    }
+}

@@ -1,0 +1,370 @@
+//! Moves one home between three modelled agents. Each step of each job can be delayed, repeated, interrupted or fail.
+//!
+//! Checks that no program starts in a partial copy, that no write ever disappears from all copies and saves, that a drain loses
+//! nothing, and that the home ends up on one agent once the faults stop.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use regent_state::operation::{JobResult, ReportJob};
+use regent_state::record::{Action, Payload};
+use regent_state::{Caller, Operation};
+use regent_types::save::{Duty, HomeJob};
+use regent_types::{AgentId, HomeId, NodeId, Revision, SaveId, StartId};
+
+use crate::harness::world::World;
+
+const AGENTS: [&str; 3] = ["a", "b", "c"];
+const KINDS: [&str; 4] = [
+    "replace",
+    "replace persistent",
+    "persistent",
+    "exclusive persistent",
+];
+
+#[test]
+fn drain_loses_no_write_whatever_fails() {
+    let moves: usize = (0..seeds()).map(|seed| Model::run(seed, false).moves).sum();
+    assert!(moves >= seeds(), "only {moves} moves");
+}
+
+#[test]
+fn writes_of_lost_machines_and_reverts_stay_reachable() {
+    let rescues: usize = (0..seeds()).map(|seed| Model::run(seed, true).rescues).sum();
+    assert!(rescues >= seeds() / 8, "only {rescues} rescues");
+}
+
+/// `just properties` raises the number.
+#[expect(clippy::disallowed_methods, reason = "a setting of the test")]
+fn seeds() -> usize {
+    std::env::var("PROPTEST_CASES").map_or(24, |cases| cases.parse().unwrap())
+}
+
+/// Numbers of the writes that a copy contains.
+type Files = BTreeSet<usize>;
+
+#[derive(Default)]
+struct Machine {
+    /// Complete copies, with the move that wrote them.
+    copies: BTreeMap<HomeId, (Files, Option<Revision>)>,
+    program: Option<(StartId, HomeId)>,
+    job: Option<HomeJob>,
+    reports: Vec<ReportJob>,
+}
+
+#[derive(Default)]
+struct Model {
+    world: World,
+    random: usize,
+    kind: &'static str,
+    may_lose: bool,
+    machines: [Machine; 3],
+    saves: BTreeMap<SaveId, Files>,
+    written: Files,
+    last_machine: usize,
+    reverts: usize,
+    moves: usize,
+    rescues: usize,
+    story: Vec<String>,
+}
+
+impl Drop for Model {
+    #[expect(clippy::print_stdout, reason = "shows the steps that led to a failure")]
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            let last = &self.story[self.story.len().saturating_sub(40)..];
+            println!(
+                "{}\n{}\n{:?}",
+                self.story[0],
+                last.join(""),
+                self.world.state.all_saves()
+            );
+        }
+    }
+}
+
+impl Model {
+    fn run(seed: usize, may_lose: bool) -> Self {
+        let mut model = Self::default();
+        (model.random, model.kind, model.may_lose) = (seed, KINDS[seed % KINDS.len()], may_lose);
+        model.story.push(format!("seed {seed}: {}", model.kind));
+        for line in ["init", "admit 1", "store 1"] {
+            model.step(line);
+        }
+        for agent in AGENTS {
+            model.step(&format!("agent {agent} machine={agent} host-timeout=1h"));
+        }
+        model.heal();
+        model.step("save-home demo snapshot=first");
+        for _ in 0..600 {
+            model.disturb();
+            model.check();
+        }
+        model.heal();
+        model.check();
+        model.world.verify();
+        model
+    }
+
+    fn disturb(&mut self) {
+        let (n, choice) = (self.below(3), self.below(100));
+        let agent = AGENTS[n];
+        match choice {
+            0..3 => {
+                self.step(&format!("uncordon {agent}"));
+                self.step(&format!("drain {} deadline=0", AGENTS[self.last_machine]));
+            }
+            3 => self.step(&format!("uncordon {agent}")),
+            8..10 if self.is_online(n) => {
+                self.machines[n].job = None;
+                self.step(&format!("disconnect {agent}"));
+            }
+            10..16 => self.connect(n),
+            16..22 if self.may_lose => self.step(&format!("lost {agent}")),
+            22 if self.may_lose && self.reverts < 5 => {
+                self.reverts += 1;
+                self.step("revert-home demo first");
+            }
+            23 => self.step(&format!("end-session s command=e{}", self.story.len())),
+            24..27 => self.revive(),
+            27..29 => self.step("advance 4s"),
+            29..31 => self.expire_host_lease(n),
+            31..38 => {
+                let machine = &mut self.machines[n];
+                if let Some((_, home)) = machine.program {
+                    machine
+                        .copies
+                        .get_mut(&home)
+                        .unwrap()
+                        .0
+                        .insert(self.written.len());
+                    self.written.insert(self.written.len());
+                }
+            }
+            38..50 => self.step("timers"),
+            50..62 => self.obey(n),
+            _ => (0..=self.below(3)).for_each(|_| self.work(n, true)),
+        }
+    }
+
+    /// Ends all faults, and waits until the session runs and nothing is left to do.
+    fn heal(&mut self) {
+        for (n, agent) in AGENTS.into_iter().enumerate() {
+            self.connect(n);
+            self.step(&format!("uncordon {agent}"));
+        }
+        for _ in 0..40 {
+            self.revive();
+            self.step("timers");
+            for n in 0..3 {
+                self.expire_host_lease(n);
+                self.obey(n);
+                self.work(n, false);
+            }
+        }
+        let state = &self.world.state;
+        assert!(state.session(&"s".parse().unwrap()).unwrap().state.has_program());
+        for saves in state.all_saves().values() {
+            let copies = self
+                .machines
+                .iter()
+                .filter(|machine| machine.copies.contains_key(&saves.id));
+            assert_eq!(
+                (saves.agents().count(), copies.count(), saves.is_requested()),
+                (1, 1, false)
+            );
+        }
+    }
+
+    fn check(&self) {
+        let copies = self
+            .machines
+            .iter()
+            .flat_map(|machine| machine.copies.values().map(|(files, _)| files));
+        let saves = self
+            .world
+            .state
+            .all_saves()
+            .values()
+            .flat_map(|saves| saves.snapshots.iter().map(|one| &one.save).chain(&saves.latest));
+        let kept: Files = copies
+            .chain(saves.map(|save| &self.saves[&save.id]))
+            .flatten()
+            .copied()
+            .collect();
+        assert_eq!(kept, self.written);
+    }
+
+    fn revive(&mut self) {
+        let id = self.story.len();
+        match self.world.state.session(&"s".parse().unwrap()) {
+            None => self.step(&format!("create s command=c{id} template=demo {}", self.kind)),
+            Some(session) if session.state.is_final() => self.step(&format!("restart s command=c{id}")),
+            Some(session) if session.agent.is_none() => self.step(&format!("place s:c{id}")),
+            Some(_) => {}
+        }
+    }
+
+    fn connect(&mut self, n: usize) {
+        if !self.is_online(n) {
+            let sessions = self.machines[n]
+                .program
+                .map(|(start, _)| format!("s:running:{start}"));
+            self.step(&format!(
+                "connect {} boot=1 sessions={}",
+                AGENTS[n],
+                sessions.unwrap_or_default()
+            ));
+        }
+    }
+
+    fn expire_host_lease(&mut self, n: usize) {
+        let lease = self.world.state.host_lease(&id(n));
+        if lease.is_some_and(|lease| lease.is_revoked() || (self.may_lose && !self.is_online(n))) {
+            self.machines[n].program = None;
+            self.step(&format!("expire host/{}", AGENTS[n]));
+        }
+    }
+
+    fn obey(&mut self, n: usize) {
+        for command in self.world.state.deliverable(&id(n), self.world.cluster_now()) {
+            self.step(&format!("sent {}", command.id));
+            let machine = &mut self.machines[n];
+            match (&command.action, &command.payload) {
+                (Action::StartSession, &(Payload::CreateHome(home) | Payload::UseHome(home))) => {
+                    if command.payload == Payload::CreateHome(home) {
+                        machine.copies.entry(home).or_default();
+                    }
+                    let (files, _) = machine.copies.get(&home).expect("a start needs a complete copy");
+                    assert!(self.may_lose || *files == self.written, "a write is missing");
+                    machine.program = Some((command.start, home));
+                    self.moves += usize::from(std::mem::replace(&mut self.last_machine, n) != n);
+                }
+                _ => drop(machine.program.take_if(|(start, _)| *start <= command.start)),
+            }
+            self.step(&format!("complete {}", command.id));
+        }
+    }
+
+    /// Takes one step of a job: its request, its work or its report.
+    fn work(&mut self, n: usize, has_faults: bool) {
+        let (agent, is_fault) = (id(n), has_faults && self.below(8) == 0);
+        if let Some(job) = self.machines[n].job.take() {
+            let failure = JobResult::Failed {
+                error: "the store is full".to_owned(),
+                damaged: false,
+            };
+            let result = if is_fault {
+                Some(failure)
+            } else {
+                self.perform(n, &job)
+            };
+            let (home, ticket, repository) = (job.home.home_id, job.ticket, job.repository.map(|key| key.id));
+            let report = result.map(|result| ReportJob {
+                agent,
+                home,
+                ticket,
+                repository,
+                stored_bytes: 0,
+                result,
+            });
+            self.machines[n].reports.extend(report);
+        } else if !is_fault && let Some(report) = self.machines[n].reports.pop() {
+            self.world.caller = Caller::Node(NodeId(1));
+            self.story.push(format!("{report:?}\n"));
+            self.story.push(self.world.apply(Operation::ReportJob(report)));
+        } else if self.is_online(n) {
+            let is_periodic = has_faults && self.below(6) == 0;
+            let mut list = self.world.state.home_work(&agent).into_iter();
+            let Some(work) = list.find(|work| work.due.is_some() || is_periodic) else {
+                return;
+            };
+            self.step(&format!("prepare-save {agent} {} s", work.home_id));
+            let (state, machine) = (&self.world.state, &mut self.machines[n]);
+            let job = state
+                .home_job(
+                    &state.saved_home(work.home_id, None).unwrap(),
+                    &agent,
+                    is_periodic,
+                )
+                .unwrap();
+            let is_used = machine.program.is_some_and(|(_, home)| home == work.home_id);
+            if is_used && !matches!(job.duty, Duty::Save { last: false, .. }) {
+                return;
+            }
+            // A restore leaves the copy incomplete until it has ended.
+            if let (
+                Duty::Restore {
+                    save,
+                    transfer,
+                    overwrite,
+                },
+                Some((files, by)),
+            ) = (&job.duty, machine.copies.get(&work.home_id))
+            {
+                let is_own = *by == Some(*transfer);
+                if (is_own && *files != self.saves[save]) || (!is_own && *overwrite) {
+                    machine.copies.remove(&work.home_id);
+                }
+            }
+            machine.job = Some(job);
+        }
+    }
+
+    /// Follows the rules of the agent's `saves::jobs`.
+    fn perform(&mut self, n: usize, job: &HomeJob) -> Option<JobResult> {
+        let (home, copies) = (job.home.home_id, &mut self.machines[n].copies);
+        Some(match (&job.duty, copies.get(&home)) {
+            (Duty::Save { last, .. }, Some((files, _))) => {
+                let save: SaveId = format!("{:064x}", self.saves.len()).parse().unwrap();
+                self.saves.insert(save.clone(), files.clone());
+                self.rescues += usize::from(self.world.state.saves(&home)?.old_copies.contains_key(&id(n)));
+                JobResult::Saved {
+                    save,
+                    bytes: 1,
+                    exact: *last || self.below(4) > 0,
+                    last: *last,
+                }
+            }
+            (Duty::Restore { transfer, .. }, Some((_, by))) if *by != Some(*transfer) => JobResult::Found,
+            (Duty::Restore { save, transfer, .. }, _) => {
+                copies
+                    .entry(home)
+                    .or_insert((self.saves[save].clone(), Some(*transfer)));
+                JobResult::Restored
+            }
+            (Duty::Discard(save), Some((files, _)))
+                if save.as_ref().is_none_or(|save| self.saves[save] != *files) =>
+            {
+                JobResult::Found
+            }
+            (Duty::Cancel(transfer), Some((_, by))) if *by != Some(*transfer) => JobResult::Missing,
+            _ => {
+                copies.remove(&home);
+                JobResult::Missing
+            }
+        })
+    }
+
+    fn is_online(&self, n: usize) -> bool {
+        self.world.state.agent(&id(n)).unwrap().is_online()
+    }
+
+    fn step(&mut self, line: &str) {
+        let output = self.world.step(line);
+        if output != "nothing is due\n" {
+            self.story.push(format!("> {line}\n{output}"));
+        }
+    }
+
+    fn below(&mut self, limit: usize) -> usize {
+        self.random = self
+            .random
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
+        (self.random >> 33) % limit
+    }
+}
+
+fn id(n: usize) -> AgentId {
+    AGENTS[n].parse().unwrap()
+}
