@@ -68,8 +68,15 @@ impl Entry {
     }
 }
 
+/// Identifies a file that has several names. In an inexact save, two files can have the same inode number.
+pub(crate) fn identity(node: &Node) -> Option<u128> {
+    let meta = &node.meta;
+    (meta.links > 1 && !node.is_dir())
+        .then(|| digest(&(meta.device_id, meta.inode, meta.mode, meta.mtime, &node.content)))
+}
+
 /// Returns a fast hash. A forced collision can only harm the home that contains it.
-pub(crate) fn digest(value: &impl Hash) -> u128 {
+fn digest(value: &impl Hash) -> u128 {
     let mut hasher = Xxh3Default::new();
     value.hash(&mut hasher);
     hasher.digest128()

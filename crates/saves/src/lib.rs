@@ -6,7 +6,7 @@
 //!
 //! | module | task |
 //! | --- | --- |
-//! | `save`, `restore` | the two jobs |
+//! | `save`, `restore`, `export` | the jobs |
 //! | `walk`, `entry` | list a home that a hostile program may be changing |
 //! | `stable` | makes sure that each write after a read changes the time of the file |
 //! | `repository`, `backend`, `pipe` | read and write a repository that a hostile agent may have written, with `rustic_core` |
@@ -20,6 +20,7 @@
 mod backend;
 mod entry;
 mod error;
+mod export;
 mod pipe;
 pub mod protocol;
 mod repository;
@@ -47,7 +48,12 @@ pub fn run(
     let (job, _) = protocol::read::<Job>(&mut input)?;
     let pipe = Arc::new(Pipe::new(input, output));
     let outcome = Home::open(folder, &job, pipe.clone()).and_then(|home| match job.task {
-        Task::Save { max_copy_bytes } => save::run(&home, &job, max_copy_bytes),
+        Task::Save {
+            max_copy_bytes,
+            is_last,
+        } => save::run(&home, &job, max_copy_bytes, is_last),
+        Task::Compare => save::compare(&home, &job),
+        Task::Export(save) => export::run(&home, &job, save),
         Task::Restore { save, keeps_owners } => restore::run(&home, &job, save, keeps_owners),
     });
     pipe.finish(outcome)

@@ -63,10 +63,10 @@ impl Pipe {
     }
 
     pub(crate) fn finish(&self, outcome: Result<Outcome>) -> io::Result<()> {
-        let outcome = self
-            .check()
-            .and(outcome)
-            .map_err(|error| self.fail(error).to_string());
-        protocol::write(&mut self.ends.lock().1, &Request::Done(outcome), &[])
+        let last = match self.check().and(outcome).map_err(|error| self.fail(error)) {
+            Err(error @ Error::Damaged(_)) => Request::Damaged(error.to_string()),
+            outcome => Request::Done(outcome.map_err(|error| error.to_string())),
+        };
+        protocol::write(&mut self.ends.lock().1, &last, &[])
     }
 }

@@ -7,18 +7,18 @@
 
 use std::io::{self, Read, Write};
 
+use regent_types::SaveId;
+use regent_types::save::MAX_FILE_BYTES;
 use rustic_core::Id;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-
-/// Limit of each part of a message. Most files of a repository have 4 MiB, but the list of a folder is never split.
-const MAX_BYTES: u32 = 64 << 20;
+use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 /// Work of one helper. Without `Debug`, because it contains the password.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Job {
-    /// Save or restore.
+    /// Kind of the job.
     pub task: Task,
     /// Password of the repository, also for `restic`. It must be random, because the master key is its hash.
     pub password: String,
@@ -39,7 +39,13 @@ pub enum Task {
     Save {
         /// Memory for the changed files of a frozen session. If they need more, the save is not exact.
         max_copy_bytes: u64,
+        /// The copy may be deleted afterwards. Reads all files on tmpfs, where a write through `mmap` sets no time.
+        is_last: bool,
     },
+    /// Checks whether the home still equals the base, and answers with [`Outcome::is_exact`]. Needs no repository.
+    Compare,
+    /// Sends this save as a tar archive. Does not read the home.
+    Export(Id),
     /// Makes the home equal to a save, and deletes all other files. No program may use the home until a restore has succeeded.
     Restore {
         /// Id of the save.
@@ -51,12 +57,28 @@ pub enum Task {
 }
 
 /// Relates a folder to a save.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mark {
     /// Id of the save, which restic calls a snapshot.
     pub save: Id,
     /// The folder equals the save as long as its names, inodes and change times have this hash. `None` if it may differ already.
     pub fingerprint: Option<u128>,
+}
+
+impl Mark {
+    /// Returns the id of the save, as the cluster writes it.
+    pub fn id(&self) -> SaveId {
+        SaveId::new(self.save.to_hex().as_str()).expect("both ids have 64 hexadecimal digits")
+    }
+}
+
+impl From<&SaveId> for Mark {
+    fn from(id: &SaveId) -> Self {
+        Self {
+            save: id.as_str().parse().expect("both ids have 64 hexadecimal digits"),
+            fingerprint: None,
+        }
+    }
 }
 
 /// Message of the helper. A name is a path in the repository, such as `config` or `index/ID`.
@@ -80,6 +102,10 @@ pub enum Request {
     Progress(u64),
     /// Ends the job, and gets no reply. The error is a text for the owner of the home.
     Done(Result<Outcome, String>),
+    /// Like a failure in `Done`, if files of the repository are missing or wrong.
+    Damaged(String),
+    /// Has the next part of an archive as its body.
+    Output,
 }
 
 /// Answer to a request.
@@ -130,10 +156,24 @@ pub fn read<T: DeserializeOwned>(input: &mut impl Read) -> io::Result<(T, Vec<u8
     Ok((serde_json::from_slice(&json)?, body))
 }
 
+/// Reads a request of the helper with its body.
+pub async fn receive(input: &mut (impl AsyncRead + Unpin)) -> io::Result<(Request, Vec<u8>)> {
+    let mut parts = [
+        checked(input.read_u32().await?)?,
+        checked(input.read_u32().await?)?,
+    ]
+    .map(|length| vec![0; length as usize]);
+    for part in &mut parts {
+        input.read_exact(part).await?;
+    }
+    let [json, body] = parts;
+    Ok((serde_json::from_slice(&json)?, body))
+}
+
 fn checked(length: u32) -> io::Result<u32> {
-    if length > MAX_BYTES {
+    if length > MAX_FILE_BYTES {
         return Err(io::Error::other(format!(
-            "a message has {length} bytes; the limit is {MAX_BYTES}"
+            "a message has {length} bytes; the limit is {MAX_FILE_BYTES}"
         )));
     }
     Ok(length)

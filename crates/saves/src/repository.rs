@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::io::Read;
 use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -111,8 +112,9 @@ impl Repository {
         self.index(file)
     }
 
-    /// Stores a snapshot of [`Repository::write`], and returns its id.
-    pub(crate) fn publish(&self, snapshot: &Snapshot, tag: &str) -> Result<Id> {
+    /// Stores a snapshot of [`Repository::write`], and returns its id. restic has no entry for the `top` folder, so the snapshot
+    /// gets its owner, and its mode as the label.
+    pub(crate) fn publish(&self, snapshot: &Snapshot, tag: &str, top: &std::fs::Metadata) -> Result<Id> {
         let indexes: Vec<_> = self
             .backend
             .indexes
@@ -122,6 +124,9 @@ impl Repository {
             .collect();
         let mut file = SnapshotFile {
             description: Some(indexes.join(" ")),
+            uid: top.uid(),
+            gid: top.gid(),
+            label: format!("{:o}", top.mode() & 0o7777),
             parent: None,
             parents: Vec::new(),
             ..snapshot.file.clone()
@@ -166,11 +171,20 @@ impl Snapshot {
         self.file.tree
     }
 
+    /// Returns the user, group and mode of the top folder.
+    pub(crate) fn top(&self) -> Option<(u32, u32, u32)> {
+        Some((
+            self.file.uid,
+            self.file.gid,
+            u32::from_str_radix(&self.file.label, 8).ok()?,
+        ))
+    }
+
     pub(crate) fn has_tag(&self, tag: &str) -> bool {
         self.file.tags.contains(tag)
     }
 
-    /// Returns all entries, sorted by path. Has no limits, so it is only for snapshots of this job.
+    /// Returns all entries, sorted by path. Has no limits, so the caller needs a budget for a foreign snapshot.
     pub(crate) fn entries(&self) -> impl Iterator<Item = Result<Entry>> + Send + use<> {
         let (this, mut stack) = (self.clone(), Vec::new());
         let mut unread = Some((PathBuf::new(), self.root()));

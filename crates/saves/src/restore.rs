@@ -10,7 +10,7 @@ use std::collections::{HashMap, HashSet};
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read as _};
 use std::os::unix::fs::{
-    FileExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, lchown, symlink,
+    FileExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown, lchown, symlink,
 };
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use rustix::fs::{
 };
 
 use crate::backend::hash;
-use crate::entry::{ATTRIBUTE_PREFIX, Budget, digest, permissions};
+use crate::entry::{ATTRIBUTE_PREFIX, Budget, identity, permissions};
 use crate::error::{At as _, Result};
 use crate::protocol::{Job, Mark, Outcome};
 use crate::repository::{CHUNK_BYTES, Repository, Snapshot};
@@ -34,9 +34,20 @@ use crate::walk::{Handle, Home};
 
 /// Smallest hole of most file systems.
 const BLOCK_BYTES: usize = 4096;
+/// Interval at which a restore checks whether an earlier one has ended.
+const LOCK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(50);
 
 pub(crate) fn run(home: &Home, job: &Job, save: Id, keeps_owners: bool) -> Result<Outcome> {
-    let (top, repository) = (Path::new(""), Repository::open(&home.pipe, &job.password, false)?);
+    let top = Path::new("");
+    // The helper of an agent that was killed may still be writing.
+    let folder = allow(&home.root, 0o700)
+        .and_then(|()| File::open(home.root.path()))
+        .at(top)?;
+    while matches!(folder.try_lock(), Err(fs::TryLockError::WouldBlock)) {
+        home.pipe.advance(0)?;
+        std::thread::sleep(LOCK_INTERVAL);
+    }
+    let repository = Repository::open(&home.pipe, &job.password, false)?;
     // A home that cannot be saved can still be restored.
     let scan = || home.scan(|_| {}).unwrap_or_default();
     let base = job
@@ -58,7 +69,12 @@ pub(crate) fn run(home: &Home, job: &Job, save: Id, keeps_owners: bool) -> Resul
     restore.prune(&home.root, top, target.root(), known)?;
     restore.budget = home.budget;
     restore.folder(&home.root, top, target.root(), known)?;
-    syncfs(File::open(home.root.path()).at(top)?).at(top)?;
+    if let Some((user, group, mode)) = target.top().filter(|_| keeps_owners) {
+        fchown(&folder, Some(user), Some(group))
+            .and_then(|()| folder.set_permissions(Permissions::from_mode(mode)))
+            .at(top)?;
+    }
+    syncfs(&folder).at(top)?;
     let scan = scan();
     if let Some(time) = scan.changed_at {
         wait_for_tick(time);
@@ -164,15 +180,7 @@ impl Restore<'_> {
         let length = self.target.length(wanted)?;
         self.budget.add(path, length)?;
         self.home.pipe.advance(0)?;
-        if wanted.meta.links > 1 && !wanted.is_dir() {
-            // In an inexact save, two files can have the same inode number.
-            let file = digest(&(
-                wanted.meta.device_id,
-                wanted.meta.inode,
-                wanted.meta.mode,
-                wanted.meta.mtime,
-                &wanted.content,
-            ));
+        if let Some(file) = identity(wanted) {
             if let Some(first) = self.first_names.get(&file) {
                 return self.link(first, place).at(path);
             }

@@ -10,6 +10,7 @@
 
 use std::collections::HashSet;
 use std::io::{Cursor, Read as _};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -32,15 +33,26 @@ const ENTRY_BYTES: u64 = 1024;
 pub(crate) const EXACT: &str = "exact";
 const INEXACT: &str = "inexact";
 
-pub(crate) fn run(home: &Home, job: &Job, max_copy_bytes: u64) -> Result<Outcome> {
+/// Type of tmpfs in `statfs`.
+const TMPFS: rustix::fs::FsWord = 0x0102_1994;
+
+/// Returns the base, as exact if the home equals it.
+pub(crate) fn compare(home: &Home, job: &Job) -> Result<Outcome> {
+    let (scan, mark) = (home.scan(|_| {})?, job.base.unwrap_or_default());
+    Ok(Outcome {
+        mark,
+        is_exact: scan.equals(&mark),
+        bytes: scan.bytes,
+    })
+}
+
+pub(crate) fn run(home: &Home, job: &Job, max_copy_bytes: u64, is_last: bool) -> Result<Outcome> {
+    let top = Path::new("");
+    let trusts_times = !is_last || rustix::fs::statfs(home.root.path()).at(top)?.f_type != TMPFS;
     // Also checks the limits before anything is stored.
-    let scan = home.scan(|_| {})?;
-    if let Some(mark) = job.base.filter(|base| scan.equals(base)) {
-        return Ok(Outcome {
-            mark,
-            is_exact: true,
-            bytes: scan.bytes,
-        });
+    let compared = compare(home, job)?;
+    if compared.is_exact && trusts_times {
+        return Ok(compared);
     }
     let repository = Repository::open(&home.pipe, &job.password, job.base.is_none())?;
     let parent = job.base.map(|base| repository.load(base.save)).transpose()?;
@@ -50,7 +62,7 @@ pub(crate) fn run(home: &Home, job: &Job, max_copy_bytes: u64) -> Result<Outcome
         max_copy_bytes,
     };
 
-    let mut draft = save.pass(parent.as_ref())?;
+    let mut draft = save.pass(parent.as_ref().filter(|_| trusts_times))?;
     let mut changed_bytes = save.changed_bytes(&draft)?;
     for _ in 1..MAX_PASSES {
         if changed_bytes > Some(max_copy_bytes) {
@@ -66,9 +78,11 @@ pub(crate) fn run(home: &Home, job: &Job, max_copy_bytes: u64) -> Result<Outcome
             .map_or((draft, false), |frozen| (frozen, true)),
     };
     let mark = Mark {
-        save: save
-            .repository
-            .publish(&draft.snapshot, if is_exact { EXACT } else { INEXACT })?,
+        save: save.repository.publish(
+            &draft.snapshot,
+            if is_exact { EXACT } else { INEXACT },
+            &home.root.stat().at(top)?,
+        )?,
         fingerprint: changed_bytes.is_none().then_some(draft.fingerprint),
     };
     Ok(Outcome {

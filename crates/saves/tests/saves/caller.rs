@@ -29,6 +29,7 @@ impl Caller {
         let job = Job {
             task: Task::Save {
                 max_copy_bytes: 16 << 20,
+                is_last: false,
             },
             password: PASSWORD.to_owned(),
             base: None,
@@ -140,6 +141,7 @@ impl Caller {
         loop {
             let (reply, body) = match protocol::read(&mut requests).unwrap() {
                 (Request::Done(outcome), _) => return outcome,
+                (Request::Damaged(error), _) => return Err(error),
                 (Request::Progress(_), _) => (Reply::Yes, Vec::new()),
                 (request, body) => {
                     hook(&request).map_or_else(|| self.answer(request, &body), |reply| (reply, Vec::new()))
@@ -162,9 +164,19 @@ impl Caller {
                 self.put(&name, body);
                 (Reply::Yes, Vec::new())
             }
-            Request::Freeze | Request::Thaw | Request::Progress(_) | Request::Done(_) => {
-                (Reply::No, Vec::new())
+            Request::Output => {
+                let archive = fs::File::options()
+                    .create(true)
+                    .append(true)
+                    .open(self.path("export.tar"));
+                std::io::Write::write_all(&mut archive.unwrap(), body).unwrap();
+                (Reply::Yes, Vec::new())
             }
+            Request::Damaged(_)
+            | Request::Freeze
+            | Request::Thaw
+            | Request::Progress(_)
+            | Request::Done(_) => (Reply::No, Vec::new()),
         }
     }
 

@@ -42,7 +42,10 @@ fn save_without_a_whole_freeze_is_not_exact() {
         (1 << 20, Some(&Request::Freeze), &[Request::Freeze, Request::Thaw]),
         (1, Some(&Request::Freeze), &[]),
     ] {
-        caller.job.task = Task::Save { max_copy_bytes };
+        caller.job.task = Task::Save {
+            max_copy_bytes,
+            is_last: false,
+        };
         let mut seen = Vec::new();
         let outcome = caller.try_save(None, |request| {
             if ends_pass(request) {
@@ -117,7 +120,16 @@ fn databases_under_transfers_keep_their_sums() {
 #[test]
 #[ignore = "needs Python, and a target folder that is not on tmpfs"]
 fn second_write_to_a_mapped_page_is_saved() {
-    let caller = Caller::below(env!("CARGO_TARGET_TMPDIR").as_ref(), "truncate -s 4096 mapped");
+    save_mapped_page(env!("CARGO_TARGET_TMPDIR"), false);
+    save_mapped_page("/dev/shm", true);
+}
+
+fn save_mapped_page(folder: &str, is_last: bool) {
+    let mut caller = Caller::below(folder.as_ref(), "truncate -s 4096 mapped");
+    caller.job.task = Task::Save {
+        max_copy_bytes: 0,
+        is_last,
+    };
     let script = "import mmap, os\npage = mmap.mmap(os.open('mapped', os.O_RDWR), 0)\nfor page[0] in range(1, 9): input('\\n')";
     let mut program = Python::start(&caller, script);
     let first = caller.save(None);

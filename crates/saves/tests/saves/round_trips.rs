@@ -23,6 +23,22 @@ fn odd_tree_is_restored() {
 }
 
 #[test]
+#[ignore = "needs GNU tar"]
+fn export_equals_the_archive_of_tar() {
+    let caller = Caller::new(ODD);
+    caller.sh(
+        "chmod u-s setuid; chmod g-s sticky; touch old; ln -s a//b/ slashes; ln -s $(printf %0200d) long",
+    );
+    caller
+        .run("other", Task::Export(caller.save(None).save), None, |_| None)
+        .unwrap();
+    caller.sh(
+        "mkdir ../expected; tar c --format gnu . | tar xp -C ../expected; tar xpf ../export.tar -C ../other",
+    );
+    caller.assert_equal("expected", "other");
+}
+
+#[test]
 #[ignore = "needs restic"]
 fn restic_checks_and_restores_a_save() {
     let caller = Caller::new(ODD);
@@ -164,6 +180,7 @@ fn owners_and_attributes_are_restored() {
     for path in ["home/d", "home/d/f", "other/g"] {
         xattr::set(caller.path(path), "user.note", path.as_bytes()).unwrap();
     }
+    caller.sh("chown 5:6 .; chmod 751 .");
     let save = caller.save(None).save;
     for (keeps_owners, owner, mode) in [(false, "0:0\n", "755\n"), (true, "7:8\n", "6755\n")] {
         caller
@@ -171,6 +188,10 @@ fn owners_and_attributes_are_restored() {
             .unwrap();
         assert_eq!(caller.sh("cd ../other; stat -c %u:%g d d/*"), owner.repeat(3));
         assert_eq!(caller.sh("stat -c %a ../other/d/f"), mode);
+        assert_eq!(
+            caller.sh("stat -c %u:%g:%a ../other") == "5:6:751\n",
+            keeps_owners
+        );
     }
     caller.assert_equal("home", "other");
 }
