@@ -8,7 +8,7 @@ mod homes;
 pub(crate) mod inspect;
 pub(crate) mod launch;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::net::SocketAddr;
@@ -40,6 +40,8 @@ use crate::{cgroup, log_reader, signals};
 
 /// Grace period for replacing an older start, and for hibernating a session by stopping it.
 const REPLACE_GRACE: Duration = Duration::from_secs(10);
+/// Timeout for all processes to stop for a hibernation.
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which a start of an earlier agent is checked for its result.
 const LAUNCH_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -235,7 +237,7 @@ impl Engine {
                 .map_err(io_error("cannot mark the session as hibernated"))?;
         }
         match (inspection.launch.hibernate_mode(), &inspection.running) {
-            (HibernateMode::Pause, Some(running)) => signals::freeze(running),
+            (HibernateMode::Pause, Some(running)) => signals::freeze(running, PAUSE_TIMEOUT),
             (HibernateMode::Pause, None) => Err(io::Error::other("its process record is damaged")),
             (HibernateMode::Restart, _) => self.terminate(&folder, &inspection.launch, REPLACE_GRACE),
         }
@@ -261,7 +263,10 @@ impl Engine {
                 inspection.observed.state.require_running(session, "wake")?;
             }
             // Also for a running session, because an interrupted wake may have resumed only some processes.
-            let thawed = inspection.running.as_ref().map_or(Ok(()), signals::thaw);
+            let thawed = inspection
+                .running
+                .as_ref()
+                .map_or(Ok(()), |running| signals::thaw(running, &BTreeSet::new()));
             thawed.map_err(io_error("cannot resume the session's processes"))?;
             inspection.observed.state = ObservedState::Running;
             inspection.into()

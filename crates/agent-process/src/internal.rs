@@ -6,7 +6,7 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
-use crate::{demo, enter, guard, probe, sandbox, shim, trash};
+use crate::{demo, enter, guard, probe, sandbox, saves, shim, trash};
 
 /// Runs the program that the arguments of this process name. Returns `None` if they name none of this crate.
 ///
@@ -31,6 +31,19 @@ pub fn run_internal() -> Option<ExitCode> {
             arguments,
         ),
         ("internal", "empty", [folder]) => trash::main(Path::new(folder)),
+        ("internal", "confine", [user, niceness, home]) => {
+            let user = if user == "none" {
+                None
+            } else {
+                Some(user.to_str()?.parse().ok()?)
+            };
+            saves::confine_main(user, niceness.to_str()?.parse().ok()?, Path::new(home))
+        }
+        ("internal", "freeze", [data, session, start]) => saves::freeze_main(
+            Path::new(data),
+            &session.to_str()?.parse().ok()?,
+            start.to_str()?.parse().ok()?,
+        ),
         ("internal", "demo", []) => demo::demo_main(),
         ("internal", "probe", []) => probe::main(),
         _ => return None,

@@ -6,7 +6,7 @@
 //!
 //! | runs in | modules |
 //! | --- | --- |
-//! | the agent | `engine` (the actions, on blocking threads), `inspect`, `launch`, `exec`, `probe`, `usage`, `users`, `trash` |
+//! | the agent | `engine` (the actions, on blocking threads), `inspect`, `launch`, `exec`, `probe`, `usage`, `users`, `trash`, `saves` |
 //! | the shim | `shim`, `sandbox`, `log`, `memory` |
 //! | the watchdog of an exclusive session, also in a container | `guard` |
 //! | the parent of a session's programs | `parent`, `enter`, and `sandbox::init` in a sandbox |
@@ -37,6 +37,7 @@ use regent_runtime::deadlines::Deadlines;
 use regent_runtime::disk::{self, DiskSpace, DiskTarget, DiskUsage};
 use regent_runtime::exec::{LogStream, StartedProgram};
 use regent_runtime::lifeline::{self, ProcessId};
+use regent_runtime::saves::HomeAccess;
 use regent_runtime::{
     HomeReport, Observed, Runtime, RuntimeError, RuntimeEvent, RuntimeKind, SessionRef, StartId, StartSpec,
     TemplateKind,
@@ -59,6 +60,7 @@ mod options;
 mod parent;
 mod probe;
 mod sandbox;
+mod saves;
 mod shim;
 mod signals;
 mod sockets;
@@ -234,6 +236,10 @@ impl Runtime for ProcessRuntime {
 
     fn homes(&self) -> BoxFuture<'_, Result<Vec<HomeReport>, RuntimeError>> {
         Box::pin(self.state.blocking(Engine::homes))
+    }
+
+    fn home_access(&self) -> Option<&dyn HomeAccess> {
+        Some(self)
     }
 
     fn remove_home(&self, home: HomeId, token: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>> {

@@ -14,7 +14,7 @@
 //! with its shim.
 
 pub(crate) mod factory;
-mod filter;
+pub(crate) mod filter;
 pub(crate) mod init;
 pub(crate) mod plan;
 mod routes;

@@ -17,8 +17,6 @@ use crate::layout::ProcessRecord;
 
 /// Timeout for processes to end after SIGKILL. Only a process blocked in the kernel takes long.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for all processes to stop after SIGSTOP.
-const FREEZE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for which children wait until their parents have stopped.
 const ORDERED_FREEZE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between searches for new children.
@@ -128,9 +126,9 @@ pub(crate) fn kill_family(root: ProcessId) -> io::Result<()> {
 /// Pauses all processes of a session, with the cgroup freezer if the session has one.
 ///
 /// With signals, parents stop before their children. Otherwise a shell would see that its job has stopped.
-pub(crate) fn freeze(running: &ProcessRecord) -> io::Result<()> {
+pub(crate) fn freeze(running: &ProcessRecord, timeout: Duration) -> io::Result<()> {
     if let Some(cgroup) = running.freezer() {
-        return cgroup.freeze(FREEZE_TIMEOUT);
+        return cgroup.freeze(timeout);
     }
     let began = Instant::now();
     let mut family = Family::of(running.parent);
@@ -148,7 +146,7 @@ pub(crate) fn freeze(running: &ProcessRecord) -> io::Result<()> {
         if unstopped.is_empty() {
             return Ok(());
         }
-        if began.elapsed() >= FREEZE_TIMEOUT {
+        if began.elapsed() >= timeout {
             return Err(io::Error::other("processes are still running after SIGSTOP"));
         }
         for member in unstopped.values() {
@@ -161,13 +159,18 @@ pub(crate) fn freeze(running: &ProcessRecord) -> io::Result<()> {
     }
 }
 
-/// Resumes all processes of a session. With signals, children continue before their parents.
-pub(crate) fn thaw(running: &ProcessRecord) -> io::Result<()> {
+/// Resumes all processes of a session. With signals, children continue before their parents, and those in `stopped` do not.
+pub(crate) fn thaw(running: &ProcessRecord, stopped: &BTreeSet<ProcessId>) -> io::Result<()> {
     if let Some(cgroup) = running.freezer() {
         return cgroup.thaw();
     }
     // Stopped processes start no children, so one search finds all of them.
-    for member in Family::of(running.parent).members()?.iter().rev() {
+    let members = Family::of(running.parent).members()?;
+    for member in members
+        .iter()
+        .rev()
+        .filter(|member| !stopped.contains(&member.process))
+    {
         member.signal(Signal::CONT);
     }
     Ok(())

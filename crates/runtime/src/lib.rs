@@ -50,6 +50,7 @@ pub mod lifeline;
 pub mod names;
 pub mod permits;
 pub mod saved_logs;
+pub mod saves;
 mod spec;
 pub mod usage;
 pub mod watchdog;
@@ -61,7 +62,7 @@ pub use regent_types::agent::TemplateKind;
 pub use regent_types::frame::{Exclusive, Exit, HomeReport};
 pub use spec::{
     ContainerSpec, ENV_GENERATION, ENV_SESSION, ENV_TOKEN, HibernateMode, HomeSpec, PortSpec, READY_TIMEOUT,
-    SessionCheck, SessionRef, StartNotes, StartSpec, requested_capabilities, requested_user,
+    SessionCheck, SessionRef, StartNotes, StartSpec, home_owner, requested_capabilities, requested_user,
 };
 
 /// Backend that runs an agent's sessions.
@@ -277,6 +278,11 @@ pub trait Runtime: Send + Sync + 'static {
 
     /// Lists the homes that sessions of this agent have created.
     fn homes(&self) -> BoxFuture<'_, Result<Vec<HomeReport>, RuntimeError>>;
+
+    /// Returns the access that saves need, or `None` if this runtime cannot save homes.
+    fn home_access(&self) -> Option<&dyn saves::HomeAccess> {
+        None
+    }
 
     /// Deletes a home. The caller makes sure that no running or hibernated session uses it. Succeeds if it does not exist.
     fn remove_home(&self, home: HomeId, token: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>>;

@@ -338,13 +338,9 @@ impl StartSpec {
             .min()
     }
 
-    /// Returns a name for things that the sessions of a user share. Contains the user id, so that a later user with
-    /// the same name gets new ones.
+    /// See [`home_owner`].
     pub fn home_owner(&self) -> String {
-        match self.user_id {
-            UserId(0) => self.user.to_string(),
-            id => format!("{}.{id}", self.user),
-        }
+        home_owner(&self.user, self.user_id)
     }
 
     /// Returns the environment variables that Regent sets in every runtime. Templates cannot override them.
@@ -377,6 +373,15 @@ impl StartSpec {
             Some(name) => Err(format!("{name:?} is not a valid name of an environment variable")),
             None => Ok(()),
         }
+    }
+}
+
+/// Returns a name for things that the sessions of a user share. Contains the user id, so that a later user with the same name
+/// gets new ones.
+pub fn home_owner(user: &UserName, id: UserId) -> String {
+    match id {
+        UserId(0) => user.to_string(),
+        id => format!("{user}.{id}"),
     }
 }
 

@@ -10,11 +10,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use regent_runtime::disk::DiskTarget;
-use regent_runtime::{HomeReport, RuntimeError, StartSpec, files};
+use regent_runtime::saves::{Access, HelperSpec};
+use regent_runtime::{HomeReport, RuntimeError, StartSpec, files, home_owner};
 use regent_types::{FencingToken, HomeId};
 
 use super::{Engine, io_error};
 use crate::layout::private_folder;
+use crate::sandbox::plan::User;
 use crate::trash::Trash;
 
 /// Ending of the name of a note.
@@ -23,11 +25,63 @@ const NOTE: &str = "json";
 impl Engine {
     /// Returns the home of a start. Creates it if the start allows that.
     pub(super) fn open_home(&self, spec: &StartSpec) -> Result<PathBuf, RuntimeError> {
-        let (name, owner) = (
-            self.home_name(spec.home.id)?,
-            files::folder_name(&spec.home_owner()),
-        );
-        let root = if spec.home.is_persistent {
+        self.open_or_create(
+            spec.home.id,
+            &spec.home_owner(),
+            spec.home.is_persistent,
+            spec.new_home(),
+        )
+    }
+
+    /// Returns the folder that a helper gets, and its user if there are sandboxes.
+    pub(crate) fn home_for_helper(
+        &self,
+        spec: &HelperSpec,
+    ) -> Result<(Option<PathBuf>, Option<User>), RuntimeError> {
+        let (report, owner) = (&spec.home, home_owner(&spec.home.user, spec.user_id));
+        let missing = RuntimeError::HomeNotFound {
+            session: report.session_id.clone(),
+            home: report.home_id,
+        };
+        let note = (spec.access == Access::Write)
+            .then(|| report.clone())
+            .ok_or(missing);
+        let home = (spec.access != Access::None)
+            .then(|| self.open_or_create(report.home_id, &owner, report.persistent, note));
+        let home = home.transpose()?;
+        let user = self.sandboxes.as_ref().map(|sandboxes| {
+            match (sandboxes.user(&self.layout, &files::folder_name(&owner))?, &home) {
+                // After `home assign`, the files belong to the former owner until the next start.
+                (User::Assigned(id), Some(home)) => match fs::metadata(home)?.uid() {
+                    0 => give_to_user(home, id).map(|()| User::Assigned(id)),
+                    current => Ok(User::Assigned(current)),
+                },
+                (user, _) => Ok(user),
+            }
+        });
+        Ok((
+            home,
+            user.transpose().map_err(io_error("cannot assign a Unix user"))?,
+        ))
+    }
+
+    pub(crate) fn existing_home(&self, id: HomeId) -> Result<Option<PathBuf>, RuntimeError> {
+        Ok(self
+            .find_home(&self.home_name(id)?)?
+            .map(|(home, _)| home)
+            .filter(|home| home.exists()))
+    }
+
+    /// Returns the folder of a home. Creates a missing one with this note, unless that is an error.
+    fn open_or_create(
+        &self,
+        id: HomeId,
+        owner: &str,
+        is_persistent: bool,
+        note: Result<HomeReport, RuntimeError>,
+    ) -> Result<PathBuf, RuntimeError> {
+        let (name, owner) = (self.home_name(id)?, files::folder_name(owner));
+        let root = if is_persistent {
             self.layout.homes()
         } else {
             self.layout.temporary_homes()
@@ -37,10 +91,13 @@ impl Engine {
             return Ok(own);
         }
         // A home stays in its folder when it becomes persistent, or is assigned to another user.
-        if let Some((home, _)) = self.find_home(&name)?.filter(|(home, _)| home.exists()) {
-            return Ok(home);
-        }
-        let note = spec.new_home()?;
+        let own = match self.find_home(&name)? {
+            Some((home, _)) if home.exists() => return Ok(home),
+            // Only its note is left, which would hide a folder elsewhere.
+            Some((home, _)) => home,
+            None => own,
+        };
+        let note = note?;
         let create = || {
             private_folder(&own)?;
             fs::write(own.with_added_extension(NOTE), serde_json::to_vec(&note)?)?;

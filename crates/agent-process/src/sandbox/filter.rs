@@ -29,7 +29,7 @@ const FAMILIES: [libc::c_int; 4] = [libc::AF_UNIX, libc::AF_INET, libc::AF_INET6
 const X32: i64 = 0x4000_0000;
 
 /// Installs the filter for this process and its descendants. Also forbids gaining privileges through `execve`.
-pub(super) fn install() -> io::Result<()> {
+pub(crate) fn install() -> io::Result<()> {
     try_install().map_err(io::Error::other)
 }
 

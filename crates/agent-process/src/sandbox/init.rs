@@ -178,7 +178,7 @@ fn share_quotas(settings: &File) -> io::Result<()> {
     lower_limit(Resource::Msgqueue, |all| all / QUOTA_DIVISOR)
 }
 
-fn lower_limit(resource: Resource, lower: impl FnOnce(u64) -> u64) -> io::Result<()> {
+pub(crate) fn lower_limit(resource: Resource, lower: impl FnOnce(u64) -> u64) -> io::Result<()> {
     let limit = Some(lower(
         rustix::process::getrlimit(resource).maximum.unwrap_or(u64::MAX),
     ));

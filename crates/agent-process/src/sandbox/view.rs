@@ -126,6 +126,12 @@ pub(super) fn mount(bwrap: &mut Command, launch: &LaunchRecord, plan: &Plan, fol
     for path in ["/tmp", "/var/tmp"] {
         bwrap.arg("--bind").arg(folder.tmp()).arg(path);
     }
+    mount_system(bwrap, plan);
+    bwrap.arg("--bind").args([&plan.home, &launch.program.home]);
+}
+
+/// Adds the arguments for the folders of the machine, and for Regent's executable.
+pub(crate) fn mount_system(bwrap: &mut Command, plan: &Plan) {
     // Otherwise, bwrap creates folders that only root can enter.
     for folder in plan.view.parents() {
         bwrap.arg("--dir").arg(folder);
@@ -140,7 +146,6 @@ pub(super) fn mount(bwrap: &mut Command, launch: &LaunchRecord, plan: &Plan, fol
         bwrap.arg("--tmpfs").arg(path).arg("--remount-ro").arg(path);
     }
     bwrap.arg("--ro-bind").arg(&plan.regent).arg(REGENT);
-    bwrap.arg("--bind").args([&plan.home, &launch.program.home]);
 }
 
 #[cfg(test)]

@@ -1,0 +1,261 @@
+//! Starts the helper of saves, and freezes sessions for it.
+//!
+//! With sandboxes, the helper gets one of its own: the system's programs, the home, and the Unix user of that home. A freeze is
+//! a process of its own, so that it ends in time even if the agent is killed.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::io::{self, Read as _, Write as _};
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode, Stdio};
+use std::time::Instant;
+
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use regent_runtime::lifeline::stat;
+use regent_runtime::saves::{Access, FREEZE_TIMEOUT, HELPER_MEMORY_BYTES, HelperSpec, HomeAccess, Thaw};
+use regent_runtime::{RuntimeError, StartId};
+use regent_stream::BoxedDuplex;
+use regent_types::{HomeId, SessionName};
+use rustix::process::{Gid, Resource, Uid};
+use tokio::io::AsyncReadExt as _;
+
+use crate::engine::{Engine, io_error};
+use crate::family::Family;
+use crate::layout::{Layout, ProcessRecord, SessionLock};
+use crate::sandbox::plan::User;
+use crate::sandbox::{filter, init, view};
+use crate::{ProcessRuntime, signals, users};
+
+/// Niceness that a background helper adds. A weaker helper could not list a frozen home in time on a busy machine.
+const BACKGROUND_NICENESS: i32 = 5;
+/// Path of the home in the helper's sandbox.
+const HOME: &str = "/.home";
+
+impl HomeAccess for ProcessRuntime {
+    fn has_home(&self, home: HomeId) -> BoxFuture<'_, Result<bool, RuntimeError>> {
+        Box::pin(
+            self.state
+                .blocking(move |engine| Ok(engine.existing_home(home)?.is_some())),
+        )
+    }
+
+    fn start_helper(&self, spec: HelperSpec) -> BoxFuture<'_, Result<BoxedDuplex, RuntimeError>> {
+        Box::pin(async move {
+            let command = self
+                .state
+                .blocking(move |engine| helper_command(engine, &spec))
+                .await?;
+            let (pipe, mut child) = spawn(command).map_err(io_error("cannot start the helper"))?;
+            tokio::spawn(async move { child.wait().await });
+            let pipe: BoxedDuplex = Box::new(pipe);
+            Ok(pipe)
+        })
+    }
+
+    fn freeze<'a>(&'a self, session: &'a SessionName, start_id: StartId) -> BoxFuture<'a, Option<Thaw>> {
+        Box::pin(async move {
+            let (state, session) = (self.state.clone(), session.clone());
+            let mut command = Command::new(&state.engine.options.regent);
+            command
+                .args(["internal", "freeze"])
+                .arg(state.engine.layout.data());
+            command
+                .args([session.to_string(), start_id.to_string()])
+                .process_group(0);
+            let (mut pipe, mut child) = spawn(command).ok()?;
+            let ended = tokio::spawn(async move {
+                let code = child.wait().await.ok().and_then(|status| status.code());
+                if code.is_none() {
+                    let thaw = move |engine: &Engine| {
+                        let thawed = lock_awake(&engine.layout, &session, start_id)
+                            .and_then(|(_lock, running)| signals::thaw(&running, &BTreeSet::new()));
+                        thawed.map_err(io_error("cannot resume the session's processes"))
+                    };
+                    let error = state.blocking(thaw).await.err().map(tracing::field::display);
+                    tracing::warn!(error, "the freeze of a session was killed; resuming the session");
+                }
+                code == Some(0)
+            });
+            pipe.read_u8().await.ok()?;
+            let thaw = async move {
+                drop(pipe);
+                ended.await.unwrap_or(false)
+            };
+            Some(thaw.boxed())
+        })
+    }
+
+    fn activity<'a>(&'a self, session: &'a SessionName, _: StartId) -> BoxFuture<'a, Option<u64>> {
+        let folder = self.state.engine.layout.session(session);
+        Box::pin(regent_runtime::run_blocking(move || {
+            activity(&folder.running().ok()??).ok()
+        }))
+    }
+}
+
+/// Starts a program with a socket as its standard input and output.
+fn spawn(mut command: Command) -> io::Result<(tokio::net::UnixStream, tokio::process::Child)> {
+    let (own, other) = UnixStream::pair()?;
+    command
+        .env_clear()
+        .env("TZ", "UTC")
+        .current_dir("/")
+        .stderr(Stdio::null());
+    command
+        .stdin(OwnedFd::from(other.try_clone()?))
+        .stdout(OwnedFd::from(other));
+    own.set_nonblocking(true)?;
+    Ok((
+        tokio::net::UnixStream::from_std(own)?,
+        tokio::process::Command::from(command).spawn()?,
+    ))
+}
+
+fn helper_command(engine: &Engine, spec: &HelperSpec) -> Result<Command, RuntimeError> {
+    let (home, user) = engine.home_for_helper(spec)?;
+    let niceness = if spec.is_background {
+        BACKGROUND_NICENESS
+    } else {
+        0
+    }
+    .to_string();
+    let Some((sandboxes, user)) = engine.sandboxes.as_ref().zip(user) else {
+        let mut command = Command::new(&engine.options.regent);
+        command
+            .args(["internal", "confine", "none", &niceness])
+            .arg(home.unwrap_or_else(|| "/".into()));
+        return Ok(command);
+    };
+    let plan = sandboxes.plan(&engine.options.regent, PathBuf::new(), user);
+    let mut bwrap = Command::new(&plan.bwrap);
+    bwrap.args([
+        "--unshare-pid",
+        "--unshare-ipc",
+        "--unshare-net",
+        "--unshare-uts",
+        "--new-session",
+    ]);
+    bwrap.args([
+        "--proc",
+        "/proc",
+        "--dir",
+        "/run",
+        "--dir",
+        "/run/regent",
+        "--dir",
+        HOME,
+    ]);
+    view::mount_system(&mut bwrap, &plan);
+    if let Some(home) = home {
+        bwrap
+            .arg(if spec.access == Access::Write {
+                "--bind"
+            } else {
+                "--ro-bind"
+            })
+            .arg(home)
+            .arg(HOME);
+    }
+    let (User::Assigned(id) | User::Mapped(id)) = user;
+    bwrap.args([
+        "--remount-ro",
+        "/",
+        "--",
+        view::REGENT,
+        "internal",
+        "confine",
+        &id.to_string(),
+        &niceness,
+        HOME,
+    ]);
+    Ok(bwrap)
+}
+
+/// Main function of `regent internal confine`. Gives up rights, and becomes the helper. `user` is `None` without a sandbox.
+pub(crate) fn confine_main(user: Option<u32>, niceness: i32, home: &Path) -> ExitCode {
+    let confine = || {
+        rustix::process::nice(niceness)?;
+        init::lower_limit(Resource::Data, |limit| limit.min(HELPER_MEMORY_BYTES))?;
+        if let Some(id) = user {
+            if rustix::process::geteuid().is_root() {
+                users::become_user(Uid::from_raw(id), Gid::from_raw(id))?;
+            }
+            filter::install()?;
+        }
+        Err::<(), _>(
+            Command::new("/proc/self/exe")
+                .arg0("regent")
+                .args(["internal", "home"])
+                .arg(home)
+                .exec(),
+        )
+    };
+    // The agent reports the end of the helper.
+    confine().map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+}
+
+/// Main function of `regent internal freeze`. Writes a byte when the session is frozen, and thaws it at the end of its input.
+/// Fails if the freeze has ended earlier.
+pub(crate) fn freeze_main(data: &Path, session: &SessionName, start_id: StartId) -> ExitCode {
+    let run = || {
+        let mut agent = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+        let (_lock, running) = lock_awake(&Layout::open(data)?, session, start_id)?;
+        // Such as jobs that their user has suspended.
+        let members = Family::of(running.parent).members()?.into_iter();
+        let stopped = members
+            .filter(|member| matches!(member.state, 'T' | 't'))
+            .map(|member| member.process)
+            .collect();
+        let deadline = Instant::now() + FREEZE_TIMEOUT;
+        let held = signals::freeze(&running, FREEZE_TIMEOUT).and_then(|()| {
+            agent.set_read_timeout(Some(deadline.saturating_duration_since(Instant::now())))?;
+            agent.write_all(&[1])?;
+            agent.read(&mut [0])
+        });
+        signals::thaw(&running, &stopped).and(held)
+    };
+    run().map_or(ExitCode::FAILURE, |_| ExitCode::SUCCESS)
+}
+
+/// Locks a session against all other actions. Fails unless this start runs and is not hibernated.
+fn lock_awake(
+    layout: &Layout,
+    session: &SessionName,
+    start_id: StartId,
+) -> io::Result<(SessionLock, ProcessRecord)> {
+    let (lock, folder) = (layout.lock(session)?, layout.session(session));
+    match folder.running()? {
+        Some(running) if running.launch.spec.start_id == start_id && !folder.is_hibernated()? => {
+            Ok((lock, running))
+        }
+        _ => {
+            lock.remove();
+            Err(io::ErrorKind::NotFound.into())
+        }
+    }
+}
+
+/// Hashes the context switches and processor times of all threads, and the page faults of the processes that have ended.
+/// Processor time alone would miss a short write, because the kernel counts it in ticks.
+fn activity(running: &ProcessRecord) -> io::Result<u64> {
+    let mut hasher = DefaultHasher::new();
+    for member in Family::of(running.parent).members()? {
+        let (pid, stat) = (member.process.pid, stat(member.process.pid)?);
+        (pid, stat.utime, stat.stime).hash(&mut hasher);
+        for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
+            let status = fs::read_to_string(thread?.path().join("status"))?;
+            status
+                .rsplit_once("\nvoluntary_ctxt_switches")
+                .ok_or(io::ErrorKind::Unsupported)?
+                .1
+                .hash(&mut hasher);
+        }
+    }
+    (running.parent.pid, stat(running.parent.pid)?.cminflt).hash(&mut hasher);
+    Ok(hasher.finish())
+}
