@@ -42,6 +42,8 @@ pub(crate) struct Backend {
     pub(crate) regent_image: tokio::sync::Mutex<Option<RegentImage>>,
     /// Relays by container id.
     pub(crate) relays: Mutex<HashMap<String, RelaySlot>>,
+    /// Locks by container id. A freeze holds one for writing.
+    pub(crate) freezes: Mutex<HashMap<String, Weak<tokio::sync::RwLock<()>>>>,
     /// Networks of starts in progress. Locked while networks are created or removed.
     pub(crate) network_reservations: tokio::sync::Mutex<Vec<Weak<str>>>,
 }
@@ -57,6 +59,7 @@ impl Backend {
             events: broadcast::channel(EVENT_BUFFER).0,
             exits: Mutex::default(),
             regent_image: tokio::sync::Mutex::default(),
+            freezes: Mutex::default(),
             relays: Mutex::default(),
             network_reservations: tokio::sync::Mutex::default(),
         }

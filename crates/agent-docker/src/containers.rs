@@ -287,6 +287,9 @@ impl Backend {
         let inspection = self.inspect_with_markers(scope, id.clone(), markers);
         let status = match summary.state {
             Some(ContainerSummaryStateEnum::RUNNING) => ContainerStateStatusEnum::RUNNING,
+            Some(ContainerSummaryStateEnum::PAUSED) if self.is_frozen(&id) => {
+                ContainerStateStatusEnum::RUNNING
+            }
             Some(ContainerSummaryStateEnum::PAUSED) => ContainerStateStatusEnum::PAUSED,
             // The summary has neither the exit code nor the start time that a hibernation marker refers to. So wait
             // for the engine, which does not answer for a container while it starts it.
@@ -352,6 +355,7 @@ impl Backend {
         id: String,
         markers: &BTreeSet<String>,
     ) -> Result<Option<SessionContainer>, RuntimeError> {
+        let _thawed = self.thawed(&id).await;
         let inspected = match self.docker.inspect_container(&id, None).await {
             Ok(inspected) => inspected,
             Err(error) if is_missing(&error) => return Ok(None),

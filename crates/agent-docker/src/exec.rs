@@ -38,6 +38,7 @@ impl Backend {
         let container = self
             .running_container(session, start_id, "start a program in")
             .await?;
+        let _thawed = self.thawed(&container.id).await;
         let variables = exports(request).map(|exports| format!("{EXPORTS}={exports}"));
         let in_shell = ExecConfig {
             cmd: Some(in_shell(request, "")),

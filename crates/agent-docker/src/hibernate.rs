@@ -26,6 +26,7 @@ impl Backend {
         self.check_fence(session.token).await?;
         let _expected_exit = self.expect_exit(&session.session);
         let container = self.container(&session.session, session.start_id).await?;
+        let _thawed = self.thawed(&container.id).await;
         let failed = || engine_error(format!("cannot hibernate session {}", session.session));
         match container.phase() {
             ContainerPhase::Exited(exit) => return Err(wrong_state(session, "hibernate", exit.to_string())),

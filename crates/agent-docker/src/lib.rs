@@ -46,6 +46,8 @@ mod exclusive;
 mod exec;
 mod exit_tracker;
 mod exits;
+mod freeze;
+mod helper;
 mod hibernate;
 mod homes;
 mod images;

@@ -108,6 +108,17 @@ impl Scope {
         format!("regent-home-{home}-{}", self.cluster)
     }
 
+    /// Returns the name of a home that has moved here from another agent of the same engine.
+    pub(crate) fn second_home(&self, home: HomeId) -> String {
+        format!("{}.{}", self.home(home), self.agent)
+    }
+
+    pub(crate) fn is_of_other_agent(&self, labels: &HashMap<String, String>) -> bool {
+        labels
+            .get(AGENT)
+            .is_some_and(|agent| agent != self.agent.as_str())
+    }
+
     /// Returns the name of the network that a user's sessions share.
     pub(crate) fn network(&self, spec: &StartSpec) -> String {
         format!(

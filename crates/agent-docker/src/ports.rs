@@ -112,6 +112,7 @@ impl Backend {
             ..CreateExecOptions::default()
         };
         let started = async {
+            let _thawed = self.thawed(id).await;
             let exec = self.docker.create_exec(id, options).await?;
             self.docker.start_exec(&exec.id, None).await
         };

@@ -11,6 +11,7 @@ use regent_runtime::deadlines::Deadlines;
 use regent_runtime::disk::{DiskSpace, DiskTarget, DiskUsage};
 use regent_runtime::exec::{LogStream, StartedProgram};
 use regent_runtime::fence::Fence;
+use regent_runtime::saves::{HelperSpec, HomeAccess, Thaw};
 use regent_runtime::{
     HomeReport, Observed, Runtime, RuntimeError, RuntimeEvent, RuntimeKind, SessionRef, StartId, StartSpec,
     TemplateKind,
@@ -205,6 +206,10 @@ impl Runtime for DockerRuntime {
         Box::pin(self.backend.homes())
     }
 
+    fn home_access(&self) -> Option<&dyn HomeAccess> {
+        Some(self)
+    }
+
     fn remove_home(&self, home: HomeId, token: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>> {
         Box::pin(self.backend.remove_home(home, token))
     }
@@ -294,5 +299,30 @@ impl Runtime for DockerRuntime {
 
     fn watch(&self) -> BoxStream<'static, RuntimeEvent> {
         regent_runtime::subscribe(&self.backend.events)
+    }
+}
+
+impl HomeAccess for DockerRuntime {
+    fn has_home(&self, home: HomeId) -> BoxFuture<'_, Result<bool, RuntimeError>> {
+        Box::pin(async move {
+            Ok(self
+                .backend
+                .own_home(&self.backend.require_scope()?, home)
+                .await?
+                .1)
+        })
+    }
+
+    fn start_helper(&self, spec: HelperSpec) -> BoxFuture<'_, Result<BoxedDuplex, RuntimeError>> {
+        Box::pin(self.backend.start_helper(spec))
+    }
+
+    fn freeze<'a>(&'a self, session: &'a SessionName, start_id: StartId) -> BoxFuture<'a, Option<Thaw>> {
+        Box::pin(self.backend.clone().freeze(session, start_id))
+    }
+
+    /// The engine's init wakes each second, so the processor time of a container says nothing.
+    fn activity<'a>(&'a self, _: &'a SessionName, _: StartId) -> BoxFuture<'a, Option<u64>> {
+        Box::pin(async { None })
     }
 }

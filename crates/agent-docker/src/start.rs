@@ -149,13 +149,24 @@ impl Backend {
         &self,
         scope: &Scope,
         spec: &StartSpec,
-        plan: ContainerPlan,
+        mut plan: ContainerPlan,
     ) -> Result<Option<String>, RuntimeError> {
         let _reservation = match spec.network {
             Network::Outbound => Some(self.reserve_network(scope, spec).await?),
             Network::None => None,
         };
-        self.ensure_home(scope, spec).await?;
+        let (planned, home) = (
+            Some(scope.home(spec.home.id)),
+            self.ensure_home(scope, spec).await?,
+        );
+        let mounts = plan
+            .container
+            .host_config
+            .iter_mut()
+            .flat_map(|host| host.mounts.iter_mut().flatten());
+        for mount in mounts.filter(|mount| mount.source == planned) {
+            mount.source = Some(home.clone());
+        }
         for (name, labels) in plan.volumes {
             self.create_volume(&name, labels).await?;
         }

@@ -50,7 +50,7 @@ impl Backend {
     ) -> Result<DiskUsage, RuntimeError> {
         let scope = self.require_scope()?;
         let (home, container) = (
-            scope.home(target.home),
+            self.home_volume(&scope, target.home).await?,
             scope.container(&target.session, target.start_id),
         );
         let inspect = async |size| {
