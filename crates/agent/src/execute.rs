@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use regent_types::frame::CommandFrame;
-use regent_types::{AgentId, FencingToken, SessionName, StartId};
+use regent_types::{AgentId, FencingToken, HomeId, SessionName, StartId};
 
 use self::action::{Action, ActionKind, CommandScope, mark_ready, result_of};
 use self::journal::{Intent, Journal, Outcome, RunKey};
@@ -38,6 +38,7 @@ use crate::disk::{self, Disk};
 use crate::error_chain::error_chain;
 use crate::host_lease::HostLease;
 use crate::logs::SessionLogs;
+use crate::saves::Saves;
 use regent_runtime::fence::{Fence, FenceError};
 use regent_runtime::saved_logs::SavedLogs;
 use regent_runtime::{Exit, Observed, Runtime, RuntimeError, SessionRef, run_blocking};
@@ -88,13 +89,15 @@ pub struct Takeover {
 pub struct Executor {
     agent: AgentId,
     runtime: Arc<dyn Runtime>,
-    fence: Fence,
+    pub(crate) fence: Fence,
     journal: Journal,
     pub(crate) disk: Arc<Disk>,
     permit: Permit,
     logs: SessionLogs,
     /// `None` if the runtime rejects exclusive sessions.
     pub(crate) host_lease: Option<HostLease>,
+    /// `None` if the runtime cannot save homes.
+    pub(crate) saves: Option<Arc<Saves>>,
 }
 
 /// Records found in the data folder.
@@ -125,6 +128,7 @@ impl Executor {
             journal,
             permit,
             host_lease: None,
+            saves: None,
         })
     }
 
@@ -384,6 +388,23 @@ impl Executor {
     async fn act(&self, action: &Action) -> Result<serde_json::Value, RuntimeError> {
         match action {
             Action::Start(spec) => {
+                let mut earlier = spec.start_id;
+                earlier.revision.0 = earlier.revision.0.saturating_sub(1);
+                if let Some(saves) = &self.saves
+                    && let Err(error) = saves.check_start(spec).await
+                {
+                    // A restore waits for the end of the program that this start would have replaced.
+                    if matches!(error, RuntimeError::HomeNotFound { .. }) {
+                        let replaced = SessionRef {
+                            session: spec.session.clone(),
+                            start_id: earlier,
+                            token: spec.token,
+                        };
+                        let stop = self.runtime.stop(&replaced, Duration::ZERO);
+                        self.logs.save_during(&spec.session, earlier, stop).await?;
+                    }
+                    return Err(error);
+                }
                 let spec = &self.disk.with_tolerance(spec).await?;
                 if let Some(exclusive) = spec.exclusive {
                     self.permit_start(spec, exclusive.host_token).await?;
@@ -391,8 +412,6 @@ impl Executor {
                 let start = self.runtime.start(spec);
                 // A new session has no earlier log, and the one of another session was saved by its stop.
                 let started = if spec.generation > 1 {
-                    let mut earlier = spec.start_id;
-                    earlier.revision.0 = earlier.revision.0.saturating_sub(1);
                     self.logs.save_during(&spec.session, earlier, start).await
                 } else {
                     start.await
@@ -413,12 +432,12 @@ impl Executor {
                 }
                 self.revoke_permits(session).await?;
                 if let Some(home) = home {
-                    self.runtime.remove_home(*home, session.token).await?;
+                    self.remove_home(*home, session.token).await?;
                 }
                 Ok(serde_json::Value::Null)
             }
             Action::RemoveHome(home, token) => {
-                let removed = self.runtime.remove_home(*home, *token).await;
+                let removed = self.remove_home(*home, *token).await;
                 removed.map(|()| serde_json::Value::Null)
             }
             Action::Hibernate(session) => {
@@ -426,6 +445,13 @@ impl Executor {
                 hibernated.map(|one| result_of(&one))
             }
             Action::Wake(session) => Ok(self.result_of_start(&self.runtime.wake(session).await?).await),
+        }
+    }
+
+    async fn remove_home(&self, home: HomeId, token: FencingToken) -> Result<(), RuntimeError> {
+        match &self.saves {
+            Some(saves) => saves.remove_home(home, token).await,
+            None => self.runtime.remove_home(home, token).await,
         }
     }
 

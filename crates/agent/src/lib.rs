@@ -28,6 +28,7 @@ mod host_lease;
 mod logs;
 mod memory_limit;
 mod options;
+mod saves;
 mod self_check;
 mod service;
 mod shutdown;

@@ -41,6 +41,7 @@ use crate::finding::{Finding, Report};
 use crate::health::HealthChecks;
 use crate::host_lease::HostLease;
 use crate::options::Options;
+use crate::saves::Saves;
 use crate::self_check::{self, Checked};
 use crate::shutdown::{self, Remains};
 use crate::streams::SessionStreams;
@@ -183,6 +184,18 @@ impl AgentService {
         );
         let mut executor = opened?;
         executor.host_lease = host_lease;
+        let (folder, own) = ((&*options.data, executor.fence.clone()), permit.clone());
+        let is_permitted = move |token| own.check(token).is_ok();
+        executor.saves = Saves::new(
+            options.agent_id.clone(),
+            &client,
+            runtime.clone(),
+            folder,
+            is_permitted,
+        );
+        if let Some(saves) = executor.saves.clone() {
+            tokio::spawn(saves.run(ended.clone().cancelled_owned()));
+        }
         let recovered = {
             let executor = executor.clone();
             let alone = replica.is_none();
@@ -227,7 +240,12 @@ impl AgentService {
             health,
             disk_events,
             findings,
-            streams: SessionStreams::new(runtime.clone(), executor.logs().clone(), disk),
+            streams: SessionStreams::new(
+                runtime.clone(),
+                executor.logs().clone(),
+                disk,
+                executor.saves.clone(),
+            ),
             runtime,
             executor,
             session,
@@ -412,6 +430,8 @@ impl AgentService {
                 u64::try_from(self.options.host_timeout.as_millis()).unwrap_or(u64::MAX),
             )),
             home_storage: self.options.home_storage.clone(),
+            saves_on: (self.executor.saves.as_ref())
+                .map(|_| procfs::sys::kernel::random::boot_id().unwrap_or_default()),
         };
         RegisterAgent {
             agent_id: self.options.agent_id.clone(),
@@ -734,6 +754,14 @@ impl AgentService {
                 }
                 Effect::Exit(fatal) => return Err(fatal.into()),
             }
+        }
+        // After the effects, which tell the runtime its cluster.
+        if let Some(saves) = &self.executor.saves {
+            saves.set_leading(
+                self.session
+                    .may_act(boot_ms())
+                    .then(|| self.session.highest_token()),
+            );
         }
         Ok(())
     }

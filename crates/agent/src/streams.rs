@@ -19,6 +19,7 @@ use regent_types::SessionName;
 use regent_types::duration::HumanDuration;
 use regent_types::frame::StreamOpenFrame;
 use regent_types::observe::SessionUsage;
+use regent_types::save::HomeJob;
 use regent_types::stream::{ExecRequest, StreamReply, StreamTarget};
 use rustix::process::{Resource, getrlimit};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -29,6 +30,7 @@ use crate::connection::NodeAddress;
 use crate::disk::Disk;
 use crate::error_chain::error_chain;
 use crate::logs::SessionLogs;
+use crate::saves::Saves;
 use regent_runtime::exec::{self, LogStream, StartedProgram};
 use regent_runtime::{Runtime, RuntimeError, RuntimeKind};
 
@@ -48,17 +50,24 @@ pub(crate) struct SessionStreams {
     runtime: Arc<dyn Runtime>,
     logs: SessionLogs,
     disk: Arc<Disk>,
+    saves: Option<Arc<Saves>>,
     slots: Arc<Mutex<Slots>>,
     /// URLs of nodes that could not be reached, with the time until which others relay for them.
     unreachable: Arc<Mutex<BTreeMap<String, Instant>>>,
 }
 
 impl SessionStreams {
-    pub(crate) fn new(runtime: Arc<dyn Runtime>, logs: SessionLogs, disk: Arc<Disk>) -> Self {
+    pub(crate) fn new(
+        runtime: Arc<dyn Runtime>,
+        logs: SessionLogs,
+        disk: Arc<Disk>,
+        saves: Option<Arc<Saves>>,
+    ) -> Self {
         Self {
             runtime,
             logs,
             disk,
+            saves,
             slots: Arc::new(Mutex::new(Slots::within_descriptor_limit())),
             unreachable: Arc::default(),
         }
@@ -70,7 +79,7 @@ impl SessionStreams {
         let slot = Slot::take(&self.slots, &request.session_id);
         let (runtime, logs, unreachable) =
             (self.runtime.clone(), self.logs.clone(), self.unreachable.clone());
-        let disk = self.disk.clone();
+        let (disk, saves) = (self.disk.clone(), self.saves.clone());
         let span = tracing::debug_span!("stream", session = %request.session_id, target = %request.target);
         let serve = async move {
             let timeout = Duration::from_millis(request.timeout_ms);
@@ -81,7 +90,7 @@ impl SessionStreams {
                         "the session or its agent has too many streams".to_owned(),
                     ));
                 }
-                let opened = open_target(&*runtime, &logs, &disk, &request);
+                let opened = open_target(&*runtime, &logs, &disk, saves, &request);
                 match tokio::time::timeout(timeout, opened).await {
                     Ok(Ok(target)) => Ok(target),
                     Ok(Err(error)) => Err((code_of(&error, &request.target), error_chain(&error))),
@@ -156,12 +165,14 @@ enum OpenTarget {
     /// A program with its timeout.
     Program(StartedProgram, Option<Duration>),
     Usage(SessionUsage),
+    Export(Arc<Saves>, Box<HomeJob>),
 }
 
 async fn open_target(
     runtime: &dyn Runtime,
     logs: &SessionLogs,
     disk: &Disk,
+    saves: Option<Arc<Saves>>,
     request: &StreamOpenFrame,
 ) -> Result<OpenTarget, RuntimeError> {
     let (session, start_id) = (&request.session_id, request.start_id);
@@ -170,6 +181,13 @@ async fn open_target(
         StreamTarget::Usage => {
             let (usage, disk_bytes) = tokio::join!(runtime.usage(session, start_id), disk.bytes_of(session));
             Ok(OpenTarget::Usage(SessionUsage { disk_bytes, ..usage? }))
+        }
+        StreamTarget::Export(job) => {
+            let missing = || RuntimeError::HomeNotFound {
+                session: session.clone(),
+                home: job.home.home_id,
+            };
+            Ok(OpenTarget::Export(saves.ok_or_else(missing)?, job.clone()))
         }
         StreamTarget::Log(log) => logs.open(session, start_id, log).await.map(OpenTarget::Log),
         StreamTarget::Files(arguments) => {
@@ -200,13 +218,22 @@ async fn serve(mut stream: NodeStream, opened: Result<OpenTarget, (Code, String)
         Ok(target) => match (stream.send_reply(&StreamReply::Opened).await, target) {
             (Ok(()), OpenTarget::Port(port)) => regent_stream::copy_to_program(stream, port).await,
             (Ok(()), OpenTarget::Usage(usage)) => send_usage(stream, usage).await,
+            (Ok(()), OpenTarget::Export(saves, job)) => match saves.export(&job, &mut stream).await {
+                Ok(()) => stream.shutdown().await,
+                Err(error) => {
+                    return tracing::warn!(home = %job.home.home_id, error, "export failed; breaking its stream");
+                }
+            },
             (Ok(()), OpenTarget::Log(log)) => send_log(stream, log).await,
             (Ok(()), OpenTarget::Program(program, limit)) => programs::connect(stream, program, limit).await,
             (Err(error), OpenTarget::Program(program, _)) => {
                 programs::end(program).await;
                 Err(error)
             }
-            (Err(error), OpenTarget::Port(_) | OpenTarget::Log(_) | OpenTarget::Usage(_)) => Err(error),
+            (
+                Err(error),
+                OpenTarget::Port(_) | OpenTarget::Log(_) | OpenTarget::Usage(_) | OpenTarget::Export(..),
+            ) => Err(error),
         },
         Err((code, detail)) => {
             tracing::debug!(detail, "failed to open a stream");

@@ -1,11 +1,18 @@
 //! Calls for homes.
 
-use regent_types::home::{AssignHome, Home, HomeList};
-use regent_types::{AgentId, HomeName, UserName};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::stream::BoxStream;
+use regent_types::home::{AssignHome, CopyHome, Home, HomeKey, HomeList, RevertHome, SaveHome};
+use regent_types::{AgentId, HomeName, SnapshotName, UserName};
 
 use crate::page::fetch_all;
 use crate::request::ApiRequest;
 use crate::{Client, Error};
+
+/// Timeout for the beginning of an export, which may wait for others.
+const EXPORT_TIMEOUT: Duration = Duration::from_mins(10);
 
 impl Client {
     /// Returns all homes that the caller may see, or only those of a user or on an agent.
@@ -62,6 +69,117 @@ impl Client {
         )
         .await
     }
+
+    /// Asks for a save, and keeps it as a snapshot if that has a name. It is committed when the home has no `transfer`.
+    ///
+    /// # Errors
+    /// `wrong_state` if the home is not saved or its agent is offline; `already_exists` or `quota_exceeded` for the snapshot.
+    pub async fn save_home(
+        &self,
+        name: &HomeName,
+        user: Option<&UserName>,
+        snapshot: Option<SnapshotName>,
+    ) -> Result<Home, Error> {
+        self.fetch(
+            ApiRequest::post(["homes", name.as_str(), "save"])
+                .query(owner(user))
+                .body(&SaveHome { snapshot }),
+        )
+        .await
+    }
+
+    /// Begins to replace the files of a home by those of a snapshot, and restarts its session.
+    ///
+    /// # Errors
+    /// `snapshot_not_found`; `wrong_state` as [`Client::save_home`].
+    pub async fn revert_home(
+        &self,
+        name: &HomeName,
+        user: Option<&UserName>,
+        snapshot: SnapshotName,
+    ) -> Result<Home, Error> {
+        self.fetch(
+            ApiRequest::post(["homes", name.as_str(), "revert"])
+                .query(owner(user))
+                .body(&RevertHome { snapshot }),
+        )
+        .await
+    }
+
+    /// Creates a home from a save of another one, and returns the new home.
+    ///
+    /// # Errors
+    /// `snapshot_not_found`; `already_exists` or `quota_exceeded` for the new home.
+    pub async fn copy_home(
+        &self,
+        name: &HomeName,
+        user: Option<&UserName>,
+        copy: &CopyHome,
+    ) -> Result<Home, Error> {
+        self.fetch(
+            ApiRequest::post(["homes", name.as_str(), "copy"])
+                .query(owner(user))
+                .body(copy),
+        )
+        .await
+    }
+
+    /// Deletes a snapshot.
+    ///
+    /// # Errors
+    /// `snapshot_not_found`; otherwise as [`Client::home`].
+    pub async fn delete_snapshot(
+        &self,
+        name: &HomeName,
+        user: Option<&UserName>,
+        snapshot: &SnapshotName,
+    ) -> Result<(), Error> {
+        self.send(
+            ApiRequest::delete(["homes", name.as_str(), "snapshots"]).query(selection(user, Some(snapshot))),
+        )
+        .await
+        .map(drop)
+    }
+
+    /// Returns a snapshot or the last save as a tar archive. The stream ends with an error if that is incomplete.
+    ///
+    /// # Errors
+    /// `forbidden` if the template has `allowExec: false`; `agent_unreachable` if the agent of the home is offline.
+    pub async fn export_home(
+        &self,
+        name: &HomeName,
+        user: Option<&UserName>,
+        snapshot: Option<&SnapshotName>,
+    ) -> Result<BoxStream<'static, Result<Bytes, Error>>, Error> {
+        self.download_within(
+            &ApiRequest::get(["homes", name.as_str(), "export"]).query(selection(user, snapshot)),
+            EXPORT_TIMEOUT,
+        )
+        .await
+    }
+
+    /// Returns what `restic` needs to restore a snapshot or the last save.
+    ///
+    /// # Errors
+    /// `forbidden` as [`Client::export_home`].
+    pub async fn home_key(
+        &self,
+        name: &HomeName,
+        user: Option<&UserName>,
+        snapshot: Option<&SnapshotName>,
+    ) -> Result<HomeKey, Error> {
+        self.fetch(ApiRequest::get(["homes", name.as_str(), "key"]).query(selection(user, snapshot)))
+            .await
+    }
+}
+
+fn selection(
+    user: Option<&UserName>,
+    snapshot: Option<&SnapshotName>,
+) -> impl Iterator<Item = (&'static str, String)> {
+    owner(user)
+        .into_iter()
+        .chain(snapshot.map(|name| ("snapshot", name.to_string())))
 }
 
 fn owner(user: Option<&UserName>) -> Option<(&'static str, String)> {

@@ -25,6 +25,7 @@ pub(crate) struct ApiRequest {
     path: Vec<String>,
     query: Vec<(&'static str, String)>,
     pub(crate) body: Option<Vec<u8>>,
+    pub(crate) content_type: &'static str,
     pub(crate) if_match: Option<String>,
     pub(crate) retry_policy: RetryPolicy,
     /// True if `path` is relative to `/api/v1`.
@@ -45,6 +46,7 @@ impl ApiRequest {
             path: path.iter().map(|&segment| segment.to_owned()).collect(),
             query: Vec::new(),
             body: None,
+            content_type: "application/json",
             if_match: None,
             retry_policy,
             is_api: true,

@@ -33,7 +33,7 @@ const MAX_QUOTED_CHARS: usize = 200;
 pub(crate) struct ApiResponse {
     server: String,
     headers: HeaderMap,
-    body: Vec<u8>,
+    pub(crate) body: Vec<u8>,
 }
 
 impl ApiResponse {
@@ -278,7 +278,7 @@ impl Client {
         }
         if let Some(body) = &request.body {
             builder = builder
-                .header(CONTENT_TYPE, "application/json")
+                .header(CONTENT_TYPE, request.content_type)
                 .body(body.clone());
         }
         Ok(builder)

@@ -1,0 +1,268 @@
+//! Saves and restores the homes of this agent (decision 0046).
+//!
+//! The agent follows its list of work, and has one worker for each home in it. A worker asks the cluster for a job whenever one is
+//! due or the interval is over. `jobs` runs that, `helper` connects the helper to the store, and `notes` remembers what each
+//! copy contains.
+//!
+//! Invariant: a job can be interrupted at any point. The cluster derives the next one from its own state, and a copy is marked
+//! as incomplete before a restore touches it.
+
+mod helper;
+mod jobs;
+mod notes;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use regent_client::Client;
+use regent_client::backoff::FullJitter;
+use regent_runtime::fence::Fence;
+use regent_runtime::saves::HomeAccess;
+use regent_runtime::{Runtime, RuntimeError, StartSpec};
+use regent_types::save::HomeWork;
+use regent_types::{AgentId, FencingToken, HomeId, UserName};
+use tokio::sync::{Semaphore, watch};
+use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::task::AbortOnDropHandle;
+use tracing::Instrument as _;
+
+use self::jobs::Ran;
+use self::notes::Notes;
+
+/// Concurrent jobs of an agent in each lane, and of one user in it.
+const MAX_JOBS: usize = 4;
+const MAX_JOBS_EACH: usize = 2;
+/// Timeout of a request, including its retries on other nodes.
+const REQUEST_TIMEOUT: Duration = Duration::from_mins(1);
+/// Time after which a home that is new in the list is saved, unless its interval is shorter.
+const FIRST_INTERVAL: Duration = Duration::from_secs(10);
+/// Delay before a due job that could not begin is requested again.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Upper bound of the delay after failed jobs.
+const MAX_BACKOFF: Duration = Duration::from_mins(2);
+/// Intervals after which the home of an idle session is scanned anyway. Programs outside of the session can change it, too.
+const MAX_SKIPPED: u32 = 12;
+
+/// Saves of an agent whose runtime supports them.
+pub(crate) struct Saves {
+    agent: AgentId,
+    client: Client,
+    runtime: Arc<dyn Runtime>,
+    fence: Fence,
+    /// Returns true while this process may act under a token.
+    is_permitted: Box<dyn Fn(FencingToken) -> bool + Send + Sync>,
+    /// Token under which this process leads the agent, while it is connected.
+    leading: watch::Sender<Option<FencingToken>>,
+    notes: Notes,
+    workers: Mutex<BTreeMap<HomeId, Worker>>,
+    slots: Mutex<BTreeMap<SlotKey, Weak<Semaphore>>>,
+}
+
+type Worker = (watch::Sender<HomeWork>, AbortOnDropHandle<()>);
+/// A lane, or the part of one user in it.
+type SlotKey = (Lane, Option<UserName>);
+
+/// Jobs wait only for others of their lane. So a stopped session does not wait for the first save of a large home.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Lane {
+    Background,
+    Awaited,
+    Export,
+}
+
+impl Saves {
+    /// Returns `None` if the runtime cannot save homes.
+    pub(crate) fn new(
+        agent: AgentId,
+        client: &Client,
+        runtime: Arc<dyn Runtime>,
+        (data, fence): (&Path, Fence),
+        is_permitted: impl Fn(FencingToken) -> bool + Send + Sync + 'static,
+    ) -> Option<Arc<Self>> {
+        runtime.home_access()?;
+        Some(Arc::new(Self {
+            agent,
+            client: client.with_timeout(REQUEST_TIMEOUT),
+            runtime,
+            fence,
+            is_permitted: Box::new(is_permitted),
+            leading: watch::Sender::new(None),
+            notes: Notes::new(data),
+            workers: Mutex::default(),
+            slots: Mutex::default(),
+        }))
+    }
+
+    /// Lets jobs begin under this token. Running jobs outlast a reconnect.
+    pub(crate) fn set_leading(&self, token: Option<FencingToken>) {
+        self.leading
+            .send_if_modified(|old| std::mem::replace(old, token) != token);
+    }
+
+    /// Follows the list of work until `ended` completes.
+    pub(crate) async fn run(self: Arc<Self>, ended: impl Future<Output = ()>) {
+        let (mut leading, mut seen) = (self.leading.subscribe(), None);
+        let follow = async {
+            while leading.wait_for(Option::is_some).await.is_ok() {
+                tokio::select! {
+                    // The node that was asked may be gone.
+                    _ = leading.changed() => {}
+                    list = self.client.home_work(&self.agent, seen.take()) => match list {
+                        Ok(list) => {
+                            seen = Some(list.version);
+                            self.assign(list.homes);
+                        }
+                        Err(error) => {
+                            tracing::debug!(%error, "failed to get the work on homes; retrying");
+                            sleep(RETRY_INTERVAL).await;
+                        }
+                    }
+                }
+            }
+        };
+        tokio::select! {
+            () = follow => {}
+            () = ended => {}
+        }
+        self.workers.lock().clear();
+    }
+
+    /// Fails if the home of a start is only partly restored, or was deleted outside of Regent.
+    pub(crate) async fn check_start(&self, spec: &StartSpec) -> Result<(), RuntimeError> {
+        let (session, home) = (spec.session.clone(), spec.home.id);
+        let note = if spec.home.may_create {
+            None
+        } else {
+            self.notes.read(home).await?
+        };
+        match note {
+            Some(note) if note.is_partial || !self.homes().has_home(home).await? => {
+                Err(RuntimeError::HomeNotFound { session, home })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Ends the job of a home, and deletes the home.
+    pub(crate) async fn remove_home(&self, home: HomeId, token: FencingToken) -> Result<(), RuntimeError> {
+        let worker = self.workers.lock().remove(&home);
+        if let Some((_, task)) = worker {
+            task.abort();
+            drop(task.await);
+        }
+        self.runtime.remove_home(home, token).await?;
+        self.notes.remove(home).await
+    }
+
+    fn homes(&self) -> &dyn HomeAccess {
+        self.runtime.home_access().expect("`new` has checked that")
+    }
+
+    /// Updates the workers. Those of homes that have left the list end, together with their jobs.
+    fn assign(self: &Arc<Self>, list: Vec<HomeWork>) {
+        let mut workers = self.workers.lock();
+        let mut old = std::mem::take(&mut *workers);
+        for work in list {
+            let worker = old.remove(&work.home_id).unwrap_or_else(|| {
+                let (sender, receiver) = watch::channel(work.clone());
+                let span = tracing::info_span!("home", home = %work.home_id);
+                (
+                    sender,
+                    AbortOnDropHandle::new(tokio::spawn(self.clone().work(receiver).instrument(span))),
+                )
+            });
+            worker
+                .0
+                .send_if_modified(|old| std::mem::replace(old, work.clone()) != work);
+            workers.insert(work.home_id, worker);
+        }
+    }
+
+    /// Runs the jobs of one home, one after another.
+    async fn work(self: Arc<Self>, mut list: watch::Receiver<HomeWork>) {
+        let mut backoff = FullJitter::new(RETRY_INTERVAL * 2, MAX_BACKOFF);
+        let (mut checked_at, mut longest) = (Instant::now(), FIRST_INTERVAL);
+        // Activity of the session before its last exact save, and the intervals since.
+        let (mut saved_activity, mut skipped) = (None, 0);
+        // Work for which a job has run, and the earliest time of the next one for it.
+        let (mut done, mut last): (Option<(HomeWork, Instant)>, _) = (None, Ran::Nothing);
+        loop {
+            let work = list.borrow_and_update().clone();
+            let is_same = |old: &HomeWork| {
+                (old.requested, old.awaited, old.start_id) == (work.requested, work.awaited, work.start_id)
+                    && (last == Ran::Failed || old.due == work.due)
+            };
+            let earliest = done
+                .as_ref()
+                .filter(|(old, _)| is_same(old))
+                .map_or_else(Instant::now, |(_, at)| *at);
+            let is_periodic = work.due.is_none();
+            let interval = Duration::from_millis(work.interval_ms).min(longest);
+            let turn = async {
+                sleep_until(if is_periodic {
+                    earliest.max(checked_at + interval)
+                } else {
+                    earliest
+                })
+                .await;
+                self.slot(
+                    if work.awaited {
+                        Lane::Awaited
+                    } else {
+                        Lane::Background
+                    },
+                    &work.user,
+                )
+                .await
+            };
+            let _slot = tokio::select! {
+                slot = turn => slot,
+                Ok(()) = list.changed() => continue,
+            };
+            let activity = match work.start_id {
+                Some(start) => self.homes().activity(&work.session_id, start).await,
+                None => None,
+            };
+            if is_periodic && activity.is_some() && activity == saved_activity && skipped < MAX_SKIPPED {
+                (checked_at, skipped) = (Instant::now(), skipped + 1);
+                continue;
+            }
+            last = self.run_job(&work, last == Ran::Inexact).await;
+            (saved_activity, skipped) = (activity.filter(|_| last == Ran::Done), 0);
+            if matches!(last, Ran::Done | Ran::Inexact) {
+                (checked_at, longest) = (
+                    Instant::now(),
+                    work.start_id.map_or(FIRST_INTERVAL, |_| Duration::MAX),
+                );
+                backoff.reset();
+            }
+            let delay = if last == Ran::Failed {
+                backoff.next_delay()
+            } else {
+                Duration::ZERO
+            };
+            done = Some((work, Instant::now() + delay.max(RETRY_INTERVAL)));
+        }
+    }
+
+    /// Waits until a job of this user may run. It counts until the result is dropped.
+    async fn slot(&self, lane: Lane, user: &UserName) -> impl Send + use<> {
+        let semaphore = |key, permits| {
+            let mut slots = self.slots.lock();
+            slots.retain(|_, semaphore| semaphore.strong_count() > 0);
+            let semaphore = slots
+                .get(&key)
+                .and_then(Weak::upgrade)
+                .unwrap_or_else(|| Arc::new(Semaphore::new(permits)));
+            slots.insert(key, Arc::downgrade(&semaphore));
+            semaphore
+        };
+        let own = semaphore((lane, Some(user.clone())), MAX_JOBS_EACH)
+            .acquire_owned()
+            .await;
+        (own, semaphore((lane, None), MAX_JOBS).acquire_owned().await)
+    }
+}

@@ -1,0 +1,229 @@
+//! Answers the requests of a helper: passes files to and from the store, and freezes the session.
+//!
+//! The helper parses hostile input, so it gets only the repository of its job, one freeze, and a limited number of bytes.
+
+use std::time::Duration;
+
+use regent_runtime::saves::{Access, HelperSpec, Thaw};
+use regent_saves::protocol::{self, Job, Mark, Outcome, Reply, Request, Task};
+use regent_types::save::{HomeJob, JobReport, JobResult};
+use regent_types::{FencingToken, SaveId, StartId};
+use tokio::io::{AsyncWrite, AsyncWriteExt as _};
+use tokio::time::{Instant, timeout};
+
+use super::Saves;
+use crate::error_chain::error_chain;
+
+/// Time without a message after which a helper has failed. It reports each second, except while it syncs a disk.
+const SILENCE_TIMEOUT: Duration = Duration::from_mins(5);
+/// Interval at which an urgent job reports its progress. Each report is an entry in the log.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Reason why a job has failed, as in [`JobResult::Failed`].
+pub(super) struct Failure {
+    pub(super) error: String,
+    pub(super) damaged: bool,
+}
+
+impl Failure {
+    pub(super) fn new(error: impl Into<String>) -> Self {
+        Self {
+            error: error.into(),
+            damaged: false,
+        }
+    }
+}
+
+impl<E: std::error::Error + 'static> From<E> for Failure {
+    fn from(error: E) -> Self {
+        Self::new(error_chain(&error))
+    }
+}
+
+/// The agent's side of a helper.
+pub(super) struct Helper<'a> {
+    saves: &'a Saves,
+    job: &'a HomeJob,
+    /// Token under which the job runs. An export changes nothing, and needs none.
+    pub(super) token: Option<FencingToken>,
+    /// Start that the helper may freeze.
+    pub(super) start_id: Option<StartId>,
+    pub(super) is_background: bool,
+    /// Receives the archive of an export. Without it, the export only shows that the save can be read.
+    pub(super) output: Option<&'a mut (dyn AsyncWrite + Send + Unpin)>,
+    stored_bytes: u64,
+}
+
+impl<'a> Helper<'a> {
+    pub(super) fn new(saves: &'a Saves, job: &'a HomeJob) -> Self {
+        Self {
+            saves,
+            job,
+            token: None,
+            start_id: None,
+            is_background: false,
+            output: None,
+            stored_bytes: 0,
+        }
+    }
+
+    /// Starts the helper, and serves it until it has done the task.
+    pub(super) async fn run(&mut self, task: Task, base: Option<Mark>) -> Result<Outcome, Failure> {
+        let (saves, job, is_background) = (self.saves, self.job, self.is_background);
+        let mut thaw = None::<Thaw>;
+        let access = match task {
+            Task::Save { .. } | Task::Compare => Access::Read,
+            Task::Restore { .. } => Access::Write,
+            Task::Export(_) => Access::None,
+        };
+        let spec = HelperSpec {
+            home: job.home.clone(),
+            user_id: job.user_id,
+            access,
+            is_background,
+        };
+        let mut pipe = saves.homes().start_helper(spec).await?;
+        let password = job
+            .repository
+            .as_ref()
+            .map(|key| key.password.clone())
+            .unwrap_or_default();
+        let (mut message, mut reported_at) = (Vec::new(), Instant::now());
+        protocol::write(
+            &mut message,
+            &Job {
+                task,
+                password,
+                base,
+                exclude: job.exclude.clone(),
+                max_bytes: job.max_bytes,
+            },
+            &[],
+        )?;
+        loop {
+            self.check_permit()?;
+            let exchange = async {
+                pipe.write_all(&std::mem::take(&mut message)).await?;
+                pipe.flush().await?;
+                protocol::receive(&mut pipe).await
+            };
+            let (request, body) = match timeout(SILENCE_TIMEOUT, exchange).await {
+                Ok(Ok(received)) => received,
+                Ok(Err(_)) => {
+                    return Err(Failure::new(
+                        "the helper has ended early; it may have run out of memory",
+                    ));
+                }
+                Err(_) => return Err(Failure::new("the helper makes no progress")),
+            };
+            let mut content = Vec::new();
+            let is_granted = match (request, &job.repository) {
+                (Request::Done(outcome), _) => return outcome.map_err(Failure::new),
+                (Request::Damaged(error), _) => return Err(Failure { error, damaged: true }),
+                (Request::Get { name, range }, Some(key)) => {
+                    let file = saves
+                        .client
+                        .repository_file(&saves.agent, &key.id, &name.parse()?, range)
+                        .await;
+                    content = file.map_err(|error| store_failure(&error))?;
+                    !content.is_empty()
+                }
+                (Request::Put(name), Some(key))
+                    if access == Access::Read && self.stored_bytes < job.max_bytes =>
+                {
+                    let bytes = body.len() as u64;
+                    let added = saves
+                        .client
+                        .add_repository_file(&saves.agent, &key.id, &name.parse()?, body)
+                        .await;
+                    added.map_err(|error| store_failure(&error))?;
+                    self.stored_bytes += bytes;
+                    true
+                }
+                (Request::Get { .. } | Request::Put(_), _) => false,
+                (Request::Output, _) => {
+                    if let Some(output) = &mut self.output {
+                        output.write_all(&body).await?;
+                    }
+                    true
+                }
+                (Request::Freeze, _) => {
+                    if let Some(start) = self.start_id.take() {
+                        thaw = saves.homes().freeze(&job.home.session_id, start).await;
+                    }
+                    thaw.is_some()
+                }
+                (Request::Thaw, _) => futures::future::OptionFuture::from(thaw.take()).await == Some(true),
+                (Request::Progress(bytes), _) => {
+                    if job.urgent
+                        && self.token.is_some()
+                        && thaw.is_none()
+                        && reported_at.elapsed() >= PROGRESS_INTERVAL
+                    {
+                        // The job does not depend on it.
+                        drop(timeout(PROGRESS_INTERVAL, self.report(JobResult::Progress(bytes))).await);
+                        reported_at = Instant::now();
+                    }
+                    true
+                }
+            };
+            protocol::write(
+                &mut message,
+                if is_granted { &Reply::Yes } else { &Reply::No },
+                &content,
+            )?;
+        }
+    }
+
+    /// Fails if the store has lost a save. The helper does not ask the store about an unchanged home.
+    pub(super) async fn require_save(&mut self, save: &SaveId) -> Result<(), Failure> {
+        let (Saves { client, agent, .. }, Some(key)) = (self.saves, &self.job.repository) else {
+            return Ok(());
+        };
+        let file = client
+            .repository_file(agent, &key.id, &format!("snapshots/{save}").parse()?, None)
+            .await;
+        if file.map_err(|error| store_failure(&error))?.is_empty() {
+            return Err(Failure {
+                error: "the repository is damaged: the last save is missing".to_owned(),
+                damaged: true,
+            });
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_permit(&self) -> Result<(), Failure> {
+        let is_permitted = self.token.is_none_or(&self.saves.is_permitted);
+        is_permitted
+            .then_some(())
+            .ok_or_else(|| Failure::new("this replica no longer leads the agent"))
+    }
+
+    pub(super) async fn report(&mut self, result: JobResult) -> Result<(), regent_client::Error> {
+        let report = JobReport {
+            home_id: self.job.home.home_id,
+            ticket: self.job.ticket,
+            repository: self.job.repository.as_ref().map(|key| key.id.clone()),
+            stored_bytes: if matches!(result, JobResult::Progress(_)) {
+                0
+            } else {
+                self.stored_bytes
+            },
+            result,
+        };
+        self.saves
+            .client
+            .report_home_job(&self.saves.agent, &report)
+            .await
+    }
+}
+
+/// Omits ids of requests and addresses, so that the same failure has the same text and needs no further entry in the log.
+fn store_failure(error: &regent_client::Error) -> Failure {
+    tracing::debug!(%error, "request to the store failed");
+    Failure::new(
+        error
+            .problem()
+            .map_or("no node can be reached", |problem| &problem.detail),
+    )
+}
