@@ -1,7 +1,7 @@
 # Check format and lints, and run the tests that need no tool. Changes nothing.
 verify:
     cargo fmt --all --check
-    cargo clippy --workspace --all-targets --features regent/kubernetes,regent/otlp --locked -- -D warnings
+    cargo clippy --workspace --all-targets --features regent/kubernetes,regent/otlp,regent/s3 --locked -- -D warnings
     cargo test --workspace --locked
 
 # Run both tiers of tests. Needs root and the tools of tests/support/install.sh.
@@ -11,7 +11,7 @@ test *ARGS:
 # Apply automatic fixes: format and clippy.
 fix:
     cargo fmt --all
-    cargo clippy --workspace --all-targets --features regent/kubernetes,regent/otlp --fix --allow-dirty --allow-staged
+    cargo clippy --workspace --all-targets --features regent/kubernetes,regent/otlp,regent/s3 --fix --allow-dirty --allow-staged
 
 # Cause random faults in a cluster of real processes and check the results: --seconds N --seed S --nodes N
 # (docs/testing-faults.md).

@@ -17,4 +17,4 @@ if [ "${1-}" = --second-tier ]; then
   shift
 fi
 export PATH="$PWD/target/tools/bin:$PATH"
-exec cargo nextest run --locked --workspace --features regent/kubernetes,regent/otlp --run-ignored "$ignored" "$@"
+exec cargo nextest run --locked --workspace --features regent/kubernetes,regent/otlp,regent/s3 --run-ignored "$ignored" "$@"

@@ -2,3 +2,4 @@
 
 pub(crate) mod registry;
 pub(crate) mod waiting_streams;
+pub(crate) mod work_watch;

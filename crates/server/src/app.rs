@@ -8,6 +8,7 @@ use regent_types::NodeId;
 use tokio_util::sync::CancellationToken;
 
 use crate::agents::registry::ConnectionRegistry;
+use crate::agents::work_watch::WorkWatch;
 use crate::auth::rate_limit::RequestLimiter;
 use crate::cluster::{ClusterError, ClusterHandle};
 use crate::history::MetricHistory;
@@ -20,6 +21,7 @@ use crate::readiness::Readiness;
 use crate::relay::broker::StreamBroker;
 use crate::relay::clients::StreamClients;
 use crate::sign_in::Providers;
+use crate::stores::HomeStore;
 
 /// Shared state of the handlers. Cheap to clone.
 #[derive(Clone)]
@@ -42,6 +44,8 @@ pub(crate) struct AppParts {
     pub(crate) stream_clients: StreamClients,
     pub(crate) rates: RequestLimiter,
     pub(crate) providers: Providers,
+    pub(crate) home_store: Option<Arc<HomeStore>>,
+    pub(crate) work_watch: WorkWatch,
     /// Cancelled when the HTTP server stops.
     pub(crate) http_stop: CancellationToken,
 }
@@ -131,6 +135,14 @@ impl AppState {
     /// Returns the identity providers with their caches.
     pub(crate) fn providers(&self) -> &Providers {
         &self.parts.providers
+    }
+
+    pub(crate) fn home_store(&self) -> Option<&HomeStore> {
+        self.parts.home_store.as_deref()
+    }
+
+    pub(crate) fn work_watch(&self) -> &WorkWatch {
+        &self.parts.work_watch
     }
 
     pub(crate) fn request_limiter(&self) -> &RequestLimiter {

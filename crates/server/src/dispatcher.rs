@@ -14,6 +14,7 @@ use regent_types::{AgentId, CandidateId, LeaseName, Principal};
 use tokio_util::sync::CancellationToken;
 
 use crate::agents::registry::ConnectionRegistry;
+use crate::agents::work_watch::WorkWatch;
 use crate::event_cursor::{EventCursor, NewEvents};
 use crate::leases::waiters::LeaseWaiters;
 
@@ -22,6 +23,7 @@ pub(crate) async fn run(
     node: Node,
     registry: ConnectionRegistry,
     waiters: LeaseWaiters,
+    work: WorkWatch,
     stop: CancellationToken,
 ) {
     let mut applied = node.applied();
@@ -31,9 +33,10 @@ pub(crate) async fn run(
             () = stop.cancelled() => return,
             changed = applied.changed() => if changed.is_err() { return },
         }
-        let Some(targets) = wake_targets(&mut cursor, &node.view().state) else {
+        let Some(targets) = wake_targets(&mut cursor, &node.view().state, &work) else {
             registry.wake_all();
             waiters.wake_all();
+            work.wake_all();
             continue;
         };
         for agent in &targets.agents {
@@ -54,7 +57,7 @@ struct WakeTargets {
 
 /// Returns the agents and candidates affected by new events. Returns `None` if events were missed, or if an event may
 /// affect any agent.
-fn wake_targets(cursor: &mut EventCursor, state: &State) -> Option<WakeTargets> {
+fn wake_targets(cursor: &mut EventCursor, state: &State, work: &WorkWatch) -> Option<WakeTargets> {
     let NewEvents::Events(events) = cursor.advance(state) else {
         return None;
     };
@@ -62,6 +65,7 @@ fn wake_targets(cursor: &mut EventCursor, state: &State) -> Option<WakeTargets> 
     let agents = &mut targets.agents;
     for (_, event) in events {
         record_metrics(&event);
+        work.changed(&event.record);
         match &event.record {
             AnyRecord::Agent(agent) => {
                 agents.insert(agent.id.clone());

@@ -20,6 +20,7 @@ mod findings;
 pub(crate) mod fuzzing;
 mod health;
 mod history;
+mod home_jobs;
 mod homes;
 mod lease_path;
 mod lease_prefixes;
@@ -30,12 +31,14 @@ pub(crate) mod metrics;
 mod observe;
 mod providers;
 mod router;
+mod save_status;
 mod session_timeline;
 mod session_usage;
 mod session_wait;
 mod sessions;
 mod sharing;
 mod sign_in;
+mod snapshots;
 mod stored_json;
 mod template_ports;
 mod templates;
@@ -78,6 +81,12 @@ fn routes() -> OpenApiRouter<AppState> {
         .routes(routes!(homes::list))
         .routes(routes!(homes::get, homes::delete))
         .routes(routes!(homes::assign))
+        .routes(routes!(snapshots::save_home))
+        .routes(routes!(snapshots::revert_home))
+        .routes(routes!(snapshots::copy_home))
+        .routes(routes!(snapshots::delete_snapshot))
+        .routes(routes!(snapshots::export_home))
+        .routes(routes!(snapshots::home_key))
         .routes(routes!(session_usage::get))
         .routes(routes!(session_timeline::get))
         .routes(routes!(sharing::share))
@@ -97,6 +106,10 @@ fn routes() -> OpenApiRouter<AppState> {
         .routes(routes!(agents::lost))
         .routes(routes!(agents::token))
         .routes(routes!(agents::command))
+        .routes(routes!(home_jobs::list_work))
+        .routes(routes!(home_jobs::begin_job))
+        .routes(routes!(home_jobs::report_job))
+        .routes(routes!(home_jobs::read_file, home_jobs::add_file))
         .routes(routes!(commands::list))
         .routes(routes!(commands::get))
         .routes(routes!(commands::cancel))
@@ -142,7 +155,13 @@ fn view_in_event(record: &AnyRecord, state: &State) -> Value {
     match record {
         AnyRecord::Session(record) => json!(sessions::view(record, None)),
         AnyRecord::Home(record) => json!(homes::view(record)),
-        AnyRecord::Agent(record) => without("activeSessions", json!(agents::view(record, state, None))),
+        AnyRecord::Saves(record) => json!(save_status::view(record)),
+        // It has no events.
+        AnyRecord::Repository(_) => Value::Null,
+        AnyRecord::Agent(record) => without(
+            "drain",
+            without("activeSessions", json!(agents::view(record, state, None))),
+        ),
         AnyRecord::Command(record) => json!(commands::view(record)),
         // Candidates have events of their own.
         AnyRecord::Lease(record) => json!(leases::view(record, None, [])),

@@ -32,6 +32,7 @@ mod request;
 mod server;
 mod session_domain;
 mod sign_in;
+mod stores;
 mod streams;
 mod timers;
 mod traces;

@@ -64,6 +64,8 @@ pub struct Options {
     pub snapshots: SnapshotPolicy,
     /// Schedule of automatic backups [default: disabled].
     pub backups: Option<BackupSchedule>,
+    /// Directory or `s3://BUCKET/PREFIX` for the saves of homes [default: none].
+    pub home_store: Option<String>,
     /// Time after which an unreachable voter is removed automatically [default: disabled].
     pub remove_dead_after: Option<Duration>,
     /// Never remove unreachable voters below this number of voters.
@@ -144,6 +146,7 @@ impl Options {
             memory: None,
             snapshots: SnapshotPolicy::default(),
             backups: None,
+            home_store: None,
             remove_dead_after: None,
             min_voters: DEFAULT_MIN_VOTERS,
             limits: Limits::default(),

@@ -12,6 +12,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::agents::registry::ConnectionRegistry;
 use crate::agents::waiting_streams::WaitingStreams;
+use crate::agents::work_watch::WorkWatch;
 use crate::app::{AppParts, AppState};
 use crate::auth::rate_limit::RequestLimiter;
 use crate::cluster::ClusterHandle;
@@ -30,6 +31,7 @@ use crate::readiness::Readiness;
 use crate::relay::broker::StreamBroker;
 use crate::relay::clients::StreamClients;
 use crate::sign_in::Providers;
+use crate::stores::HomeStore;
 use crate::streams::client_checks;
 use crate::{backups, gateway, http, listener, timers};
 
@@ -101,11 +103,17 @@ impl Server {
         let waiting_streams = WaitingStreams::default();
         // A simulated node keeps its data in memory and must not depend on the real disk.
         let data_dir = options.memory.is_none().then(|| options.data.clone());
+        let home_store = options.home_store.as_ref().map(|setting| {
+            let unusable = |error| Error::Options(format!("cannot use home-store {setting}: {error}"));
+            HomeStore::open(setting).map(Arc::new).map_err(unusable)
+        });
+        let (home_store, work_watch) = (home_store.transpose()?, WorkWatch::default());
         let handler = Arc::new(RequestHandler::new(
             leader_service.clone(),
             registry.clone(),
             waiting_streams.clone(),
             data_dir,
+            home_store.clone(),
         ));
         let node = Node::start(raft_options(&options, peer_listener)?, handler.clone()).await?;
         leader_service.attach(node.clone());
@@ -132,6 +140,8 @@ impl Server {
             stream_clients: StreamClients::new(http_stop.clone()),
             rates: RequestLimiter::new(options.limits.requests_per_second),
             providers: Providers::default(),
+            home_store: home_store.clone(),
+            work_watch: work_watch.clone(),
             http_stop: http_stop.clone(),
         });
 
@@ -148,13 +158,23 @@ impl Server {
         tasks.spawn(history::run(history, node.clone(), stop.clone()));
         tasks.spawn(bootstrap::run(cluster.clone(), options.clone(), stop.clone()));
         tasks.spawn(service::run(leader_service.clone(), node.clone(), stop.clone()));
-        tasks.spawn(dispatcher::run(node, registry, waiters.clone(), stop.clone()));
+        tasks.spawn(dispatcher::run(
+            node,
+            registry,
+            waiters.clone(),
+            work_watch,
+            stop.clone(),
+        ));
         tasks.spawn(waiters::run(waiters, stop.clone()));
         tasks.spawn(client_checks::run(app.clone(), stop.clone()));
         tasks.spawn(gateway::quorum_watch::run(app.clone(), stop.clone()));
         tasks.spawn(gateway::orphaned_connections::run(app.clone(), stop.clone()));
         tasks.spawn(timers::run(cluster.clone(), leader_service, stop.clone()));
         tasks.spawn(timers::time::run(cluster.clone(), stop.clone()));
+        tasks.spawn(
+            stop.clone()
+                .run_until_cancelled_owned(timers::stores::run(cluster.clone(), home_store)),
+        );
         if let Some(schedule) = options.backups.clone() {
             tasks.spawn(backups::run(cluster.clone(), readiness, schedule, stop.clone()));
         }

@@ -5,6 +5,7 @@
 //! to derive them from a slightly older state.
 
 mod placement;
+pub(crate) mod stores;
 pub(crate) mod time;
 
 use std::collections::BTreeMap;

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
 use regent_raft::counted_address;
+use regent_types::save::MAX_FILE_BYTES;
 use regent_types::{Code, Principal, Problem};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -33,6 +34,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 static ANONYMOUS: Budget = Budget::new(64 << 10, 1 << 20, 32 << 20);
 /// Bodies of users and agents.
 static AUTHENTICATED: Budget = Budget::new(MAX_BODY_BYTES, 64 << 20, 512 << 20);
+/// Files of repositories.
+static FILES: Budget = Budget::new(MAX_FILE_BYTES as usize, 128 << 20, 1 << 30);
 
 /// Limits the bytes of unfinished bodies. A body that arrives in one piece needs none, so logins work while it is used up.
 struct Budget {
@@ -53,6 +56,12 @@ struct Unfinished<'a> {
 /// Reads the whole body of a user or agent.
 pub(crate) async fn read(headers: &HeaderMap, body: Body, caller: &Principal) -> Result<Bytes> {
     AUTHENTICATED.read(headers, body, || caller.to_string()).await
+}
+
+/// Reads a file that an agent adds to a repository.
+pub(crate) async fn read_file(request: Request<Body>, caller: &Principal) -> Result<Bytes> {
+    let (parts, body) = request.into_parts();
+    FILES.read(&parts.headers, body, || caller.to_string()).await
 }
 
 /// Reads and parses the body of a caller without a token.

@@ -406,6 +406,9 @@ pub(super) fn view(
         },
         allocated: allocated(record.allocated),
         active_sessions: u32::try_from(active).unwrap_or(u32::MAX),
+        drain: record
+            .is_draining()
+            .then(|| super::save_status::drain(state, record)),
         labels: record.labels.clone(),
         allowed_users,
         allowed_groups,
@@ -456,5 +459,6 @@ fn capabilities(reported: api::Capabilities) -> record::AgentFields {
             .map(|kinds| kinds.into_iter().filter_map(kind).collect()),
         host_timeout: reported.host_timeout.map(HumanDuration::millis),
         home_storage: reported.home_storage,
+        machine: reported.saves_on.map(regent_state::limits::cut),
     }
 }

@@ -143,6 +143,7 @@ fn public_status(app: &AppState, view: &View) -> Cluster {
         term: status.term,
         feature_level: view.state.feature_level(),
         findings,
+        home_stores: view.state.stores().map(|(node, _)| node).collect(),
         members: status
             .members
             .into_iter()

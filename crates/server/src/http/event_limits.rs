@@ -24,6 +24,7 @@ const RETRY_AFTER: u64 = 5;
 pub(super) struct Streams {
     /// Name of the kind in errors, such as `event streams`.
     kind: &'static str,
+    limit_each: usize,
     open: Mutex<BTreeMap<Principal, usize>>,
 }
 
@@ -38,8 +39,15 @@ impl Streams {
     pub(super) const fn new(kind: &'static str) -> Self {
         Self {
             kind,
+            limit_each: MAX_STREAMS_PER_PRINCIPAL,
             open: Mutex::new(BTreeMap::new()),
         }
+    }
+
+    /// Sets a lower limit per user or agent.
+    pub(super) const fn with_limit_each(mut self, limit: usize) -> Self {
+        self.limit_each = limit;
+        self
     }
 
     /// Reserves a stream for the caller, or answers 429.
@@ -47,7 +55,7 @@ impl Streams {
         let mut open = self.open.lock();
         let (has_limits, kind) = (policy::has_limits(caller.role), self.kind);
         let own = open.get(&caller.principal).copied().unwrap_or_default();
-        if has_limits && own >= MAX_STREAMS_PER_PRINCIPAL {
+        if has_limits && own >= self.limit_each {
             let detail = format!(
                 "{} has {own} {kind} on this node, the limit for one user or agent; close some first",
                 caller.principal

@@ -39,6 +39,7 @@ pub(super) fn of_sessions(state: &State, now: u64) -> Vec<String> {
                 .to_owned(),
         );
     }
+    found.extend(super::save_status::findings(state));
     found
 }
 
@@ -111,7 +112,7 @@ fn unfinished_drains(state: &State) -> impl Iterator<Item = String> {
     drained.take(MAX_NAMED).map(|agent| {
         format!(
             "agent {} is being drained and still has {} sessions. Those that cannot move stay until their owners delete \
-             them, or until `regent agent drain {0} --deadline DURATION` ends them",
+             them, or until `regent agent drain {0} --deadline DURATION` moves or ends them",
             agent.id, agent.allocated.sessions
         )
     })

@@ -53,11 +53,11 @@ pub(super) struct ListHomes {
 pub(super) struct Owner {
     /// Owner of the home [default: the caller]. Not needed if the name contains `~`.
     #[param(value_type = Option<String>)]
-    user: Option<UserName>,
+    pub(super) user: Option<UserName>,
 }
 
 impl Owner {
-    fn path(self, caller: &AuthenticatedCaller, name: HomeName) -> Result<HomePath> {
+    pub(super) fn path(self, caller: &AuthenticatedCaller, name: HomeName) -> Result<HomePath> {
         let user = self.user.map_or_else(|| caller.user().cloned(), Ok)?;
         Ok(HomePath { user, name })
     }
@@ -141,7 +141,7 @@ pub(super) async fn get(
 
 /// Delete a home
 ///
-/// Its files cannot be recovered. The name is free at once; the home is listed as `deleting` until its agent has confirmed the
+/// Its files and snapshots cannot be recovered. The name is free at once; the home is listed as `deleting` until its agent has confirmed the
 /// deletion. Answers 409 `home_in_use` while a session uses it.
 #[utoipa::path(delete, path = "/api/v1/homes/{name}", tag = "homes",
     params(("name" = String, Path, description = "Name of the home"), Owner,
@@ -184,8 +184,16 @@ async fn propose(request: &WriteRequest, operation: Operation, status: StatusCod
     Ok(response::record(status, done.revision, home.changed, &view(home)))
 }
 
-fn view_in(state: &State, home: &record::Home) -> api::Home {
+pub(super) fn view_in(state: &State, home: &record::Home) -> api::Home {
+    let saves = state.saves(&home.id);
     api::Home {
+        saves: saves
+            .map(|saves| super::save_status::view(saves))
+            .unwrap_or_default(),
+        bytes: home
+            .optional
+            .bytes
+            .or_else(|| Some(saves?.latest.as_ref()?.bytes)),
         session: state.session_in(home).map(|session| session.name.clone()),
         ..view(home)
     }
@@ -210,5 +218,6 @@ pub(super) fn view(home: &record::Home) -> api::Home {
         session: None,
         bytes: home.optional.bytes,
         created_at: home.created_at.into(),
+        saves: api::HomeSaves::default(),
     }
 }

@@ -156,6 +156,9 @@ fn sample(app: &AppState) {
         statuses.into_iter(),
         state.commands().values().map(|c| c.state.as_str()),
     );
+    for (name, value) in super::save_status::gauges(state, app.node().cluster_now()) {
+        gauge(name, value);
+    }
     gauge("regent_leases", state.leases().len() as u64);
     gauge("regent_events", state.events().len() as u64);
     gauge("regent_idempotency_keys", state.idempotency_count() as u64);

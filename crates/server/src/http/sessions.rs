@@ -604,6 +604,8 @@ pub(super) fn view(record: &record::Session, last_activity: Option<u64>) -> api:
         },
         exclusive: record.options.is_exclusive(),
         files_kept_until: files_left_at.map(|at| Time(at.0.saturating_add(ENDED_RETENTION_MS))),
+        saved_at: None,
+        save_status: None,
         exit: history.exit.map(exit),
         last_output: None,
         shared_with: api::SharedWith { users, groups },
@@ -665,15 +667,33 @@ fn view_in(state: &State, record: &record::Session, last_activity: Option<u64>) 
     }
     let deadline = agent.and_then(|agent| agent.drain_deadline());
     shown.drain_deadline = deadline.filter(|_| !record.state.is_ending()).map(Time::from);
+    let saves = state
+        .saves_of_session(record)
+        .filter(|saves| !saves.rules.is_disabled);
+    shown.saved_at = saves
+        .as_ref()
+        .and_then(|saves| Some(saves.restore_point()?.at.into()));
+    let files = saves
+        .as_ref()
+        .filter(|_| !record.state.is_ending())
+        .and_then(|saves| super::save_status::note(state, saves));
+    shown.save_status.clone_from(&files);
+    if record.state.is_restoring() && record.note.is_none() && files.is_some() {
+        // It is the reason for the start that follows.
+        shown.reason.clear();
+    }
+    let files = files.filter(|note| !shown.reason.contains(note));
     let drain = shown.drain_deadline.map(|at| {
         let fate = if record.options.is_movable() {
             "moves by"
+        } else if saves.is_some() {
+            "moves with its home, or ends at"
         } else {
             "ends at"
         };
         format!("its agent is being drained: the session {fate} {at}")
     });
-    for note in offline.into_iter().chain(drain) {
+    for note in offline.into_iter().chain(drain).chain(files) {
         shown.reason = match &*shown.reason {
             "" => note,
             reason => format!("{reason}; {note}"),

@@ -11,6 +11,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use regent_state::limits::{MAX_TEXT, MIN_SAVE_INTERVAL_MS};
 use regent_state::operation::PutTemplate;
 use regent_state::record::{Audience, Timestamp};
 use regent_state::{Operation, Permission, RecordKind, Rejection, State, record};
@@ -203,6 +204,7 @@ async fn put_manifest(
             exclusive: spec.exclusive,
             allowed: Audience::new(spec.allowed_users.clone(), spec.allowed_groups.clone()).non_empty(),
             allow_exec: spec.allow_exec,
+            saves: save_rules(spec)?.map(Box::new),
             icon: icon.map(Into::into),
         },
     };
@@ -233,6 +235,34 @@ async fn put_manifest(
         template.changed,
         &body(template)?,
     ))
+}
+
+fn save_rules(spec: &api::ManifestSpec) -> Result<Option<record::SaveRules>> {
+    let interval = validate::span("spec.saveInterval", spec.save_interval)?;
+    if spec.save_interval.is_some() && interval < Some(MIN_SAVE_INTERVAL_MS) {
+        return Err(ApiError::field(
+            "spec.saveInterval",
+            "must be at least 5s; `save: false` turns saves off",
+        ));
+    }
+    if spec.save_exclude.iter().map(|line| line.len() + 1).sum::<usize>() > MAX_TEXT {
+        return Err(ApiError::field(
+            "spec.saveExclude",
+            format!("must have at most {MAX_TEXT} bytes"),
+        ));
+    }
+    let mut patterns = ignore::gitignore::GitignoreBuilder::new(".");
+    for line in &spec.save_exclude {
+        patterns
+            .add_line(None, line)
+            .map_err(|error| ApiError::field("spec.saveExclude", error.to_string()))?;
+    }
+    let rules = record::SaveRules {
+        is_disabled: spec.save == Some(false),
+        interval,
+        exclude: spec.save_exclude.clone(),
+    };
+    Ok(Some(rules).filter(|rules| *rules != record::SaveRules::default()))
 }
 
 /// Validates the `data:` URL of an icon. Returns it with the media type of its content.

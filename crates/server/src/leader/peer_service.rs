@@ -18,6 +18,7 @@ use super::protocol::{LeaderResponse, NodeRequest, decode, encode};
 use super::service::LeaderService;
 use crate::agents::registry::ConnectionRegistry;
 use crate::agents::waiting_streams::WaitingStreams;
+use crate::stores::{HomeStore, remote};
 
 /// Timeout for handling one request of another node. The caller retries after that.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -32,6 +33,7 @@ pub(crate) struct RequestHandler {
     streams: WaitingStreams,
     /// `None` for a simulated node, whose disk is in memory.
     data_dir: Option<PathBuf>,
+    home_store: Option<Arc<HomeStore>>,
 }
 
 impl RequestHandler {
@@ -40,12 +42,14 @@ impl RequestHandler {
         registry: ConnectionRegistry,
         streams: WaitingStreams,
         data_dir: Option<PathBuf>,
+        home_store: Option<Arc<HomeStore>>,
     ) -> Self {
         Self {
             leader,
             registry,
             streams,
             data_dir,
+            home_store,
         }
     }
 
@@ -109,6 +113,13 @@ impl PeerService for RequestHandler {
     }
 
     fn accept_stream(&self, header: Bytes) -> Result<StreamHandler, String> {
+        if let Some(handler) = self
+            .home_store
+            .as_ref()
+            .and_then(|store| remote::accept(store, &header))
+        {
+            return Ok(handler);
+        }
         let refuse = |problem: Problem| serde_json::to_string(&problem).unwrap_or_default();
         let (secret, agent) = decode::<(u128, AgentId)>(&header)
             .ok_or_else(|| refuse(Problem::new(Code::StreamNotFound, "cannot read the stream id")))?;

@@ -6,9 +6,10 @@ use std::time::Duration;
 use regent_state::record::{Agent, Connection, RestartPolicy, Session};
 use regent_stream::{BoxedDuplex, ByteStream};
 use regent_types::frame::StreamOpenFrame;
+use regent_types::save::HomeJob;
 use regent_types::session::SessionState;
 use regent_types::stream::{StreamId, StreamReply, StreamTarget};
-use regent_types::{Code, Problem, SessionName, StartId};
+use regent_types::{AgentId, Code, Problem, SessionName, StartId};
 use tokio::time::{Instant, timeout_at};
 
 use super::reasons::{RECONNECT_TIMEOUT, agent_offline, describe, is_open};
@@ -70,6 +71,25 @@ impl StreamBroker {
         opened
     }
 
+    /// Opens a stream on which an agent sends the archive of an export.
+    pub(crate) async fn open_export(&self, id: &AgentId, job: HomeJob) -> Result<SessionStream, Problem> {
+        let agent = self.leader.node().view().state.agent(id).cloned();
+        let Some((agent, connection)) = agent.as_ref().and_then(|agent| Some((agent, agent.leading()?)))
+        else {
+            let detail = format!(
+                "agent {id} has the home and is offline; export a copy of the home (`regent home copy`)"
+            );
+            return Err(Problem::new(Code::AgentUnreachable, detail));
+        };
+        let target = SessionTarget {
+            session: job.home.session_id.clone(),
+            start: StartId::default(),
+            target: StreamTarget::Export(Box::new(job)),
+        };
+        self.open_through(agent, connection, &target, Instant::now() + OPEN_TIMEOUT)
+            .await
+    }
+
     /// Opens a stream to the start that the target names.
     async fn open_start(&self, target: &SessionTarget) -> Result<SessionStream, Problem> {
         let deadline = Instant::now() + OPEN_TIMEOUT;
@@ -119,6 +139,7 @@ impl StreamBroker {
                 StreamTarget::Log(_)
                 | StreamTarget::Exec(_)
                 | StreamTarget::Files(_)
+                | StreamTarget::Export(_)
                 | StreamTarget::Usage => None,
             };
             let is_open = is_open(&session, port);
@@ -249,9 +270,11 @@ impl StreamBroker {
         // The agent may have started a program, and must not start it again.
         let code = match target.target {
             StreamTarget::Exec(_) => Code::OutcomeUnknown,
-            StreamTarget::Port(_) | StreamTarget::Log(_) | StreamTarget::Usage | StreamTarget::Files(_) => {
-                Code::AgentUnreachable
-            }
+            StreamTarget::Port(_)
+            | StreamTarget::Log(_)
+            | StreamTarget::Export(_)
+            | StreamTarget::Usage
+            | StreamTarget::Files(_) => Code::AgentUnreachable,
         };
         let lost = |why: String| Problem::new(code, why);
         let late = || {

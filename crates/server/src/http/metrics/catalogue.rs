@@ -410,6 +410,37 @@ pub(super) const METRICS: &[(&str, Kind, &[&str], &str)] = &[
         &[],
         "Online agents that cannot start sessions",
     ),
+    ("regent_homes_saved", Gauge, &[], "Homes that have a save"),
+    (
+        "regent_homes_unprotected",
+        Gauge,
+        &[],
+        "Saved homes whose saves fail, or whose agent or store is lost",
+    ),
+    (
+        "regent_home_save_age_seconds",
+        Gauge,
+        &[],
+        "Age of the oldest save of an unprotected home that may have changed since; otherwise 0",
+    ),
+    (
+        "regent_home_store_bytes",
+        Gauge,
+        &[],
+        "Size of all repositories, as agents have reported it",
+    ),
+    (
+        "regent_home_stores_full",
+        Gauge,
+        &[],
+        "Members whose store of homes is full",
+    ),
+    (
+        "regent_home_stores_offline",
+        Gauge,
+        &[],
+        "Members whose store of homes is offline",
+    ),
     (
         "regent_agent_disk_free_bytes",
         Gauge,

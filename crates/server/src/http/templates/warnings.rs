@@ -36,8 +36,8 @@ const PROTECTIVE: [&str; 20] = [
     "valueFrom",
 ];
 /// Beginnings of other keys of this kind, such as `allowUsers` and `securityContext`.
-const PROTECTIVE_PREFIXES: [&str; 7] = [
-    "allow", "deny", "disable", "network", "runas", "runtime", "security",
+const PROTECTIVE_PREFIXES: [&str; 8] = [
+    "allow", "deny", "disable", "network", "runas", "runtime", "save", "security",
 ];
 /// Maximum number of unknown keys, which bounds the work and the size of the response.
 const MAX_UNKNOWN_KEYS: usize = 100;

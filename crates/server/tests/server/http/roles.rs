@@ -91,6 +91,11 @@ POST /agents/$agent/uncordon
 POST /agents/$agent/lost
 POST /agents/$agent/token
 POST /agents/$agent/commands | | {"action":"ping"}
+GET /agents/$agent/homes
+POST /agents/$agent/homes/jobs | | {"homeId":1,"sessionId":"a","periodic":false}
+POST /agents/$agent/homes/reports | | {"homeId":1,"ticket":1,"storedBytes":0,"result":"missing"}
+GET /agents/$agent/homes/files?repository=a&name=config | repository of another agent
+PUT /agents/$agent/homes/files?repository=a&name=config | repository of another agent
 DELETE /agents/$agent?force=true | | | ends
 GET /commands?session=$session | | | shows $command
 GET /commands/$command
@@ -114,6 +119,12 @@ GET /homes?user=$user | `?user=`
 GET /homes/none?user=$user | | | 404
 DELETE /homes/none?user=$user | | | 404
 POST /homes/none/assign?user=$user | | {"user":"$user"} | 404
+POST /homes/none/save?user=$user | | | 404
+POST /homes/none/revert?user=$user | | {"snapshot":"a"} | 404
+POST /homes/none/copy?user=$user | | {"name":"a"} | 404
+DELETE /homes/none/snapshots?user=$user&snapshot=a | | | 404
+GET /homes/none/export?user=$user | also needs the rights of `exec` | | 404
+GET /homes/none/key?user=$user | also needs the rights of `exec` | | 404
 GET /templates | | | shows $template
 GET /templates | reserved for the owner | | shows $reserved
 GET /templates/$template

@@ -1,0 +1,325 @@
+//! Serves `/agents/{id}/homes`: the jobs with which agents save and restore homes, and the files of their repositories.
+//!
+//! Invariant: a request that changes nothing writes nothing to the log, so an idle home costs no entry.
+
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::time::Duration;
+
+use axum::extract::{Request, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse as _, Response};
+use bytes::Bytes;
+use regent_state::operation::{self, ReportJob};
+use regent_state::record::{Agent, Password};
+use regent_state::{Caller, Leadership, Meta, Operation, Outcome, Permission};
+use regent_types::id::FileName;
+use regent_types::save::{HomeJob, HomeWorkList, JobReport, JobRequest, JobResult, POLL_SECONDS};
+use regent_types::{AgentId, Code, RepositoryId, Revision};
+use serde::Deserialize;
+use tokio::time::{Instant, sleep, timeout_at};
+use utoipa::IntoParams;
+
+use super::event_limits::{Permit, Streams};
+use crate::api::error::{ApiError, Result, find, not_serving};
+use crate::api::openapi::{ReadProblems, WriteProblems};
+use crate::api::query::{Name, Query, Read};
+use crate::api::{body, response};
+use crate::app::AppState;
+use crate::ids;
+use crate::request::{ReadRequest, WriteRequest};
+use crate::stores::{FileAction, FileRequest, StoreError, remote};
+
+/// Pause before a list of work is derived again: at least this, and a multiple of the time that it took.
+const MIN_PAUSE: Duration = Duration::from_millis(10);
+const PAUSE_FACTOR: u32 = 20;
+/// Each file is in memory while it is transferred. An agent has at most 12 jobs, and each transfers one at a time.
+static TRANSFERS: Streams = Streams::new("transfers of files").with_limit_each(16);
+
+/// Query of `GET /agents/{id}/homes`.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct Seen {
+    /// `version` of the last response. The node then waits up to 25 s for another one.
+    seen: Option<String>,
+}
+
+/// Query of the requests for a file.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct File {
+    /// Repository of the job.
+    #[param(value_type = String)]
+    repository: RepositoryId,
+    /// Path in the repository, such as `config` or `index/ID`.
+    #[param(value_type = String)]
+    name: FileName,
+    /// First byte to read. Needs `length`.
+    offset: Option<u32>,
+    /// Maximum number of bytes to read [default: the whole file].
+    length: Option<u32>,
+}
+
+/// List an agent's work on homes
+///
+/// For agents. Lists the homes that need periodic saves, or have a job.
+#[utoipa::path(get, path = "/api/v1/agents/{id}/homes", tag = "agents",
+    params(("id" = String, Path, description = "Agent id"), Seen),
+    responses((status = 200, description = "The work", body = HomeWorkList), ReadProblems))]
+pub(super) async fn list_work(
+    request: ReadRequest,
+    Name(id): Name<AgentId>,
+    Query(Seen { seen }): Query<Seen>,
+) -> Result<Response> {
+    let (app, deadline) = (request.app(), Instant::now() + Duration::from_secs(POLL_SECONDS));
+    {
+        let view = request.view(Read::default()).await?;
+        view.authorize(Permission::ConnectAgent(&id))?;
+        find::<Agent>(view.state(), &id)?;
+    }
+    let mut changes = app.work_watch().subscribe(&id);
+    loop {
+        let (began, view) = (Instant::now(), app.node().view());
+        request
+            .caller()
+            .revalidate(&view.state, app.node().cluster_now())?;
+        let (homes, revision) = (view.state.home_work(&id), view.revision);
+        drop(view);
+        let version = format!(
+            "{:x}",
+            BuildHasherDefault::<DefaultHasher>::default().hash_one(&homes)
+        );
+        if seen.as_ref() != Some(&version) || began >= deadline {
+            return Ok(response::json(
+                StatusCode::OK,
+                revision,
+                &HomeWorkList { homes, version },
+            ));
+        }
+        sleep((began.elapsed() * PAUSE_FACTOR).max(MIN_PAUSE)).await;
+        let waited = app
+            .stopping()
+            .run_until_cancelled(timeout_at(deadline, changes.changed()))
+            .await;
+        waited
+            .map(drop)
+            .ok_or_else(|| not_serving("this node is stopping; use another node"))?;
+    }
+}
+
+/// Begin a job on a home
+///
+/// For agents. Answers `null` if the agent has no job for the home.
+#[utoipa::path(post, path = "/api/v1/agents/{id}/homes/jobs", tag = "agents", request_body = JobRequest,
+    params(("id" = String, Path, description = "Agent id")),
+    responses((status = 200, description = "The job", body = Option<HomeJob>), WriteProblems))]
+pub(super) async fn begin_job(Name(agent): Name<AgentId>, request: WriteRequest) -> Result<Response> {
+    request.authorize(Permission::ConnectAgent(&agent))?;
+    let JobRequest {
+        home_id: home,
+        session_id: session,
+        periodic,
+    } = request.json()?;
+    let job_in = |state: &regent_state::State| {
+        state.home_job(&state.saved_home(home, Some(&session))?, &agent, periodic)
+    };
+    let mut view = request.app.read().await?;
+    if job_in(&view.state).is_some() {
+        let password = Password(
+            [ids::random(), ids::random()]
+                .map(|bytes| format!("{:032x}", u128::from_le_bytes(bytes)))
+                .concat(),
+        );
+        let prepare = Operation::PrepareSave {
+            agent: agent.clone(),
+            home,
+            session: session.clone(),
+            password,
+        };
+        if propose_if_needed(&request, &view.state, prepare).await? > view.revision {
+            view = request.app.read().await?;
+        }
+    }
+    Ok(response::json(
+        StatusCode::OK,
+        view.revision,
+        &job_in(&view.state),
+    ))
+}
+
+/// Report the result of a job
+///
+/// For agents. Answers 409 if the home was saved, moved or reverted after the job began.
+#[utoipa::path(post, path = "/api/v1/agents/{id}/homes/reports", tag = "agents", request_body = JobReport,
+    params(("id" = String, Path, description = "Agent id")),
+    responses((status = 204, description = "The result is committed"), WriteProblems))]
+pub(super) async fn report_job(Name(agent): Name<AgentId>, request: WriteRequest) -> Result<Response> {
+    request.authorize(Permission::ConnectAgent(&agent))?;
+    let JobReport {
+        home_id: home,
+        ticket,
+        repository,
+        stored_bytes,
+        result,
+    } = request.json()?;
+    let result = match result {
+        JobResult::Progress(bytes) => operation::JobResult::Progress(bytes),
+        JobResult::Saved {
+            save,
+            bytes,
+            exact,
+            last,
+        } => operation::JobResult::Saved {
+            save,
+            bytes,
+            exact,
+            last,
+        },
+        JobResult::Restored => operation::JobResult::Restored,
+        JobResult::Missing => operation::JobResult::Missing,
+        JobResult::Found => operation::JobResult::Found,
+        JobResult::Failed { error, damaged } => operation::JobResult::Failed {
+            error: regent_state::limits::cut(error),
+            damaged,
+        },
+    };
+    let report = Operation::ReportJob(ReportJob {
+        agent,
+        home,
+        ticket,
+        repository,
+        stored_bytes,
+        result,
+    });
+    let view = request.app.read().await?;
+    propose_if_needed(&request, &view.state, report)
+        .await
+        .map(response::no_content)
+}
+
+/// Tries an operation on a copy of the state, and proposes it if it has changed that. Returns a revision that has its result.
+async fn propose_if_needed(
+    request: &WriteRequest,
+    state: &regent_state::State,
+    operation: Operation,
+) -> Result<Revision> {
+    let meta = Meta {
+        revision: Revision(state.revision().0 + 1),
+        leadership: Leadership::default(),
+        at: request.app.node().log_now(),
+    };
+    let trial = regent_state::Request {
+        caller: Caller::Token(request.caller.token.clone()),
+        idempotency: None,
+        operation,
+    };
+    if state.clone().apply(&meta, &trial)? == Outcome::Stale {
+        return Ok(state.revision());
+    }
+    Ok(request.propose(trial.operation).await?.revision)
+}
+
+/// Read a file of a repository
+///
+/// For the agent that has the home, or is getting it. The body is empty if the file does not exist.
+#[utoipa::path(get, path = "/api/v1/agents/{id}/homes/files", tag = "agents",
+    params(("id" = String, Path, description = "Agent id"), File),
+    responses((status = 200, description = "The bytes", body = Vec<u8>, content_type = "application/octet-stream"), ReadProblems))]
+pub(super) async fn read_file(
+    request: ReadRequest,
+    Name(id): Name<AgentId>,
+    Query(file): Query<File>,
+) -> Result<Response> {
+    let action = FileAction::Get(
+        file.length
+            .map(|length| (file.offset.unwrap_or_default(), length)),
+    );
+    let (file, permit) = grant(&request, &id, file, action).await?;
+    Ok(Bytes::from_owner(Counted(
+        transfer(request.app(), &file, Bytes::new()).await?,
+        permit,
+    ))
+    .into_response())
+}
+
+/// Add a file to a repository
+///
+/// For the agent that saves the home. A file has at most 64 MiB. An existing file stays as it is. Answers 409 if the store is full.
+#[utoipa::path(put, path = "/api/v1/agents/{id}/homes/files", tag = "agents",
+    params(("id" = String, Path, description = "Agent id"), File),
+    request_body(content = Vec<u8>, content_type = "application/octet-stream"),
+    responses((status = 204, description = "The store has a file of this name, durably"), WriteProblems))]
+pub(super) async fn add_file(
+    State(app): State<AppState>,
+    request: ReadRequest,
+    Name(id): Name<AgentId>,
+    Query(file): Query<File>,
+    upload: Request,
+) -> Result<Response> {
+    request
+        .caller()
+        .authorize(&app.node().view().state, Permission::ConnectAgent(&id))?;
+    // Before the grant, because a client that is still sending would not see the refusal.
+    let content = body::read_file(upload, &request.caller().principal).await?;
+    let (file, _permit) = grant(&request, &id, file, FileAction::Put).await?;
+    transfer(&app, &file, content)
+        .await
+        .map(|_| StatusCode::NO_CONTENT.into_response())
+}
+
+async fn grant(
+    request: &ReadRequest,
+    agent: &AgentId,
+    file: File,
+    action: FileAction,
+) -> Result<(FileRequest, Permit<'static>)> {
+    let permit = TRANSFERS.open(request.caller())?;
+    let (view, File { repository, name, .. }) = (request.view(Read::default()).await?, file);
+    view.authorize(Permission::ConnectAgent(agent))?;
+    let is_granted = view
+        .state()
+        .grants_repository(agent, &repository, action == FileAction::Put);
+    let granted = view.state().repository(&repository).filter(|_| is_granted);
+    let granted = granted
+        .ok_or_else(|| ApiError::forbidden(format!("agent {agent} has no job that needs this repository")))?;
+    Ok((
+        FileRequest {
+            store: granted.store.clone(),
+            repository,
+            name,
+            action,
+        },
+        permit,
+    ))
+}
+
+async fn transfer(app: &AppState, file: &FileRequest, content: Bytes) -> Result<Bytes> {
+    remote::serve(app.node(), app.home_store(), file, content)
+        .await
+        .map_err(|error| {
+            // Clients repeat a request with 503.
+            let is_lasting =
+                error == StoreError::Full || app.node().view().state.store_of(&file.repository).is_none();
+            ApiError::new(
+                if is_lasting {
+                    Code::WrongState
+                } else {
+                    Code::NotServing
+                },
+                error.to_string(),
+            )
+        })
+}
+
+/// A body that counts as a transfer until its client has read it.
+struct Counted(
+    Bytes,
+    #[expect(dead_code, reason = "it is only dropped")] Permit<'static>,
+);
+
+impl AsRef<[u8]> for Counted {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}

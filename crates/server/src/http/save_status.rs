@@ -1,0 +1,200 @@
+//! Describes saves, moves and stores: for the owners of homes, for drains, for `GET /cluster` and for metrics.
+
+use regent_state::record::{Agent, Folder, Saves};
+use regent_state::{SavedHome, State};
+use regent_types::agent::DrainStatus;
+use regent_types::home::{HomeSaves, Snapshot};
+use regent_types::{Memory, Time};
+
+/// Homes that are named in one list.
+const MAX_NAMED: usize = 10;
+/// Age in milliseconds from which the last exact save of a changing home is a problem.
+const LONG_INEXACT_MS: u64 = 3_600_000;
+
+pub(super) fn view(saves: &Saves) -> HomeSaves {
+    let snapshots = saves.snapshots.iter().map(|snapshot| Snapshot {
+        name: snapshot.name.clone(),
+        created_at: snapshot.save.at.into(),
+        bytes: snapshot.save.bytes,
+        exact: snapshot.save.is_exact,
+    });
+    HomeSaves {
+        saved_at: saves.restore_point().map(|save| save.at.into()),
+        snapshots: snapshots.collect(),
+        transfer: transfer(saves),
+        save_error: saves.obstacle().cloned(),
+    }
+}
+
+/// Returns the current step of a requested save, a revert or a move.
+fn transfer(saves: &Saves) -> Option<String> {
+    let restores = saves
+        .target
+        .as_ref()
+        .filter(|target| !target.is_done() && !saves.is_requested() && saves.revert_to.is_none());
+    let (verb, agent) = match restores {
+        Some(target) => ("restoring", &target.agent),
+        None if saves.is_requested() || saves.revert_to.is_some() || saves.target.is_some() => {
+            ("saving", &saves.writer)
+        }
+        None => return None,
+    };
+    let total = restores
+        .and(saves.latest.as_ref())
+        .map(|save| format!(" of {}", Memory::rounded(save.bytes)));
+    let progress = saves.progress.as_ref().filter(|(reporter, _)| reporter == agent);
+    let progress =
+        progress.map(|(_, bytes)| format!(": {}{}", Memory::rounded(*bytes), total.unwrap_or_default()));
+    Some(format!(
+        "{verb} the home on agent {agent}{}",
+        progress.unwrap_or_default()
+    ))
+}
+
+/// Returns what the owner of a live session should know about its files.
+pub(super) fn note(state: &State, saves: &Saves) -> Option<String> {
+    let writer = &saves.writer;
+    let is_offline = !saves.is_final() && state.agent(writer).is_some_and(|agent| !agent.is_online());
+    let transfer = transfer(saves).map(|step| {
+        if is_offline {
+            format!("its files are on agent {writer}, which is offline")
+        } else {
+            step
+        }
+    });
+    saves.obstacle().cloned().or(transfer).or_else(|| inexact(saves))
+}
+
+fn inexact(saves: &Saves) -> Option<String> {
+    let (latest, exact) = (saves.latest.as_ref()?.at, saves.exact.as_ref()?.at);
+    (latest > exact.plus(LONG_INEXACT_MS)).then(|| {
+        format!(
+            "its files have changed during each save since {}",
+            Time::from(exact)
+        )
+    })
+}
+
+pub(super) fn drain(state: &State, agent: &Agent) -> DrainStatus {
+    let homes: Vec<_> = state.homes_to_drain(&agent.id).collect();
+    let describe = |home: &SavedHome| {
+        let why = home
+            .saves
+            .errors
+            .get(&agent.id)
+            .cloned()
+            .or_else(|| note(state, &home.saves))?;
+        Some(format!("{}: {why}", name(home)))
+    };
+    DrainStatus {
+        complete: agent.allocated.sessions == 0 && homes.is_empty(),
+        homes: homes.len(),
+        unsaved_homes: state.unsaved_homes(&agent.id),
+        details: homes.iter().filter_map(describe).take(MAX_NAMED).collect(),
+    }
+}
+
+/// Returns the problems of stores and homes, for operators.
+pub(super) fn findings(state: &State) -> Vec<String> {
+    let mut found = Vec::new();
+    for (node, store) in state.stores() {
+        let name = format!("the store {} of node {node}", store.location);
+        found.extend(
+            store
+                .problem
+                .iter()
+                .map(|problem| format!("{name} is offline: {problem}")),
+        );
+        found.extend(
+            store
+                .is_full
+                .then(|| format!("{name} is full and takes no saves: free some space, or enlarge its disk")),
+        );
+        let is_first = state
+            .stores()
+            .find(|(_, other)| other.id == store.id)
+            .is_some_and(|(first, _)| first == node);
+        if is_first && !store.unknown.is_empty() {
+            let unknown: Vec<_> = store.unknown.iter().map(ToString::to_string).collect();
+            found.push(format!(
+                "{name} has repositories that this cluster does not know, such as {}. They may be from before a restore; \
+                 delete them when their files are no longer needed",
+                unknown.join(", ")
+            ));
+        }
+    }
+    let mut homes = unprotected(state);
+    let describe = |(saves, why): (&Saves, _)| {
+        Some(format!(
+            "{} is not protected: {why}",
+            name(&state.saved_home(saves.id, None)?)
+        ))
+    };
+    found.extend(homes.by_ref().take(MAX_NAMED).filter_map(describe));
+    if let more @ 1.. = homes.count() {
+        found.push(format!("{more} more homes are not protected"));
+    }
+    found
+}
+
+/// Returns the homes for which one more failure can cost more than the changes of one interval, with the reason.
+fn unprotected(state: &State) -> impl Iterator<Item = (&Saves, String)> {
+    let all = state
+        .all_saves()
+        .values()
+        .filter(|saves| !saves.rules.is_disabled);
+    all.filter_map(|saves| {
+        Some((
+            &**saves,
+            state.lack_of_protection(saves).or_else(|| inexact(saves))?,
+        ))
+    })
+}
+
+/// Returns the gauges of saves. `now` is cluster time.
+pub(super) fn gauges(state: &State, now: u64) -> [(&'static str, u64); 6] {
+    // The save of an unchanged home is old, but complete.
+    let behind = unprotected(state).filter(|(saves, _)| saves.folder == Folder::Changed);
+    let oldest = behind
+        .filter_map(|(saves, _)| Some(saves.restore_point()?.at.0))
+        .min();
+    let stores = || state.stores().map(|(_, store)| store);
+    [
+        (
+            "regent_homes_saved",
+            state
+                .all_saves()
+                .values()
+                .filter(|saves| saves.latest.is_some())
+                .count() as u64,
+        ),
+        ("regent_homes_unprotected", unprotected(state).count() as u64),
+        (
+            "regent_home_save_age_seconds",
+            oldest.map_or(0, |at| now.saturating_sub(at) / 1_000),
+        ),
+        (
+            "regent_home_store_bytes",
+            state
+                .repositories()
+                .values()
+                .map(|one| one.bytes)
+                .fold(0, u64::saturating_add),
+        ),
+        (
+            "regent_home_stores_full",
+            stores().filter(|store| store.is_full).count() as u64,
+        ),
+        (
+            "regent_home_stores_offline",
+            stores().filter(|store| store.problem.is_some()).count() as u64,
+        ),
+    ]
+}
+
+fn name(home: &SavedHome) -> String {
+    match &home.record {
+        Some(record) => format!("home {} of {}", record.name, home.user),
+        None => format!("the home of session {}", home.last_session),
+    }
+}

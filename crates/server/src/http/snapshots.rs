@@ -1,0 +1,248 @@
+//! Serves the requests about the saves of a home: save, revert, copy, export and key.
+//!
+//! The first three return before agents have done the work. Clients then read the home until its `transfer` is `null`.
+
+use axum::Extension;
+use axum::body::Body;
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse as _, Response};
+use futures::StreamExt as _;
+use regent_state::operation::SaveRequest;
+use regent_state::record::{self, Save};
+use regent_state::{Operation, SavedHome};
+use regent_types::save::Duty;
+use regent_types::{Code, HomeName, SnapshotName, UserName, home as api};
+use serde::Deserialize;
+use tokio_util::io::ReaderStream;
+use utoipa::IntoParams;
+
+use super::event_limits::Streams;
+use super::homes::{Owner, view_in};
+use crate::api::error::{ApiError, Result};
+use crate::api::openapi::{ReadProblems, WriteProblems};
+use crate::api::query::{Name, Query};
+use crate::api::response;
+use crate::api::slow_reader::SlowReader;
+use crate::request::WriteRequest;
+
+static EXPORTS: Streams = Streams::new("exports").with_limit_each(4);
+const READ_BYTES: usize = 64 << 10;
+
+/// Query of the requests about one save.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct Selection {
+    /// Owner of the home [default: the caller].
+    #[param(value_type = Option<String>)]
+    user: Option<UserName>,
+    /// Name of a snapshot. Reads default to the save of `savedAt`.
+    #[param(value_type = Option<String>)]
+    snapshot: Option<SnapshotName>,
+}
+
+/// Save a home now
+///
+/// The save is committed when the home's `transfer` is `null`, and has failed if it has a `saveError`. Answers 409 if the home is
+/// not saved or its agent is offline, and 403 `quota_exceeded` for one snapshot too many.
+#[utoipa::path(post, path = "/api/v1/homes/{name}/save", tag = "homes", request_body = api::SaveHome,
+    params(("name" = String, Path, description = "Name of the home"), Owner),
+    responses((status = 202, description = "The home", body = api::Home), WriteProblems))]
+pub(super) async fn save_home(
+    Name(name): Name<HomeName>,
+    Query(owner): Query<Owner>,
+    request: WriteRequest,
+) -> Result<Response> {
+    let api::SaveHome { snapshot } = request.json_or_default()?;
+    respond(
+        &request,
+        owner,
+        name,
+        SaveRequest::Save(snapshot),
+        StatusCode::ACCEPTED,
+    )
+    .await
+}
+
+/// Revert a home to a snapshot
+///
+/// Ends the program of its session, keeps the current files as the snapshot `before-revert-TIME`, restores, and starts the program
+/// again. The revert is cancelled if the current files cannot be saved.
+#[utoipa::path(post, path = "/api/v1/homes/{name}/revert", tag = "homes", request_body = api::RevertHome,
+    params(("name" = String, Path, description = "Name of the home"), Owner),
+    responses((status = 202, description = "The home", body = api::Home), WriteProblems))]
+pub(super) async fn revert_home(
+    Name(name): Name<HomeName>,
+    Query(owner): Query<Owner>,
+    request: WriteRequest,
+) -> Result<Response> {
+    let api::RevertHome { snapshot } = request.json()?;
+    respond(
+        &request,
+        owner,
+        name,
+        SaveRequest::Revert(snapshot),
+        StatusCode::ACCEPTED,
+    )
+    .await
+}
+
+/// Copy a home
+///
+/// Creates a persistent home of the same user and template from a save. A session can be created in it at once.
+#[utoipa::path(post, path = "/api/v1/homes/{name}/copy", tag = "homes", request_body = api::CopyHome,
+    params(("name" = String, Path, description = "Name of the home"), Owner),
+    responses((status = 201, description = "The new home", body = api::Home), WriteProblems))]
+pub(super) async fn copy_home(
+    Name(name): Name<HomeName>,
+    Query(owner): Query<Owner>,
+    request: WriteRequest,
+) -> Result<Response> {
+    let api::CopyHome { name: new, snapshot } = request.json()?;
+    respond(
+        &request,
+        owner,
+        name,
+        SaveRequest::Copy(snapshot, new),
+        StatusCode::CREATED,
+    )
+    .await
+}
+
+/// Delete a snapshot
+#[utoipa::path(delete, path = "/api/v1/homes/{name}/snapshots", tag = "homes",
+    params(("name" = String, Path, description = "Name of the home"), Selection),
+    responses((status = 200, description = "The home", body = api::Home), WriteProblems))]
+pub(super) async fn delete_snapshot(
+    Name(name): Name<HomeName>,
+    Query(Selection { user, snapshot }): Query<Selection>,
+    request: WriteRequest,
+) -> Result<Response> {
+    let snapshot = snapshot.ok_or_else(|| ApiError::field("snapshot", "is required"))?;
+    respond(
+        &request,
+        Owner { user },
+        name,
+        SaveRequest::DeleteSnapshot(snapshot),
+        StatusCode::OK,
+    )
+    .await
+}
+
+/// Export a home
+///
+/// Returns a save as a tar archive, which the agent of the home reads from the store. The connection breaks if the archive is
+/// incomplete. Needs the same rights as copying files from a session.
+#[utoipa::path(get, path = "/api/v1/homes/{name}/export", tag = "homes",
+    params(("name" = String, Path, description = "Name of the home"), Selection),
+    responses((status = 200, description = "The archive", body = Vec<u8>, content_type = "application/x-tar"), ReadProblems))]
+pub(super) async fn export_home(
+    Name(name): Name<HomeName>,
+    Query(selection): Query<Selection>,
+    reader: Option<Extension<SlowReader>>,
+    request: WriteRequest,
+) -> Result<Response> {
+    let permit = EXPORTS.open(&request.caller)?;
+    let (home, save) = read(&request, name, selection, "exported its files").await?;
+    let job = request
+        .app
+        .node()
+        .view()
+        .state
+        .job_with(&home, Duty::Export(save.id), Some(&save.repository));
+    let stream = request.app.streams().open_export(&home.saves.writer, job).await?;
+    let mut pieces = ReaderStream::with_capacity(stream, READ_BYTES).inspect(move |_| _ = &permit);
+    let Some(Ok(first)) = pieces.next().await else {
+        let detail = format!(
+            "agent {} cannot read the save; operators find the cause in its log",
+            home.saves.writer
+        );
+        return Err(ApiError::new(Code::WrongState, detail));
+    };
+    reader.inspect(|reader| reader.allow());
+    let body = Body::from_stream(futures::stream::iter([Ok(first)]).chain(pieces));
+    Ok(([(header::CONTENT_TYPE, "application/x-tar")], body).into_response())
+}
+
+/// Get the key of a home
+///
+/// With it and access to the store, `restic` restores the home without a cluster. Needs the same rights as an export.
+#[utoipa::path(get, path = "/api/v1/homes/{name}/key", tag = "homes",
+    params(("name" = String, Path, description = "Name of the home"), Selection),
+    responses((status = 200, description = "The key", body = api::HomeKey), ReadProblems))]
+pub(super) async fn home_key(
+    Name(name): Name<HomeName>,
+    Query(selection): Query<Selection>,
+    request: WriteRequest,
+) -> Result<Response> {
+    let (home, save) = read(&request, name, selection, "read its key").await?;
+    let view = request.app.node().view();
+    let repository = view.state.require::<record::Repository>(&save.repository)?;
+    if !repository.is_of(home.saves.id) {
+        let why = "this save is in the repository of the home from which it was copied; run a session in the copy first, or export it";
+        return Err(regent_state::Rejection::WrongState(why.to_owned()).into());
+    }
+    let stores: Vec<_> = view
+        .state
+        .stores()
+        .filter(|(_, store)| store.id == repository.store)
+        .collect();
+    let key = api::HomeKey {
+        repository: format!(
+            "{}/{}",
+            stores.first().map_or("LOST-STORE", |(_, store)| &store.location),
+            repository.id
+        ),
+        password: repository.password.0.clone(),
+        save: save.id,
+        nodes: stores.iter().map(|(node, _)| *node).collect(),
+    };
+    Ok(response::json(StatusCode::OK, view.revision, &key))
+}
+
+/// Returns a save after the access to it is in the log.
+async fn read(
+    request: &WriteRequest,
+    name: HomeName,
+    Selection { user, snapshot }: Selection,
+    purpose: &str,
+) -> Result<(SavedHome, Save)> {
+    let path = Owner { user }.path(&request.caller, name)?;
+    let done = request
+        .propose(Operation::RequestSave(
+            path,
+            SaveRequest::Read(purpose.to_owned()),
+        ))
+        .await?;
+    let home = request
+        .app
+        .read()
+        .await?
+        .state
+        .require_saved(done.record::<record::Home>()?)?;
+    let save = home.saves.select(snapshot.as_ref())?.clone();
+    Ok((home, save))
+}
+
+async fn respond(
+    request: &WriteRequest,
+    owner: Owner,
+    name: HomeName,
+    asked: SaveRequest,
+    status: StatusCode,
+) -> Result<Response> {
+    let done = request
+        .propose(Operation::RequestSave(owner.path(&request.caller, name)?, asked))
+        .await?;
+    // The write is committed, so a failure must not look as if it were not.
+    let view = request
+        .app
+        .read()
+        .await
+        .map_err(|error| ApiError::new(Code::OutcomeUnknown, error.to_string()))?;
+    Ok(response::json(
+        status,
+        done.revision,
+        &view_in(&view.state, done.record::<record::Home>()?),
+    ))
+}
