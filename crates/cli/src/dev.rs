@@ -178,7 +178,10 @@ async fn start(
     let servers: Vec<String> = file.nodes.iter().map(|n| n.http.clone()).collect();
     let client = Client::new(servers.clone(), Some(file.admin_token.clone()))?;
     wait_until(deadline, children, "the cluster has a leader", || async {
-        client.cluster().await.is_ok_and(|c| c.leader.is_some())
+        client
+            .cluster()
+            .await
+            .is_ok_and(|c| c.leader.is_some() && c.home_stores.len() >= c.members.len().min(servers.len()))
     })
     .await?;
 

@@ -211,6 +211,7 @@ fn options(config: &ServerConfig, joined: Option<PathBuf>) -> anyhow::Result<Opt
             .map_or_else(SnapshotPolicy::default, |entries| {
                 SnapshotPolicy::every(entries.get())
             }),
+        home_store: config.home_store.clone(),
         backups: backup_schedule(config)?,
         remove_dead_after: config.remove_dead_after.map(HumanDuration::duration),
         min_voters: config

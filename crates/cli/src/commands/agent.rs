@@ -8,6 +8,9 @@ use regent_types::{AgentId, Cpu, Memory, ReplicaName, UserName};
 
 use crate::output::{self, Format, or_dash};
 
+/// Interval at which a drain is checked.
+const POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(250);
+
 const REGISTER_HELP: &str = "\
 Creates the agent if it does not exist. When the agent connects, it reports the values that are
 not set here. It cannot change the others, except to lower its capacity.";
@@ -64,15 +67,19 @@ pub(crate) enum Command {
         /// ID of the agent.
         id: AgentId,
     },
-    /// Cordon an agent and move its sessions away, or let them end. Returns immediately.
+    /// Cordon an agent and move its sessions away, or let them end.
     ///
-    /// Sessions with `--on-host-lost replace` move one after another, as other agents have room.
+    /// Sessions with `--on-host-lost replace` move one after another, as other agents have room. If the cluster has a store,
+    /// they take their files along, and homes without a session move, too.
     Drain {
         /// ID of the agent.
         id: AgentId,
-        /// End the remaining sessions after this time, such as 10m; their files are kept [default: never].
+        /// Move the remaining sessions after this time, such as 10m, or end those that cannot take their files along [default: never].
         #[arg(long, value_name = "DURATION")]
         deadline: Option<HumanDuration>,
+        /// Show the progress, and return when the agent can be switched off.
+        #[arg(long)]
+        wait: bool,
     },
     /// Give up the machine of an offline agent.
     ///
@@ -131,6 +138,7 @@ fn row(a: &Agent) -> Vec<String> {
     let scheduling = match a.scheduling {
         SchedulingState::Eligible => "eligible",
         SchedulingState::Cordoned => "cordoned",
+        SchedulingState::Draining if a.drain.as_ref().is_some_and(|drain| drain.complete) => "drained",
         SchedulingState::Draining => "draining",
         SchedulingState::Unknown => "unknown",
     };
@@ -196,7 +204,7 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
         }
         Command::Cordon { id } => one(client.cordon_agent(&id).await?),
         Command::Uncordon { id } => one(client.uncordon_agent(&id).await?),
-        Command::Drain { id, deadline } => one(client.drain_agent(&id, &DrainAgent { deadline }).await?),
+        Command::Drain { id, deadline, wait } => one(drain(client, &id, deadline, wait).await?),
         Command::Lost { id, powered_off } => one(client.declare_agent_lost(&id, powered_off).await?),
         Command::Delete { id, force } => {
             client.delete_agent(&id, force).await?;
@@ -204,4 +212,44 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
         }
         Command::Token { id } => super::token::print_secret(format, &client.create_agent_token(&id).await?),
     }
+}
+
+async fn drain(
+    client: &Client,
+    id: &AgentId,
+    deadline: Option<HumanDuration>,
+    wait: bool,
+) -> anyhow::Result<Agent> {
+    let (mut agent, mut shown) = (
+        client.drain_agent(id, &DrainAgent { deadline }).await?,
+        Vec::new(),
+    );
+    if let Some(count @ 1..) = agent.drain.as_ref().map(|drain| drain.unsaved_homes) {
+        output::note(&format!(
+            "homes that are not saved and stay on agent {id}: {count}. Saves need --home-store on a node, and a template without `save: false`"
+        ));
+    }
+    while wait && agent.drain.as_ref().is_none_or(|drain| !drain.complete) {
+        let Some(drain) = agent.drain else {
+            anyhow::bail!("the drain of agent {id} was cancelled")
+        };
+        let mut lines = vec![format!(
+            "sessions left: {}; homes left: {}",
+            agent.allocated.sessions, drain.homes
+        )];
+        if deadline.is_none() && agent.allocated.sessions > 0 {
+            lines.push(
+                "without --deadline, only sessions with `--on-host-lost replace` or `--exclusive` move"
+                    .to_owned(),
+            );
+        }
+        lines.extend(drain.details);
+        lines
+            .iter()
+            .filter(|line| !shown.contains(*line))
+            .for_each(|line| output::note(line));
+        tokio::time::sleep(POLL_INTERVAL).await;
+        (agent, shown) = (client.agent(id).await?, lines);
+    }
+    Ok(agent)
 }

@@ -1,11 +1,24 @@
 //! `regent home`: the home directories that do not end with a session.
 
+use std::io::IsTerminal as _;
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
 use clap::Subcommand;
+use futures::TryStreamExt as _;
 use regent_client::Client;
-use regent_types::home::{AssignHome, Home, HomeState};
-use regent_types::{AgentId, HomeName, Memory, UserName};
+use regent_types::home::{AssignHome, CopyHome, Home, HomeState};
+use regent_types::{AgentId, Code, HomeName, IdError, Memory, SnapshotName, UserName};
 
 use crate::output::{self, Format, or_dash};
+use crate::usage_error::UsageError;
+
+/// Interval at which a save or a revert is checked.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval between two notes about progress.
+const NOTE_INTERVAL: Duration = Duration::from_secs(2);
+/// Time without progress after which a command stops waiting.
+const PROGRESS_TIMEOUT: Duration = Duration::from_mins(10);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -19,11 +32,38 @@ pub(crate) enum Command {
         #[arg(long, value_name = "ID")]
         agent: Option<AgentId>,
     },
-    /// Show where a home is, which session uses it, and how long it is kept.
+    /// Show where a home is, which session uses it, how long it is kept, and its snapshots.
     #[command(alias = "get")]
     Describe(HomeArgs),
-    /// Delete a home with all its files. They cannot be recovered.
-    Delete(HomeArgs),
+    /// Delete a home with all its files and snapshots, or one snapshot. They cannot be recovered.
+    Delete(SaveArgs),
+    /// Save a home now, and keep that state under a name.
+    Snapshot {
+        #[command(flatten)]
+        home: HomeArgs,
+        /// Name of the new snapshot.
+        snapshot: SnapshotName,
+    },
+    /// Replace the files of a home by those of a snapshot, and restart its session.
+    ///
+    /// The current files become the snapshot `before-revert-TIME`.
+    Revert {
+        #[command(flatten)]
+        home: HomeArgs,
+        /// Name of the snapshot.
+        snapshot: SnapshotName,
+    },
+    /// Create a home from the files of another one, or from its snapshot.
+    Copy {
+        #[command(flatten)]
+        source: SaveArgs,
+        /// Name of the new home.
+        new: HomeName,
+    },
+    /// Write a home or its snapshot to standard output, as a tar archive.
+    Export(SaveArgs),
+    /// Print the variables with which `restic` opens the saves of a home, also without a cluster.
+    Key(SaveArgs),
     /// Give a home to a user as a persistent one, such as an unknown home after a restore.
     Assign {
         #[command(flatten)]
@@ -46,8 +86,26 @@ pub(crate) struct HomeArgs {
     user: Option<UserName>,
 }
 
-const COLUMNS: [&str; 8] = [
-    "NAME", "USER", "TEMPLATE", "AGENT", "SESSION", "SIZE", "AGE", "KEPT",
+#[derive(Debug, clap::Args)]
+pub(crate) struct SaveArgs {
+    /// Name of the home, and of a snapshot.
+    #[arg(value_name = "NAME[@SNAPSHOT]", value_parser = parse_save)]
+    save: (HomeName, Option<SnapshotName>),
+    /// Owner of the home [default: you].
+    #[arg(long, value_name = "NAME")]
+    user: Option<UserName>,
+}
+
+fn parse_save(text: &str) -> Result<(HomeName, Option<SnapshotName>), IdError> {
+    let (name, snapshot) = text.split_once('@').unzip();
+    Ok((
+        name.unwrap_or(text).parse()?,
+        snapshot.map(str::parse).transpose()?,
+    ))
+}
+
+const COLUMNS: [&str; 9] = [
+    "NAME", "USER", "TEMPLATE", "AGENT", "SESSION", "SIZE", "SAVED", "AGE", "KEPT",
 ];
 
 pub(crate) async fn run(client: &Client, command: Command, format: Format) -> anyhow::Result<()> {
@@ -63,7 +121,52 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
             }
             home
         }
-        Command::Delete(HomeArgs { name, user }) => client.delete_home(&name, user.as_ref()).await?,
+        Command::Delete(SaveArgs {
+            save: (name, None),
+            user,
+        }) => client.delete_home(&name, user.as_ref()).await?,
+        Command::Delete(SaveArgs {
+            save: (name, Some(snapshot)),
+            user,
+        }) => {
+            return Ok(client.delete_snapshot(&name, user.as_ref(), &snapshot).await?);
+        }
+        Command::Snapshot { home, snapshot } => {
+            let exists = |home: &Home| {
+                home.saves
+                    .snapshots
+                    .iter()
+                    .find(|one| one.name == snapshot)
+                    .map(|one| one.exact)
+            };
+            let asked = client
+                .save_home(&home.name, home.user.as_ref(), Some(snapshot.clone()))
+                .await?;
+            let home = finish(client, asked, |home| exists(home).is_some()).await?;
+            if !exists(&home).context("the save has failed, so there is no snapshot; try again")? {
+                output::note("files changed during the save, so a database in this snapshot may be broken");
+            }
+            home
+        }
+        Command::Revert { home, snapshot } => {
+            finish(
+                client,
+                client
+                    .revert_home(&home.name, home.user.as_ref(), snapshot)
+                    .await?,
+                |_| false,
+            )
+            .await?
+        }
+        Command::Copy { source, new } => {
+            save_first(client, &source).await?;
+            let (name, snapshot) = source.save;
+            client
+                .copy_home(&name, source.user.as_ref(), &CopyHome { name: new, snapshot })
+                .await?
+        }
+        Command::Export(source) => return export(client, &source).await,
+        Command::Key(source) => return print_key(client, &source, format).await,
         Command::Assign { home, to, new_name } => {
             let to = AssignHome {
                 user: to,
@@ -75,6 +178,106 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
     output::record(format, &home, &COLUMNS, row)
 }
 
+/// Waits until a home has no transfer or `is_done`, and shows the progress of a long one.
+async fn finish(client: &Client, mut home: Home, is_done: impl Fn(&Home) -> bool) -> anyhow::Result<Home> {
+    let (mut shown, mut shown_at) = (String::new(), Instant::now());
+    while !is_done(&home) {
+        if let Some(error) = home.saves.save_error {
+            anyhow::bail!(error);
+        }
+        let Some(step) = home.saves.transfer.take() else {
+            break;
+        };
+        anyhow::ensure!(
+            shown_at.elapsed() < PROGRESS_TIMEOUT,
+            "no progress while {step}; the request stays open"
+        );
+        if step != shown && shown_at.elapsed() >= NOTE_INTERVAL {
+            output::note(&step);
+            (shown, shown_at) = (step, Instant::now());
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+        home = client.home(&home.name, Some(&home.user)).await?;
+    }
+    Ok(home)
+}
+
+/// Saves the current files, unless a snapshot is named. Says so if an older save has to do.
+async fn save_first(client: &Client, source: &SaveArgs) -> anyhow::Result<()> {
+    let ((name, None), user) = (&source.save, source.user.as_ref()) else {
+        return Ok(());
+    };
+    let (home, why) = match client.save_home(name, user, None).await {
+        Err(error)
+            if error
+                .problem()
+                .is_some_and(|problem| problem.code == Code::WrongState) =>
+        {
+            (client.home(name, user).await?, Some(error.to_string()))
+        }
+        asked => {
+            let asked = asked?;
+            let (was_behind, before) = (
+                asked.saves.transfer.is_some() && asked.session.is_some(),
+                asked.saves.saved_at,
+            );
+            let home = finish(client, asked, |_| false).await?;
+            let is_behind = was_behind && home.saves.saved_at == before;
+            (
+                home,
+                is_behind.then(|| "no later one has files of one moment".to_owned()),
+            )
+        }
+    };
+    if let Some((at, why)) = home.saves.saved_at.zip(why) {
+        output::note(&format!("using the save of {at}: {why}"));
+    }
+    Ok(())
+}
+
+async fn export(client: &Client, source: &SaveArgs) -> anyhow::Result<()> {
+    let (name, snapshot) = &source.save;
+    if output::stdout().is_terminal() {
+        return Err(UsageError(format!("the output is a tar archive: add `> {name}.tar`")).into());
+    }
+    save_first(client, source).await?;
+    let mut archive = client
+        .export_home(name, source.user.as_ref(), snapshot.as_ref())
+        .await?;
+    let (mut bytes, mut shown_at) = (0, Instant::now());
+    while let Some(piece) = archive.try_next().await.context("the archive is incomplete")? {
+        output::bytes(&piece)?;
+        bytes += piece.len() as u64;
+        if shown_at.elapsed() >= NOTE_INTERVAL {
+            output::note(&format!("exported {}", Memory::rounded(bytes)));
+            shown_at = Instant::now();
+        }
+    }
+    Ok(())
+}
+
+async fn print_key(client: &Client, source: &SaveArgs, format: Format) -> anyhow::Result<()> {
+    let ((name, snapshot), user) = (&source.save, source.user.as_ref());
+    if client.home(name, user).await?.saves.saved_at.is_none() {
+        save_first(client, source).await?;
+    }
+    let key = client.home_key(name, user, snapshot.as_ref()).await?;
+    if format != Format::Table {
+        return output::document(format, &key);
+    }
+    let nodes: Vec<_> = key.nodes.iter().map(ToString::to_string).collect();
+    output::line(format!(
+        "export RESTIC_REPOSITORY='{}'",
+        key.repository.replace('\'', r"'\''")
+    ))?;
+    output::line(format!("export RESTIC_PASSWORD={}", key.password))?;
+    Ok(output::line(format!(
+        "# on node {}: restic --no-lock restore {} --target FOLDER",
+        nodes.join(" or "),
+        key.save
+    ))?)
+}
+
 fn row(home: &Home) -> Vec<String> {
     vec![
         home.name.to_string(),
@@ -83,6 +286,10 @@ fn row(home: &Home) -> Vec<String> {
         or_dash(home.agent_id.as_ref()),
         or_dash(home.session.as_ref()),
         or_dash(home.bytes.map(Memory::rounded).as_ref()),
+        match &home.saves.save_error {
+            Some(_) => "failing".to_owned(),
+            None => or_dash(home.saves.saved_at.map(output::age).as_ref()),
+        },
         output::age(home.created_at),
         kept(home),
     ]
@@ -98,16 +305,26 @@ fn describe(home: &Home) -> anyhow::Result<()> {
         ("Agent", or_dash(home.agent_id.as_ref())),
         ("Storage", or_dash(home.storage.as_ref())),
         ("Session", or_dash(home.session.as_ref())),
-        (
-            "Size",
-            home.bytes.map_or("-".to_owned(), |bytes| {
-                format!("{} at the end of its last session", Memory::rounded(bytes))
-            }),
-        ),
+        ("Size", or_dash(home.bytes.map(Memory::rounded).as_ref())),
         ("Created", home.created_at.to_string()),
         ("Kept", kept(home)),
+        ("Saved", or_dash(home.saves.saved_at.as_ref())),
+        (
+            "Transfer",
+            or_dash(home.saves.save_error.as_ref().or(home.saves.transfer.as_ref())),
+        ),
     ] {
         output::line(format!("{label:<14}{value}"))?;
+    }
+    for snapshot in &home.saves.snapshots {
+        let (size, note) = (
+            Memory::rounded(snapshot.bytes),
+            if snapshot.exact { "" } else { ", not exact" },
+        );
+        output::line(format!(
+            "{:<14}{} ({}, {size}{note})",
+            "Snapshot", snapshot.name, snapshot.created_at
+        ))?;
     }
     Ok(())
 }

@@ -231,6 +231,7 @@ fn fields(s: &Session, usage: &Result<SessionUsage, String>) -> Vec<(&'static st
             "Files kept",
             s.files_kept_until.map(|time| format!("until {time}")),
         ),
+        ("Files saved", s.saved_at.map(|time| time.to_string())),
         ("Tags", Some(s.tags.join(", "))),
         ("Shared with", guests(s)),
     ]

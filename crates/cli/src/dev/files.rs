@@ -204,6 +204,9 @@ impl DataFolder {
             &path("admin.token"),
             "--bootstrap-password-file",
             &path("admin.password"),
+            // Shared, so that saves go on if a node is killed.
+            "--home-store",
+            &path("home-store"),
             // Browsers resolve all names under it to this machine.
             "--session-domain",
             "localhost",

@@ -149,6 +149,14 @@ pub(crate) struct ServerConfig {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) stale_after: Option<HumanDuration>,
 
+    /// Directory or `s3://BUCKET/PREFIX` for the saves of homes [default: homes stay on their agents].
+    ///
+    /// With a store on any node, sessions take their files along in a drain, and get their last save if their machine is lost.
+    /// A bucket takes its settings from the usual `AWS_*` variables.
+    #[arg(long, value_name = "STORE", help_heading = "Files of sessions")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) home_store: Option<String>,
+
     /// Directory for scheduled backups [default: no backups].
     ///
     /// Nodes that share a directory share its backups: only one of them creates each.
