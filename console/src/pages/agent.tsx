@@ -1,6 +1,6 @@
 // One agent: its state, capacity, replicas and sessions.
-import { useState } from 'preact/hooks';
-import { send } from '../api/client';
+import { useEffect, useState } from 'preact/hooks';
+import { poll, send, stale } from '../api/client';
 import type { Agent, ApiToken } from '../api/types';
 import { go, to } from '../router';
 import { agents, sessions } from '../state/live';
@@ -10,6 +10,9 @@ import { Dialog, Field, FormDialog, ask, attempt } from '../ui/dialog';
 import { Ago, Copy, Facts, Heading, Panel, State, Usage } from '../ui/show';
 import { CordonButton } from './agents';
 import { SessionTable } from './sessions';
+
+/** Interval at which the progress of a drain is read. */
+const DRAIN_INTERVAL_MS = 2_000;
 
 export function AgentPage({ name }: { name: string }) {
   const [draining, setDraining] = useState(false);
@@ -25,8 +28,8 @@ export function AgentPage({ name }: { name: string }) {
   };
   const declareLost = async () => {
     const text =
-      `Sessions of agent ${name} with the policy "replace" start on other agents now, with an empty home unless storage is ` +
-      'shared. The others become lost. If the machine is only cut off, its programs keep running until the agent returns.';
+      `Sessions of agent ${name} with the policy "replace" start on other agents now, with the last save of their homes, if there ` +
+      'is one. The others become lost. If the machine is only cut off, its programs keep running until the agent returns.';
     if (await ask('Declare this agent lost?', text, 'Declare agent lost')) {
       await attempt(() => send('POST', `/agents/${name}/lost`), `Agent ${name} was declared lost.`);
     }
@@ -47,6 +50,7 @@ export function AgentPage({ name }: { name: string }) {
         <button type="button" onClick={remove}>Delete</button>
       </Heading>
       {agent.problem && <p class="attention">This agent gets no sessions until its machine is repaired: {agent.problem}</p>}
+      {agent.scheduling === 'draining' && <DrainProgress name={name} />}
       <Panel title="Agent"><Facts facts={factsOf(agent)} /></Panel>
       <Panel title={plural(own.length, 'session')}>
         <SessionTable sessions={own} empty="This agent has no sessions." />
@@ -82,6 +86,19 @@ function factsOf(agent: Agent): Parameters<typeof Facts>[0]['facts'] {
   ];
 }
 
+function DrainProgress({ name }: { name: string }) {
+  const [drain, setDrain] = useState<Agent['drain']>();
+  useEffect(() => poll<Agent>(stale(`/agents/${name}`), DRAIN_INTERVAL_MS, (agent) => setDrain(agent.drain)), [name]);
+  if (!drain) return null;
+  return (
+    <div class="attention warning" role="status">
+      {drain.complete ? 'The drain is complete.' : `The drain has ${plural(drain.homes, 'home')} left.`}
+      {drain.unsavedHomes > 0 && ` Not saved, and only on this agent: ${plural(drain.unsavedHomes, 'home')}.`}
+      {drain.details.map((line) => <div>{line}</div>)}
+    </div>
+  );
+}
+
 function Drain({ agent, onClose }: { agent: Agent; onClose: () => void }) {
   const submit = ({ deadline }: Record<string, string>) =>
     send('POST', `/agents/${agent.agentId}/drain`, deadline ? { deadline } : {});
@@ -89,10 +106,10 @@ function Drain({ agent, onClose }: { agent: Agent; onClose: () => void }) {
     <FormDialog title={`Drain ${agent.agentId}`} action="Drain agent" submit={submit} onClose={onClose}>
       <p>
         The agent has {plural(usageOf(agent).sessions, 'session')} and accepts no new ones. Sessions with the policy "replace"
-        move to other agents. The others can end by themselves. Sessions that the deadline ends keep their files; temporary
-        homes are deleted 24 hours later.
+        move to other agents, and the others follow at the deadline. Saved homes move with them. A session whose home cannot
+        follow ends instead, and keeps its files; a temporary home is deleted 24 hours later.
       </p>
-      <Field label="End the remaining sessions after" name="deadline" placeholder="never" hint="Such as 30m or 2h" />
+      <Field label="Move or end the remaining sessions after" name="deadline" placeholder="never" hint="Such as 30m or 2h" />
     </FormDialog>
   );
 }

@@ -3,14 +3,15 @@ import { useState } from 'preact/hooks';
 import { send } from '../api/client';
 import type { Home } from '../api/types';
 import { go, to } from '../router';
-import { useHomes } from '../state/homes';
+import { homePath, useHomes } from '../state/homes';
 import { isOperator, user } from '../state/login';
 import { findTemplate } from '../template';
 import { bytes, plural } from '../text';
 import { Field, FormDialog, ask, attempt } from '../ui/dialog';
 import { Search, matchesSearch } from '../ui/filters';
-import { Heading, State, TimeLeft } from '../ui/show';
+import { Ago, Heading, State, TimeLeft } from '../ui/show';
 import { Table, type Column } from '../ui/table';
+import { Snapshots } from './snapshots';
 
 const EMPTY = (
   <p>
@@ -22,6 +23,8 @@ const EMPTY = (
 export function Homes() {
   const all = useHomes();
   const [assigning, setAssigning] = useState<Home | null>(null);
+  const [openId, setOpenId] = useState<Home['id'] | null>(null);
+  const opened = all?.find((home) => home.id === openId);
   const columns: Column<Home>[] = [
     { title: 'Name', show: (home) => <span title={home.name}>{home.name}</span>, by: (home) => home.name },
     { title: 'State', show: (home) => <State value={home.state} />, by: (home) => home.state, class: 'kind' },
@@ -30,13 +33,14 @@ export function Homes() {
     { title: 'Template', show: (home) => home.template, by: (home) => home.template ?? '', class: 'wide' },
     { title: 'Stored on', show: (home) => home.storage ?? home.agentId ?? '–', by: (home) => home.storage ?? home.agentId ?? '', class: 'wide' },
     { title: 'Size', show: (home) => (home.bytes == null ? '–' : bytes(home.bytes)), by: (home) => home.bytes ?? 0, class: 'wide age' },
+    { title: 'Saved', show: savedText, by: (home) => home.savedAt ?? '', class: 'wide age' },
     {
       title: 'Session',
       show: ({ session }) => (session ? <a href={to(['sessions', session])}>{session}</a> : '–'),
       by: (home) => home.session ?? '',
       class: 'wide',
     },
-    { title: 'Actions', show: (home) => <HomeButtons home={home} assign={() => setAssigning(home)} />, class: 'buttons homes' },
+    { title: 'Actions', show: (home) => <HomeButtons home={home} assign={() => setAssigning(home)} open={() => setOpenId(home.id)} />, class: 'buttons homes' },
   ];
   const shown = (all ?? []).filter((home) =>
     matchesSearch(home.name, home.state, home.user, home.template, home.agentId, home.storage, home.session),
@@ -56,16 +60,27 @@ export function Homes() {
         keyOf={(home) => String(home.id)}
         empty={!all ? 'Loading' : all.length ? 'No home matches.' : EMPTY}
       />
+      {opened && <Snapshots home={opened} onClose={() => setOpenId(null)} />}
       {assigning && <Assign home={assigning} onClose={() => setAssigning(null)} />}
     </>
   );
 }
 
-function HomeButtons({ home, assign }: { home: Home; assign: () => void }) {
-  if (home.session || home.state === 'deleting') return null;
+function savedText({ saveError, transfer, savedAt }: Home) {
+  if (saveError || transfer) return <span title={saveError ?? transfer ?? ''}>{saveError ? 'failing' : 'copying'}</span>;
+  return savedAt ? <Ago time={savedAt} /> : '–';
+}
+
+function HomeButtons({ home, assign, open }: { home: Home; assign: () => void; open: () => void }) {
+  if (home.state === 'deleting') return null;
+  const snapshots = home.state === 'persistent' && (
+    <button type="button" onClick={open} aria-label={`Snapshots of ${home.name}`}>Snapshots</button>
+  );
+  if (home.session) return <>{snapshots}</>;
   const template = home.user === user.value?.username && home.state !== 'unknown' && findTemplate(home.template ?? '');
   return (
     <>
+      {snapshots}
       {template && (
         <button type="button" onClick={() => go(to(['new'], { template: template.name, home: home.name }))} aria-label={`Use ${home.name}`}>
           Use
@@ -80,12 +95,12 @@ function HomeButtons({ home, assign }: { home: Home; assign: () => void }) {
 }
 
 async function remove(home: Home): Promise<void> {
-  const text = `All files in home ${home.name}${home.user ? ` of ${home.user}` : ''} are lost for good.`;
-  if (await ask('Delete this home?', text, 'Delete home')) await attempt(() => send('DELETE', path(home)));
+  const text = `All files and snapshots of home ${home.name}${home.user ? ` of ${home.user}` : ''} are lost for good.`;
+  if (await ask('Delete this home?', text, 'Delete home')) await attempt(() => send('DELETE', homePath(home)));
 }
 
 function Assign({ home, onClose }: { home: Home; onClose: () => void }) {
-  const submit = ({ user, name }: Record<string, string>) => send('POST', path(home, '/assign'), { user, ...(name && { name }) });
+  const submit = ({ user, name }: Record<string, string>) => send('POST', homePath(home, '/assign'), { user, ...(name && { name }) });
   return (
     <FormDialog title={`Assign ${home.name}`} action="Assign home" submit={submit} onClose={onClose}>
       <p>The home becomes a persistent home of this user, who can then read its files.</p>
@@ -93,8 +108,4 @@ function Assign({ home, onClose }: { home: Home; onClose: () => void }) {
       <Field label="New name" name="name" hint="Optional. Lower-case letters, digits, dots, underscores and hyphens" />
     </FormDialog>
   );
-}
-
-function path(home: Home, action = ''): string {
-  return `/homes/${encodeURIComponent(home.name)}${action}${home.user ? `?user=${encodeURIComponent(home.user)}` : ''}`;
 }

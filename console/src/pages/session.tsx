@@ -69,7 +69,7 @@ export function SessionPage({ name }: { name: string }) {
           Agent {session.agentId} is being drained. This session ends or moves at <strong>{fullTime(session.drainDeadline)}</strong>.
           {' '}
           {session.onHostLost === 'replace' && !session.home
-            ? 'It moves with an empty home. Its files stay on that agent for 24 hours.'
+            ? 'Unless its home is saved, it moves with an empty one, and its files stay on that agent for 24 hours.'
             : 'Its files are kept.'}
         </p>
       )}

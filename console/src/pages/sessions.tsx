@@ -122,7 +122,7 @@ function Drains({ sessions }: { sessions: readonly Session[] }) {
   if (sessions.length === 0) return null;
   return (
     <div class="attention warning">
-      A drain will end or move {plural(sessions.length, 'session')}. Files are kept, but a session that moves leaves a temporary home behind.
+      A drain will end or move {plural(sessions.length, 'session')}. Files are kept, but a session that moves leaves a temporary home behind unless that is saved.
       <ul>
         {sessions.slice(0, NAMED).map(({ name, drainDeadline }) => (
           <li key={name}>Session <a href={to(['sessions', name])}>{name}</a> at <strong>{fullTime(drainDeadline!)}</strong></li>

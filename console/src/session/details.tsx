@@ -118,10 +118,10 @@ function PortRow({ session, port, address }: { session: Session; port: Port; add
 }
 
 function About({ session, more }: { session: Session; more: Session | null }) {
-  const [activity, setActivity] = useState<string | null>();
+  const [current, setCurrent] = useState<Session>();
   useEffect(
     // Only the leader knows the last activity, so this read cannot be stale.
-    () => poll<Session>(`/sessions/${session.name}`, REFRESH_INTERVAL_MS, ({ status }) => setActivity(status.lastActivity)),
+    () => poll<Session>(`/sessions/${session.name}`, REFRESH_INTERVAL_MS, setCurrent),
     [session.name, session.state],
   );
   const agent = session.agentId;
@@ -135,11 +135,12 @@ function About({ session, more }: { session: Session; more: Session | null }) {
           ['Size', sizeOf(session.resources)],
           ['Disk limit', session.resources.disk && bytes(quantity(session.resources.disk))],
           ['Created', <Ago time={session.createdAt} />],
-          ['Last activity', <Ago time={activity} />],
+          ['Last activity', <Ago time={current?.status.lastActivity} />],
           ['Last exit', exitText(session.exit)],
           ['Isolation', ISOLATION[more?.isolation ?? '']],
           ['Agent', agent && (isOperator.value ? <a href={to(['agents', agent])}>{agent}</a> : agent)],
           ['Home', session.home ? <Home session={session} name={session.home} /> : 'temporary, deleted with the session'],
+          ['Files saved', current?.saveStatus ?? (current?.savedAt && <Ago time={current.savedAt} />)],
           ['Hibernates', session.idleTimeout ? `when unused for ${session.idleTimeout}` : 'on request'],
           ['Ends after', session.maxSessionDuration ?? 'never'],
           ['Restarts', `${session.restarts ?? 0} (policy: ${session.restart})`],

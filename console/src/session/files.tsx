@@ -4,6 +4,7 @@ import { request } from '../api/client';
 import type { Session } from '../api/types';
 import { bytes, visible } from '../text';
 import { attempt, tell } from '../ui/dialog';
+import { download as save } from '../ui/download';
 import { Ago } from '../ui/show';
 import { Table, type Column } from '../ui/table';
 import { run } from './exec';
@@ -129,12 +130,4 @@ function Path({ folder, home, open }: { folder: string; home: string; open: (pat
       ))}
     </nav>
   );
-}
-
-function save(content: Blob, name: string): void {
-  const link = document.createElement('a');
-  link.href = URL.createObjectURL(content);
-  link.download = name;
-  link.click();
-  setTimeout(() => URL.revokeObjectURL(link.href), 60_000);
 }

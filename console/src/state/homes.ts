@@ -41,3 +41,8 @@ async function readAll(user: string, signal: AbortSignal): Promise<Home[]> {
   } while (cursor);
   return homes;
 }
+
+/** Returns the path of a home in the API. */
+export function homePath(home: Home, action = '', query: Record<string, string> = {}): string {
+  return `/homes/${encodeURIComponent(home.name)}${action}?${new URLSearchParams({ ...query, ...(home.user && { user: home.user }) })}`;
+}

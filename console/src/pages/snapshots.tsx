@@ -1,0 +1,72 @@
+// The snapshots of a home: makes, restores, copies, downloads and deletes them.
+import { useState } from 'preact/hooks';
+import { request, send } from '../api/client';
+import type { Home } from '../api/types';
+import { homePath } from '../state/homes';
+import { bytes } from '../text';
+import { Dialog, Field, Form, FormDialog, ask } from '../ui/dialog';
+import { download } from '../ui/download';
+import { Ago } from '../ui/show';
+
+export function Snapshots({ home, onClose }: { home: Home; onClose: () => void }) {
+  const [copying, setCopying] = useState('');
+  const [status, setStatus] = useState('');
+  const [error, setError] = useState('');
+
+  const revert = async (snapshot: string) => {
+    const restart = home.session ? ` Session ${home.session} restarts.` : '';
+    const text = `Home ${home.name} gets the files of snapshot ${snapshot}. Its current files become a new snapshot.${restart}`;
+    if (await ask('Revert this home?', text, 'Revert home')) await send('POST', homePath(home, '/revert'), { snapshot });
+  };
+  const remove = async (snapshot: string) => {
+    const text = `The files of snapshot ${snapshot} are lost for good.`;
+    if (await ask('Delete this snapshot?', text, 'Delete snapshot')) await send('DELETE', homePath(home, '/snapshots', { snapshot }));
+  };
+  const fetchArchive = async (snapshot: string) => {
+    let received = 0;
+    const counter = new TransformStream<Uint8Array, Uint8Array>({
+      transform(piece, output) {
+        setStatus(`Downloaded ${bytes((received += piece.length))}`);
+        output.enqueue(piece);
+      },
+    });
+    const { body } = await request(homePath(home, '/export', { snapshot }));
+    download(await new Response(body?.pipeThrough(counter)).blob(), `${home.name}-${snapshot}.tar`);
+  };
+  const actions = { Revert: revert, Copy: async (snapshot: string) => setCopying(snapshot), Export: fetchArchive, Delete: remove };
+  // A message in the corner would be behind this dialog.
+  const run = (action: Promise<void>) => {
+    setError('');
+    action.catch((failure: Error) => setError(failure.message)).finally(() => setStatus(''));
+  };
+
+  if (copying) {
+    const copy = ({ name }: Record<string, string>) => send('POST', homePath(home, '/copy'), { name, snapshot: copying });
+    return (
+      <FormDialog title={`Copy ${home.name}@${copying}`} action="Copy home" submit={copy} onClose={onClose}>
+        <Field label="Name of the new home" name="name" required />
+      </FormDialog>
+    );
+  }
+  return (
+    <Dialog title={`Snapshots of ${home.name}`} onClose={onClose}>
+      <p role="status">{status || home.transfer || (home.savedAt ? <>Last save: <Ago time={home.savedAt} /></> : 'This home has no save.')}</p>
+      {(error || home.saveError) && <p class="error" role="alert">{error || home.saveError}</p>}
+      <ol>
+        {home.snapshots?.map(({ name, createdAt, bytes: size, exact }) => (
+          <li key={name}>
+            <p><strong>{name}</strong>, {bytes(size)}, <Ago time={createdAt} />{!exact && '. Files changed during this save.'}</p>
+            <div class="actions">
+              {Object.entries(actions).map(([label, action]) => (
+                <button type="button" onClick={() => run(action(name))} aria-label={`${label} ${name}`}>{label}</button>
+              ))}
+            </div>
+          </li>
+        ))}
+      </ol>
+      <Form action="Take snapshot" submit={({ snapshot }) => send('POST', homePath(home, '/save'), { snapshot })} onCancel={onClose}>
+        <Field label="Name of a new snapshot" name="snapshot" required />
+      </Form>
+    </Dialog>
+  );
+}
