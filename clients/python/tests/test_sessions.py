@@ -3,6 +3,7 @@ import inspect
 import os
 import socket
 import subprocess
+import tarfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -199,6 +200,28 @@ def test_persistent_home_outlives_its_sessions(client: Client) -> None:
     second.wait("terminated")
     assert client.homes.delete("notes")["state"] == "deleting"
     until(lambda: all(home["name"] != "notes" for home in client.homes.list()))
+
+
+def test_snapshots_keep_earlier_files(client: Client, tmp_path: Path) -> None:
+    with client.sessions.create("workspace", home="draft") as session:
+        session.write_file("f", b"one")
+        steps: list[str] = []
+        client.homes.snapshot("draft", "first", progress=steps.append)
+        assert steps[0].startswith("saving")
+        session.write_file("f", b"second")
+        client.homes.copy("draft", "fork")
+        client.homes.revert("draft", "first")
+        session.wait()
+        assert session.read_file("f") == b"one"
+        client.homes.export("fork", tmp_path / "fork.tar")
+        with tarfile.open(tmp_path / "fork.tar") as archive:
+            assert archive.getmember("f").size == len(b"second")
+        client.homes.delete_snapshot("draft", "first")
+        with pytest.raises(errors.NotFound, match="snapshot_not_found"):
+            client.homes.revert("draft", "first")
+        session.exec(["chmod", "0", "f"])
+        with pytest.raises(errors.SaveFailed, match="~/f"):
+            client.homes.snapshot("draft", "broken")
 
 
 def test_restart_can_empty_the_home(client: Client) -> None:

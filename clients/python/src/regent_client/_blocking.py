@@ -227,6 +227,11 @@ class Homes(_Wrapper[AsyncHomes]):
     get = _call(AsyncHomes.get)
     list = _call(AsyncHomes.list)
     delete = _call(AsyncHomes.delete)
+    snapshot = _call(AsyncHomes.snapshot)
+    revert = _call(AsyncHomes.revert)
+    copy = _call(AsyncHomes.copy)
+    export = _call(AsyncHomes.export)
+    delete_snapshot = _call(AsyncHomes.delete_snapshot)
 
 
 class Client(_Wrapper[AsyncClient]):

@@ -1,9 +1,20 @@
 """Persistent homes: the files of a user that outlive sessions. Each call returns the JSON of the API."""
 
-from collections.abc import Sequence
+import asyncio
+from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Any
 
-from ._transport import Transport, route
+from . import errors
+from ._config import StrPath
+from ._transport import Transport, read_chunk, route
+
+POLL_INTERVAL = 0.1  # Seconds, as all times below.
+# Time without progress after which a call stops waiting.
+PROGRESS_TIMEOUT = 600.0
+
+# Receives each step of a save or a revert as text.
+Progress = Callable[[str], object] | None
 
 
 class AsyncHomes:
@@ -27,3 +38,61 @@ class AsyncHomes:
         A request that may have been applied is not repeated, because it could hit a new home with this name.
         """
         return dict(await self._transport.call("DELETE", route("homes", name, user=user), once=True))
+
+    async def snapshot(
+        self, name: str, snapshot: str | None, *, user: str | None = None, progress: Progress = None
+    ) -> dict[str, Any]:
+        """Saves a home now, and keeps that save if it has a name. Raises `SaveFailed` if it was not committed."""
+        home = await self._transport.call("POST", route("homes", name, "save", user=user), {"snapshot": snapshot})
+        return await self._finish(home, progress, snapshot)
+
+    async def revert(
+        self, name: str, snapshot: str, *, user: str | None = None, progress: Progress = None
+    ) -> dict[str, Any]:
+        """Restores a snapshot, and restarts the session of the home. The current files become a new snapshot."""
+        home = await self._transport.call("POST", route("homes", name, "revert", user=user), {"snapshot": snapshot})
+        return await self._finish(home, progress)
+
+    async def copy(
+        self, name: str, new: str, *, snapshot: str | None = None, user: str | None = None
+    ) -> dict[str, Any]:
+        """Creates the home `new` from a snapshot, or else from a new save."""
+        if snapshot is None:
+            await self.snapshot(name, None, user=user)
+        body = {"name": new, "snapshot": snapshot}
+        return dict(await self._transport.call("POST", route("homes", name, "copy", user=user), body))
+
+    async def export(self, name: str, local: StrPath, *, snapshot: str | None = None, user: str | None = None) -> None:
+        """Writes a snapshot, or else a new save, to a tar file. The file gets its name when it is complete."""
+        if snapshot is None:
+            await self.snapshot(name, None, user=user)
+        partial = Path(f"{local}.partial")
+        try:
+            target = route("homes", name, "export", snapshot=snapshot, user=user)
+            async with await self._transport.download(target) as response:
+                with partial.open("wb") as file:
+                    while chunk := await read_chunk(response, PROGRESS_TIMEOUT):
+                        await asyncio.to_thread(file.write, chunk)
+            partial.replace(local)
+        finally:
+            partial.unlink(missing_ok=True)
+
+    async def delete_snapshot(self, name: str, snapshot: str, *, user: str | None = None) -> None:
+        await self._transport.call("DELETE", route("homes", name, "snapshots", snapshot=snapshot, user=user), once=True)
+
+    async def _finish(self, home: dict[str, Any], progress: Progress, snapshot: str | None = None) -> dict[str, Any]:
+        step = None
+        async with asyncio.timeout(None) as timeout:
+            while all(one["name"] != snapshot for one in home["snapshots"]):
+                if home["saveError"] or (snapshot and not home["transfer"]):
+                    raise errors.SaveFailed(home["saveError"] or "the save has failed; try again")
+                if not home["transfer"]:
+                    break
+                if step != home["transfer"]:
+                    step = home["transfer"]
+                    timeout.reschedule(asyncio.get_running_loop().time() + PROGRESS_TIMEOUT)
+                    if progress:
+                        progress(step)
+                await asyncio.sleep(POLL_INTERVAL)
+                home = await self.get(home["name"], user=home["user"])
+        return home

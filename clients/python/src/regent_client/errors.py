@@ -17,6 +17,10 @@ class Unreachable(RegentError):
     """No node answered. The request was not applied, or it only reads."""
 
 
+class SaveFailed(RegentError):
+    """An agent could not save or restore a home."""
+
+
 class StreamError(RegentError):
     """A connection to a session broke, or delivered more than its limit."""
 
