@@ -138,6 +138,38 @@ groups:
         annotations:
           summary: "{{ $value }} agents cannot start sessions"
           runbook: docs/operations/alerts.md#regentagentsunhealthy
+      - alert: RegentHomesUnprotected
+        expr: max(regent_homes_unprotected) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} homes are not protected by a recent save and an agent"
+          runbook: docs/operations/alerts.md#regenthomesunprotected
+      - alert: RegentSavesOld
+        expr: max(regent_home_save_age_seconds) > 86400
+        for: 15m
+        labels:
+          severity: critical
+        annotations:
+          summary: "an unprotected home has had no usable save for a day"
+          runbook: docs/operations/alerts.md#regentsavesold
+      - alert: RegentHomeStoreFull
+        expr: max(regent_home_stores_full) > 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} nodes have a full store of homes"
+          runbook: docs/operations/alerts.md#regenthomestorefull
+      - alert: RegentHomeStoreOffline
+        expr: max(regent_home_stores_offline) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} nodes cannot serve their store of homes"
+          runbook: docs/operations/alerts.md#regenthomestoreoffline
       - alert: RegentReplacementsPaused
         expr: max(regent_replacements_paused) > 0
         for: 1m

@@ -25,6 +25,10 @@ nodes:
     size: 8Gi
     # [default: that of the cluster]
     className: ""
+  # Saves the homes of agents for processes and Docker: s3://BUCKET/PREFIX, or /data/homes in the claim of each node.
+  homeStore: ""
+  # Name of a Secret with variables for the nodes, such as AWS_ACCESS_KEY_ID.
+  envSecret: ""
   # Further flags of `regent server`, such as [--log-format=json].
   extraArgs: []
   resources:

@@ -470,3 +470,71 @@ tests:
             exp_annotations:
               summary: "scheduled backups of node a:8000 fail"
               runbook: docs/operations/alerts.md#regentbackupfails
+
+  - interval: 1m
+    input_series:
+      - series: 'regent_homes_unprotected{instance="a:8000"}'
+        values: '0 1+0x20'
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: RegentHomesUnprotected
+        exp_alerts: []
+      - eval_time: 17m
+        alertname: RegentHomesUnprotected
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+            exp_annotations:
+              summary: "1 homes are not protected by a recent save and an agent"
+              runbook: docs/operations/alerts.md#regenthomesunprotected
+
+  - interval: 1m
+    input_series:
+      - series: 'regent_home_save_age_seconds{instance="a:8000"}'
+        values: '86400 86401+0x20'
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: RegentSavesOld
+        exp_alerts: []
+      - eval_time: 17m
+        alertname: RegentSavesOld
+        exp_alerts:
+          - exp_labels:
+              severity: critical
+            exp_annotations:
+              summary: "an unprotected home has had no usable save for a day"
+              runbook: docs/operations/alerts.md#regentsavesold
+
+  - interval: 1m
+    input_series:
+      - series: 'regent_home_stores_full{instance="a:8000"}'
+        values: '0 1+0x20'
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: RegentHomeStoreFull
+        exp_alerts: []
+      - eval_time: 4m
+        alertname: RegentHomeStoreFull
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+            exp_annotations:
+              summary: "1 nodes have a full store of homes"
+              runbook: docs/operations/alerts.md#regenthomestorefull
+
+  - interval: 1m
+    input_series:
+      - series: 'regent_home_stores_offline{instance="a:8000"}'
+        values: '0 1+0x20'
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: RegentHomeStoreOffline
+        exp_alerts: []
+      - eval_time: 7m
+        alertname: RegentHomeStoreOffline
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+            exp_annotations:
+              summary: "1 nodes cannot serve their store of homes"
+              runbook: docs/operations/alerts.md#regenthomestoreoffline

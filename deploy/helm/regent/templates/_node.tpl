@@ -88,9 +88,15 @@ template:
           - --tls-cert=/etc/regent/{{ if not $joined }}$(POD_NAME)/{{ end }}node.pem
           - --tls-key=/etc/regent/{{ if not $joined }}$(POD_NAME)/{{ end }}node.key
           - --tls-ca=/etc/regent/ca.pem
+          {{- with $values.homeStore }}
+          - {{ print "--home-store=" . | quote }}
+          {{- end }}
           {{- range $values.extraArgs }}
           - {{ quote . }}
           {{- end }}
+        {{- with $values.envSecret }}
+        envFrom: [{secretRef: {name: {{ quote . }}}}]
+        {{- end }}
         env:
           - name: POD_NAME
             valueFrom:
