@@ -26,12 +26,13 @@ async fn files_survive_on_docker() {
     assert_eq!(engine.docker(&["ps", "--all", "--quiet"]), "");
 }
 
-/// The entries are the creation, and the sending, acknowledgement and completion of the command.
+/// The entries are the creation, and the sending, acknowledgement and completion of the command. Saves would add their own later.
 #[tokio::test]
 async fn start_costs_four_log_entries_with_any_home() {
     let dev = Dev::single();
     dev.agent_online(&dev.agent_id()).await;
-    let template = json!({ "metadata": { "name": "idle" }, "spec": { "command": ["sleep", "1000"] } });
+    let template =
+        json!({ "metadata": { "name": "idle" }, "spec": { "command": ["sleep", "1000"], "save": false } });
     dev.api(0).post("templates", template).await.ok(201);
     for flags in [
         "--name temporary",
@@ -130,20 +131,11 @@ async fn reused_names_get_nothing(dev: &mut Dev, first: &str) {
 
 /// F6.
 async fn restore_keeps_newer_files(dev: &mut Dev) {
-    let [backup, data] = ["backup", "restored"].map(|name| dev.path().join(name).display().to_string());
+    let backup = dev.path().join("backup").display().to_string();
     run(dev, &format!("cluster backup {backup}"));
     run(dev, "session create idle --name late --wait");
     shell(dev, "late", "echo late > file");
-    dev.kill_node(0);
-    let command = &dev.file.nodes[0].command;
-    let (peer, http) = (flag(command, "--peer"), flag(command, "--http"));
-    let flags = "--node-id 1 --keep-tokens --old-cluster-is-dead";
-    run(
-        dev,
-        &format!("cluster restore {backup} --data {data} --peer {peer} --http {http} {flags}"),
-    );
-    set(&mut dev.file.nodes[0].command, "--data", &data);
-    dev.restart_node(0);
+    restore(dev, &backup);
     let client = dev.client();
     let home = eventually("the unknown home", || async {
         client.all_homes(None, None).await.ok()?.pop()
@@ -155,6 +147,21 @@ async fn restore_keeps_newer_files(dev: &mut Dev) {
     assert_eq!(shell(dev, "next", "cat file"), "late\n");
 }
 
+/// Replaces the only node by one that is restored from a backup.
+pub(crate) fn restore(dev: &mut Dev, backup: &str) {
+    let data = dev.path().join("restored").display().to_string();
+    dev.kill_node(0);
+    let command = &dev.file.nodes[0].command;
+    let (peer, http) = (flag(command, "--peer"), flag(command, "--http"));
+    let flags = "--node-id 1 --keep-tokens --old-cluster-is-dead";
+    run(
+        dev,
+        &format!("cluster restore {backup} --data {data} --peer {peer} --http {http} {flags}"),
+    );
+    set(&mut dev.file.nodes[0].command, "--data", &data);
+    dev.restart_node(0);
+}
+
 /// Runs a command that must succeed, and returns its output.
 #[track_caller]
 pub(crate) fn run(dev: &Dev, command: &str) -> String {
@@ -164,7 +171,7 @@ pub(crate) fn run(dev: &Dev, command: &str) -> String {
 }
 
 #[track_caller]
-fn shell(dev: &Dev, session: &str, script: &str) -> String {
+pub(crate) fn shell(dev: &Dev, session: &str, script: &str) -> String {
     dev.cli_output(&[
         "session",
         "exec",

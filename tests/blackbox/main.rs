@@ -36,6 +36,7 @@ mod readiness;
 mod recovery;
 mod replicas;
 mod rest;
+mod saves;
 mod session_access;
 mod session_activity;
 mod session_clients;

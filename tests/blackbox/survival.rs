@@ -114,7 +114,7 @@ async fn failed_health_check_restarts_the_program() {
 #[tokio::test]
 async fn sessions_of_a_lost_machine_move_or_wait_and_say_so() {
     let mut dev = Dev::single();
-    apply_template(&dev, &json!({ "command": ["sh", "-c", WORK] }));
+    apply_template(&dev, &json!({ "command": ["sh", "-c", WORK], "save": false }));
     let spare = dev.agent_id();
     dev.cli_output(&["agent", "cordon", spare.as_str()]);
     let (id, agent) = (
@@ -155,7 +155,8 @@ async fn sessions_of_a_lost_machine_move_or_wait_and_say_so() {
 
     // Back on its first agent, the session does not get the outdated home that it left there.
     let drained_copy = process_of(&moved);
-    dev.cli_output(&["agent", "drain", spare.as_str()]);
+    let (code, _, warning) = dev.cli(&["agent", "drain", spare.as_str()]);
+    assert!(code == 0 && warning.contains("not saved"), "{warning}");
     let moved_back = running_in(&dev, "moves", 3).await;
     assert_eq!(moved_back.agent_id.as_ref(), Some(&id));
     assert!(!drained_copy.is_alive());

@@ -20,6 +20,7 @@
 #   readme       the two commands of the README, with the default features; CI has all features
 #   release      packages the program, then installs and starts each file; lints the workflows. Takes REGENT_TEST_BINARY, or
 #                a folder with finished files as REGENT_TEST_PACKAGES
+#   saves        saves of homes in a bucket of Garage, of a busy database, on a full store, and while processes are killed
 #   simulation   broken rules that the simulation needs many seeds to detect; only nightly
 #   streams      the shipped templates, in a real browser and also behind nginx and Caddy; transfers of a GiB
 # shellcheck disable=SC2016,SC2030,SC2031 # Each suite sets its variables only in its own subshell.
@@ -95,6 +96,11 @@ select_covered() {
     release)
       covers=(.github Cargo.lock console/package-lock.json deploy/{image,release,systemd} docs/operations/install-systemd.md
         tests/suites/release.sh)
+      ;;
+    saves)
+      covers=(crates/{agent,agent-process}/src/saves crates/saves/src crates/server/src/{stores,timers/stores}
+        crates/state/src/{homes/saves,sessions/transfers} tests/suites/saves)
+      packages='object_store|rustic_core'
       ;;
     streams)
       covers=(crates/agent/src/{logs,streams} crates/cli/src/{files,commands/{copy,port_forward}} crates/runtime/src/saved_logs
@@ -186,6 +192,17 @@ suite_engines() {
 suite_failover() {
   install_packages bubblewrap slirp4netns iproute2 iptables e2fsprogs docker.io busybox-static python3
   run_tests 7 'test(/^suites::failover::/)'
+}
+
+suite_saves() {
+  install_packages python3 restic util-linux
+  local garage=$PWD/target/garage
+  if [ ! -x "$garage/bin/garage" ]; then
+    CONDA_PKGS_DIRS=$garage.downloads MAMBA_REGISTER_ENVS=false micromamba create --yes --quiet \
+      --root-prefix "$garage.downloads" --prefix "$garage" --override-channels --channel conda-forge garage=2
+    rm -rf "$garage.downloads"
+  fi
+  PATH=$garage/bin:$PATH run_tests 3 'test(/^suites::saves::/)'
 }
 
 suite_readme() {

@@ -8,4 +8,5 @@ mod engines;
 mod failover;
 mod faults;
 mod kubernetes;
+mod saves;
 mod streams;

@@ -67,6 +67,13 @@ pub fn unpack(archive: &Path, folder: &Path) {
     tar::Archive::new(content).unpack(folder).unwrap();
 }
 
+/// Extracts a tar archive into a temporary folder.
+pub fn untar(archive: &[u8]) -> tempfile::TempDir {
+    let folder = tempfile::tempdir().unwrap();
+    tar::Archive::new(archive).unpack(folder.path()).unwrap();
+    folder
+}
+
 /// Returns the path of the `regent` binary that Cargo built with the running test.
 ///
 /// Cargo puts tests into `deps`, below the folder of the binaries.

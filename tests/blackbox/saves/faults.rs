@@ -1,0 +1,217 @@
+//! Saves with failing homes and stores, a hostile agent, and a restored cluster.
+
+use regent_harness::{Dev, eventually, eventually_matches};
+use reqwest::Method;
+use serde_json::json;
+
+use super::{apply, copies_on, drained, drop_store, exported, on_host, runs_on, snapshot, start, wait_for};
+use crate::homes::{restore, run, shell};
+use crate::keepalives::applied_index;
+
+/// Starts the session `s` with the home `work` on the first of two agents.
+fn create(dev: &Dev) {
+    run(dev, "agent cordon dev-2");
+    run(
+        dev,
+        "session create idle --name s --home work --on-host-lost replace --wait",
+    );
+    run(dev, "agent uncordon dev-2");
+    shell(dev, "s", "echo one > file");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn session_stays_if_its_last_save_fails() {
+    let program = format!(
+        "cd; trap 'mkdir -p {}; exit' TERM; sleep 1000 & wait",
+        "d/".repeat(300)
+    );
+    let dev = start(json!({ "command": ["sh", "-c", program] })).await;
+    create(&dev);
+    run(&dev, "agent drain dev");
+    let back = wait_for(&dev, "sessions/s", |session| {
+        session["generation"] == 2 && session["state"] == "running"
+    })
+    .await;
+    assert_eq!(
+        (back["agentId"].as_str(), &*shell(&dev, "s", "cat file")),
+        (Some("dev"), "one\n")
+    );
+    let drain = &dev.json(&["agent", "get", "dev"])["drain"];
+    assert_eq!(drain["complete"], false);
+    for told in [
+        &back["reason"],
+        &drain["details"],
+        &dev.api(0).get("cluster").await.ok(200)["findings"],
+    ] {
+        assert!(told.to_string().contains("~/d/d/d"), "{told}");
+    }
+    assert_eq!(dev.api(0).metric("regent_homes_unprotected", "").await, 1);
+    assert!(dev.cli(&["home", "snapshot", "work", "x"]).2.contains("~/d/d/d"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn revert_keeps_files_whose_save_is_damaged() {
+    let dev = start(json!({ "command": ["sleep", "1000"] })).await;
+    create(&dev);
+    run(&dev, "home snapshot work first");
+    on_host(&dev, "mkdir kept; cp -r home-store/*/data kept");
+    shell(&dev, "s", "echo two > file");
+    run(&dev, "home snapshot work second");
+    on_host(&dev, "cd home-store/*/; rm -r data; cp -r ../../kept/data .");
+
+    dev.cli(&["home", "revert", "work", "first"]);
+    wait_for(&dev, "sessions/s", |session| {
+        session["generation"] == 2 && session["state"] == "running"
+    })
+    .await;
+    assert_eq!(shell(&dev, "s", "cat file"), "two\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restart_restores_a_deleted_folder() {
+    let dev = start(json!({ "command": ["sleep", "1000"] })).await;
+    create(&dev);
+    run(&dev, "home snapshot work first");
+    std::fs::remove_dir_all(&copies_on(&dev, "dev")[0]).unwrap();
+    run(&dev, "session restart s --wait");
+    assert_eq!(shell(&dev, "s", "cat file"), "one\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copy_does_not_show_the_key_of_its_source() {
+    let dev = start(json!({})).await;
+    create(&dev);
+    run(&dev, "home copy work gift");
+    assert!(
+        dev.cli(&["home", "key", "gift"])
+            .2
+            .contains("from which it was copied")
+    );
+    run(&dev, "session create idle --name g --home gift --wait");
+    run(&dev, "home snapshot gift own");
+    let password = |home| dev.json(&["home", "key", home])["password"].clone();
+    assert_ne!(password("gift"), password("work"));
+}
+
+/// The first node, which agents ask first, has no store. So it passes their files to the others.
+#[tokio::test(flavor = "multi_thread")]
+async fn lost_and_damaged_stores_are_repaired() {
+    let mut dev = Dev::start_with(&["--agents", "2"]);
+    apply(&dev, json!({})).await;
+    drop_store(&mut dev, 0).await;
+    create(&dev);
+    let repository = async || {
+        dev.json(&["home", "key", "work"])["repository"]
+            .as_str()
+            .unwrap()
+            .rsplit('/')
+            .next()
+            .unwrap()
+            .to_owned()
+    };
+    run(&dev, "home snapshot work first");
+    let lost = repository().await;
+
+    on_host(&dev, "mv home-store lost");
+    let next = eventually_matches("a new repository", repository, |name| *name != lost).await;
+    assert!(
+        dev.cli_error(&["home", "revert", "work", "first"])
+            .contains("offline or lost")
+    );
+    on_host(&dev, &format!("rm -r home-store/{next}/data"));
+    run(&dev, "agent drain dev");
+    runs_on(&dev, "s", "dev-2").await;
+    assert_eq!(shell(&dev, "s", "cat file"), "one\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn agent_reaches_only_its_own_repositories() {
+    let dev = start(json!({})).await;
+    create(&dev);
+    run(&dev, "home snapshot work first");
+    let as_agent = |id: &str| {
+        dev.api(0)
+            .with_token(run(&dev, &format!("agent token {id}")).trim())
+    };
+    let (own, other) = (as_agent("dev"), as_agent("dev-2"));
+    let home = dev.json(&["home", "describe", "work"])["id"].clone();
+    let ask = json!({ "homeId": home, "sessionId": "s", "periodic": true });
+    let job = own.post("agents/dev/homes/jobs", ask.clone()).await.ok(200);
+    let repository = job["repository"]["id"].as_str().unwrap();
+    let file = |agent, name| format!("agents/{agent}/homes/files?repository={repository}&name={name}");
+    let saved = |save| {
+        let result = json!({ "saved": { "save": save, "bytes": 4, "exact": true, "last": false } });
+        json!({ "homeId": home, "ticket": job["ticket"], "repository": repository, "storedBytes": 0, "result": result })
+    };
+    let forged = saved(json!("0".repeat(64)));
+
+    let before = applied_index(&dev).await;
+    own.post(
+        "agents/dev/homes/reports",
+        saved(job["duty"]["save"]["base"].clone()),
+    )
+    .await
+    .is(204);
+    assert!(
+        other
+            .post("agents/dev-2/homes/jobs", ask.clone())
+            .await
+            .ok(200)
+            .is_null()
+    );
+    other.post("agents/dev/homes/jobs", ask).await.is(403);
+    other
+        .post("agents/dev-2/homes/reports", forged.clone())
+        .await
+        .is(409);
+    for path in [file("dev", "config"), file("dev-2", "config")] {
+        other.get(&path).await.is(403);
+        other.put(&path, json!("forged")).await.is(403);
+    }
+    own.get(&file("dev", "../regent-store-id")).await.is(400);
+    own.delete(&file("dev", "config")).await.is(405);
+    own.send(own.request(Method::PUT, &file("dev", "config")).body("forged"))
+        .await
+        .is(204);
+    assert_eq!(
+        applied_index(&dev).await,
+        before,
+        "an unchanged home and refusals need no entry"
+    );
+    assert_eq!(exported(&dev, "work@first", "cat file"), "one\n");
+
+    run(&dev, "agent drain dev");
+    runs_on(&dev, "s", "dev-2").await;
+    own.post("agents/dev/homes/reports", forged).await.is(409);
+    own.get(&file("dev", "config")).await.is(403);
+    assert_eq!(exported(&dev, "work", "cat file"), "one\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn home_that_moved_after_the_backup_is_rescued() {
+    let mut dev = start(json!({})).await;
+    create(&dev);
+    run(&dev, "home snapshot work first");
+    let backup = dev.path().join("backup").display().to_string();
+    run(&dev, &format!("cluster backup {backup}"));
+    run(&dev, "agent drain dev");
+    drained(&dev, "dev").await;
+    runs_on(&dev, "s", "dev-2").await;
+    shell(&dev, "s", "echo two > file");
+    assert_eq!(
+        (copies_on(&dev, "dev").len(), copies_on(&dev, "dev-2").len()),
+        (0, 1)
+    );
+
+    restore(&mut dev, &backup);
+    eventually("the node", async || dev.client().readyz().await.ok()).await;
+    let session = wait_for(&dev, "sessions/s", |session| {
+        session["state"] == "running" && session["generation"] != 1
+    })
+    .await;
+    assert_eq!(
+        exported(&dev, &snapshot(&dev, "rescued-").await, "cat file"),
+        "two\n"
+    );
+    assert_eq!(shell(&dev, "s", "cat file"), "one\n", "{session}");
+}

@@ -1,0 +1,246 @@
+//! Saves in a bucket, of a busy database, on a full store, and while processes are killed.
+
+use std::time::Duration;
+
+use regent_harness::{
+    Dev, eventually, free_address, processes_mentioning, require_namespaces, require_programs, send,
+};
+use rustix::process::Signal;
+use serde_json::json;
+
+use crate::homes::{run, shell};
+use crate::recovery::set;
+use crate::saves::{
+    apply, drained, drop_store, files_follow, on_host, restic_restores, runs_on, start, wait_for,
+};
+
+/// Moves money between 2,000 accounts for ever. Each start first records their sum.
+const TRANSFERS: &str = "
+import random, sqlite3
+db = sqlite3.connect('bank.db', isolation_level=None)
+db.executescript('pragma journal_mode = wal; pragma synchronous = off; create table if not exists a (n, pad)')
+if not db.execute('select count(*) from a').fetchone()[0]:
+    db.executemany('insert into a values (100, ?)', [('x' * 1000,)] * 2000)
+print('sum', db.execute('select sum(n) from a').fetchone()[0], flush=True)
+while True:
+    x, y = random.sample(range(1, 2001), 2)
+    db.executescript(f'begin; update a set n = n - 1 where rowid = {x}; update a set n = n + 1 where rowid = {y}; commit')
+";
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Garage and restic"]
+async fn bucket_is_a_store() {
+    require_programs(&["garage"]);
+    let (address, key, secret) = (free_address(), format!("GK{}", "1".repeat(24)), "2".repeat(64));
+    let endpoint = format!("http://{address}");
+    let env = [
+        ("AWS_ENDPOINT", &*endpoint),
+        ("AWS_ALLOW_HTTP", "true"),
+        ("AWS_ACCESS_KEY_ID", &key),
+        ("AWS_SECRET_ACCESS_KEY", &secret),
+    ];
+    let mut dev = Dev::start_with_env(&["--nodes", "1", "--agents", "2"], &env);
+    let (folder, rpc) = (dev.path().display().to_string(), free_address());
+    let config = format!(
+        "metadata_dir = '{folder}/meta'\ndata_dir = '{folder}/blocks'\ndb_engine = 'sqlite'\nreplication_factor = 1\n\
+         rpc_bind_addr = '{rpc}'\nrpc_public_addr = '{rpc}'\nrpc_secret = '{secret}'\n\
+         [s3_api]\ns3_region = 'us-east-1'\napi_bind_addr = '{address}'\n"
+    );
+    let garage = format!("garage -c {}", dev.write_secret("garage.toml", &config).display());
+    dev.spawn(
+        "garage",
+        &format!("{garage} server")
+            .split(' ')
+            .map(str::to_owned)
+            .collect::<Vec<_>>(),
+    );
+    eventually("Garage", async || {
+        on_host(&dev, &format!("{garage} status || true"))
+            .contains("HEALTHY")
+            .then_some(())
+    })
+    .await;
+    for command in [
+        format!("layout assign -z z -c 1G $({garage} node id -q | cut -d@ -f1)"),
+        "layout apply --version 1".to_owned(),
+        "bucket create homes".to_owned(),
+        format!("key import --yes -n regent {key} {secret}"),
+        format!("bucket allow --read --write homes --key {key}"),
+    ] {
+        on_host(&dev, &format!("{garage} {command}"));
+    }
+    set(
+        &mut dev.file.nodes[0].command,
+        "--home-store",
+        "s3://homes/of/regent",
+    );
+    restart_with_other_store(&mut dev).await;
+    apply(&dev, json!({})).await;
+    files_follow(&mut dev, [0, 1]).await;
+    assert_eq!(on_host(&dev, "ls home-store"), "regent-store-id\n");
+    restic_restores(
+        dev,
+        &format!("export AWS_ACCESS_KEY_ID={key} AWS_SECRET_ACCESS_KEY={secret}"),
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python and minutes"]
+async fn database_survives_twenty_lost_machines() {
+    let mut dev =
+        start(json!({ "command": ["/usr/bin/python3", "-c", TRANSFERS], "saveInterval": "5s" })).await;
+    run(
+        &dev,
+        "session create idle --name s --home work --on-host-lost replace --wait",
+    );
+    for round in 0..=20 {
+        let log = eventually("the sum", async || {
+            Some(dev.cli(&["session", "logs", "s"]).1).filter(|log| log.ends_with('\n'))
+        })
+        .await;
+        assert_eq!(log, "sum 200000\n", "after {round} losses");
+        let before = dev.json(&["session", "get", "s"]);
+        wait_for(&dev, "sessions/s", |session| {
+            session["savedAt"] != before["savedAt"]
+        })
+        .await;
+        let lost = usize::from(before["agentId"] != "dev");
+        let [gone, other] = [lost, 1 - lost].map(|n| dev.file.agents[n].id.clone());
+        dev.kill_agent(lost);
+        regent_harness::end_processes_mentioning(&format!("{}/agent-{gone}/", dev.path().display()));
+        on_host(&dev, &format!("rm -r agent-{gone}"));
+        eventually("the loss", async || {
+            dev.client().declare_agent_lost(&gone, false).await.ok()
+        })
+        .await;
+        runs_on(&dev, "s", other.as_str()).await;
+        dev.restart_agent(lost);
+        dev.agent_online(&gone).await;
+    }
+}
+
+/// A move has five helpers: two saves, two restores, and the comparison of the old copy. Each fault hits while one of them runs.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs minutes"]
+async fn drain_survives_a_kill_at_each_step() {
+    for victim in ["helper", "agents", "node"] {
+        kill_at_each_step(victim).await;
+    }
+}
+
+async fn kill_at_each_step(victim: &'static str) {
+    let mut dev = Dev::single();
+    apply(&dev, json!({})).await;
+    run(&dev, "agent cordon dev");
+    let mut agents = ["one", "two"];
+    for id in agents {
+        dev.add_agent(id, &["--host-timeout", "10m"]).await;
+        dev.agent_online(&id.parse().unwrap()).await;
+        run(
+            &dev,
+            "session create idle --name s --home work --on-host-lost replace --wait",
+        );
+    }
+    shell(&dev, "s", "for n in $(seq 2000); do echo $n > small-$n; done");
+    let helper = format!("home\0{}/", dev.path().display());
+    for step in 1..=5 {
+        let sum = shell(
+            &dev,
+            "s",
+            "head -c 9000000 /dev/urandom > large; cat large small-* | cksum",
+        );
+        run(&dev, &format!("agent drain {}", agents[0]));
+        let mut seen = Vec::new();
+        let find = async {
+            while seen.len() < step {
+                let new: Vec<_> = processes_mentioning(&helper)
+                    .into_iter()
+                    .filter(|pid| !seen.contains(pid))
+                    .collect();
+                seen.extend(new);
+                tokio::time::sleep(Duration::from_millis(2)).await;
+            }
+        };
+        tokio::time::timeout(regent_harness::WAIT_TIMEOUT, find)
+            .await
+            .expect("each step has a helper");
+        match victim {
+            "helper" => send(seen[step - 1], Signal::KILL),
+            "agents" => (1..=2).for_each(|n| {
+                dev.kill_agent(n);
+                dev.restart_agent(n);
+            }),
+            _ => {
+                dev.kill_node(0);
+                dev.restart_node(0);
+                eventually("the node", async || dev.client().readyz().await.ok()).await;
+            }
+        }
+        drained(&dev, agents[0]).await;
+        let stops = runs_on(&dev, "s", agents[1]).await["generation"]
+            .as_u64()
+            .unwrap()
+            - 1;
+        assert_eq!(
+            shell(&dev, "s", "cat large small-* | cksum; wc -l < log"),
+            format!("{sum}{stops}\n"),
+            "{victim} at step {step}"
+        );
+        run(&dev, &format!("agent uncordon {}", agents[0]));
+        agents.reverse();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
+async fn full_store_stops_the_drain_and_not_the_session() {
+    require_namespaces();
+    let mut dev = start(json!({})).await;
+    let store = dev.path().join("home-store").display().to_string();
+    let mount = format!(
+        "mount -t tmpfs -o size=100m tmpfs {store}; head -c 88000000 /dev/zero > {store}/other; exec \"$@\""
+    );
+    dev.file.nodes[0].command.splice(
+        ..0,
+        ["unshare", "--mount", "sh", "-ec", &mount, "sh"].map(str::to_owned),
+    );
+    restart_with_other_store(&mut dev).await;
+    run(&dev, "session create idle --name s --on-host-lost replace --wait");
+    let sum = shell(&dev, "s", "head -c 20000000 /dev/urandom > large; cksum large");
+    run(&dev, "agent drain dev --deadline 1s");
+    let told = wait_for(&dev, "sessions/s", |session| {
+        session["reason"].to_string().contains("the store is full")
+    })
+    .await;
+    assert_eq!(
+        (&told["state"], &told["generation"]),
+        (&json!("running"), &json!(1))
+    );
+    assert_eq!(dev.api(0).metric("regent_home_stores_full", "").await, 1);
+    std::fs::remove_file(format!("/proc/{}/root{store}/other", dev.file.nodes[0].pid)).unwrap();
+    runs_on(&dev, "s", "dev-2").await;
+    assert_eq!(shell(&dev, "s", "cksum large"), sum);
+}
+
+async fn restart_with_other_store(dev: &mut Dev) {
+    (0..2).for_each(|n| dev.kill_agent(n));
+    wait_for(dev, "agents", |list| !list.to_string().contains("online")).await;
+    // First without a store, so that the record of the new one can be awaited.
+    let command = dev.file.nodes[0].command.clone();
+    drop_store(dev, 0).await;
+    dev.file.nodes[0].command = command;
+    dev.kill_node(0);
+    dev.restart_node(0);
+    let is_recorded = async || {
+        dev.client()
+            .cluster()
+            .await
+            .ok()
+            .filter(|cluster| !cluster.home_stores.is_empty())
+    };
+    eventually("the new store", is_recorded).await;
+    for n in 0..2 {
+        dev.restart_agent(n);
+        dev.agent_online(&dev.file.agents[n].id).await;
+    }
+}
