@@ -1,0 +1,167 @@
+#!/usr/bin/env python3
+"""Measures saves of homes, and prints one line for each figure.
+
+    benches/saves.py drain --regent target/release/regent --nomad "$(benches/install.sh nomad)/nomad"
+    benches/saves.py load --regent target/release/regent
+    benches/saves.py idle --regent target/release/regent
+
+drain  The time in which no copy of a program runs, beside Nomad's `ephemeral_disk { migrate = true }`.
+load   Writes to the cluster and the memory of its nodes during ten first saves. The store is on the disk of the logs.
+idle   Log entries and processor time of 100 idle sessions.
+
+Each system runs alone in new namespaces, as in nomad.py. That requires root.
+"""
+
+import argparse
+import contextlib
+import json
+import os
+import socket
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+from dev_cluster import until
+from nomad import NAMESPACES, PORT, Nomad, Regent, megabytes
+
+TIMEOUT = 1800  # Seconds for filling or moving a home.
+# Fills its folder with random bytes, reports whether it has found them, and then changes ten files all the time.
+PROGRAM = f"""
+import os, socket, sys, time
+os.chdir(os.environ.get('NOMAD_TASK_DIR') or os.environ['HOME'])
+files, size = map(int, sys.argv[1:])
+has_files = os.path.exists(f'0/{{files - 100}}')
+for n in range(0 if has_files else files):
+    os.makedirs(str(n % 100), exist_ok=True)
+    with open(f'{{n % 100}}/{{n}}', 'wb') as file:
+        file.write(os.urandom(size // files))
+connection = socket.create_connection(('127.0.0.1', {PORT}))
+connection.send(bytes([has_files]))
+while True:
+    for n in range(10):
+        with open(f'{{n}}/{{n}}', 'r+b') as file:
+            file.write(os.urandom(100))
+    time.sleep(0.05)
+"""
+
+
+def command(files, size):
+    return [sys.executable, "-c", PROGRAM, str(files), str(size)]
+
+
+def apply(cluster, **spec):
+    spec["defaultResources"] = {"cpu": "100m", "memory": "64Mi"}
+    cluster.api("PUT", "templates/bench", {"metadata": {"name": "bench"}, "spec": spec})
+
+
+def accept(listener, has_files):
+    connection, _ = listener.accept()
+    assert connection.recv(1) == bytes([has_files]), "the files did not arrive"
+    return connection
+
+
+def drain(system, listener, gigabytes):
+    program = command(30_000, gigabytes * 10**9)
+    if isinstance(system, Regent):
+        apply(system.cluster, command=program)
+        system.start("moves")
+    else:
+        task = {"Name": "moves", "Driver": "raw_exec", "Config": {"command": program[0], "args": program[1:]}}
+        disk = {"Migrate": True, "Sticky": True, "SizeMB": 6_000}
+        group = {"Name": "moves", "Tasks": [task], "Update": {"MaxParallel": 0}, "EphemeralDisk": disk}
+        system.api("POST", "jobs", {"Job": {"ID": "moves", "Type": "service", "TaskGroups": [group]}})
+    old = accept(listener, False)
+    system.start_agent("second")
+    os.sync()
+    began = time.monotonic()
+    if isinstance(system, Regent):
+        system.cluster.api("POST", "agents/first/drain")
+    else:
+        node = next(node["ID"] for node in system.api("GET", "nodes") if node["Name"] == "first")
+        system.api("POST", f"node/{node}/drain", {"DrainSpec": {"Deadline": TIMEOUT * 10**9}})
+    old.recv(1)
+    ended = time.monotonic()
+    accept(listener, True)
+    print(f"{type(system).__name__}, {gigabytes} GB: pause {time.monotonic() - ended:.1f} s, after {ended - began:.1f} s of running")
+
+
+def load(system, listener, _):
+    cluster, names = system.cluster, [f"home-{n}" for n in range(10)]
+
+    def write_while(goes_on):
+        times, memory = [], 0
+        while goes_on():
+            for _ in range(20):
+                began = time.monotonic()
+                cluster.api("PATCH", f"sessions/{names[0]}", {"tags": [str(began)]})
+                times.append((time.monotonic() - began) * 1000)
+                time.sleep(0.01)
+            memory = max(memory, *(megabytes(pid, "Rss") for pid in system.servers))
+        return f"median write {statistics.median(times):.1f} ms, slowest {max(times):.0f} ms, largest node {memory:.0f} MB"
+
+    program = command(3_000, 10**8)
+    apply(cluster, command=program, save=False)
+    for name in names:
+        cluster.api("POST", "users", {"username": name, "role": "user"})
+        cluster.create(name, "bench", "bench", home=name, user=name)
+    _connections = [accept(listener, False) for _ in names]
+    os.sync()
+    term, end = cluster.api("GET", "cluster")["term"], time.monotonic() + 10
+    # As many as the agent has helpers, and with their priority.
+    loops = [subprocess.Popen("timeout 11 nice -n 5 sha256sum /dev/zero".split()) for _ in range(4)]
+    print("busy loops:", write_while(lambda: time.monotonic() < end))
+    for loop in loops:
+        loop.wait()
+    apply(cluster, command=program)
+    until(lambda: any((cluster.folder / "home-store").glob("*/config")), 0.05)
+    print("first saves:", write_while(lambda: not all(home["savedAt"] for home in cluster.api("GET", "homes")["homes"])))
+    print("elections:", cluster.api("GET", "cluster")["term"] - term)
+
+
+def idle(system, _listener, _):
+    cluster, seconds = system.cluster, 610
+
+    def sample():
+        """Includes the helpers, which count for the agent when they have ended."""
+        agent = Path(f"/proc/{system.agent.pid}/stat").read_text().split()[13:17]
+        return int(cluster.request("GET", "/api/v1/cluster").headers["x-regent-index"]), sum(map(int, agent)) / os.sysconf("SC_CLK_TCK")
+
+    apply(cluster, command=["sleep", "infinity"])
+    for n in range(100):
+        cluster.create(f"idle-{n}", "bench", "bench", home=f"idle-{n}")
+    for n in range(100):
+        until(lambda: cluster.api("GET", f"homes/idle-{n}")["savedAt"], 1)
+    time.sleep(2)  # The agent collects its last helper.
+    before = sample()
+    time.sleep(seconds)
+    entries, used = (now - then for now, then in zip(sample(), before))
+    print(f"{seconds} s: {entries} log entries; the agent and its helpers used {used / seconds:.2%} of a core")
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    add = parser.add_argument
+    add("case", choices=["drain", "load", "idle"])
+    add("--regent", required=True, type=os.path.abspath, metavar="PATH", help="Regent binary")
+    add("--nomad", type=os.path.abspath, metavar="PATH", help="Nomad binary [default: no comparison]")
+    add("--gigabytes", type=int, nargs="+", default=[1, 5], metavar="N", help="Sizes of the drained home [default: 1 5]")
+    add("--measure", type=json.loads, help=argparse.SUPPRESS)
+    args = parser.parse_args()
+    if args.measure:
+        is_nomad, size, folder = args.measure
+        socket.setdefaulttimeout(TIMEOUT)
+        with contextlib.ExitStack() as cleanup, socket.create_server(("127.0.0.1", PORT)) as listener:
+            system = Nomad(args.nomad, Path(folder), cleanup) if is_nomad else Regent(args.regent, Path(folder), cleanup)
+            system.agent = system.start_agent("first")
+            return {"drain": drain, "load": load, "idle": idle}[args.case](system, listener, size)
+    for size in args.gigabytes if args.case == "drain" else [0]:
+        for is_nomad in [True, False] if args.nomad and size else [False]:
+            with tempfile.TemporaryDirectory(prefix="regent-bench-", dir="/var/tmp") as folder:  # /tmp can be in memory.
+                subprocess.run([*NAMESPACES, sys.executable, *sys.argv, "--measure", json.dumps([is_nomad, size, folder])], check=True)
+
+
+if __name__ == "__main__":
+    main()
