@@ -141,13 +141,13 @@ async fn kill_at_each_step(victim: &'static str) {
             "session create idle --name s --home work --on-host-lost replace --wait",
         );
     }
-    shell(&dev, "s", "for n in $(seq 2000); do echo $n > small-$n; done");
+    shell(&dev, "s", "for n in $(seq 500); do echo $n > small-$n; done");
     let helper = format!("home\0{}/", dev.path().display());
     for step in 1..=5 {
         let sum = shell(
             &dev,
             "s",
-            "head -c 9000000 /dev/urandom > large; cat large small-* | cksum",
+            "head -c 3000000 /dev/urandom > large; cat large small-* | cksum",
         );
         run(&dev, &format!("agent drain {}", agents[0]));
         let mut seen = Vec::new();

@@ -123,7 +123,8 @@ impl State {
             Role::Writer => {
                 (saves.is_requested() && saves.revert_to.is_none())
                     || (saves.folder == Folder::Changed && self.is_quiet(home))
-                    || (saves.folder == Folder::Saved && saves.errors.contains_key(agent))
+                    || (saves.errors.contains_key(agent)
+                        && (saves.folder == Folder::Saved || saves.target.is_some()))
                     || needs_repair
             }
             // A save from before the move would cost a second restore, and its store may be lost.
