@@ -270,7 +270,7 @@ sed -i 's:/regent:/regent-4:' node-4.toml
 install -d -o regent -g regent -m 0700 /etc/regent-4
 install -o regent -g regent -m 0600 cluster/node-4/* /etc/regent-4/
 install -o regent -g regent -m 0600 node-4.toml /etc/regent-4/node.toml
-sed 's:/etc/regent/:/etc/regent-4/:; s:^StateDirectory=regent:&-4:' deploy/systemd/regent.service \
+sed 's:/etc/regent/:/etc/regent-4/:; /^StateDirectory=/s:regent:&-4:g' deploy/systemd/regent.service \
     > /etc/systemd/system/regent-4.service
 systemctl daemon-reload
 systemctl start regent-4"
