@@ -61,7 +61,7 @@ await users .total
 kill $! && wait $!
 "$regent" cluster restore first.backup --data data --node-id 1 --peer "$host:7001" --http "$REGENT_URL" --keep-tokens \
     --old-cluster-is-dead >/dev/null
-node 1 data --members "1=$host:7001" --cluster-secret-file secret
+node 1 data --members "1=$host:7001" --cluster-secret-file secret --home-store store
 first=$!
 await users .total
 "$regent" cluster add 2>/dev/null >join
@@ -122,6 +122,19 @@ await sessions/terminated '.state == "terminated"'
 session failed 'template: "full", home: "second", args: ["echo last words; exit 3"]' '.state == "failed"'
 session pending 'template: "image", whenFull: "queue"' '.state == "pending"'
 
+# Homes on shared storage are not saved, so this one needs another agent.
+write POST agents/register '{"agentId": "saver", "platform": "process", "labels": {"disk": "own"}}'
+api POST agents/saver/token | jq -r .token >saver.token
+"$regent" agent run --agent-id saver --servers "$REGENT_URL" --token-file saver.token --data saver --isolation sandbox \
+    --lifeline "$$:$(cut -d' ' -f22 /proc/$$/stat)" >saver.log 2>&1 &
+saver=$!
+await agents/saver '.status == "online"'
+write POST templates '{"metadata": {"name": "saved"},
+    "spec": {"command": ["sleep", "600"], "saveInterval": "1h", "saveExclude": ["/.cache"]}}'
+session saved 'template: "saved", home: "work", placement: {labels: {disk: "own"}}' '.state == "running"'
+write POST 'homes/work/save?user=alice' '{"snapshot": "first"}'
+await 'homes/work?user=alice' '.snapshots | length == 1'
+
 write PUT lease-prefixes/jobs%2F '{"users": ["admin", "alice"], "agents": ["worker"]}'
 write POST leases/jobs%2Fnightly/acquire '{"holder": "first", "ttlMs": 3600000}'
 api POST leases/jobs%2Fnightly/acquire '{"holder": "second", "ttlMs": 60000, "waitMs": 60000}' >/dev/null 2>&1 &
@@ -148,6 +161,6 @@ jq '{users: (.users | del(.users[].used)), "identity-providers": ."identity-prov
     "sessions/hibernated": (.sessions.sessions[] | select(.name == "hibernated") | {name, user, template, tags, createdAt})
 }' all >"$out/restored.json"
 kill "$first" && wait "$first"
-kill "$agent"
+kill "$agent" "$saver"
 tar --owner=0 --group=0 --numeric-owner -czf "$out/data.tar.gz" data
 chmod 644 "$out"/*
