@@ -229,6 +229,10 @@ pub const RESCUE_RETENTION_MS: u64 = 7 * DAY_MS;
 pub const MAX_OLD_COPIES: usize = 16;
 /// Number of running sessions per agent whose homes a drain copies at a time. Their targets reserve no capacity yet.
 pub const MAX_PREFETCHES: usize = 4;
+/// Time for which the restores of a target can fail before another agent is tried. That one has to copy all files again.
+pub const TARGET_TIMEOUT_MS: u64 = 30_000;
+/// Maximum number of such targets that a move remembers.
+pub const MAX_FAILED_TARGETS: usize = 16;
 /// Time for which a session runs again after its move has failed.
 pub const MOVE_BACKOFF_MS: u64 = 15_000;
 

@@ -123,4 +123,5 @@ impl Correct for String {}
 impl Correct for bool {}
 impl Correct for u32 {}
 impl Correct for u64 {}
+impl Correct for regent_types::AgentId {}
 impl Correct for regent_types::Revision {}

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use regent_state::limits::cut;
-use regent_state::record::{SaveFields, Store};
+use regent_state::record::{Store, StoreFields};
 use regent_state::{Operation, State};
 use regent_types::{NodeId, RepositoryId, StoreId};
 use tokio::time::{Instant, sleep, timeout};
@@ -124,7 +124,7 @@ impl Watch<'_> {
             is_full: false,
             problem: None,
             unknown: recorded.map(|old| old.unknown.clone()).unwrap_or_default(),
-            optional: SaveFields::default(),
+            optional: StoreFields::default(),
         };
         match (checked, recorded) {
             (Ok(found), _) => (own.id, own.is_full) = found,

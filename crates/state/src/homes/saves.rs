@@ -255,7 +255,7 @@ impl Saves {
             self.leave(old.agent, OldCopy::Partial(old.since), revision);
         }
         if let Some(agent) = agent.filter(|_| self.target.is_none()) {
-            self.revisions.requested = revision;
+            (self.revisions.requested, self.optional.target_deadline) = (revision, None);
             self.target = Some(Target {
                 agent: agent.clone(),
                 since: revision,
@@ -357,7 +357,7 @@ pub(crate) fn hand_over(txn: &mut Txn<'_>, home: &SavedHome, agent: &AgentId) {
         }
         saves.held = saves.latest.as_ref().map(|save| save.id.clone());
         (saves.folder, saves.is_abandoned, saves.target, saves.progress) = (Folder::Saved, false, None, None);
-        saves.revisions.based = txn.revision();
+        (saves.revisions.based, saves.optional.failed_targets) = (txn.revision(), None);
     });
     let files = Files::Created(agent.clone());
     if let Some(record) = &home.record {

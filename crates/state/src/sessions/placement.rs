@@ -83,16 +83,7 @@ pub(super) fn choose(state: &State, demand: &Demand<'_>) -> Result<AgentId, Vec<
             last.is_some_and(|writer| writer.is_online())
         };
         if can_follow {
-            let is_able = |agent: &Agent| can_restore(agent, &saves, demand.home.recorded_id().is_some());
-            let target = saves
-                .target
-                .as_ref()
-                .and_then(|target| state.agent(&target.agent));
-            let target = target.filter(|agent| is_able(agent) && obstacle(state, agent, demand).is_none());
-            return target.map_or_else(
-                || choose_among(state, demand, &is_able),
-                |agent| Ok(agent.id.clone()),
-            );
+            return choose_target(state, demand, &saves);
         }
         may_leave &= is_final;
     }
@@ -100,6 +91,36 @@ pub(super) fn choose(state: &State, demand: &Demand<'_>) -> Result<AgentId, Vec<
         return choose_among(state, demand, &|_| true);
     }
     choose_among(state, demand, &|agent| place.includes(agent)).map_err(|reasons| explain(place, reasons))
+}
+
+/// Returns an agent that can restore the home of a session, preferably the current target. Agents with failing restores take
+/// turns once no other one is left.
+fn choose_target(
+    state: &State,
+    demand: &Demand<'_>,
+    saves: &Saves,
+) -> Result<AgentId, Vec<(AgentId, String)>> {
+    let target = saves
+        .target
+        .as_ref()
+        .and_then(|target| state.agent(&target.agent));
+    let target = target.filter(|agent| obstacle(state, agent, demand).is_none());
+    let mut avoided = saves.failed_targets();
+    loop {
+        let is_able = |agent: &Agent| {
+            can_restore(agent, saves, demand.home.recorded_id().is_some()) && !avoided.contains(&agent.id)
+        };
+        let kept = target
+            .filter(|agent| is_able(agent))
+            .map(|agent| agent.id.clone());
+        match (
+            kept.map_or_else(|| choose_among(state, demand, &is_able), Ok),
+            avoided,
+        ) {
+            (Err(_), [_, later @ ..]) => avoided = later,
+            (chosen, _) => return chosen,
+        }
+    }
 }
 
 /// Returns true if a session does not wait for the unsaved changes on an offline agent. One that a drain has stopped waits as
@@ -133,25 +154,18 @@ pub(super) fn choose_for_home(state: &State, home: &SavedHome) -> Option<AgentId
             && owner.map_or(agent.allowed.is_none(), |owner| may_run_on(owner, agent))
             && (is_open || (agent.id == saves.writer && matches!(why, None | Some(Obstacle::Cordoned))))
     };
-    let preferred = saves
-        .target
-        .iter()
-        .map(|target| &target.agent)
-        .chain([&saves.writer]);
-    let homes = |agent: &&Arc<Agent>| {
-        state
-            .index
-            .saves_of_agent
-            .get(&agent.id)
-            .map_or(0, imbl::OrdSet::len)
+    let target = saves.target.as_ref().map(|target| &target.agent);
+    let failure = |id: &AgentId| saves.failed_targets().iter().position(|failed| failed == id);
+    // Spares the leader's timer a search through all agents.
+    let kept = target
+        .filter(|id| failure(id).is_none())
+        .and_then(|id| state.agent(id));
+    let rank = |agent: &&Arc<Agent>| {
+        let homes = state.index.saves_of_agent.get(&agent.id).map(imbl::OrdSet::len);
+        (failure(&agent.id), agent.id != saves.writer, homes)
     };
-    let chosen = preferred.filter_map(|id| state.agent(id)).find(is_able);
-    Some(
-        chosen
-            .or_else(|| state.agents().values().filter(is_able).min_by_key(homes))?
-            .id
-            .clone(),
-    )
+    let best = || state.agents().values().filter(is_able).min_by_key(rank);
+    Some(kept.filter(is_able).or_else(best)?.id.clone())
 }
 
 /// Adds to the reasons why only these agents were considered.

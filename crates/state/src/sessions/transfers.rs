@@ -32,8 +32,8 @@ pub(crate) enum Step {
     HandOver(AgentId),
     /// Starts the session on the writer. Contains the error that ends its move.
     Start(Arc<Session>, Option<String>),
-    /// Places the session again, because its files cannot arrive.
-    Place(Arc<Session>),
+    /// Places the session again, because its files cannot arrive for this reason.
+    Place(Arc<Session>, String),
 }
 
 /// Applies all steps that a home can take now.
@@ -53,9 +53,7 @@ pub(crate) fn settle(txn: &mut Txn<'_>, id: HomeId) {
             Some(Step::Revert) => snapshots::revert(txn, &home.saves),
             Some(Step::Aim(agent)) => saves::aim(txn, &home.saves, agent.as_ref()),
             Some(Step::HandOver(agent)) => saves::hand_over(txn, &home, &agent),
-            Some(Step::Place(session)) => {
-                lifecycle::move_away(txn, &session, "its files were lost before their first save");
-            }
+            Some(Step::Place(session, reason)) => lifecycle::move_away(txn, &session, &reason),
             Some(Step::Start(session, error)) => {
                 let (writer, command) = (home.saves.writer.clone(), commands::derived_id(txn));
                 let reason = error.map_or(session.reason.to_string(), |error| {
@@ -100,7 +98,16 @@ pub(crate) fn next_step(state: &State, home: &SavedHome) -> Option<Step> {
             return Some(Step::Start(session.clone(), error));
         }
         if saves.latest.is_none() && saves.is_final() {
-            return Some(Step::Place(session.clone()));
+            return Some(Step::Place(
+                session.clone(),
+                "its files were lost before their first save".to_owned(),
+            ));
+        }
+        if let Some(error) = error
+            && saves.failed_targets().last() == session.agent.as_ref()
+            && next_agent(state, session).is_some_and(|next| session.agent != Some(next))
+        {
+            return Some(Step::Place(session.clone(), error));
         }
     }
     let (wanted, target) = (wanted_target(state, home), saves.target.as_ref());
@@ -125,7 +132,7 @@ fn wanted_target(state: &State, home: &SavedHome) -> Option<AgentId> {
                 .as_ref()
                 .and(drained)
                 .filter(|_| moves && !session.state.is_ending())?;
-            placement::choose(state, &Demand::moving(session, &Claim::of(state, session))).ok()
+            next_agent(state, session)
         }
         None => {
             let must_move = drained.is_some() || saves.is_abandoned || !saves.writer_has_files();
@@ -135,7 +142,11 @@ fn wanted_target(state: &State, home: &SavedHome) -> Option<AgentId> {
     }
 }
 
-/// Ends the program of a session whose home is about to be reverted. The session then waits for its files.
+fn next_agent(state: &State, session: &Session) -> Option<AgentId> {
+    placement::choose(state, &Demand::moving(session, &Claim::of(state, session))).ok()
+}
+
+/// Ends the program of a session before a revert of its home. The session then waits for its files.
 pub(crate) fn stop_for_revert(
     txn: &mut Txn<'_>,
     session: &Session,

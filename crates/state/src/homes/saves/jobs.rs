@@ -10,12 +10,13 @@ use serde::{Deserialize, Serialize};
 
 use super::record::{Folder, OldCopy, Password, Save, Saves, SnapshotKind, Target};
 use super::{SavedHome, change, lose_files, snapshots, stores};
-use crate::limits::{DEFAULT_SAVE_INTERVAL_MS, MAX_SAVE_BYTES, cut};
+use crate::limits::{DEFAULT_SAVE_INTERVAL_MS, MAX_FAILED_TARGETS, MAX_SAVE_BYTES, TARGET_TIMEOUT_MS, cut};
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
 use crate::sessions::transfers;
 use crate::state::State;
 use crate::store::txn::Txn;
+use crate::time::Timestamp;
 
 /// Arguments of [`Operation::ReportJob`](crate::Operation::ReportJob), as in [`regent_types::save::JobReport`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -321,6 +322,10 @@ pub(crate) fn report(txn: &mut Txn<'_>, op: &ReportJob) -> Applied {
             }
             (Role::Old(..), JobResult::Missing, _) => drop(saves.old_copies.remove(&op.agent)),
             (Role::Target(target), JobResult::Restored, _) => {
+                saves.optional.target_deadline = None;
+                if let Some(failed) = &mut saves.optional.failed_targets {
+                    failed.retain(|agent| *agent != op.agent);
+                }
                 saves.target = Some(Target {
                     restored: op.ticket.max(target.restored),
                     ..target.clone()
@@ -349,8 +354,12 @@ pub(crate) fn report(txn: &mut Txn<'_>, op: &ReportJob) -> Applied {
                 error.replace(char::is_control, " ")
             );
             saves.errors.insert(op.agent.clone(), cut(text));
-            if matches!(role, Role::Writer) {
-                fail_save(txn.state(), saves, op.ticket, has_all_files);
+            match role {
+                Role::Writer => fail_save(txn.state(), saves, op.ticket, has_all_files),
+                Role::Target(_) if repository.is_some_and(|id| txn.state().is_intact(id)) => {
+                    fail_restore(saves, &op.agent, txn.now());
+                }
+                Role::Target(_) | Role::Old(..) => {}
             }
         }
     });
@@ -405,6 +414,20 @@ fn fail_save(state: &State, saves: &mut Saves, ticket: Revision, is_last: bool) 
             .repository(id)
             .is_some_and(|repository| repository.saves == 0 && repository.bytes > 0)
     });
+}
+
+/// Lets the move avoid a target that has been failing for some time.
+fn fail_restore(saves: &mut Saves, agent: &AgentId, now: Timestamp) {
+    let deadline = saves
+        .optional
+        .target_deadline
+        .get_or_insert(now.after(TARGET_TIMEOUT_MS));
+    if deadline.0 <= now.0 {
+        let failed = saves.optional.failed_targets.get_or_insert_default();
+        failed.retain(|other| other != agent);
+        failed.push(agent.clone());
+        failed.drain(..failed.len().saturating_sub(MAX_FAILED_TARGETS));
+    }
 }
 
 fn outdated() -> Rejection {

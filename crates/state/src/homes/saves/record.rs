@@ -6,6 +6,7 @@ use std::fmt;
 use regent_types::{AgentId, HomeId, RepositoryId, Revision, SaveId, SessionName, SnapshotName, StoreId};
 use serde::{Deserialize, Serialize};
 
+use crate::level::FIRST_LEVEL;
 use crate::record::{Needs, Placement, SaveRules};
 use crate::store::optional::optional_fields;
 use crate::store::record::Record;
@@ -65,8 +66,13 @@ pub struct Saves {
 }
 
 optional_fields! {
-    /// Optional fields of the records of saves.
-    SaveFields {}
+    /// Optional fields of the saves of a home.
+    SaveFields {
+        /// Time from which another failed restore makes the move look for another target.
+        target_deadline: Deadline = FIRST_LEVEL,
+        /// Targets that have missed that deadline since the last complete move, the latest last.
+        failed_targets: Vec<AgentId> = FIRST_LEVEL,
+    }
 }
 
 impl Saves {
@@ -118,6 +124,11 @@ impl Saves {
         self.errors.get(&self.writer).or_else(of_target)
     }
 
+    /// Returns the agents that a move avoids, because their restores keep failing.
+    pub(crate) fn failed_targets(&self) -> &[AgentId] {
+        self.optional.failed_targets.as_deref().unwrap_or_default()
+    }
+
     /// Returns the agents that have a copy, or are getting one.
     pub fn agents(&self) -> impl Iterator<Item = &AgentId> {
         let target = self.target.iter().map(|target| &target.agent);
@@ -167,6 +178,7 @@ impl Correct for Saves {
         }
         self.fell_back_to.correct(correction);
         self.retry_at.correct(correction);
+        self.optional.correct(correction);
     }
 }
 
@@ -279,7 +291,12 @@ pub struct Repository {
     pub is_damaged: bool,
     /// Time from which nodes delete it. Set when the last home leaves; no home can return then.
     pub delete_at: Option<Deadline>,
-    pub optional: SaveFields,
+    pub optional: RepositoryFields,
+}
+
+optional_fields! {
+    /// Optional fields of a repository.
+    RepositoryFields {}
 }
 
 impl Repository {
@@ -333,7 +350,12 @@ pub struct Store {
     /// Some of its repositories that the log does not know.
     pub unknown: Vec<RepositoryId>,
     /// Optional fields.
-    pub optional: SaveFields,
+    pub optional: StoreFields,
+}
+
+optional_fields! {
+    /// Optional fields of a store.
+    StoreFields {}
 }
 
 impl Correct for Store {}

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use regent_types::{AgentId, HomeId, NodeId, RepositoryId, StoreId};
 
-use super::record::{Password, Repository, SaveFields, Saves, Store};
+use super::record::{Password, Repository, RepositoryFields, Saves, Store};
 use crate::limits::{MAX_REPOSITORY_GROWTH, MAX_REPOSITORY_SAVES, MIN_REPOSITORY_BYTES};
 use crate::outcome::{Applied, Outcome};
 use crate::policy::Permission;
@@ -107,7 +107,7 @@ pub(super) fn create(
         bytes: 0,
         is_damaged: false,
         delete_at: None,
-        optional: SaveFields::default(),
+        optional: RepositoryFields::default(),
     };
     Some(txn.put_without_event(repository).id.clone())
 }

@@ -19,7 +19,7 @@ use regent_state::operation::{
 use regent_state::record::{
     AgentFields, Audience, Capacity, CapacityFields, HostLostPolicy, JoinScope, Labels, Manifest, Needs,
     OptionFields, Password, Payload, Placement, PlacementFields, ProviderFields, Quota, QuotaFields,
-    RestartPolicy, Role, SaveFields, Scheduling, SessionOptions, Store, Subject, TemplateFields,
+    RestartPolicy, Role, Scheduling, SessionOptions, Store, StoreFields, Subject, TemplateFields,
     TemplateKind, TokenFields, UserFields, WaiterLocation,
 };
 use regent_state::{Caller, Idempotency, Leadership, Operation, Permission, policy};
@@ -840,7 +840,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 is_full: step.flag("full"),
                 problem: None,
                 unknown: Vec::new(),
-                optional: SaveFields::default(),
+                optional: StoreFields::default(),
             });
             (
                 Operation::SetStore {
