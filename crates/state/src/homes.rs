@@ -173,6 +173,7 @@ pub(crate) fn assign(
             name: name.to_string(),
         });
     }
+    let has_new_owner = home.user_id != Some(owner.id);
     let home = Home {
         name,
         user: owner.name.clone(),
@@ -185,6 +186,9 @@ pub(crate) fn assign(
         },
         ..home
     };
+    if has_new_owner {
+        saves::change_password(txn, home.id);
+    }
     Ok(txn.put(EventKind::HomeUpdated, home).into())
 }
 

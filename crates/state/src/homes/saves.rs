@@ -439,6 +439,21 @@ pub(super) fn found(txn: &mut Txn<'_>, saves: &Saves, agent: &AgentId) {
     });
 }
 
+/// Gives the later saves of a home another password.
+pub(super) fn change_password(txn: &mut Txn<'_>, id: HomeId) {
+    let Some(saves) = txn.state().saves(&id).cloned() else {
+        return;
+    };
+    for repository in saves.repositories() {
+        stores::update(txn, &repository, |repository| {
+            if repository.is_of(id) {
+                repository.optional.is_exposed = Some(true);
+            }
+        });
+    }
+    change(txn, &saves, |_, saves| saves.repository = None);
+}
+
 /// Deletes the saves of a home. Returns the agents besides its writer that may have a copy.
 pub(super) fn forget(txn: &mut Txn<'_>, id: HomeId) -> Vec<AgentId> {
     let Some(saves) = txn.state().saves(&id).cloned() else {

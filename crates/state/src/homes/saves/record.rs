@@ -296,7 +296,10 @@ pub struct Repository {
 
 optional_fields! {
     /// Optional fields of a repository.
-    RepositoryFields {}
+    RepositoryFields {
+        /// Set if later repositories must not get its password, because a former owner or a rescuing agent knows that.
+        is_exposed: bool = FIRST_LEVEL,
+    }
 }
 
 impl Repository {

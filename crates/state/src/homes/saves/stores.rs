@@ -81,7 +81,8 @@ pub(crate) fn set(txn: &mut Txn<'_>, id: NodeId, store: Option<&Store>) -> Appli
 }
 
 /// Creates a repository, in a store with room and on another machine than the agent if possible. A home keeps its password,
-/// so that a key which was printed earlier opens all its repositories.
+/// so that a key which was printed earlier opens its later repositories. A rescue gets its own, because its agent may never have
+/// had the home.
 pub(super) fn create(
     txn: &mut Txn<'_>,
     saves: &Saves,
@@ -96,8 +97,12 @@ pub(super) fn create(
         .online_stores()
         .filter(|store| rank(store) == best)
         .collect();
-    let earlier = (saves.repositories().iter())
-        .find_map(|id| state.repository(id).filter(|earlier| earlier.is_of(saves.id)));
+    let is_rescue = saves.old_copies.contains_key(agent);
+    let earlier = saves
+        .repositories()
+        .iter()
+        .filter_map(|id| state.repository(id))
+        .find(|earlier| !is_rescue && earlier.is_of(saves.id) && earlier.optional.is_exposed.is_none());
     let repository = Repository {
         id: RepositoryId::new(format!("{}-{}-{}", saves.id, txn.revision(), state.cluster_id()?)).ok()?,
         store: stores[state.repositories().len() % stores.len()].id.clone(),
@@ -107,7 +112,9 @@ pub(super) fn create(
         bytes: 0,
         is_damaged: false,
         delete_at: None,
-        optional: RepositoryFields::default(),
+        optional: RepositoryFields {
+            is_exposed: is_rescue.then_some(true),
+        },
     };
     Some(txn.put_without_event(repository).id.clone())
 }
