@@ -220,13 +220,16 @@ impl HomeStore {
 
     async fn get(&self, path: &Path, range: Option<(u32, u32)>) -> object_store::Result<Bytes> {
         let range = range.map(|(offset, length)| u64::from(offset)..u64::from(offset) + u64::from(length));
-        match self
-            .objects
-            .get_opts(path, GetOptions::new().with_range(range))
-            .await
-        {
-            Err(object_store::Error::NotFound { .. }) => Ok(Bytes::new()),
-            found => found?.bytes().await,
+        let options = GetOptions::new().with_range(range.clone());
+        match (self.objects.get_opts(path, options).await, range) {
+            (Err(object_store::Error::NotFound { .. }), _) => Ok(Bytes::new()),
+            // A truncated file needs a repair. Agents would retry an error for ever.
+            (Err(_), Some(range))
+                if range.is_empty() || self.objects.head(path).await?.size <= range.start =>
+            {
+                Ok(Bytes::new())
+            }
+            (found, _) => found?.bytes().await,
         }
     }
 

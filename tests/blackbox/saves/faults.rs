@@ -119,7 +119,7 @@ async fn lost_and_damaged_stores_are_repaired() {
         dev.cli_error(&["home", "revert", "work", "first"])
             .contains("offline or lost")
     );
-    on_host(&dev, &format!("rm -r home-store/{next}/data"));
+    on_host(&dev, &format!("truncate -s 0 home-store/{next}/data/*/*"));
     run(&dev, "agent drain dev");
     runs_on(&dev, "s", "dev-2").await;
     assert_eq!(shell(&dev, "s", "cat file"), "one\n");

@@ -55,7 +55,7 @@ pub(super) struct File {
     /// Path in the repository, such as `config` or `index/ID`.
     #[param(value_type = String)]
     name: FileName,
-    /// First byte to read. Needs `length`.
+    /// First byte to read [default: 0].
     offset: Option<u32>,
     /// Maximum number of bytes to read [default: the whole file].
     length: Option<u32>,
@@ -231,10 +231,9 @@ pub(super) async fn read_file(
     Name(id): Name<AgentId>,
     Query(file): Query<File>,
 ) -> Result<Response> {
-    let action = FileAction::Get(
-        file.length
-            .map(|length| (file.offset.unwrap_or_default(), length)),
-    );
+    let is_part = file.offset.or(file.length).is_some();
+    let action =
+        FileAction::Get(is_part.then_some((file.offset.unwrap_or(0), file.length.unwrap_or(u32::MAX))));
     let (file, permit) = grant(&request, &id, file, action).await?;
     Ok(Bytes::from_owner(Counted(
         transfer(request.app(), &file, Bytes::new()).await?,
