@@ -70,7 +70,7 @@ impl Client {
         .await
     }
 
-    /// Asks for a save, and keeps it as a snapshot if that has a name. It is committed when the home has no `transfer`.
+    /// Asks for a save, and keeps it as a snapshot if that has a name. It is committed when the home is no longer `saving`.
     ///
     /// # Errors
     /// `wrong_state` if the home is not saved or its agent is offline; `already_exists` or `quota_exceeded` for the snapshot.

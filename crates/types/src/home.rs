@@ -52,6 +52,9 @@ pub struct HomeSaves {
     /// Snapshots, oldest first.
     #[serde(default)]
     pub snapshots: Vec<Snapshot>,
+    /// `true` until a requested save is committed. Meanwhile, `saveError` is only about that save.
+    #[serde(default)]
+    pub saving: bool,
     /// Progress of a requested save, a revert or a move, as text; `null` if there is none.
     pub transfer: Option<String>,
     /// Reason why the last save or restore has failed; `null` after a success.

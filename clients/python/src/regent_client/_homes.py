@@ -44,14 +44,17 @@ class AsyncHomes:
     ) -> dict[str, Any]:
         """Saves a home now, and keeps that save if it has a name. Raises `SaveFailed` if it was not committed."""
         home = await self._transport.call("POST", route("homes", name, "save", user=user), {"snapshot": snapshot})
-        return await self._finish(home, progress, snapshot)
+        home = await self._finish(home, progress, lambda home: home["saving"])
+        if snapshot and all(one["name"] != snapshot for one in home["snapshots"]):
+            raise errors.SaveFailed("the save has failed; try again")
+        return home
 
     async def revert(
         self, name: str, snapshot: str, *, user: str | None = None, progress: Progress = None
     ) -> dict[str, Any]:
         """Restores a snapshot, and restarts the session of the home. The current files become a new snapshot."""
         home = await self._transport.call("POST", route("homes", name, "revert", user=user), {"snapshot": snapshot})
-        return await self._finish(home, progress)
+        return await self._finish(home, progress, lambda home: home["transfer"] or home["saveError"])
 
     async def copy(
         self, name: str, new: str, *, snapshot: str | None = None, user: str | None = None
@@ -80,14 +83,14 @@ class AsyncHomes:
     async def delete_snapshot(self, name: str, snapshot: str, *, user: str | None = None) -> None:
         await self._transport.call("DELETE", route("homes", name, "snapshots", snapshot=snapshot, user=user), once=True)
 
-    async def _finish(self, home: dict[str, Any], progress: Progress, snapshot: str | None = None) -> dict[str, Any]:
+    async def _finish(
+        self, home: dict[str, Any], progress: Progress, is_open: Callable[[dict[str, Any]], object]
+    ) -> dict[str, Any]:
         step = None
         async with asyncio.timeout(None) as timeout:
-            while all(one["name"] != snapshot for one in home["snapshots"]):
-                if home["saveError"] or (snapshot and not home["transfer"]):
-                    raise errors.SaveFailed(home["saveError"] or "the save has failed; try again")
-                if not home["transfer"]:
-                    break
+            while is_open(home):
+                if home["saveError"]:
+                    raise errors.SaveFailed(home["saveError"])
                 if step != home["transfer"]:
                     step = home["transfer"]
                     timeout.reschedule(asyncio.get_running_loop().time() + PROGRESS_TIMEOUT)

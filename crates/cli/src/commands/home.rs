@@ -142,7 +142,7 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
             let asked = client
                 .save_home(&home.name, home.user.as_ref(), Some(snapshot.clone()))
                 .await?;
-            let home = finish(client, asked, |home| exists(home).is_some()).await?;
+            let home = finish(client, asked, |home| exists(home).is_some() || !home.saves.saving).await?;
             if !exists(&home).context("the save has failed, so there is no snapshot; try again")? {
                 output::note("files changed during the save, so a database in this snapshot may be broken");
             }
@@ -218,10 +218,10 @@ async fn save_first(client: &Client, source: &SaveArgs) -> anyhow::Result<()> {
         asked => {
             let asked = asked?;
             let (was_behind, before) = (
-                asked.saves.transfer.is_some() && asked.session.is_some(),
+                asked.saves.saving && asked.session.is_some(),
                 asked.saves.saved_at,
             );
-            let home = finish(client, asked, |_| false).await?;
+            let home = finish(client, asked, |home| !home.saves.saving).await?;
             let is_behind = was_behind && home.saves.saved_at == before;
             (
                 home,

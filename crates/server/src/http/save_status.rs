@@ -22,7 +22,13 @@ pub(super) fn view(saves: &Saves) -> HomeSaves {
         saved_at: saves.restore_point().map(|save| save.at.into()),
         snapshots: snapshots.collect(),
         transfer: transfer(saves),
-        save_error: saves.obstacle().cloned(),
+        saving: saves.is_requested(),
+        save_error: if saves.is_requested() {
+            saves.errors.get(&saves.writer)
+        } else {
+            saves.obstacle()
+        }
+        .cloned(),
     }
 }
 

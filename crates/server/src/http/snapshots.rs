@@ -1,6 +1,6 @@
 //! Serves the requests about the saves of a home: save, revert, copy, export and key.
 //!
-//! The first three return before agents have done the work. Clients then read the home until its `transfer` is `null`.
+//! The first three return before agents have done the work. Clients then follow `saving` or `transfer` of the home.
 
 use axum::Extension;
 use axum::body::Body;
@@ -43,7 +43,7 @@ pub(super) struct Selection {
 
 /// Save a home now
 ///
-/// The save is committed when the home's `transfer` is `null`, and has failed if it has a `saveError`. Answers 409 if the home is
+/// The save is committed when `saving` is `false`. A `saveError` before that means that it has failed. Answers 409 if the home is
 /// not saved or its agent is offline, and 403 `quota_exceeded` for one snapshot too many.
 #[utoipa::path(post, path = "/api/v1/homes/{name}/save", tag = "homes", request_body = api::SaveHome,
     params(("name" = String, Path, description = "Name of the home"), Owner),
