@@ -53,9 +53,10 @@ export function Snapshots({ home, onClose }: { home: Home; onClose: () => void }
       <p role="status">{status || home.transfer || (home.savedAt ? <>Last save: <Ago time={home.savedAt} /></> : 'This home has no save.')}</p>
       {(error || home.saveError) && <p class="error" role="alert">{error || home.saveError}</p>}
       <ol>
-        {home.snapshots?.map(({ name, createdAt, bytes: size, exact }) => (
+        {home.snapshots?.map(({ name, createdAt, bytes: size, exact, atRisk }) => (
           <li key={name}>
             <p><strong>{name}</strong>, {bytes(size)}, <Ago time={createdAt} />{!exact && '. Files changed during this save.'}</p>
+            {atRisk && <p class="error">It may be damaged, or its store is offline.</p>}
             <div class="actions">
               {Object.entries(actions).map(([label, action]) => (
                 <button type="button" onClick={() => run(action(name))} aria-label={`${label} ${name}`}>{label}</button>

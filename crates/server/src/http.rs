@@ -155,7 +155,7 @@ fn view_in_event(record: &AnyRecord, state: &State) -> Value {
     match record {
         AnyRecord::Session(record) => json!(sessions::view(record, None)),
         AnyRecord::Home(record) => json!(homes::view(record)),
-        AnyRecord::Saves(record) => json!(save_status::view(record)),
+        AnyRecord::Saves(record) => json!(save_status::view(record, None)),
         // It has no events.
         AnyRecord::Repository(_) => Value::Null,
         AnyRecord::Agent(record) => without(

@@ -113,7 +113,14 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
         Command::Status | Command::Members => show(&client.cluster().await?, format),
         Command::Add { expires_in } => add(client, expires_in, format).await,
         Command::Promote { id } => show(&client.promote_member(id).await?, format),
-        Command::Remove { id } => show(&client.remove_member(id).await?, format),
+        Command::Remove { id } => {
+            if client.cluster().await?.home_stores.contains(&id) {
+                output::note(&format!(
+                    "node {id} has a store of homes. Its snapshots stay available only if another node has that folder or bucket as --home-store"
+                ));
+            }
+            show(&client.remove_member(id).await?, format)
+        }
         Command::Transfer { to } => show(&client.transfer_leadership(to).await?, format),
         Command::Unfreeze { .. } => show(&client.unfreeze().await?, format),
         Command::Backup(args) => recovery::backup(client, args, format).await,

@@ -319,7 +319,11 @@ fn describe(home: &Home) -> anyhow::Result<()> {
     for snapshot in &home.saves.snapshots {
         let (size, note) = (
             Memory::rounded(snapshot.bytes),
-            if snapshot.exact { "" } else { ", not exact" },
+            match (snapshot.at_risk, snapshot.exact) {
+                (true, _) => ", possibly damaged, or in a store that is offline",
+                (false, false) => ", not exact",
+                (false, true) => "",
+            },
         );
         output::line(format!(
             "{:<14}{} ({}, {size}{note})",

@@ -188,7 +188,7 @@ pub(super) fn view_in(state: &State, home: &record::Home) -> api::Home {
     let saves = state.saves(&home.id);
     api::Home {
         saves: saves
-            .map(|saves| super::save_status::view(saves))
+            .map(|saves| super::save_status::view(saves, Some(state)))
             .unwrap_or_default(),
         bytes: home
             .optional

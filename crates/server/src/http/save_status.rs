@@ -11,12 +11,14 @@ const MAX_NAMED: usize = 10;
 /// Age in milliseconds from which the last exact save of a changing home is a problem.
 const LONG_INEXACT_MS: u64 = 3_600_000;
 
-pub(super) fn view(saves: &Saves) -> HomeSaves {
+/// Events pass no state, because they must be equal on every node.
+pub(super) fn view(saves: &Saves, state: Option<&State>) -> HomeSaves {
     let snapshots = saves.snapshots.iter().map(|snapshot| Snapshot {
         name: snapshot.name.clone(),
         created_at: snapshot.save.at.into(),
         bytes: snapshot.save.bytes,
         exact: snapshot.save.is_exact,
+        at_risk: state.is_some_and(|state| !state.is_intact(&snapshot.save.repository)),
     });
     HomeSaves {
         saved_at: saves.restore_point().map(|save| save.at.into()),
@@ -68,7 +70,13 @@ pub(super) fn note(state: &State, saves: &Saves) -> Option<String> {
             step
         }
     });
-    saves.obstacle().cloned().or(transfer).or_else(|| inexact(saves))
+    let of_old_copy = || saves.errors.values().next().cloned();
+    saves
+        .obstacle()
+        .cloned()
+        .or(transfer)
+        .or_else(of_old_copy)
+        .or_else(|| inexact(saves))
 }
 
 fn inexact(saves: &Saves) -> Option<String> {

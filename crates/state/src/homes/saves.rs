@@ -203,7 +203,8 @@ impl State {
             _ if self.agent(writer).is_none_or(|agent| agent.is_lost) => {
                 format!("agent {writer} is lost; if it does not return, run `regent agent lost {writer}`")
             }
-            _ => return None,
+            // An old copy that cannot be rescued may have files that nothing else has.
+            _ => return saves.errors.values().next().cloned(),
         })
     }
 }

@@ -250,7 +250,7 @@ pub(crate) fn report(txn: &mut Txn<'_>, op: &ReportJob) -> Applied {
     let (old, revision) = (&home.saves, txn.revision());
     let role = old.role_of(&op.agent).ok_or_else(outdated)?;
     let (since, verb) = match role {
-        Role::Old(since, _) => (since, "remove its old copy of"),
+        Role::Old(since, _) => (since, "rescue or remove its old copy of"),
         Role::Writer => (old.revisions.based, "save"),
         Role::Target(target) => (target.since, "restore"),
     };

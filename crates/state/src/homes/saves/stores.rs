@@ -47,7 +47,8 @@ impl State {
         self.online_store(&self.repository(repository)?.store)
     }
 
-    pub(super) fn is_intact(&self, id: &RepositoryId) -> bool {
+    /// Returns true if the store of a repository is online, and no job has found damage in it.
+    pub fn is_intact(&self, id: &RepositoryId) -> bool {
         self.store_of(id).is_some()
             && self
                 .repository(id)
