@@ -149,14 +149,15 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
             home
         }
         Command::Revert { home, snapshot } => {
-            finish(
-                client,
-                client
-                    .revert_home(&home.name, home.user.as_ref(), snapshot)
-                    .await?,
-                |_| false,
-            )
-            .await?
+            let asked = client
+                .revert_home(&home.name, home.user.as_ref(), snapshot)
+                .await?;
+            let home = finish(client, asked, |_| false).await?;
+            let mut names = home.saves.snapshots.iter().map(|one| one.name.as_str());
+            if let Some(undo) = names.rfind(|name| name.starts_with("before-revert-")) {
+                output::note(&format!("the previous files are in snapshot {undo}"));
+            }
+            home
         }
         Command::Copy { source, new } => {
             save_first(client, &source).await?;
@@ -208,12 +209,8 @@ async fn save_first(client: &Client, source: &SaveArgs) -> anyhow::Result<()> {
         return Ok(());
     };
     let (home, why) = match client.save_home(name, user, None).await {
-        Err(error)
-            if error
-                .problem()
-                .is_some_and(|problem| problem.code == Code::WrongState) =>
-        {
-            (client.home(name, user).await?, Some(error.to_string()))
+        Err(regent_client::Error::Problem(problem)) if problem.code == Code::WrongState => {
+            (client.home(name, user).await?, Some(problem.detail))
         }
         asked => {
             let asked = asked?;
@@ -245,7 +242,11 @@ async fn export(client: &Client, source: &SaveArgs) -> anyhow::Result<()> {
         .export_home(name, source.user.as_ref(), snapshot.as_ref())
         .await?;
     let (mut bytes, mut shown_at) = (0, Instant::now());
-    while let Some(piece) = archive.try_next().await.context("the archive is incomplete")? {
+    // A node can report a failure only by breaking the connection, so the error would blame the network.
+    let broken = format!(
+        "the archive is incomplete: the connection broke, or the save is damaged; see `regent home describe {name}`"
+    );
+    while let Some(piece) = archive.try_next().await.ok().with_context(|| broken.clone())? {
         output::bytes(&piece)?;
         bytes += piece.len() as u64;
         if shown_at.elapsed() >= NOTE_INTERVAL {

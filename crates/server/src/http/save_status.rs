@@ -50,7 +50,10 @@ fn transfer(saves: &Saves) -> Option<String> {
     let total = restores
         .and(saves.latest.as_ref())
         .map(|save| format!(" of {}", Memory::rounded(save.bytes)));
-    let progress = saves.progress.as_ref().filter(|(reporter, _)| reporter == agent);
+    let progress = saves
+        .progress
+        .as_ref()
+        .filter(|(reporter, bytes)| reporter == agent && *bytes > 0);
     let progress =
         progress.map(|(_, bytes)| format!(": {}{}", Memory::rounded(*bytes), total.unwrap_or_default()));
     Some(format!(

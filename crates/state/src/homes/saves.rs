@@ -334,9 +334,14 @@ pub(crate) fn started(txn: &mut Txn<'_>, session: &Session) -> Option<String> {
             saves.rules = rules;
         }
     });
+    let at = Time::from(saves.fell_back_to?);
+    let warning = if saves.exact.is_some() {
+        ""
+    } else {
+        ", which is not exact"
+    };
     Some(format!(
-        "from the save of {}; later changes are missing",
-        Time::from(saves.fell_back_to?)
+        "from the save of {at}{warning}; any later changes are missing"
     ))
 }
 

@@ -14,7 +14,7 @@ use crate::homes::record::{Files, Home, HomeState};
 use crate::homes::{HomePath, check_limits, claim, expiring, put, require_chosen};
 use crate::limits::{
     DAILY_SNAPSHOTS, DAY_MS, MAX_RESCUED_SNAPSHOTS, MAX_SNAPSHOTS, MAX_SNAPSHOTS_EACH, RESCUE_RETENTION_MS,
-    UNDO_SNAPSHOTS,
+    UNDO_SNAPSHOTS, cut,
 };
 use crate::outcome::{Applied, Rejection};
 use crate::policy::{Permission, has_limits};
@@ -335,7 +335,16 @@ pub(super) fn offer(
     };
     if let Some(session) = session.filter(|session| session.state.has_program()) {
         update(txn, &session, |session| {
-            session.reason = format!("the files of its former machine were rescued as {place}").into();
+            let earlier = if session.reason.is_empty() {
+                ""
+            } else {
+                "; before that: "
+            };
+            let reason = format!(
+                "the files of its former machine were rescued as {place}{earlier}{}",
+                session.reason
+            );
+            session.reason = cut(reason).into();
         });
     }
 }
