@@ -25,6 +25,7 @@ use crate::ids;
 
 /// File with the id of the store.
 const ID_FILE: &str = "regent-store-id";
+const CLUSTER_ID_CHARS: usize = 16;
 /// Free space that saves leave on a disk, because the log may be on it: a tenth, and at most this many bytes.
 const MAX_RESERVE_BYTES: u64 = 4 << 30;
 /// Time for other nodes to write their ids to a new bucket. Not every S3 server has conditional writes, so the last one wins.
@@ -191,11 +192,18 @@ impl HomeStore {
         })
     }
 
+    /// Returns the folders that are named `HOME-REVISION-CLUSTER`. Operators must not be told to delete others, such as `log`.
     pub(crate) async fn repositories(&self) -> object_store::Result<Vec<RepositoryId>> {
+        let is_repository = |name: &&str| match name.split('-').collect::<Vec<_>>()[..] {
+            [home, revision, cluster] => {
+                home.parse::<u64>().and(revision.parse::<u64>()).is_ok() && cluster.len() == CLUSTER_ID_CHARS
+            }
+            _ => false,
+        };
         let folders = self.objects.list_with_delimiter(None).await?.common_prefixes;
         Ok(folders
             .iter()
-            .filter_map(|folder| folder.filename()?.parse().ok())
+            .filter_map(|folder| folder.filename().filter(is_repository)?.parse().ok())
             .collect())
     }
 
@@ -252,5 +260,23 @@ impl HomeStore {
             Ok(()) | Err(object_store::Error::AlreadyExists { .. }) => Ok(Bytes::new()),
             Err(error) => Err(error),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn other_folders_are_no_repositories() {
+        let (folder, own) = (tempfile::tempdir().unwrap(), "15-20-29873d11259a8d9d");
+        for name in ["log", "2026-01-31", own] {
+            std::fs::create_dir(folder.path().join(name)).unwrap();
+        }
+        let store = HomeStore::open(folder.path().to_str().unwrap()).unwrap();
+        assert_eq!(
+            store.repositories().await.unwrap(),
+            [own.parse::<RepositoryId>().unwrap()]
+        );
     }
 }
