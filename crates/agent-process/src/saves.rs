@@ -205,7 +205,7 @@ pub(crate) fn freeze_main(data: &Path, session: &SessionName, start_id: StartId)
     let run = || {
         let mut agent = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
         let (_lock, running) = lock_awake(&Layout::open(data)?, session, start_id)?;
-        // Such as jobs that their user has suspended.
+        // Jobs that their user has suspended must stay stopped.
         let members = Family::of(running.parent).members()?.into_iter();
         let stopped = members
             .filter(|member| matches!(member.state, 'T' | 't'))

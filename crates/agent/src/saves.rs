@@ -46,7 +46,7 @@ const MAX_BACKOFF: Duration = Duration::from_mins(2);
 /// Intervals after which the home of an idle session is scanned anyway. Programs outside of the session can change it, too.
 const MAX_SKIPPED: u32 = 12;
 
-/// Saves of an agent whose runtime supports them.
+/// Workers that save and restore the homes of one agent.
 pub(crate) struct Saves {
     agent: AgentId,
     client: Client,

@@ -231,7 +231,7 @@ impl HomeStore {
         let options = GetOptions::new().with_range(range.clone());
         match (self.objects.get_opts(path, options).await, range) {
             (Err(object_store::Error::NotFound { .. }), _) => Ok(Bytes::new()),
-            // A truncated file needs a repair. Agents would retry an error for ever.
+            // A truncated file needs a repair. Agents would only retry after an error.
             (Err(_), Some(range))
                 if range.is_empty() || self.objects.head(path).await?.size <= range.start =>
             {

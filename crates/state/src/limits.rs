@@ -227,7 +227,7 @@ pub const MAX_RESCUED_SNAPSHOTS: usize = 16;
 pub const RESCUE_RETENTION_MS: u64 = 7 * DAY_MS;
 /// Maximum number of old copies that are remembered per home. Lost machines never confirm a deletion.
 pub const MAX_OLD_COPIES: usize = 16;
-/// Number of running sessions per agent whose homes a drain copies at a time. Their targets reserve no capacity yet.
+/// Number of homes with running sessions that a drain copies at a time. Their targets reserve no capacity yet.
 pub const MAX_PREFETCHES: usize = 4;
 /// Time for which the restores of a target can fail before another agent is tried. That one has to copy all files again.
 pub const TARGET_TIMEOUT_MS: u64 = 30_000;

@@ -52,7 +52,7 @@ pub struct HomeSaves {
     /// Snapshots, oldest first.
     #[serde(default)]
     pub snapshots: Vec<Snapshot>,
-    /// `true` until a requested save is committed. Meanwhile, `saveError` is only about that save.
+    /// `true` until a requested save is committed. During that time, `saveError` is only about that save.
     #[serde(default)]
     pub saving: bool,
     /// Progress of a requested save, a revert or a move, as text; `null` if there is none.
@@ -93,7 +93,7 @@ pub struct SaveHome {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RevertHome {
-    /// Snapshot whose files the home gets.
+    /// Snapshot to restore.
     pub snapshot: SnapshotName,
 }
 

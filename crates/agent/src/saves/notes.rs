@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 pub(super) struct Note {
     /// Move that has last written the copy.
     pub(super) transfer: Option<Revision>,
-    /// A restore has begun and not ended. No program may use the copy, and no save may read it.
+    /// A restore is incomplete. No program may use the copy, and no save may read it.
     pub(super) is_partial: bool,
     /// Last save that was made from the copy or restored into it. The helper checks whether the copy still equals it.
     pub(super) base: Option<(RepositoryId, Mark)>,

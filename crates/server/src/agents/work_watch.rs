@@ -17,7 +17,7 @@ impl WorkWatch {
         self.0.lock().entry(agent.clone()).or_default().subscribe()
     }
 
-    /// Wakes the agents whose work can depend on a record that has changed.
+    /// Wakes the agents that a changed record may give work to.
     pub(crate) fn changed(&self, record: &AnyRecord) {
         let wake = |agent: &AgentId| {
             let mut waiting = self.0.lock();

@@ -89,7 +89,7 @@ pub(super) async fn revert_home(
 
 /// Copy a home
 ///
-/// Creates a persistent home of the same user and template from a save. A session can be created in it at once.
+/// Creates a persistent home of the same user and template from a save. A session can be created in it immediately.
 #[utoipa::path(post, path = "/api/v1/homes/{name}/copy", tag = "homes", request_body = api::CopyHome,
     params(("name" = String, Path, description = "Name of the home"), Owner),
     responses((status = 201, description = "The new home", body = api::Home), WriteProblems))]

@@ -301,7 +301,7 @@ pub(crate) fn aim(txn: &mut Txn<'_>, saves: &Saves, agent: Option<&AgentId>) {
     change(txn, saves, |txn, saves| saves.set_target(agent, txn.revision()));
 }
 
-/// Lets the home of a session move to the agent on which that was placed. Returns false if the session can start at once.
+/// Lets the home of a session move to the agent on which that was placed. Returns false if the session need not wait.
 pub(crate) fn fetch(txn: &mut Txn<'_>, session: &Session, agent: &AgentId) -> bool {
     let Some(saves) = txn.state().saves_of_session(session) else {
         return false;
@@ -381,7 +381,7 @@ pub(crate) fn hand_over(txn: &mut Txn<'_>, home: &SavedHome, agent: &AgentId) {
     }
 }
 
-/// Gives up the changes since the restore point. A newer save, whose files are from different moments, becomes a snapshot.
+/// Gives up the changes since the restore point. A newer, inexact save becomes a snapshot.
 fn fall_back(txn: &mut Txn<'_>, home: &SavedHome, saves: &mut Saves) {
     if saves.folder == Folder::Changed {
         let point = saves.restore_point().cloned();

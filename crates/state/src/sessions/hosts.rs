@@ -216,7 +216,7 @@ pub(crate) enum DrainStep {
     End,
 }
 
-/// Returns the action that a drain can take at `now`. A session whose home fails to be saved or restored runs on, also after the
+/// Returns the action that a drain can take at `now`. If a save or restore fails, the session runs on, also after the
 /// deadline.
 pub(crate) fn drain_step(state: &State, session: &Session, agent: &Agent, now: u64) -> Option<DrainStep> {
     let is_late = agent.drain_deadline().is_some_and(|at| at.0 <= now);
@@ -284,7 +284,7 @@ fn restorable_home(state: &State, session: &Session) -> Option<saves::SavedHome>
     (home.saves.latest.is_some() && !home.saves.rules.is_disabled).then_some(home)
 }
 
-/// Starts a session whose agent does not find its home: from the last save, or else with a new home. The previous one is then
+/// Starts a session after its agent has not found its home: from the last save, or else with a new home. The previous one is then
 /// left behind, not deleted.
 pub(crate) fn replace_home(txn: &mut Txn<'_>, session: &Session, agent: &AgentId) {
     let (mut session, id) = (session.clone(), commands::derived_id(txn));

@@ -1,7 +1,7 @@
 //! Moves saved homes between agents, and starts the sessions that wait for them.
 //!
 //! [`next_step`] is the only rule, for drains, lost machines, reverts and repairs alike. It reads only the current state. The
-//! result of a job applies it at once, and the leader's timer applies it after all other changes.
+//! result of a job applies it in the same entry, and the leader's timer applies it after all other changes.
 //!
 //! Invariant: a home changes its agent only while no session uses it, or while its session waits for it.
 

@@ -35,7 +35,7 @@ pub struct Saves {
     pub repository: Option<RepositoryId>,
     /// Current state of the home, as far as a store has it.
     pub latest: Option<Save>,
-    /// Last save whose files are from one moment.
+    /// Last save with all files from one moment.
     pub exact: Option<Save>,
     /// Last save that the writer has made or restored.
     pub held: Option<SaveId>,
@@ -182,7 +182,7 @@ impl Correct for Saves {
     }
 }
 
-/// Revisions of the last changes of a home. A job whose ticket is older has not seen that change.
+/// Revisions of the last changes of a home. A job with an older ticket has not seen that change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SaveRevisions {
     /// Change of the writer or of the latest save. An older job cannot commit.

@@ -190,7 +190,7 @@ fn require_savable(state: &State, saves: &Saves, needs_writer: bool) -> Result<(
     }))
 }
 
-/// Rejects a new snapshot whose name is taken, or that exceeds a limit.
+/// Rejects a new snapshot if its name is taken, or if it exceeds a limit.
 fn check_new(state: &State, owner: &User, saves: &Saves, name: &SnapshotName) -> Result<(), Rejection> {
     if find(saves, name).is_ok() || saves.pending.contains(name) {
         return Err(Rejection::AlreadyExists {
@@ -349,7 +349,7 @@ pub(super) fn offer(
     }
 }
 
-/// Adds a snapshot whose name has a prefix and the time of its save. Drops the oldest one of a kind that is limited.
+/// Adds a snapshot, named with a prefix and the time of its save. Drops the oldest one of a kind that is limited.
 fn add(saves: &mut Saves, (kind, prefix): (SnapshotKind, &str), save: Save) -> SnapshotName {
     let time: String = Time::from(save.at)
         .to_string()

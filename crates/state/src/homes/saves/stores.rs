@@ -120,7 +120,7 @@ pub(super) fn create(
     Some(txn.put_without_event(repository).id.clone())
 }
 
-/// Records that a home needs other repositories. One that no home needs is deleted after `retention_ms`, or at once if it
+/// Records that a home needs other repositories. One that no home needs is deleted after `retention_ms`, or immediately if it
 /// has no save.
 pub(super) fn track(
     txn: &mut Txn<'_>,
