@@ -69,6 +69,28 @@ async fn revert_keeps_files_whose_save_is_damaged() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn export_works_after_damage_and_during_a_stuck_move() {
+    let dev = start(json!({})).await;
+    create(&dev);
+    run(&dev, "home snapshot work first");
+    on_host(&dev, "rm -r home-store/*/data");
+    assert!(
+        dev.cli_error(&["home", "export", "work@first"])
+            .contains("cannot read the save")
+    );
+
+    // The target cannot write its note about the home.
+    on_host(&dev, "touch agent-dev-2/saves");
+    run(&dev, "agent drain dev");
+    wait_for(&dev, "homes/work", |home| {
+        home["saveError"].to_string().contains("cannot restore")
+    })
+    .await;
+    shell(&dev, "s", "echo two > other");
+    assert_eq!(exported(&dev, "work", "cat file other"), "one\ntwo\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn restart_restores_a_deleted_folder() {
     let dev = start(json!({ "command": ["sleep", "1000"] })).await;
     create(&dev);
@@ -118,6 +140,10 @@ async fn lost_and_damaged_stores_are_repaired() {
     assert!(
         dev.cli_error(&["home", "revert", "work", "first"])
             .contains("offline or lost")
+    );
+    assert_eq!(
+        dev.json(&["home", "describe", "work"])["snapshots"][0]["atRisk"],
+        true
     );
     on_host(&dev, &format!("truncate -s 0 home-store/{next}/data/*/*"));
     run(&dev, "agent drain dev");

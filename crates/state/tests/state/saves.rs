@@ -3,6 +3,8 @@
 //! Checks that no program starts in a partial copy, that no write ever disappears from all copies and saves, that a drain loses
 //! nothing, and that the home ends up on one agent once the faults stop.
 
+mod moves;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use regent_state::operation::{JobResult, ReportJob};

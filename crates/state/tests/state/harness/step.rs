@@ -400,6 +400,7 @@ fn work(world: &mut World, step: &Step<'_>) -> String {
                 last,
             },
             (_, Duty::Restore { .. }) => JobResult::Restored,
+            (_, Duty::Discard(_)) if step.flag("changed") => JobResult::Found,
             _ => JobResult::Missing,
         };
         text += &world.apply(Operation::ReportJob(ReportJob {
@@ -861,7 +862,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                     agent,
                     home,
                     session,
-                    password: Password("secret".to_owned()),
+                    password: Password(format!("secret-{}", state.revision())),
                 },
                 true,
             )

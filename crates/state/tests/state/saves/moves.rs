@@ -1,0 +1,158 @@
+//! Rules of moves that need a lasting fault or a certain order, which the model rarely produces.
+
+use std::collections::BTreeSet;
+
+use regent_state::limits::MAX_RESCUED_SNAPSHOTS;
+use regent_state::record::Saves;
+
+use crate::harness::world::World;
+
+#[test]
+fn failing_targets_take_turns() {
+    for cause in [
+        "drain a",
+        "disconnect a; lost a",
+        "stop s command=c2; obey a; drain a",
+    ] {
+        let mut world = start();
+        run(&mut world, &format!("{cause}; timers; work a; timers"));
+        for (failing, next) in [("b", "c"), ("c", "b")] {
+            let fail = format!("work {failing} error=full; timers");
+            run(&mut world, &format!("{fail}; {fail}"));
+            assert_eq!(target(&world), failing, "{cause}");
+            run(
+                &mut world,
+                &format!("advance 30s; {fail}; work {failing}; work a"),
+            );
+            assert_eq!(target(&world), next, "{cause}");
+        }
+        settle(&mut world);
+        assert_eq!(saves(&world).writer.as_str(), "b", "{cause}");
+    }
+}
+
+#[test]
+fn revert_during_a_drain_is_not_undone() {
+    let mut world = start();
+    run(
+        &mut world,
+        "drain a; timers; work a; work b; revert-home demo first",
+    );
+    settle(&mut world);
+    let saves = saves(&world);
+    assert_eq!(saves.latest.as_ref(), Some(&saves.snapshots[0].save));
+    assert_eq!((saves.writer.as_str(), saves.snapshots.len()), ("b", 2));
+}
+
+#[test]
+fn restart_does_not_overtake_a_restore() {
+    let mut world = start();
+    run(&mut world, "disconnect a; lost a");
+    world.step("restart s command=c2");
+    assert!(!world.step("obey b").contains("start_session"));
+    run(&mut world, "work b");
+    assert!(world.step("obey b").contains("uses home"));
+}
+
+#[test]
+fn old_copy_stays_until_a_lost_store_is_repaired() {
+    let mut world = start();
+    run(
+        &mut world,
+        "disconnect a; lost a; work b; obey b; admit 2; store 2; remove-member 1; connect a; work a",
+    );
+    assert_eq!(saves(&world).old_copies.len(), 1);
+    run(&mut world, "work b; work a");
+    assert_eq!(saves(&world).old_copies.len(), 0);
+}
+
+#[test]
+fn copy_beyond_the_limit_of_rescues_stays_and_is_reported() {
+    let mut world = start();
+    (0..=MAX_RESCUED_SNAPSHOTS).for_each(|_| lose_and_rescue(&mut world));
+    let saves = saves(&world);
+    assert_eq!(
+        (saves.snapshots.len(), saves.old_copies.len()),
+        (MAX_RESCUED_SNAPSHOTS + 1, 1)
+    );
+    assert!(
+        world
+            .state
+            .lack_of_protection(saves)
+            .unwrap()
+            .contains("too many rescued")
+    );
+}
+
+#[test]
+fn only_a_rescue_and_a_new_owner_get_another_password() {
+    let count = |world: &World| {
+        let repositories = world.state.repositories();
+        let passwords: BTreeSet<_> = repositories.values().map(|one| &one.password.0).collect();
+        (repositories.len(), passwords.len())
+    };
+    let mut world = start();
+    run(&mut world, "work a periodic stored=1Gi; work a periodic");
+    assert_eq!(count(&world), (2, 1));
+    lose_and_rescue(&mut world);
+    assert_eq!(count(&world), (3, 2));
+    run(
+        &mut world,
+        "stop s command=c2; obey b; user bob; assign-home demo to=bob; work b",
+    );
+    assert_eq!(count(&world), (4, 3));
+}
+
+/// Runs the session `s` on the first of three agents. Its home `demo` has the snapshot `first`.
+fn start() -> World {
+    let mut world = World::default();
+    run(&mut world, "init; admit 1; store 1");
+    for id in super::AGENTS {
+        run(
+            &mut world,
+            &format!("agent {id} machine={id} host-timeout=1h; connect {id}"),
+        );
+    }
+    run(
+        &mut world,
+        "create s command=c1 template=demo replace persistent; obey a; save-home demo snapshot=first; work a",
+    );
+    world
+}
+
+fn lose_and_rescue(world: &mut World) {
+    let id = saves(world).writer.clone();
+    run(world, &format!("disconnect {id}; lost {id}"));
+    let next = target(world).to_owned();
+    run(
+        world,
+        &format!(
+            "work {next}; obey {next}; connect {id}; obey {id}; work {id} changed; work {id}; work {id}"
+        ),
+    );
+}
+
+fn settle(world: &mut World) {
+    for id in super::AGENTS.repeat(6) {
+        run(world, &format!("timers; obey {id}; work {id}"));
+    }
+}
+
+#[track_caller]
+fn run(world: &mut World, steps: &str) {
+    for step in steps.split("; ") {
+        let output = world.step(step);
+        assert!(!output.contains(" rejected "), "{step}: {output}");
+    }
+}
+
+fn saves(world: &World) -> &Saves {
+    world.state.all_saves().values().next().unwrap()
+}
+
+fn target(world: &World) -> &str {
+    saves(world)
+        .target
+        .as_ref()
+        .map_or("", |target| target.agent.as_str())
+}
