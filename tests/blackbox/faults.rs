@@ -13,7 +13,7 @@ mod members;
 pub(crate) mod nemesis;
 mod node_table;
 pub(crate) mod plan;
-mod proxy;
+pub(crate) mod proxy;
 mod resources;
 pub(crate) mod run;
 pub(crate) mod verdict;

@@ -227,7 +227,7 @@ pub(crate) async fn drained(dev: &Dev, agent: &str) {
 }
 
 /// Waits for a snapshot of the home `work`, and returns it as `work@NAME`.
-async fn snapshot(dev: &Dev, prefix: &str) -> String {
+pub(crate) async fn snapshot(dev: &Dev, prefix: &str) -> String {
     let find = |home: &Value| {
         let mut names = home["snapshots"]
             .as_array()?

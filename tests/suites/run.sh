@@ -20,7 +20,7 @@
 #   readme       the two commands of the README, with the default features; CI has all features
 #   release      packages the program, then installs and starts each file; lints the workflows. Takes REGENT_TEST_BINARY, or
 #                a folder with finished files as REGENT_TEST_PACKAGES
-#   saves        saves of homes in a bucket of Garage, of a busy database, on a full store, and while processes are killed
+#   saves        saves of homes in a bucket of Garage, of busy programs, and with a fault at each step of a move
 #   simulation   broken rules that the simulation needs many seeds to detect; only nightly
 #   streams      the shipped templates, in a real browser and also behind nginx and Caddy; transfers of a GiB
 # shellcheck disable=SC2016,SC2030,SC2031 # Each suite sets its variables only in its own subshell.
@@ -195,7 +195,7 @@ suite_failover() {
 }
 
 suite_saves() {
-  install_packages python3 restic util-linux
+  install_packages bubblewrap busybox-static docker.io iproute2 iptables python3 restic slirp4netns util-linux
   local garage=$PWD/target/garage
   if [ ! -x "$garage/bin/garage" ]; then
     CONDA_PKGS_DIRS=$garage.downloads MAMBA_REGISTER_ENVS=false micromamba create --yes --quiet \

@@ -1,17 +1,15 @@
-//! Saves in a bucket, of a busy database, on a full store, and while processes are killed.
+//! Saves in a bucket, of busy programs, without root and on a full store. `steps` has faults at each step of a move.
 
-use std::time::Duration;
+mod steps;
 
-use regent_harness::{
-    Dev, eventually, free_address, processes_mentioning, require_namespaces, require_programs, send,
-};
-use rustix::process::Signal;
+use regent_harness::docker::Engine;
+use regent_harness::{Dev, eventually, free_address, require_namespaces, require_programs, require_sandbox};
 use serde_json::json;
 
 use crate::homes::{run, shell};
 use crate::recovery::set;
 use crate::saves::{
-    apply, drained, drop_store, files_follow, on_host, restic_restores, runs_on, start, wait_for,
+    apply, drop_store, exported, files_follow, on_host, restic_restores, runs_on, snapshot, start, wait_for,
 };
 
 /// Moves money between 2,000 accounts for ever. Each start first records their sum.
@@ -119,76 +117,74 @@ async fn database_survives_twenty_lost_machines() {
     }
 }
 
-/// A move has five helpers: two saves, two restores, and the comparison of the old copy. Each fault hits while one of them runs.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs minutes"]
-async fn drain_survives_a_kill_at_each_step() {
-    for victim in ["helper", "agents", "node"] {
-        kill_at_each_step(victim).await;
-    }
-}
-
-async fn kill_at_each_step(victim: &'static str) {
+#[ignore = "needs the sandbox"]
+async fn files_follow_a_sandbox_without_root() {
+    require_sandbox();
     let mut dev = Dev::single();
     apply(&dev, json!({})).await;
     run(&dev, "agent cordon dev");
-    let mut agents = ["one", "two"];
-    for id in agents {
-        dev.add_agent(id, &["--host-timeout", "10m"]).await;
+    let unshare = "unshare --user --map-user 1000 --map-group 1000";
+    dev.file.agents[0]
+        .command
+        .splice(..0, unshare.split(' ').map(str::to_owned));
+    for id in ["one", "two"] {
+        dev.add_agent(id, &["--isolation", "sandbox"]).await;
         dev.agent_online(&id.parse().unwrap()).await;
+    }
+    files_follow(&mut dev, [1, 2]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn only_an_exclusive_container_is_not_paused() {
+    let engine = Engine::start();
+    let dev = Dev::start_with_env(
+        &["--nodes", "1", "--runtime", "docker"],
+        &[("DOCKER_HOST", &engine.host)],
+    );
+    let program = "cd; while echo >> a; do echo >> z; done";
+    apply(
+        &dev,
+        json!({ "baseImage": "regent-test:1", "command": ["sh", "-c", program] }),
+    )
+    .await;
+    for (name, flag, is_exact) in [("shared", "", true), ("only", " --exclusive", false)] {
         run(
             &dev,
-            "session create idle --name s --home work --on-host-lost replace --wait",
+            &format!("session create idle --name {name} --home {name} --wait{flag}"),
         );
-    }
-    shell(&dev, "s", "for n in $(seq 500); do echo $n > small-$n; done");
-    let helper = format!("home\0{}/", dev.path().display());
-    for step in 1..=5 {
-        let sum = shell(
+        // On a busy machine, a pause can end too early, or the program gets no time during a save.
+        let snapshot = (0..10).find(|n| {
+            run(&dev, &format!("home snapshot {name} n{n}"));
+            dev.json(&["home", "describe", name])["snapshots"][n]["exact"] == is_exact
+        });
+        let lead = exported(
             &dev,
-            "s",
-            "head -c 3000000 /dev/urandom > large; cat large small-* | cksum",
+            &format!("{name}@n{}", snapshot.unwrap()),
+            "echo $(($(wc -c < a) - $(wc -c < z)))",
         );
-        run(&dev, &format!("agent drain {}", agents[0]));
-        let mut seen = Vec::new();
-        let find = async {
-            while seen.len() < step {
-                let new: Vec<_> = processes_mentioning(&helper)
-                    .into_iter()
-                    .filter(|pid| !seen.contains(pid))
-                    .collect();
-                seen.extend(new);
-                tokio::time::sleep(Duration::from_millis(2)).await;
-            }
-        };
-        tokio::time::timeout(regent_harness::WAIT_TIMEOUT, find)
-            .await
-            .expect("each step has a helper");
-        match victim {
-            "helper" => send(seen[step - 1], Signal::KILL),
-            "agents" => (1..=2).for_each(|n| {
-                dev.kill_agent(n);
-                dev.restart_agent(n);
-            }),
-            _ => {
-                dev.kill_node(0);
-                dev.restart_node(0);
-                eventually("the node", async || dev.client().readyz().await.ok()).await;
-            }
-        }
-        drained(&dev, agents[0]).await;
-        let stops = runs_on(&dev, "s", agents[1]).await["generation"]
-            .as_u64()
-            .unwrap()
-            - 1;
-        assert_eq!(
-            shell(&dev, "s", "cat large small-* | cksum; wc -l < log"),
-            format!("{sum}{stops}\n"),
-            "{victim} at step {step}"
-        );
-        run(&dev, &format!("agent uncordon {}", agents[0]));
-        agents.reverse();
+        assert!(!is_exact || ["0\n", "1\n"].contains(&&*lead), "{lead}");
+        run(&dev, &format!("session delete {name} --wait"));
     }
+}
+
+/// The last save of a home without a session is from before the change of its template.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "part of the suite"]
+async fn files_that_are_no_longer_excluded_are_rescued() {
+    let dev = start(json!({})).await;
+    run(&dev, "session create idle --name s --home work --wait");
+    shell(&dev, "s", "mkdir .cache; echo kept > .cache/file");
+    run(&dev, "session delete s --wait");
+    run(&dev, "home snapshot work last");
+    let template = json!({ "metadata": { "name": "idle" }, "spec": { "command": ["true"] } });
+    dev.api(0).put("templates/idle", template).await.ok(200);
+    run(&dev, "agent drain dev --wait");
+    assert_eq!(
+        exported(&dev, &snapshot(&dev, "rescued-").await, "cat .cache/file"),
+        "kept\n"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -196,15 +192,8 @@ async fn kill_at_each_step(victim: &'static str) {
 async fn full_store_stops_the_drain_and_not_the_session() {
     require_namespaces();
     let mut dev = start(json!({})).await;
-    let store = dev.path().join("home-store").display().to_string();
-    let mount = format!(
-        "mount -t tmpfs -o size=100m tmpfs {store}; head -c 88000000 /dev/zero > {store}/other; exec \"$@\""
-    );
-    dev.file.nodes[0].command.splice(
-        ..0,
-        ["unshare", "--mount", "sh", "-ec", &mount, "sh"].map(str::to_owned),
-    );
-    restart_with_other_store(&mut dev).await;
+    let filler = use_small_store(&mut dev).await;
+    on_host(&dev, &format!("fallocate -l 88000000 {filler}"));
     run(&dev, "session create idle --name s --on-host-lost replace --wait");
     let sum = shell(&dev, "s", "head -c 20000000 /dev/urandom > large; cksum large");
     run(&dev, "agent drain dev --deadline 1s");
@@ -217,13 +206,25 @@ async fn full_store_stops_the_drain_and_not_the_session() {
         (&json!("running"), &json!(1))
     );
     assert_eq!(dev.api(0).metric("regent_home_stores_full", "").await, 1);
-    std::fs::remove_file(format!("/proc/{}/root{store}/other", dev.file.nodes[0].pid)).unwrap();
+    std::fs::remove_file(filler).unwrap();
     runs_on(&dev, "s", "dev-2").await;
     assert_eq!(shell(&dev, "s", "cksum large"), sum);
 }
 
+/// Gives the node a store of 100 MiB. Returns the path for a file that fills it.
+async fn use_small_store(dev: &mut Dev) -> String {
+    let store = dev.path().join("home-store").display().to_string();
+    let mount = format!("mount -t tmpfs -o size=100m tmpfs {store}; exec \"$@\"");
+    dev.file.nodes[0].command.splice(
+        ..0,
+        ["unshare", "--mount", "sh", "-ec", &mount, "sh"].map(str::to_owned),
+    );
+    restart_with_other_store(dev).await;
+    format!("/proc/{}/root{store}/filler", dev.file.nodes[0].pid)
+}
+
 async fn restart_with_other_store(dev: &mut Dev) {
-    (0..2).for_each(|n| dev.kill_agent(n));
+    (0..dev.file.agents.len()).for_each(|n| dev.kill_agent(n));
     wait_for(dev, "agents", |list| !list.to_string().contains("online")).await;
     // First without a store, so that the record of the new one can be awaited.
     let command = dev.file.nodes[0].command.clone();
@@ -239,7 +240,7 @@ async fn restart_with_other_store(dev: &mut Dev) {
             .filter(|cluster| !cluster.home_stores.is_empty())
     };
     eventually("the new store", is_recorded).await;
-    for n in 0..2 {
+    for n in 0..dev.file.agents.len() {
         dev.restart_agent(n);
         dev.agent_online(&dev.file.agents[n].id).await;
     }
