@@ -3,11 +3,12 @@
 
     benches/saves.py drain --regent target/release/regent --nomad "$(benches/install.sh nomad)/nomad"
     benches/saves.py load --regent target/release/regent
-    benches/saves.py idle --regent target/release/regent
 
 drain  The time in which no copy of a program runs, beside Nomad's `ephemeral_disk { migrate = true }`.
 load   Writes to the cluster and the memory of its nodes during ten first saves. The store is on the disk of the logs.
 idle   Log entries and processor time of 100 idle sessions.
+pause  The longest pause of SQLite during 20 saves, beside 30,000 other files.
+crowd  Saves of a small home while another user's million files are saved.
 
 Each system runs alone in new namespaces, as in nomad.py. That requires root.
 """
@@ -28,6 +29,7 @@ from dev_cluster import until
 from nomad import NAMESPACES, PORT, Nomad, Regent, megabytes
 
 TIMEOUT = 1800  # Seconds for filling or moving a home.
+OTHER_USER = {"username": "other", "role": "user", "password": os.urandom(16).hex()}
 # Fills its folder with random bytes, reports whether it has found them, and then changes ten files all the time.
 PROGRAM = f"""
 import os, socket, sys, time
@@ -46,10 +48,26 @@ while True:
             file.write(os.urandom(100))
     time.sleep(0.05)
 """
+# Commits transfers all the time. Answers each byte with the longest time between two commits since the last one.
+DATABASE = PROGRAM.partition("while True")[0] + """
+import random, select, sqlite3
+db = sqlite3.connect('bank.db', isolation_level=None)
+db.executescript('pragma journal_mode = wal; pragma synchronous = off; create table a (n, pad)')
+db.executemany('insert into a values (100, ?)', [('x' * 1000,)] * 20000)
+longest, last = 0, time.monotonic()
+while True:
+    x, y = random.sample(range(1, 20001), 2)
+    db.executescript(f'begin; update a set n = n - 1 where rowid = {x}; update a set n = n + 1 where rowid = {y}; commit')
+    before, last = last, time.monotonic()
+    longest = max(longest, last - before)
+    if select.select([connection], [], [], 0)[0] and connection.recv(1):
+        connection.send(str(longest).encode())
+        longest = 0
+"""
 
 
-def command(files, size):
-    return [sys.executable, "-c", PROGRAM, str(files), str(size)]
+def command(files, size, program=PROGRAM):
+    return [sys.executable, "-c", program, str(files), str(size)]
 
 
 def apply(cluster, **spec):
@@ -92,21 +110,22 @@ def load(system, listener, _):
     cluster, names = system.cluster, [f"home-{n}" for n in range(10)]
 
     def write_while(goes_on):
-        times, memory = [], 0
+        times, memory = [], [0] * len(system.servers)
         while goes_on():
             for _ in range(20):
                 began = time.monotonic()
                 cluster.api("PATCH", f"sessions/{names[0]}", {"tags": [str(began)]})
                 times.append((time.monotonic() - began) * 1000)
                 time.sleep(0.01)
-            memory = max(memory, *(megabytes(pid, "Rss") for pid in system.servers))
-        return f"median write {statistics.median(times):.1f} ms, slowest {max(times):.0f} ms, largest node {memory:.0f} MB"
+            memory = [max(peak, round(megabytes(pid, "Rss"))) for peak, pid in zip(memory, system.servers)]
+        return f"median write {statistics.median(times):.1f} ms, slowest {max(times):.0f} ms, nodes {memory} MB"
 
     program = command(3_000, 10**8)
     apply(cluster, command=program, save=False)
-    for name in names:
-        cluster.api("POST", "users", {"username": name, "role": "user"})
-        cluster.create(name, "bench", "bench", home=name, user=name)
+    # Two users fill all four slots of the agent.
+    cluster.api("POST", "users", OTHER_USER)
+    for name, user in zip(names, ["admin", "other"] * 5):
+        cluster.create(name, "bench", "bench", home=name, user=user)
     _connections = [accept(listener, False) for _ in names]
     os.sync()
     term, end = cluster.api("GET", "cluster")["term"], time.monotonic() + 10
@@ -141,10 +160,48 @@ def idle(system, _listener, _):
     print(f"{seconds} s: {entries} log entries; the agent and its helpers used {used / seconds:.2%} of a core")
 
 
+def save(cluster, home, snapshot=None):
+    began = time.monotonic()
+    cluster.api("POST", f"homes/{home}/save", {"snapshot": snapshot})
+    until(lambda: not cluster.api("GET", f"homes/{home}")["transfer"], 0.05)
+    return time.monotonic() - began
+
+
+def pause(system, listener, _):
+    cluster, pauses = system.cluster, []
+    apply(cluster, command=command(30_000, 10**8, DATABASE))
+    cluster.create("bank", "bench", "bench", home="bank")
+    connection = accept(listener, False)
+    for n in range(20):
+        save(cluster, "bank", f"n{n}")
+        connection.send(b"?")
+        pauses.append(float(connection.recv(100)))
+    exact = sum(one["exact"] for one in cluster.api("GET", "homes/bank")["snapshots"])
+    print(f"{exact} of 20 saves are exact; median pause {statistics.median(pauses):.2f} s, longest {max(pauses):.2f} s")
+
+
+def crowd(system, listener, _):
+    cluster, connections, times = system.cluster, [], []
+    cluster.api("POST", "users", OTHER_USER)
+    for name, user, files in [("small", "admin", 100), ("large", "other", 10**6)]:
+        apply(cluster, command=command(files, 0), save=False)
+        cluster.create(name, "bench", "bench", home=name, user=user)
+        connections.append(accept(listener, False))
+    apply(cluster, command=command(100, 0))
+    began, home = time.monotonic(), cluster.api("POST", "homes/large/save?user=other")
+    while not home["savedAt"]:
+        assert not home["saveError"] and time.monotonic() < began + TIMEOUT, home
+        times.append(save(cluster, "small"))
+        time.sleep(2)
+        home = cluster.api("GET", "homes/large?user=other")
+    print(f"a million files: {time.monotonic() - began:.0f} s; {len(times)} other saves meanwhile, the slowest {max(times):.1f} s")
+
+
 def main():
+    cases = {case.__name__: case for case in [drain, load, idle, pause, crowd]}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
-    add("case", choices=["drain", "load", "idle"])
+    add("case", choices=cases)
     add("--regent", required=True, type=os.path.abspath, metavar="PATH", help="Regent binary")
     add("--nomad", type=os.path.abspath, metavar="PATH", help="Nomad binary [default: no comparison]")
     add("--gigabytes", type=int, nargs="+", default=[1, 5], metavar="N", help="Sizes of the drained home [default: 1 5]")
@@ -156,7 +213,7 @@ def main():
         with contextlib.ExitStack() as cleanup, socket.create_server(("127.0.0.1", PORT)) as listener:
             system = Nomad(args.nomad, Path(folder), cleanup) if is_nomad else Regent(args.regent, Path(folder), cleanup)
             system.agent = system.start_agent("first")
-            return {"drain": drain, "load": load, "idle": idle}[args.case](system, listener, size)
+            return cases[args.case](system, listener, size)
     for size in args.gigabytes if args.case == "drain" else [0]:
         for is_nomad in [True, False] if args.nomad and size else [False]:
             with tempfile.TemporaryDirectory(prefix="regent-bench-", dir="/var/tmp") as folder:  # /tmp can be in memory.
