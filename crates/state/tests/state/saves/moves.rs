@@ -2,10 +2,33 @@
 
 use std::collections::BTreeSet;
 
+use regent_state::Operation;
 use regent_state::limits::MAX_RESCUED_SNAPSHOTS;
+use regent_state::operation::{JobResult, ReportJob};
 use regent_state::record::Saves;
 
 use crate::harness::world::World;
+
+#[test]
+fn delayed_save_does_not_replace_a_later_one() {
+    let mut world = start();
+    let delayed = save_now(&world, false);
+    run(&mut world, "work a periodic");
+    assert!(world.apply(delayed).contains("the job is outdated"));
+}
+
+#[test]
+fn save_from_before_a_start_is_not_the_last_one() {
+    let mut world = start();
+    run(&mut world, "end-session s command=c2; obey a");
+    let delayed = save_now(&world, true);
+    run(
+        &mut world,
+        "restart s command=c3; obey a; end-session s command=c4; obey a",
+    );
+    assert!(world.apply(delayed).contains("ok done"));
+    assert!(!saves(&world).is_final());
+}
 
 #[test]
 fn failing_targets_take_turns() {
@@ -118,6 +141,24 @@ fn start() -> World {
         "create s command=c1 template=demo replace persistent; obey a; save-home demo snapshot=first; work a",
     );
     world
+}
+
+/// Returns the report of a save that the writer begins now.
+fn save_now(world: &World, last: bool) -> Operation {
+    let (saves, save) = (saves(world), "f".repeat(64).parse().unwrap());
+    Operation::ReportJob(ReportJob {
+        agent: saves.writer.clone(),
+        home: saves.id,
+        ticket: world.state.revision(),
+        repository: saves.repository.clone(),
+        stored_bytes: 0,
+        result: JobResult::Saved {
+            save,
+            bytes: 1,
+            exact: true,
+            last,
+        },
+    })
 }
 
 fn lose_and_rescue(world: &mut World) {
