@@ -211,6 +211,40 @@ async fn full_store_stops_the_drain_and_not_the_session() {
     assert_eq!(shell(&dev, "s", "cksum large"), sum);
 }
 
+/// The restore filled the disk. The agent then became unhealthy, deleted its copy, and was chosen again.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
+async fn small_agent_gets_a_home_only_if_it_fits() {
+    require_namespaces();
+    let mut dev = Dev::single();
+    apply(&dev, json!({})).await;
+    run(
+        &dev,
+        "session create idle --name s --home work --on-host-lost replace --wait",
+    );
+    shell(
+        &dev,
+        "s",
+        "yes | head -c 30M > a; cp a b; ln a link; truncate -s 80M holes",
+    );
+    let data = dev.path().join("agent-small").display().to_string();
+    let mount = format!("mount --mkdir -t tmpfs -o size=60m,mode=700 tmpfs {data}; exec \"$@\"");
+    dev.file.agents[0].command.splice(
+        ..0,
+        ["unshare", "--mount", "sh", "-ec", &mount, "sh"].map(str::to_owned),
+    );
+    dev.add_agent("small", &[]).await;
+    run(&dev, "agent drain dev");
+    wait_for(&dev, "sessions/s", |session| {
+        session["reason"].to_string().contains("too little room")
+    })
+    .await;
+    shell(&dev, "s", "rm b");
+    run(&dev, "home snapshot work smaller");
+    runs_on(&dev, "s", "small").await;
+    assert!(!dev.agent_log(1).contains("cannot start sessions"));
+}
+
 /// Gives the node a store of 100 MiB. Returns the path for a file that fills it.
 async fn use_small_store(dev: &mut Dev) -> String {
     let store = dev.path().join("home-store").display().to_string();

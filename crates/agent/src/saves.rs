@@ -12,7 +12,6 @@ mod jobs;
 mod notes;
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -31,6 +30,7 @@ use tracing::Instrument as _;
 
 use self::jobs::Ran;
 use self::notes::Notes;
+use crate::options::Options;
 
 /// Concurrent jobs of an agent in each lane, and of one user in it.
 const MAX_JOBS: usize = 4;
@@ -49,6 +49,7 @@ const MAX_SKIPPED: u32 = 12;
 /// Workers that save and restore the homes of one agent.
 pub(crate) struct Saves {
     agent: AgentId,
+    disk_reserve: Option<u64>,
     client: Client,
     runtime: Arc<dyn Runtime>,
     fence: Fence,
@@ -76,21 +77,22 @@ enum Lane {
 impl Saves {
     /// Returns `None` if the runtime cannot save homes.
     pub(crate) fn new(
-        agent: AgentId,
+        options: &Options,
         client: &Client,
         runtime: Arc<dyn Runtime>,
-        (data, fence): (&Path, Fence),
+        fence: Fence,
         is_permitted: impl Fn(FencingToken) -> bool + Send + Sync + 'static,
     ) -> Option<Arc<Self>> {
         runtime.home_access()?;
         Some(Arc::new(Self {
-            agent,
+            agent: options.agent_id.clone(),
+            disk_reserve: options.disk_reserve,
             client: client.with_timeout(REQUEST_TIMEOUT),
             runtime,
             fence,
             is_permitted: Box::new(is_permitted),
             leading: watch::Sender::new(None),
-            notes: Notes::new(data),
+            notes: Notes::new(&options.data),
             workers: Mutex::default(),
             slots: Mutex::default(),
         }))

@@ -184,13 +184,13 @@ impl AgentService {
         );
         let mut executor = opened?;
         executor.host_lease = host_lease;
-        let (folder, own) = ((&*options.data, executor.fence.clone()), permit.clone());
+        let own = permit.clone();
         let is_permitted = move |token| own.check(token).is_ok();
         executor.saves = Saves::new(
-            options.agent_id.clone(),
+            &options,
             &client,
             runtime.clone(),
-            folder,
+            executor.fence.clone(),
             is_permitted,
         );
         if let Some(saves) = executor.saves.clone() {

@@ -19,6 +19,12 @@ use crate::{Runtime, RuntimeError};
 const UNITS: [&str; 2] = ["-k", "--inodes"];
 /// Size after which the output of a session is ignored.
 const MAX_OUTPUT_BYTES: usize = 64 << 10;
+/// The default reserve is this fraction of a file system, up to [`MAX_RESERVE`].
+const RESERVE_SHARE: u64 = 20;
+const MAX_RESERVE: Amount = Amount {
+    bytes: 1 << 30,
+    files: 100_000,
+};
 
 /// Amounts of both resources of a file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -36,6 +42,31 @@ pub struct DiskSpace {
     pub free: Amount,
     /// All space.
     pub size: Amount,
+}
+
+impl DiskSpace {
+    /// Returns the space of the file system that contains a folder. Blocks.
+    pub fn of(folder: &Path) -> io::Result<Self> {
+        let disk = rustix::fs::statvfs(folder)?;
+        let amount = |blocks: u64, files| Amount {
+            bytes: blocks.saturating_mul(disk.f_frsize),
+            files,
+        };
+        Ok(Self {
+            free: amount(disk.f_bavail, disk.f_favail),
+            size: amount(disk.f_blocks, disk.f_files),
+        })
+    }
+
+    /// Returns the space that an agent keeps free. `bytes` is its `--disk-reserve`.
+    pub fn reserve(&self, bytes: Option<u64>) -> Amount {
+        let bytes = bytes.unwrap_or((self.size.bytes / RESERVE_SHARE).min(MAX_RESERVE.bytes));
+        let files = (self.size.files / RESERVE_SHARE).min(MAX_RESERVE.files);
+        Amount {
+            bytes,
+            files: if bytes == 0 { 0 } else { files },
+        }
+    }
 }
 
 /// Space that a session takes.
@@ -67,23 +98,7 @@ pub struct DiskLimit {
 
 /// Returns the space of the file systems that contain these folders. Leaves out those that cannot be read.
 pub async fn space_of(folders: Vec<PathBuf>) -> Vec<DiskSpace> {
-    let space = |disk: rustix::fs::StatVfs| {
-        let amount = |blocks: u64, files| Amount {
-            bytes: blocks.saturating_mul(disk.f_frsize),
-            files,
-        };
-        DiskSpace {
-            free: amount(disk.f_bavail, disk.f_favail),
-            size: amount(disk.f_blocks, disk.f_files),
-        }
-    };
-    let read = move || {
-        folders
-            .iter()
-            .filter_map(|folder| rustix::fs::statvfs(folder).ok().map(space))
-            .collect()
-    };
-    crate::run_blocking(read).await
+    crate::run_blocking(move || folders.iter().flat_map(|folder| DiskSpace::of(folder)).collect()).await
 }
 
 /// Measures folders of this machine. The first one is the home. Ignores others that do not exist.

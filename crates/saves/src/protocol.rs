@@ -29,6 +29,8 @@ pub struct Job {
     pub exclude: Vec<String>,
     /// Limit of the summed lengths of all files. Holes count, because they take time to read.
     pub max_bytes: u64,
+    /// Bytes that a restore leaves free, as in `--disk-reserve`.
+    pub disk_reserve: Option<u64>,
 }
 
 /// Kind of a job.

@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use itertools::Itertools as _;
+use regent_runtime::disk::{Amount, DiskSpace};
 use regent_runtime::files::removal::{empty_folder, open_up, remove_if_empty};
 use rustic_core::repofile::{Node, NodeType};
 use rustic_core::{DataId, Id, TreeId};
@@ -24,8 +25,8 @@ use rustix::fs::{
 };
 
 use crate::backend::hash;
-use crate::entry::{ATTRIBUTE_PREFIX, Budget, identity, permissions};
-use crate::error::{At as _, Result};
+use crate::entry::{ATTRIBUTE_PREFIX, Budget, Entry, identity, permissions};
+use crate::error::{At as _, Error, Result};
 use crate::protocol::{Job, Mark, Outcome};
 use crate::repository::{CHUNK_BYTES, Repository, Snapshot};
 use crate::save::EXACT;
@@ -34,6 +35,11 @@ use crate::walk::{Handle, Home};
 
 /// Smallest hole of most file systems.
 const BLOCK_BYTES: usize = 4096;
+/// Room above the reserve for the next chunk or file of each concurrent restore.
+const MARGIN: Amount = Amount {
+    bytes: 4 << 20,
+    files: 64,
+};
 /// Interval at which a restore checks whether an earlier one has ended.
 const LOCK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(50);
 
@@ -50,9 +56,10 @@ pub(crate) fn run(home: &Home, job: &Job, save: Id, keeps_owners: bool) -> Resul
     let repository = Repository::open(&home.pipe, &job.password, false)?;
     // A home that cannot be saved can still be restored.
     let scan = || home.scan(|_| {}).unwrap_or_default();
+    let before = scan();
     let base = job
         .base
-        .filter(|base| scan().equals(base))
+        .filter(|base| before.equals(base))
         .map(|base| repository.load(base.save))
         .transpose()?;
     let (target, known) = (repository.load(save)?, base.as_ref().map(Snapshot::root));
@@ -61,11 +68,15 @@ pub(crate) fn run(home: &Home, job: &Job, save: Id, keeps_owners: bool) -> Resul
         base,
         target: &target,
         keeps_owners,
+        disk_reserve: job.disk_reserve,
         budget: home.budget,
         has_excluded: false,
         first_names: HashMap::new(),
         kept_inodes: HashSet::new(),
     };
+    if let growth @ 1.. = restore.needed_bytes()?.saturating_sub(before.bytes) {
+        restore.require_room(growth)?;
+    }
     restore.prune(&home.root, top, target.root(), known)?;
     restore.budget = home.budget;
     restore.folder(&home.root, top, target.root(), known)?;
@@ -96,6 +107,7 @@ struct Restore<'a> {
     base: Option<Snapshot>,
     target: &'a Snapshot,
     keeps_owners: bool,
+    disk_reserve: Option<u64>,
     budget: Budget,
     /// The save has entries that are now excluded, so no fingerprint covers it.
     has_excluded: bool,
@@ -118,6 +130,33 @@ struct Place<'a> {
 }
 
 impl Restore<'_> {
+    /// Estimates the disk space of the save, without holes and further names of a file.
+    fn needed_bytes(&self) -> Result<u64> {
+        let hole = DataId::from(hash(&vec![0; CHUNK_BYTES]));
+        let (mut budget, mut linked, mut bytes) = (self.home.budget, HashSet::new(), 0);
+        for entry in self.target.entries() {
+            let Entry { path, node } = entry?;
+            let length = self.target.length(&node)?;
+            budget.add(&path, length)?;
+            self.home.pipe.advance(0)?;
+            if identity(&node).is_none_or(|file| linked.insert(file)) {
+                let holes = chunks_of(&node).iter().filter(|id| **id == hole).count();
+                bytes += length.saturating_sub((holes * CHUNK_BYTES) as u64);
+            }
+        }
+        Ok(bytes)
+    }
+
+    /// Fails unless the disk keeps its reserve after a write of this size. An agent without its reserve would lose the move,
+    /// delete the copy, and be chosen again.
+    fn require_room(&self, bytes: u64) -> Result<()> {
+        let space = DiskSpace::of(&self.home.root.path()).at(Path::new(""))?;
+        let (DiskSpace { free, size }, reserve) = (space, space.reserve(self.disk_reserve));
+        let is_short = (size.bytes > 0 && free.bytes.saturating_sub(reserve.bytes) < bytes + MARGIN.bytes)
+            || (size.files > 0 && free.files < reserve.files + MARGIN.files);
+        if is_short { Err(Error::NoRoom) } else { Ok(()) }
+    }
+
     /// Deletes the entries that the save lacks. Runs first, so that a file which has moved does not need its space twice.
     fn prune(&mut self, folder: &Handle, path: &Path, wanted: TreeId, known: Option<TreeId>) -> Result<()> {
         if known == Some(wanted) {
@@ -188,7 +227,10 @@ impl Restore<'_> {
         }
         let (handle, chunks) = match self.reuse(place).at(path)? {
             Some(existing) => existing,
-            None => (create(place).at(path)?, Vec::new()),
+            None => (
+                self.require_room(0).and_then(|()| create(place).at(path))?,
+                Vec::new(),
+            ),
         };
         if let Some(tree) = wanted.subtree {
             self.folder(&handle, path, tree, place.known.and_then(|known| known.subtree))?;
@@ -270,6 +312,7 @@ impl Restore<'_> {
         for (id, run) in &changed.chunk_by(|(_, id)| **id) {
             let chunk = self.target.chunk(id)?;
             for (number, _) in run {
+                self.require_room(0)?;
                 write_chunk(
                     &file,
                     (number * CHUNK_BYTES) as u64,

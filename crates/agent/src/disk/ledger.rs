@@ -19,12 +19,6 @@ use tokio_util::sync::CancellationToken;
 use super::ballast::SHARE;
 use crate::finding::{Finding, Report};
 
-/// The default reserve is this fraction of a file system, up to [`MAX_RESERVE`].
-const RESERVE_SHARE: u64 = 20;
-const MAX_RESERVE: Amount = Amount {
-    bytes: 1 << 30,
-    files: 100_000,
-};
 /// Growth by this fraction of the reserve makes a session a suspect. A shortage ends that much above the reserve.
 const STEP_SHARE: u64 = 10;
 /// A home above its limit may grow by this fraction of the limit, and by at least [`MIN_MARGIN`] bytes.
@@ -350,24 +344,13 @@ impl Ledger {
                 free: 0,
                 since,
             };
-            shortage.reserve = shortage.part(self.reserve_of(space));
+            shortage.reserve = shortage.part(space.reserve(self.reserve));
             shortage.free = shortage.part(space.free);
             let slack = self.shortage.map_or(0, |_| shortage.reserve / STEP_SHARE);
             let is_short =
                 shortage.part(space.size) > 0 && shortage.free < shortage.reserve.saturating_add(slack);
             is_short.then_some(shortage)
         })
-    }
-
-    fn reserve_of(&self, space: &DiskSpace) -> Amount {
-        let bytes = self
-            .reserve
-            .unwrap_or((space.size.bytes / RESERVE_SHARE).min(MAX_RESERVE.bytes));
-        let files = (space.size.files / RESERVE_SHARE).min(MAX_RESERVE.files);
-        Amount {
-            bytes,
-            files: if bytes == 0 { 0 } else { files },
-        }
     }
 
     /// Counts growth from the last measurements on.
@@ -391,14 +374,15 @@ impl Ledger {
 
     /// Returns true if all file systems have this many bytes besides twice their reserve.
     pub(super) fn has_room_for(&self, bytes: u64) -> bool {
-        let is_enough =
-            |space: &DiskSpace| space.free.bytes.saturating_sub(bytes) / 2 >= self.reserve_of(space).bytes;
+        let is_enough = |space: &DiskSpace| {
+            space.free.bytes.saturating_sub(bytes) / 2 >= space.reserve(self.reserve).bytes
+        };
         self.shortage.is_none() && !self.spaces.is_empty() && self.spaces.iter().all(is_enough)
     }
 
     /// Returns the most urgent session to measure now. The caller must then call [`Ledger::record`].
     pub(super) fn next(&mut self, now: Instant) -> Option<DiskTarget> {
-        let reserves = self.spaces.iter().map(|space| self.reserve_of(space));
+        let reserves = self.spaces.iter().map(|space| space.reserve(self.reserve));
         let parts = reserves.flat_map(|reserve| [reserve.bytes, reserve.files * FILE_BYTES]);
         let step = parts
             .filter(|part| *part > 0)

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use regent_runtime::saves::{Access, HelperSpec, Thaw};
 use regent_saves::protocol::{self, Job, Mark, Outcome, Reply, Request, Task};
-use regent_types::save::{HomeJob, JobReport, JobResult};
+use regent_types::save::{Duty, HomeJob, JobReport, JobResult};
 use regent_types::{FencingToken, SaveId, StartId};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::time::{Instant, timeout};
@@ -97,6 +97,10 @@ impl<'a> Helper<'a> {
                 base,
                 exclude: job.exclude.clone(),
                 max_bytes: job.max_bytes,
+                // A revert can use the reserve, as a start in the same home can.
+                disk_reserve: matches!(job.duty, Duty::Restore { overwrite: true, .. })
+                    .then_some(0)
+                    .or(saves.disk_reserve),
             },
             &[],
         )?;

@@ -165,16 +165,15 @@ impl Saves {
                     .base
                     .filter(|(id, _)| *id == repository)
                     .map(|(_, mark)| mark);
-                self.notes
-                    .write(
-                        home,
-                        Note {
-                            transfer,
-                            is_partial: true,
-                            base: None,
-                        },
-                    )
-                    .await?;
+                // Not again, because only the restore may be able to free the room for that.
+                if !note.is_partial {
+                    let partial = Note {
+                        transfer,
+                        is_partial: true,
+                        base: None,
+                    };
+                    self.notes.write(home, partial).await?;
+                }
                 let keeps_owners = self.runtime.kind() == RuntimeKind::Docker;
                 let restored = helper
                     .run(

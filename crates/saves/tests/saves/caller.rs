@@ -35,6 +35,7 @@ impl Caller {
             base: None,
             exclude: Vec::new(),
             max_bytes: 1 << 30,
+            disk_reserve: Some(0),
         };
         let caller = Self {
             folder: tempfile::tempdir_in(parent).unwrap(),
