@@ -70,12 +70,14 @@ pub(super) fn choose(state: &State, demand: &Demand<'_>) -> Result<AgentId, Vec<
     };
     let last = state.agent(place.agent).filter(|agent| place.includes(agent));
     let why = last.map(|agent| obstacle(state, agent, demand));
-    if matches!(why, Some(None)) {
+    let saves = demand.home.saves(state, demand.session);
+    let has_failed = |saves: &Arc<Saves>| saves.failed_targets().contains(place.agent);
+    if matches!(why, Some(None)) && !saves.as_ref().is_some_and(has_failed) {
         return Ok(place.agent.clone());
     }
     // An unhealthy machine is not lost. Another user may only have filled its disk.
     let mut may_leave = demand.may_leave_files && !matches!(why, Some(Some(Obstacle::Unhealthy)));
-    if let Some(saves) = demand.home.saves(state, demand.session) {
+    if let Some(saves) = saves {
         let is_final = saves.is_final() || last.is_none_or(|writer| is_given_up(writer, demand));
         let can_follow = if is_final {
             saves.latest.is_some()
@@ -278,9 +280,9 @@ fn choose_for_waiting(
         ..demand
     };
     if let Some(previous) = session.host_grant().and_then(|grant| state.agent(&grant.agent)) {
-        let has_files = home
-            .saves(state, session)
-            .is_none_or(|saves| saves.writer == previous.id);
+        let has_files = home.saves(state, session).is_none_or(|saves| {
+            saves.writer == previous.id && !saves.failed_targets().contains(&previous.id)
+        });
         if has_files && obstacle(state, previous, &demand).is_none() {
             return Ok(previous.id.clone());
         }

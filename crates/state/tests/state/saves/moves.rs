@@ -55,6 +55,20 @@ fn failing_targets_take_turns() {
 }
 
 #[test]
+fn revert_that_keeps_failing_moves_the_session() {
+    for kind in ["replace", "exclusive"] {
+        let mut world = start_with(kind);
+        run(
+            &mut world,
+            "revert-home demo first; obey a; work a; work a error=full; advance 30s; work a error=full",
+        );
+        assert_eq!(target(&world), "b", "{kind}");
+        run(&mut world, "work b");
+        assert!(world.step("obey b").contains("uses home"), "{kind}");
+    }
+}
+
+#[test]
 fn revert_during_a_drain_is_not_undone() {
     let mut world = start();
     run(
@@ -128,17 +142,23 @@ fn only_a_rescue_and_a_new_owner_get_another_password() {
 
 /// Runs the session `s` on the first of three agents. Its home `demo` has the snapshot `first`.
 fn start() -> World {
+    start_with("replace")
+}
+
+fn start_with(kind: &str) -> World {
     let mut world = World::default();
     run(&mut world, "init; admit 1; store 1");
     for id in super::AGENTS {
         run(
             &mut world,
-            &format!("agent {id} machine={id} host-timeout=1h; connect {id}"),
+            &format!("agent {id} machine={id} host-timeout=1h; connect {id} boot=1"),
         );
     }
     run(
         &mut world,
-        "create s command=c1 template=demo replace persistent; obey a; save-home demo snapshot=first; work a",
+        &format!(
+            "create s command=c1 template=demo {kind} persistent; obey a; save-home demo snapshot=first; work a"
+        ),
     );
     world
 }
