@@ -73,12 +73,11 @@ pub(super) fn note(state: &State, saves: &Saves) -> Option<String> {
             step
         }
     });
-    let of_old_copy = || saves.errors.values().next().cloned();
     saves
         .obstacle()
         .cloned()
         .or(transfer)
-        .or_else(of_old_copy)
+        .or_else(|| state.failed_rescue(saves))
         .or_else(|| inexact(saves))
 }
 

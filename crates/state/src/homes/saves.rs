@@ -203,8 +203,16 @@ impl State {
             _ if self.agent(writer).is_none_or(|agent| agent.is_lost) => {
                 format!("agent {writer} is lost; if it does not return, run `regent agent lost {writer}`")
             }
-            // An old copy that cannot be rescued may have files that nothing else has.
-            _ => return saves.errors.values().next().cloned(),
+            _ => return self.failed_rescue(saves),
+        })
+    }
+
+    /// Returns the error of an agent that cannot rescue an old copy, which may have files that nothing else has.
+    pub fn failed_rescue(&self, saves: &Saves) -> Option<String> {
+        saves.old_copies.iter().find_map(|(id, (_, copy))| {
+            self.agent(id)
+                .filter(|agent| !agent.is_lost && !matches!(copy, OldCopy::Partial(_)))?;
+            saves.errors.get(id).cloned()
         })
     }
 }

@@ -119,6 +119,9 @@ fn copy_beyond_the_limit_of_rescues_stays_and_is_reported() {
             .unwrap()
             .contains("too many rescued")
     );
+    let id = saves.old_copies.keys().next().unwrap().clone();
+    run(&mut world, &format!("disconnect {id}; lost {id}"));
+    assert_eq!(world.state.lack_of_protection(self::saves(&world)), None);
 }
 
 #[test]
