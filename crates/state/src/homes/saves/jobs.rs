@@ -342,7 +342,7 @@ pub(crate) fn report(txn: &mut Txn<'_>, op: &ReportJob) -> Applied {
                     Some("it already has files of this home; if agents share a storage, set --home-storage");
             }
             (_, JobResult::Missing, _) => {
-                error = Some("it does not find the files; `regent session restart` restores the last save")
+                error = Some("it does not find the files; `regent session restart` restores the last save");
             }
             (_, JobResult::Saved { .. } | JobResult::Restored, _) => {
                 error = Some("it has sent the result of another job");
