@@ -70,7 +70,8 @@ impl Client {
         .await
     }
 
-    /// Asks for a save, and keeps it as a snapshot if that has a name. It is committed when the home is no longer `saving`.
+    /// Asks for a save, and keeps it as a snapshot if that has a name. It is committed when the home has neither `saving`
+    /// nor `save_lost`.
     ///
     /// # Errors
     /// `wrong_state` if the home is not saved or its agent is offline; `already_exists` or `quota_exceeded` for the snapshot.

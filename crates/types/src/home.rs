@@ -52,9 +52,13 @@ pub struct HomeSaves {
     /// Snapshots, oldest first.
     #[serde(default)]
     pub snapshots: Vec<Snapshot>,
-    /// `true` until a requested save is committed. During that time, `saveError` is only about that save.
+    /// `true` until a requested save is committed or lost. During that time, `saveError` is only about that save.
     #[serde(default)]
     pub saving: bool,
+    /// `true` if a requested save was never made, because the files or their machine were lost first. Stays until the next
+    /// `POST /homes/{name}/save`.
+    #[serde(default)]
+    pub save_lost: bool,
     /// Progress of a requested save, a revert or a move, as text; `null` if there is none.
     pub transfer: Option<String>,
     /// Reason why the last save or restore has failed; `null` after a success.

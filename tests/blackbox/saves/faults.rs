@@ -1,7 +1,8 @@
 //! Saves with failing homes and stores, a hostile agent, and a restored cluster.
 
-use regent_harness::{Dev, eventually, eventually_matches};
+use regent_harness::{Dev, eventually, eventually_matches, send};
 use reqwest::Method;
+use rustix::process::Signal;
 use serde_json::json;
 
 use super::{apply, copies_on, drained, drop_store, exported, on_host, runs_on, snapshot, start, wait_for};
@@ -98,6 +99,25 @@ async fn restart_restores_a_deleted_folder() {
     std::fs::remove_dir_all(&copies_on(&dev, "dev")[0]).unwrap();
     run(&dev, "session restart s --wait");
     assert_eq!(shell(&dev, "s", "cat file"), "one\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copy_fails_if_the_machine_is_lost_before_its_save() {
+    let dev = start(json!({})).await;
+    create(&dev);
+    run(&dev, "home snapshot work first");
+    // The agent's next job waits for this pipe.
+    on_host(&dev, "set agent-dev/saves/*.json; rm $1; mkfifo $1");
+    let error = std::thread::scope(|scope| {
+        let copy = scope.spawn(|| dev.cli_error(&["home", "copy", "work", "fork"]));
+        let asked = wait_for(&dev, "homes/work", |home| home["saving"] == true);
+        tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(asked));
+        send(dev.file.agents[0].pid, Signal::KILL);
+        copy.join().unwrap()
+    });
+    assert!(error.contains("lost before the save"), "{error}");
+    runs_on(&dev, "s", "dev-2").await;
+    assert_eq!(exported(&dev, "work", "cat file"), "one\n");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,6 +1,7 @@
 """Persistent homes: the files of a user that outlive sessions. Each call returns the JSON of the API."""
 
 import asyncio
+import warnings
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -42,11 +43,18 @@ class AsyncHomes:
     async def snapshot(
         self, name: str, snapshot: str | None, *, user: str | None = None, progress: Progress = None
     ) -> dict[str, Any]:
-        """Saves a home now, and keeps that save if it has a name. Raises `SaveFailed` if it was not committed."""
-        home = await self._transport.call("POST", route("homes", name, "save", user=user), {"snapshot": snapshot})
-        home = await self._finish(home, progress, lambda home: home["saving"])
+        """Saves a home now, and keeps that save if it has a name. Raises `SaveFailed` if it was not committed.
+
+        Warns if files changed during the save, because `copy` and `export` default to the last exact one.
+        """
+        asked = await self._transport.call("POST", route("homes", name, "save", user=user), {"snapshot": snapshot})
+        home = await self._finish(asked, progress, lambda home: home["saving"])
+        if home["saveLost"]:
+            raise errors.SaveFailed("the current files or their machine were lost before the save")
         if snapshot and all(one["name"] != snapshot for one in home["snapshots"]):
             raise errors.SaveFailed("the save has failed; try again")
+        if asked["saving"] and asked["savedAt"] == home["savedAt"]:
+            warnings.warn(f"files changed during the save; the last exact one is of {home['savedAt']}", stacklevel=2)
         return home
 
     async def revert(

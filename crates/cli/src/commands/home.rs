@@ -219,6 +219,10 @@ async fn save_first(client: &Client, source: &SaveArgs) -> anyhow::Result<()> {
                 asked.saves.saved_at,
             );
             let home = finish(client, asked, |home| !home.saves.saving).await?;
+            anyhow::ensure!(
+                !home.saves.save_lost,
+                "the current files or their machine were lost before the save; run this again to use the previous save"
+            );
             let is_behind = was_behind && home.saves.saved_at == before;
             (
                 home,

@@ -25,6 +25,7 @@ pub(super) fn view(saves: &Saves, state: Option<&State>) -> HomeSaves {
         snapshots: snapshots.collect(),
         transfer: transfer(saves),
         saving: saves.is_requested(),
+        save_lost: saves.optional.is_request_lost.is_some(),
         save_error: if saves.is_requested() {
             saves.errors.get(&saves.writer)
         } else {

@@ -43,8 +43,8 @@ pub(super) struct Selection {
 
 /// Save a home now
 ///
-/// The save is committed when `saving` is `false`. A `saveError` before that means that it has failed. Answers 409 if the home is
-/// not saved or its agent is offline, and 403 `quota_exceeded` for one snapshot too many.
+/// The save is committed when `saving` and `saveLost` are `false`. A `saveError` before that means that it has failed. Answers
+/// 409 if the home is not saved or its agent is offline, and 403 `quota_exceeded` for one snapshot too many.
 #[utoipa::path(post, path = "/api/v1/homes/{name}/save", tag = "homes", request_body = api::SaveHome,
     params(("name" = String, Path, description = "Name of the home"), Owner),
     responses((status = 202, description = "The home", body = api::Home), WriteProblems))]

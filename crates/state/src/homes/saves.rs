@@ -286,6 +286,9 @@ fn change(txn: &mut Txn<'_>, old: &Saves, edit: impl FnOnce(&mut Txn<'_>, &mut S
     if new.is_final() && new.is_requested() {
         new.revisions.answered = txn.revision();
         new.pending.clear();
+        if old.is_requested() {
+            new.optional.is_request_lost = Some(true);
+        }
     }
     let agents: BTreeSet<_> = new.agents().cloned().collect();
     new.errors.retain(|agent, _| agents.contains(agent));

@@ -72,6 +72,8 @@ optional_fields! {
         target_deadline: Deadline = FIRST_LEVEL,
         /// Targets that have missed that deadline since the last complete move, the latest last.
         failed_targets: Vec<AgentId> = FIRST_LEVEL,
+        /// Set if the files were lost while a save was requested. Only the next request of a user clears it.
+        is_request_lost: bool = FIRST_LEVEL,
     }
 }
 

@@ -106,6 +106,7 @@ pub(crate) fn request(txn: &mut Txn<'_>, path: &HomePath, request: &SaveRequest)
                 .transpose()?;
             change(txn, saves, |_, saves| {
                 saves.pending.extend(name.clone());
+                saves.optional.is_request_lost = None;
                 match current {
                     Some(save) => complete(saves, &save),
                     None => ask_for_save(saves, revision),
