@@ -92,11 +92,18 @@ async fn export_works_after_damage_and_during_a_stuck_move() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn restart_restores_a_deleted_folder() {
+async fn restart_restores_a_deleted_or_partial_folder() {
     let dev = start(json!({ "command": ["sleep", "1000"] })).await;
     create(&dev);
     run(&dev, "home snapshot work first");
     std::fs::remove_dir_all(&copies_on(&dev, "dev")[0]).unwrap();
+    run(&dev, "session restart s --wait");
+    assert_eq!(shell(&dev, "s", "cat file"), "one\n");
+
+    // As if a restore had begun, which the cluster has forgotten with a backup.
+    run(&dev, "home snapshot work second");
+    on_host(&dev, "sed -i '/is_partial/s/false/true/' agent-dev/saves/*.json");
+    shell(&dev, "s", "echo half > file");
     run(&dev, "session restart s --wait");
     assert_eq!(shell(&dev, "s", "cat file"), "one\n");
 }
