@@ -192,7 +192,7 @@ impl HomeStore {
         })
     }
 
-    /// Returns the folders that are named `HOME-REVISION-CLUSTER`. Operators must not be told to delete others, such as `log`.
+    /// Returns the folders that are named `HOME-REVISION-CLUSTER`. The status must not advise deleting others, such as `log`.
     pub(crate) async fn repositories(&self) -> object_store::Result<Vec<RepositoryId>> {
         let is_repository = |name: &&str| match name.split('-').collect::<Vec<_>>()[..] {
             [home, revision, cluster] => {
