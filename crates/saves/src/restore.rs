@@ -152,8 +152,14 @@ impl Restore<'_> {
     fn require_room(&self, bytes: u64) -> Result<()> {
         let space = DiskSpace::of(&self.home.root.path()).at(Path::new(""))?;
         let (DiskSpace { free, size }, reserve) = (space, space.reserve(self.disk_reserve));
-        let is_short = (size.bytes > 0 && free.bytes.saturating_sub(reserve.bytes) < bytes + MARGIN.bytes)
-            || (size.files > 0 && free.files < reserve.files + MARGIN.files);
+        // Without a reserve, a margin would keep a revert from putting back what it has deleted.
+        let margin = if reserve.bytes == 0 {
+            Amount::default()
+        } else {
+            MARGIN
+        };
+        let is_short = (size.bytes > 0 && free.bytes.saturating_sub(reserve.bytes) < bytes + margin.bytes)
+            || (size.files > 0 && free.files < reserve.files + margin.files);
         if is_short { Err(Error::NoRoom) } else { Ok(()) }
     }
 
