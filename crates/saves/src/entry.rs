@@ -156,7 +156,7 @@ pub(crate) fn read_attributes(file: &File, node: &mut Node) -> io::Result<()> {
 pub(crate) struct Budget {
     max_bytes: u64,
     pub(crate) bytes: u64,
-    entries: usize,
+    pub(crate) entries: usize,
 }
 
 impl Budget {

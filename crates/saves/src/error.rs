@@ -21,7 +21,9 @@ pub(crate) enum Error {
     Store(String),
     #[error("the repository is damaged or has another password: {}", .0.replace(char::is_control, " "))]
     Damaged(String),
-    #[error("its disk has too little room for the files; an operator must free space, or add an agent")]
+    #[error(
+        "its disk has too little room or too few inodes for the files; an operator must free space, or add an agent"
+    )]
     NoRoom,
     #[error("the save lacks files that were read, and was discarded; please report this")]
     Incomplete,

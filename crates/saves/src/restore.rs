@@ -74,7 +74,14 @@ pub(crate) fn run(home: &Home, job: &Job, save: Id, keeps_owners: bool) -> Resul
         first_names: HashMap::new(),
         kept_inodes: HashSet::new(),
     };
-    if let growth @ 1.. = restore.needed_bytes()?.saturating_sub(before.bytes) {
+    let needed = restore.needed_space()?;
+    let growth = Amount {
+        bytes: needed
+            .bytes
+            .saturating_sub(before.bytes + before.entries * BLOCK_BYTES as u64),
+        files: needed.files.saturating_sub(before.entries),
+    };
+    if growth != Amount::default() {
         restore.require_room(growth)?;
     }
     restore.prune(&home.root, top, target.root(), known)?;
@@ -131,9 +138,9 @@ struct Place<'a> {
 
 impl Restore<'_> {
     /// Estimates the disk space of the save, without holes and further names of a file.
-    fn needed_bytes(&self) -> Result<u64> {
+    fn needed_space(&self) -> Result<Amount> {
         let hole = DataId::from(hash(&vec![0; CHUNK_BYTES]));
-        let (mut budget, mut linked, mut bytes) = (self.home.budget, HashSet::new(), 0);
+        let (mut budget, mut linked, mut needed) = (self.home.budget, HashSet::new(), Amount::default());
         for entry in self.target.entries() {
             let Entry { path, node } = entry?;
             let length = self.target.length(&node)?;
@@ -141,15 +148,18 @@ impl Restore<'_> {
             self.home.pipe.advance(0)?;
             if identity(&node).is_none_or(|file| linked.insert(file)) {
                 let holes = chunks_of(&node).iter().filter(|id| **id == hole).count();
-                bytes += length.saturating_sub((holes * CHUNK_BYTES) as u64);
+                needed.bytes += length
+                    .saturating_sub((holes * CHUNK_BYTES) as u64)
+                    .next_multiple_of(BLOCK_BYTES as u64);
+                needed.files += 1;
             }
         }
-        Ok(bytes)
+        Ok(needed)
     }
 
     /// Fails unless the disk keeps its reserve after a write of this size. An agent without its reserve would lose the move,
     /// delete the copy, and be chosen again.
-    fn require_room(&self, bytes: u64) -> Result<()> {
+    fn require_room(&self, Amount { bytes, files }: Amount) -> Result<()> {
         let space = DiskSpace::of(&self.home.root.path()).at(Path::new(""))?;
         let (DiskSpace { free, size }, reserve) = (space, space.reserve(self.disk_reserve));
         // Without a reserve, a margin would keep a revert from putting back what it has deleted.
@@ -159,7 +169,7 @@ impl Restore<'_> {
             MARGIN
         };
         let is_short = (size.bytes > 0 && free.bytes.saturating_sub(reserve.bytes) < bytes + margin.bytes)
-            || (size.files > 0 && free.files < reserve.files + margin.files);
+            || (size.files > 0 && free.files < reserve.files + files + margin.files);
         if is_short { Err(Error::NoRoom) } else { Ok(()) }
     }
 
@@ -234,7 +244,8 @@ impl Restore<'_> {
         let (handle, chunks) = match self.reuse(place).at(path)? {
             Some(existing) => existing,
             None => (
-                self.require_room(0).and_then(|()| create(place).at(path))?,
+                self.require_room(Amount::default())
+                    .and_then(|()| create(place).at(path))?,
                 Vec::new(),
             ),
         };
@@ -318,7 +329,7 @@ impl Restore<'_> {
         for (id, run) in &changed.chunk_by(|(_, id)| **id) {
             let chunk = self.target.chunk(id)?;
             for (number, _) in run {
-                self.require_room(0)?;
+                self.require_room(Amount::default())?;
                 write_chunk(
                     &file,
                     (number * CHUNK_BYTES) as u64,

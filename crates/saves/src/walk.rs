@@ -89,6 +89,7 @@ impl Home {
         Ok(Scan {
             fingerprint,
             bytes: walk.home.budget.bytes,
+            entries: walk.home.budget.entries as u64,
             changed_at,
         })
     }
@@ -99,6 +100,7 @@ pub(crate) struct Scan {
     /// Sum of all stamps. `None` if a rename may have hidden an entry.
     pub(crate) fingerprint: Option<u128>,
     pub(crate) bytes: u64,
+    pub(crate) entries: u64,
     /// Latest change time of any entry.
     pub(crate) changed_at: Option<Timestamp>,
 }
