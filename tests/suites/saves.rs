@@ -227,13 +227,7 @@ async fn small_agent_gets_a_home_only_if_it_fits() {
         "s",
         "yes | head -c 30M > a; cp a b; ln a link; truncate -s 80M holes",
     );
-    let data = dev.path().join("agent-small").display().to_string();
-    let mount = format!("mount --mkdir -t tmpfs -o size=60m,mode=700 tmpfs {data}; exec \"$@\"");
-    dev.file.agents[0].command.splice(
-        ..0,
-        ["unshare", "--mount", "sh", "-ec", &mount, "sh"].map(str::to_owned),
-    );
-    dev.add_agent("small", &[]).await;
+    add_small_agent(&mut dev).await;
     run(&dev, "agent drain dev");
     wait_for(&dev, "sessions/s", |session| {
         session["reason"].to_string().contains("too little room")
@@ -243,6 +237,63 @@ async fn small_agent_gets_a_home_only_if_it_fits() {
     run(&dev, "home snapshot work smaller");
     runs_on(&dev, "s", "small").await;
     assert!(!dev.agent_log(1).contains("cannot start sessions"));
+}
+
+/// Two restores filled the disk together, and kept their halves. A revert deleted files and then refused to write any.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
+async fn small_agent_takes_one_of_two_homes_and_reverts_it() {
+    require_namespaces();
+    let mut dev = Dev::single();
+    apply(&dev, json!({})).await;
+    for (name, script) in [
+        ("a", "yes | head -c 35M > big"),
+        ("b", "yes | head -c 35M > big"),
+        ("c", "seq 1500 | xargs touch"),
+    ] {
+        run(
+            &dev,
+            &format!("session create idle --name {name} --home {name} --on-host-lost replace --wait"),
+        );
+        shell(&dev, name, &format!("{script}; echo one > file"));
+        assert_eq!(dev.cli(&["home", "snapshot", name, "first"]).0, 0);
+    }
+    dev.kill_agent(0);
+    add_small_agent(&mut dev).await;
+    let has_arrived = |name: &&str| {
+        let session = dev.json(&["session", "get", name]);
+        session["agentId"] == "small" && session["state"] == "running"
+    };
+    let name = eventually("one home", async || ["a", "b"].into_iter().find(has_arrived)).await;
+    wait_for(&dev, "sessions/c", |session| {
+        session["reason"].to_string().contains("inodes")
+    })
+    .await;
+    let copies = async || {
+        (shell(&dev, name, "find ../.. -name big -o -name 1 2>/dev/null | wc -l") == "1\n").then_some(())
+    };
+    eventually("the deletion of the other copies", copies).await;
+
+    shell(
+        &dev,
+        name,
+        "echo two > file; fallocate -l $(($(df -k --output=avail . | tail -1) - 3500))K ../../../filler",
+    );
+    assert_eq!(dev.cli(&["home", "revert", name, "first"]).0, 0);
+    runs_on(&dev, name, "small").await;
+    assert_eq!(shell(&dev, name, "cat file"), "one\n");
+}
+
+/// Adds the agent `small`, whose disk has 60 MiB and 1,000 inodes.
+async fn add_small_agent(dev: &mut Dev) {
+    let data = dev.path().join("agent-small").display().to_string();
+    let mount =
+        format!("mount --mkdir -t tmpfs -o size=60m,nr_inodes=1000,mode=700 tmpfs {data}; exec \"$@\"");
+    dev.file.agents[0].command.splice(
+        ..0,
+        ["unshare", "--mount", "sh", "-ec", &mount, "sh"].map(str::to_owned),
+    );
+    dev.add_agent("small", &[]).await;
 }
 
 /// Gives the node a store of 100 MiB. Returns the path for a file that fills it.

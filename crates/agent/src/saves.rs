@@ -58,6 +58,8 @@ pub(crate) struct Saves {
     /// Token under which this process leads the agent, while it is connected.
     leading: watch::Sender<Option<FencingToken>>,
     notes: Notes,
+    /// Lets restores that have lacked room run one at a time. Two that fit only alone would otherwise both fail again.
+    cramped: tokio::sync::Mutex<()>,
     workers: Mutex<BTreeMap<HomeId, Worker>>,
     slots: Mutex<BTreeMap<SlotKey, Weak<Semaphore>>>,
 }
@@ -93,6 +95,7 @@ impl Saves {
             is_permitted: Box::new(is_permitted),
             leading: watch::Sender::new(None),
             notes: Notes::new(&options.data),
+            cramped: tokio::sync::Mutex::default(),
             workers: Mutex::default(),
             slots: Mutex::default(),
         }))

@@ -65,6 +65,7 @@ impl Pipe {
     pub(crate) fn finish(&self, outcome: Result<Outcome>) -> io::Result<()> {
         let last = match self.check().and(outcome).map_err(|error| self.fail(error)) {
             Err(error @ Error::Damaged(_)) => Request::Damaged(error.to_string()),
+            Err(error @ Error::NoRoom) => Request::NoRoom(error.to_string()),
             outcome => Request::Done(outcome.map_err(|error| error.to_string())),
         };
         protocol::write(&mut self.ends.lock().1, &last, &[])

@@ -106,6 +106,8 @@ pub enum Request {
     Done(Result<Outcome, String>),
     /// Like a failure in `Done`, if files of the repository are missing or wrong.
     Damaged(String),
+    /// Like a failure in `Done`, if a restore does not fit on the disk.
+    NoRoom(String),
     /// Has the next part of an archive as its body.
     Output,
 }

@@ -124,6 +124,14 @@ impl<'a> Helper<'a> {
             let is_granted = match (request, &job.repository) {
                 (Request::Done(outcome), _) => return outcome.map_err(Failure::new),
                 (Request::Damaged(error), _) => return Err(Failure { error, damaged: true }),
+                (Request::NoRoom(error), _) => {
+                    // An incomplete copy would keep the room from other homes. That of a revert also has excluded files.
+                    if let (Duty::Restore { overwrite: false, .. }, Some(token)) = (&job.duty, self.token) {
+                        self.check_permit()?;
+                        saves.runtime.remove_home(job.home.home_id, token).await?;
+                    }
+                    return Err(Failure::new(error));
+                }
                 (Request::Get { name, range }, Some(key)) => {
                     let file = saves
                         .client

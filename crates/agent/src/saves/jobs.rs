@@ -174,6 +174,10 @@ impl Saves {
                     };
                     self.notes.write(home, partial).await?;
                 }
+                let _turn = futures::future::OptionFuture::from(
+                    (note.is_partial && !exists).then(|| self.cramped.lock()),
+                )
+                .await;
                 let keeps_owners = self.runtime.kind() == RuntimeKind::Docker;
                 let restored = helper
                     .run(

@@ -142,7 +142,7 @@ impl Caller {
         loop {
             let (reply, body) = match protocol::read(&mut requests).unwrap() {
                 (Request::Done(outcome), _) => return outcome,
-                (Request::Damaged(error), _) => return Err(error),
+                (Request::Damaged(error) | Request::NoRoom(error), _) => return Err(error),
                 (Request::Progress(_), _) => (Reply::Yes, Vec::new()),
                 (request, body) => {
                     hook(&request).map_or_else(|| self.answer(request, &body), |reply| (reply, Vec::new()))
@@ -174,6 +174,7 @@ impl Caller {
                 (Reply::Yes, Vec::new())
             }
             Request::Damaged(_)
+            | Request::NoRoom(_)
             | Request::Freeze
             | Request::Thaw
             | Request::Progress(_)
