@@ -81,9 +81,7 @@ pub(crate) fn run(home: &Home, job: &Job, save: Id, keeps_owners: bool) -> Resul
             .saturating_sub(before.bytes + before.entries * BLOCK_BYTES as u64),
         files: needed.files.saturating_sub(before.entries),
     };
-    if growth != Amount::default() {
-        restore.require_room(growth)?;
-    }
+    restore.require_room(growth)?;
     restore.prune(&home.root, top, target.root(), known)?;
     restore.budget = home.budget;
     restore.folder(&home.root, top, target.root(), known)?;

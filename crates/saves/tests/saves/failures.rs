@@ -111,12 +111,12 @@ fn lost_repository_is_not_created_again() {
 
 #[test]
 fn restore_leaves_the_reserve_of_the_disk() {
-    // An empty file passes the estimate, so only the check before each write stops it.
-    for (script, left) in [("echo 1 > a", "old\n"), ("touch a", "")] {
+    // Also if the home does not grow, the restore fails before it deletes a file.
+    for script in ["echo 1 > a", "touch a"] {
         let mut caller = Caller::new(&format!("touch ../other/old; {script}"));
         caller.job.disk_reserve = Some(u64::MAX);
         let error = caller.try_restore(caller.save(None), None, |_| None).unwrap_err();
         assert!(error.contains("too little room"), "{error}");
-        assert_eq!(caller.sh("ls ../other"), left);
+        assert_eq!(caller.sh("ls ../other"), "old\n");
     }
 }
