@@ -227,7 +227,7 @@ async fn small_agent_gets_a_home_only_if_it_fits() {
         "s",
         "yes | head -c 30M > a; cp a b; ln a link; truncate -s 80M holes",
     );
-    add_small_agent(&mut dev).await;
+    add_small_agent(&mut dev, &[]).await;
     run(&dev, "agent drain dev");
     wait_for(&dev, "sessions/s", |session| {
         session["reason"].to_string().contains("too little room")
@@ -243,6 +243,17 @@ async fn small_agent_gets_a_home_only_if_it_fits() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root"]
 async fn small_agent_takes_one_of_two_homes_and_reverts_it() {
+    take_one_of_two_homes(&[]).await;
+}
+
+/// The kernel reported the full disk before the restore did, and the halves stayed.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
+async fn small_agent_without_reserve_takes_one_of_two_homes() {
+    take_one_of_two_homes(&["--disk-reserve", "0"]).await;
+}
+
+async fn take_one_of_two_homes(flags: &[&str]) {
     require_namespaces();
     let mut dev = Dev::single();
     apply(&dev, json!({})).await;
@@ -259,7 +270,7 @@ async fn small_agent_takes_one_of_two_homes_and_reverts_it() {
         assert_eq!(dev.cli(&["home", "snapshot", name, "first"]).0, 0);
     }
     dev.kill_agent(0);
-    add_small_agent(&mut dev).await;
+    add_small_agent(&mut dev, flags).await;
     let has_arrived = |name: &&str| {
         let session = dev.json(&["session", "get", name]);
         session["agentId"] == "small" && session["state"] == "running"
@@ -284,8 +295,8 @@ async fn small_agent_takes_one_of_two_homes_and_reverts_it() {
     assert_eq!(shell(&dev, name, "cat file"), "one\n");
 }
 
-/// Adds the agent `small`, whose disk has 60 MiB and 1,000 inodes.
-async fn add_small_agent(dev: &mut Dev) {
+/// Adds the agent `small`, with a disk of 60 MiB and 1,000 inodes.
+async fn add_small_agent(dev: &mut Dev, flags: &[&str]) {
     let data = dev.path().join("agent-small").display().to_string();
     let mount =
         format!("mount --mkdir -t tmpfs -o size=60m,nr_inodes=1000,mode=700 tmpfs {data}; exec \"$@\"");
@@ -293,7 +304,7 @@ async fn add_small_agent(dev: &mut Dev) {
         ..0,
         ["unshare", "--mount", "sh", "-ec", &mount, "sh"].map(str::to_owned),
     );
-    dev.add_agent("small", &[]).await;
+    dev.add_agent("small", flags).await;
 }
 
 /// Gives the node a store of 100 MiB. Returns the path for a file that fills it.

@@ -63,6 +63,9 @@ pub(crate) trait At<T> {
 
 impl<T, E: Into<io::Error>> At<T> for std::result::Result<T, E> {
     fn at(self, path: &Path) -> Result<T> {
-        self.map_err(|error| Error::at(path, error.into().to_string()))
+        self.map_err(Into::into).map_err(|error| match error.kind() {
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Error::NoRoom,
+            _ => Error::at(path, error.to_string()),
+        })
     }
 }
