@@ -100,7 +100,7 @@ async fn restart_restores_a_deleted_or_partial_folder() {
     run(&dev, "session restart s --wait");
     assert_eq!(shell(&dev, "s", "cat file"), "one\n");
 
-    // As if a restore had begun, which the cluster has forgotten with a backup.
+    // Imitates an interrupted restore that the backup of the cluster does not know.
     run(&dev, "home snapshot work second");
     on_host(&dev, "sed -i '/is_partial/s/false/true/' agent-dev/saves/*.json");
     shell(&dev, "s", "echo half > file");

@@ -68,7 +68,7 @@ impl Saves {
         }
     }
 
-    /// Returns `None` if the job has to wait for the end of a program.
+    /// Returns `None` if the job has to wait for the end of a program or of another restore.
     async fn perform(
         &self,
         job: &HomeJob,
@@ -174,10 +174,13 @@ impl Saves {
                     };
                     self.notes.write(home, partial).await?;
                 }
-                let _turn = futures::future::OptionFuture::from(
-                    (note.is_partial && !exists).then(|| self.cramped.lock()),
-                )
-                .await;
+                // Waiting here would keep a slot from the jobs of other users.
+                let Ok(_turn) = (note.is_partial && !exists)
+                    .then(|| self.cramped.try_lock())
+                    .transpose()
+                else {
+                    return Ok(None);
+                };
                 let keeps_owners = self.runtime.kind() == RuntimeKind::Docker;
                 let restored = helper
                     .run(
