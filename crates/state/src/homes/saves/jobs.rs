@@ -300,6 +300,12 @@ pub(crate) fn report(txn: &mut Txn<'_>, op: &ReportJob) -> Applied {
                 saves.progress = Some((op.agent.clone(), *bytes));
                 return;
             }
+            // A later revert has chosen another save.
+            (Role::Target(target), JobResult::Failed { .. }, _)
+                if op.agent == old.writer && op.ticket < target.needed =>
+            {
+                return;
+            }
             (_, JobResult::Failed { error: text, .. }, _) => error = Some(text.as_str()),
             (Role::Writer, JobResult::Saved { last, .. }, Some(save)) => {
                 commit(

@@ -69,6 +69,25 @@ fn revert_that_keeps_failing_moves_the_session() {
 }
 
 #[test]
+fn failure_of_a_revert_does_not_count_for_the_next_one() {
+    let mut world = start();
+    run(
+        &mut world,
+        "save-home demo snapshot=second; work a; revert-home demo first; obey a; work a",
+    );
+    let Operation::ReportJob(mut delayed) = save_now(&world, false) else {
+        unreachable!()
+    };
+    delayed.result = JobResult::Failed {
+        error: "full".to_owned(),
+        damaged: false,
+    };
+    run(&mut world, "revert-home demo second");
+    world.apply(Operation::ReportJob(delayed));
+    assert!(saves(&world).errors.is_empty());
+}
+
+#[test]
 fn revert_during_a_drain_is_not_undone() {
     let mut world = start();
     run(
