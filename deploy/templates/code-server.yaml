@@ -13,9 +13,11 @@ spec:
   args:
     - |
       # Regent has already authenticated the user. The path of a socket has at most 107 bytes, so it cannot be in the home.
+      # By default, the package of conda-forge keeps extensions in its own folder, which all users share.
       mkdir -p "$HOME/project"
       exec code-server --auth none --bind-addr "127.0.0.1:$PORT" --disable-telemetry --disable-update-check \
-        --disable-workspace-trust --session-socket "$(mktemp -u /tmp/code-server.XXXXXXXX)" "$HOME/project"
+        --disable-workspace-trust --extensions-dir "$HOME/.local/share/code-server/extensions" \
+        --session-socket "$(mktemp -u /tmp/code-server.XXXXXXXX)" "$HOME/project"
   ports:
     - {name: http, containerPort: 8080}
   defaultResources: {cpu: "1", memory: 2Gi}

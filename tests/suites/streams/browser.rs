@@ -89,6 +89,23 @@ impl Browser {
         self.call(Method::POST, "/execute/sync", Some(body)).await
     }
 
+    /// Returns the text of a frame. Each CSS selector finds a frame in the previous one.
+    pub(crate) async fn frame_text(&self, selectors: &[&str]) -> Result<Value, String> {
+        let read = async {
+            for selector in selectors {
+                let frame = self
+                    .run(&format!("return document.querySelector('{selector}') ?? 'none'"))
+                    .await?;
+                self.call(Method::POST, "/frame", Some(json!({ "id": frame })))
+                    .await?;
+            }
+            self.run("return document.body.innerText.trim()").await
+        };
+        let text = read.await;
+        self.post("/frame", json!({ "id": null })).await;
+        text
+    }
+
     /// Types a text into the element that matches a CSS selector.
     pub(crate) async fn type_into(&self, selector: &str, text: &str) {
         let find = json!({ "using": "css selector", "value": selector });

@@ -76,9 +76,17 @@ async fn jupyterlab_runs_code_in_its_kernel() {
 const PROJECT: &str = r#"user=.local/share/code-server/User; mkdir -p $user project/.vscode
     echo '{"task.allowAutomaticTasks": "on", "workbench.startupEditor": "none",
         "workbench.editorAssociations": {"*.md": "vscode.markdown.preview.editor"}}' > $user/settings.json
-    echo '{"version": "2.0.0", "tasks": [{"label": "a", "type": "shell", "command": "expr 6 + 36 > answer",
+    echo '{"version": "2.0.0", "tasks": [{"label": "a", "type": "shell",
+        "command": "code-server --install-extension $PWD/mine.vsix > log 2>&1; expr 6 + 36 > answer",
         "runOptions": {"runOn": "folderOpen"}}]}' > project/.vscode/tasks.json
-    echo Hello > project/README.md"#;
+    echo '**Hello**' > project/README.md"#;
+
+/// Packs an extension, which the task installs. It writes a file when it is activated.
+const EXTENSION: &str = r#"mkdir extension
+    echo '{"name": "mine", "publisher": "me", "version": "1.0.0", "engines": {"vscode": "^1.0.0"}, "main": "main.js",
+        "activationEvents": ["*"]}' > extension/package.json
+    echo 'require("fs").writeFileSync(process.env.HOME + "/active", __dirname)' > extension/main.js
+    /usr/bin/python3 -m zipfile -c project/mine.vsix extension"#;
 
 /// Previews need a service worker. Its scope is below `/`, so sessions allow it.
 #[tokio::test(flavor = "multi_thread")]
@@ -86,13 +94,22 @@ const PROJECT: &str = r#"user=.local/share/code-server/User; mkdir -p $user proj
 async fn code_server_runs_a_task_and_shows_a_preview() {
     require_programs(&BROWSER);
     require_programs(&["code-server"]);
-    let dev = cluster();
+    require_sandbox();
+    let mut dev = cluster();
+    let prefix =
+        output(Command::new("sh").args(["-c", r#"p=$(command -v code-server); echo "${p%/bin/*}""#]))
+            .unwrap();
+    dev.cli_output(&["agent", "cordon", dev.agent_id().as_str()]);
+    dev.add_agent("box", &["--isolation", "sandbox", "--process-share", &prefix])
+        .await;
+    dev.agent_online(&"box".parse().unwrap()).await;
     let session = start(&dev, "code-server", &json!({})).await;
     let exec = |script| {
         dev.cli(&["session", "exec", session.as_str(), "--", "sh", "-c", script])
             .1
     };
     exec(PROJECT);
+    exec(EXTENSION);
     let browser = Browser::start(&[]).await;
     browser.open(&link(&dev.client(), &session).await).await;
     let preview = "return document.querySelector('iframe.webview.ready') !== null
@@ -102,6 +119,21 @@ async fn code_server_runs_a_task_and_shows_a_preview() {
     holds(&browser, worker).await;
     eventually("the file from the terminal", || async {
         (exec("cat project/answer") == "42\n").then_some(())
+    })
+    .await;
+    let log = exec("cat project/log");
+    assert!(log.contains("successfully installed"), "{log}");
+    let frames = ["iframe.webview.ready", "#active-frame"];
+    eventually("the preview", async || {
+        browser
+            .frame_text(&frames)
+            .await
+            .ok()
+            .filter(|text| text == "Hello")
+    })
+    .await;
+    eventually("the extension", async || {
+        exec("cat active").starts_with("/home/").then_some(())
     })
     .await;
 }
