@@ -156,7 +156,7 @@ pub fn sync_folder(folder: &Path) -> io::Result<()> {
     File::open(folder)?.sync_all()
 }
 
-/// Converts any text to a unique file name. Keeps letters, digits, `_`, `-` and inner `.`, and replaces other
+/// Converts any text to a unique file name. Keeps letters, digits, `_`, `-`, `@`, `+` and inner `.`, and replaces other
 /// bytes by `%XX`. Shortens long names and adds a hash of the full text.
 ///
 /// Different texts get different names, and no name is a path such as `..` or `a/b`. The predecessor system
@@ -165,7 +165,7 @@ pub fn folder_name(text: &str) -> String {
     use std::fmt::Write as _;
     let mut name = String::with_capacity(text.len());
     for (at, byte) in text.bytes().enumerate() {
-        if byte.is_ascii_alphanumeric() || byte == b'_' || byte == b'-' || (byte == b'.' && at > 0) {
+        if byte.is_ascii_alphanumeric() || b"_-@+".contains(&byte) || (byte == b'.' && at > 0) {
             name.push(char::from(byte));
         } else {
             write!(name, "%{byte:02X}").expect("writing to a string never fails");
@@ -291,6 +291,6 @@ mod tests {
         names.sort();
         names.dedup();
         assert_eq!(names.len(), odd.len(), "two texts got the same name");
-        assert_eq!(folder_name("alice.b-1"), "alice.b-1");
+        assert_eq!(folder_name("a.b-1+c@d"), "a.b-1+c@d");
     }
 }

@@ -200,7 +200,7 @@ impl Engine {
     fn program(&self, spec: &StartSpec, home: PathBuf, port: Option<u16>, sandbox: Option<&Plan>) -> Program {
         let (home, regent, user) = match sandbox {
             Some(_) => (
-                Path::new("/home").join(files::folder_name(spec.user.as_str())),
+                Path::new("/home").join(spec.user.as_str()),
                 PathBuf::from(view::REGENT),
                 spec.user.to_string(),
             ),
