@@ -23,7 +23,7 @@ use regent_types::agent::{AgentStatus, Capacity, RegisterAgent};
 use regent_types::{AgentId, NodeId};
 use tokio::time::Instant;
 
-use crate::agent::config::RuntimeKind;
+use crate::agent::config::{Isolation, RuntimeKind};
 #[cfg(feature = "docker")]
 use crate::agent::runtimes;
 use crate::otlp_endpoint::{self, OtlpEndpoint};
@@ -48,6 +48,7 @@ Ctrl-C stops the cluster and all its sessions.
 Examples:
   regent dev                         Three nodes and an agent that runs sessions as processes
   regent dev --agents 2              Two agents, to see sessions move when one is killed
+  regent dev --isolation sandbox     Isolate sessions, and allow exclusive ones
   regent dev --runtime docker        Run sessions as Docker containers
   regent dev --data ~/regent-dev     Keep the data and resume later";
 
@@ -70,6 +71,9 @@ pub(crate) struct DevArgs {
     /// Runtime for sessions: `process` or `docker`.
     #[arg(long, value_enum, default_value_t, hide_possible_values = true)]
     runtime: RuntimeKind,
+    /// Isolation of processes: `none`, or `sandbox`, which needs bubblewrap and slirp4netns.
+    #[arg(long, value_name = "MODE", value_enum, default_value_t = Isolation::None, hide_possible_values = true)]
+    isolation: Isolation,
     /// Export traces to this OpenTelemetry collector (OTLP over HTTP) [default: disabled].
     #[arg(long, value_name = "URL", env = "REGENT_OTLP_ENDPOINT", hide_env = true)]
     otlp_endpoint: Option<OtlpEndpoint>,
@@ -83,6 +87,9 @@ pub(crate) async fn run(args: DevArgs) -> anyhow::Result<ExitCode> {
                 .to_owned(),
         )
         .into());
+    }
+    if args.runtime != RuntimeKind::Process && args.isolation == Isolation::Sandbox {
+        return Err(UsageError("containers are always isolated: remove --isolation".to_owned()).into());
     }
     otlp_endpoint::check_support(args.otlp_endpoint.as_ref())?;
     // Installed first, so that a signal during the start ends all processes that were started.
@@ -120,7 +127,7 @@ pub(crate) async fn run(args: DevArgs) -> anyhow::Result<ExitCode> {
                     output::note(&format!("agent {id} has pid {pid}"));
                 }
             }
-            if args.runtime == RuntimeKind::Process {
+            if args.runtime == RuntimeKind::Process && args.isolation == Isolation::None {
                 output::note("sessions run as your Unix user, without isolation (--isolation none)");
             }
             // A script may close the output after it has read the first line.
@@ -215,7 +222,15 @@ async fn start(
             secrets::write(&token_file, &token)?;
         }
         let otlp = args.otlp_endpoint.as_ref();
-        let command = folder.agent_command(&agent, &servers, &token_file, args.runtime, otlp, &lifeline)?;
+        let mut command =
+            folder.agent_command(&agent, &servers, &token_file, args.runtime, otlp, &lifeline)?;
+        if args.runtime == RuntimeKind::Process {
+            let mode = match args.isolation {
+                Isolation::None => "none",
+                Isolation::Sandbox => "sandbox",
+            };
+            command.extend(["--isolation", mode].map(str::to_owned));
+        }
         let log = folder.log(&format!("agent-{agent}"));
         let pid = children.spawn(&format!("agent {agent}"), &command, &log)?;
         file.agents.push(AgentProcess {

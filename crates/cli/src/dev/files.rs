@@ -255,9 +255,6 @@ impl DataFolder {
         ]
         .map(str::to_owned)
         .to_vec();
-        if runtime == RuntimeKind::Process {
-            command.extend(["--isolation".to_owned(), "none".to_owned()]);
-        }
         command.extend(otlp_flag(otlp));
         Ok(command)
     }
