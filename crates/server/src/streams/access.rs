@@ -48,20 +48,27 @@ pub(super) async fn admit(
     Ok(client)
 }
 
-/// Keeps guests from ports that the template does not list, such as that of a debugger.
+/// Keeps guests, and owners of locked sessions, from ports that the template does not list, such as that of a debugger.
 pub(super) fn check_port(
     app: &AppState,
     caller: &AuthenticatedCaller,
     session: &Session,
     port: u16,
 ) -> Result<()> {
-    if is_guest(app, caller, session) && ManifestPort::find(&listed_ports::all(session), Some(port)).is_none()
+    if caller.may(&app.node().view().state, Permission::ExecInSession(session))
+        || ManifestPort::find(&listed_ports::all(session), Some(port)).is_some()
     {
-        let detail =
-            format!("port {port} is not shared: guests can open only the ports that the template lists");
-        return Err(ApiError::new(Code::Forbidden, detail));
+        return Ok(());
     }
-    Ok(())
+    let why = if is_guest(app, caller, session) {
+        "not shared: guests"
+    } else {
+        "closed: with `allowExec: false`, users"
+    };
+    Err(ApiError::new(
+        Code::Forbidden,
+        format!("port {port} is {why} can open only the ports that the template lists"),
+    ))
 }
 
 fn is_guest(app: &AppState, caller: &AuthenticatedCaller, session: &Session) -> bool {

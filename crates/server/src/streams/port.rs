@@ -12,7 +12,7 @@ use regent_types::stream::{PortTarget, StreamTarget};
 use tokio::time::timeout;
 use tracing::Instrument as _;
 
-use super::access::admit;
+use super::access::{admit, check_port};
 use super::upgrade::upgrade;
 use super::wake::{IfHibernated, wait_until_running};
 use super::{REASON_TIMEOUT, spawn};
@@ -29,7 +29,7 @@ use crate::relay::broker::SessionTarget;
 /// message `end` ends one direction. Wakes a hibernated session and waits up to 30 s until it runs. Port 0 is the main port
 /// of the template. Answers 502 if no program listens on the port. If the node ends the connection, for example because
 /// the session hibernates, its close frame has the code 1011 and the reason. Other text messages get the code 1003, and
-/// invalid frames 1002.
+/// invalid frames 1002. With `allowExec: false`, users get 403 for a port that the template does not list.
 #[utoipa::path(get, path = "/api/v1/sessions/{name}/ports/{port}", tag = "sessions",
     params(("name" = String, Path, description = "Session name"),
         ("port" = u16, Path, description = "TCP port inside the session")),
@@ -58,6 +58,9 @@ pub(crate) async fn connect(
         IfHibernated::Wake,
     )
     .await?;
+    if port != 0 {
+        check_port(&app, &caller, &session, port)?;
+    }
     let client = admit(&app, &caller, &session, SessionAccess::Ports).await?;
     let target = SessionTarget {
         session: name.clone(),
