@@ -17,6 +17,7 @@ const MIN_DIGEST_DIGITS: usize = 32;
 pub struct ImageReference {
     text: String,
     registry: Option<String>,
+    path: String,
     has_version: bool,
 }
 
@@ -34,6 +35,16 @@ impl ImageReference {
     /// Returns host and port of the registry, or `None` for the default registry.
     pub fn registry(&self) -> Option<&str> {
         self.registry.as_deref()
+    }
+
+    /// Returns whether both may be in one repository. Ignores the registries, because one can have many names.
+    pub fn shares_repository(&self, other: &Self) -> bool {
+        self.path.trim_start_matches("library/") == other.path.trim_start_matches("library/")
+    }
+
+    /// Returns whether an engine may take it for the id of an image, or for the beginning of one.
+    pub fn may_be_id(&self) -> bool {
+        consists_of(self.text.trim_start_matches("sha256:"), |c| c.is_ascii_hexdigit())
     }
 
     /// Returns whether the reference has a tag or a digest.
@@ -70,6 +81,7 @@ impl FromStr for ImageReference {
             return Ok(Self {
                 text: text.to_owned(),
                 registry: registry.map(str::to_owned),
+                path: path.to_owned(),
                 has_version: tag.or(digest).is_some(),
             });
         };

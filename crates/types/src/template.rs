@@ -104,6 +104,10 @@ pub struct ManifestSpec {
     /// Let users choose another image for their sessions.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub allow_image: bool,
+    /// Images that users may choose with `allowImage`. A final `*` matches any rest, as in `python:*` [default: all except
+    /// the repositories of templates that are locked or reserved for others].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub allowed_images: Vec<String>,
     /// Let users replace `args` for their sessions [default: true].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allow_args: Option<bool>,

@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
+use regent_state::Permission;
 use regent_state::record::{self, Template};
+use regent_types::image::ImageReference;
 use regent_types::session as api;
-use regent_types::template::{Manifest, ManifestEnv};
+use regent_types::template::{Manifest, ManifestEnv, ManifestSpec};
 use regent_types::{Revision, SessionName, TemplateName};
 
 use super::templates::{check_count, check_image, check_text, find_usable, stored};
@@ -75,11 +77,11 @@ impl Customization {
             return Ok(None);
         }
         let template = template(request, name, is_retry).await?;
-        Ok(Some((self.change(&template)?, template.changed)))
+        Ok(Some((self.change(request, &template)?, template.changed)))
     }
 
     /// Returns the manifest of the template with the changes.
-    fn change(&self, template: &Template) -> Result<record::Manifest> {
+    fn change(&self, request: &WriteRequest, template: &Template) -> Result<record::Manifest> {
         let manifest = serde_json::from_str::<Manifest>(&template.manifest.text);
         let mut manifest = manifest.map_err(|error| ApiError::internal(error.to_string()))?;
         let spec = &mut manifest.spec;
@@ -105,6 +107,8 @@ impl Customization {
             }
         }
         if let Some(image) = &self.image {
+            check_choice(request, spec, image)
+                .map_err(|why| ApiError::field("image", format!("cannot be chosen: {why}")))?;
             spec.base_image.clone_from(image);
         }
         if let Some(args) = &self.args {
@@ -115,6 +119,57 @@ impl Customization {
         spec.env.extend(self.env.iter().cloned());
         stored(&manifest)
     }
+}
+
+/// Rejects an image that the caller must not read. Agents have private images, and credentials to pull more.
+fn check_choice(request: &WriteRequest, spec: &ManifestSpec, image: &str) -> std::result::Result<(), String> {
+    let matches = |pattern: &String| {
+        pattern.strip_suffix('*').map_or(pattern == image, |start| {
+            // `python:5000/x` is on a registry named python, and a digest can select any image of an agent.
+            let is_path = start.is_empty() || start.contains('/');
+            image
+                .strip_prefix(start)
+                .is_some_and(|rest| !rest.contains('@') && (is_path || !rest.contains('/')))
+        })
+    };
+    if image == spec.base_image || spec.allowed_images.iter().any(matches) {
+        return Ok(());
+    }
+    if !spec.allowed_images.is_empty() {
+        return Err(format!(
+            "the template allows only {}",
+            spec.allowed_images.join(", ")
+        ));
+    }
+    let (view, caller) = (request.app.node().view(), &request.caller);
+    if caller.may(&view.state, Permission::ChangeTemplate) {
+        return Ok(());
+    }
+    let chosen = image
+        .parse::<ImageReference>()
+        .map_err(|error| error.to_string())?;
+    if chosen.may_be_id() || image.contains('@') {
+        return Err("an id or digest can select any image of an agent; use NAME:TAG".to_owned());
+    }
+    let closed = view.state.templates().values().filter(|template| {
+        template.optional.allow_exec == Some(false)
+            || !caller.may(&view.state, Permission::UseTemplate(template))
+    });
+    let mut images = closed.filter_map(|template| {
+        serde_json::from_str::<Manifest>(&template.manifest.text)
+            .ok()?
+            .spec
+            .base_image
+            .parse()
+            .ok()
+    });
+    if images.any(|other| chosen.shares_repository(&other)) {
+        return Err(
+            "a restricted template uses its repository; an operator can list it in `allowedImages`"
+                .to_owned(),
+        );
+    }
+    Ok(())
 }
 
 fn check_name(name: &SessionName) -> Result<()> {
