@@ -2,7 +2,7 @@
 //! the same network. So only sessions of one user reach each other.
 //!
 //! The engine's default address pools hold about 30 networks, so the agent chooses the subnets. A network exists as long
-//! as a container refers to it, also a stopped one: that container could not start again without it.
+//! as a container refers to it, also a stopped one.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -23,6 +23,8 @@ use crate::options::DockerOptions;
 const CREATE_ATTEMPTS: usize = 16;
 /// Routes with a shorter prefix are default routes, such as `0.0.0.0/1` of a VPN, and reserve no addresses.
 const MIN_ROUTE_PREFIX: u8 = 8;
+/// Option of a network with the size of its largest packet.
+const MTU: &str = "com.docker.network.driver.mtu";
 
 /// Name of a network that this agent does not remove while the value exists.
 pub(crate) type Reservation = Arc<str>;
@@ -43,12 +45,19 @@ impl Backend {
             reason: format!("cannot create network {name}: {reason}"),
         };
         let mut taken = self.routes().await;
-        let mut last_error = String::new();
+        let (mut last_error, mut mtu) = (String::new(), None);
         for _ in 0..CREATE_ATTEMPTS {
             let networks = self.docker.list_networks(None).await;
             for network in networks.map_err(|error| failed(message(&error)))? {
                 if network.name.as_deref() == Some(&name) {
                     return Ok(name);
+                }
+                if network.name.as_deref() == Some("bridge") {
+                    // `dockerd --mtu` applies only to this network. Its default must not override `default-network-opts`.
+                    mtu = network
+                        .options
+                        .and_then(|mut options| options.remove(MTU))
+                        .filter(|mtu| mtu != "1500");
                 }
                 let ranges = network.ipam.and_then(|ipam| ipam.config).into_iter().flatten();
                 taken.extend(ranges.filter_map(|range| range.subnet?.parse::<Ipv4Net>().ok()));
@@ -57,7 +66,11 @@ impl Backend {
                 failed("all subnets are in use or routed; extend docker-subnet-pool".to_owned())
             })?;
             taken.push(subnet);
-            match self.docker.create_network(request(scope, spec, subnet)).await {
+            match self
+                .docker
+                .create_network(request(scope, spec, subnet, mtu.clone()))
+                .await
+            {
                 Ok(_) => return Ok(name),
                 Err(error) => last_error = message(&error),
             }
@@ -130,13 +143,18 @@ impl Backend {
     }
 }
 
-fn request(scope: &Scope, spec: &StartSpec, subnet: Ipv4Net) -> NetworkCreateRequest {
+fn request(scope: &Scope, spec: &StartSpec, subnet: Ipv4Net, mtu: Option<String>) -> NetworkCreateRequest {
     // Engines before version 25 accept two networks of one name, but never two bridges of one name.
     let bridge = ("com.docker.network.bridge.name".to_owned(), scope.bridge(spec));
     NetworkCreateRequest {
         name: scope.network(spec),
         driver: Some("bridge".to_owned()),
-        options: Some([bridge].into()),
+        options: Some(
+            mtu.map(|mtu| (MTU.to_owned(), mtu))
+                .into_iter()
+                .chain([bridge])
+                .collect(),
+        ),
         // The engine may have IPv6 as its default, but no firewall for it.
         enable_ipv6: Some(false),
         ipam: Some(Ipam {
