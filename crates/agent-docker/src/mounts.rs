@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Component, Path, PathBuf};
 
-use bollard::models::{Mount, MountType, MountVolumeOptions};
+use bollard::models::{Mount, MountBindOptions, MountType, MountVolumeOptions};
 use regent_runtime::{SessionRef, StartSpec};
 use regent_types::template::ManifestMount;
 
@@ -101,6 +101,11 @@ fn mount(
         source: Some(source.to_owned()),
         target: Some(target.to_owned()),
         read_only: Some(read_only),
+        // Engines before version 25 leave the mounts below a read-only folder writable.
+        bind_options: (typ == MountType::BIND && read_only).then(|| MountBindOptions {
+            non_recursive: Some(true),
+            ..MountBindOptions::default()
+        }),
         // The engine creates a missing volume again. Without these labels, no cleanup would find that volume.
         volume_options: (typ == MountType::VOLUME).then(|| MountVolumeOptions {
             labels: Some(labels.clone()),

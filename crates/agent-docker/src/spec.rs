@@ -406,6 +406,7 @@ mod tests {
             (mounts[1].typ, mounts[1].read_only),
             (Some(MountType::BIND), Some(true))
         );
+        assert_eq!(mounts[1].bind_options.as_ref().unwrap().non_recursive, Some(true));
         let beside = format!("{}-beside", allowed.display());
         for bad in [
             "/etc",
