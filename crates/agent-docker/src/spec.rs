@@ -120,7 +120,7 @@ fn host_config(
     let memory = spec.memory_bytes.map(signed);
     let capabilities =
         requested_capabilities(security, &options.allowed_capabilities, "docker-allow-capability")?;
-    let tmpfs = HashMap::from(["/tmp", "/run"].map(|at| (at.to_owned(), "rw,nosuid,nodev".to_owned())));
+    let tmpfs = HashMap::from(["/tmp", "/run"].map(|at| (at.to_owned(), "rw,exec,nosuid,nodev".to_owned())));
     let log = HostConfigLogConfig {
         // `json-file` replaces bytes that are not UTF-8, and characters at which it splits a long line.
         typ: Some("local".to_owned()),
