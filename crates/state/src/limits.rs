@@ -11,8 +11,8 @@
 pub const SEND_TIMEOUT_MS: u64 = 60_000;
 /// Time limit of a start, which may pull images and bind volumes. `StreamSpace` agents allow 120 s.
 pub const START_TIMEOUT_MS: u64 = 180_000;
-/// Time limit of hibernation: a signal, or scaling to zero with a grace period of 30 s.
-pub const HIBERNATE_TIMEOUT_MS: u64 = 60_000;
+/// Time limit of hibernation: a signal, or a stop of the program.
+pub const HIBERNATE_TIMEOUT_MS: u64 = STOP_TIMEOUT_MS;
 /// Time limit of waking. On some platforms waking is a start.
 pub const WAKE_TIMEOUT_MS: u64 = 180_000;
 /// Time limit of a stop: SIGTERM, a grace period, SIGKILL, and cleanup.
