@@ -46,6 +46,7 @@ mod error;
 pub mod exec;
 pub mod fence;
 pub mod files;
+pub mod firewall;
 pub mod lifeline;
 pub mod names;
 pub mod permits;

@@ -6,6 +6,7 @@
 
 pub mod agent;
 pub mod auth;
+pub mod cidr;
 pub mod cluster;
 pub mod command;
 pub mod duration;

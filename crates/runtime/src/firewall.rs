@@ -1,0 +1,136 @@
+//! Packet filter in the network namespace of a session, and the addresses that `network: public` closes.
+//!
+//! Routes would not do: the kernel ignores them for multicast, and for a socket that is bound to an interface.
+//! Invariant: the filter is installed completely or not at all, and never in the namespace of the machine.
+
+mod nftables;
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs as _};
+use std::os::fd::OwnedFd;
+
+use nix::sys::socket::SockaddrStorage;
+use regent_types::cidr::Cidr;
+use serde::{Deserialize, Serialize};
+
+use self::nftables::{Chain, Step};
+
+/// Port of name servers.
+pub const DNS_PORT: u16 = 53;
+/// Networks that no rule can open.
+const LOOPBACK: [&str; 2] = ["0.0.0.0/8", "127.0.0.0/8"];
+/// Networks that are not part of the internet (RFC 6890).
+const PRIVATE: [&str; 15] = [
+    "0.0.0.0/8",
+    "10.0.0.0/8",
+    "100.64.0.0/10",
+    "127.0.0.0/8",
+    // Azure serves the secrets of a machine at this public address.
+    "168.63.129.16/32",
+    "169.254.0.0/16",
+    "172.16.0.0/12",
+    "192.0.0.0/24",
+    "192.168.0.0/16",
+    "224.0.0.0/3",
+    "::/127",
+    "64:ff9b:1::/48",
+    "fc00::/7",
+    "fe80::/9",
+    "ff00::/8",
+];
+
+/// Rule for the destination of new connections. The first rule that matches applies. Without one, the connection is allowed.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub enum Rule {
+    /// Allows all ports.
+    Allow(Cidr),
+    /// Allows [`DNS_PORT`].
+    AllowDns(Cidr),
+    /// Fails TCP with `ECONNREFUSED`, and other protocols with `EPERM`.
+    Reject(Cidr),
+}
+
+/// Treatment of packets from outside that answer nothing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Inbound {
+    /// They reach the session.
+    Accept,
+    /// They are discarded.
+    Drop,
+}
+
+/// Installs the filter in the caller's network namespace. Needs `CAP_NET_ADMIN`. The loopback interface stays open.
+///
+/// Returns the netlink socket, because closing it right away can block for several milliseconds.
+pub fn install(rules: &[Rule], inbound: Inbound) -> io::Result<OwnedFd> {
+    let accept = |chain, step| (chain, vec![step, Step::Accept]);
+    let mut all = vec![accept(Chain::Output, Step::IsLoopback)];
+    // slirp4netns delivers these to the machine. A session can make them look like replies, with packets to itself.
+    all.extend(LOOPBACK.map(|network| (Chain::Output, vec![Step::IsTo(parse(network)), Step::Reject])));
+    all.push(accept(Chain::Output, Step::IsEstablished));
+    all.extend(rules.iter().map(|rule| {
+        let steps = match *rule {
+            Rule::Allow(network) => vec![Step::IsTo(network), Step::Accept],
+            Rule::AllowDns(network) => vec![Step::IsTo(network), Step::HasPort(DNS_PORT), Step::Accept],
+            Rule::Reject(network) => vec![Step::IsTo(network), Step::Reject],
+        };
+        (Chain::Output, steps)
+    }));
+    if inbound == Inbound::Drop {
+        all.extend([Step::IsLoopback, Step::IsEstablished].map(|step| accept(Chain::Input, step)));
+        all.push((Chain::Input, vec![Step::Drop]));
+    }
+    nftables::append(&all).map_err(|error| {
+        io::Error::other(format!(
+            "nftables: {error}; load the kernel modules nf_tables, nft_ct and nft_reject_inet"
+        ))
+    })
+}
+
+/// Returns the networks that `network: public` closes on every machine.
+pub fn private_networks() -> [Cidr; PRIVATE.len()] {
+    PRIVATE.map(parse)
+}
+
+fn parse(network: &str) -> Cidr {
+    network.parse().expect("the constants are valid")
+}
+
+/// Returns the [`private_networks`], and the other addresses at which the caller's machine receives packets.
+pub fn closed_networks() -> io::Result<Vec<Cidr>> {
+    let mut closed = Vec::from(private_networks());
+    let v4 = |address: Option<SockaddrStorage>| Some(address?.as_sockaddr_in()?.ip());
+    for interface in nix::ifaddrs::getifaddrs()? {
+        let own = v4(interface.address);
+        let broadcast = own.zip(v4(interface.netmask)).map(|(own, mask)| own | !mask);
+        let v6 = interface
+            .address
+            .and_then(|address| Some(address.as_sockaddr_in6()?.ip().into()));
+        for address in [own, broadcast].into_iter().flatten().map(IpAddr::from).chain(v6) {
+            if !closed.iter().any(|network| network.0.contains(&address)) {
+                closed.push(address.into());
+            }
+        }
+    }
+    Ok(closed)
+}
+
+/// Returns the current `resolv.conf` of the caller.
+pub fn resolver_settings() -> String {
+    String::from_utf8_lossy(&std::fs::read("/etc/resolv.conf").unwrap_or_default()).into_owned()
+}
+
+/// Returns the name servers of a `resolv.conf`, or else the default of the C library.
+pub fn name_servers(settings: &str) -> Vec<SocketAddr> {
+    let parse = |line: &str| {
+        let address = line.strip_prefix("nameserver")?.split_whitespace().next()?;
+        // Only the next call knows zones, as in `fe80::1%eth0`, but it would also look up a name.
+        address.split('%').next()?.parse::<IpAddr>().ok()?;
+        (address, DNS_PORT).to_socket_addrs().ok()?.next()
+    };
+    let mut servers: Vec<_> = settings.lines().filter_map(parse).collect();
+    if servers.is_empty() {
+        servers.push((Ipv4Addr::LOCALHOST, DNS_PORT).into());
+    }
+    servers
+}

@@ -1,0 +1,186 @@
+//! Sends rules to nftables over netlink. Containers have no `nft` program, and the libraries need C or are under the GPL.
+//!
+//! A message is a tree of numbered attributes. All numbers are from `linux/netfilter/nf_tables.h`.
+//! `nsenter --net=... nft list ruleset` shows the result.
+
+use std::io;
+use std::net::IpAddr;
+use std::os::fd::OwnedFd;
+
+use regent_types::cidr::Cidr;
+use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
+
+const TABLE: &[u8] = b"regent\0";
+/// Size of `struct nlmsghdr`.
+const HEADER_BYTES: usize = 16;
+// Types of messages.
+const BATCH_BEGIN: u16 = 16;
+const BATCH_END: u16 = 17;
+const NEW_TABLE: u16 = 0xa00;
+const NEW_CHAIN: u16 = 0xa03;
+const NEW_RULE: u16 = 0xa06;
+// Flags of messages and attributes.
+const REQUEST: u16 = 1;
+const ACK: u16 = 4;
+const CREATE_AT_END: u16 = 0xc00;
+const NESTED: u16 = 0x8000;
+/// Register that holds the value to compare.
+const REGISTER: u32 = 1;
+// Keys of the expressions `meta` and `ct`, and bases of `payload`.
+const INPUT_INTERFACE: u32 = 4;
+const OUTPUT_INTERFACE: u32 = 5;
+const FAMILY: u32 = 15;
+const STATE: u32 = 0;
+const IP_HEADER: u32 = 1;
+const TRANSPORT_HEADER: u32 = 2;
+
+/// Chain, with the number of its hook.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Chain {
+    Input = 1,
+    Output = 3,
+}
+
+/// Condition or verdict of a rule.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Step {
+    IsLoopback,
+    /// Includes ICMP errors that are related to a connection.
+    IsEstablished,
+    IsTo(Cidr),
+    HasPort(u16),
+    Accept,
+    Drop,
+    /// Drops the packet, and answers TCP with a reset.
+    Reject,
+}
+
+/// Appends rules in one transaction, and returns its socket.
+pub(super) fn append(rules: &[(Chain, Vec<Step>)]) -> io::Result<OwnedFd> {
+    let table = || attribute(1, TABLE);
+    let name = |kind, chain: Chain| attribute(kind, format!("{chain:?}\0").as_bytes());
+    let mut batch = [message(BATCH_BEGIN, 0, &[]), message(NEW_TABLE, 0, &[table()])].concat();
+    for chain in [Chain::Input, Chain::Output] {
+        batch.extend(message(
+            NEW_CHAIN,
+            0,
+            &[
+                table(),
+                name(3, chain),
+                attribute(NESTED | 4, &numbers(&[chain as u32, 0])),
+            ],
+        ));
+    }
+    for (chain, steps) in rules {
+        let steps: Vec<u8> = steps.iter().flat_map(|step| encode(*chain, *step)).collect();
+        batch.extend(message(
+            NEW_RULE,
+            CREATE_AT_END,
+            &[table(), name(2, *chain), attribute(NESTED | 4, &steps)],
+        ));
+    }
+    // The kernel reports errors first. So this acknowledgement is the first reply only after a success.
+    batch.extend([message(NEW_TABLE, ACK, &[table()]), message(BATCH_END, 0, &[])].concat());
+    let socket = rustix::net::socket_with(
+        AddressFamily::NETLINK,
+        SocketType::RAW,
+        SocketFlags::CLOEXEC,
+        Some(netlink::NETFILTER),
+    )?;
+    rustix::net::send(&socket, &batch, SendFlags::empty())?;
+    let mut reply = [0; HEADER_BYTES + 4];
+    rustix::net::recv(&socket, &mut reply, RecvFlags::DONTWAIT)?;
+    let [.., a, b, c, d] = reply;
+    match i32::from_ne_bytes([a, b, c, d]) {
+        0 => Ok(socket),
+        errno => Err(io::Error::from_raw_os_error(-errno)),
+    }
+}
+
+fn encode(chain: Chain, step: Step) -> Vec<u8> {
+    let octets = |address| match address {
+        IpAddr::V4(address) => address.octets().to_vec(),
+        IpAddr::V6(address) => address.octets().to_vec(),
+    };
+    let verdict = |code| {
+        let data = attribute(NESTED | 2, &attribute(NESTED | 2, &numbers(&[code])));
+        expression("immediate", &[numbers(&[0]), data])
+    };
+    match step {
+        Step::IsLoopback => {
+            let key = if chain == Chain::Input {
+                INPUT_INTERFACE
+            } else {
+                OUTPUT_INTERFACE
+            };
+            compare("meta", &[key], [1_u32.to_ne_bytes(); 2])
+        }
+        Step::IsEstablished => compare("ct", &[STATE], [2, 4].map(u32::to_ne_bytes)),
+        Step::IsTo(Cidr(network)) => {
+            let (family, offset, size) = if network.addr().is_ipv4() {
+                (2, 16, 4)
+            } else {
+                (10, 24, 16)
+            };
+            let range = [network.network(), network.broadcast()].map(octets);
+            [
+                compare("meta", &[FAMILY], [[family]; 2]),
+                compare("payload", &[IP_HEADER, offset, size], range),
+            ]
+            .concat()
+        }
+        Step::HasPort(port) => compare("payload", &[TRANSPORT_HEADER, 2, 2], [port.to_be_bytes(); 2]),
+        Step::Accept => verdict(1),
+        Step::Drop => verdict(0),
+        Step::Reject => expression("reject", &[numbers(&[1])]),
+    }
+}
+
+/// Returns expressions that load a value, and end the rule unless the value is in this range.
+fn compare(source: &str, arguments: &[u32], range: [impl AsRef<[u8]>; 2]) -> Vec<u8> {
+    let [first, last] = range.map(|value| attribute(1, value.as_ref()));
+    let load = expression(source, &[numbers(&[&[REGISTER], arguments].concat())]);
+    let range = [
+        numbers(&[REGISTER, 0]),
+        attribute(NESTED | 3, &first),
+        attribute(NESTED | 4, &last),
+    ];
+    [load, expression("range", &range)].concat()
+}
+
+fn expression(name: &str, data: &[Vec<u8>]) -> Vec<u8> {
+    let name = attribute(1, format!("{name}\0").as_bytes());
+    attribute(
+        NESTED | 1,
+        &[name, attribute(NESTED | 2, &data.concat())].concat(),
+    )
+}
+
+/// Returns the attributes 1, 2 and so on, with these values.
+fn numbers(values: &[u32]) -> Vec<u8> {
+    (1..)
+        .zip(values)
+        .flat_map(|(kind, value)| attribute(kind, &value.to_be_bytes()))
+        .collect()
+}
+
+fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
+    let size = u16::try_from(4 + value.len()).expect("a rule has few steps");
+    let mut bytes = [&size.to_ne_bytes(), &kind.to_ne_bytes(), value].concat();
+    bytes.resize(bytes.len().next_multiple_of(4), 0);
+    bytes
+}
+
+fn message(kind: u16, flags: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
+    // `struct nfgenmsg`: the family `inet`, version 0, and the subsystem nftables.
+    let body = [vec![1, 0, 0, 10], attributes.concat()].concat();
+    let size = u32::try_from(HEADER_BYTES + body.len()).expect("a message has few attributes");
+    [
+        &size.to_ne_bytes()[..],
+        &kind.to_ne_bytes(),
+        &(flags | REQUEST).to_ne_bytes(),
+        &[0; 8],
+        &body,
+    ]
+    .concat()
+}
