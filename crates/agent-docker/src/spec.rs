@@ -67,7 +67,7 @@ pub(crate) fn plan(
     };
     let command = command(spec);
     let (network, aliases) = match spec.network {
-        Network::Outbound => (scope.network(spec), Some(vec![spec.session.to_string()])),
+        Network::Public | Network::Outbound => (scope.network(spec), Some(vec![spec.session.to_string()])),
         Network::None => ("none".to_owned(), None),
     };
     let endpoint = EndpointSettings {
@@ -201,7 +201,9 @@ mod tests {
 
     fn spec() -> StartSpec {
         StartSpec {
-            network: regent_types::template::Network::Outbound,
+            network: regent_types::template::Network::Public,
+            has_default_network: true,
+            allowed_networks: Vec::new(),
             session: SessionName::new("alice-web-1").unwrap(),
             start_id: StartId::new(1, 3),
             token: FencingToken(7),
@@ -241,6 +243,8 @@ mod tests {
                 }],
                 ..ContainerSpec::default()
             },
+            is_locked: false,
+            stop_timeout: None,
             health_check: None,
         }
     }

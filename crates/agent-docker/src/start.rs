@@ -152,7 +152,7 @@ impl Backend {
         mut plan: ContainerPlan,
     ) -> Result<Option<String>, RuntimeError> {
         let _reservation = match spec.network {
-            Network::Outbound => Some(self.reserve_network(scope, spec).await?),
+            Network::Public | Network::Outbound => Some(self.reserve_network(scope, spec).await?),
             Network::None => None,
         };
         let (planned, home) = (

@@ -36,7 +36,7 @@ impl SessionManifests {
 
         let metadata = json!({ "name": name, "labels": session_labels, "annotations": annotations });
         let policy = match spec.network {
-            Network::Outbound => {
+            Network::Public | Network::Outbound => {
                 let user = scope.user_labels(&spec.user, spec.user_id);
                 Some(policies::allow(&metadata, &session_labels, &user))
             }

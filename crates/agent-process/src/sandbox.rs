@@ -126,7 +126,7 @@ impl Sandbox {
         if watchdog.is_some() {
             require_descendant(init, &child).map_err(failed("the watchdog has ended"))?;
         }
-        let slirp = (launch.spec.network == Network::Outbound).then(|| Slirp::start(plan, init));
+        let slirp = (launch.spec.network != Network::None).then(|| Slirp::start(plan, init));
         Ok(Self {
             init,
             watchdog,

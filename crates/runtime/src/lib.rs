@@ -62,8 +62,9 @@ pub use regent_types::StartId;
 pub use regent_types::agent::TemplateKind;
 pub use regent_types::frame::{Exclusive, Exit, HomeReport};
 pub use spec::{
-    ContainerSpec, ENV_GENERATION, ENV_SESSION, ENV_TOKEN, HibernateMode, HomeSpec, PortSpec, READY_TIMEOUT,
-    SessionCheck, SessionRef, StartNotes, StartSpec, home_owner, requested_capabilities, requested_user,
+    ContainerSpec, ENV_GENERATION, ENV_SESSION, ENV_TOKEN, FULL_GRACE, HibernateMode, HomeSpec,
+    OOM_SCORE_ADJ, PortSpec, READY_TIMEOUT, SessionCheck, SessionRef, StartNotes, StartSpec, home_owner,
+    requested_capabilities, requested_user,
 };
 
 /// Backend that runs an agent's sessions.
@@ -269,8 +270,8 @@ pub trait Runtime: Send + Sync + 'static {
     /// if its program exits before its port accepts connections.
     fn start<'a>(&'a self, spec: &'a StartSpec) -> BoxFuture<'a, Result<Observed, RuntimeError>>;
 
-    /// Stops a session and removes everything that belongs to it except its home. `grace` is the time between SIGTERM and
-    /// SIGKILL. Succeeds if the session does not exist.
+    /// Stops a session and removes everything that belongs to it except its home. `grace` limits its
+    /// [grace period](StartSpec::grace). Succeeds if the session does not exist.
     fn stop<'a>(
         &'a self,
         session: &'a SessionRef,

@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use regent_types::cidr::Cidr;
+use regent_types::duration::HumanDuration;
 use regent_types::frame::{Exclusive, HomeReport, StartSession};
 use regent_types::template::{
     self, HealthCheck, Manifest, ManifestMount, ManifestPort, ManifestSecurity, ManifestToleration, Network,
@@ -14,6 +16,9 @@ use crate::disk::DiskLimit;
 
 /// Maximum time that a start waits for the session's port. A program that is ready by then needs no report of its own.
 pub const READY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Limit of a stop or halt that leaves each session its whole [grace period](StartSpec::grace).
+pub const FULL_GRACE: Duration = template::MAX_STOP_TIMEOUT;
 
 /// Capabilities of `security.startAsRoot`: they change owners, modes and users, signal processes of other users, and listen on
 /// low ports. All are in the default set of Docker and in the pod security standard `baseline`.
@@ -28,6 +33,9 @@ const START_AS_ROOT: [&str; 7] = [
 ];
 /// Name by which the settings of an agent allow all of [`START_AS_ROOT`].
 const START_AS_ROOT_SET: &str = "start-as-root";
+
+/// Makes the kernel kill sessions before the agent when the machine runs out of memory.
+pub const OOM_SCORE_ADJ: i64 = 500;
 
 /// Home of a start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -207,8 +215,19 @@ pub struct StartSpec {
     /// Connections that the session may open. A runtime that cannot enforce this must reject the start.
     #[serde(default)]
     pub network: Network,
+    /// The template does not set `network`, so a runtime without isolation may ignore it.
+    #[serde(default)]
+    pub has_default_network: bool,
+    /// Networks that the template and the agent add to [`Network::Public`].
+    #[serde(default)]
+    pub allowed_networks: Vec<Cidr>,
+    /// The template has `allowExec: false`, so the session is also isolated from the other sessions of its owner.
+    #[serde(default)]
+    pub is_locked: bool,
     /// Way to hibernate the session. `None` uses the runtime's default.
     pub hibernate: Option<HibernateMode>,
+    /// Time between SIGTERM and SIGKILL, if the template sets one. See [`StartSpec::grace`].
+    pub stop_timeout: Option<Duration>,
     /// Settings for runtimes with containers.
     #[serde(default)]
     pub container: ContainerSpec,
@@ -268,12 +287,16 @@ impl StartSpec {
                 container_port: Some(port.container_port).filter(|&port| port > 0),
                 ready_timeout: READY_TIMEOUT,
             }),
-            network: spec.network,
+            network: spec.network.unwrap_or_default(),
+            has_default_network: spec.network.is_none(),
+            allowed_networks: spec.allowed_networks,
+            is_locked: spec.allow_exec == Some(false),
             hibernate: spec.hibernate.map(|mode| match mode {
                 // A paused program would outlive the lease of an exclusive session.
                 template::HibernateMode::Pause if payload.exclusive.is_none() => HibernateMode::Pause,
                 template::HibernateMode::Pause | template::HibernateMode::Restart => HibernateMode::Restart,
             }),
+            stop_timeout: spec.stop_timeout.map(HumanDuration::duration),
             container: ContainerSpec {
                 ports: spec.ports,
                 mounts: spec.volume_mounts,
@@ -336,6 +359,22 @@ impl StartSpec {
             .into_iter()
             .chain(self.memory_bytes)
             .min()
+    }
+
+    /// Returns the time between SIGTERM and SIGKILL. It has whole seconds, as container engines require.
+    pub fn grace(&self) -> Duration {
+        let time = self.stop_timeout.unwrap_or(template::DEFAULT_STOP_TIMEOUT);
+        Duration::from_secs(time.as_secs() + u64::from(time.subsec_nanos() > 0))
+    }
+
+    /// Returns the name under which the session finds itself. The owner of a locked session must not choose it, because it
+    /// hides a server of that name.
+    pub fn hostname(&self) -> String {
+        if self.is_locked {
+            format!("regent-{}", self.home.id)
+        } else {
+            self.session.to_string()
+        }
     }
 
     /// See [`home_owner`].

@@ -2,11 +2,13 @@
 //! fields for processes.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
+use crate::cidr::Cidr;
 use crate::duration::HumanDuration;
 pub use crate::health_check::{HealthCheck, HttpCheck, TcpCheck};
 use crate::lenient::{self, Fallback};
@@ -16,6 +18,10 @@ use crate::{Cpu, Memory, TemplateName, Time, UserName};
 
 /// Maximum size of the image of an icon in bytes. Nodes keep icons in memory, and lists of templates contain them.
 pub const MAX_ICON_BYTES: usize = 64 << 10;
+/// Default of `stopTimeout`, as in Docker.
+pub const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum of `stopTimeout`. The time limits of commands allow for it.
+pub const MAX_STOP_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Returns the media type of an icon, or the reason why the image cannot be one.
 pub fn icon_type(image: &[u8]) -> Result<&'static str, String> {
@@ -159,6 +165,9 @@ pub struct ManifestSpec {
     /// [default: 10].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_restarts: Option<u32>,
+    /// Time between SIGTERM and SIGKILL when a session is stopped, restarted or moved: `1s` to `1m` [default: `10s`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stop_timeout: Option<HumanDuration>,
     /// Save the homes of its sessions, if the cluster has a store [default: `true`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub save: Option<bool>,
@@ -183,9 +192,14 @@ pub struct ManifestSpec {
     /// Method of hibernation [default: `pause` for processes, `restart` for containers and pods].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hibernate: Option<HibernateMode>,
-    /// Connections that sessions may open [default: `outbound`]. Agents without isolation reject `none`.
-    #[serde(default, skip_serializing_if = "Network::is_default")]
-    pub network: Network,
+    /// Connections that sessions may open [default: `public`, on agents that isolate sessions]. Other agents restrict nothing,
+    /// and take no session of a template that sets `public` or `none`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network: Option<Network>,
+    /// Further addresses or networks that sessions can reach with `network: public`, such as `10.1.0.0/16`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
+    pub allowed_networks: Vec<Cidr>,
     /// Security settings of containers. Ignored for processes, except that they reject `runtime`.
     #[serde(default, skip_serializing_if = "ManifestSecurity::is_default")]
     pub security: ManifestSecurity,
@@ -229,23 +243,18 @@ pub enum HibernateMode {
     Restart,
 }
 
-/// Connections that a session may open: `outbound` or `none`. Its ports open through Regent in both cases.
+/// Connections that a session may open: `public`, `outbound` or `none`. Its ports open through Regent in all cases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Network {
-    /// The session can connect to other machines.
+    /// The session can reach the internet and DNS, but no private network, no metadata service, and not its own machine.
     #[default]
+    Public,
+    /// The session can reach everything that its machine reaches, except the loopback address.
     Outbound,
     /// The session can connect only to itself.
     None,
-}
-
-impl Network {
-    #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
-    fn is_default(&self) -> bool {
-        *self == Self::default()
-    }
 }
 
 /// A port of a template.
@@ -423,7 +432,7 @@ fn lenient_manifest<'de, D: Deserializer<'de>>(from: D) -> Result<Manifest, D::E
     manifest.spec.restart = restart;
     manifest.spec.on_host_lost = on_host_lost;
     manifest.spec.hibernate = hibernate;
-    manifest.spec.network = network.unwrap_or_default();
+    manifest.spec.network = network;
     for (port, protocol) in manifest.spec.ports.iter_mut().zip(protocols) {
         port.app_protocol = protocol.unwrap_or_default();
     }

@@ -194,7 +194,7 @@ fn new_value_in_a_template_fails_only_requests() {
     assert_eq!(spec.restart, Some(RestartPolicy::Unknown));
     assert_eq!(spec.on_host_lost, Some(HostLostPolicy::Unknown));
     assert_eq!(spec.hibernate, Some(HibernateMode::Restart));
-    assert_eq!(spec.network, Network::None);
+    assert_eq!(spec.network, Some(Network::None));
     assert_eq!(spec.ports[0].app_protocol, AppProtocol::Tcp);
     assert_eq!(spec.ports[1].app_protocol, AppProtocol::Http);
     assert!(serde_json::from_value::<Manifest>(manifest).is_err());

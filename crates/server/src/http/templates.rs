@@ -18,7 +18,7 @@ use regent_state::{Operation, Permission, RecordKind, Rejection, State, record};
 use regent_types::image::ImageReference;
 use regent_types::session::{HostLostPolicy, RestartPolicy};
 use regent_types::template::HealthCheck;
-use regent_types::template::{self as api, Manifest};
+use regent_types::template::{self as api, Manifest, Network};
 use regent_types::{Revision, TemplateName};
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -185,6 +185,13 @@ async fn put_manifest(
     let icon = stored_icon(&std::mem::take(&mut manifest.spec.icon))?;
     let stored = stored(&manifest)?;
     let spec = &manifest.spec;
+    let stop_timeouts = std::time::Duration::from_secs(1)..=api::MAX_STOP_TIMEOUT;
+    if spec
+        .stop_timeout
+        .is_some_and(|time| !stop_timeouts.contains(&time.duration()))
+    {
+        return Err(ApiError::field("spec.stopTimeout", "must be between 1s and 1m"));
+    }
     let (cpu, memory) = validate::resources("spec.defaultResources", &spec.default_resources)?;
     let operation = PutTemplate {
         name: manifest.metadata.name.clone(),
@@ -332,6 +339,14 @@ fn check(manifest: &Manifest) -> Result<()> {
             "requires `baseImage`, or `command` to run a process without an image",
         ));
     }
+    check_count("spec.allowedNetworks", spec.allowed_networks.len())?;
+    if !spec.allowed_networks.is_empty() && spec.network.unwrap_or_default() != Network::Public {
+        return Err(ApiError::field(
+            "spec.allowedNetworks",
+            "has an effect only with `network: public`; remove one of the two",
+        ));
+    }
+    check_count("spec.allowedImages", spec.allowed_images.len())?;
     if !spec.base_image.is_empty() {
         check_image("spec.baseImage", &spec.base_image)?;
     }

@@ -537,6 +537,9 @@ fn incompatibility(agent: &Agent, needs: Needs) -> Option<Obstacle<'static>> {
     if needs.no_network && matches!(isolation, None | Some(Isolation::None)) {
         return Some(Obstacle::CannotEnforce("network: none"));
     }
+    if needs.optional.public_network.is_some() && matches!(isolation, None | Some(Isolation::None)) {
+        return Some(Obstacle::CannotEnforce("network: public"));
+    }
     if needs.container_runtime && isolation != Some(Isolation::Container) {
         return Some(Obstacle::CannotEnforce("security.runtime"));
     }

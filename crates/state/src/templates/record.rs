@@ -171,7 +171,10 @@ pub struct Needs {
 optional_fields! {
     /// Optional fields of [`Needs`].
     #[derive(Copy)]
-    NeedsFields {}
+    NeedsFields {
+        /// Set if it has `network: public`, and does not just get that as the default.
+        public_network: bool = FIRST_LEVEL,
+    }
 }
 
 impl From<&ManifestSpec> for Needs {
@@ -181,9 +184,11 @@ impl From<&ManifestSpec> for Needs {
             has_image,
             has_command: !spec.command.is_empty(),
             is_regent: !has_image && spec.command.first().is_some_and(|program| program == "regent"),
-            no_network: spec.network == Network::None,
+            no_network: spec.network == Some(Network::None),
             container_runtime: spec.security.runtime.is_some(),
-            optional: NeedsFields::default(),
+            optional: NeedsFields {
+                public_network: (spec.network == Some(Network::Public)).then_some(true),
+            },
         }
     }
 }

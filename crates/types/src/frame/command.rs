@@ -116,7 +116,7 @@ pub struct StopSession {
     /// `true` if there is a home to delete. Only for StreamSpace agents.
     #[serde(skip_deserializing, rename = "deletePVC")]
     pub delete_pvc: bool,
-    /// Time between SIGTERM and SIGKILL in milliseconds [default: the agent's].
+    /// Shortens the `stopTimeout` of the session to this many milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grace_ms: Option<u64>,
 }

@@ -13,11 +13,13 @@ use utoipa::{PartialSchema as _, ToSchema as _};
 use crate::api::error::{ApiError, Result};
 
 /// Keys that restrict a session or supply its secrets, here or in Kubernetes.
-const PROTECTIVE: [&str; 20] = [
+const PROTECTIVE: [&str; 22] = [
     "allowArgs",
     "allowEnv",
     "allowExec",
     "allowedGroups",
+    "allowedImages",
+    "allowedNetworks",
     "allowedUsers",
     "envFrom",
     "exclusive",
