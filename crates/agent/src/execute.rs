@@ -26,6 +26,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use regent_types::cidr::Cidr;
 use regent_types::frame::CommandFrame;
 use regent_types::{AgentId, FencingToken, HomeId, SessionName, StartId};
 
@@ -98,6 +99,8 @@ pub struct Executor {
     pub(crate) host_lease: Option<HostLease>,
     /// `None` if the runtime cannot save homes.
     pub(crate) saves: Option<Arc<Saves>>,
+    /// Networks that are added to those of each template.
+    pub(crate) allowed_networks: Arc<[Cidr]>,
 }
 
 /// Records found in the data folder.
@@ -129,6 +132,7 @@ impl Executor {
             permit,
             host_lease: None,
             saves: None,
+            allowed_networks: Arc::default(),
         })
     }
 
@@ -218,6 +222,10 @@ impl Executor {
     async fn run(&self, command: &CommandFrame) -> Outcome {
         let key = key_of(command);
         let action = match Action::parse(&self.agent, command) {
+            Ok(Action::Start(mut spec)) => {
+                spec.allowed_networks.extend(&*self.allowed_networks);
+                Action::Start(spec)
+            }
             Ok(action) => action,
             Err(error) => {
                 return Outcome::Failed {

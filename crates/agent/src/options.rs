@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use regent_client::Trust;
 use regent_types::agent::Capacity;
+use regent_types::cidr::Cidr;
 use regent_types::frame::ReleaseOnDisconnect;
 use regent_types::{AgentId, Cpu, LeaseName, Memory, ReplicaName};
 
@@ -58,6 +59,8 @@ pub struct Options {
     pub home_storage: Option<String>,
     /// Free disk space in bytes below which the agent takes no new sessions [default: 5 %, at most 1 GiB].
     pub disk_reserve: Option<u64>,
+    /// Networks that all sessions with `network: public` can also reach.
+    pub allowed_networks: Vec<Cidr>,
     /// Maximum number of commands executed in parallel [default: [`crate::control::MAX_PARALLEL`]].
     pub parallel: Option<NonZeroUsize>,
     /// Stops all sessions when the agent exits, as `regent dev` does. Otherwise they keep running and the
@@ -84,6 +87,7 @@ impl Options {
             host_timeout: HOST_TIMEOUT,
             home_storage: None,
             disk_reserve: None,
+            allowed_networks: Vec::new(),
             parallel: None,
             stop_sessions_on_exit: false,
         }

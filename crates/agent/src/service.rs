@@ -229,6 +229,7 @@ impl AgentService {
         tokio::spawn(ended.clone().run_until_cancelled_owned(checks));
         let disk = executor.disk.clone();
         disk.ledger.lock().reserve = options.disk_reserve;
+        executor.allowed_networks = options.allowed_networks.clone().into();
         let health = HealthChecks::new(runtime.clone(), disk.clone(), finding_sender);
         let (disk_sender, disk_events) = mpsc::channel(RESULT_QUEUE_CAPACITY);
         let watch = disk.clone().watch(health.enabled.clone(), disk_sender);

@@ -126,6 +126,7 @@ async fn options(config: &AgentConfig) -> anyhow::Result<Options> {
         },
         host_timeout,
         home_storage,
+        allowed_networks: config.allow_network.clone(),
         disk_reserve: config.disk_reserve.map(|size| size.0),
         parallel: config.parallel,
         stop_sessions_on_exit: config.lifeline.is_some()

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use figment::Figment;
 use figment::providers::{Format as _, Toml};
 use regent_agent_process::UserIds;
+use regent_types::cidr::Cidr;
 use regent_types::duration::HumanDuration;
 use regent_types::{AgentId, Cpu, Memory, ReplicaName};
 use serde::{Deserialize, Serialize};
@@ -213,6 +214,12 @@ pub(crate) struct AgentConfig {
     #[arg(long, value_name = "DURATION", help_heading = "Replicas")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) release_on_disconnect: Option<HumanDuration>,
+    /// Private address or network that sessions can reach, such as 10.1.0.0/16; repeatable [default: none].
+    ///
+    /// By default, sessions reach only the internet and DNS. Existing sessions get a change when they restart.
+    #[arg(long, value_name = "CIDR", help_heading = "Network of sessions")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) allow_network: Vec<Cidr>,
     /// Separation of sessions from each other and from the agent [default: sandbox].
     ///
     /// The agent tests its sandbox at the start, and exits if the test fails. Containers and pods are always isolated.
@@ -225,9 +232,7 @@ pub(crate) struct AgentConfig {
     #[arg(long, value_name = "PATH", help_heading = "Process runtime")]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) process_share: Vec<PathBuf>,
-    /// Maximum number of processes and threads in a sandbox [default: 2048].
-    ///
-    /// If the agent runs as root, the limit applies to all sessions of a user together.
+    /// Maximum number of processes and threads in all sandboxes of one user [default: 2048].
     #[arg(long, value_name = "N", help_heading = "Process runtime")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) process_pids_limit: Option<NonZeroU64>,

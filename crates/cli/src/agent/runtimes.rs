@@ -29,7 +29,7 @@ pub(crate) async fn open(
                 "the process runtime cannot start (for users who trust each other, --isolation none needs no sandbox)"
             } else {
                 tracing::warn!(
-                    "isolation is none: sessions can read the agent's API token and each other's files"
+                    "isolation is none: sessions can read the agent's API token and each other's files, and reach all networks"
                 );
                 "the process runtime cannot start"
             };
@@ -53,9 +53,10 @@ fn sandbox_options(config: &AgentConfig) -> Result<Option<SandboxOptions>, Usage
         if config.process_users.is_some()
             || config.process_pids_limit.is_some()
             || !config.process_share.is_empty()
+            || !config.allow_network.is_empty()
         {
             return reject(
-                "process-users, process-share and process-pids-limit have no effect with isolation none: remove them",
+                "allow-network, process-users, process-share and process-pids-limit have no effect with isolation none: remove them",
             );
         }
         return Ok(None);
