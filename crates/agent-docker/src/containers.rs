@@ -14,6 +14,7 @@ use bollard::query_parameters::{
 use futures::{StreamExt as _, TryStreamExt as _};
 use regent_runtime::watchdog::{CHILD_KILLED, FENCED};
 use regent_runtime::{Exit, Observed, ObservedState, RuntimeError, SessionRef, StartId};
+use regent_types::template::DEFAULT_STOP_TIMEOUT;
 use regent_types::{FencingToken, SessionName, Time};
 use tokio::time::Instant;
 
@@ -400,14 +401,22 @@ impl Backend {
     /// Sends the stop signal to a container and kills it after the grace period. Succeeds if it has already exited.
     pub(crate) async fn stop_container(
         &self,
-        id: &str,
+        container: &SessionContainer,
         grace: Duration,
     ) -> Result<(), bollard::errors::Error> {
+        let own = container
+            .inspected
+            .config
+            .as_ref()
+            .and_then(|config| config.stop_timeout);
+        let grace = grace.min(own.map_or(DEFAULT_STOP_TIMEOUT, |seconds| {
+            Duration::from_secs(seconds.unsigned_abs())
+        }));
         // The engine accepts whole seconds only.
         let seconds = i32::try_from(grace.as_millis().div_ceil(1000)).unwrap_or(i32::MAX);
         let options = StopContainerOptionsBuilder::new().t(seconds).build();
         let docker = self.docker.clone().with_timeout(grace + CALL_TIMEOUT);
-        match docker.stop_container(id, Some(options)).await {
+        match docker.stop_container(&container.id, Some(options)).await {
             Err(error) if !is_unchanged(&error) => Err(error),
             _ => Ok(()),
         }
@@ -428,7 +437,7 @@ impl Backend {
                 _ => {}
             }
         }
-        match self.stop_container(&container.id, grace).await {
+        match self.stop_container(container, grace).await {
             Err(error) if !is_missing(&error) => return Err(incomplete(error)),
             _ => {}
         }

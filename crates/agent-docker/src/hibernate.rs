@@ -3,13 +3,12 @@
 //! The template selects the mode: `Pause` pauses the container and keeps its memory, `Restart` stops the container and
 //! starts it again on wake.
 
-use regent_runtime::{HibernateMode, Observed, READY_TIMEOUT, RuntimeError, SessionRef};
+use regent_runtime::{FULL_GRACE, HibernateMode, Observed, READY_TIMEOUT, RuntimeError, SessionRef};
 
 use crate::backend::Backend;
 use crate::containers::{ContainerPhase, SessionContainer};
 use crate::error::{engine_error, is_conflict};
 use crate::names::{self, Scope, VolumePurpose};
-use crate::stop::REPLACE_GRACE_PERIOD;
 
 impl Backend {
     pub(crate) async fn hibernate(&self, session: &SessionRef) -> Result<Observed, RuntimeError> {
@@ -56,7 +55,7 @@ impl Backend {
                     VolumePurpose::HibernationMarker,
                 );
                 self.create_volume(&marker, labels).await?;
-                if let Err(error) = self.stop_container(&container.id, REPLACE_GRACE_PERIOD).await {
+                if let Err(error) = self.stop_container(&container, FULL_GRACE).await {
                     // The container still runs, so a later exit is the program's own.
                     self.remove_volume(&session.session, &marker).await?;
                     return Err(failed()(error));

@@ -79,6 +79,7 @@ pub(crate) fn plan(
         image: Some(image.to_string()),
         user: requested_user(&spec.container.security).map(|user| user.to_string()),
         env: Some(env),
+        stop_timeout: Some(spec.grace().as_secs().cast_signed()),
         // Without a command, the image's entry point runs with the template's arguments.
         entrypoint: command.first().map(|program| vec![program.clone()]),
         cmd: Some(if command.is_empty() {

@@ -7,7 +7,9 @@
 use std::time::Duration;
 
 use bollard::query_parameters::CreateContainerOptionsBuilder;
-use regent_runtime::{HibernateMode, Observed, RuntimeError, RuntimeEvent, SessionRef, StartSpec};
+use regent_runtime::{
+    FULL_GRACE, HibernateMode, Observed, RuntimeError, RuntimeEvent, SessionRef, StartSpec,
+};
 use regent_types::image::ImageReference;
 use regent_types::problem::quoted;
 use regent_types::template::Network;
@@ -21,7 +23,7 @@ use crate::images::{self, ImageError};
 use crate::names::{self, ContainerIdentity, Scope, VolumePurpose};
 use crate::regent_image::REGENT_PATH;
 use crate::spec::{self, ContainerPlan};
-use crate::stop::{REPLACE_GRACE_PERIOD, reject_stale_start};
+use crate::stop::reject_stale_start;
 use crate::volumes::NO_FORCE;
 
 /// Timeout for a concurrent start of the same start. The engine reserves the name of a new container before it
@@ -55,7 +57,7 @@ impl Backend {
             }
             // Only older starts can be left, possibly partly removed.
             let is_older = |start_id| start_id < spec.start_id;
-            self.remove_session(&scope, &spec.session, is_older, REPLACE_GRACE_PERIOD)
+            self.remove_session(&scope, &spec.session, is_older, FULL_GRACE)
                 .await?;
             if let Some(id) = Box::pin(self.create_container(&scope, spec)).await? {
                 return self.run_container(&scope, spec, &id).await;

@@ -12,9 +12,6 @@ use crate::backend::Backend;
 use crate::containers::SessionContainer;
 use crate::names::{self, Scope, VolumePurpose};
 
-/// Grace period of a start that a newer one replaces, and of a session that is hibernated by stopping it.
-pub(crate) const REPLACE_GRACE_PERIOD: Duration = Duration::from_secs(10);
-
 impl Backend {
     pub(crate) async fn halt(&self, session: &SessionRef, grace: Duration) -> Result<(), RuntimeError> {
         let halted = self.stop_and_keep(session, grace).await;

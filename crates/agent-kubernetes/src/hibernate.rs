@@ -2,9 +2,7 @@
 //!
 //! Kubernetes cannot freeze a pod, so the program ends and starts again. The home is kept.
 
-use std::time::Duration;
-
-use regent_runtime::{Observed, ObservedState, RuntimeError, SessionRef};
+use regent_runtime::{FULL_GRACE, Observed, ObservedState, RuntimeError, SessionRef};
 use tokio::time::Instant;
 
 use crate::backend::Backend;
@@ -12,16 +10,13 @@ use crate::record::{SessionPhase, SessionRecord};
 use crate::startup::StartupError;
 use crate::workload::Workload;
 
-const HIBERNATE_GRACE_PERIOD: Duration = Duration::from_secs(10);
-
 impl Backend {
     pub(crate) async fn hibernate(&self, session: &SessionRef) -> Result<Observed, RuntimeError> {
         self.check_fence(session.token).await?;
         let workload = self.running_or_hibernated(session, "hibernate").await?;
         self.enter_phase(session, &workload.record, &SessionPhase::Hibernated)
             .await?;
-        self.wait_until_pods_finished(session, HIBERNATE_GRACE_PERIOD)
-            .await?;
+        self.wait_until_pods_finished(session, FULL_GRACE).await?;
         self.observe(session).await
     }
 
@@ -36,8 +31,7 @@ impl Backend {
         self.mark_started_here(&session.session, session.start_id);
         if is_hibernated {
             // After an interrupted hibernation, the old pod may still be running and using the home.
-            self.wait_until_pods_finished(session, HIBERNATE_GRACE_PERIOD)
-                .await?;
+            self.wait_until_pods_finished(session, FULL_GRACE).await?;
             self.ensure_shared_policies().await?;
             self.enter_phase(session, &workload.record, &SessionPhase::Waking)
                 .await?;

@@ -13,9 +13,6 @@ use crate::names::{CONTAINER, HOME_VOLUME};
 use crate::options::KubernetesOptions;
 use crate::security;
 
-/// Grace period of the container if a deletion sets no shorter one. Equals the longest grace period of a stop.
-pub(crate) const TERMINATION_GRACE_SECONDS: u32 = 60;
-
 /// Prefix of the template's volumes, which prevents a collision with `HOME_VOLUME`.
 const VOLUME_PREFIX: &str = "volume-";
 
@@ -130,7 +127,7 @@ pub(crate) fn pod(
         // Sessions get no access to the Kubernetes API and no environment variables of other Services.
         "automountServiceAccountToken": false,
         "enableServiceLinks": false,
-        "terminationGracePeriodSeconds": TERMINATION_GRACE_SECONDS,
+        "terminationGracePeriodSeconds": spec.grace().as_secs(),
         "nodeSelector": spec.container.node_selector,
         "tolerations": tolerations(spec),
         "imagePullSecrets": secrets,

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use kube::api::DynamicObject;
-use regent_runtime::{Observed, RuntimeError, SessionRef, StartSpec};
+use regent_runtime::{FULL_GRACE, Observed, RuntimeError, SessionRef, StartSpec};
 use regent_types::FencingToken;
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -18,9 +18,6 @@ use crate::record::{SessionPhase, SessionRecord};
 use crate::startup::StartupError;
 use crate::workload::Workload;
 
-/// Grace period of a start that a newer one replaces.
-const REPLACE_GRACE_PERIOD: Duration = Duration::from_secs(10);
-
 impl Backend {
     pub(crate) async fn start(&self, spec: &StartSpec) -> Result<Observed, RuntimeError> {
         let scope = self.check_fence(spec.token).await?;
@@ -32,7 +29,7 @@ impl Backend {
             Err(reason) => {
                 let existing = self.observe(&session).await;
                 if matches!(existing, Err(RuntimeError::StartNotFound { .. })) {
-                    Box::pin(self.halt(&session, REPLACE_GRACE_PERIOD)).await?;
+                    Box::pin(self.halt(&session, FULL_GRACE)).await?;
                 }
                 return existing.map_err(|error| match error {
                     RuntimeError::NotFound { session } | RuntimeError::StartNotFound { session, .. } => {
@@ -112,10 +109,10 @@ impl Backend {
                 // An older start, or one with an interrupted removal. It must be gone before the next one
                 // starts.
                 Some(_) => {
-                    self.remove_session(session, REPLACE_GRACE_PERIOD).await?;
+                    self.remove_session(session, FULL_GRACE).await?;
                 }
                 None => {
-                    Box::pin(self.wait_until_removed(session, REPLACE_GRACE_PERIOD)).await?;
+                    Box::pin(self.wait_until_removed(session, FULL_GRACE)).await?;
                     if let Some(record) = Box::pin(self.create_deployment(manifests, session)).await? {
                         return Ok(Workload {
                             record,

@@ -7,11 +7,10 @@ use std::time::Duration;
 
 use kube::ResourceExt;
 use kube::api::{DeleteParams, DynamicObject, Preconditions};
-use regent_runtime::{Exit, RuntimeError, SessionRef};
+use regent_runtime::{Exit, FULL_GRACE, RuntimeError, SessionRef};
 use tokio::time::Instant;
 
 use crate::backend::{Backend, ChangeWaiter};
-use crate::pod_template::TERMINATION_GRACE_SECONDS;
 use crate::pods::PodStatus;
 use crate::record::{ExitRecord, SessionPhase, SessionRecord};
 
@@ -105,7 +104,7 @@ impl Backend {
     ) -> Result<(), RuntimeError> {
         let scope = self.scope()?;
         let selector = scope.session_selector(&session.session);
-        let deadline = deletion_deadline(grace);
+        let deadline = deletion_deadline();
         let mut changes = self.change_waiter(&session.session);
         let deployments = self.client.deployments();
         let owned = [self.client.services(), self.client.policies()];
@@ -158,7 +157,7 @@ impl Backend {
         session: &SessionRef,
         grace: Duration,
     ) -> Result<(), RuntimeError> {
-        let deadline = deletion_deadline(grace);
+        let deadline = deletion_deadline();
         let mut changes = self.change_waiter(&session.session);
         loop {
             let mut pods = self.pods(&session.session).await?;
@@ -211,7 +210,11 @@ impl Backend {
             if !needs_request {
                 continue;
             }
-            let mut params = DeleteParams::default().grace_period(u32::try_from(grace).unwrap_or(u32::MAX));
+            let mut params = DeleteParams::default();
+            // A first request would also extend the pod's own grace period.
+            if pod.is_being_deleted {
+                params = params.grace_period(u32::try_from(grace).unwrap_or(u32::MAX));
+            }
             params.preconditions = pod.uid.clone().map(|uid| Preconditions {
                 uid: Some(uid),
                 resource_version: None,
@@ -237,7 +240,6 @@ impl Backend {
 
 /// Returns the deadline of a deletion. It allows for the full termination grace period, because a kubelet that is
 /// already stopping a container ignores a shortened one.
-fn deletion_deadline(grace: Duration) -> Instant {
-    let termination = Duration::from_secs(TERMINATION_GRACE_SECONDS.into());
-    Instant::now() + grace.max(termination) + DELETION_TIMEOUT
+fn deletion_deadline() -> Instant {
+    Instant::now() + FULL_GRACE + DELETION_TIMEOUT
 }

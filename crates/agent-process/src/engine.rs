@@ -22,7 +22,8 @@ use regent_runtime::exec::LogStream;
 use regent_runtime::fence::Fence;
 use regent_runtime::lifeline::ProcessId;
 use regent_runtime::{
-    Exit, HibernateMode, Observed, ObservedState, RuntimeError, SessionRef, StartId, StartSpec, files,
+    Exit, FULL_GRACE, HibernateMode, Observed, ObservedState, RuntimeError, SessionRef, StartId, StartSpec,
+    files,
 };
 use regent_types::stream::{LogRequest, PortTarget};
 use regent_types::{ClusterId, FencingToken, SessionName};
@@ -38,8 +39,6 @@ use crate::sockets::{self, KnownListeners};
 use crate::trash::Trash;
 use crate::{cgroup, log_reader, signals};
 
-/// Grace period for replacing an older start, and for hibernating a session by stopping it.
-const REPLACE_GRACE: Duration = Duration::from_secs(10);
 /// Timeout for all processes to stop for a hibernation.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which a start of an earlier agent is checked for its result.
@@ -163,7 +162,7 @@ impl Engine {
         }
         // Removes an older start, or the remains of a start during which the agent was killed.
         let clean_up = |grace| self.remove(&folder, grace);
-        clean_up(REPLACE_GRACE).map_err(stop_incomplete(session))?;
+        clean_up(FULL_GRACE).map_err(stop_incomplete(session))?;
         self.launch(spec, &folder)
             .inspect_err(|_| match clean_up(Duration::ZERO) {
                 Ok(()) => lock.remove(),
@@ -239,7 +238,7 @@ impl Engine {
         match (inspection.launch.hibernate_mode(), &inspection.running) {
             (HibernateMode::Pause, Some(running)) => signals::freeze(running, PAUSE_TIMEOUT),
             (HibernateMode::Pause, None) => Err(io::Error::other("its process record is damaged")),
-            (HibernateMode::Restart, _) => self.terminate(&folder, &inspection.launch, REPLACE_GRACE),
+            (HibernateMode::Restart, _) => self.terminate(&folder, &inspection.launch, FULL_GRACE),
         }
         .map_err(stop_incomplete(&target.session))?;
         inspection.observed.state = ObservedState::Hibernated;
@@ -421,7 +420,13 @@ impl Engine {
         if launch.boot != self.boot {
             return Ok(());
         }
-        signals::terminate(launch.shim, self.process_record(folder, launch)?.as_ref(), grace)?;
+        let grace = grace.min(launch.spec.grace());
+        signals::terminate(
+            launch.shim,
+            self.process_record(folder, launch)?.as_ref(),
+            grace,
+            &folder.path.join("stopping"),
+        )?;
         launch.cgroups.iter().try_for_each(|path| cgroup::remove(path))
     }
 }

@@ -18,6 +18,10 @@ use rustix::process::Signal;
 pub(crate) struct Member {
     pub(crate) process: ProcessId,
     pub(crate) parent: u32,
+    /// Id of its process group.
+    pub(crate) group: u32,
+    /// Id of its session in the sense of `setsid`.
+    pub(crate) session: u32,
     /// State as in `ps`.
     pub(crate) state: char,
 }
@@ -125,6 +129,8 @@ fn read_member(pid: u32) -> io::Result<Option<Member>> {
             start: stat.starttime,
         },
         parent: stat.ppid.unsigned_abs(),
+        group: stat.pgrp.unsigned_abs(),
+        session: stat.session.unsigned_abs(),
         state: stat.state,
     }))
 }

@@ -7,7 +7,6 @@
 //! Invariant: a kernel timer that kills this process before the deadline is armed before the child starts. Afterwards the main
 //! thread uses neither the disk nor the standard streams, because a thread that waits for a disk survives SIGKILL.
 
-use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Write as _};
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
@@ -214,7 +213,7 @@ impl Watchdog {
         } else {
             // Spares bwrap, whose end would kill the sandbox at once.
             let members = Family::of(ProcessId::of(child.id())?).members()?;
-            send_term(&members, &mut BTreeSet::new());
+            send_term(&members);
         }
         Ok(())
     }

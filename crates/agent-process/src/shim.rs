@@ -7,7 +7,6 @@
 //! Invariant: the shim exits only after all its descendants, and after `exit.json` is synced. There is one exception. If the
 //! lifeline ends, the shim writes no `exit.json`, because the session did not exit on its own and must be restarted.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, PipeReader, Read as _};
 use std::os::fd::{AsFd as _, RawFd};
@@ -15,6 +14,7 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
 use std::process::{ExitCode, ExitStatus};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use nix::sys::signal::SigSet;
@@ -148,10 +148,15 @@ struct Supervisor<'a> {
     log: BoundedLog,
     /// Consecutive checks at which the session exceeded its memory limit.
     excesses: u32,
+    /// The agent is stopping the session, and sends SIGTERM itself.
+    is_stopping: Arc<AtomicBool>,
 }
 
 impl<'a> Supervisor<'a> {
     fn start(launch: &'a LaunchRecord, folder: &SessionFolder) -> Result<Self, Failure> {
+        let is_stopping = Arc::default();
+        signal_hook::flag::register(signals::STOPPING.as_raw(), Arc::clone(&is_stopping))
+            .map_err(failed("cannot handle signals"))?;
         let log = BoundedLog::open(folder.log_file(), launch.log_bytes);
         let listener = channel::listen(&folder.path).map_err(failed("cannot create the session's socket"))?;
         let (mut output, writer) = io::pipe().map_err(failed("cannot create a pipe"))?;
@@ -200,6 +205,7 @@ impl<'a> Supervisor<'a> {
             output: Some(output),
             log,
             excesses: 0,
+            is_stopping,
         })
     }
 
@@ -215,15 +221,15 @@ impl<'a> Supervisor<'a> {
         let pidfd = lifeline.and_then(Lifeline::handle).and_then(ProcessHandle::pidfd);
         let polls_lifeline = lifeline.is_some() && pidfd.is_none();
         let mut family = Family::of(self.running.parent);
-        let (mut terminated, mut is_out_of_memory) = (BTreeSet::new(), false);
+        let mut is_out_of_memory = false;
         let mut next_check =
             (memory_limit.is_some() || polls_lifeline).then(|| Instant::now() + memory::CHECK_INTERVAL);
-        let mut kill_at = None;
+        let mut ended_at = None;
         while self.parent.has_children {
             let watched = [
                 self.output.as_ref().map(PipeReader::as_fd),
                 self.sandbox.as_ref().and_then(Sandbox::channel),
-                pidfd.filter(|_| kill_at.is_none()),
+                pidfd.filter(|_| ended_at.is_none()),
             ];
             let timeout = next_check.map(|at| at.saturating_duration_since(Instant::now()));
             let [has_output, has_news, is_cut] = self.parent.wait(watched, timeout)?;
@@ -234,24 +240,30 @@ impl<'a> Supervisor<'a> {
                 sandbox.receive();
             }
             let now = Instant::now();
-            if kill_at.is_none() {
+            if ended_at.is_none() {
                 let is_cut = is_cut || (polls_lifeline && lifeline.is_some_and(Lifeline::has_ended));
                 if is_cut {
                     self.note("terminated, because the process that it was started for has ended");
                 }
                 if is_cut || self.status().is_some() {
-                    (kill_at, next_check) = (Some(now + LEFTOVER_GRACE), Some(now));
+                    (ended_at, next_check) = (Some(now), Some(now));
+                    if self.parent.has_children && !self.is_stopping.load(Ordering::SeqCst) {
+                        signals::send_term(&family.members()?);
+                    }
                 }
             }
             if !self.parent.has_children || next_check.is_none_or(|at| at > now) {
                 continue;
             }
-            next_check = Some(now + kill_at.map_or(memory::CHECK_INTERVAL, |_| RESCAN_INTERVAL));
-            match (kill_at, memory_limit) {
-                (Some(at), _) if at <= now => signals::kill_session(&self.running, &mut family)?,
-                (Some(_), _) => signals::send_term(&family.members()?, &mut terminated),
-                (None, Some(limit)) => is_out_of_memory |= self.limit_memory(&mut family, limit)?,
-                (None, None) => {}
+            next_check = Some(now + ended_at.map_or(memory::CHECK_INTERVAL, |_| RESCAN_INTERVAL));
+            match (ended_at, memory_limit) {
+                (Some(at), _)
+                    if now - at >= LEFTOVER_GRACE && !self.awaits_children(&mut family, now - at)? =>
+                {
+                    signals::kill_session(&self.running, &mut family)?;
+                }
+                (_, Some(limit)) => is_out_of_memory |= self.limit_memory(&mut family, limit)?,
+                (_, None) => {}
             }
         }
         self.copy_output(MAX_PIPE_BYTES);
@@ -274,6 +286,17 @@ impl<'a> Supervisor<'a> {
                 _ => Exit::Unknown,
             },
         )
+    }
+
+    /// Returns true while children of a stopped program are in their grace period. A shell often ends before the program that
+    /// it has started. Terminals do not count, because their shells ignore SIGTERM.
+    fn awaits_children(&self, family: &mut Family, waited: Duration) -> io::Result<bool> {
+        Ok(self.is_stopping.load(Ordering::SeqCst)
+            && waited < self.running.launch.spec.grace()
+            && family
+                .members()?
+                .iter()
+                .any(|member| member.session == self.running.program.pid))
     }
 
     /// Returns the exit status of the program, after it has ended.

@@ -1,11 +1,14 @@
 //! Terminates, pauses and resumes all processes of a session.
 //!
 //! Signals go through pidfds that were checked against the start time of the process, so a process that reuses a pid is
-//! never hit. Invariant: [`terminate`] succeeds only after the shim has ended, which outlives all its descendants.
+//! never hit. A process group gets a signal only directly after that check of its leader.
+//!
+//! Invariant: [`terminate`] succeeds only after the shim has ended, which outlives all its descendants.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
+use std::path::Path;
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use regent_runtime::lifeline::ProcessId;
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -21,8 +24,18 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 const ORDERED_FREEZE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between searches for new children.
 pub(crate) const RESCAN_INTERVAL: Duration = Duration::from_millis(100);
+/// Announces a stop to the shim, which then sends no SIGTERM itself. A process without a handler ignores it.
+pub(crate) const STOPPING: Signal = Signal::URG;
+
 /// Sends SIGTERM to all processes of a session and SIGKILL after `grace`. Waits until the shim has ended.
-pub(crate) fn terminate(shim: ProcessId, running: Option<&ProcessRecord>, grace: Duration) -> io::Result<()> {
+///
+/// The file `marker` keeps a restarted agent from sending SIGTERM again.
+pub(crate) fn terminate(
+    shim: ProcessId,
+    running: Option<&ProcessRecord>,
+    grace: Duration,
+    marker: &Path,
+) -> io::Result<()> {
     let Some(shim) = shim.open()? else {
         return running.map_or(Ok(()), kill_without_shim);
     };
@@ -35,12 +48,16 @@ pub(crate) fn terminate(shim: ProcessId, running: Option<&ProcessRecord>, grace:
         return ended(shim.wait(Some(KILL_TIMEOUT))?);
     };
     let mut family = Family::of(running.parent);
-    let mut signalled = BTreeSet::new();
-    let deadline = Instant::now() + grace;
-    while Instant::now() < deadline {
-        send_term(&family.members()?, &mut signalled);
+    if !grace.is_zero() {
+        shim.signal(STOPPING)?;
+        let id = shim.process().to_string();
+        if !fs::read_to_string(marker).is_ok_and(|stopped| stopped == id) {
+            send_term(&family.members()?);
+            // A full disk must not prevent the stop.
+            let _ = fs::write(marker, id);
+        }
         running.freezer().map_or(Ok(()), Cgroup::thaw)?;
-        if shim.wait(Some(RESCAN_INTERVAL))? {
+        if shim.wait(Some(grace))? {
             return kill_without_shim(running);
         }
     }
@@ -64,10 +81,23 @@ fn ended(has_ended: bool) -> io::Result<()> {
         .ok_or_else(|| io::Error::other("processes are still running after SIGKILL"))
 }
 
-/// Sends SIGTERM to the members that have not received it yet.
-pub(crate) fn send_term(members: &[Member], signalled: &mut BTreeSet<ProcessId>) {
-    for member in members.iter().filter(|member| signalled.insert(member.process)) {
-        member.signal(Signal::TERM);
+/// Sends one SIGTERM to each member. Call it only once, because later members may be the work of a handler.
+pub(crate) fn send_term(members: &[Member]) {
+    let mut groups = BTreeSet::new();
+    for member in members {
+        // A signal to the group also reaches a child that is newer than the list.
+        if member.group == member.process.pid
+            && member.process.is_alive()
+            && Pid::from_raw(member.group.cast_signed())
+                .is_some_and(|group| kill_process_group(group, Signal::TERM).is_ok())
+        {
+            groups.insert(member.group);
+        }
+    }
+    for member in members {
+        if !groups.contains(&member.group) {
+            member.signal(Signal::TERM);
+        }
         // A stopped process handles SIGTERM only after it continues.
         member.signal(Signal::CONT);
     }

@@ -33,7 +33,7 @@ use crate::control::{ClusterIdentity, Controller, Effect, Fatal, InitialState};
 use crate::disk::DiskEvent;
 use crate::error::Error;
 use crate::error_chain::error_chain;
-use crate::execute::action::{Action, ActionKind, CommandScope, DISK, STOP_GRACE, WAITS_FOR, early_exit};
+use crate::execute::action::{Action, ActionKind, CommandScope, DISK, WAITS_FOR, early_exit};
 use crate::execute::journal::Outcome;
 use crate::execute::permit::Permit;
 use crate::execute::{Executor, Recovered, Takeover};
@@ -48,7 +48,9 @@ use crate::streams::SessionStreams;
 use regent_runtime::deadlines::Deadlines;
 use regent_runtime::files;
 use regent_runtime::run_blocking;
-use regent_runtime::{Exit, HomeReport, Observed, ObservedState, Runtime, RuntimeEvent, SessionRef, StartId};
+use regent_runtime::{
+    Exit, FULL_GRACE, HomeReport, Observed, ObservedState, Runtime, RuntimeEvent, SessionRef, StartId,
+};
 
 /// Upper bound of the first reconnect delay.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
@@ -665,7 +667,7 @@ impl AgentService {
         let waits_for = match finding {
             _ if outdated.is_cancelled() => return,
             Finding::Unhealthy(error) => {
-                return self.halt(session, start_id, Exit::Unhealthy, &error, STOP_GRACE);
+                return self.halt(session, start_id, Exit::Unhealthy, &error, FULL_GRACE);
             }
             Finding::OutOfDisk(why) => {
                 return self.halt(session, start_id, Exit::OutOfDisk, &why, DISK_GRACE);

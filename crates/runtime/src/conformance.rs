@@ -53,7 +53,7 @@ pub trait Target: Sync {
     /// Opens the runtime again for the same backend, like a restarted agent.
     fn open(&self) -> Box<dyn Runtime>;
 
-    /// Returns a session that runs until it is stopped. `HOME` must name its home folder.
+    /// Returns a session that runs until it is stopped, as `sh -c SCRIPT`. `HOME` must name its home folder.
     fn sleeper(&self, session: SessionName) -> StartSpec;
 
     /// Returns a session that prints the line `one`, then the line `two` to standard error, and runs until it is stopped.
@@ -104,6 +104,7 @@ pub async fn check(target: &dyn Target) -> Result<(), Violation> {
     exits(target).await?;
     restarts::homes(target).await?;
     restarts::halts(target).await?;
+    restarts::grace(target).await?;
     exclusive::needs_deadlines(target).await?;
     adoption(target).await?;
     interruptions(target).await?;

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use regent_runtime::{Exit, Observed, ObservedState, SessionRef, StartId, StartSpec};
+use regent_runtime::{Exit, FULL_GRACE, Observed, ObservedState, SessionRef, StartId, StartSpec};
 use regent_types::frame::{CommandFrame, RemoveHome, SessionTarget, StopSession};
 use regent_types::{AgentId, FencingToken, HomeId, SessionName};
 use serde::Deserialize;
@@ -16,10 +16,6 @@ use super::condition::first_condition;
 pub(crate) const WAITS_FOR: &str = "waitsFor";
 /// Field of a result with the disk limit, as the start has determined it.
 pub(crate) const DISK: &str = "disk";
-/// Default grace period of a stop.
-pub(crate) const STOP_GRACE: Duration = Duration::from_secs(10);
-/// Maximum grace period that a payload can request.
-const MAX_STOP_GRACE: Duration = Duration::from_mins(1);
 
 /// Scope of a command. Commands with the same scope execute one at a time.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -111,10 +107,10 @@ impl Action {
             }
             ActionKind::Stop => {
                 let stop: StopSession = read(command)?;
-                let grace = stop.grace_ms.map_or(STOP_GRACE, Duration::from_millis);
+                let grace = stop.grace_ms.map_or(FULL_GRACE, Duration::from_millis);
                 Ok(Self::Stop(
                     target(stop.target),
-                    grace.min(MAX_STOP_GRACE),
+                    grace.min(FULL_GRACE),
                     stop.home_id,
                 ))
             }

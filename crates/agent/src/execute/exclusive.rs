@@ -7,11 +7,10 @@ use std::io;
 use std::time::Duration;
 
 use regent_runtime::deadlines::Deadlines;
-use regent_runtime::{RuntimeError, SessionRef, StartSpec, run_blocking};
+use regent_runtime::{FULL_GRACE, RuntimeError, SessionRef, StartSpec, run_blocking};
 use regent_types::FencingToken;
 
 use super::Executor;
-use super::action::STOP_GRACE;
 use crate::error_chain::error_chain;
 
 /// Interval at which a revoked permit is checked for the end of its watchdog.
@@ -45,7 +44,7 @@ impl Executor {
         earlier.start_id.revision.0 = earlier.start_id.revision.0.saturating_sub(1);
         if spec.generation > 1 {
             // Gives the program its grace period. A repeated start finds itself.
-            match self.runtime.halt(&earlier, STOP_GRACE).await {
+            match self.runtime.halt(&earlier, FULL_GRACE).await {
                 Err(RuntimeError::StaleStart { .. }) => {}
                 halted => halted?,
             }

@@ -1,5 +1,7 @@
 //! Rules for the files of a session that is halted or started again.
 
+use std::time::Duration;
+
 use regent_types::{HomeId, UserId};
 
 use super::{GRACE, Rule, Target, Violation, exited, latest, name, newest, next, programs};
@@ -126,6 +128,27 @@ pub(super) async fn halts(target: &dyn Target) -> Result<(), Violation> {
         last.session.clone(),
     )?;
     rule.ok(runtime.stop(&last.session_ref(), GRACE).await)
+}
+
+pub(super) async fn grace(target: &dyn Target) -> Result<(), Violation> {
+    let rule = Rule("a handler for SIGTERM can run programs until the `stopTimeout` of its own start");
+    let (runtime, mut spec) = (target.open(), newest(target.sleeper(name("grace"))));
+    for (timeout, work, log) in [(60, 1, ""), (1, 9, "1 0\n"), (60, 0, "1 0\n")] {
+        spec.start_id.revision.0 += 1;
+        spec.stop_timeout = Some(Duration::from_secs(timeout));
+        spec.args[1] = format!(
+            r"cd; trap 'sleep {work}; echo {work} $? >>log; exit' TERM; sleep 1000 & touch log {work}; wait"
+        );
+        rule.ok(runtime.start(&spec).await)?;
+        let read = format!("cd; until [ -e {work} ]; do sleep 0.05; done; cat log");
+        let program = programs::start(rule, &*runtime, &spec, &["sh", "-c", &read], false).await?;
+        rule.equal(
+            "results of the handlers",
+            programs::end(rule, program).await?.0.as_str(),
+            log,
+        )?;
+    }
+    rule.ok(runtime.stop(&spec.session_ref(), GRACE).await)
 }
 
 /// Starts a session and adds a line to a file in its home. Returns the number of lines.
