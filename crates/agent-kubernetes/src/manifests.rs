@@ -35,13 +35,8 @@ impl SessionManifests {
         let annotations = annotations(scope, spec);
 
         let metadata = json!({ "name": name, "labels": session_labels, "annotations": annotations });
-        let policy = match spec.network {
-            Network::Public | Network::Outbound => {
-                let user = scope.user_labels(&spec.user, spec.user_id);
-                Some(policies::allow(&metadata, &session_labels, &user))
-            }
-            Network::None => None,
-        };
+        let user = scope.user_labels(&spec.user, spec.user_id);
+        let policy = policies::allow(&metadata, spec, &session_labels, &user);
         let service = (!ports.is_empty()).then(|| {
             let ports: Vec<Value> = ports.iter().map(Port::to_service_port).collect();
             json!({
@@ -93,7 +88,7 @@ impl SessionManifests {
         })
     }
 
-    /// Returns the manifest of the network policy, or `None` if the session accepts no connections.
+    /// Returns the manifest of the network policy, or `None` if the session has no network.
     pub(crate) fn policy(&self, owner: &SessionRecord) -> Option<Value> {
         self.policy.as_ref().map(|policy| with_owner(policy, owner))
     }
@@ -136,9 +131,11 @@ fn with_owner(object: &Value, owner: &SessionRecord) -> Value {
 fn pod_labels(scope: &Scope, spec: &StartSpec, session_labels: &Labels) -> Labels {
     let mut labels = session_labels.clone();
     labels.extend(scope.user_labels(&spec.user, spec.user_id));
-    if spec.network == Network::None {
-        labels.insert(label::NETWORK, label::NO_NETWORK.to_owned());
-    }
+    labels.extend(match spec.network {
+        Network::Public => Some((label::NETWORK, label::PUBLIC_NETWORK.to_owned())),
+        Network::Outbound => None,
+        Network::None => Some((label::NETWORK, label::NO_NETWORK.to_owned())),
+    });
     if spec.container.security.runtime.is_some() {
         labels.insert(label::DIRECT, "true".to_owned());
     }

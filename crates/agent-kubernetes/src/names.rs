@@ -30,9 +30,10 @@ pub(crate) mod label {
     pub(crate) const START: &str = "regent.dev/start";
     /// Hash of the owner of a session, on its pods.
     pub(crate) const USER: &str = "regent.dev/user";
-    /// [`NO_NETWORK`] on the pods of sessions that must not open connections.
+    /// [`NO_NETWORK`] or [`PUBLIC_NETWORK`] on the pods of sessions with restricted connections.
     pub(crate) const NETWORK: &str = "regent.dev/network";
     pub(crate) const NO_NETWORK: &str = "none";
+    pub(crate) const PUBLIC_NETWORK: &str = "public";
     /// Marks pods with a runtime class, to which the agent connects directly.
     pub(crate) const DIRECT: &str = "regent.dev/direct";
 }

@@ -1,12 +1,14 @@
 //! Network policies, which keep sessions of different users apart. The cluster's network plug-in enforces them.
 //!
-//! Kubernetes allows a connection if any policy allows it. Two shared policies of the agent deny, and a policy per session
-//! allows connections from the sessions of the same user.
+//! Kubernetes allows a connection if any policy allows it. The shared policies of the agent deny, and a policy per session
+//! allows the sessions of the same user, and further networks.
 //!
 //! Invariant: the shared policies exist before a pod does, and the agent never deletes them. The policy of a session may
 //! appear after its pod and disappear before it, because a missing one only allows less.
 
-use regent_runtime::RuntimeError;
+use regent_runtime::firewall::{DNS_PORT, private_networks};
+use regent_runtime::{RuntimeError, StartSpec};
+use regent_types::template::Network;
 use serde_json::{Value, json};
 
 use crate::backend::Backend;
@@ -40,30 +42,54 @@ impl Backend {
     }
 }
 
-/// Returns names and manifests of the policies that deny connections to all sessions, and from those without a network.
-fn shared(scope: &Scope) -> [(String, Value); 2] {
-    let mut without_network = scope.labels();
-    without_network.insert(label::NETWORK, label::NO_NETWORK.to_owned());
+/// Returns names and manifests of the policies that deny connections to all sessions, and restrict those from them.
+fn shared(scope: &Scope) -> [(String, Value); 3] {
+    let (v4, v6): (Vec<_>, Vec<_>) = private_networks()
+        .into_iter()
+        .partition(|network| network.0.addr().is_ipv4());
+    let public = json!([
+        { "to": [{ "ipBlock": { "cidr": "0.0.0.0/0", "except": v4 } }, { "ipBlock": { "cidr": "::/0", "except": v6 } }] },
+        // The name server can be a pod, or a cache on the node.
+        { "ports": [{ "protocol": "UDP", "port": DNS_PORT }, { "protocol": "TCP", "port": DNS_PORT }] },
+    ]);
     [
-        ("deny-ingress", scope.labels(), json!(["Ingress"])),
-        ("network-none", without_network, json!(["Ingress", "Egress"])),
+        ("deny-ingress", None, json!({ "policyTypes": ["Ingress"] })),
+        (
+            "network-none",
+            Some(label::NO_NETWORK),
+            json!({ "policyTypes": ["Ingress", "Egress"] }),
+        ),
+        (
+            "network-public",
+            Some(label::PUBLIC_NETWORK),
+            json!({ "policyTypes": ["Egress"], "egress": public }),
+        ),
     ]
-    .map(|(purpose, pods, denied)| {
-        let name = scope.shared_object(purpose);
-        let metadata = json!({ "name": name, "labels": scope.labels() });
-        let spec = json!({ "podSelector": { "matchLabels": pods }, "policyTypes": denied });
+    .map(|(purpose, network, mut spec)| {
+        let (name, mut pods) = (scope.shared_object(purpose), scope.labels());
+        let metadata = json!({ "name": name, "labels": pods });
+        pods.extend(network.map(|network| (label::NETWORK, network.to_owned())));
+        spec["podSelector"] = json!({ "matchLabels": pods });
         (name, policy(&metadata, &spec))
     })
 }
 
-/// Returns a policy that allows connections to the pods of a session from the pods of a user.
-pub(crate) fn allow(metadata: &Value, session: &Labels, user: &Labels) -> Value {
-    let spec = json!({
-        "podSelector": { "matchLabels": session },
-        "policyTypes": ["Ingress"],
-        "ingress": [{ "from": [{ "podSelector": { "matchLabels": user } }] }],
-    });
-    policy(metadata, &spec)
+/// Returns the policy that opens the pods of a session to the pods of its user, and to its allowed networks.
+pub(crate) fn allow(metadata: &Value, start: &StartSpec, session: &Labels, user: &Labels) -> Option<Value> {
+    let user = (!start.is_locked).then(|| json!({ "podSelector": { "matchLabels": user } }));
+    // One rule for each peer, because a rule with an empty list of peers would allow all.
+    let ingress: Value = user.iter().map(|peer| json!({ "from": [peer] })).collect();
+    let mut spec =
+        json!({ "podSelector": { "matchLabels": session }, "policyTypes": ["Ingress"], "ingress": ingress });
+    if start.network == Network::Public {
+        let networks = start
+            .allowed_networks
+            .iter()
+            .map(|cidr| json!({ "ipBlock": { "cidr": cidr } }));
+        spec["policyTypes"] = json!(["Ingress", "Egress"]);
+        spec["egress"] = networks.chain(user).map(|peer| json!({ "to": [peer] })).collect();
+    }
+    (start.network != Network::None).then(|| policy(metadata, &spec))
 }
 
 fn policy(metadata: &Value, spec: &Value) -> Value {
