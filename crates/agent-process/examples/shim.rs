@@ -81,9 +81,13 @@ async fn lifeline(data: &str, session: &str, script: &str) -> anyhow::Result<Exi
         exclusive: None,
         disk: None,
         port: None,
-        network: regent_types::template::Network::Outbound,
+        network: regent_types::template::Network::Public,
+        has_default_network: true,
+        allowed_networks: Vec::new(),
         hibernate: None,
         container: ContainerSpec::default(),
+        is_locked: false,
+        stop_timeout: None,
         health_check: None,
     };
     runtime.start(&spec).await?;

@@ -54,6 +54,17 @@ pub(crate) fn is_delegated(group: &Path) -> bool {
     })
 }
 
+/// Enables the controllers for a new group at this path. Returns whether it can limit memory.
+pub(crate) fn enable_controllers(path: &Path) -> bool {
+    // Both fail if the controllers are not available. `+cpu` alone would make the root group
+    // of a container threaded, and its children unusable.
+    let enable = |controllers| fs::write(path.with_file_name("cgroup.subtree_control"), controllers);
+    let _ = enable("+cpu +memory").or_else(|_| enable("+memory"));
+    path.with_file_name("memory.limit_in_bytes").exists()
+        || fs::read_to_string(path.with_file_name("cgroup.subtree_control"))
+            .is_ok_and(|names| names.contains("memory"))
+}
+
 /// Control group of a session.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Cgroup {
@@ -67,11 +78,9 @@ pub(crate) struct Cgroup {
 impl Cgroup {
     /// Creates a group with the limits that its controllers offer, and moves processes into it.
     pub(crate) fn create(path: &Path, spec: &StartSpec, processes: &[ProcessId]) -> io::Result<Self> {
-        // Both fail if the controllers are not available, and so do the writes below. `+cpu` alone would make the root group
-        // of a container threaded, and its children unusable.
-        let enable = |controllers| fs::write(path.with_file_name("cgroup.subtree_control"), controllers);
-        let _ = enable("+cpu +memory").or_else(|_| enable("+memory"));
         fs::create_dir(path)?;
+        // Programs read their limits, whatever the umask of the agent is.
+        fs::set_permissions(path, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
         let set = |file: &str, value: String| fs::write(path.join(file), value).is_ok();
         let limits_memory = spec.memory_bytes.is_some_and(|bytes| {
             let is_set =

@@ -5,6 +5,7 @@
 //!                    process.json     pids and start times, written by the shim after the start
 //!                    exit.json        exit status, written by the shim before it exits
 //!                    hibernated.json  exists while the session is hibernated; hard link to launch.json
+//!                    stopping         names the shim after its programs got SIGTERM
 //!                    socket           accepts requests of the agent
 //!                    log, log.1       output of the program, limited in size
 //!                    tmp/             `/tmp` of a sandbox
@@ -13,6 +14,7 @@
 //! DATA/locks/NAME.lock                locked during each action on the session, across processes
 //! DATA/trash/, DATA/homes/.trash/     folders that are being deleted
 //! DATA/deadlines/, DATA/permits/      deadlines and permits of exclusive sessions
+//! DATA/quotas/USER.ID/                one file for each shim that shares the quotas of this user
 //! DATA/probe/                         session with which the agent tests its sandbox
 //! ```
 //!
@@ -49,6 +51,9 @@ pub(crate) struct LaunchRecord {
     pub(crate) lifeline: Option<ProcessId>,
     /// Control groups to create for the session.
     pub(crate) cgroups: Vec<PathBuf>,
+    /// One of those groups can limit memory.
+    #[serde(default)]
+    pub(crate) has_memory_controller: bool,
 }
 
 impl LaunchRecord {

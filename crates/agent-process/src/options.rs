@@ -40,7 +40,7 @@ pub struct SandboxOptions {
     pub secrets: Vec<PathBuf>,
     /// Range of Unix user ids for sessions, one per Regent user. Used only by an agent that runs as root.
     pub users: UserIds,
-    /// Maximum number of processes and threads: of each user if the agent runs as root, otherwise of each session.
+    /// Maximum number of processes and threads of each user.
     pub pids_limit: u64,
 }
 

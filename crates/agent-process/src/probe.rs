@@ -81,7 +81,7 @@ pub(crate) fn spec() -> StartSpec {
     const VALID: &str = "the command of the probe is valid";
     let start = serde_json::json!({
         "sessionId": "probe", "startId": "1-1", "homeId": 1, "user": "probe", "template": "probe",
-        "templateManifest": { "metadata": { "name": "probe" }, "spec": { "command": ["regent", "internal", "probe"] } },
+        "templateManifest": { "metadata": { "name": "probe" }, "spec": { "network": "outbound", "command": ["regent", "internal", "probe"] } },
     });
     let (agent, start) = (
         "probe".parse().expect(VALID),

@@ -1,7 +1,7 @@
 //! Sandbox of a session: its own PID, mount, IPC, UTS and network namespaces.
 //!
 //! ```text
-//! shim                          the agent's user, outside of the sandbox
+//! shim                          the agent's user, outside of the sandbox; relays DNS
 //!   slirp4netns                 forwards outgoing connections, but never to the loopback address of the machine
 //!   bwrap                       creates the namespaces, and mounts what `view` lists
 //!     regent internal init      process 1: drops all privileges, then is the parent of the session's programs
@@ -13,11 +13,13 @@
 //! This module is the shim's side. Invariant: the program starts only after every step has succeeded, and the sandbox ends
 //! with its shim.
 
+mod dns;
+mod etc;
 pub(crate) mod factory;
 pub(crate) mod filter;
 pub(crate) mod init;
+mod limits;
 pub(crate) mod plan;
-mod routes;
 pub(crate) mod view;
 
 use std::fs::{self, File};
@@ -40,14 +42,14 @@ use crate::channel::{self, Failure, Message, Reply, failed};
 use crate::family::Family;
 use crate::layout::{LaunchRecord, SessionFolder};
 
+/// Network of every sandbox. It hides servers with these addresses, so it is a range that RFC 6890 reserves for protocols.
+const NETWORK: &str = "192.0.0.0/25";
 /// Address of every sandbox in its own network. slirp4netns chooses it.
-pub(crate) const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 100);
-/// Address at which slirp4netns forwards DNS queries to the name server of the machine.
-const NAME_SERVER: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 3);
+pub(crate) const ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 100);
 /// Network interface of every sandbox.
 pub(crate) const INTERFACE: &str = "tap0";
 /// Address that slirp4netns would forward to the loopback address of the machine.
-pub(crate) const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 2);
+pub(crate) const GATEWAY: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 2);
 /// Timeout of each step of the start.
 const STEP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum number of outgoing connections of a sandbox. Each has buffers in slirp4netns.
@@ -82,7 +84,19 @@ impl Sandbox {
             let (channel, other) = channel::pair(STEP_TIMEOUT)?;
             rustix::net::sockopt::set_socket_passcred(&channel, true)?;
             let record = File::open(folder.launch_file())?;
-            channel::send(&channel, &Reply::Done, &[record.as_fd(), listener.as_fd()])?;
+            // Both are often links to places that a sandbox does not see.
+            let [hosts, resolver] = ["/etc/hosts", "/etc/resolv.conf"]
+                .map(|path| File::open(path).or_else(|_| File::open("/dev/null")));
+            channel::send(
+                &channel,
+                &Reply::Done,
+                &[
+                    record.as_fd(),
+                    listener.as_fd(),
+                    hosts?.as_fd(),
+                    resolver?.as_fd(),
+                ],
+            )?;
             drop(listener);
             let mut bwrap = bwrap_command(launch, plan);
             bwrap.args([
@@ -97,7 +111,7 @@ impl Sandbox {
                 "--die-with-parent",
                 "--new-session",
                 "--hostname",
-                launch.spec.session.as_str(),
+                &launch.spec.hostname(),
             ]);
             match plan.user {
                 // Programs open the pipe again as `/dev/stdout`.
@@ -115,18 +129,25 @@ impl Sandbox {
                 .spawn()?;
             Ok((channel, child))
         })();
-        let (channel, child) = spawned.map_err(failed("cannot start bwrap"))?;
+        let (channel, child) = spawned.map_err(|error| match error.kind() {
+            io::ErrorKind::WouldBlock => {
+                failed("too many processes; stop another session, or raise --process-pids-limit")(error)
+            }
+            _ => failed("cannot start bwrap")(error),
+        })?;
         let created = channel::receive::<Reply>(&channel).map_err(|error| with_messages(&error, output));
-        let sender = created
-            .map_err(failed("cannot create the sandbox"))?
-            .done()?
-            .sender;
+        let Message {
+            sender, descriptors, ..
+        } = created.map_err(failed("cannot create the sandbox"))?.done()?;
         let init = ProcessId::of(sender.unwrap_or_default()).map_err(failed("cannot find the sandbox"))?;
         let watchdog = launch.spec.exclusive.map(|_| Pid::from_child(&child));
         if watchdog.is_some() {
             require_descendant(init, &child).map_err(failed("the watchdog has ended"))?;
         }
         let slirp = (launch.spec.network != Network::None).then(|| Slirp::start(plan, init));
+        if slirp.is_some() {
+            dns::serve(descriptors).map_err(failed("cannot relay DNS"))?;
+        }
         Ok(Self {
             init,
             watchdog,
@@ -252,10 +273,11 @@ impl Slirp {
             "--configure",
             "--mtu=65520",
             "--disable-host-loopback",
+            "--disable-dns",
             "--enable-sandbox",
             "--enable-seccomp",
         ]);
-        slirp.args(["--ready-fd=0", "--exit-fd=1"]);
+        slirp.args(["--cidr", NETWORK, "--ready-fd=0", "--exit-fd=1"]);
         match plan.user {
             // A pid makes slirp4netns enter the user namespace, too.
             User::Mapped(_) => slirp.arg(init.pid.to_string()),

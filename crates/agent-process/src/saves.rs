@@ -131,7 +131,9 @@ fn helper_command(engine: &Engine, spec: &HelperSpec) -> Result<Command, Runtime
             .arg(home.unwrap_or_else(|| "/".into()));
         return Ok(command);
     };
-    let plan = sandboxes.plan(&engine.options.regent, PathBuf::new(), user);
+    let plan = sandboxes
+        .plan(&engine.options.regent, PathBuf::new(), user)
+        .map_err(io_error("cannot plan the sandbox of the helper"))?;
     let mut bwrap = Command::new(&plan.bwrap);
     bwrap.args([
         "--unshare-pid",

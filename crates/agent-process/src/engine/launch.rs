@@ -86,6 +86,9 @@ impl Engine {
         if spec.network == Network::None && self.sandboxes.is_none() {
             return Err("`network: none` needs an agent with --isolation sandbox".to_owned());
         }
+        if spec.network == Network::Public && !spec.has_default_network && self.sandboxes.is_none() {
+            return Err("`network: public` needs an agent with --isolation sandbox".to_owned());
+        }
         if spec.exclusive.is_some() && self.sandboxes.is_none() {
             return Err("an exclusive session needs an agent with --isolation sandbox".to_owned());
         }
@@ -157,8 +160,9 @@ impl Engine {
         // A process record tells that this start is complete.
         self.trash.discard(&folder.process_file())?;
         let sandbox = self.sandboxes.as_ref().zip(user);
-        let sandbox =
-            sandbox.map(|(sandboxes, user)| sandboxes.plan(&self.options.regent, home.clone(), user));
+        let sandbox = sandbox
+            .map(|(sandboxes, user)| sandboxes.plan(&self.options.regent, home.clone(), user))
+            .transpose()?;
         if sandbox.is_some() {
             self.trash.discard(&folder.tmp())?;
             private_folder(&folder.tmp())?;
@@ -179,17 +183,29 @@ impl Engine {
         let parents =
             parents.filter(|parent| sandbox.is_some() || (has_limits && cgroup::is_delegated(parent)));
         let name = format!("regent-{}-{}-{}", spec.session, shim.pid, shim.start);
-        let cgroups = parents.map(|parent| parent.join(&name)).collect();
+        let cgroups: Vec<_> = parents.map(|parent| parent.join(&name)).collect();
+        let has_memory_controller = cgroups
+            .iter()
+            .filter(|path| cgroup::enable_controllers(path))
+            .count()
+            > 0;
+        let mut program = self.program(spec, home, port, sandbox.as_ref());
+        if let Some(bytes) = spec.memory_bytes.filter(|_| !has_memory_controller) {
+            // Java reads limits only from a real control group. This changes only its default, so `-Xmx` still applies.
+            let options = program.env.entry("JAVA_TOOL_OPTIONS".to_owned()).or_default();
+            options.insert_str(0, &format!("-XX:ErgoHeapSizeLimit={} ", bytes / 2));
+        }
         let launch = LaunchRecord {
             spec: spec.clone(),
             shim,
             boot: self.boot.clone(),
-            program: self.program(spec, home, port, sandbox.as_ref()),
+            program,
             sandbox,
             port,
             log_bytes: self.options.log_bytes,
             lifeline: self.options.lifeline,
             cgroups,
+            has_memory_controller,
         };
         files::write_json(&folder.launch_file(), &launch)?;
         files::sync_folder(&self.layout.sessions())

@@ -20,6 +20,7 @@ const TUN: &str = "/dev/net/tun";
 pub(crate) struct Sandboxes {
     bwrap: PathBuf,
     slirp: PathBuf,
+    quotas: PathBuf,
     view: View,
     pub(crate) deadlines: Deadlines,
     /// `None` if the agent does not run as root.
@@ -44,6 +45,7 @@ impl Sandboxes {
         Ok(Self {
             bwrap,
             slirp,
+            quotas: layout.data().join("quotas"),
             view: View::new(&options.shared, &secrets)?,
             deadlines: Deadlines::create(layout.data().join("deadlines"))?,
             users,
@@ -67,17 +69,20 @@ impl Sandboxes {
         }
     }
 
-    pub(crate) fn plan(&self, regent: &Path, home: PathBuf, user: User) -> Plan {
-        Plan {
+    pub(crate) fn plan(&self, regent: &Path, home: PathBuf, user: User) -> io::Result<Plan> {
+        Ok(Plan {
             bwrap: self.bwrap.clone(),
             slirp: self.slirp.clone(),
             regent: regent.to_owned(),
             home,
             deadlines: self.deadlines.folder().to_owned(),
-            view: self.view.clone(),
+            quotas: self.quotas.clone(),
+            machine_name: std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default(),
+            closed_networks: regent_runtime::firewall::closed_networks()?,
+            view: self.view.current(),
             user,
             pids_limit: self.pids_limit,
-        }
+        })
     }
 }
 

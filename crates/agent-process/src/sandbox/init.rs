@@ -7,26 +7,24 @@ use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::process::ExitStatusExt as _;
-use std::path::Path;
 use std::process::ExitCode;
 
 use nix::sched::CloneFlags;
-use rustix::fs::{Mode, OFlags};
+use regent_runtime::firewall::{self, Inbound, Rule};
+use regent_types::template::Network;
+use rustix::fs::Mode;
 use rustix::mount::MountFlags;
 use rustix::process::{DumpableBehavior, Gid, PidfdFlags, Resource, Rlimit, Signal, Uid};
 use rustix::thread::{CapabilitySet, CapabilitySets};
 
 use super::plan::{Plan, User};
-use super::view::MACHINE_ETC;
-use super::{NAME_SERVER, filter, routes};
+use super::{dns, etc, filter, limits};
 use crate::channel::{self, Failure, Reply, failed};
 use crate::layout::LaunchRecord;
 use crate::parent::Parent;
 
 /// Options of the sandbox's terminals. The machine has a few thousand for all sandboxes.
 const TERMINALS: &std::ffi::CStr = c"ptmxmode=0666,mode=620,max=128";
-/// A sandbox of an agent without root gets this fraction of each quota that the kernel keeps per Unix user.
-const QUOTA_DIVISOR: u64 = 8;
 
 /// Main function of `regent internal init`.
 pub(crate) fn main() -> ExitCode {
@@ -40,13 +38,22 @@ pub(crate) fn main() -> ExitCode {
 
 fn run() -> Result<(), Failure> {
     let shim = io::stdin();
-    let (launch, plan, listener) = receive_launch().map_err(failed("cannot read the launch record"))?;
+    let (launch, plan, listener, names) =
+        receive_launch().map_err(failed("cannot read the launch record"))?;
     // The shim now connects the network. That needs the namespaces that this process is in at the moment.
-    channel::send(&shim, &Reply::Done, &[]).map_err(failed("cannot reach the shim"))?;
-    complete(&launch, &plan).map_err(failed("cannot complete the sandbox"))?;
-    let settings = protect_settings().map_err(failed("cannot protect the kernel's settings"))?;
+    let sockets = dns::listen().map_err(failed("cannot open the sockets for DNS"))?;
+    let sent: Vec<_> = sockets.iter().map(OwnedFd::as_fd).collect();
+    channel::send(&shim, &Reply::Done, &sent).map_err(failed("cannot reach the shim"))?;
+    drop(sockets);
+    let _netlink =
+        filter_network(&launch, &plan).map_err(failed("cannot filter the network of the sandbox"))?;
+    complete(&launch, &plan, names).map_err(failed("cannot complete the sandbox"))?;
+    protect_settings().map_err(failed("cannot protect the kernel's settings"))?;
     channel::receive::<Reply>(&shim).map_err(failed("cannot reach the shim"))?;
-    drop_privileges(&plan, settings).map_err(failed("cannot drop the privileges of the sandbox"))?;
+    limits::show(&launch).map_err(failed("cannot show the limits"))?;
+    let flags = MountFlags::BIND | MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV;
+    rustix::mount::mount_remount("/", flags, "").map_err(failed("cannot protect the root folder"))?;
+    drop_privileges(&plan).map_err(failed("cannot drop the privileges of the sandbox"))?;
 
     let mut parent = Parent::new(&launch.program, Some(listener)).map_err(failed("cannot handle signals"))?;
     let program = parent.start_main(io::stdout().as_fd()).map_err(|mut failure| {
@@ -62,55 +69,36 @@ fn run() -> Result<(), Failure> {
     serve(&mut parent).map_err(failed("cannot serve the session"))
 }
 
-fn receive_launch() -> io::Result<(LaunchRecord, Plan, OwnedFd)> {
+fn receive_launch() -> io::Result<(LaunchRecord, Plan, OwnedFd, [OwnedFd; 2])> {
     let descriptors = channel::receive::<Reply>(io::stdin())?.descriptors;
-    let [record, listener] = <[OwnedFd; 2]>::try_from(descriptors).map_err(|_| io::ErrorKind::InvalidData)?;
+    let [record, listener, names @ ..] =
+        <[OwnedFd; 4]>::try_from(descriptors).map_err(|_| io::ErrorKind::InvalidData)?;
     let mut launch: LaunchRecord = serde_json::from_str(&io::read_to_string(File::from(record))?)?;
     let plan = launch.sandbox.take().ok_or(io::ErrorKind::InvalidData)?;
-    Ok((launch, plan, listener))
+    Ok((launch, plan, listener, names))
 }
 
-/// Fills `/etc`, makes the root folder read-only, and lets programs listen on every port.
-fn complete(launch: &LaunchRecord, plan: &Plan) -> io::Result<()> {
+/// Installs the packet filter. Every sandbox needs one, because slirp4netns passes on too much in both directions.
+fn filter_network(launch: &LaunchRecord, plan: &Plan) -> io::Result<OwnedFd> {
+    let mut rules = Vec::new();
+    if launch.spec.network == Network::Public {
+        rules.extend(launch.spec.allowed_networks.iter().copied().map(Rule::Allow));
+        rules.extend(plan.closed_networks.iter().copied().map(Rule::Reject));
+    }
+    // The UDP ports of slirp4netns accept packets from any sender.
+    firewall::install(&rules, Inbound::Drop)
+}
+
+/// Fills `/etc`, and lets programs listen on every port.
+fn complete(launch: &LaunchRecord, plan: &Plan, names: [OwnedFd; 2]) -> io::Result<()> {
     rustix::process::umask(Mode::from_raw_mode(0o022));
-    let (User::Assigned(id) | User::Mapped(id)) = plan.user;
-    let (name, home) = (&launch.spec.user, launch.program.home.display());
-    let shell = crate::engine::launch::default_shell();
-    let machine = |file: &str| fs::read_to_string(Path::new(MACHINE_ETC).join(file)).unwrap_or_default();
-    let resolver = machine("resolv.conf");
-    let searches = resolver
-        .lines()
-        .filter(|line| line.starts_with("search") || line.starts_with("options"));
-    let searches = searches.collect::<Vec<_>>().join("\n");
-    let files = [
-        (
-            "passwd",
-            format!(
-                "{name}:x:{id}:{id}:{name}:{home}:{shell}\nroot:x:0:0::/root:/bin/false\nnobody:x:65534:65534::/:/bin/false\n"
-            ),
-        ),
-        ("group", format!("{name}:x:{id}:\nroot:x:0:\nnogroup:x:65534:\n")),
-        ("hostname", format!("{}\n", launch.spec.session)),
-        (
-            "hosts",
-            format!(
-                "127.0.0.1 localhost\n127.0.0.1 {}\n{}",
-                launch.spec.session,
-                machine("hosts")
-            ),
-        ),
-        ("resolv.conf", format!("nameserver {NAME_SERVER}\n{searches}\n")),
-    ];
-    for (file, content) in &files {
-        fs::write(Path::new("/etc").join(file), content)?;
-    }
-    for entry in fs::read_dir(MACHINE_ETC)? {
-        let entry = entry?;
-        match std::os::unix::fs::symlink(entry.path(), Path::new("/etc").join(entry.file_name())) {
-            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
-            _ => {}
-        }
-    }
+    // Fails only if the agent has an even higher score, which is then inherited.
+    let _ = fs::write(
+        "/proc/self/oom_score_adj",
+        regent_runtime::OOM_SCORE_ADJ.to_string(),
+    );
+    plan.view.seal()?;
+    etc::fill(launch, plan, names)?;
     if let User::Assigned(id) = plan.user {
         // The user must be able to delete the folders that bwrap has created for mounts below `/tmp`.
         for folder in plan
@@ -122,35 +110,29 @@ fn complete(launch: &LaunchRecord, plan: &Plan) -> io::Result<()> {
             let _ = std::os::unix::fs::lchown(folder, Some(id), Some(id));
         }
     }
-    let flags = MountFlags::BIND | MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV;
-    rustix::mount::mount_remount("/", flags, "")?;
     rustix::mount::mount_remount("/dev/pts", MountFlags::NOSUID | MountFlags::NOEXEC, TERMINALS)?;
-    routes::confine_loopback()?;
     fs::write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0")
 }
 
-/// Makes `/proc/sys` read-only. Returns the writable folder below it.
-fn protect_settings() -> io::Result<File> {
-    let writable = File::open("/proc/sys")?;
+/// Makes `/proc/sys` read-only.
+fn protect_settings() -> io::Result<()> {
     rustix::mount::mount_bind("/proc/sys", "/proc/sys")?;
     let flags =
         MountFlags::BIND | MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
     rustix::mount::mount_remount("/proc/sys", flags, "")?;
-    Ok(writable)
+    Ok(())
 }
 
-fn drop_privileges(plan: &Plan, settings: File) -> io::Result<()> {
+fn drop_privileges(plan: &Plan) -> io::Result<()> {
     match plan.user {
         User::Assigned(id) => crate::users::become_user(Uid::from_raw(id), Gid::from_raw(id))?,
         User::Mapped(id) => {
-            // A nested user namespace has no rights over the other namespaces, and counts its own processes.
+            // A nested user namespace has no rights over the other namespaces.
             nix::sched::unshare(CloneFlags::CLONE_NEWUSER)?;
             fs::write("/proc/self/uid_map", format!("{id} 0 1"))?;
             fs::write("/proc/self/gid_map", format!("{id} 0 1"))?;
-            share_quotas(&settings)?;
         }
     }
-    drop(settings);
     let none = CapabilitySets {
         effective: CapabilitySet::empty(),
         permitted: CapabilitySet::empty(),
@@ -163,19 +145,6 @@ fn drop_privileges(plan: &Plan, settings: File) -> io::Result<()> {
     // A change of the user clears the signal that bwrap has set.
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
     filter::install()
-}
-
-/// Keeps one sandbox from using up the quotas of the Unix user that all sandboxes share.
-fn share_quotas(settings: &File) -> io::Result<()> {
-    for name in ["instances", "watches"] {
-        let all = fs::read_to_string(format!("/proc/sys/fs/inotify/max_user_{name}"))?;
-        let all: u64 = all.trim().parse().map_err(io::Error::other)?;
-        let path = format!("user/max_inotify_{name}");
-        let own = rustix::fs::openat(settings, path, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())?;
-        rustix::io::write(own, all.div_ceil(QUOTA_DIVISOR).to_string().as_bytes())?;
-    }
-    lower_limit(Resource::Sigpending, |all| all / QUOTA_DIVISOR)?;
-    lower_limit(Resource::Msgqueue, |all| all / QUOTA_DIVISOR)
 }
 
 pub(crate) fn lower_limit(resource: Resource, lower: impl FnOnce(u64) -> u64) -> io::Result<()> {

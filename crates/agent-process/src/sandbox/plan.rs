@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use regent_types::cidr::Cidr;
 use serde::{Deserialize, Serialize};
 
 /// Settings of one sandbox, chosen by the agent.
@@ -16,6 +17,15 @@ pub(crate) struct Plan {
     /// Folder with the deadlines of exclusive sessions.
     #[serde(default)]
     pub(crate) deadlines: PathBuf,
+    /// Folder in which the shims of each user find each other.
+    #[serde(default)]
+    pub(crate) quotas: PathBuf,
+    /// Host name of the machine.
+    #[serde(default)]
+    pub(crate) machine_name: String,
+    /// Networks that `network: public` closes.
+    #[serde(default)]
+    pub(crate) closed_networks: Vec<Cidr>,
     pub(crate) view: View,
     pub(crate) user: User,
     /// Maximum number of processes and threads.
@@ -36,6 +46,15 @@ pub(crate) enum User {
 pub(crate) struct View {
     /// Source and destination of each read-only mount.
     pub(super) mounts: Vec<(PathBuf, PathBuf)>,
+    /// Links in `/etc` that lead out of the mounts. Only the agent knows them.
+    #[serde(skip)]
+    pub(super) leaving: Vec<PathBuf>,
+    /// Folders into which no such link is followed.
+    #[serde(skip)]
+    pub(super) hidden: Vec<PathBuf>,
+    /// Like `mounts`, for the targets of those links at the start of the session.
+    #[serde(default)]
+    pub(super) linked: Vec<(PathBuf, PathBuf)>,
     /// Target and path of each symbolic link, such as `/bin` on most systems.
     pub(super) links: Vec<(PathBuf, PathBuf)>,
     /// Folders below the mounts that are covered by empty ones.
