@@ -20,6 +20,7 @@ pub(crate) mod filter;
 pub(crate) mod init;
 mod limits;
 pub(crate) mod plan;
+mod quotas;
 pub(crate) mod view;
 
 use std::fs::{self, File};
@@ -32,6 +33,7 @@ use std::process::{Child, Command, ExitStatus};
 use std::time::Duration;
 
 use self::plan::{Plan, User};
+use regent_runtime::files::folder_name;
 use regent_runtime::lifeline::ProcessId;
 use regent_runtime::permits::Permits;
 use regent_runtime::watchdog::ABOVE_SANDBOX;
@@ -80,6 +82,11 @@ impl Sandbox {
         writer: PipeWriter,
         output: &mut PipeReader,
     ) -> Result<Self, Failure> {
+        if let User::Mapped(_) = plan.user {
+            let peers = plan.quotas.join(folder_name(&launch.spec.home_owner()));
+            quotas::enter(plan, &peers, launch.shim)
+                .map_err(failed("cannot create the sandbox: cannot enter a user namespace"))?;
+        }
         let spawned = (|| -> io::Result<(OwnedFd, Child)> {
             let (channel, other) = channel::pair(STEP_TIMEOUT)?;
             rustix::net::sockopt::set_socket_passcred(&channel, true)?;

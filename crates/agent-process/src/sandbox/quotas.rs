@@ -1,0 +1,94 @@
+//! Divides the kernel's quotas among the users of an agent without root, although all sandboxes have one Unix user.
+//!
+//! The kernel counts processes, queued signals and so on at each level of nested user namespaces. The creator's limit of a
+//! namespace applies to the count one level above it. So the shims of a user share a namespace, and nest their sandboxes in it:
+//!
+//! ```text
+//! agent's namespace       counts everything; sessions may fill it except for the agent's reserve
+//!   user's namespace      counts all sessions of one user
+//!     sandbox
+//! ```
+//!
+//! A namespace lasts as long as its processes. A shim finds it through the others, which each leave a file in the user's folder.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+
+use nix::sched::{CloneFlags, setns, unshare};
+use regent_runtime::lifeline::ProcessId;
+use rustix::process::{Resource, getegid, geteuid};
+
+use super::init::lower_limit;
+use super::plan::Plan;
+use crate::layout::private_folder;
+
+/// The agent keeps this fraction of each quota.
+const RESERVE_DIVISOR: u64 = 8;
+/// A user gets this fraction of what is left, but half of the processes.
+const SHARE_DIVISOR: u64 = 4;
+/// Quotas in `/proc/sys/user`.
+const SETTINGS: [&str; 4] = [
+    "inotify_instances",
+    "inotify_watches",
+    "fanotify_groups",
+    "fanotify_marks",
+];
+
+/// Moves the calling shim into the namespace of its user. Call it before the first thread starts.
+pub(super) fn enter(plan: &Plan, peers: &Path, shim: ProcessId) -> io::Result<()> {
+    let pids = number("/proc/sys/kernel/pid_max")?;
+    lower_limit(Resource::Nproc, |all| all.min(pids))?;
+    for resource in [Resource::Nproc, Resource::Sigpending, Resource::Msgqueue] {
+        lower_limit(resource, |all| all - all / RESERVE_DIVISOR)?;
+    }
+    private_folder(peers)?;
+    let lock = File::open(peers)?;
+    lock.lock()?;
+    let mut has_joined = false;
+    for entry in fs::read_dir(peers)? {
+        let entry = entry?;
+        let peer = entry.file_name().to_string_lossy().parse::<ProcessId>().ok();
+        // Opened first, because the pid may be reused.
+        let open = |peer: ProcessId| {
+            File::open(format!("/proc/{}/ns/user", peer.pid))
+                .ok()
+                .filter(|_| peer.is_alive())
+        };
+        match peer.and_then(open) {
+            Some(namespace) if has_joined || setns(&namespace, CloneFlags::CLONE_NEWUSER).is_ok() => {
+                has_joined = true;
+            }
+            _ => fs::remove_file(entry.path())?,
+        }
+    }
+    if !has_joined {
+        create()?;
+    }
+    File::create(peers.join(shim.to_string()))?;
+    lower_limit(Resource::Nproc, |all| plan.pids_limit.min(all / 2))?;
+    lower_limit(Resource::Sigpending, |all| all / SHARE_DIVISOR)?;
+    lower_limit(Resource::Msgqueue, |all| all / SHARE_DIVISOR)
+}
+
+fn create() -> io::Result<()> {
+    let (user, group) = (geteuid().as_raw(), getegid().as_raw());
+    let settings = SETTINGS
+        .map(|name| format!("/proc/sys/user/max_{name}"))
+        .map(|path| (number(&path), path));
+    unshare(CloneFlags::CLONE_NEWUSER)?;
+    fs::write("/proc/self/setgroups", "deny")?;
+    fs::write("/proc/self/uid_map", format!("{user} {user} 1"))?;
+    fs::write("/proc/self/gid_map", format!("{group} {group} 1"))?;
+    for (all, path) in settings {
+        // A kernel may lack fanotify.
+        if let Ok(all) = all {
+            fs::write(path, all.div_ceil(SHARE_DIVISOR).to_string())?;
+        }
+    }
+    Ok(())
+}
+
+fn number(path: &str) -> io::Result<u64> {
+    fs::read_to_string(path)?.trim().parse().map_err(io::Error::other)
+}
