@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::{OnceLock, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bollard::Docker;
 use bytes::Bytes;
@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use regent_runtime::deadlines::Deadlines;
 use regent_runtime::fence::{Fence, FenceError};
 use regent_runtime::{RuntimeError, RuntimeEvent};
+use regent_types::cidr::Cidr;
 use regent_types::image::ImageReference;
 use regent_types::{ClusterId, FencingToken};
 use tokio::sync::broadcast;
@@ -40,6 +41,14 @@ pub(crate) struct Backend {
     pub(crate) exits: Mutex<ExitTracker>,
     /// Image that contains the agent's own executable, once it is known. Locked while it is built.
     pub(crate) regent_image: tokio::sync::Mutex<Option<RegentImage>>,
+    /// Name of that image, which does not depend on the cluster. Locked during its import.
+    pub(crate) own_image: tokio::sync::Mutex<Option<ImageReference>>,
+    /// Last result of `Tool::Addresses`, and its time.
+    pub(crate) addresses: tokio::sync::Mutex<Option<([Vec<Cidr>; 2], Instant)>>,
+    /// The test of isolation was requested, and has not passed yet. Locked during the test.
+    pub(crate) is_probe_due: tokio::sync::Mutex<bool>,
+    /// Result of `Tool::Limits`.
+    pub(crate) default_limits: tokio::sync::OnceCell<[Option<i64>; 3]>,
     /// Relays by container id.
     pub(crate) relays: Mutex<HashMap<String, RelaySlot>>,
     /// Locks by container id. A freeze holds one for writing.
@@ -59,6 +68,10 @@ impl Backend {
             events: broadcast::channel(EVENT_BUFFER).0,
             exits: Mutex::default(),
             regent_image: tokio::sync::Mutex::default(),
+            own_image: tokio::sync::Mutex::default(),
+            addresses: tokio::sync::Mutex::default(),
+            is_probe_due: tokio::sync::Mutex::default(),
+            default_limits: tokio::sync::OnceCell::new(),
             freezes: Mutex::default(),
             relays: Mutex::default(),
             network_reservations: tokio::sync::Mutex::default(),
@@ -113,6 +126,8 @@ pub(crate) struct EngineInfo {
     pub(crate) logs_to_json_files: bool,
     /// Whether the engine has an init process that it can run in containers.
     pub(crate) has_init: bool,
+    /// Runtime of containers that name none.
+    pub(crate) default_runtime: Option<String>,
     /// `None` if the engine cannot run exclusive sessions.
     pub(crate) deadlines: Option<SharedDeadlines>,
 }

@@ -25,7 +25,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// Interval of comparing containers without an event. A connection over a network can be lost without an error.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(30);
 /// Container events that matter for sessions.
-const ACTIONS: [&str; 4] = ["die", "destroy", "oom", "health_status"];
+const ACTIONS: [&str; 5] = ["start", "die", "destroy", "oom", "health_status"];
 /// Maximum length of a health check's output in a reason, in characters.
 const HEALTH_OUTPUT_LENGTH: usize = 200;
 
@@ -73,6 +73,10 @@ async fn follow_stream(backend: &Arc<Backend>, was_unavailable: &mut bool, backo
     }
     if std::mem::take(was_unavailable) {
         tracing::info!("the Docker engine responds again");
+        // The engine may have other settings now. The lock is taken while a test runs.
+        if let Ok(mut is_due) = backend.is_probe_due.try_lock() {
+            *is_due = true;
+        }
     }
     backoff.reset();
     let mut compare = tokio::time::interval_at(Instant::now() + COMPARE_INTERVAL, COMPARE_INTERVAL);
@@ -117,7 +121,7 @@ fn note_unavailable(was_unavailable: &mut bool) {
     }
 }
 
-async fn handle_event(backend: &Backend, event: EventMessage) -> Result<(), RuntimeError> {
+async fn handle_event(backend: &Arc<Backend>, event: EventMessage) -> Result<(), RuntimeError> {
     let Some((id, labels)) = event.actor.and_then(|actor| Some((actor.id?, actor.attributes?))) else {
         return Ok(());
     };
@@ -131,6 +135,9 @@ async fn handle_event(backend: &Backend, event: EventMessage) -> Result<(), Runt
     let action = event.action.unwrap_or_default();
     if let Some(health) = action.strip_prefix("health_status") {
         report_health(backend, &id, health.trim_start_matches([':', ' '])).await
+    } else if action == "start" {
+        tokio::spawn(backend.clone().filter_foreign_start(id));
+        Ok(())
     } else if action == "oom" {
         // If the session exits because of this, a `die` event follows.
         tracing::warn!(session = %identity.session, "session ran out of memory");

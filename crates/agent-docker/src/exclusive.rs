@@ -113,15 +113,7 @@ pub(crate) fn add_watchdog(
             ..Mount::default()
         });
     }
-    // As in the engine, another entry point also discards the image's arguments.
-    let words = match container.entrypoint.take() {
-        Some(entrypoint) => [Some(entrypoint), container.cmd.take()],
-        None => [image.entrypoint, container.cmd.take().or(image.cmd)],
-    };
-    let words: Vec<String> = words.into_iter().flatten().flatten().collect();
-    if words.is_empty() {
-        return Err("neither the template nor its image has a command".to_owned());
-    }
+    let words = crate::spec::take_command(container, image)?;
     let token = exclusive.host_token.to_string();
     container.entrypoint =
         Some(regent.internal(&["guard", IN_CONTAINER, DEADLINES_PATH, &token, PERMIT_PATH]));

@@ -91,12 +91,17 @@ impl Backend {
                 .build()
         });
         let id = self.docker.create_container(name, helper).await?.id;
+        self.start_attached(&id).await
+    }
+
+    /// Starts a container, and returns its standard input and output.
+    pub(crate) async fn start_attached(&self, id: &str) -> Result<BoxedDuplex, Error> {
         let streams = AttachContainerOptionsBuilder::new()
             .stream(true)
             .stdin(true)
             .stdout(true);
-        let attached = self.docker.attach_container(&id, Some(streams.build())).await?;
-        self.start_container(&id).await?;
+        let attached = self.docker.attach_container(id, Some(streams.build())).await?;
+        self.start_container(id).await?;
         let output = attached
             .output
             .map_ok(LogOutput::into_bytes)

@@ -4,6 +4,7 @@
 //! starts it again on wake.
 
 use regent_runtime::{FULL_GRACE, HibernateMode, Observed, READY_TIMEOUT, RuntimeError, SessionRef};
+use regent_types::template::Network;
 
 use crate::backend::Backend;
 use crate::containers::{ContainerPhase, SessionContainer};
@@ -77,13 +78,14 @@ impl Backend {
         let scope = self.require_scope()?;
         self.wait_for_engine().await?;
         self.check_fence(session.token).await?;
+        self.require_isolation().await?;
         let found = self.container(&session.session, session.start_id).await;
         let needs_start = match &found {
             // An interrupted wake may have created the container again.
             Ok(container) => container.phase() == ContainerPhase::Created,
             Err(error) => matches!(error, RuntimeError::NotFound { .. }),
         };
-        if needs_start && let Some(spec) = self.pruned_session(&scope, session).await? {
+        if needs_start && let Some(spec) = self.hibernated_spec(&scope, session).await? {
             let spec = spec.for_wake(session.token);
             let started = Box::pin(self.start(&spec)).await?;
             let container = self.container(&session.session, session.start_id).await?;
@@ -91,6 +93,11 @@ impl Backend {
             return Ok(started);
         }
         let container = found?;
+        let spec = self.hibernated_spec(&scope, session).await?;
+        if let Some(spec) = spec.filter(|spec| spec.network != Network::None) {
+            // `docker network prune` removes the networks of stopped and waiting containers.
+            self.reserve_network(&scope, &spec).await?;
+        }
         let failed = || engine_error(format!("cannot wake session {}", session.session));
         match container.phase() {
             ContainerPhase::Exited(exit) => return Err(wrong_state(session, "wake", exit.to_string())),
@@ -101,13 +108,13 @@ impl Backend {
                     "is neither running nor hibernated".to_owned(),
                 ));
             }
-            ContainerPhase::Running => {}
+            ContainerPhase::Running => self.open_gate(&container.id).await.map_err(failed())?,
             ContainerPhase::Paused => match self.docker.unpause_container(&container.id).await {
                 Err(error) if !is_conflict(&error) => return Err(failed()(error)),
                 _ => {}
             },
             ContainerPhase::Hibernated => {
-                self.start_container(&container.id).await.map_err(failed())?;
+                self.start_connected(&container.id).await.map_err(failed())?;
                 if let Err(error) = self.wait_until_ready(&container.id, READY_TIMEOUT).await {
                     tracing::warn!(%error, "failed to check readiness; the session runs");
                 }

@@ -62,7 +62,7 @@ impl Backend {
                 break;
             };
             // The init forks first. The child shows the init's command line until it executes the program.
-            // The same holds for a watchdog. An exiting process shows its name in brackets.
+            // The same holds for gate and watchdog. An exiting process shows its name in brackets.
             let is_program = |row: &Vec<String>| {
                 let others = [ENGINE_INIT, RELAY_FOLDER, "["];
                 row.last()

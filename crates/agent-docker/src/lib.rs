@@ -10,6 +10,8 @@
 //! | `containers`, `volumes`, `network`, `readiness`, `init` | calls to the engine |
 //! | `images`, `regent_image` | pull images; build an image and a volume from the agent's own executable |
 //! | `exclusive` | puts the watchdog between the init and the program of an exclusive session |
+//! | `gate`, `tools` | filter the network of a container before its program runs |
+//! | `probe` | tests that the engine separates networks |
 //! | `relay` | program inside each container that connects the agent to its ports |
 //! | `cleaner` | program that empties a volume which the engine cannot remove |
 //! | `events`, `exits`, `exit_tracker` | follow engine events and report the exit of each session once |
@@ -47,6 +49,7 @@ mod exec;
 mod exit_tracker;
 mod exits;
 mod freeze;
+mod gate;
 mod helper;
 mod hibernate;
 mod homes;
@@ -59,6 +62,7 @@ mod names;
 mod network;
 mod options;
 mod ports;
+mod probe;
 mod pruned;
 mod readiness;
 mod regent_image;
@@ -67,8 +71,25 @@ mod runtime;
 mod spec;
 mod start;
 mod stop;
+mod tools;
 mod usage;
 mod volumes;
 
+use std::process::ExitCode;
+
 pub use options::{DockerOptions, PullPolicy};
 pub use runtime::DockerRuntime;
+
+/// Runs the program for containers that the arguments of this process name, if any. Call it before the command line is parsed,
+/// because the environment belongs to the session.
+pub fn run_internal() -> Option<ExitCode> {
+    let arguments: Vec<_> = std::env::args_os().skip(1).collect();
+    let [internal, name, first, rest @ ..] = &arguments[..] else {
+        return None;
+    };
+    match (internal.to_str()?, name.to_str()?) {
+        ("internal", "gate") => Some(gate::main(first, rest)),
+        ("internal", "docker-tool") => Some(u8::from(tools::main(first.to_str()?).is_err()).into()),
+        _ => None,
+    }
+}

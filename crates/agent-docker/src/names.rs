@@ -9,6 +9,7 @@ use std::collections::HashMap;
 use bollard::models::ContainerInspectResponse;
 use regent_runtime::names::{MAX_LABEL, dns_label};
 use regent_runtime::{HibernateMode, HomeReport, SessionRef, StartId, StartNotes, StartSpec};
+use regent_types::cidr::Cidr;
 use regent_types::{AgentId, ClusterId, FencingToken, HomeId, SessionName, UserName};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -41,6 +42,8 @@ pub(crate) struct ContainerRecord {
     /// Whether the exit code of the container is that of a watchdog.
     #[serde(default)]
     pub(crate) is_exclusive: bool,
+    /// Exceptions from the packet filter, or `None` if the container has no filter.
+    pub(crate) allowed_networks: Option<Vec<Cidr>>,
 }
 
 /// Session and start of a container, and the fencing token of its start. Read from its labels.
@@ -119,13 +122,14 @@ impl Scope {
             .is_some_and(|agent| agent != self.agent.as_str())
     }
 
-    /// Returns the name of the network that a user's sessions share.
+    /// Returns the name of the network that a user's sessions share. Those of a locked template have one of their own.
     pub(crate) fn network(&self, spec: &StartSpec) -> String {
-        format!(
-            "regent-{}-{}",
-            dns_label(&spec.home_owner(), MAX_LABEL),
-            self.tag()
-        )
+        let owner = dns_label(&spec.home_owner(), MAX_LABEL);
+        // A label has no dot.
+        let template = spec
+            .is_locked
+            .then(|| format!(".{}", dns_label(spec.template.as_str(), MAX_LABEL)));
+        format!("regent-{owner}{}-{}", template.unwrap_or_default(), self.tag())
     }
 
     /// Returns the name of the network's interface on the engine's machine, in the form that the engine itself uses.

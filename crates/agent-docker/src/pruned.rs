@@ -13,8 +13,8 @@ use crate::backend::Backend;
 use crate::names::{self, Scope, VolumePurpose};
 
 impl Backend {
-    /// Returns the start request of a hibernated session. The caller must know that it has no container.
-    pub(crate) async fn pruned_session(
+    /// Returns the start request of a session that has a hibernation marker.
+    pub(crate) async fn hibernated_spec(
         &self,
         scope: &Scope,
         session: &SessionRef,

@@ -43,12 +43,18 @@ impl Backend {
     pub(crate) async fn ensure_regent_image(&self, scope: &Scope) -> Result<RegentImage, Error> {
         // Held until both exist, so that concurrent starts create them once.
         let mut cached = self.regent_image.lock().await;
-        let program = self.options.regent_executable.clone();
         let image = if let Some(image) = &*cached {
             image
         } else {
-            let (program, scope) = (program.clone(), scope.clone());
-            cached.insert(run_blocking(move || describe(&scope, &files_of(&program)?)).await?)
+            let (program, name) = (
+                self.options.regent_executable.clone(),
+                self.ensure_own_image().await?,
+            );
+            cached.insert(describe(
+                scope,
+                name,
+                &run_blocking(move || files_of(&program)).await?,
+            ))
         };
         // Copying the files takes as long as a pull on a slow disk.
         let timeout = self.options.pull_timeout + CALL_TIMEOUT;
@@ -59,9 +65,7 @@ impl Backend {
                 Err(error) if is_missing(&error) => {}
                 inspected => return inspected.map(|_| image.clone()),
             }
-            if !exists(&self.docker, &image.name).await? {
-                import(&docker, &image.name, program.clone()).await?;
-            }
+            self.ensure_own_image().await?;
             let holder = ContainerCreateBody {
                 image: Some(image.name.to_string()),
                 cmd: Some(vec![REGENT_PATH.to_owned()]),
@@ -91,6 +95,37 @@ impl Backend {
         }
     }
 
+    /// Creates the image unless the engine has it. Works before the agent has joined a cluster.
+    pub(crate) async fn ensure_own_image(&self) -> Result<ImageReference, Error> {
+        let (mut cached, program) = (
+            self.own_image.lock().await,
+            self.options.regent_executable.clone(),
+        );
+        let name = if let Some(name) = &*cached {
+            name
+        } else {
+            let program = program.clone();
+            let tag = run_blocking(move || tag_of(&files_of(&program)?)).await?;
+            cached.insert(
+                format!("{REPOSITORY}:{tag}")
+                    .parse()
+                    .expect("a hash is a valid tag"),
+            )
+        };
+        if !exists(&self.docker, name).await? {
+            import(
+                &self
+                    .docker
+                    .clone()
+                    .with_timeout(self.options.pull_timeout + CALL_TIMEOUT),
+                name,
+                program,
+            )
+            .await?;
+        }
+        Ok(name.clone())
+    }
+
     /// Removes the agent's holders, except the one with the id `keep`. Sessions keep the volume that they have mounted.
     pub(crate) async fn remove_holders(&self, scope: &Scope, keep: Option<&str>) -> Result<(), Error> {
         let (label, value) = scope.relay_label();
@@ -110,20 +145,17 @@ impl Backend {
     }
 }
 
-fn describe(scope: &Scope, files: &Files) -> std::io::Result<RegentImage> {
-    let tag = tag_of(files)?;
+fn describe(scope: &Scope, name: ImageReference, files: &Files) -> RegentImage {
     let mut paths = files.iter().map(|(_, path)| in_relay_folder(path));
     let linker = paths.find(|path| path.starts_with(&format!("{RELAY_FOLDER}/ld-")));
     // The image of a session may have another dynamic linker, or none. A static executable needs none.
     let linker = linker.map(|linker| [linker, "--library-path".to_owned(), RELAY_FOLDER.to_owned()]);
     let regent = in_relay_folder(Path::new(REGENT_PATH));
-    Ok(RegentImage {
-        name: format!("{REPOSITORY}:{tag}")
-            .parse()
-            .expect("a hash is a valid tag"),
-        holder: scope.relay_holder(&tag),
+    RegentImage {
+        holder: scope.relay_holder(&name.as_str()[REPOSITORY.len() + 1..]),
+        name,
         command: linker.into_iter().flatten().chain([regent]).collect(),
-    })
+    }
 }
 
 fn in_relay_folder(file: &Path) -> String {

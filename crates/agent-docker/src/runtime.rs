@@ -78,6 +78,7 @@ impl DockerRuntime {
             has_init: info
                 .init_commit
                 .is_none_or(|commit| commit.id.as_deref() != Some("N/A")),
+            default_runtime: info.default_runtime,
             deadlines: None,
         };
         match exclusive::share_deadlines(&docker, &options.data, &engine_info, info.name.as_deref()).await {
@@ -109,6 +110,24 @@ impl DockerRuntime {
             backend,
             runtime_id,
             _stop_following: stopped.drop_guard(),
+        })
+    }
+
+    /// Fails if containers of different users would reach each other. If the test cannot run, each start repeats it.
+    pub fn test_isolation(&self) -> BoxFuture<'_, Result<(), RuntimeError>> {
+        Box::pin(async {
+            *self.backend.is_probe_due.lock().await = true;
+            match self.backend.require_isolation().await {
+                Err(RuntimeError::Engine {
+                    retryable: true,
+                    source,
+                    ..
+                }) => {
+                    tracing::warn!(error = %source, "failed to test the isolation; retrying before the first start");
+                    Ok(())
+                }
+                tested => tested,
+            }
         })
     }
 
@@ -185,7 +204,12 @@ impl Runtime for DockerRuntime {
             self.backend.check_fence(token).await?;
             // The previous leader may have crashed during a start or stop. A slow engine must not delay the takeover.
             let backend = Arc::clone(&self.backend);
-            tokio::spawn(async move { backend.remove_unused_networks(token).await });
+            tokio::spawn(async move {
+                if let Err(error) = backend.open_gates().await {
+                    tracing::warn!(%error, "failed to find interrupted starts; they will time out");
+                }
+                backend.remove_unused_networks(token).await;
+            });
             Ok(())
         })
     }

@@ -8,10 +8,11 @@
 use std::collections::HashMap;
 
 use bollard::models::{
-    ContainerCreateBody, EndpointSettings, HostConfig, HostConfigLogConfig, Mount, NetworkingConfig,
-    RestartPolicy, RestartPolicyNameEnum,
+    ContainerCreateBody, EndpointSettings, HostConfig, HostConfigLogConfig, ImageConfig, Mount,
+    NetworkingConfig, ResourcesUlimits, RestartPolicy, RestartPolicyNameEnum,
 };
 use regent_runtime::{HibernateMode, StartSpec, requested_capabilities, requested_user};
+use regent_types::cidr::Cidr;
 use regent_types::image::ImageReference;
 use regent_types::template::{ManifestPort, Network};
 
@@ -23,6 +24,12 @@ use crate::options::DockerOptions;
 
 /// Maximum size of a container's log file. Two files are kept.
 const LOG_FILE_SIZE: &str = "8m";
+/// Open files of each process. Databases ask for this many, and engines allow up to a billion.
+const MAX_FILES: i64 = 65_536;
+/// Runtimes that use the network stack of the machine's kernel. gVisor and Kata bring their own.
+const FILTERED_RUNTIMES: [&str; 4] = ["crun", "io.containerd.runc.v2", "nvidia", "runc"];
+/// Capabilities that can remove a packet filter, or send packets past it.
+const UNFILTERED_CAPABILITIES: [&str; 3] = ["ALL", "NET_ADMIN", "NET_RAW"];
 
 /// Objects that a start creates.
 #[derive(Debug)]
@@ -64,18 +71,15 @@ pub(crate) fn plan(
         relay: Some(regent.internal(&["relay"])),
         notes: spec.notes(),
         is_exclusive: spec.exclusive.is_some(),
+        allowed_networks: needs_filter(spec).then(|| spec.allowed_networks.clone()),
     };
     let command = command(spec);
-    let (network, aliases) = match spec.network {
-        Network::Public | Network::Outbound => (scope.network(spec), Some(vec![spec.session.to_string()])),
-        Network::None => ("none".to_owned(), None),
-    };
-    let endpoint = EndpointSettings {
-        aliases,
-        ..EndpointSettings::default()
+    let network = match spec.network {
+        Network::Public | Network::Outbound => scope.network(spec),
+        Network::None => "none".to_owned(),
     };
     let container = ContainerCreateBody {
-        hostname: Some(spec.session.to_string()),
+        hostname: Some(spec.hostname()),
         image: Some(image.to_string()),
         user: requested_user(&spec.container.security).map(|user| user.to_string()),
         env: Some(env),
@@ -91,11 +95,62 @@ pub(crate) fn plan(
         labels: Some(scope.container_labels(spec, &record)),
         host_config: Some(host_config(options, engine_info, spec, &network, mounts, regent)?),
         networking_config: Some(NetworkingConfig {
-            endpoints_config: Some(HashMap::from([(network, endpoint)])),
+            endpoints_config: Some(HashMap::from([(network, endpoint(spec))])),
         }),
         ..ContainerCreateBody::default()
     };
+    if let Some(host) = container.host_config.as_ref().filter(|_| needs_filter(spec)) {
+        check_filter(engine_info, host)?;
+    }
     Ok(ContainerPlan { volumes, container })
+}
+
+/// Returns whether any destination is closed to a session with a network. The networks of users have no IPv6.
+pub(crate) fn needs_filter(spec: &StartSpec) -> bool {
+    let is_all = |network: &Cidr| network.0.addr().is_ipv4() && network.0.prefix_len() == 0;
+    spec.network == Network::Public && !spec.allowed_networks.iter().any(is_all)
+}
+
+/// Rejects settings with which a session could get around its packet filter.
+fn check_filter(engine: &EngineInfo, host: &HostConfig) -> Result<(), String> {
+    let runtime = host.runtime.as_ref().or(engine.default_runtime.as_ref());
+    let runtime = runtime.filter(|name| !FILTERED_RUNTIMES.contains(&name.as_str()));
+    let capability = host
+        .cap_add
+        .iter()
+        .flatten()
+        .find(|name| UNFILTERED_CAPABILITIES.contains(&name.as_str()));
+    runtime.or(capability).map_or(Ok(()), |name| {
+        Err(format!("`network: public`, the default, cannot be enforced with {name}; set `network: none` or `network: outbound` in the template"))
+    })
+}
+
+/// Removes the program and its arguments from a container, and returns them.
+pub(crate) fn take_command(
+    container: &mut ContainerCreateBody,
+    image: ImageConfig,
+) -> Result<Vec<String>, String> {
+    // As in the engine, another entry point also discards the image's arguments.
+    let words = match container.entrypoint.take() {
+        Some(entrypoint) => [Some(entrypoint), container.cmd.take()],
+        None => [
+            image.entrypoint.filter(|words| *words != [""]),
+            container.cmd.take().or(image.cmd),
+        ],
+    };
+    let words: Vec<String> = words.into_iter().flatten().flatten().collect();
+    if words.is_empty() {
+        return Err("neither the template nor its image has a command".to_owned());
+    }
+    Ok(words)
+}
+
+/// Returns the settings of a container in its network.
+fn endpoint(spec: &StartSpec) -> EndpointSettings {
+    EndpointSettings {
+        aliases: (spec.network != Network::None).then(|| vec![spec.hostname()]),
+        ..EndpointSettings::default()
+    }
 }
 
 /// Returns the program and its arguments, or nothing if the template names no program.
@@ -144,6 +199,7 @@ fn host_config(
         // The same value as `memory` disables swap. Otherwise the session could use more than its limit.
         memory_swap: memory,
         shm_size: spec.shm_bytes().map(signed),
+        oom_score_adj: Some(regent_runtime::OOM_SCORE_ADJ),
         pids_limit: Some(i64::from(options.pids_limit)),
         // The control plane decides whether to start another start after an exit. A restart by the engine would
         // hide the exit, and the container could then run beside the next start.
@@ -162,6 +218,29 @@ fn host_config(
         log_config: engine_info.logs_to_json_files.then_some(log),
         ..HostConfig::default()
     })
+}
+
+/// Returns limits below the engine's defaults, which an engine without root cannot raise.
+///
+/// The kernel counts signals and message queues for each Unix user, across containers. So the rest is a reserve for the
+/// machine's own programs, and for the timers of watchdogs.
+pub(crate) fn ulimits(spec: &StartSpec, [files, signals, queues]: [Option<i64>; 3]) -> Vec<ResourcesUlimits> {
+    let quarters = if spec.exclusive.is_some() { 3 } else { 2 };
+    let limits = [
+        ("nofile", files.map(|all| all.min(MAX_FILES))),
+        ("sigpending", signals.map(|all| all / 4 * quarters)),
+        ("msgqueue", queues.map(|all| all / 2)),
+        // The machine would store the dumps, outside of the session's limits.
+        ("core", Some(0)),
+    ];
+    let limits = limits.into_iter().filter(|(_, limit)| limit.is_some());
+    limits
+        .map(|(name, limit)| ResourcesUlimits {
+            name: Some(name.to_owned()),
+            soft: limit,
+            hard: limit,
+        })
+        .collect()
 }
 
 /// Returns the container runtime, or an error for one that the agent does not allow.
@@ -256,6 +335,7 @@ mod tests {
 
     fn planned(options: &DockerOptions, spec: &StartSpec) -> Result<ContainerPlan, String> {
         let engine_info = EngineInfo {
+            default_runtime: None,
             root: "/var/lib/docker".into(),
             socket: Some("/run/docker.sock".into()),
             logs_to_json_files: true,
@@ -279,6 +359,30 @@ mod tests {
             &"web:1".parse().unwrap(),
             &regent,
         )
+    }
+
+    #[test]
+    fn public_network_is_refused_where_its_filter_would_not_hold() {
+        for (runtime, capability, is_accepted) in [
+            ("runc", "CHOWN", true),
+            ("kata", "CHOWN", false),
+            ("runc", "NET_RAW", false),
+            ("runc", "NET_ADMIN", false),
+        ] {
+            let engine = EngineInfo {
+                default_runtime: Some(runtime.to_owned()),
+                ..EngineInfo::default()
+            };
+            let host = HostConfig {
+                cap_add: Some(vec![capability.to_owned()]),
+                ..HostConfig::default()
+            };
+            assert_eq!(
+                check_filter(&engine, &host).is_ok(),
+                is_accepted,
+                "{runtime} {capability}"
+            );
+        }
     }
 
     #[test]

@@ -19,11 +19,13 @@ use crate::backend::{Backend, POLL_INTERVAL};
 use crate::containers::ContainerPhase;
 use crate::error::{engine_error, is_conflict, is_missing, message, status};
 use crate::exclusive::add_watchdog;
+use crate::gate;
 use crate::images::{self, ImageError};
 use crate::names::{self, ContainerIdentity, Scope, VolumePurpose};
 use crate::regent_image::REGENT_PATH;
 use crate::spec::{self, ContainerPlan};
 use crate::stop::reject_stale_start;
+use crate::tools::Tool;
 use crate::volumes::NO_FORCE;
 
 /// Timeout for a concurrent start of the same start. The engine reserves the name of a new container before it
@@ -35,6 +37,7 @@ impl Backend {
         let scope = self.require_scope()?;
         self.wait_for_engine().await?;
         self.check_fence(spec.token).await?;
+        self.require_isolation().await?;
         let mut deadline = None;
         loop {
             let mut containers = self.list_containers(&scope, Some(&spec.session)).await?;
@@ -49,10 +52,15 @@ impl Backend {
                     ContainerPhase::Removing => {
                         Err(start_failed(spec, "its container is being removed".to_owned()))
                     }
-                    ContainerPhase::Running
-                    | ContainerPhase::Paused
-                    | ContainerPhase::Hibernated
-                    | ContainerPhase::Exited(_) => Ok(self.observe(&container)),
+                    ContainerPhase::Running => {
+                        self.open_gate(&container.id)
+                            .await
+                            .map_err(|error| start_failed(spec, message(&error)))?;
+                        Ok(self.observe(&self.container(&spec.session, spec.start_id).await?))
+                    }
+                    ContainerPhase::Paused | ContainerPhase::Hibernated | ContainerPhase::Exited(_) => {
+                        Ok(self.observe(&container))
+                    }
                 };
             }
             // Only older starts can be left, possibly partly removed.
@@ -120,22 +128,31 @@ impl Backend {
             // As process 1 without an init, the program would ignore SIGTERM.
             plan.container.stop_signal = Some("SIGKILL".to_owned());
         }
+        let read = async || self.run_tool(&Tool::Limits, "none").await.map(|tool| tool.value);
+        let limits = self.default_limits.get_or_try_init(read).await;
+        let limits = limits.map_err(|error| start_failed(spec, message(&error)))?;
         if let Some(host) = &mut plan.container.host_config {
+            host.ulimits = Some(spec::ulimits(spec, *limits));
             host.init = Some(init);
         }
+        let inspected = self.docker.inspect_image(image.as_str()).await;
+        let inspected = inspected.map_err(|error| start_failed(spec, message(&error)))?;
+        let defaults = inspected.config.unwrap_or_default();
         if let Some(exclusive) = spec.exclusive {
-            let inspected = self.docker.inspect_image(image.as_str()).await;
-            let inspected = inspected.map_err(|error| start_failed(spec, message(&error)))?;
-            let defaults = inspected.config.unwrap_or_default();
             add_watchdog(
                 &mut plan.container,
                 exclusive,
                 (&spec.session, spec.start_id),
-                defaults,
+                defaults.clone(),
                 &self.engine_info,
                 &regent,
             )
             .map_err(bad_spec)?;
+        }
+        if spec::needs_filter(spec) {
+            let gate = gate::command(&regent, defaults.env.iter().chain(&plan.container.env).flatten());
+            plan.container.cmd = Some(spec::take_command(&mut plan.container, defaults).map_err(bad_spec)?);
+            plan.container.entrypoint = Some(gate);
         }
         // Another leader may have taken over during the pull. It uses the same volume names, so `roll_back` also checks
         // the fence before it removes anything.
@@ -227,9 +244,11 @@ impl Backend {
         self.exits.lock().track(id, &identity);
         // If the program cannot be executed, the start fails, and the container's exit must not be reported as well.
         let expected_exit = self.expect_exit(&spec.session);
-        let mut started = self.start_container(id).await.map_err(|error| message(&error));
+        let mut started = Box::pin(self.start_connected(id))
+            .await
+            .map_err(|error| message(&error));
         if started.is_ok()
-            && self.engine_info.has_init
+            && (self.engine_info.has_init || spec::needs_filter(spec))
             && let Some(error) = self.execution_error(id).await
         {
             started = Err(error);

@@ -55,6 +55,10 @@ pub fn main() -> ExitCode {
     if let Some(code) = regent_agent_process::run_internal().or_else(files::run_internal) {
         return code;
     }
+    #[cfg(feature = "docker")]
+    if let Some(code) = regent_agent_docker::run_internal() {
+        return code;
+    }
     regent_panics::exit_on_panic(logging::report_panic, || logging::stop(None));
     regent_tls::install_provider();
     match Args::from_process() {

@@ -15,8 +15,8 @@ pub use timer::KillTimer;
 pub const CHILD_KILLED: u8 = 160;
 /// Exit code after the watchdog has stopped the session, or has refused to start it.
 pub const FENCED: u8 = 161;
-/// Start of the line that the watchdog prints if it has started nothing.
-pub const START_ERROR: &str = "regent: the watchdog cannot start the program: ";
+/// Start of the line that the watchdog, or another wrapper in a container, prints if it has started nothing.
+pub const START_ERROR: &str = "regent: cannot start the program: ";
 
 /// Argument for a watchdog in a container, whose parent is the init and whose child is the program.
 pub const IN_CONTAINER: &str = "container";

@@ -132,7 +132,9 @@ pub(crate) mod docker {
     ) -> anyhow::Result<Arc<dyn Runtime>> {
         let options = options(config, agent, data)?;
         let runtime = DockerRuntime::connect(options).await;
-        Ok(Arc::new(runtime.context("the Docker runtime cannot start")?))
+        let runtime = runtime.context("the Docker runtime cannot start")?;
+        runtime.test_isolation().await?;
+        Ok(Arc::new(runtime))
     }
 
     fn options(config: &AgentConfig, agent: &AgentId, data: &Path) -> anyhow::Result<DockerOptions> {

@@ -1,0 +1,119 @@
+//! Small programs that the agent runs in containers of their own, because it may not be on the engine's machine.
+//!
+//! A tool gets its task as an argument, prints one line of JSON, and exits when its input ends. The engine then removes it.
+
+use std::io::{self, Write as _};
+use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream};
+use std::time::Duration;
+
+use bollard::errors::Error;
+use bollard::models::{ContainerCreateBody, HostConfig};
+use regent_runtime::firewall::{self, Inbound, Rule};
+use regent_stream::BoxedDuplex;
+use regent_types::cidr::Cidr;
+use rustix::process::{Resource, getrlimit};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt as _, BufReader};
+
+use crate::backend::{Backend, CALL_TIMEOUT};
+use crate::regent_image::REGENT_PATH;
+
+/// Port of [`Tool::Listen`].
+const PORT: u16 = 8080;
+/// Timeout of [`Tool::Connect`]. The kernel accepts a connection on the same machine within microseconds.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Tool {
+    /// Returns the networks that `network: public` closes, and the name servers.
+    Addresses,
+    /// Returns the hard limits of open files, queued signals and message queues.
+    Limits,
+    /// Installs a packet filter.
+    Filter(Vec<Rule>),
+    /// Accepts connections.
+    Listen,
+    /// Returns whether it can connect to [`Tool::Listen`] at this address.
+    Connect(IpAddr),
+}
+
+/// A tool that has answered. It ends when this is dropped.
+pub(crate) struct Answer<T> {
+    pub(crate) value: T,
+    pub(crate) container: String,
+    _pipe: BoxedDuplex,
+}
+
+impl Backend {
+    /// Runs a tool in a network, as `docker run --network` names it.
+    pub(crate) async fn run_tool<T: DeserializeOwned>(
+        &self,
+        tool: &Tool,
+        network: &str,
+    ) -> Result<Answer<T>, Error> {
+        let body = ContainerCreateBody {
+            image: Some(self.ensure_own_image().await?.to_string()),
+            cmd: Some(
+                [REGENT_PATH, "internal", "docker-tool", &json!(tool).to_string()]
+                    .map(str::to_owned)
+                    .into(),
+            ),
+            user: Some("0".to_owned()),
+            open_stdin: Some(true),
+            stdin_once: Some(true),
+            host_config: Some(HostConfig {
+                network_mode: Some(network.to_owned()),
+                // An engine with `userns-remap` requires this.
+                userns_mode: (network == "host").then(|| network.to_owned()),
+                // The default runtime may have a network stack of its own.
+                runtime: Some("runc".to_owned()),
+                auto_remove: Some(true),
+                cap_drop: Some(vec!["ALL".to_owned()]),
+                cap_add: matches!(tool, Tool::Filter(_)).then(|| vec!["NET_ADMIN".to_owned()]),
+                readonly_rootfs: Some(true),
+                ..HostConfig::default()
+            }),
+            ..ContainerCreateBody::default()
+        };
+        let container = self.docker.create_container(None, body).await?.id;
+        let (mut pipe, mut line) = (self.start_attached(&container).await?, String::new());
+        tokio::time::timeout(CALL_TIMEOUT, BufReader::new(&mut pipe).read_line(&mut line))
+            .await
+            .map_err(io::Error::other)??;
+        let value = serde_json::from_str(&line).unwrap_or(Err(
+            "a container with the agent's executable has ended early".to_owned(),
+        ));
+        Ok(Answer {
+            value: value.map_err(io::Error::other)?,
+            container,
+            _pipe: pipe,
+        })
+    }
+}
+
+/// Main function of `regent internal docker-tool`.
+pub(crate) fn main(tool: &str) -> io::Result<()> {
+    let answer = answer(serde_json::from_str(tool)?).map_err(|error| error.to_string());
+    writeln!(io::stdout(), "{}", json!(answer))?;
+    io::read_to_string(io::stdin()).map(drop)
+}
+
+fn answer(tool: Tool) -> io::Result<Value> {
+    Ok(match tool {
+        Tool::Addresses => {
+            let servers = firewall::name_servers(&firewall::resolver_settings());
+            let servers: Vec<Cidr> = servers.iter().map(|server| server.ip().into()).collect();
+            json!((firewall::closed_networks()?, servers))
+        }
+        Tool::Limits => json!(
+            [Resource::Nofile, Resource::Sigpending, Resource::Msgqueue].map(|kind| getrlimit(kind).maximum)
+        ),
+        Tool::Filter(rules) => json!(firewall::install(&rules, Inbound::Accept).map(std::mem::forget)?),
+        Tool::Listen => json!(TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)).map(std::mem::forget)?),
+        Tool::Connect(address) => {
+            json!(TcpStream::connect_timeout(&(address, PORT).into(), CONNECT_TIMEOUT).is_ok())
+        }
+    })
+}
