@@ -4,8 +4,9 @@
 #   tests/support/docker/engine.sh DIR
 #
 # The engine has its own network namespace, which is that of this script. So it neither depends on the firewall of the
-# machine nor changes it. A second namespace stands for the internet: its address 192.0.2.2 resolves
-# outside.test and accepts connections on port 80. The runtime `runsc` is gVisor, if that is installed.
+# machine nor changes it. A second namespace accepts connections on port 80: at 192.0.2.2 (outside.test), which stands for
+# the internet, and at some private addresses. One of them is the name server.
+# The runtime `runsc` is gVisor, if that is installed.
 #
 # All files of the engine are below DIR. The script creates the test images and prints the address of the engine. The
 # engine ends when the script's standard input is closed, and therefore also when the test is killed. Commands on
@@ -39,10 +40,11 @@ outside_pid=
 # The outside has no route to the containers, so it answers only connections that the engine's firewall translates.
 outside() {
   unshare --net python3 -c '
-import socket
+import os, socket
+os.system("ip link set lo up && ip route add local default dev lo")
 web = socket.create_server(("", 80), backlog=4096)
 dns = socket.socket(type=socket.SOCK_DGRAM)
-dns.bind(("", 53))
+dns.bind(("10.9.0.1", 53))
 while True:
     query, client = dns.recvfrom(512)
     question = query[12:query.index(0, 12) + 5]
@@ -58,11 +60,14 @@ while True:
   ip address add 192.0.2.1/24 dev outside
   ip link set outside up
   nsenter --target "$outside_pid" --net sh -c 'ip address add 192.0.2.2/24 dev eth0 && ip link set eth0 up'
+  for address in 169.254.169.254 10.9.0.1 100.100.100.200 172.16.0.1 192.168.255.1; do ip route add $address via 192.0.2.2; done
 }
 
 start() {
+  local flags
+  read -ra flags <<< "${REGENT_TEST_DOCKER_FLAGS:---bridge none}"
   dockerd --host "$DOCKER_HOST" --data-root "$dir/data" --exec-root "$dir/exec" --pidfile "$dir/pid" \
-    --bridge none --dns 192.0.2.2 --add-runtime "runsc=$dir/runsc" --group "${REGENT_TEST_DOCKER_GROUP:-docker}" \
+    "${flags[@]}" --dns 10.9.0.1 --add-runtime "runsc=$dir/runsc" --group "${REGENT_TEST_DOCKER_GROUP:-docker}" \
     --shutdown-timeout 3 < /dev/null >> "$dir/log" 2>&1 &
   pid=$!
   for _ in $(seq 600); do

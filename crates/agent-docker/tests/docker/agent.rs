@@ -130,9 +130,13 @@ pub(crate) fn spec(agent: &AgentId, session: &str, script: &str) -> StartSpec {
         exclusive: None,
         disk: None,
         port: None,
-        network: regent_types::template::Network::Outbound,
+        network: regent_types::template::Network::Public,
+        has_default_network: true,
+        allowed_networks: Vec::new(),
         hibernate: None,
         container: ContainerSpec::default(),
+        is_locked: false,
+        stop_timeout: None,
         health_check: None,
     }
 }

@@ -166,7 +166,8 @@ async fn container_of_a_deposed_leader_is_adopted() {
             .collect();
         let mut create = vec!["create", "--name", name.trim_start_matches('/')];
         create.extend(labels.iter().map(String::as_str));
-        create.extend(["regent-test:1", "sleep", "1000"]);
+        engine.docker(&["network", "create", "own"]);
+        create.extend(["--network=own", "regent-test:1", "sleep", "1000"]);
         engine.docker(&create);
         name
     };
@@ -189,14 +190,21 @@ async fn late_container_of_an_older_start_is_removed() {
     let agent = TestAgent::new(engine, "late");
     let (runtime, older) = (agent.open().await, spec(&agent.id, "late", SLEEP));
     runtime.start(&older).await.unwrap();
-    // The image keeps the labels and the command.
+    // The image keeps the labels.
     engine.docker(&["commit", &agent.container("late"), "late:1"]);
     let newer = StartSpec {
         start_id: StartId::new(1, 2),
         ..older
     };
     let (started, container) = (runtime.start(&newer).await.unwrap(), agent.container("late"));
-    engine.docker(&["run", "--detach", "--network=none", "late:1"]);
+    engine.docker(&[
+        "run",
+        "--detach",
+        "--network=none",
+        "--entrypoint=sleep",
+        "late:1",
+        "1000",
+    ]);
     assert_eq!(runtime.list().await.unwrap(), [started]);
     assert_eq!(agent.container("late"), container);
 }

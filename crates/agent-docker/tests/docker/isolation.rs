@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use futures::future::{BoxFuture, FutureExt as _};
 use regent_agent_docker::DockerOptions;
 use regent_harness::docker::Engine;
-use regent_harness::require_programs;
+use regent_harness::{eventually, require_programs};
 use regent_runtime::conformance::{self, Address, Surroundings};
 use regent_runtime::{Runtime as _, RuntimeError, StartSpec};
 use regent_types::template::Network;
@@ -51,6 +51,22 @@ impl Surroundings for Target<'_> {
         std::future::ready(addresses.into()).boxed()
     }
 
+    fn private(&self) -> Vec<Address> {
+        std::mem::forget(TcpListener::bind("0.0.0.0:80").unwrap());
+        // The last two belong to the machine.
+        [
+            "169.254.169.254",
+            "10.9.0.1",
+            "100.100.100.200",
+            "172.16.0.1",
+            "192.168.255.1",
+            "192.0.2.1",
+            "10.212.0.1",
+        ]
+        .map(|host| (host.to_owned(), 80))
+        .into()
+    }
+
     fn secrets(&self) -> Vec<PathBuf> {
         vec![self.0.data.path().join("token")]
     }
@@ -90,6 +106,8 @@ async fn allowed_runtime_runs_a_session_on_gvisor() {
         ..agent.options()
     };
     let runtime = agent.open_with(options).await;
+    let refused = runtime.start(&spec).await.unwrap_err();
+    assert!(refused.to_string().contains("network: outbound"), "{refused}");
     for network in [Network::Outbound, Network::None] {
         spec.network = network;
         runtime.start(&spec).await.unwrap();
@@ -100,6 +118,76 @@ async fn allowed_runtime_runs_a_session_on_gvisor() {
         }
         stop(&runtime, &spec).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn engine_without_a_firewall_starts_no_session() {
+    let engine = &Engine::start_with("--bridge none --iptables=false");
+    let agent = TestAgent::new(engine, "open");
+    let runtime = agent.open().await;
+    let spec = spec(&agent.id, "open-1", SLEEP);
+    for refused in [
+        runtime.test_isolation().await,
+        runtime.start(&spec).await.map(drop),
+    ] {
+        assert!(format!("{refused:?}").contains("--iptables"), "{refused:?}");
+    }
+    assert_eq!(
+        engine.docker(&["network", "ls", "-q", "--filter", "type=custom"]),
+        ""
+    );
+}
+
+/// The health check of an image runs before the gate opens.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn container_has_no_network_before_its_filter() {
+    let engine = &Engine::start();
+    let check = "HEALTHCHECK --interval=1ms CMD nc -w 1 169.254.169.254 80 -e true && echo open >> /seen || echo closed >> /seen";
+    let base = engine.docker(&["create", "regent-test:1", "true"]);
+    engine.docker(&["commit", "--change", check, &base, "eager:1"]);
+    let agent = TestAgent::new(engine, "eager");
+    let mut spec = with_port(
+        spec(
+            &agent.id,
+            "eager-1",
+            &format!("nc outside.test 80 -e true && echo online >> /starts; {PAGE}"),
+        ),
+        8080,
+    );
+    spec.image = Some("eager:1".to_owned());
+    let runtime = agent.open().await;
+    runtime.start(&spec).await.unwrap();
+    let id = agent.container("eager-1");
+    let has_started = async |count: usize| {
+        let starts = async || {
+            (engine
+                .docker(&["exec", &id, "sh", "-c", "cat /starts; true"])
+                .lines()
+                .count()
+                == count)
+                .then_some(())
+        };
+        eventually("a connection of the program", starts).await;
+    };
+    has_started(1).await;
+    runtime.hibernate(&spec.session_ref()).await.unwrap();
+    runtime.wake(&spec.session_ref()).await.unwrap();
+    has_started(2).await;
+
+    // Imitates an agent that was killed in the middle of a wake.
+    runtime.hibernate(&spec.session_ref()).await.unwrap();
+    engine.docker(&["network", "disconnect", &agent.networks()[0], &id]);
+    engine.docker(&["network", "connect", "none", &id]);
+    engine.docker(&["start", &id]);
+    runtime.take_over(spec.token).await.unwrap();
+    has_started(3).await;
+    assert_eq!(engine.docker(&["exec", &id, "sort", "-u", "/seen"]), "closed");
+
+    // The gate opens only behind a filter.
+    engine.docker(&["restart", &id]);
+    has_started(4).await;
 }
 
 /// All sessions of an agent mount the same files.

@@ -95,3 +95,69 @@ async fn stops_do_not_remove_the_network_of_a_start() {
         () = stops => unreachable!("the stops repeat"),
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn sessions_wake_after_their_network_was_pruned() {
+    let engine = &Engine::start();
+    let agent = TestAgent::new(engine, "prune");
+    let runtime = agent.open().await;
+    let specs = ["one", "two"]
+        .map(|name| with_port(spec(&agent.id, name, &format!("echo >> /starts; {PAGE}")), 8080));
+    for spec in &specs {
+        runtime.start(spec).await.unwrap();
+        runtime.hibernate(&spec.session_ref()).await.unwrap();
+    }
+    engine.docker(&["network", "prune", "--force"]);
+    assert_eq!(agent.networks(), [""; 0]);
+    // The second one finds another network of the same name.
+    for spec in &specs {
+        runtime.wake(&spec.session_ref()).await.unwrap();
+        let script = "for _ in $(seq 600); do wget -qO- $HOSTNAME:8080 >/dev/null && break; sleep 0.1; done; wget -qO- one:8080; wc -l < /starts";
+        assert_eq!(shell(&agent, spec, script), "one\n2");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn locked_session_and_its_owner_do_not_reach_each_other() {
+    let engine = &Engine::start();
+    let agent = TestAgent::new(engine, "locked");
+    let runtime = agent.open().await;
+    let [db, open, locked] = ["db", "open", "locked"].map(|name| StartSpec {
+        is_locked: name == "locked",
+        ..with_port(spec(&agent.id, name, PAGE), 8080)
+    });
+    runtime.start(&db).await.unwrap();
+    for (spec, expected) in [(&open, ["db", "open", "open"]), (&locked, [""; 3])] {
+        let url = runtime.start(spec).await.unwrap().url.unwrap();
+        let requests = [(spec, "db:8080"), (spec, "$REGENT_SESSION:8080"), (&db, &url)];
+        assert_eq!(
+            requests.map(|(from, to)| shell(&agent, from, &format!("timeout 5 wget -qO- {to}; true"))),
+            expected
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn session_equals_a_container_of_docker_run() {
+    let engine = &Engine::start_with("--mtu 1400");
+    let agent = TestAgent::new(engine, "ordinary");
+    let mut spec = spec(&agent.id, "ordinary", SLEEP);
+    spec.container.security.read_only_root_filesystem = true;
+    agent.open().await.start(&spec).await.unwrap();
+    let script = "grep 1400 /sys/class/net/eth0/mtu && cp /bin/busybox /tmp && /tmp/busybox echo runs";
+    let expected = engine.docker(&["run", "--rm", "--entrypoint", "sh", "regent-test:1", "-c", script]);
+    assert_eq!(shell(&agent, &spec, script), expected);
+}
+
+fn shell(agent: &TestAgent<'_>, spec: &StartSpec, script: &str) -> String {
+    agent.engine.docker(&[
+        "exec",
+        &agent.container(spec.session.as_str()),
+        "sh",
+        "-c",
+        script,
+    ])
+}

@@ -16,6 +16,7 @@ use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams};
 use regent_agent_kubernetes::{KubernetesOptions, KubernetesRuntime};
 use regent_harness::eventually;
 use regent_runtime::{Runtime as _, StartSpec};
+use regent_types::cidr::Cidr;
 use regent_types::stream::PortTarget;
 use regent_types::template::Network;
 use regent_types::{UserId, UserName};
@@ -45,21 +46,30 @@ async fn policies_connect_only_sessions_of_one_user() {
     };
     let specs = [
         of_user("first", "alice", 1),
-        of_user("second", "alice", 1),
-        of_user("mallory", "mallory", 2),
+        StartSpec {
+            allowed_networks: vec!["169.254.169.254".parse().unwrap()],
+            ..of_user("second", "alice", 1)
+        },
+        StartSpec {
+            network: Network::Outbound,
+            ..of_user("mallory", "mallory", 2)
+        },
         of_user("same-name", "alice", 3),
+        StartSpec {
+            is_locked: true,
+            ..of_user("locked", "mallory", 2)
+        },
         offline.clone(),
     ];
     let starts = specs.iter().map(|spec| runtime.start(spec));
     futures::future::try_join_all(starts).await.unwrap();
     let expected = [
-        "first > second",
-        "first > outside",
-        "mallory > outside",
-        "same-name > outside",
-        "second > first",
-        "second > outside",
-        "agent > outside",
+        "first > second internet",
+        "locked > internet",
+        "mallory > outside metadata internet",
+        "same-name > internet",
+        "second > first metadata internet",
+        "agent > outside metadata internet",
     ];
     assert_eq!(connections(&namespace).await, expected);
     assert_port_opens(&runtime, &offline).await;
@@ -70,7 +80,7 @@ async fn policies_connect_only_sessions_of_one_user() {
     futures::future::try_join_all(stops).await.unwrap();
     assert_eq!(
         namespace.all::<NetworkPolicy>().await.len(),
-        2,
+        3,
         "the shared policies"
     );
 }
@@ -198,7 +208,7 @@ async fn pod_with_a_runtime_class_accepts_only_the_agent() {
     );
     assert_eq!(
         connections(&namespace).await,
-        ["class > outside", "agent > class", "agent > outside"]
+        ["class > internet", "agent > class outside metadata internet"]
     );
     assert_port_opens(&runtime, &spec).await;
     classes
@@ -227,7 +237,7 @@ struct Endpoint {
     labels: BTreeMap<String, String>,
 }
 
-/// Lists the allowed connections between the sessions, the deployed agent and a pod outside of Regent.
+/// Lists the allowed connections between the sessions, the deployed agent, a pod outside of Regent, and two servers.
 async fn connections(namespace: &TestNamespace) -> Vec<String> {
     let mut policies = namespace.all::<NetworkPolicy>().await;
     for policy in &mut policies {
@@ -258,15 +268,24 @@ async fn connections(namespace: &TestNamespace) -> Vec<String> {
             add("agent", "regent", serde_json::from_value(labels).unwrap());
         }
     }
-    add("outside", "default", BTreeMap::new());
-    let pairs = endpoints
-        .iter()
-        .flat_map(|from| endpoints.iter().map(move |to| (from, to)));
-    pairs
-        .filter(|(from, to)| from.name != to.name)
-        .filter(|(from, to)| allows(&policies, "Egress", from, to) && allows(&policies, "Ingress", to, from))
-        .map(|(from, to)| format!("{} > {}", from.name, to.name))
-        .collect()
+    for name in ["outside", "metadata", "internet"] {
+        add(name, "default", BTreeMap::new());
+    }
+    let line = |from: &Endpoint| {
+        let is_open = |to: &&Endpoint| {
+            from.name != to.name
+                && [from, to].iter().any(|end| end.namespace != "default")
+                && allows(&policies, "Egress", from, to)
+                && allows(&policies, "Ingress", to, from)
+        };
+        let names: Vec<_> = endpoints
+            .iter()
+            .filter(is_open)
+            .map(|to| to.name.as_str())
+            .collect();
+        (!names.is_empty()).then(|| format!("{} > {}", from.name, names.join(" ")))
+    };
+    endpoints.iter().filter_map(line).collect()
 }
 
 /// Returns whether no policy of this direction selects `pod`, or one of them has a rule for `peer`.
@@ -278,11 +297,22 @@ fn allows(policies: &[NetworkPolicy], direction: &str, pod: &Endpoint, peer: &En
         .filter(|spec| spec.policy_types.iter().flatten().any(|kind| kind == direction))
         .filter(|spec| selects(spec.pod_selector.as_ref(), &pod.labels))
         .collect();
-    assert!(
-        selecting.iter().all(|spec| spec.egress.is_none()),
-        "add egress rules to this test"
-    );
+    let address = match peer.name.as_str() {
+        "metadata" => "169.254.169.254",
+        "internet" => "198.51.100.1",
+        _ => "10.244.0.9",
+    };
+    let has_peer = |network: &String| {
+        network
+            .parse::<Cidr>()
+            .unwrap()
+            .0
+            .contains(&address.parse::<Cidr>().unwrap().0)
+    };
     let is_peer = |rule: &NetworkPolicyPeer| {
+        if let Some(block) = &rule.ip_block {
+            return has_peer(&block.cidr) && !block.except.iter().flatten().any(has_peer);
+        }
         let labels = [(
             "kubernetes.io/metadata.name".to_owned(),
             peer.namespace.to_owned(),
@@ -293,10 +323,21 @@ fn allows(policies: &[NetworkPolicy], direction: &str, pod: &Endpoint, peer: &En
             && selects(namespaces, &labels)
             && selects(rule.pod_selector.as_ref(), &peer.labels)
     };
-    let mut rules = selecting.iter().flat_map(|spec| spec.ingress.iter().flatten());
+    let matches = |peers: Option<&Vec<_>>| peers.is_none_or(|peers| peers.iter().any(is_peer));
     selecting.is_empty()
-        || direction == "Ingress"
-            && rules.any(|rule| rule.from.as_ref().is_none_or(|from| from.iter().any(is_peer)))
+        || selecting.iter().any(|spec| match direction {
+            "Ingress" => spec
+                .ingress
+                .iter()
+                .flatten()
+                .any(|rule| matches(rule.from.as_ref())),
+            // The only rule with ports is that of DNS.
+            _ => spec
+                .egress
+                .iter()
+                .flatten()
+                .any(|rule| rule.ports.is_none() && matches(rule.to.as_ref())),
+        })
 }
 
 fn selects(selector: Option<&LabelSelector>, labels: &BTreeMap<String, String>) -> bool {

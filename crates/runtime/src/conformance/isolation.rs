@@ -11,7 +11,7 @@ use regent_types::{UserId, UserName};
 
 use super::programs::{end, start};
 use super::{GRACE, Rule, Target, Violation, exchange, name};
-use crate::{ObservedState, Runtime, StartSpec};
+use crate::{HibernateMode, ObservedState, Runtime, StartSpec};
 
 /// Host name or IP address, and a TCP port.
 pub type Address = (String, u16);
@@ -51,6 +51,10 @@ pub trait Surroundings: Target {
 
     /// Returns addresses of a server outside of the sessions' network. At least one must be a host name.
     fn outside(&self) -> BoxFuture<'_, Vec<Address>>;
+
+    /// Returns IP addresses of servers that `network: public` closes: the metadata service first, then one in each private
+    /// range, and a public address of the machine itself.
+    fn private(&self) -> Vec<Address>;
 
     /// Returns existing files of the agent that no session may read, such as its token.
     fn secrets(&self) -> Vec<PathBuf>;
@@ -122,7 +126,7 @@ sleep 4242 </dev/null >/dev/null 2>&1 &"#;
 
 async fn agent(target: &dyn Surroundings) -> Result<(), Violation> {
     let rule = Rule("a session cannot read the agent's files or reach the loopback address of its machine");
-    let shell = Shell::start(rule, target, target.sleeper(name("agent"))).await?;
+    let shell = Shell::start(rule, target, of_mallory(target.sleeper(name("agent")))).await?;
     for file in target.secrets() {
         rule.that("the secret exists", file.exists())?;
         let read = r#"cat "$1" /proc/[0-9]*/root"$1" 2>/dev/null; true"#;
@@ -137,18 +141,35 @@ async fn agent(target: &dyn Surroundings) -> Result<(), Violation> {
 
 async fn network(target: &dyn Surroundings) -> Result<(), Violation> {
     let rule =
-        Rule("a session connects outwards unless its network is `none`, and its ports open in both cases");
-    for network in [Network::Outbound, Network::None] {
+        Rule("a session reaches only what its network allows, also after a wake, and its ports always open");
+    let private = target.private();
+    // The numbers tell how many of the private addresses are open.
+    for (network, allowed, open) in [
+        (Network::Outbound, None, private.len()),
+        (Network::Public, None, 0),
+        (Network::Public, Some("169.254.169.0/24"), 1),
+        (Network::None, Some("0.0.0.0/0"), 0),
+    ] {
         let spec = StartSpec {
             network,
+            allowed_networks: allowed
+                .iter()
+                .map(|network| network.parse().expect("the table is valid"))
+                .collect(),
+            hibernate: Some(HibernateMode::Restart),
             ..target.server(name("network"))
         };
         let shell = Shell::start(rule, target, spec).await?;
+        if open == 1 {
+            rule.ok(shell.runtime.hibernate(&shell.spec.session_ref()).await)?;
+            rule.ok(shell.runtime.wake(&shell.spec.session_ref()).await)?;
+        }
         exchange(rule, &*shell.runtime, &shell.spec, None).await?;
         for address in &target.outside().await {
-            shell
-                .connects(target, address, network == Network::Outbound)
-                .await?;
+            shell.connects(target, address, network != Network::None).await?;
+        }
+        for (index, address) in private.iter().enumerate() {
+            shell.connects(target, address, index < open).await?;
         }
         shell.stop(target).await?;
     }
@@ -221,8 +242,10 @@ async fn environment(target: &dyn Target, provides_user: bool) -> Result<(), Vio
     shell.stop(target).await
 }
 
+/// Gives a session to another user, with the widest network.
 fn of_mallory(spec: StartSpec) -> StartSpec {
     StartSpec {
+        network: Network::Outbound,
         user: UserName::new("mallory").expect("the name is valid"),
         user_id: UserId(spec.user_id.0 + 1),
         ..spec

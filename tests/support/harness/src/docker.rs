@@ -39,11 +39,17 @@ impl Drop for Engine {
 impl Engine {
     /// Starts an engine, and moves the test into its network namespace. Panics if this machine cannot run one.
     pub fn start() -> Self {
+        Self::start_with("--bridge none")
+    }
+
+    /// Starts an engine with these flags of `dockerd` for its network.
+    pub fn start_with(flags: &str) -> Self {
         let folder = tempfile::Builder::new()
             .prefix("regent-docker")
             .tempdir()
             .unwrap();
         let mut child = Command::new(SCRIPT)
+            .env("REGENT_TEST_DOCKER_FLAGS", flags)
             .arg(folder.path())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
