@@ -20,6 +20,7 @@
 #   readme       the two commands of the README, with the default features; CI has all features
 #   release      packages the program, then installs and starts each file; lints the workflows. Takes REGENT_TEST_BINARY, or
 #                a folder with finished files as REGENT_TEST_PACKAGES
+#   sandbox      git, pip, npm and Java in a sandbox, with and without root
 #   saves        saves of homes in a bucket of Garage, of busy programs, and with a fault at each step of a move
 #   simulation   broken rules that the simulation needs many seeds to detect; only nightly
 #   streams      the shipped templates, in a real browser and also behind nginx and Caddy; transfers of a GiB
@@ -97,6 +98,7 @@ select_covered() {
       covers=(.github Cargo.lock console/package-lock.json deploy/{image,release,systemd} docs/operations/install-systemd.md
         tests/suites/release.sh)
       ;;
+    sandbox) covers=(crates/agent-process/{src/{cgroup,engine/launch,sandbox,signals},tests/process/{probes,suites}}) ;;
     saves)
       covers=(crates/{agent,agent-process}/src/saves crates/saves/src crates/server/src/{stores,timers/stores}
         crates/state/src/{homes/saves,sessions/transfers} tests/suites/saves)
@@ -192,6 +194,12 @@ suite_engines() {
 suite_failover() {
   install_packages bubblewrap slirp4netns iproute2 iptables e2fsprogs docker.io busybox-static python3
   run_tests 7 'test(/^suites::failover::/)'
+}
+
+suite_sandbox() {
+  install_packages bubblewrap ca-certificates default-jdk-headless git iproute2 openssh-server openssl python3-venv slirp4netns
+  [ -x /usr/bin/npm ] || install_packages nodejs npm
+  run_tests 2 'binary(process) and test(/^suites::/)'
 }
 
 suite_saves() {

@@ -5,8 +5,10 @@
 //! with the tests.
 #![allow(clippy::unwrap_used, reason = "clippy.toml allows it only in test functions")]
 
+mod probes;
 mod programs;
 mod sandbox;
+mod suites;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -66,9 +68,13 @@ fn spec(session: &str, script: &str) -> StartSpec {
         exclusive: None,
         disk: None,
         port: None,
-        network: regent_types::template::Network::Outbound,
+        network: regent_types::template::Network::Public,
+        has_default_network: true,
+        allowed_networks: Vec::new(),
         hibernate: None,
         container: ContainerSpec::default(),
+        is_locked: false,
+        stop_timeout: None,
         health_check: None,
     }
 }
@@ -368,7 +374,11 @@ async fn protection_that_needs_isolation_is_refused() {
     let (mut offline, mut gvisor) = (spec("offline", SLEEP), spec("gvisor", SLEEP));
     offline.network = regent_types::template::Network::None;
     gvisor.container.security.runtime = Some("runsc".to_owned());
-    for spec in [offline, gvisor] {
+    let public = StartSpec {
+        has_default_network: false,
+        ..spec("public", SLEEP)
+    };
+    for spec in [offline, public, gvisor] {
         let error = data.open().start(&spec).await.unwrap_err();
         assert!(matches!(error, RuntimeError::InvalidSpec { .. }), "{error:?}");
     }

@@ -17,6 +17,7 @@ pub(crate) async fn check(data: &Data) {
     largest_process_is_killed_at_the_memory_limit(data).await;
     shell_keeps_its_job_over_a_hibernation(data).await;
     session_ends_with_its_shim(data).await;
+    program_below_a_shell_gets_the_grace_period(data).await;
     deep_and_closed_folders_are_deleted(data).await;
     environment_applies_only_to_the_program(data).await;
 }
@@ -210,5 +211,19 @@ async fn sessions_without_a_sandbox_share_the_machine() {
     assert_eq!(
         run(&runtime, &other, &script).await.trim(),
         network.to_str().unwrap()
+    );
+}
+
+/// Regression: when the shell had ended, the program got a second SIGTERM, and SIGKILL two seconds later.
+async fn program_below_a_shell_gets_the_grace_period(data: &Data) {
+    let script = "(trap 'sleep 3; echo $? >>log; exit' TERM; sleep 1000 & touch ready; wait); true";
+    let (runtime, mut spec) = (data.open(), spec("wrapped", script));
+    spec.stop_timeout = Some(TIMEOUT);
+    runtime.start(&spec).await.unwrap();
+    run(&runtime, &spec, "until [ -e ready ]; do sleep 0.05; done").await;
+    runtime.stop(&spec.session_ref(), TIMEOUT).await.unwrap();
+    assert_eq!(
+        std::fs::read_to_string(data.home("wrapped").join("log")).unwrap(),
+        "0\n"
     );
 }

@@ -3,7 +3,8 @@
 //! Each test runs itself again on a machine of its own: network and mount namespaces with a server and a name server.
 
 use std::fs;
-use std::net::{TcpListener, UdpSocket};
+use std::io::{self, Read as _, Write as _};
+use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::process::Command;
@@ -20,23 +21,23 @@ use regent_types::stream::PortTarget;
 use crate::programs::{self, run, stop};
 use crate::{Data, SLEEP, TIMEOUT, regent, spec};
 
-/// Address of the test machine. Sandboxes reach it like any other machine.
+/// Address that imitates the internet. The test machine answers it, but no interface has it.
 const OUTSIDE: [u8; 4] = [198, 51, 100, 1];
-/// Ports of a server on that address, and of one on the loopback address.
+/// Ports of a server on all addresses, and of one on the loopback address.
 const PUBLIC_PORT: u16 = 7001;
 const PRIVATE_PORT: u16 = 7002;
 /// Limit of processes. Higher than any test needs, except the one that exhausts it.
 const PIDS_LIMIT: u64 = 200;
 
-/// Builds the test machine with the files in `$0`, and runs the remaining arguments there as user `$1`.
+/// Builds the test machine with the files in `$0` and the script `$SETUP`, and runs the remaining arguments there as user `$1`.
 const MACHINE: &str = r#"set -e
-ip link set lo up; ip address add 198.51.100.1/32 dev lo
+ip link set lo up; ip address add 203.0.113.1/32 dev lo; ip route add local default dev lo
 mount -t tmpfs -o mode=755 tmpfs /dev/net; mknod -m 666 /dev/net/tun c 10 200
 echo nameserver 127.0.0.53 >"$0/resolv.conf"; mount --bind "$0/resolv.conf" /etc/resolv.conf
 echo 0 >/proc/sys/net/ipv4/ip_unprivileged_port_start
 mkdir -p "$0/mounts"; mount -t tmpfs --make-shared tmpfs "$0/mounts"
 mkdir -p "$0/mounts/inner"; mount -t tmpfs tmpfs "$0/mounts/inner"; touch "$0/mounts/inner/file"
-user=$1; shift; cd "$0"; exec setpriv --reuid "$user" --regid "$user" --clear-groups "$@""#;
+user=$1; shift; cd "$0"; eval "$SETUP"; exec setpriv --reuid "$user" --regid "$user" --clear-groups "$@""#;
 
 #[test]
 #[ignore = "needs root and the sandbox"]
@@ -45,6 +46,7 @@ fn sandbox_of_an_agent_with_root_isolates() {
         check_all().await;
         users_differ_across_agents().await;
         home_follows_its_owner().await;
+        later_mount_is_not_writable().await;
         // Regression: slirp4netns unmounted everything below the shared mounts of the machine.
         assert!(fs::exists("mounts/inner/file").unwrap());
     });
@@ -98,6 +100,21 @@ async fn home_follows_its_owner() {
     data.wait_for_empty_trash().await;
 }
 
+/// Regression: a mount below a shared folder reached running sandboxes, and was writable there.
+async fn later_mount_is_not_writable() {
+    let (mut data, shared) = (data(), fs::canonicalize("mounts").unwrap());
+    data.sandbox.as_mut().unwrap().shared.push(shared.clone());
+    let (runtime, spec) = (data.open(), spec("late", SLEEP));
+    runtime.start(&spec).await.unwrap();
+    let mount = Command::new("mount")
+        .args(["--mkdir", "-t", "tmpfs", "tmpfs", "mounts/late"])
+        .status();
+    assert!(mount.unwrap().success());
+    let output = run(&runtime, &spec, &format!("touch {}/late/file", shared.display())).await;
+    assert!(output.contains("Read-only"), "{output}");
+    stop(&runtime, &spec).await;
+}
+
 async fn check_all() {
     conformance::check(&data()).await.unwrap();
     let data = data();
@@ -108,17 +125,33 @@ async fn check_all() {
     usual_tools_work(&data).await;
     exhausted_process_limit_harms_no_other_user(&data).await;
     packets_for_loopback_stay_inside(&data).await;
+    only_answers_reach_a_udp_socket(&data).await;
     exhausted_quotas_harm_no_other_user(&data).await;
+    sessions_of_one_user_share_their_limits(&data).await;
     sessions_without_a_sandbox_prevent_the_start().await;
 }
 
 /// Runs a test on the test machine, as a Unix user.
 fn on_test_machine(user: u32, test: impl AsyncFnOnce()) {
+    on_machines(user, &[String::new()], test);
+}
+
+/// Runs a test once for each script, with which root first changes the test machine.
+pub(crate) fn on_machines(user: u32, setups: &[String], test: impl AsyncFnOnce()) {
     if std::env::var_os("REGENT_TEST_MACHINE").is_some() {
-        let _servers = [(OUTSIDE, PUBLIC_PORT), ([127, 0, 0, 1], PRIVATE_PORT)]
+        let _servers = [([0; 4], PUBLIC_PORT), ([127, 0, 0, 1], PRIVATE_PORT)]
             .map(|address| TcpListener::bind(std::net::SocketAddr::from(address)).unwrap());
-        let names = UdpSocket::bind("127.0.0.53:53").unwrap();
-        std::thread::spawn(move || serve_names(&names));
+        for address in ["127.0.0.53:53", "[::1]:53"] {
+            let names = UdpSocket::bind(address).unwrap();
+            std::thread::spawn(move || serve_names(&names));
+        }
+        let names = TcpListener::bind("127.0.0.53:53").unwrap();
+        std::thread::spawn(move || {
+            names
+                .incoming()
+                .flatten()
+                .for_each(|client| drop(serve_stream(client)));
+        });
         tokio::runtime::Runtime::new().unwrap().block_on(test());
         return;
     }
@@ -128,17 +161,20 @@ fn on_test_machine(user: u32, test: impl AsyncFnOnce()) {
     // The user may have no access to the build folder.
     let folder = tempfile::tempdir().unwrap();
     fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o1777)).unwrap();
-    let machine = |words: &[&str]| {
+    let machine = |setup: &str, words: &[&str]| {
         let mut command = Command::new("unshare");
         command
-            .args(["--mount", "--net", "sh", "-c", MACHINE])
+            .args(["--mount", "--net", "--uts", "sh", "-c", MACHINE])
             .arg(folder.path());
         command
             .arg(user.to_string())
             .args(words)
             .env("TMPDIR", folder.path());
         command.env("PATH", "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin");
-        command.env("REGENT_TEST_MACHINE", "1").output()
+        command
+            .env("SETUP", setup)
+            .env("REGENT_TEST_MACHINE", "1")
+            .output()
     };
     for (program, copy) in [
         (std::env::current_exe().unwrap(), "deps/test"),
@@ -156,27 +192,48 @@ fn on_test_machine(user: u32, test: impl AsyncFnOnce()) {
         );
     }
     let name = std::thread::current().name().unwrap().to_owned();
-    let output = machine(&["deps/test", "--exact", &name, "--ignored", "--nocapture"]).unwrap();
-    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    assert!(output.status.success() && text.contains("1 passed"), "{text}");
+    for setup in setups {
+        let output = machine(
+            setup,
+            &["deps/test", "--exact", &name, "--ignored", "--nocapture"],
+        )
+        .unwrap();
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        assert!(output.status.success() && text.contains("1 passed"), "{text}");
+    }
 }
 
-/// Answers every query for an IPv4 address with [`OUTSIDE`].
 fn serve_names(socket: &UdpSocket) {
     let mut query = [0; 512];
     while let Ok((size, client)) = socket.recv_from(&mut query) {
-        let mut answer = query[..size].to_vec();
-        answer[2..4].copy_from_slice(&[0x81, 0x80]);
-        if answer.ends_with(&[0, 1, 0, 1]) {
-            answer[7] = 1;
-            answer.extend(
-                [0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4]
-                    .into_iter()
-                    .chain(OUTSIDE),
-            );
-        }
-        socket.send_to(&answer, client).unwrap();
+        socket.send_to(&answer(&query[..size]), client).unwrap();
     }
+}
+
+fn serve_stream(mut client: TcpStream) -> io::Result<()> {
+    loop {
+        let mut size = [0; 2];
+        client.read_exact(&mut size)?;
+        let mut query = vec![0; u16::from_be_bytes(size).into()];
+        client.read_exact(&mut query)?;
+        let answer = answer(&query);
+        client.write_all(&[&u16::try_from(answer.len()).unwrap().to_be_bytes()[..], &answer].concat())?;
+    }
+}
+
+/// Answers a query for the IPv4 address of any name below `example` with [`OUTSIDE`].
+fn answer(query: &[u8]) -> Vec<u8> {
+    let mut answer = query.to_vec();
+    answer[2..4].copy_from_slice(&[0x81, 0x80]);
+    if answer.ends_with(b"example\0\0\x01\0\x01") {
+        answer[7] = 1;
+        answer.extend(
+            [0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4]
+                .into_iter()
+                .chain(OUTSIDE),
+        );
+    }
+    answer
 }
 
 /// Returns a data folder whose sandboxes see the folder around it, in which the agent's token is, too.
@@ -204,7 +261,12 @@ impl Surroundings for Data {
     }
 
     fn routes_to<'a>(&'a self, server: &'a StartSpec) -> BoxFuture<'a, Vec<Address>> {
-        let hosts = [server.session.as_str(), "10.0.2.100", "10.0.2.2", "198.51.100.1"];
+        let hosts = [
+            server.session.as_str(),
+            "192.0.0.100",
+            "192.0.0.2",
+            "198.51.100.1",
+        ];
         ready(hosts.map(|host| (host.to_owned(), 8080)).to_vec()).boxed()
     }
 
@@ -212,9 +274,9 @@ impl Surroundings for Data {
         let hosts = [
             "localhost",
             "0.0.0.0",
-            "10.0.2.2",
-            "10.0.2.3",
-            "10.0.2.255",
+            "192.0.0.2",
+            "192.0.0.3",
+            "192.0.0.127",
             "198.51.100.1",
         ];
         ready(hosts.map(|host| (host.to_owned(), PRIVATE_PORT)).to_vec()).boxed()
@@ -227,6 +289,20 @@ impl Surroundings for Data {
                 .to_vec(),
         )
         .boxed()
+    }
+
+    fn private(&self) -> Vec<Address> {
+        [
+            "169.254.169.254",
+            "10.9.0.1",
+            "100.100.100.200",
+            "172.20.0.1",
+            "192.168.9.1",
+            "203.0.113.1",
+            "::ffff:10.9.0.1",
+        ]
+        .map(|host| (host.to_owned(), PUBLIC_PORT))
+        .into()
     }
 
     fn secrets(&self) -> Vec<PathBuf> {
@@ -258,7 +334,8 @@ async fn escapes_fail(data: &Data) {
         "touch /dev/file",
         "cat /etc/shadow",
         "ls /root",
-        "ls /sys/fs/cgroup",
+        "find /sys/fs/cgroup -mindepth 2 -type d | grep .",
+        "find /sys/fs/cgroup -writable | grep .",
         "grep 'Cap[IPEA].*[1-9a-f]$' /proc/1/status /proc/self/status",
         "[ $(id -u) = 0 ]",
         &format!("echo >{shared}"),
@@ -342,11 +419,13 @@ async fn exhausted_process_limit_harms_no_other_user(data: &Data) {
 async fn packets_for_loopback_stay_inside(data: &Data) {
     let server = UdpSocket::bind("0.0.0.0:7003").unwrap();
     server.set_read_timeout(Some(TIMEOUT)).unwrap();
-    let (runtime, spec) = (data.open(), spec("bound", SLEEP));
+    let (runtime, mut spec) = (data.open(), spec("bound", SLEEP));
+    spec.allowed_networks = vec!["127.0.0.0/8".parse().unwrap()];
     runtime.start(&spec).await.unwrap();
     let script = "python3 -c 'from socket import *
-s = socket(AF_INET, SOCK_DGRAM); s.setsockopt(SOL_SOCKET, SO_BINDTODEVICE, b\"tap0\"); s.bind((\"10.0.2.100\", 0))
-for host in [\"198.51.100.1\", \"127.0.0.1\", \"127.0.0.53\", \"198.51.100.1\"]:
+s = socket(AF_INET, SOCK_DGRAM); s.setsockopt(SOL_SOCKET, SO_BINDTODEVICE, b\"tap0\"); s.bind((\"192.0.0.100\", 0))
+forged = socket(AF_INET, SOCK_DGRAM); forged.bind((\"127.0.0.1\", 7003)); forged.sendto(b\"request\", s.getsockname())
+for host in [\"198.51.100.1\", \"127.0.0.1\", \"127.0.0.53\", \"10.9.0.1\", \"224.0.0.1\", \"203.0.113.1\", \"198.51.100.1\"]:
     try: s.sendto(host.encode(), (host, 7003))
     except OSError: pass
     __import__(\"time\").sleep(0.1)'";
@@ -357,6 +436,63 @@ for host in [\"198.51.100.1\", \"127.0.0.1\", \"127.0.0.53\", \"198.51.100.1\"]:
         assert_eq!(String::from_utf8_lossy(&packet[..size]), "198.51.100.1");
     }
     stop(&runtime, &spec).await;
+}
+
+/// Regression: other users sent packets into a sandbox, through the port that slirp4netns had opened for it.
+async fn only_answers_reach_a_udp_socket(data: &Data) {
+    let [server, stranger] =
+        ["198.51.100.1:7005", "203.0.113.1:0"].map(|address| UdpSocket::bind(address).unwrap());
+    server.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let (runtime, spec) = (data.open(), spec("asking", SLEEP));
+    runtime.start(&spec).await.unwrap();
+    std::thread::spawn(move || {
+        let (_, client) = server.recv_from(&mut [0]).unwrap();
+        stranger.send_to(b"forged", client).unwrap();
+        server.send_to(b"answer", client).unwrap();
+    });
+    let script = r#"python3 -c 'from socket import *
+s = socket(AF_INET, SOCK_DGRAM); s.sendto(b"?", ("198.51.100.1", 7005)); print(s.recv(9).decode())'"#;
+    assert_eq!(run(&runtime, &spec, script).await, "answer\n");
+    stop(&runtime, &spec).await;
+}
+
+/// Regression: without root, each further session gave its user more threads, signals and inotify instances.
+async fn sessions_of_one_user_share_their_limits(data: &Data) {
+    const EXHAUST: &str = r#"exec python3 -uc 'import ctypes, signal, _thread, time
+libc, threads = ctypes.CDLL(None), 0
+signal.pthread_sigmask(signal.SIG_BLOCK, [40])
+def repeat(step): return next(count for count in range(1 << 30) if step() < 0)
+signals, instances = repeat(lambda: libc.sigqueue(libc.getpid(), 40, 0)), repeat(libc.inotify_init)
+try:
+    while threads < 120: _thread.start_new_thread(time.sleep, (1000,)); threads += 1
+except RuntimeError: pass
+print(signals > 9, instances > 0, threads == 120, "."); time.sleep(1000)'"#;
+    let mut running = Vec::new();
+    for (name, user, expected) in [
+        ("one", "mallory", "True"),
+        ("two", "mallory", "False"),
+        ("other", "alice", "True"),
+    ] {
+        // A restarted agent must find the limits of the earlier sessions.
+        let (runtime, spec) = (
+            data.open(),
+            StartSpec {
+                user: user.parse().unwrap(),
+                ..spec(name, SLEEP)
+            },
+        );
+        runtime.start(&spec).await.unwrap();
+        let mut program = programs::start(&runtime, &spec, EXHAUST, false).await;
+        assert_eq!(
+            programs::read_until(&mut program, ".\n").await,
+            format!("{expected} {expected} {expected} .\n"),
+            "{name}"
+        );
+        running.push((runtime, spec, program));
+    }
+    for (runtime, spec, _program) in running {
+        stop(&runtime, &spec).await;
+    }
 }
 
 /// Regression: descriptors in transit kept an agent without root from starting anything.
