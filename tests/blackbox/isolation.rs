@@ -53,11 +53,24 @@ async fn agent_without_isolation_is_shown_and_avoided() {
     let dev = Dev::single();
     dev.assert_table(&["agent", "list"], &["ISOLATION"], &["none"]);
     let api = dev.api(0);
-    let template =
-        json!({ "metadata": { "name": "offline" }, "spec": { "command": ["true"], "network": "none" } });
-    api.post("templates", template).await.ok(201);
-    let error = dev.cli_error(&["session", "create", "offline"]);
-    assert!(error.contains("cannot enforce `network: none`"), "{error}");
+    for network in ["none", "public"] {
+        let mut template =
+            json!({ "metadata": { "name": network }, "spec": { "command": ["true"], "network": network } });
+        api.post("templates", template.clone()).await.ok(201);
+        let error = dev.cli_error(&["session", "create", network]);
+        assert!(
+            error.contains(&format!("cannot enforce `network: {network}`")),
+            "{error}"
+        );
+        template["spec"]["allowedNetworks"] = json!([if network == "none" { "10.0.0.0/8" } else { "db" }]);
+        assert!(
+            api.post("templates", template)
+                .await
+                .ok(400)
+                .to_string()
+                .contains("allowedNetworks")
+        );
+    }
 
     api.post(
         "users",
@@ -110,6 +123,42 @@ async fn sandboxed_sessions_have_programs_files_and_terminals() {
     scenarios.shell_works_in_a_terminal().await;
 }
 
+#[tokio::test]
+#[ignore = "needs root and Docker"]
+async fn agent_and_template_each_allow_a_network() {
+    let (engine, mut dev) = (regent_harness::docker::Engine::start(), Dev::single());
+    dev.add_agent(
+        "docker",
+        &[
+            "--runtime",
+            "docker",
+            "--docker-host",
+            &engine.host,
+            "--allow-network",
+            "10.9.0.0/24",
+        ],
+    )
+    .await;
+    dev.agent_online(&AgentId::new("docker").unwrap()).await;
+    let spec =
+        json!({ "baseImage": "regent-test:1", "args": ["sleep", "1000"], "allowedNetworks": ["172.16.0.1"] });
+    dev.api(0)
+        .post(
+            "templates",
+            json!({ "metadata": { "name": "some" }, "spec": spec }),
+        )
+        .await
+        .ok(201);
+    crate::homes::run(&dev, "session create some --name s --wait");
+    let script =
+        "for host in 169.254.169.254 10.9.0.1 172.16.0.1; do nc $host 80 -e true 2>/dev/null; echo $?; done";
+    assert_eq!(crate::homes::shell(&dev, "s", script), "1\n0\n0\n");
+    assert_eq!(
+        crate::homes::shell(&dev, "s", "ulimit -Hc; cat /proc/self/oom_score_adj"),
+        "0\n500\n"
+    );
+}
+
 /// Panics unless sandboxes work and can run the binary under test.
 pub(crate) fn require_sandbox_for_regent() {
     require_sandbox();
@@ -119,5 +168,40 @@ pub(crate) fn require_sandbox_for_regent() {
         mode & 0o005,
         0o005,
         "this test needs a binary that all users can run; build with umask 022"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the sandbox"]
+async fn dev_runs_exclusive_sessions_in_sandboxes() {
+    regent_harness::require_sandbox();
+    let dev = Dev::start_with(&["--nodes", "1", "--isolation", "sandbox"]);
+    crate::homes::run(&dev, "session create demo --name s --exclusive --wait");
+    assert_eq!(crate::homes::shell(&dev, "s", "pwd"), "/home/admin\n");
+    drop(dev.end(rustix::process::Signal::TERM));
+}
+
+#[test]
+fn dev_names_the_package_that_a_sandbox_lacks() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut dev = std::process::Command::new(regent_harness::regent());
+    dev.args([
+        "dev",
+        "--nodes",
+        "1",
+        "--http-port",
+        "0",
+        "--isolation",
+        "sandbox",
+        "--data",
+    ]);
+    let output = dev
+        .arg(folder.path().join("data"))
+        .env("PATH", folder.path())
+        .output()
+        .unwrap();
+    assert!(
+        String::from_utf8_lossy(&output.stderr).contains("install the package bubblewrap"),
+        "{output:?}"
     );
 }

@@ -26,6 +26,7 @@ mod installed_files;
 mod isolation;
 mod keepalives;
 mod lease_hold;
+mod locked_templates;
 mod login;
 mod membership;
 mod monitoring;

@@ -22,9 +22,8 @@ fn create(dev: &Dev) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn session_stays_if_its_last_save_fails() {
-    // A stop also sends TERM to the processes that the handler starts.
     let program = format!(
-        "cd; trap 'trap \"\" TERM; mkdir -p {}; exit' TERM; sleep 1000 & wait",
+        "cd; trap 'mkdir -p {}; exit' TERM; sleep 1000 & wait",
         "d/".repeat(300)
     );
     let dev = start(json!({ "command": ["sh", "-c", program] })).await;
