@@ -164,3 +164,12 @@ pub(crate) struct Program {
 
 /// `PATH` of sessions if the agent itself has none.
 pub(crate) const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+
+/// Returns the login shell of sessions.
+pub(crate) fn default_shell() -> &'static str {
+    if Path::new("/bin/bash").exists() {
+        "/bin/bash"
+    } else {
+        "/bin/sh"
+    }
+}

@@ -22,8 +22,7 @@ use super::inspect::describe;
 use crate::cgroup;
 use crate::channel::{self, Failure, Reply, failed};
 use crate::engine::{Engine, LaunchedSession};
-use crate::enter::DEFAULT_PATH;
-use crate::enter::Program;
+use crate::enter::{DEFAULT_PATH, Program, default_shell};
 use crate::layout::{LaunchRecord, ProcessRecord, SessionFolder, private_folder};
 use crate::sandbox::plan::{Plan, User};
 use crate::sandbox::view;
@@ -268,15 +267,6 @@ impl Engine {
             }
         }
         Err(io::Error::new(io::ErrorKind::AddrInUse, "found no free port"))
-    }
-}
-
-/// Returns the login shell of sessions.
-pub(crate) fn default_shell() -> &'static str {
-    if Path::new("/bin/bash").exists() {
-        "/bin/bash"
-    } else {
-        "/bin/sh"
     }
 }
 

@@ -28,7 +28,7 @@ pub(super) fn fill(launch: &LaunchRecord, plan: &Plan, names: [OwnedFd; 2]) -> i
         launch.program.home.display(),
         launch.spec.hostname(),
     );
-    let shell = crate::engine::launch::default_shell();
+    let shell = crate::enter::default_shell();
     let [hosts, resolver] = names.map(|file| {
         let mut bytes = Vec::new();
         fs::File::from(file)
