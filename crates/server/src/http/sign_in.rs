@@ -29,7 +29,7 @@ use crate::auth::login_limiter::LoginAttempt;
 use crate::ids;
 use crate::request::Committed;
 use crate::sign_in::claims::Account;
-use crate::sign_in::jwt::claimed_issuer;
+use crate::sign_in::jwt::unverified;
 use crate::sign_in::oidc::{self, DevicePoll};
 use crate::sign_in::provider::{Provider, refused, settings};
 
@@ -70,11 +70,11 @@ pub(super) async fn jwt(
     let work = async {
         let view = app.read().await?;
         require_initialised(&view.state)?;
-        let issuer = claimed_issuer(jwt);
+        let claimed = unverified(jwt);
         let mut error = refused("the JWT is malformed, or no identity provider has its issuer");
         // Providers can share an issuer, for example with different audiences.
         for record in view.state.providers().values() {
-            if Some(&record.issuer) != issuer.as_ref() {
+            if claimed["iss"] != record.issuer {
                 continue;
             }
             let provider = app.providers().get(&view.state, record)?;

@@ -72,10 +72,25 @@ pub(super) fn is_unknown_key(result: &Result<Value, Error>) -> bool {
     matches!(result, Err(error) if matches!(error.kind(), ErrorKind::InvalidSignature))
 }
 
-/// Returns the claim `iss` without any check. It only selects the keys.
-pub(crate) fn claimed_issuer(jwt: &str) -> Option<String> {
-    let claims: Value = jsonwebtoken::dangerous::insecure_decode_claims(jwt).ok()?;
-    claims["iss"].as_str().map(str::to_owned)
+/// Returns false for the other JWTs that a provider signs for the same audience, such as the notice of a logout.
+pub(super) fn is_for_login(jwt: &str, claims: &Value) -> bool {
+    let Ok(header) = jsonwebtoken::decode_header(jwt) else {
+        return false;
+    };
+    let kind = header.typ.unwrap_or_default().to_lowercase();
+    let purpose = kind.trim_start_matches("application/").strip_suffix("+jwt");
+    matches!(purpose, None | Some("at" | "id_token"))
+        && header.crit.is_none()
+        // The library also accepts a list as the claims, or as the issuer.
+        && claims["iss"].is_string()
+        && claims.get("events").is_none()
+        // Keycloak names the purpose among the claims.
+        && !matches!(claims["typ"].as_str(), Some("Logout" | "Offline" | "Refresh"))
+}
+
+/// Returns the claims without any check, or `null`.
+pub(crate) fn unverified(jwt: &str) -> Value {
+    jsonwebtoken::dangerous::insecure_decode_claims(jwt).unwrap_or_default()
 }
 
 struct Verifier(Algorithm, DecodingKey);

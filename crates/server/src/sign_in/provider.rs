@@ -87,7 +87,10 @@ impl Provider {
             .keys
             .get(|keys| !jwt::is_unknown_key(&verify(keys)), self.fetch_keys());
         let keys = keys.await.map_err(|reason| self.unreachable(&reason))?;
-        verify(&keys).map_err(|error| refused(format!("the JWT is not valid: {error}")))
+        let claims = verify(&keys).map_err(|error| refused(format!("the JWT is not valid: {error}")))?;
+        jwt::is_for_login(jwt, &claims)
+            .then_some(claims)
+            .ok_or_else(|| refused("the JWT is neither an ID token nor an access token"))
     }
 
     /// Returns the account that verified claims describe.

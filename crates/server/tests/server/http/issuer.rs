@@ -50,7 +50,14 @@ impl Key {
     }
 
     pub(crate) fn sign(&self, claims: &Value) -> String {
-        let message = unsigned(&json!({ "alg": "ES256", "kid": self.id }), claims);
+        self.sign_with(json!({}), claims)
+    }
+
+    pub(crate) fn sign_with(&self, header: Value, claims: &Value) -> String {
+        let message = unsigned(
+            &changed(json!({ "alg": "ES256", "kid": self.id }), header),
+            claims,
+        );
         let signature = self.pair.sign(&SystemRandom::new(), message.as_bytes()).unwrap();
         format!("{message}.{}", base64(signature))
     }

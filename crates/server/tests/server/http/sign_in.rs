@@ -90,7 +90,19 @@ async fn invalid_jwts_are_refused_without_a_write() {
         ),
         Key::new("first").sign(&claims),
     ];
+    for header in [
+        json!({ "typ": "logout+jwt" }),
+        json!({ "typ": "application/secevent+JWT" }),
+        json!({ "crit": ["b64"] }),
+    ] {
+        jwts.push(issuer.behaviour.lock().key.sign_with(header, &claims));
+    }
     for (claim, values) in [
+        (
+            "events",
+            json!([{ "http://schemas.openid.net/event/backchannel-logout": {} }]),
+        ),
+        ("typ", json!(["Logout", "Refresh"])),
         ("iss", json!([null, "https://other.example", [issuer.url]])),
         ("aud", json!([null, "other", "console", [], 1])),
         ("exp", json!([null, just_now, 1, "4000000000"])),
@@ -330,6 +342,14 @@ async fn device_flow_follows_the_provider() {
     }
     issuer.behaviour.lock().answer = json!({ "id_token": "a".repeat(1 << 20) });
     auth(&node, "device/token", body.clone()).await.is(502);
+    // Regression: claims in a list caused a panic.
+    let list = issuer
+        .behaviour
+        .lock()
+        .key
+        .sign(&json!([u32::MAX, 1, "1", issuer.url, "console"]));
+    issuer.behaviour.lock().answer = json!({ "id_token": list });
+    auth(&node, "device/token", body.clone()).await.is(401);
     issuer.confirm(json!({}));
     me(&node, &auth(&node, "device/token", body).await.is(200))
         .await
