@@ -51,7 +51,8 @@ pub struct ProviderSpec {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RoleRule {
-    /// At least one claim with a text, number or boolean. Each claim must equal its value, or be a list that contains it.
+    /// At least one claim with a text, number or boolean, or a list of alternatives. Each claim must equal its value, or be a
+    /// list that contains it. `*` stands for any characters, and `1` equals `"1"`.
     pub claims: BTreeMap<String, Value>,
     /// `user`, `operator` or `admin`.
     #[serde(deserialize_with = "lenient::or_unknown")]

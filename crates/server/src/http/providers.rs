@@ -15,6 +15,7 @@ use crate::api::openapi::{ReadProblems, WriteProblems};
 use crate::api::query::{Name, NoQuery, Query, Read};
 use crate::api::{response, validate};
 use crate::request::{ReadRequest, WriteRequest};
+use crate::sign_in::claims::members;
 use crate::sign_in::jwt::Keys;
 use crate::sign_in::provider::{secure_url, settings};
 
@@ -159,16 +160,24 @@ fn check(spec: &api::ProviderSpec) -> Result<()> {
     }
     for (n, rule) in spec.rules.iter().enumerate() {
         let field = format!("rules[{n}].claims");
+        let is_any = |value: &Value| {
+            value
+                .as_str()
+                .is_some_and(|text| !text.is_empty() && text.trim_matches('*').is_empty())
+        };
         require(
-            !rule.claims.is_empty(),
+            !rule
+                .claims
+                .values()
+                .all(|wanted| members(wanted).iter().any(is_any)),
             &field,
-            "must name a claim, or the rule would admit every account",
+            "must name a claim with another value than `*`, or the rule would admit every account",
         )?;
         let is_scalar = |value: &Value| value.is_string() || value.is_number() || value.is_boolean();
         require(
-            rule.claims.values().all(is_scalar),
+            rule.claims.values().flat_map(members).all(is_scalar),
             &field,
-            "must have texts, numbers or booleans as values",
+            "must have texts, numbers, booleans or lists of them as values",
         )?;
         users::stored_role(rule.role)
             .map_err(|_| ApiError::field(format!("rules[{n}].role"), "must be user, operator or admin"))?;

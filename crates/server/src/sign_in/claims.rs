@@ -35,7 +35,9 @@ pub(super) fn account(
     }
     let matches = |rule: &&RoleRule| {
         let mut wanted = rule.claims.iter();
-        wanted.all(|(name, value)| values(&claims, name).contains(value))
+        wanted.all(|(name, wanted)| {
+            texts(Some(wanted)).any(|pattern| texts(claim(&claims, name)).any(|text| fits(&pattern, &text)))
+        })
     };
     let rule = spec.rules.iter().find(matches);
     let rule =
@@ -53,8 +55,8 @@ pub(super) fn account(
         )
     })?;
     let groups: BTreeSet<_> = (spec.groups_claim.iter())
-        .flat_map(|name| values(&claims, name))
-        .filter_map(|group| Some(format!("{provider}:{}", group.as_str()?)))
+        .flat_map(|name| texts(claim(&claims, name)))
+        .map(|group| format!("{provider}:{group}"))
         // Groups only grant access, so omitting one is safe.
         .filter(|group| group.len() <= MAX_GROUP_NAME && !group.contains(char::is_control))
         .collect();
@@ -80,12 +82,38 @@ fn claim<'a>(claims: &'a Value, name: &str) -> Option<&'a Value> {
     }
 }
 
-/// Returns the members of a claim that is a list, or else the claim itself.
-fn values<'a>(claims: &'a Value, name: &str) -> &'a [Value] {
-    match claim(claims, name) {
-        Some(Value::Array(members)) => members,
-        other => other.map(std::slice::from_ref).unwrap_or_default(),
-    }
+/// Returns the members of a list, or else the value itself.
+pub(crate) fn members(value: &Value) -> &[Value] {
+    value
+        .as_array()
+        .map_or(std::slice::from_ref(value), Vec::as_slice)
+}
+
+/// Returns the [`members`] as texts. Providers differ in whether they quote numbers and booleans.
+fn texts(value: Option<&Value>) -> impl Iterator<Item = String> {
+    value
+        .into_iter()
+        .flat_map(members)
+        .filter_map(|value| match value {
+            Value::String(text) => Some(text.clone()),
+            Value::Number(_) | Value::Bool(_) => Some(value.to_string()),
+            Value::Null | Value::Array(_) | Value::Object(_) => None,
+        })
+}
+
+/// Returns whether the whole text fits a pattern, in which `*` stands for any characters.
+fn fits(pattern: &str, text: &str) -> bool {
+    let Some((start, pattern)) = pattern.split_once('*') else {
+        return pattern == text;
+    };
+    let (middle, end) = pattern.rsplit_once('*').unwrap_or(("", pattern));
+    let rest = text.strip_prefix(start).and_then(|text| text.strip_suffix(end));
+    rest.and_then(|rest| {
+        middle
+            .split('*')
+            .try_fold(rest, |rest, part| Some(rest.split_once(part)?.1))
+    })
+    .is_some()
 }
 
 /// Converts a text such as `system:serviceaccount:ci:deploy` to a user name.
@@ -99,4 +127,29 @@ fn user_name(text: &str) -> Option<UserName> {
     };
     let name: String = text.chars().take(MAX_NAME_CHARS).map(valid).collect();
     UserName::new(name.trim_start_matches(|c: char| !c.is_ascii_alphanumeric())).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn patterns_cover_the_whole_text() {
+        for (pattern, fitting, others) in [
+            ("a.c", "a.c", "abc a.cd"),
+            ("refs/tags/*", "refs/tags/v1/rc", "refs/heads/refs/tags/v1"),
+            (
+                "*@corp.example",
+                "ü@corp.example",
+                "a@corp.example.org a@my-corp.example",
+            ),
+            ("ab*ba", "abba", "aba"),
+            ("a*b*c*a", "abxca", "acba aba"),
+        ] {
+            assert!(
+                fits(pattern, fitting) && !others.split(' ').any(|text| fits(pattern, text)),
+                "{pattern}"
+            );
+        }
+    }
 }

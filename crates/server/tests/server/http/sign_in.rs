@@ -58,7 +58,11 @@ async fn jwt_creates_a_user_with_role_and_groups() {
     auth(&node, "login", password).await.is(401);
 
     // All claims of a rule must match, and the first such rule decides.
-    for (level, role) in [(json!("3"), "user"), (json!(3), "operator")] {
+    for (level, role) in [
+        (json!(33), "user"),
+        (json!("3"), "operator"),
+        (json!(3), "operator"),
+    ] {
         let jwt = issuer.jwt(json!({ "groups": ["staff", "ops"], "org": { "level": level } }));
         let login = exchange(&node, &jwt).await.is(200);
         assert_eq!(
@@ -384,6 +388,8 @@ async fn unsafe_settings_are_refused() {
     for (field, changes) in [
         ("rules[0].claims", rules(json!({}), "user")),
         ("rules[0].claims", rules(json!({ "a": null }), "user")),
+        ("rules[0].claims", rules(json!({ "a": ["b", "*"] }), "user")),
+        ("rules[0].claims", rules(json!({ "a": [["b"]] }), "user")),
         ("rules[0].role", rules(json!({ "a": 1 }), "agent")),
         ("issuer", json!({ "issuer": "http://login.example" })),
         ("jwksUrl", json!({ "jwksUrl": "http://localhost.example/keys" })),
