@@ -578,6 +578,7 @@ impl Operation {
                     .fold(FIRST_LEVEL, u32::max)
             }
             Self::RegisterAgent(op) => op.optional.level(),
+            Self::PutProvider(provider) => provider.optional.level(),
             Self::CreateUser(op) => op.optional.level().max(op.quota.optional.level()),
             Self::SetQuota { quota, .. } => quota.optional.level(),
             Self::CreateToken(token) | Self::EnrolAgent { token, .. } => token.optional.level(),
@@ -633,7 +634,6 @@ impl Operation {
             | Self::RemoveMember { .. }
             | Self::AuditedRequest(_)
             | Self::CorrectTime { .. }
-            | Self::PutProvider(_)
             | Self::DeleteProvider { .. }
             | Self::SignIn(_)
             | Self::SetLeasePrefix { .. }

@@ -42,6 +42,21 @@ pub struct ProviderSpec {
     /// OIDC client secret. Responses never contain it, and a request without it removes it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_secret: Option<String>,
+    /// Client for the device flow of `regent login`, if the provider requires another one [default: `clientId`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub device_client_id: Option<String>,
+    /// Secret of that client, if it has one. Treated like `clientSecret`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub device_client_secret: Option<String>,
+    /// Scopes besides `openid` [default: those of `profile`, `email` and `groups` that the provider lists, or else the first two].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scopes: Option<Vec<String>>,
+    /// Use the claim `email` if the provider does not say whether it is verified. Set it only if users cannot choose their address.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub trust_email: bool,
+    /// Do not ask the userinfo endpoint for claims that the ID token lacks.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub skip_userinfo: bool,
     /// The first rule that matches gives the role. If none matches, the sign-in fails.
     pub rules: Vec<RoleRule>,
 }
@@ -73,6 +88,9 @@ pub struct IdentityProvider {
     pub spec: ProviderSpec,
     /// True if a client secret is stored.
     pub has_client_secret: bool,
+    /// True if a secret of the device client is stored.
+    #[serde(default)]
+    pub has_device_client_secret: bool,
 }
 
 /// Deserializes the settings in a response without the fields of newer versions.

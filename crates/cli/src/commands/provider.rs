@@ -85,6 +85,11 @@ fn parse_provider(text: &str, secret: Option<String>) -> anyhow::Result<(Provide
     let mut keys: Map<String, Value> = input::parse(text)?;
     let name = serde_json::from_value(keys.remove("name").context("missing field `name`")?)?;
     let needs_secret = keys.remove("hasClientSecret") == Some(Value::Bool(true));
+    anyhow::ensure!(
+        keys.remove("hasDeviceClientSecret") != Some(Value::Bool(true))
+            || keys.contains_key("deviceClientSecret"),
+        "deviceClientSecret is missing: add it, or set hasDeviceClientSecret to false to remove it"
+    );
     let mut spec: ProviderSpec = serde_json::from_value(keys.into())?;
     spec.client_secret = secret.or(spec.client_secret);
     anyhow::ensure!(
@@ -107,6 +112,7 @@ mod tests {
             name,
             spec,
             has_client_secret: true,
+            has_device_client_secret: false,
         };
         let printed = serde_json::to_string(&provider).unwrap();
         let error = parse_provider(&printed, None).unwrap_err().to_string();

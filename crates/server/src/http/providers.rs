@@ -74,13 +74,16 @@ pub(super) async fn put(
     let mut spec: api::ProviderSpec = request.json()?;
     check(&spec)?;
     let client_secret = spec.client_secret.take().map(ClientSecret);
+    let optional = ProviderFields {
+        device_client_secret: spec.device_client_secret.take().map(ClientSecret),
+    };
     let record = record::IdentityProvider {
         name,
         settings: serde_json::json!(spec).to_string(),
         issuer: spec.issuer,
         client_secret,
         changed: Revision(0),
-        optional: ProviderFields::default(),
+        optional,
     };
     let done = request.propose(Operation::PutProvider(record)).await?;
     let body = view(done.record::<record::IdentityProvider>()?)?;
@@ -107,6 +110,7 @@ pub(super) fn view(record: &record::IdentityProvider) -> Result<api::IdentityPro
         name: record.name.clone(),
         spec: settings(record)?,
         has_client_secret: record.client_secret.is_some(),
+        has_device_client_secret: record.optional.device_client_secret.is_some(),
     })
 }
 
@@ -134,6 +138,13 @@ fn check(spec: &api::ProviderSpec) -> Result<()> {
         has_client || spec.client_secret.is_none(),
         "clientSecret",
         "needs a clientId",
+    )?;
+    let has_device = spec.device_client_id.is_some();
+    require(has_client || !has_device, "deviceClientId", "needs a clientId")?;
+    require(
+        has_device || spec.device_client_secret.is_none(),
+        "deviceClientSecret",
+        "needs a deviceClientId",
     )?;
     require(
         spec.keys.is_none() || spec.jwks_url.is_none(),

@@ -14,6 +14,8 @@ const MAX_SUBJECT_BYTES: usize = 1_024;
 const MAX_NAME_CHARS: usize = 128;
 /// Maximum number of groups of a user. Microsoft Entra ID sends up to 200.
 const MAX_GROUPS: usize = 256;
+/// Claims that say whether `email` is verified. The second is that of Entra ID.
+pub(super) const VERIFIED: [&str; 2] = ["email_verified", "xms_edov"];
 
 /// A user as a provider describes it.
 pub(crate) struct Account {
@@ -29,8 +31,16 @@ pub(super) fn account(
     spec: &ProviderSpec,
     mut claims: Value,
 ) -> Result<Account, String> {
-    // Anyone can enter any address at some providers.
-    if claims["email_verified"] != true && claims["email_verified"] != "true" {
+    let missing = missing(spec, &claims);
+    if let Some(name) = missing
+        .iter()
+        .find(|name| !claims["_claim_names"][name].is_null())
+    {
+        return Err(format!(
+            "the provider has left out the claim {name} because of its size; filter it at the provider"
+        ));
+    }
+    if !is_email_verified(spec, &claims) {
         claims["email"] = Value::Null;
     }
     let matches = |rule: &&RoleRule| {
@@ -70,6 +80,25 @@ pub(super) fn account(
         name,
         role: rule.role,
         groups,
+    })
+}
+
+/// Returns the claims that the settings use, and that are absent or unverified.
+pub(crate) fn missing<'a>(spec: &'a ProviderSpec, claims: &Value) -> BTreeSet<&'a str> {
+    let of_rules = spec.rules.iter().flat_map(|rule| rule.claims.keys());
+    let used = of_rules.chain(&spec.groups_claim).chain([&spec.user_claim]);
+    let is_missing = |name: &&str| {
+        claim(claims, name).is_none_or(Value::is_null)
+            || name.trim_start_matches('/') == "email" && !is_email_verified(spec, claims)
+    };
+    used.map(String::as_str).filter(is_missing).collect()
+}
+
+/// Users can enter any address at some providers.
+fn is_email_verified(spec: &ProviderSpec, claims: &Value) -> bool {
+    let said = VERIFIED.iter().flat_map(|name| texts(claims.get(name))).next();
+    said.map_or(spec.trust_email, |said| {
+        said == "1" || said.eq_ignore_ascii_case("true")
     })
 }
 

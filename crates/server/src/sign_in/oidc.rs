@@ -5,12 +5,12 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use regent_types::problem::quoted;
 use regent_types::provider::{DeviceLogin, DeviceLoginPending, FinishOidcLogin, OidcLogin};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
-use super::provider::{Discovery, Provider, refused, send};
+use super::claims;
+use super::provider::{Provider, refused, send};
 use crate::api::error::{ApiError, Result};
 
 /// Time for a user to log in at the provider.
@@ -23,18 +23,27 @@ const SCOPES: [&str; 3] = ["profile", "email", "groups"];
 const POLL_INTERVAL_SECONDS: u64 = 5;
 /// Time between two polls after the provider has asked to slow down.
 const SLOW_POLL_INTERVAL_MS: u64 = 15_000;
+/// Characters of a provider's error that users see. Those of Entra ID end with the ids that its support asks for.
+const MAX_ERROR_CHARS: usize = 600;
+
+/// Credentials of Regent at a provider.
+#[derive(Clone, Copy)]
+struct Client<'a> {
+    id: &'a str,
+    secret: Option<&'a str>,
+}
 
 /// Returns the login page of the provider, and the secret for the browser. `now` is the cluster time.
 pub(crate) async fn begin(provider: &Provider, origin: &str, now: u64) -> Result<OidcLogin> {
-    let (client_id, discovery) = (client_id(provider)?, discover(provider).await?);
-    let url = provider.endpoint(&discovery.authorization_endpoint);
+    let (client_id, discovery) = (web_client(provider)?.id, discover(provider).await?);
+    let url = provider.endpoint(&discovery, "authorization_endpoint");
     let mut url = url.map_err(|reason| provider.unreachable(&reason))?;
     let verifier = format!("{now}.{}", URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>()));
     url.query_pairs_mut().extend_pairs([
         ("response_type", "code"),
         ("client_id", client_id),
         ("redirect_uri", &callback(provider, origin)),
-        ("scope", &scope(&discovery)),
+        ("scope", &scope(provider, &discovery)),
         ("state", &derive("state", provider, &verifier)),
         ("nonce", &derive("nonce", provider, &verifier)),
         (
@@ -65,33 +74,35 @@ pub(crate) async fn finish(provider: &Provider, flow: &FinishOidcLogin, now: u64
         ("redirect_uri", &callback(provider, &flow.origin)),
         ("code_verifier", &flow.verifier),
     ];
-    let discovery = discover(provider).await?;
-    let answer = post(provider, &discovery, &discovery.token_endpoint, &form).await?;
-    let claims = id_token(provider, &answer).await?;
+    let client = web_client(provider)?;
+    let answer = post(provider, client, "token_endpoint", &form).await?;
+    let claims = id_token(provider, client, &answer).await?;
     if claims["nonce"] != derive("nonce", provider, &flow.verifier) {
         return Err(refused("the ID token belongs to another sign-in"));
     }
-    Ok(claims)
+    with_userinfo(provider, claims, &answer).await
 }
 
 /// Asks the provider for the codes of a device flow.
 pub(crate) async fn begin_device(provider: &Provider) -> Result<DeviceLogin> {
-    let (client_id, discovery) = (client_id(provider)?, discover(provider).await?);
-    let Some(endpoint) = &discovery.device_authorization_endpoint else {
+    let (client_id, discovery) = (device_client(provider)?.id, discover(provider).await?);
+    let endpoint = "device_authorization_endpoint";
+    if discovery[endpoint].is_null() {
         return Err(ApiError::field(
             "provider",
             "does not offer the device flow; use the console",
         ));
-    };
-    let form = [("client_id", client_id), ("scope", &scope(&discovery))];
-    let answer = post(provider, &discovery, endpoint, &form).await?;
+    }
+    let form = [("client_id", client_id), ("scope", &scope(provider, &discovery))];
+    let answer = post_for_device(provider, endpoint, &form).await?;
     check_error(provider, &answer)?;
     let text = |name: &str| {
         answer[name]
             .as_str()
             .map(|text| text.replace(char::is_control, ""))
     };
-    let url = |name: &str| provider.endpoint(answer[name].as_str()?).ok().map(String::from);
+    let url = |name: &str| provider.endpoint(&answer, name).ok().map(String::from);
+    let number = |name: &str| answer[name].as_u64().or_else(|| text(name)?.parse().ok());
     let login = || {
         Some(DeviceLogin {
             device_code: text("device_code")?,
@@ -99,12 +110,11 @@ pub(crate) async fn begin_device(provider: &Provider) -> Result<DeviceLogin> {
             // Google uses the name of an early draft.
             verification_uri: url("verification_uri").or_else(|| url("verification_url"))?,
             verification_uri_complete: url("verification_uri_complete"),
-            interval_ms: answer["interval"]
-                .as_u64()
+            interval_ms: number("interval")
                 .unwrap_or(POLL_INTERVAL_SECONDS)
                 .max(1)
                 .checked_mul(1_000)?,
-            expires_in_ms: answer["expires_in"].as_u64()?.checked_mul(1_000)?,
+            expires_in_ms: number("expires_in")?.checked_mul(1_000)?,
         })
     };
     login().ok_or_else(|| provider.unreachable("its device authorization response is incomplete"))
@@ -123,62 +133,147 @@ pub(crate) async fn poll_device(provider: &Provider, device_code: &str) -> Resul
         ("grant_type", "urn:ietf:params:oauth:grant-type:device_code"),
         ("device_code", device_code),
     ];
-    let discovery = discover(provider).await?;
-    let answer = post(provider, &discovery, &discovery.token_endpoint, &form).await?;
+    let answer = post_for_device(provider, "token_endpoint", &form).await?;
     let interval_ms = match answer["error"].as_str() {
         Some("authorization_pending") => None,
         Some("slow_down") => Some(SLOW_POLL_INTERVAL_MS),
-        _ => return id_token(provider, &answer).await.map(DevicePoll::Confirmed),
+        _ => {
+            let claims = id_token(provider, device_client(provider)?, &answer).await?;
+            // Not an outage, after which clients would poll again with the used code.
+            let claims = with_userinfo(provider, claims, &answer)
+                .await
+                .map_err(|error| refused(&error.problem().detail))?;
+            return Ok(DevicePoll::Confirmed(claims));
+        }
     };
     Ok(DevicePoll::Pending(DeviceLoginPending { interval_ms }))
 }
 
 /// Returns the verified claims of the ID token in a response of the token endpoint.
-async fn id_token(provider: &Provider, answer: &Value) -> Result<Value> {
+async fn id_token(provider: &Provider, client: Client<'_>, answer: &Value) -> Result<Value> {
     check_error(provider, answer)?;
-    let client_id = client_id(provider)?;
     let jwt = answer["id_token"].as_str();
     let jwt = jwt.ok_or_else(|| provider.unreachable("its response contains no ID token"))?;
-    let claims = provider.verify(jwt, &[client_id.to_owned()]).await?;
-    if claims.get("azp").is_some_and(|party| party != client_id) {
+    let claims = provider.verify(jwt, &[client.id.to_owned()]).await?;
+    if claims.get("azp").is_some_and(|party| party != client.id) {
         return Err(refused("the ID token belongs to another client"));
     }
     Ok(claims)
 }
 
-fn check_error(provider: &Provider, answer: &Value) -> Result<()> {
-    match answer["error"].as_str() {
-        Some(error) => Err(refused(format!(
-            "provider {} refused the sign-in: {}",
-            provider.name,
-            quoted(error)
-        ))),
-        None => Ok(()),
+/// Adds the claims of the userinfo endpoint, if the ID token lacks one that the settings use.
+async fn with_userinfo(provider: &Provider, claims: Value, answer: &Value) -> Result<Value> {
+    let (discovery, endpoint) = (discover(provider).await?, "userinfo_endpoint");
+    let is_needed = !provider.spec.skip_userinfo
+        && !discovery[endpoint].is_null()
+        && !claims::missing(&provider.spec, &claims).is_empty();
+    let Some(token) = answer["access_token"].as_str().filter(|_| is_needed) else {
+        return Ok(claims);
+    };
+    // Without these claims, another rule could match.
+    let failed = |reason: String| {
+        provider.unreachable(&format!(
+            "{reason}; if the ID token suffices, an admin can set skipUserinfo"
+        ))
+    };
+    let url = provider.endpoint(&discovery, endpoint).map_err(failed)?;
+    let mut all = send(provider.http.get(url).bearer_auth(token))
+        .await
+        .map_err(failed)?;
+    check_error(provider, &all)?;
+    if all["sub"] != claims["sub"] {
+        return Err(refused(
+            "the userinfo belongs to another account than the ID token",
+        ));
     }
+    // A verification applies only to the address beside it.
+    let has_email = !claims["email"].is_null();
+    if let Some(all) = all
+        .as_object_mut()
+        .filter(|all| has_email && all.get("email") != claims.get("email"))
+    {
+        all.retain(|name, _| !claims::VERIFIED.contains(&name.as_str()));
+    }
+    for (name, value) in claims.as_object().into_iter().flatten() {
+        if !value.is_null() && (has_email || !claims::VERIFIED.contains(&name.as_str())) {
+            all[name] = value.clone();
+        }
+    }
+    Ok(all)
 }
 
-/// Sends a form with the credentials of the client.
+fn check_error(provider: &Provider, answer: &Value) -> Result<()> {
+    let Some(error) = answer["error"].as_str() else {
+        return Ok(());
+    };
+    let mut text = answer["error_description"]
+        .as_str()
+        .map_or(error.to_owned(), |why| format!("{error}: {why}"));
+    // Strangers can cause this error, and a provider may quote the request.
+    for secret in provider
+        .spec
+        .client_secret
+        .iter()
+        .chain(&provider.spec.device_client_secret)
+    {
+        text = text.replace(secret, "***").replace(&encode(secret), "***");
+    }
+    let text: String = text.chars().take(MAX_ERROR_CHARS).collect();
+    Err(refused(format!(
+        "provider {} refused the sign-in: {text:?}",
+        provider.name
+    )))
+}
+
+/// Like [`post`]. Entra ID treats the client of a device flow as public, and refuses its secret.
+async fn post_for_device(provider: &Provider, endpoint: &str, form: &[(&str, &str)]) -> Result<Value> {
+    let client = device_client(provider)?;
+    let answer = post(provider, client, endpoint, form).await?;
+    if answer["error"] != "invalid_client" || client.secret.is_none() {
+        return Ok(answer);
+    }
+    let public = post(
+        provider,
+        Client {
+            secret: None,
+            ..client
+        },
+        endpoint,
+        form,
+    )
+    .await;
+    let is_refused = |answer: &Value| {
+        matches!(
+            answer["error"].as_str(),
+            Some("invalid_client" | "invalid_request" | "unauthorized_client")
+        )
+    };
+    Ok(public.ok().filter(|public| !is_refused(public)).unwrap_or(answer))
+}
+
+/// Sends a form with the credentials of the client to an endpoint of the discovery document.
 async fn post(
     provider: &Provider,
-    discovery: &Discovery,
+    client: Client<'_>,
     endpoint: &str,
     form: &[(&str, &str)],
 ) -> Result<Value> {
     let unreachable = |reason: String| provider.unreachable(&reason);
+    let (discovery, mut form) = (discover(provider).await?, form.to_vec());
     let mut request = provider
         .http
-        .post(provider.endpoint(endpoint).map_err(unreachable)?);
-    let (client_id, mut form) = (client_id(provider)?, form.to_vec());
-    let methods = &discovery.token_endpoint_auth_methods_supported;
-    let takes_basic = methods.is_empty() || methods.iter().any(|method| method == "client_secret_basic");
-    match provider.spec.client_secret.as_deref() {
-        Some(secret) if takes_basic => {
-            let encode = |text: &str| form_urlencoded::byte_serialize(text.as_bytes()).collect::<String>();
-            request = request.basic_auth(encode(client_id), Some(encode(secret)));
+        .post(provider.endpoint(&discovery, endpoint).map_err(unreachable)?);
+    let takes_basic = lists(
+        &discovery["token_endpoint_auth_methods_supported"],
+        "client_secret_basic",
+    );
+    match client.secret {
+        Some(secret) if takes_basic != Some(false) => {
+            request = request.basic_auth(encode(client.id), Some(encode(secret)));
         }
         secret => {
             form.retain(|(name, _)| *name != "client_id");
-            form.push(("client_id", client_id));
+            form.push(("client_id", client.id));
             form.extend(secret.map(|secret| ("client_secret", secret)));
         }
     }
@@ -189,22 +284,49 @@ async fn post(
     send(request.body(body)).await.map_err(unreachable)
 }
 
-fn client_id(provider: &Provider) -> Result<&str> {
-    let client_id = provider.spec.client_id.as_deref();
-    client_id.ok_or_else(|| ApiError::field("provider", "has no clientId, so it accepts only JWTs"))
+/// Encodes a credential. Some providers do not decode it, and secrets often contain `~`, which needs no encoding.
+fn encode(text: &str) -> String {
+    form_urlencoded::byte_serialize(text.as_bytes())
+        .collect::<String>()
+        .replace("%7E", "~")
 }
 
-async fn discover(provider: &Provider) -> Result<std::sync::Arc<Discovery>> {
+fn web_client(provider: &Provider) -> Result<Client<'_>> {
+    let (id, secret) = (
+        provider.spec.client_id.as_deref(),
+        provider.spec.client_secret.as_deref(),
+    );
+    let id = id.ok_or_else(|| ApiError::field("provider", "has no clientId, so it accepts only JWTs"))?;
+    Ok(Client { id, secret })
+}
+
+fn device_client(provider: &Provider) -> Result<Client<'_>> {
+    let secret = provider.spec.device_client_secret.as_deref();
+    let id = provider.spec.device_client_id.as_deref();
+    id.map_or_else(|| web_client(provider), |id| Ok(Client { id, secret }))
+}
+
+async fn discover(provider: &Provider) -> Result<std::sync::Arc<Value>> {
     provider
         .discovery()
         .await
         .map_err(|reason| provider.unreachable(&reason))
 }
 
-fn scope(discovery: &Discovery) -> String {
-    let supported = |scope: &&str| discovery.scopes_supported.iter().any(|known| known == scope);
-    let scopes = std::iter::once("openid").chain(SCOPES.into_iter().filter(supported));
-    scopes.collect::<Vec<_>>().join(" ")
+fn scope(provider: &Provider, discovery: &Value) -> String {
+    let is_known = |scope: &&str| lists(&discovery["scopes_supported"], scope).unwrap_or(*scope != "groups");
+    let mut scopes = vec!["openid"];
+    match &provider.spec.scopes {
+        Some(set) => scopes.extend(set.iter().map(String::as_str).filter(|scope| *scope != "openid")),
+        None => scopes.extend(SCOPES.into_iter().filter(is_known)),
+    }
+    scopes.join(" ")
+}
+
+/// Returns whether a list contains a text, or `None` if it is empty or no list.
+fn lists(list: &Value, text: &str) -> Option<bool> {
+    let list = list.as_array().filter(|list| !list.is_empty())?;
+    Some(list.iter().any(|member| member == text))
 }
 
 /// Returns the redirect URI. Each provider has its own, so that one cannot obtain the codes of another (RFC 9700, 4.4).

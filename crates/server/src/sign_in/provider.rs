@@ -13,7 +13,6 @@ use regent_types::problem::quoted;
 use regent_types::provider::ProviderSpec;
 use regent_types::{Code, ProviderName, Revision};
 use reqwest::{RequestBuilder, Url};
-use serde::Deserialize;
 use serde_json::Value;
 
 use super::cache::Cached;
@@ -33,27 +32,20 @@ pub(crate) struct Provider {
     /// Settings, with the client secret.
     pub(crate) spec: ProviderSpec,
     pub(super) http: reqwest::Client,
-    discovery: Cached<Discovery>,
+    /// Not typed, so that an odd field harms only the step that needs it.
+    discovery: Cached<Value>,
     keys: Cached<Keys>,
-}
-
-/// The fields of a discovery document that Regent uses.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(super) struct Discovery {
-    issuer: String,
-    jwks_uri: String,
-    pub(super) authorization_endpoint: String,
-    pub(super) token_endpoint: String,
-    pub(super) device_authorization_endpoint: Option<String>,
-    pub(super) scopes_supported: Vec<String>,
-    pub(super) token_endpoint_auth_methods_supported: Vec<String>,
 }
 
 impl Provider {
     pub(super) fn new(record: &IdentityProvider) -> Result<Self> {
         let mut spec = settings(record)?;
         spec.client_secret = record.client_secret.as_ref().map(|secret| secret.0.clone());
+        spec.device_client_secret = record
+            .optional
+            .device_client_secret
+            .clone()
+            .map(|secret| secret.0);
         let tls = match &spec.ca {
             Some(pem) => Trust::from_pem(pem),
             // Without a trust store, only providers that need no HTTPS work.
@@ -102,12 +94,12 @@ impl Provider {
         let url = match (&self.spec.keys, &self.spec.jwks_url) {
             (Some(keys), _) => return Keys::parse(keys),
             (None, Some(url)) => secure_url(url)?,
-            (None, None) => self.endpoint(&self.discovery().await?.jwks_uri)?,
+            (None, None) => self.endpoint(&*self.discovery().await?, "jwks_uri")?,
         };
         Keys::parse(&send(self.http.get(url)).await?)
     }
 
-    pub(super) async fn discovery(&self) -> std::result::Result<Arc<Discovery>, String> {
+    pub(super) async fn discovery(&self) -> std::result::Result<Arc<Value>, String> {
         let fetch = async {
             let issuer = &self.spec.issuer;
             let url = format!(
@@ -115,20 +107,21 @@ impl Provider {
                 issuer.trim_end_matches('/')
             );
             let document = send(self.http.get(secure_url(&url)?)).await?;
-            let found = Discovery::deserialize(document).map_err(|error| format!("{url}: {error}"))?;
-            if found.issuer != *issuer {
-                return Err(format!("{url} describes the issuer {}", quoted(&found.issuer)));
+            let found = document["issuer"].as_str().unwrap_or_default();
+            if found != issuer {
+                return Err(format!("{url} describes the issuer {}", quoted(found)));
             }
-            Ok(found)
+            Ok(document)
         };
         self.discovery.get(|_| true, fetch).await
     }
 
-    /// Parses a URL that the provider has sent. A remote provider cannot direct requests to plain ports of the node.
-    pub(super) fn endpoint(&self, text: &str) -> std::result::Result<Url, String> {
+    /// Parses a URL in a response of the provider. A remote provider cannot direct requests to plain ports of the node.
+    pub(super) fn endpoint(&self, response: &Value, field: &str) -> std::result::Result<Url, String> {
+        let text = response[field].as_str().unwrap_or_default();
         let url = secure_url(text).ok();
         url.filter(|url| url.scheme() == "https" || self.spec.issuer.starts_with("http:"))
-            .ok_or_else(|| format!("the endpoint {} is not an https URL", quoted(text)))
+            .ok_or_else(|| format!("its {field} {} is not an https URL", quoted(text)))
     }
 
     pub(super) fn unreachable(&self, reason: &str) -> ApiError {

@@ -5,6 +5,7 @@ use std::fmt;
 use regent_types::{ProviderName, Revision};
 use serde::{Deserialize, Serialize};
 
+use crate::level::FIRST_LEVEL;
 use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Timestamp};
@@ -28,7 +29,10 @@ pub struct IdentityProvider {
 
 optional_fields! {
     /// Optional fields of [`IdentityProvider`].
-    ProviderFields {}
+    ProviderFields {
+        /// Secret of the client for the device flow.
+        device_client_secret: ClientSecret = FIRST_LEVEL,
+    }
 }
 
 impl Record for IdentityProvider {
@@ -50,8 +54,10 @@ impl Record for IdentityProvider {
 impl Correct for IdentityProvider {}
 
 /// A secret that `Debug` hides.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ClientSecret(pub String);
+
+impl Correct for ClientSecret {}
 
 impl fmt::Debug for ClientSecret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
