@@ -36,7 +36,8 @@ pub use crate::homes::saves::snapshots::SaveRequest;
 pub use crate::homes::{HomePath, ReportedHome};
 pub use crate::leases::queue::Campaign;
 pub use crate::members::AdmitMember;
-pub use crate::providers::SignIn;
+pub use crate::providers::names::NameClaim;
+pub use crate::providers::{SignIn, VerifiedAccount};
 pub use crate::sessions::access::SessionAccess;
 pub use crate::sessions::create::CreateSession;
 pub use crate::sessions::reported::{ReportFields, ReportedSession, ReportedStart, ReportedState};
@@ -313,7 +314,7 @@ pub enum Operation {
     /// Deletes an identity provider and revokes the tokens of its users.
     DeleteProvider { name: ProviderName },
     /// Creates a login token for an account that a node has verified, and creates or updates its user.
-    SignIn(SignIn),
+    SignIn(Box<SignIn>),
     /// Lets users and groups open the pages of a session, or takes that back.
     ShareSession {
         name: SessionName,
@@ -578,6 +579,7 @@ impl Operation {
                     .fold(FIRST_LEVEL, u32::max)
             }
             Self::RegisterAgent(op) => op.optional.level(),
+            Self::SignIn(op) => op.verified.account.optional.level(),
             Self::PutProvider(provider) => provider.optional.level(),
             Self::CreateUser(op) => op.optional.level().max(op.quota.optional.level()),
             Self::SetQuota { quota, .. } => quota.optional.level(),
@@ -635,7 +637,6 @@ impl Operation {
             | Self::AuditedRequest(_)
             | Self::CorrectTime { .. }
             | Self::DeleteProvider { .. }
-            | Self::SignIn(_)
             | Self::SetLeasePrefix { .. }
             | Self::DeleteLeasePrefix { .. } => FIRST_LEVEL,
         }

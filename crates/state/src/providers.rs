@@ -5,36 +5,43 @@
 
 use std::collections::BTreeSet;
 
-use regent_types::{ProviderName, Revision, TokenId, UserId, UserName};
+use regent_types::{ProviderName, Revision, TokenId, UserId};
 use serde::{Deserialize, Serialize};
 
+use self::names::NameClaim;
 use crate::limits::{MAX_PROVIDERS, MAX_TOKENS, MAX_USERS};
 use crate::outcome::{Applied, Outcome, Rejection, check_limit};
 use crate::policy::{self, Permission};
 use crate::record::{
-    AccountFields, IdentityProvider, ProviderAccount, Quota, Role, Subject, TokenFields, Usage, User,
-    UserFields,
+    IdentityProvider, ProviderAccount, Quota, Role, Subject, Timestamp, TokenFields, Usage, User, UserFields,
 };
+use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
 use crate::tokens::{self, CreateToken};
 
+pub(crate) mod names;
 pub(crate) mod record;
+
+/// An account whose JWT a node has verified.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the names and types of most fields say everything")]
+pub struct VerifiedAccount {
+    pub account: ProviderAccount,
+    /// Revision of the provider's record with which the node has verified the JWT.
+    pub verified_with: Revision,
+    /// Name for a new user. An existing user keeps its name.
+    pub name: NameClaim,
+    pub role: Role,
+    /// Groups as `PROVIDER:GROUP`.
+    pub groups: BTreeSet<String>,
+}
 
 /// Arguments of [`Operation::SignIn`](crate::Operation::SignIn).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the names and types of most fields say everything")]
 pub struct SignIn {
-    pub provider: ProviderName,
-    /// Revision of the provider's record with which the node has verified the JWT.
-    pub verified_with: Revision,
-    /// Value of the claim `sub`.
-    pub subject: String,
-    /// Name for a new user. An existing user keeps its name.
-    pub name: UserName,
-    pub role: Role,
-    /// Groups as `PROVIDER:GROUP`.
-    pub groups: BTreeSet<String>,
+    pub verified: VerifiedAccount,
     pub token: TokenId,
     /// SHA-256 of the token's secret.
     pub hash: [u8; 32],
@@ -76,7 +83,7 @@ fn revoke_tokens(txn: &mut Txn<'_>, provider: &ProviderName) {
 /// Creates or updates the user of an account, and returns a new login token.
 pub(crate) fn sign_in(txn: &mut Txn<'_>, op: &SignIn) -> Applied {
     txn.authorize(Permission::ActAsCluster)?;
-    let (mut user, is_new) = find_or_prepare(txn, op)?;
+    let mut user = op.verified.user(txn.state())?;
     // The rest of the table stays free for agents and local users.
     check_limit(txn.state().tokens().len(), MAX_TOKENS / 2, "API tokens")?;
     let subject = Subject::User(user.name.clone());
@@ -84,61 +91,77 @@ pub(crate) fn sign_in(txn: &mut Txn<'_>, op: &SignIn) -> Applied {
         id: op.token.clone(),
         hash: op.hash,
         subject: subject.clone(),
-        description: format!("login through {}", op.provider),
+        description: format!("login through {}", op.verified.account.provider),
         ttl_ms: Some(op.ttl_ms),
         login: Some(String::new()),
         optional: TokenFields::default(),
     };
     // First, because it can still reject the operation.
     let created = tokens::insert(txn, &token)?;
+    let Some(old) = txn.state().user(&user.name).cloned() else {
+        user.id = UserId(txn.revision().0);
+        txn.put(EventKind::UserCreated, user);
+        return Ok(created);
+    };
     // Jobs with different claims can share a subject. The token of one must not gain the rights of the next.
-    if !policy::includes(user.role, op.role) || !op.groups.is_subset(&user.groups) {
+    if !policy::includes(old.role, user.role) || !user.groups.is_subset(&old.groups) {
         tokens::revoke_all(txn, &subject, |token| token.id != op.token);
     }
-    if is_new {
-        txn.put(EventKind::UserCreated, user);
-    } else if (user.role, &user.groups) != (op.role, &op.groups) {
-        (user.role, user.groups) = (op.role, op.groups.clone());
+    if user != *old {
         crate::users::update(txn, user);
     }
     Ok(created)
 }
 
-/// Returns the user of the account, and whether it is new.
-fn find_or_prepare(txn: &Txn<'_>, op: &SignIn) -> Result<(User, bool), Rejection> {
-    let state = txn.state();
-    let provider = state.provider(&op.provider);
-    let Some(provider) = provider.filter(|provider| provider.changed == op.verified_with) else {
-        return Err(Rejection::Busy(format!(
-            "identity provider {} has changed; try again",
-            op.provider
-        )));
-    };
-    let account = Some(ProviderAccount {
-        provider: op.provider.clone(),
-        issuer: provider.issuer.clone(),
-        subject: op.subject.clone(),
-        optional: AccountFields::default(),
-    });
-    // Only a new or renamed account needs the search through all users.
-    let mut candidates = state.user(&op.name).into_iter().chain(state.users().values());
-    if let Some(user) = candidates.find(|user| user.optional.account == account) {
-        return Ok((User::clone(user), false));
+impl VerifiedAccount {
+    /// Returns the user as a sign-in would store it. A new user has the id 0.
+    pub fn user(&self, state: &State) -> Result<User, Rejection> {
+        let name = &self.account.provider;
+        if state
+            .provider(name)
+            .is_none_or(|provider| provider.changed != self.verified_with)
+        {
+            return Err(Rejection::Busy(format!(
+                "identity provider {name} has changed; try again"
+            )));
+        }
+        let mut user = self.find_or_prepare(state)?;
+        (user.role, user.groups) = (self.role, self.groups.clone());
+        user.optional.account = Some(self.account.clone());
+        Ok(user)
     }
-    state.require_absent::<User>(&op.name)?;
-    // The last tenth of the table stays free for local users.
-    check_limit(state.users().len(), MAX_USERS / 10 * 9, "users")?;
-    let user = User {
-        name: op.name.clone(),
-        id: UserId(txn.revision().0),
-        password_hash: None,
-        role: op.role,
-        groups: op.groups.clone(),
-        quota: Quota::default(),
-        used: Usage::default(),
-        created_at: txn.now(),
-        changed: txn.revision(),
-        optional: UserFields { account },
-    };
-    Ok((user, true))
+
+    fn find_or_prepare(&self, state: &State) -> Result<User, Rejection> {
+        let own = &self.account;
+        let is_own = |other: &ProviderAccount| other.subject == own.subject && other.issuer == own.issuer;
+        if let Some((user, _)) = accounts(state, &own.provider).find(|(_, account)| is_own(account)) {
+            return Ok(user.clone());
+        }
+        // The last tenth of the table stays free for local users.
+        check_limit(state.users().len(), MAX_USERS / 10 * 9, "users")?;
+        Ok(User {
+            name: names::choose(state, own, &self.name),
+            id: UserId(0),
+            password_hash: None,
+            role: self.role,
+            groups: BTreeSet::new(),
+            quota: Quota::default(),
+            used: Usage::default(),
+            created_at: Timestamp(state.now()),
+            changed: state.revision(),
+            optional: UserFields::default(),
+        })
+    }
+}
+
+/// Returns the users of a provider with their accounts.
+fn accounts<'a>(
+    state: &'a State,
+    provider: &'a ProviderName,
+) -> impl Iterator<Item = (&'a User, &'a ProviderAccount)> {
+    let all = state
+        .users()
+        .values()
+        .filter_map(|user| Some((&**user, user.optional.account.as_ref()?)));
+    all.filter(move |(_, account)| account.provider == *provider)
 }

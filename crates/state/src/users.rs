@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::limits::{MAX_LIVE_EACH, MAX_USERS};
 use crate::outcome::{Applied, Outcome, Rejection, check_limit};
 use crate::policy::Permission;
+use crate::providers::names::is_generated;
 use crate::record::{Quota, Role, Subject, Usage, User, UserFields};
 use crate::sessions::requests::{Ending, stop_live};
 use crate::state::State;
@@ -35,6 +36,12 @@ pub struct CreateUser {
 pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateUser) -> Applied {
     txn.authorize(Permission::CreateUser)?;
     check_role(op.role)?;
+    if is_generated(&op.name) {
+        return Err(Rejection::invalid(
+            "username",
+            "must not end like a generated name, with `--` and 8 hex digits",
+        ));
+    }
     txn.state().require_absent::<User>(&op.name)?;
     check_limit(txn.state().users().len(), MAX_USERS, "users")?;
     let user = User {

@@ -83,6 +83,12 @@ pub struct User {
     /// Identity provider through which the user signs in. Such a user has no password. `null` for local users.
     #[serde(default)]
     pub provider: Option<ProviderName>,
+    /// Id of the account at that provider: the claim `sub`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub subject: Option<String>,
+    /// Name of the person, from that provider. Neither unique nor verified.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub display_name: Option<String>,
     /// Limits for the sessions of the user.
     #[serde(deserialize_with = "lenient::quota")]
     pub quota: Quota,

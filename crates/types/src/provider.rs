@@ -31,8 +31,12 @@ pub struct ProviderSpec {
     /// CA certificates of the provider as PEM text [default: the system trust store].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca: Option<String>,
-    /// Claim that names a new user. `-` replaces the characters that user names cannot contain.
+    /// Claim that names a new user. If it is no valid and free name, the user gets a generated one, such as `jurgen--5f0c11ab`.
     pub user_claim: String,
+    /// User names that only this provider gives, such as `*@example.org`. With several providers, only an owner gives a name that a
+    /// template or an agent already allows.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub owned_names: Vec<String>,
     /// Claim with the groups of a user. They become `PROVIDER:GROUP`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub groups_claim: Option<String>,

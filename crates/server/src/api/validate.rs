@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use regent_state::record::{Capacity, CapacityFields, Quota, QuotaFields};
+use regent_state::record::{Capacity, CapacityFields, Quota, QuotaFields, Role};
 use regent_types::duration::HumanDuration;
 use regent_types::session::Resources;
 use regent_types::{agent, auth};
@@ -131,6 +131,18 @@ pub(crate) fn capacity(capacity: &agent::Capacity) -> Result<Capacity> {
         )?,
         optional: CapacityFields::default(),
     })
+}
+
+/// Converts the role of a user.
+pub(crate) fn role(role: auth::Role) -> Result<Role> {
+    match role {
+        auth::Role::Agent | auth::Role::Unknown => {
+            Err(ApiError::field("role", "must be user, operator or admin"))
+        }
+        auth::Role::User => Ok(Role::User),
+        auth::Role::Operator => Ok(Role::Operator),
+        auth::Role::Admin => Ok(Role::Admin),
+    }
 }
 
 /// Validates a quota, which may be zero.

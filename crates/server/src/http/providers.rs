@@ -9,7 +9,6 @@ use regent_types::provider as api;
 use regent_types::{ProviderName, Revision};
 use serde_json::Value;
 
-use super::users;
 use crate::api::error::{ApiError, Result, find};
 use crate::api::openapi::{ReadProblems, WriteProblems};
 use crate::api::query::{Name, NoQuery, Query, Read};
@@ -190,7 +189,7 @@ fn check(spec: &api::ProviderSpec) -> Result<()> {
             &field,
             "must have texts, numbers, booleans or lists of them as values",
         )?;
-        users::stored_role(rule.role)
+        validate::role(rule.role)
             .map_err(|_| ApiError::field(format!("rules[{n}].role"), "must be user, operator or admin"))?;
     }
     Ok(())

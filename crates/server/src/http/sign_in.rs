@@ -9,9 +9,9 @@ use std::time::Instant;
 use axum::extract::{ConnectInfo, FromRequest, Request, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use regent_state::operation::SignIn;
+use regent_state::operation::{SignIn, VerifiedAccount};
 use regent_state::record::{self, Subject};
-use regent_state::{Caller, Idempotency, Operation, RecordKind, Rejection};
+use regent_state::{Caller, Idempotency, Operation, Rejection};
 use regent_types::auth::LoginResponse;
 use regent_types::{ProviderName, provider as api};
 use serde::Serialize;
@@ -28,7 +28,7 @@ use crate::auth::caller::require_initialised;
 use crate::auth::login_limiter::LoginAttempt;
 use crate::ids;
 use crate::request::Committed;
-use crate::sign_in::claims::Account;
+use crate::sign_in::claims::account;
 use crate::sign_in::jwt::unverified;
 use crate::sign_in::oidc::{self, DevicePoll};
 use crate::sign_in::provider::{Provider, refused, settings};
@@ -79,8 +79,8 @@ pub(super) async fn jwt(
             }
             let provider = app.providers().get(&view.state, record)?;
             let claims = provider.verify(jwt, &provider.spec.audiences).await;
-            match claims.and_then(|claims| provider.account(claims)) {
-                Ok(account) => return issue(app, &provider, account, JWT_TTL_MS, None).await,
+            match claims.and_then(|claims| account(&view.state, &provider, &claims)) {
+                Ok(account) => return issue(app, account, JWT_TTL_MS, None).await,
                 Err(refusal) => error = refusal,
             }
         }
@@ -126,14 +126,8 @@ pub(super) async fn finish(
             key: std::array::from_fn(|n| hash[n]),
             body: rand::random(),
         };
-        issue(
-            app,
-            &provider,
-            provider.account(claims)?,
-            LOGIN_TTL_MS,
-            Some(once),
-        )
-        .await
+        let account = account(&app.node().view().state, &provider, &claims)?;
+        issue(app, account, LOGIN_TTL_MS, Some(once)).await
     };
     request.limited(&flow.verifier, work).await
 }
@@ -173,7 +167,8 @@ pub(super) async fn poll_device(
             .admit(ids::secret_hash(&body.device_code), Instant::now())?;
         match oidc::poll_device(&provider, &body.device_code).await? {
             DevicePoll::Confirmed(claims) => {
-                issue(app, &provider, provider.account(claims)?, LOGIN_TTL_MS, None).await
+                let account = account(&app.node().view().state, &provider, &claims)?;
+                issue(app, account, LOGIN_TTL_MS, None).await
             }
             DevicePoll::Pending(pending) => Ok(response::json(
                 StatusCode::ACCEPTED,
@@ -210,25 +205,22 @@ async fn for_console(app: &AppState, name: &ProviderName, origin: &str) -> Resul
 /// Creates or updates the user of a verified account, and returns its new token.
 async fn issue(
     app: &AppState,
-    provider: &Provider,
-    account: Account,
+    verified: VerifiedAccount,
     ttl_ms: u64,
     idempotency: Option<Idempotency>,
 ) -> Result<Response> {
-    let identity = ids::secret_hash(&format!("{} {}", provider.name, account.subject));
+    let identity = ids::secret_hash(&format!(
+        "{} {}",
+        verified.account.provider, verified.account.subject
+    ));
     app.providers().limiter.admit(identity, Instant::now())?;
     let (secret, hash) = ids::secret();
-    let operation = Operation::SignIn(SignIn {
-        provider: provider.name.clone(),
-        verified_with: provider.changed,
-        subject: account.subject,
-        name: account.name,
-        role: users::stored_role(account.role)?,
-        groups: account.groups,
+    let operation = Operation::SignIn(Box::new(SignIn {
+        verified,
         token: ids::token_id(),
         hash,
         ttl_ms,
-    });
+    }));
     let caller = Caller::Node(app.id());
     let proposed = app
         .propose(regent_state::Request {
@@ -238,12 +230,6 @@ async fn issue(
         })
         .await?;
     let done = Committed::from_proposal(proposed).map_err(|(rejection, _)| match rejection {
-        Rejection::AlreadyExists {
-            noun: RecordKind::User,
-            name,
-        } => refused(format!(
-            "the user name {name} belongs to another account; ask an admin"
-        )),
         Rejection::IdempotencyKeyReused => refused("this sign-in was finished already; sign in again"),
         other => other.into(),
     })?;

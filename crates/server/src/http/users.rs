@@ -62,7 +62,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
 pub(super) async fn create(Query(NoQuery {}): Query<NoQuery>, request: WriteRequest) -> Result<Response> {
     request.authorize(Permission::CreateUser)?;
     let body: api::CreateUser = request.json()?;
-    let role = stored_role(body.role)?;
+    let role = validate::role(body.role)?;
     let quota = validate::quota("quota.", &body.quota)?;
     check_password(&body.password)?;
     let password_hash = passwords::hash(body.password).await?;
@@ -172,7 +172,7 @@ pub(super) async fn set_role(
     Query(NoQuery {}): Query<NoQuery>,
     request: WriteRequest,
 ) -> Result<Response> {
-    let role = stored_role(request.json::<api::SetRole>()?.role)?;
+    let role = validate::role(request.json::<api::SetRole>()?.role)?;
     user_reply(&request.propose(Operation::SetRole { name, role }).await?)
 }
 
@@ -203,17 +203,6 @@ fn user_reply(done: &Committed) -> Result<Response> {
     ))
 }
 
-pub(super) fn stored_role(role: api::Role) -> Result<Role> {
-    match role {
-        api::Role::Agent | api::Role::Unknown => {
-            Err(ApiError::field("role", "must be user, operator or admin"))
-        }
-        api::Role::User => Ok(Role::User),
-        api::Role::Operator => Ok(Role::Operator),
-        api::Role::Admin => Ok(Role::Admin),
-    }
-}
-
 fn check_password(password: &str) -> Result<()> {
     if PASSWORD_CHARS.contains(&password.chars().count()) {
         Ok(())
@@ -231,6 +220,8 @@ pub(super) fn view(record: &record::User) -> api::User {
         role: role(record.role),
         groups: record.groups.iter().cloned().collect(),
         provider: account.map(|account| account.provider.clone()),
+        subject: account.map(|account| account.subject.clone()),
+        display_name: account.and_then(|account| account.optional.display_name.clone()),
         quota: api::Quota {
             sessions: record.quota.sessions,
             cpu: record.quota.cpu.map(Cpu),

@@ -2,85 +2,130 @@
 
 use std::collections::BTreeSet;
 
+use regent_state::State;
 use regent_state::limits::MAX_GROUP_NAME;
-use regent_types::auth::Role;
-use regent_types::provider::{ProviderSpec, RoleRule};
-use regent_types::{ProviderName, UserName};
+use regent_state::operation::{NameClaim, VerifiedAccount};
+use regent_state::record::{AccountFields, ProviderAccount};
+use regent_types::UserName;
+use regent_types::provider::ProviderSpec;
 use serde_json::Value;
 
-/// Maximum size of a subject in bytes. OIDC allows 255; some CI systems send longer ones.
-const MAX_SUBJECT_BYTES: usize = 1_024;
-/// Maximum length of a user name.
+use super::provider::{Provider, refused, settings};
+use crate::api::error::Result;
+use crate::api::validate;
+
+/// Maximum size of a subject or a claimed name in bytes. OIDC allows 255; some CI systems send longer ones.
+pub(crate) const MAX_CLAIM_BYTES: usize = 1_024;
+/// Maximum length of a display name.
 const MAX_NAME_CHARS: usize = 128;
 /// Maximum number of groups of a user. Microsoft Entra ID sends up to 200.
 const MAX_GROUPS: usize = 256;
 /// Claims that say whether `email` is verified. The second is that of Entra ID.
 pub(super) const VERIFIED: [&str; 2] = ["email_verified", "xms_edov"];
 
-/// A user as a provider describes it.
-pub(crate) struct Account {
-    pub(crate) subject: String,
-    pub(crate) name: UserName,
-    pub(crate) role: Role,
-    pub(crate) groups: BTreeSet<String>,
+/// Returns the index of the first rule that matches.
+pub(crate) fn matching_rule(spec: &ProviderSpec, claims: &Value) -> Option<usize> {
+    let missing = missing(spec, claims);
+    let has = |name: &str, pattern: &str| {
+        !missing.contains(name) && texts(claim(claims, name)).any(|text| fits(pattern, &text))
+    };
+    spec.rules.iter().position(|rule| {
+        rule.claims
+            .iter()
+            .all(|(name, wanted)| texts(Some(wanted)).any(|pattern| has(name, &pattern)))
+    })
 }
 
-/// Returns the account, or the reason why it must not sign in.
-pub(super) fn account(
-    provider: &ProviderName,
-    spec: &ProviderSpec,
-    mut claims: Value,
-) -> Result<Account, String> {
-    let missing = missing(spec, &claims);
+/// Returns the account that verified claims describe, or the reason why it must not sign in.
+pub(crate) fn account(state: &State, source: &Provider, claims: &Value) -> Result<VerifiedAccount> {
+    let (provider, spec) = (&source.name, &source.spec);
+    let missing = missing(spec, claims);
     if let Some(name) = missing
         .iter()
         .find(|name| !claims["_claim_names"][name].is_null())
     {
-        return Err(format!(
+        return Err(refused(format!(
             "the provider has left out the claim {name} because of its size; filter it at the provider"
-        ));
+        )));
     }
-    if !is_email_verified(spec, &claims) {
-        claims["email"] = Value::Null;
-    }
-    let matches = |rule: &&RoleRule| {
-        let mut wanted = rule.claims.iter();
-        wanted.all(|(name, wanted)| {
-            texts(Some(wanted)).any(|pattern| texts(claim(&claims, name)).any(|text| fits(&pattern, &text)))
-        })
-    };
-    let rule = spec.rules.iter().find(matches);
-    let rule =
-        rule.ok_or_else(|| format!("no rule of provider {provider} matches the claims; ask an admin"))?;
-    let subject = claims["sub"].as_str();
-    let subject = subject.filter(|subject| (1..=MAX_SUBJECT_BYTES).contains(&subject.len()));
-    let subject = subject.ok_or("the claim sub is empty or too long")?.to_owned();
-    let name = claim(&claims, &spec.user_claim)
-        .and_then(Value::as_str)
-        .and_then(user_name);
-    let name = name.ok_or_else(|| {
-        format!(
-            "the claim {} is missing, unverified or not a name",
-            spec.user_claim
-        )
+    let index = matching_rule(spec, claims).ok_or_else(|| {
+        refused(format!(
+            "no rule of provider {provider} matches the claims; ask an admin"
+        ))
     })?;
-    let groups: BTreeSet<_> = (spec.groups_claim.iter())
-        .flat_map(|name| texts(claim(&claims, name)))
-        .map(|group| format!("{provider}:{group}"))
-        // Groups only grant access, so omitting one is safe.
-        .filter(|group| group.len() <= MAX_GROUP_NAME && !group.contains(char::is_control))
-        .collect();
+    let required = |name: &str| {
+        let text = texts(claim(claims, name))
+            .next()
+            .filter(|text| !missing.contains(name) && (1..=MAX_CLAIM_BYTES).contains(&text.len()));
+        text.ok_or_else(|| refused(format!("the claim {name} is missing, unverified or too long; an admin can run `regent provider test {provider}`")))
+    };
+    let groups: BTreeSet<_> = (spec
+        .groups_claim
+        .iter()
+        .filter(|name| !missing.contains(name.as_str())))
+    .flat_map(|name| texts(claim(claims, name)))
+    .map(|group| format!("{provider}:{group}"))
+    // Groups only grant access, so omitting one is safe.
+    .filter(|group| group.len() <= MAX_GROUP_NAME && !group.contains(char::is_control))
+    .collect();
     if groups.len() > MAX_GROUPS {
-        return Err(format!(
+        return Err(refused(format!(
             "the user has more than {MAX_GROUPS} groups; filter them at the provider"
-        ));
+        )));
     }
-    Ok(Account {
-        subject,
-        name,
-        role: rule.role,
+    let (rule, name) = (&spec.rules[index], required(&spec.user_claim)?);
+    let optional = AccountFields {
+        display_name: claims["name"]
+            .as_str()
+            .and_then(display_name)
+            .or_else(|| display_name(&name)),
+        claimed_name: Some(name.clone()),
+    };
+    Ok(VerifiedAccount {
+        account: ProviderAccount {
+            provider: provider.clone(),
+            issuer: spec.issuer.clone(),
+            subject: required("sub")?,
+            optional,
+        },
+        verified_with: source.changed,
+        name: name_claim(state, source, &name)?,
+        role: validate::role(rule.role)?,
         groups,
     })
+}
+
+/// Decides whether a provider may give a name. Unless `ownedNames` says so, it owns only names that have no other source.
+fn name_claim(state: &State, source: &Provider, text: &str) -> Result<NameClaim> {
+    let others = state
+        .providers()
+        .values()
+        .filter(|other| other.name != source.name);
+    let others = others.map(|other| settings(other)).collect::<Result<Vec<_>>>()?;
+    let owns = |spec: &ProviderSpec| {
+        spec.owned_names
+            .iter()
+            .any(|pattern| fits(&pattern.to_lowercase(), &text.to_lowercase()))
+    };
+    // A provider for jobs does not compete with one for people.
+    let has_rival = others
+        .iter()
+        .any(|other| other.client_id.is_some() || source.spec.client_id.is_none());
+    Ok(match UserName::new(text) {
+        Ok(name) if owns(&source.spec) => NameClaim::Owned(name),
+        Ok(_) if others.iter().any(owns) => NameClaim::Hint(text.to_owned()),
+        Ok(name) if has_rival || !source.spec.owned_names.is_empty() => NameClaim::Contested(name),
+        Ok(name) => NameClaim::Owned(name),
+        Err(_) => NameClaim::Hint(deunicode::deunicode(text)),
+    })
+}
+
+/// Removes the characters that could change the text around a name, such as those that reverse its direction.
+fn display_name(text: &str) -> Option<String> {
+    let is_safe =
+        |c: &char| !c.is_control() && !matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    let name: String = text.trim().chars().filter(is_safe).take(MAX_NAME_CHARS).collect();
+    (!name.is_empty()).then_some(name)
 }
 
 /// Returns the claims that the settings use, and that are absent or unverified.
@@ -143,19 +188,6 @@ fn fits(pattern: &str, text: &str) -> bool {
             .try_fold(rest, |rest, part| Some(rest.split_once(part)?.1))
     })
     .is_some()
-}
-
-/// Converts a text such as `system:serviceaccount:ci:deploy` to a user name.
-fn user_name(text: &str) -> Option<UserName> {
-    let valid = |c: char| {
-        if c.is_ascii_alphanumeric() || "._@+".contains(c) {
-            c
-        } else {
-            '-'
-        }
-    };
-    let name: String = text.chars().take(MAX_NAME_CHARS).map(valid).collect();
-    UserName::new(name.trim_start_matches(|c: char| !c.is_ascii_alphanumeric())).ok()
 }
 
 #[cfg(test)]

@@ -16,7 +16,6 @@ use reqwest::{RequestBuilder, Url};
 use serde_json::Value;
 
 use super::cache::Cached;
-use super::claims::{self, Account};
 use super::jwt::{self, Keys};
 use crate::api::error::{ApiError, Result};
 
@@ -83,11 +82,6 @@ impl Provider {
         jwt::is_for_login(jwt, &claims)
             .then_some(claims)
             .ok_or_else(|| refused("the JWT is neither an ID token nor an access token"))
-    }
-
-    /// Returns the account that verified claims describe.
-    pub(crate) fn account(&self, claims: Value) -> Result<Account> {
-        claims::account(&self.name, &self.spec, claims).map_err(refused)
     }
 
     async fn fetch_keys(&self) -> std::result::Result<Keys, String> {

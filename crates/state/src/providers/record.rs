@@ -65,10 +65,10 @@ impl fmt::Debug for ClientSecret {
     }
 }
 
-/// Account of a user at an identity provider. It never changes.
+/// Account of a user at an identity provider.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ProviderAccount {
-    /// Provider that created the user.
+    /// Provider through which the user signs in.
     pub provider: ProviderName,
     /// Value of the claim `iss`.
     pub issuer: String,
@@ -80,7 +80,12 @@ pub struct ProviderAccount {
 
 optional_fields! {
     /// Optional fields of [`ProviderAccount`].
-    AccountFields {}
+    AccountFields {
+        /// Value of the provider's `userClaim` at the last sign-in.
+        claimed_name: String = FIRST_LEVEL,
+        /// Name of the person. Neither unique nor verified.
+        display_name: String = FIRST_LEVEL,
+    }
 }
 
 impl Correct for ProviderAccount {}

@@ -12,9 +12,9 @@ use std::fmt::Write as _;
 
 use regent_state::operation::{
     AdmitMember, AgentConnected, AuditedRequest, Campaign, CommandReport, CreateCommand, CreateSession,
-    CreateToken, CreateUser, HomePath, InitCluster, JobResult, OutcomeFields, PatchFields, PatchSession,
-    PutTemplate, RegisterAgent, ReportFields, ReportJob, ReportSession, ReportedHome, ReportedSession,
-    ReportedStart, ReportedState, RequestFields, SaveRequest, SessionOperation,
+    CreateToken, CreateUser, HomePath, InitCluster, JobResult, NameClaim, OutcomeFields, PatchFields,
+    PatchSession, PutTemplate, RegisterAgent, ReportFields, ReportJob, ReportSession, ReportedHome,
+    ReportedSession, ReportedStart, ReportedState, RequestFields, SaveRequest, SessionOperation,
 };
 use regent_state::record::{
     AgentFields, Audience, Capacity, CapacityFields, HostLostPolicy, JoinScope, Labels, Manifest, Needs,
@@ -1258,22 +1258,41 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 .raw("groups")
                 .into_iter()
                 .flat_map(|groups| groups.split(','));
-            let op = regent_state::operation::SignIn {
-                provider,
+            let name = step.text("name", "carol");
+            let verified = regent_state::operation::VerifiedAccount {
+                account: regent_state::record::ProviderAccount {
+                    issuer: world
+                        .state
+                        .provider(&provider)
+                        .map(|record| record.issuer.clone())
+                        .unwrap_or_default(),
+                    provider,
+                    subject: step.text("subject", "1"),
+                    optional: regent_state::record::AccountFields {
+                        claimed_name: Some(name.clone()),
+                        ..Default::default()
+                    },
+                },
                 verified_with: Revision(step.number("verified-with").unwrap_or(current)),
-                subject: step.text("subject", "1"),
-                name: user(&step.text("name", "carol")),
+                name: match (name.parse(), step.flag("contested")) {
+                    (Ok(name), false) => NameClaim::Owned(name),
+                    (Ok(name), true) => NameClaim::Contested(name),
+                    (Err(_), _) => NameClaim::Hint(name),
+                },
                 role: if step.flag("operator") {
                     Role::Operator
                 } else {
                     Role::User
                 },
                 groups: groups.map(str::to_owned).collect(),
+            };
+            let op = regent_state::operation::SignIn {
+                verified,
                 token: token(step.arg(1)),
                 hash: hash(step.arg(1)),
                 ttl_ms: 3_600_000,
             };
-            (Operation::SignIn(op), true)
+            (Operation::SignIn(Box::new(op)), true)
         }
         "reserve-no-more" => (Operation::DeleteLeasePrefix { prefix: lease(step) }, false),
         "revoke-lease" => (
