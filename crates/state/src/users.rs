@@ -79,6 +79,7 @@ pub(crate) fn delete(txn: &mut Txn<'_>, name: &UserName) -> Applied {
         let command = commands::derived_id(txn);
         stop_live(txn, &session, &command, Ending::Keep, why);
     }
+    audience::bind(txn, &user);
     homes::orphan(txn, &user);
     leases::remove_owner(txn, &Principal::User(name.clone()), why);
     tokens::revoke_all(txn, &Subject::User(name.clone()), |_| true);

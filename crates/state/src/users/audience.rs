@@ -3,11 +3,13 @@
 //! Invariant: a user inherits nothing from a deleted user of the same name.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use crate::limits::{MAX_AUDIENCE, MAX_GROUP_NAME};
 use crate::outcome::Rejection;
-use crate::record::Audience;
+use crate::record::{Audience, User};
 use crate::state::State;
+use crate::store::txn::Txn;
 
 impl Audience {
     /// Returns it with the ids of the users that exist now. The entry of a deleted user keeps its id from the `old` list, so that
@@ -29,6 +31,29 @@ impl Audience {
             return Err(Rejection::invalid(users, message));
         }
         check_groups(groups, &self.groups)
+    }
+}
+
+/// Gives the id of a user to the entries that were listed before it existed. Call it before the user is deleted.
+pub(super) fn bind(txn: &mut Txn<'_>, user: &User) {
+    let bound = |list: Option<&Audience>| {
+        let mut list = list
+            .filter(|list| list.users.get(&user.name) == Some(&None))?
+            .clone();
+        list.users.insert(user.name.clone(), Some(user.id));
+        Some(list)
+    };
+    for (_, mut template) in txn.state().templates().clone() {
+        if let Some(list) = bound(template.optional.allowed.as_ref()) {
+            Arc::make_mut(&mut template).optional.allowed = Some(list);
+            txn.put_without_event(Arc::unwrap_or_clone(template));
+        }
+    }
+    for (_, mut agent) in txn.state().agents().clone() {
+        if let Some(list) = bound(agent.allowed.as_deref()) {
+            Arc::make_mut(&mut agent).allowed = Some(list.into());
+            txn.put_without_event(Arc::unwrap_or_clone(agent));
+        }
     }
 }
 
