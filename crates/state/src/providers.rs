@@ -126,6 +126,15 @@ impl VerifiedAccount {
             )));
         }
         let mut user = self.find_or_prepare(state)?;
+        let old = user
+            .optional
+            .account
+            .take()
+            .map(|old| old.optional)
+            .unwrap_or_default();
+        if user.quota == old.quota.unwrap_or_default() {
+            user.quota = self.account.optional.quota.unwrap_or_default();
+        }
         (user.role, user.groups) = (self.role, self.groups.clone());
         user.optional.account = Some(self.account.clone());
         Ok(user)

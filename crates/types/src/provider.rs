@@ -7,7 +7,7 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
-use crate::auth::{Role, redacted_debug};
+use crate::auth::{Quota, Role, redacted_debug};
 use crate::{ProviderName, lenient};
 
 /// Body of `PUT /identity-providers/{name}`. Claims are named directly, such as `email`, or by a JSON pointer, such as
@@ -76,6 +76,9 @@ pub struct RoleRule {
     /// `user`, `operator` or `admin`.
     #[serde(deserialize_with = "lenient::or_unknown")]
     pub role: Role,
+    /// Quota of these users from their next sign-in, unless an admin has given them another one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub quota: Option<Quota>,
 }
 
 /// An identity provider.
@@ -108,7 +111,10 @@ fn lenient_spec<'de, D: Deserializer<'de>>(from: D) -> Result<ProviderSpec, D::E
     let mut value = Value::deserialize(from)?;
     let rules = value.get_mut("rules").and_then(Value::as_array_mut);
     for rule in rules.into_iter().flatten().filter_map(Value::as_object_mut) {
-        rule.retain(|field, _| matches!(field.as_str(), "claims" | "role"));
+        rule.retain(|field, _| matches!(field.as_str(), "claims" | "role" | "quota"));
+        if let Some(quota) = rule.get_mut("quota") {
+            *quota = lenient::quota(quota.take()).map_err(D::Error::custom)?;
+        }
     }
     Known::deserialize(value)
         .map(|known| known.spec)

@@ -189,6 +189,7 @@ fn check(spec: &api::ProviderSpec) -> Result<()> {
             &field,
             "must have texts, numbers, booleans or lists of them as values",
         )?;
+        validate::quota(&format!("rules[{n}].quota."), &rule.quota.unwrap_or_default())?;
         validate::role(rule.role)
             .map_err(|_| ApiError::field(format!("rules[{n}].role"), "must be user, operator or admin"))?;
     }

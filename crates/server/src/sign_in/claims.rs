@@ -80,6 +80,7 @@ pub(crate) fn account(state: &State, source: &Provider, claims: &Value) -> Resul
             .and_then(display_name)
             .or_else(|| display_name(&name)),
         claimed_name: Some(name.clone()),
+        quota: rule.quota.map(|quota| validate::quota("", &quota)).transpose()?,
     };
     Ok(VerifiedAccount {
         account: ProviderAccount {

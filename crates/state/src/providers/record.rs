@@ -6,6 +6,7 @@ use regent_types::{ProviderName, Revision};
 use serde::{Deserialize, Serialize};
 
 use crate::level::FIRST_LEVEL;
+use crate::record::Quota;
 use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Timestamp};
@@ -85,6 +86,8 @@ optional_fields! {
         claimed_name: String = FIRST_LEVEL,
         /// Name of the person. Neither unique nor verified.
         display_name: String = FIRST_LEVEL,
+        /// Quota of the rule that matched last. The user follows it while it has no other quota.
+        quota: Quota = FIRST_LEVEL,
     }
 }
 

@@ -96,7 +96,7 @@ impl Role {
 }
 
 /// Maximum of the resources that a user's sessions may use. `None` means unlimited.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct Quota {
     /// Number of sessions.
     pub sessions: Option<u32>,
@@ -148,3 +148,4 @@ impl Audience {
 }
 
 impl Correct for Audience {}
+impl Correct for Quota {}
