@@ -96,7 +96,7 @@ pub enum Permission<'a> {
     ListTokens(Option<&'a UserName>),
     CreateToken(&'a Subject),
     /// Creating a token that outlives the caller's.
-    CreatePermanentToken,
+    CreatePermanentToken(&'a Subject),
     /// `None` is a token that does not exist, so that callers cannot find out which ids do.
     RevokeToken(Option<&'a Subject>),
 
@@ -175,6 +175,11 @@ pub fn has_limits(role: Role) -> bool {
 /// Returns true if a role has all rights of another.
 pub(crate) fn includes(role: Role, other: Role) -> bool {
     role >= other
+}
+
+/// Returns a role, or the maximum if that is lower.
+pub(crate) fn limited(role: Role, max: Option<Role>) -> Role {
+    role.min(max.unwrap_or(role))
 }
 
 /// Returns true if the rate limit of requests applies to this role.
@@ -410,7 +415,22 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
             Subject::Join(JoinScope::Agent(_)) => operator(false, "create join tokens for agents"),
             Subject::Join(JoinScope::Node) => admin(false, "create join tokens for nodes"),
         },
-        P::CreatePermanentToken => operator(false, "create tokens that outlive its own"),
+        P::CreatePermanentToken(subject) => {
+            operator(false, "create tokens that outlive its own")?;
+            // The cluster does not learn that a provider has locked an account.
+            let has_provider = |name| {
+                state
+                    .user(name)
+                    .is_some_and(|user| user.optional.account.is_some())
+            };
+            only(
+                !matches!(subject, Subject::User(name) if has_provider(name)),
+                &|| {
+                    "users of an identity provider have no permanent tokens; give a service a local user"
+                        .to_owned()
+                },
+            )
+        }
         P::RevokeToken(subject) => {
             let is_own = match subject {
                 Some(Subject::User(name)) => is_user(name),

@@ -48,14 +48,24 @@ pub struct SignIn {
     pub ttl_ms: u64,
 }
 
-/// Creates or replaces a provider. Another issuer has other accounts, so a change revokes the tokens of all users.
+/// Creates or replaces a provider. Ends the access of users whose issuer or rule has changed.
 pub(crate) fn put(txn: &mut Txn<'_>, provider: &IdentityProvider) -> Applied {
     txn.authorize(Permission::ManageProviders)?;
-    match txn.state().provider(&provider.name) {
-        None => check_limit(txn.state().providers().len(), MAX_PROVIDERS, "identity providers")?,
-        Some(old) if old.issuer != provider.issuer => revoke_tokens(txn, &provider.name),
-        Some(_) => {}
+    let old = txn.state().provider(&provider.name);
+    if old.is_none() {
+        check_limit(txn.state().providers().len(), MAX_PROVIDERS, "identity providers")?;
     }
+    let has_moved = old.is_some_and(|old| old.issuer != provider.issuer);
+    let kept: BTreeSet<_> = provider.optional.rules.iter().flatten().collect();
+    end_access(txn, &provider.name, |account| {
+        has_moved
+            || account
+                .optional
+                .rules
+                .iter()
+                .flatten()
+                .any(|rule| !kept.contains(rule))
+    });
     Ok(txn.put(EventKind::ProviderApplied, provider.clone()).into())
 }
 
@@ -63,21 +73,26 @@ pub(crate) fn put(txn: &mut Txn<'_>, provider: &IdentityProvider) -> Applied {
 pub(crate) fn delete(txn: &mut Txn<'_>, name: &ProviderName) -> Applied {
     txn.authorize(Permission::ManageProviders)?;
     txn.state().require::<IdentityProvider>(name)?;
-    revoke_tokens(txn, name);
+    end_access(txn, name, |_| true);
     txn.remove::<IdentityProvider>(EventKind::ProviderDeleted, name, "");
     Ok(Outcome::Done)
 }
 
-fn revoke_tokens(txn: &mut Txn<'_>, provider: &ProviderName) {
-    let is_of_provider = |account: &ProviderAccount| account.provider == *provider;
-    let users = txn.state().users().values();
-    let subjects: Vec<_> = users
-        .filter(|user| user.optional.account.as_ref().is_some_and(is_of_provider))
-        .map(|user| Subject::User(user.name.clone()))
-        .collect();
-    for subject in subjects {
-        tokens::revoke_all(txn, &subject, |_| true);
+fn end_access(txn: &mut Txn<'_>, provider: &ProviderName, which: impl Fn(&ProviderAccount) -> bool) {
+    let users = accounts(txn.state(), provider).filter(|(_, account)| which(account));
+    for user in users.map(|(user, _)| user.clone()).collect::<Vec<_>>() {
+        sign_out(txn, user);
     }
+}
+
+/// Stores a user without tokens, and with the lowest role until its next sign-in.
+fn sign_out(txn: &mut Txn<'_>, mut user: User) {
+    tokens::revoke_all(txn, &Subject::User(user.name.clone()), |_| true);
+    if let Some(account) = &mut user.optional.account {
+        (account.optional.rules, account.optional.granted_role) = (None, None);
+    }
+    user.role = Role::User;
+    crate::users::update(txn, user);
 }
 
 /// Creates or updates the user of an account, and returns a new login token.
@@ -104,7 +119,7 @@ pub(crate) fn sign_in(txn: &mut Txn<'_>, op: &SignIn) -> Applied {
         return Ok(created);
     };
     // Jobs with different claims can share a subject. The token of one must not gain the rights of the next.
-    if !policy::includes(old.role, user.role) || !user.groups.is_subset(&old.groups) {
+    if !policy::includes(old.granted_role(), user.granted_role()) || !user.groups.is_subset(&old.groups) {
         tokens::revoke_all(txn, &subject, |token| token.id != op.token);
     }
     if user != *old {
@@ -135,8 +150,11 @@ impl VerifiedAccount {
         if user.quota == old.quota.unwrap_or_default() {
             user.quota = self.account.optional.quota.unwrap_or_default();
         }
-        (user.role, user.groups) = (self.role, self.groups.clone());
-        user.optional.account = Some(self.account.clone());
+        let new = &mut user.optional.account.insert(self.account.clone()).optional;
+        let rules: BTreeSet<_> = old.rules.into_iter().chain(new.rules.take()).flatten().collect();
+        new.rules = Some(Vec::from_iter(rules));
+        (new.granted_role, new.max_role) = (Some(self.role), old.max_role);
+        (user.role, user.groups) = (policy::limited(self.role, old.max_role), self.groups.clone());
         Ok(user)
     }
 

@@ -155,7 +155,7 @@ fn may_create(txn: &Txn<'_>, op: &CreateToken) -> Result<(), Rejection> {
     }
     txn.authorize(Permission::CreateToken(&op.subject))?;
     if op.optional.is_permanent == Some(true) {
-        txn.authorize(Permission::CreatePermanentToken)?;
+        txn.authorize(Permission::CreatePermanentToken(&op.subject))?;
     }
     match &op.subject {
         Subject::User(name) => txn.state().require::<User>(name).map(drop),

@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::limits::{MAX_LIVE_EACH, MAX_USERS};
 use crate::outcome::{Applied, Outcome, Rejection, check_limit};
-use crate::policy::Permission;
+use crate::policy::{self, Permission};
 use crate::providers::names::is_generated;
-use crate::record::{Quota, Role, Subject, Usage, User, UserFields};
+use crate::record::{ProviderAccount, Quota, Role, Subject, Usage, User, UserFields};
 use crate::sessions::requests::{Ending, stop_live};
 use crate::state::State;
 use crate::store::tables::EventKind;
@@ -113,11 +113,21 @@ pub(crate) fn set_quota(txn: &mut Txn<'_>, name: &UserName, quota: Quota) -> App
     Ok(txn.put(EventKind::UserUpdated, user).into())
 }
 
-/// Changes a role. It applies to the existing tokens of the user immediately.
+/// Changes a role. It applies to the existing tokens of the user immediately. For the user of a provider, it is the maximum
+/// of what the rules grant.
 pub(crate) fn set_role(txn: &mut Txn<'_>, name: &UserName, role: Role) -> Applied {
     txn.authorize(Permission::SetRoleOrGroups)?;
     check_role(role)?;
-    let user = find_local(txn, name)?;
+    let mut user = find(txn, name)?;
+    let granted = user.granted_role();
+    if let Some(account) = &mut user.optional.account {
+        let had_maximum = account.optional.max_role.replace(role).is_some();
+        if !had_maximum && !policy::includes(granted, role) {
+            return Err(set_by(account, name));
+        }
+        user.role = policy::limited(granted, Some(role));
+        return Ok(update(txn, user).into());
+    }
     if role != Role::Admin {
         require_other_admin(txn.state(), &user)?;
     }
@@ -132,7 +142,10 @@ pub(crate) fn set_groups(txn: &mut Txn<'_>, name: &UserName, groups: &BTreeSet<S
         let message = "must not contain `:`, which marks the groups of identity providers";
         return Err(Rejection::invalid("groups", message));
     }
-    let (user, groups) = (find_local(txn, name)?, groups.clone());
+    let (user, groups) = (find(txn, name)?, groups.clone());
+    if let Some(account) = &user.optional.account {
+        return Err(set_by(account, name));
+    }
     Ok(update(txn, User { groups, ..user }).into())
 }
 
@@ -187,16 +200,11 @@ fn require_other_admin(state: &State, user: &User) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Returns a user, unless an identity provider sets its role and groups.
-fn find_local(txn: &Txn<'_>, name: &UserName) -> Result<User, Rejection> {
-    let user = find(txn, name)?;
-    match &user.optional.account {
-        None => Ok(user),
-        Some(account) => Err(Rejection::WrongState(format!(
-            "identity provider {} sets the role and groups of user {name}; change its rules or the account there",
-            account.provider
-        ))),
-    }
+fn set_by(account: &ProviderAccount, name: &UserName) -> Rejection {
+    Rejection::WrongState(format!(
+        "identity provider {} sets the role and groups of user {name}; change its rules or the account there",
+        account.provider
+    ))
 }
 
 fn find(txn: &Txn<'_>, name: &UserName) -> Result<User, Rejection> {

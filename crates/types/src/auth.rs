@@ -86,6 +86,9 @@ pub struct User {
     /// Id of the account at that provider: the claim `sub`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subject: Option<String>,
+    /// Highest role that the rules of that provider can give the user, if an admin has limited it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_role: Option<String>,
     /// Name of the person, from that provider. Neither unique nor verified.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub display_name: Option<String>,
@@ -209,7 +212,7 @@ pub struct CreateToken {
     /// of a user expires and is revoked with the token of this request, unless it is `permanent`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_in: Option<crate::duration::HumanDuration>,
-    /// Let the token outlive the token of this request, such as for a service. Requires the role operator.
+    /// Let the token outlive the token of this request, such as for a service. Requires the role operator, and a local user.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub permanent: bool,
 }

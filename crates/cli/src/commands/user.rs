@@ -48,6 +48,8 @@ pub(crate) enum Command {
         revoke_tokens: bool,
     },
     /// Change the role of a user. It applies to their existing tokens immediately.
+    ///
+    /// For the user of an identity provider, this limits the role that its rules give. `admin` lifts the limit.
     Role {
         /// User name.
         name: UserName,
@@ -110,8 +112,8 @@ fn role(text: &str) -> Result<Role, String> {
         .ok_or_else(|| "unknown role: use user, operator or admin".to_owned())
 }
 
-const COLUMNS: [&str; 8] = [
-    "NAME", "ROLE", "SESSIONS", "CPU", "MEMORY", "DISK", "AGE", "GROUPS",
+const COLUMNS: [&str; 9] = [
+    "NAME", "ROLE", "SESSIONS", "CPU", "MEMORY", "DISK", "AGE", "PROVIDER", "GROUPS",
 ];
 
 fn row(u: &User) -> Vec<String> {
@@ -126,6 +128,7 @@ fn row(u: &User) -> Vec<String> {
             u.quota.disk.map(|max| max.to_string()).as_ref(),
         ),
         output::age(u.created_at),
+        output::or_dash(u.provider.as_ref()),
         u.groups.join(","),
     ]
 }

@@ -14,7 +14,7 @@ use crate::api::openapi::{ReadProblems, WriteProblems};
 use crate::api::query::{Name, NoQuery, Query, Read};
 use crate::api::{response, validate};
 use crate::request::{ReadRequest, WriteRequest};
-use crate::sign_in::claims::members;
+use crate::sign_in::claims::{members, rule_hash};
 use crate::sign_in::jwt::Keys;
 use crate::sign_in::provider::{secure_url, settings};
 
@@ -59,8 +59,8 @@ pub(super) async fn get(
 
 /// Create or replace an identity provider
 ///
-/// New rules apply from the next sign-in of each user. A new issuer revokes the tokens of the provider's users. Requires
-/// the role admin.
+/// New rules apply from the next sign-in of each user. Revokes the tokens of users whose rule was changed or removed, and
+/// of all if `issuer`, `audiences`, `clientId`, `groupsClaim` or `trustEmail` changes. Requires the role admin.
 #[utoipa::path(put, path = "/api/v1/identity-providers/{name}", tag = "auth", request_body = api::ProviderSpec,
     params(("name" = String, Path, description = "Name of the provider")),
     responses((status = 200, description = "The provider", body = api::IdentityProvider), WriteProblems))]
@@ -74,6 +74,11 @@ pub(super) async fn put(
     check(&spec)?;
     let client_secret = spec.client_secret.take().map(ClientSecret);
     let optional = ProviderFields {
+        rules: Some(
+            (0..spec.rules.len())
+                .map(|index| rule_hash(&spec, index))
+                .collect(),
+        ),
         device_client_secret: spec.device_client_secret.take().map(ClientSecret),
     };
     let record = record::IdentityProvider {

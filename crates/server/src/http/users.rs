@@ -162,8 +162,8 @@ pub(super) async fn set_quota(
 
 /// Set a user's role
 ///
-/// Applies to the user's existing tokens immediately. Answers 409 for the last local admin and for users of an identity provider.
-/// Requires the role admin.
+/// Applies to the user's existing tokens immediately. For the user of an identity provider, sets the maximum of what its rules
+/// grant; `admin` lifts it. Answers 409 for the last local admin, and for an attempt to exceed those rules. Requires the role admin.
 #[utoipa::path(put, path = "/api/v1/users/{name}/role", tag = "users", request_body = api::SetRole,
     params(("name" = String, Path, description = "User name")),
     responses((status = 200, description = "The user", body = api::User), WriteProblems))]
@@ -221,6 +221,10 @@ pub(super) fn view(record: &record::User) -> api::User {
         groups: record.groups.iter().cloned().collect(),
         provider: account.map(|account| account.provider.clone()),
         subject: account.map(|account| account.subject.clone()),
+        max_role: account
+            .and_then(|account| account.optional.max_role)
+            .filter(|max| *max != Role::Admin)
+            .map(|max| max.as_str().to_owned()),
         display_name: account.and_then(|account| account.optional.display_name.clone()),
         quota: api::Quota {
             sessions: record.quota.sessions,

@@ -8,11 +8,12 @@ use regent_state::operation::{NameClaim, VerifiedAccount};
 use regent_state::record::{AccountFields, ProviderAccount};
 use regent_types::UserName;
 use regent_types::provider::ProviderSpec;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::provider::{Provider, refused, settings};
 use crate::api::error::Result;
 use crate::api::validate;
+use crate::ids::secret_hash;
 
 /// Maximum size of a subject or a claimed name in bytes. OIDC allows 255; some CI systems send longer ones.
 pub(crate) const MAX_CLAIM_BYTES: usize = 1_024;
@@ -80,6 +81,9 @@ pub(crate) fn account(state: &State, source: &Provider, claims: &Value) -> Resul
             .and_then(display_name)
             .or_else(|| display_name(&name)),
         claimed_name: Some(name.clone()),
+        rules: Some(vec![rule_hash(spec, index)]),
+        granted_role: None,
+        max_role: None,
         quota: rule.quota.map(|quota| validate::quota("", &quota)).transpose()?,
     };
     Ok(VerifiedAccount {
@@ -94,6 +98,28 @@ pub(crate) fn account(state: &State, source: &Provider, claims: &Value) -> Resul
         role: validate::role(rule.role)?,
         groups,
     })
+}
+
+/// Returns a hash that changes if a rule may no longer give its role and groups to the same accounts.
+pub(crate) fn rule_hash(spec: &ProviderSpec, index: usize) -> u64 {
+    let rule = &spec.rules[index];
+    // An earlier rule takes precedence, which matters only if it grants less.
+    let lower = spec.rules[..index]
+        .iter()
+        .filter(|earlier| earlier.role < rule.role);
+    let rules: Vec<_> = lower
+        .chain([rule])
+        .map(|rule| (&rule.claims, rule.role))
+        .collect();
+    let all = json!([
+        rules,
+        spec.audiences,
+        spec.client_id,
+        spec.groups_claim,
+        spec.trust_email
+    ]);
+    let hash = secret_hash(&all.to_string());
+    u64::from_le_bytes(std::array::from_fn(|n| hash[n]))
 }
 
 /// Decides whether a provider may give a name. Unless `ownedNames` says so, it owns only names that have no other source.

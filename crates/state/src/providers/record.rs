@@ -6,7 +6,7 @@ use regent_types::{ProviderName, Revision};
 use serde::{Deserialize, Serialize};
 
 use crate::level::FIRST_LEVEL;
-use crate::record::Quota;
+use crate::record::{Quota, Role};
 use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Timestamp};
@@ -33,6 +33,8 @@ optional_fields! {
     ProviderFields {
         /// Secret of the client for the device flow.
         device_client_secret: ClientSecret = FIRST_LEVEL,
+        /// Hash of each rule, and of the other settings that decide which accounts it admits.
+        rules: Vec<u64> = FIRST_LEVEL,
     }
 }
 
@@ -88,6 +90,12 @@ optional_fields! {
         display_name: String = FIRST_LEVEL,
         /// Quota of the rule that matched last. The user follows it while it has no other quota.
         quota: Quota = FIRST_LEVEL,
+        /// [Rules](ProviderFields::rules) under which the user has got its tokens.
+        rules: Vec<u64> = FIRST_LEVEL,
+        /// Role of the rule that matched last.
+        granted_role: Role = FIRST_LEVEL,
+        /// Highest role that an admin allows.
+        max_role: Role = FIRST_LEVEL,
     }
 }
 

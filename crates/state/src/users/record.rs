@@ -38,6 +38,16 @@ pub struct User {
     pub optional: UserFields,
 }
 
+impl User {
+    /// Returns the role that the user would have if no admin had lowered it.
+    pub(crate) fn granted_role(&self) -> Role {
+        let account = self.optional.account.as_ref();
+        account
+            .and_then(|account| account.optional.granted_role)
+            .unwrap_or(self.role)
+    }
+}
+
 impl Record for User {
     type Key = UserName;
 
@@ -71,7 +81,7 @@ optional_fields! {
 }
 
 /// Role of a caller, in ascending order of rights.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Role {
     /// May act for its own agent id.
     Agent,
@@ -149,3 +159,4 @@ impl Audience {
 
 impl Correct for Audience {}
 impl Correct for Quota {}
+impl Correct for Role {}
