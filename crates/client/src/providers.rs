@@ -6,7 +6,7 @@ use regent_types::ProviderName;
 use regent_types::auth::LoginResponse;
 use regent_types::provider::{
     BeginDeviceLogin, DeviceLogin, DeviceLoginPending, IdentityProvider, IdentityProviderList, JwtLogin,
-    PollDeviceLogin, ProviderSpec, SignInProviderList,
+    LinkAccounts, LinkedAccounts, PollDeviceLogin, ProviderSpec, SignInProviderList,
 };
 use serde::{Deserialize, Serialize};
 
@@ -95,6 +95,19 @@ impl Client {
     /// [`Code::Forbidden`] for callers other than admins; [`Code::ProviderNotFound`].
     pub async fn provider(&self, name: &ProviderName) -> Result<IdentityProvider, Error> {
         self.fetch(ApiRequest::get(["identity-providers", name.as_str()]))
+            .await
+    }
+
+    /// Links users to accounts at a provider, and revokes their tokens.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for callers other than admins; [`Code::ProviderNotFound`]; [`Code::UserNotFound`].
+    pub async fn link_accounts(
+        &self,
+        name: &ProviderName,
+        body: &LinkAccounts,
+    ) -> Result<LinkedAccounts, Error> {
+        self.fetch(ApiRequest::post(["identity-providers", name.as_str(), "link"]).body(body))
             .await
     }
 

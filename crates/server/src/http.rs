@@ -71,6 +71,7 @@ fn routes() -> OpenApiRouter<AppState> {
         .routes(routes!(sign_in::poll_device))
         .routes(routes!(providers::list))
         .routes(routes!(providers::get, providers::put, providers::delete))
+        .routes(routes!(providers::link_accounts))
         .routes(routes!(sessions::list, sessions::create))
         .routes(routes!(sessions::get, sessions::patch, sessions::delete))
         .routes(routes!(sessions::restart))

@@ -36,6 +36,7 @@ pub use crate::homes::saves::snapshots::SaveRequest;
 pub use crate::homes::{HomePath, ReportedHome};
 pub use crate::leases::queue::Campaign;
 pub use crate::members::AdmitMember;
+pub use crate::providers::link::{LinkAccounts, LinkedUsers};
 pub use crate::providers::names::NameClaim;
 pub use crate::providers::{SignIn, VerifiedAccount};
 pub use crate::sessions::access::SessionAccess;
@@ -383,6 +384,8 @@ pub enum Operation {
     RequestSave(HomePath, SaveRequest),
     /// Removes the record of a retired repository.
     RepositoryDeleted(RepositoryId),
+    /// Links users to accounts at a provider, and revokes their tokens.
+    LinkAccounts(LinkAccounts),
 }
 
 impl Operation {
@@ -541,6 +544,7 @@ impl Operation {
             Self::DeleteLeasePrefix { prefix } => leases::prefixes::delete(txn, prefix),
             Self::PutProvider(provider) => providers::put(txn, provider),
             Self::DeleteProvider { name } => providers::delete(txn, name),
+            Self::LinkAccounts(op) => providers::link::link(txn, op),
             Self::SignIn(op) => providers::sign_in(txn, op),
         }
     }
@@ -636,6 +640,7 @@ impl Operation {
             | Self::RemoveMember { .. }
             | Self::AuditedRequest(_)
             | Self::CorrectTime { .. }
+            | Self::LinkAccounts(_)
             | Self::DeleteProvider { .. }
             | Self::SetLeasePrefix { .. }
             | Self::DeleteLeasePrefix { .. } => FIRST_LEVEL,

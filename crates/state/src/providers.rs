@@ -1,7 +1,7 @@
 //! Identity providers, and the sign-in of their users.
 //!
 //! A node verifies the JWT and proposes the result. A user belongs to the account that created it, so a provider can
-//! take over neither a local user nor that of another provider or subject.
+//! take over neither a local user nor that of another provider or subject. Only an admin can [`link`] it to another account.
 
 use std::collections::BTreeSet;
 
@@ -20,6 +20,7 @@ use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
 use crate::tokens::{self, CreateToken};
 
+pub(crate) mod link;
 pub(crate) mod names;
 pub(crate) mod record;
 
@@ -163,6 +164,20 @@ impl VerifiedAccount {
         let is_own = |other: &ProviderAccount| other.subject == own.subject && other.issuer == own.issuer;
         if let Some((user, _)) = accounts(state, &own.provider).find(|(_, account)| is_own(account)) {
             return Ok(user.clone());
+        }
+        let mut namesakes = accounts(state, &own.provider).filter(|(_, other)| {
+            other.optional.claimed_name == own.optional.claimed_name
+                && (other.subject.is_empty() || other.issuer != own.issuer)
+        });
+        if let Some((user, other)) = namesakes.next() {
+            if other.issuer == own.issuer && namesakes.next().is_none() {
+                return Ok(user.clone());
+            }
+            // A new user would look as if all files were lost.
+            return Err(Rejection::WrongState(format!(
+                "user {} belongs to another account or issuer; ask an admin to run `regent provider link {}`",
+                user.name, own.provider
+            )));
         }
         // The last tenth of the table stays free for local users.
         check_limit(state.users().len(), MAX_USERS / 10 * 9, "users")?;

@@ -187,7 +187,7 @@ fn check_role(role: Role) -> Result<(), Rejection> {
 }
 
 /// Rejects the removal of the last admin. Those of identity providers do not count, because a sign-in can change their role.
-fn require_other_admin(state: &State, user: &User) -> Result<(), Rejection> {
+pub(crate) fn require_other_admin(state: &State, user: &User) -> Result<(), Rejection> {
     let is_other = |other: &Arc<User>| {
         other.role == Role::Admin && other.name != user.name && other.optional.account.is_none()
     };

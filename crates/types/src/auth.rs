@@ -83,7 +83,7 @@ pub struct User {
     /// Identity provider through which the user signs in. Such a user has no password. `null` for local users.
     #[serde(default)]
     pub provider: Option<ProviderName>,
-    /// Id of the account at that provider: the claim `sub`.
+    /// Id of the account at that provider: the claim `sub`. Empty while the user waits to be linked by name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subject: Option<String>,
     /// Highest role that the rules of that provider can give the user, if an admin has limited it.

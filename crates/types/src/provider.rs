@@ -8,7 +8,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
 use crate::auth::{Quota, Role, redacted_debug};
-use crate::{ProviderName, lenient};
+use crate::{ProviderName, UserName, lenient};
 
 /// Body of `PUT /identity-providers/{name}`. Claims are named directly, such as `email`, or by a JSON pointer, such as
 /// `/kubernetes.io/namespace`.
@@ -127,6 +127,33 @@ fn lenient_spec<'de, D: Deserializer<'de>>(from: D) -> Result<ProviderSpec, D::E
 pub struct IdentityProviderList {
     /// All providers, in alphabetical order.
     pub providers: Vec<IdentityProvider>,
+}
+
+/// Body of `POST /identity-providers/{name}/link`. Needs either `user` or `from`. By default, each user keeps its subject.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct LinkAccounts {
+    /// Link this user. A local user loses its password.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<UserName>,
+    /// Link all users of this provider, which may be the same or a deleted one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub from: Option<ProviderName>,
+    /// Claim `sub` of the account for `user`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub subject: Option<String>,
+    /// Give each user to the first account that signs in with the same value of `userClaim`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub by_name: bool,
+}
+
+/// Response to `POST /identity-providers/{name}/link`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct LinkedAccounts {
+    /// Number of users whose account has changed.
+    pub linked: u64,
 }
 
 /// Response to `GET /auth/providers`.

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use anyhow::Context as _;
 use clap::Subcommand;
 use regent_client::Client;
-use regent_types::ProviderName;
-use regent_types::provider::{IdentityProvider, ProviderSpec};
+use regent_types::provider::{IdentityProvider, LinkAccounts, ProviderSpec};
+use regent_types::{ProviderName, UserName};
 use serde_json::{Map, Value};
 
 use crate::output::{self, Format, or_dash};
@@ -22,6 +22,12 @@ Example of a file:
   groupsClaim: groups
   rules:
     - { claims: { groups: staff }, role: user }";
+
+const LINK_HELP: &str = "\
+Examples:
+  regent provider link company --all                      The provider has a new URL, and the same accounts
+  regent provider link okta --all --from old --by-name    The company has another provider
+  regent provider link company --user anna --subject ID   Anna has a new account";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -41,6 +47,27 @@ pub(crate) enum Command {
     Get {
         /// Name of the provider.
         name: ProviderName,
+    },
+    /// Link existing users to accounts at a provider. They keep their names and homes, and must sign in again.
+    #[command(after_help = LINK_HELP)]
+    Link {
+        /// Provider of the new accounts.
+        name: ProviderName,
+        /// Link only this user. A local user loses their password.
+        #[arg(long, required_unless_present = "all")]
+        user: Option<UserName>,
+        /// Link all users of the provider.
+        #[arg(long, conflicts_with = "user")]
+        all: bool,
+        /// With --all, take the users of this provider instead.
+        #[arg(long, value_name = "PROVIDER", conflicts_with = "user")]
+        from: Option<ProviderName>,
+        /// Claim `sub` of the new account [default: that of the old one].
+        #[arg(long, conflicts_with_all = ["all", "by_name"])]
+        subject: Option<String>,
+        /// Give each user to the first account that signs in with the same name. Safe only if people cannot choose names.
+        #[arg(long)]
+        by_name: bool,
     },
     /// Delete an identity provider and end the logins of its users.
     Delete {
@@ -76,6 +103,28 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
         }
         Command::List => output::records(format, &client.providers().await?.providers, &COLUMNS, row),
         Command::Get { name } => output::document(format, &client.provider(&name).await?),
+        Command::Link {
+            name,
+            user,
+            all,
+            from,
+            subject,
+            by_name,
+        } => {
+            let from = all.then(|| from.unwrap_or(name.clone()));
+            let done = client
+                .link_accounts(
+                    &name,
+                    &LinkAccounts {
+                        user,
+                        from,
+                        subject,
+                        by_name,
+                    },
+                )
+                .await?;
+            output::record(format, &done, &["LINKED"], |done| vec![done.linked.to_string()])
+        }
         Command::Delete { name } => Ok(client.delete_provider(&name).await?),
     }
 }

@@ -2,8 +2,9 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
+use regent_state::operation::{LinkAccounts, LinkedUsers};
 use regent_state::record::{self, ClientSecret, ProviderFields};
-use regent_state::{Operation, Permission};
+use regent_state::{Operation, Outcome, Permission};
 use regent_tls::Trust;
 use regent_types::provider as api;
 use regent_types::{ProviderName, Revision};
@@ -14,7 +15,7 @@ use crate::api::openapi::{ReadProblems, WriteProblems};
 use crate::api::query::{Name, NoQuery, Query, Read};
 use crate::api::{response, validate};
 use crate::request::{ReadRequest, WriteRequest};
-use crate::sign_in::claims::{members, rule_hash};
+use crate::sign_in::claims::{MAX_CLAIM_BYTES, members, rule_hash};
 use crate::sign_in::jwt::Keys;
 use crate::sign_in::provider::{secure_url, settings};
 
@@ -107,6 +108,51 @@ pub(super) async fn delete(
 ) -> Result<Response> {
     let done = request.propose(Operation::DeleteProvider { name }).await?;
     Ok(response::no_content(done.revision))
+}
+
+/// Link users to accounts
+///
+/// The users keep their names, homes, sessions and quotas. Their tokens are revoked, and the next sign-in sets their role and
+/// groups. Answers 409 and links no user if two would have the same account. Requires the role admin.
+#[utoipa::path(post, path = "/api/v1/identity-providers/{name}/link", tag = "auth", request_body = api::LinkAccounts,
+    params(("name" = String, Path, description = "Provider of the new accounts")),
+    responses((status = 200, description = "The users are linked", body = api::LinkedAccounts), WriteProblems))]
+pub(super) async fn link_accounts(
+    Name(provider): Name<ProviderName>,
+    Query(NoQuery {}): Query<NoQuery>,
+    request: WriteRequest,
+) -> Result<Response> {
+    request.authorize(Permission::ManageProviders)?;
+    let body: api::LinkAccounts = request.json()?;
+    if body.subject.as_ref().is_some_and(|subject| {
+        body.by_name || body.user.is_none() || !(1..=MAX_CLAIM_BYTES).contains(&subject.len())
+    }) {
+        return Err(ApiError::field(
+            "subject",
+            format!("must have 1 to {MAX_CLAIM_BYTES} bytes, needs `user` and excludes `byName`"),
+        ));
+    }
+    let users = match (body.user, body.from) {
+        (Some(user), None) => LinkedUsers::One(user),
+        (None, Some(from)) => LinkedUsers::AllOf(from),
+        _ => return Err(ApiError::field("user", "or `from` is required, but not both")),
+    };
+    let subject = body.subject.or(body.by_name.then(String::new));
+    let done = request
+        .propose(Operation::LinkAccounts(LinkAccounts {
+            provider,
+            users,
+            subject,
+        }))
+        .await?;
+    let Outcome::Count(linked) = done.outcome else {
+        return Err(done.unexpected());
+    };
+    Ok(response::json(
+        StatusCode::OK,
+        done.revision,
+        &api::LinkedAccounts { linked },
+    ))
 }
 
 pub(super) fn view(record: &record::IdentityProvider) -> Result<api::IdentityProvider> {

@@ -230,6 +230,7 @@ async fn issue(
         })
         .await?;
     let done = Committed::from_proposal(proposed).map_err(|(rejection, _)| match rejection {
+        Rejection::WrongState(reason) => refused(reason),
         Rejection::IdempotencyKeyReused => refused("this sign-in was finished already; sign in again"),
         other => other.into(),
     })?;

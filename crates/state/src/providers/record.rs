@@ -75,7 +75,7 @@ pub struct ProviderAccount {
     pub provider: ProviderName,
     /// Value of the claim `iss`.
     pub issuer: String,
-    /// Value of the claim `sub`.
+    /// Value of the claim `sub`. If it is empty, the next account that claims the same name gets the user.
     pub subject: String,
     /// Optional fields.
     pub optional: AccountFields,

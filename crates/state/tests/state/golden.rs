@@ -88,6 +88,7 @@ host-timeout dev2
 lost dev2
 provider corp issuer=a secret=s
 sign-in corp t9 subject=1 name=carol groups=corp:ops
+link corp user=carol subject=2
 delete-provider corp
 unfreeze
 prune
@@ -159,6 +160,7 @@ fn name(request: &Request) -> &'static str {
         Op::CorrectTime { .. } => "CorrectTime",
         Op::PutProvider(_) => "PutProvider",
         Op::DeleteProvider { .. } => "DeleteProvider",
+        Op::LinkAccounts(_) => "LinkAccounts",
         Op::SignIn(_) => "SignIn",
         Op::SetLeasePrefix { .. } => "SetLeasePrefix",
         Op::DeleteLeasePrefix { .. } => "DeleteLeasePrefix",
@@ -181,7 +183,7 @@ fn name(request: &Request) -> &'static str {
 }
 
 /// Number of operations in [`name`].
-const VARIANTS: usize = 74;
+const VARIANTS: usize = 75;
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {

@@ -42,6 +42,7 @@ POST /auth/device/token | | {"provider":"none","deviceCode":"a"} | 404
 GET /identity-providers
 GET /identity-providers/$provider
 PUT /identity-providers/$provider | | {"issuer":"https://a","audiences":["a"],"userClaim":"sub","rules":[]}
+POST /identity-providers/$provider/link | | {"from":"none"}
 DELETE /identity-providers/$provider | | | ends
 GET /sessions | | | shows $session
 GET /sessions?user=$user | `?user=` | | shows $session

@@ -12,9 +12,10 @@ use std::fmt::Write as _;
 
 use regent_state::operation::{
     AdmitMember, AgentConnected, AuditedRequest, Campaign, CommandReport, CreateCommand, CreateSession,
-    CreateToken, CreateUser, HomePath, InitCluster, JobResult, NameClaim, OutcomeFields, PatchFields,
-    PatchSession, PutTemplate, RegisterAgent, ReportFields, ReportJob, ReportSession, ReportedHome,
-    ReportedSession, ReportedStart, ReportedState, RequestFields, SaveRequest, SessionOperation,
+    CreateToken, CreateUser, HomePath, InitCluster, JobResult, LinkAccounts, LinkedUsers, NameClaim,
+    OutcomeFields, PatchFields, PatchSession, PutTemplate, RegisterAgent, ReportFields, ReportJob,
+    ReportSession, ReportedHome, ReportedSession, ReportedStart, ReportedState, RequestFields, SaveRequest,
+    SessionOperation,
 };
 use regent_state::record::{
     AgentFields, Audience, Capacity, CapacityFields, HostLostPolicy, JoinScope, Labels, Manifest, Needs,
@@ -1247,6 +1248,27 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
         "delete-provider" => {
             let name = step.arg(0).parse().unwrap();
             (Operation::DeleteProvider { name }, false)
+        }
+        "link" => {
+            let provider: regent_types::ProviderName = step.arg(0).parse().unwrap();
+            let users = step
+                .raw("user")
+                .map_or(LinkedUsers::AllOf(provider.clone()), |name| {
+                    LinkedUsers::One(user(name))
+                });
+            let subject = step
+                .flag("by-name")
+                .then_some("")
+                .or(step.raw("subject"))
+                .map(str::to_owned);
+            (
+                Operation::LinkAccounts(LinkAccounts {
+                    provider,
+                    users,
+                    subject,
+                }),
+                false,
+            )
         }
         "sign-in" => {
             let provider = step.arg(0).parse().unwrap();

@@ -1,0 +1,89 @@
+//! Links existing users to other accounts, such as after a provider has got a new URL.
+//!
+//! A user keeps its name and id, and with them its homes, sessions and entries in lists. Invariant: an account has at most one user.
+
+use std::collections::BTreeMap;
+
+use regent_types::{ProviderName, UserName};
+use serde::{Deserialize, Serialize};
+
+use super::{accounts, sign_out};
+use crate::outcome::{Applied, Outcome, Rejection};
+use crate::policy::Permission;
+use crate::record::{IdentityProvider, ProviderAccount, User};
+use crate::store::txn::Txn;
+use crate::users::require_other_admin;
+
+/// Arguments of [`Operation::LinkAccounts`](crate::Operation::LinkAccounts).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the names and types of most fields say everything")]
+pub struct LinkAccounts {
+    pub provider: ProviderName,
+    pub users: LinkedUsers,
+    /// New [subject](ProviderAccount::subject). With `None`, each user keeps its own.
+    pub subject: Option<String>,
+}
+
+/// Selects the users of [`LinkAccounts`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LinkedUsers {
+    /// One user, which may be local.
+    One(UserName),
+    /// All users of a provider, which may be deleted.
+    AllOf(ProviderName),
+}
+
+/// Links all selected users or none. Returns the number of those whose account has changed.
+pub(crate) fn link(txn: &mut Txn<'_>, op: &LinkAccounts) -> Applied {
+    txn.authorize(Permission::ManageProviders)?;
+    let state = txn.state();
+    let issuer = &state.require::<IdentityProvider>(&op.provider)?.issuer;
+    let selected: Vec<&User> = match &op.users {
+        LinkedUsers::One(name) => vec![state.require::<User>(name)?],
+        LinkedUsers::AllOf(from) => accounts(state, from).map(|(user, _)| user).collect(),
+    };
+    let current = accounts(state, &op.provider).filter(|(_, account)| account.issuer == *issuer);
+    let mut owners: BTreeMap<_, _> = current
+        .map(|(user, account)| (&account.subject, &user.name))
+        .collect();
+    let mut linked = Vec::new();
+    for user in selected {
+        let (name, old) = (&user.name, user.optional.account.as_ref());
+        require_other_admin(state, user)?;
+        let subject = op.subject.as_ref().or(old.map(|old| &old.subject));
+        let subject = subject.ok_or_else(|| {
+            Rejection::invalid(
+                "subject",
+                "is required for a local user, unless you link it by name",
+            )
+        })?;
+        if let Some(other) = owners
+            .insert(subject, name)
+            .filter(|other| *other != name && !subject.is_empty())
+        {
+            return Err(Rejection::WrongState(format!(
+                "users {name} and {other} would have the same account; delete one of them first, and assign its homes"
+            )));
+        }
+        let mut account = ProviderAccount {
+            provider: op.provider.clone(),
+            issuer: issuer.clone(),
+            subject: subject.clone(),
+            optional: old.map(|old| old.optional.clone()).unwrap_or_default(),
+        };
+        account
+            .optional
+            .claimed_name
+            .get_or_insert_with(|| name.to_string());
+        if old != Some(&account) {
+            let mut user = user.clone();
+            (user.password_hash, user.optional.account) = (None, Some(account));
+            linked.push(user);
+        }
+    }
+    let count = linked.len() as u64;
+    for user in linked {
+        sign_out(txn, user);
+    }
+    Ok(Outcome::Count(count))
+}
