@@ -6,7 +6,8 @@ use regent_types::ProviderName;
 use regent_types::auth::LoginResponse;
 use regent_types::provider::{
     BeginDeviceLogin, DeviceLogin, DeviceLoginPending, IdentityProvider, IdentityProviderList, JwtLogin,
-    LinkAccounts, LinkedAccounts, PollDeviceLogin, ProviderSpec, SignInProviderList,
+    LinkAccounts, LinkedAccounts, PollDeviceLogin, ProviderSpec, ProviderTest, SignInProviderList,
+    TestProvider,
 };
 use serde::{Deserialize, Serialize};
 
@@ -16,9 +17,9 @@ use crate::{Client, Error};
 /// Result of [`Client::poll_device_login`].
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(untagged)]
-pub enum DevicePoll {
+pub enum DevicePoll<T = LoginResponse> {
     /// The user has confirmed the code.
-    Done(Box<LoginResponse>),
+    Done(Box<T>),
     /// The user has not answered yet.
     Pending(DeviceLoginPending),
 }
@@ -95,6 +96,19 @@ impl Client {
     /// [`Code::Forbidden`] for callers other than admins; [`Code::ProviderNotFound`].
     pub async fn provider(&self, name: &ProviderName) -> Result<IdentityProvider, Error> {
         self.fetch(ApiRequest::get(["identity-providers", name.as_str()]))
+            .await
+    }
+
+    /// Returns the result that a sign-in would have, and creates nothing. Only a device code can be pending.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for callers other than admins; [`Code::ProviderNotFound`].
+    pub async fn test_provider(
+        &self,
+        name: &ProviderName,
+        body: &TestProvider,
+    ) -> Result<DevicePoll<ProviderTest>, Error> {
+        self.fetch(sign_in(["identity-providers", name.as_str(), "test"], body))
             .await
     }
 

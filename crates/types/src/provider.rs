@@ -7,7 +7,7 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
-use crate::auth::{Quota, Role, redacted_debug};
+use crate::auth::{Quota, Role, User, redacted_debug};
 use crate::{ProviderName, UserName, lenient};
 
 /// Body of `PUT /identity-providers/{name}`. Claims are named directly, such as `email`, or by a JSON pointer, such as
@@ -156,6 +156,36 @@ pub struct LinkedAccounts {
     pub linked: u64,
 }
 
+/// Body of `POST /identity-providers/{name}/test`.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "camelCase")]
+pub enum TestProvider {
+    /// JWT, as for `POST /auth/jwt`.
+    Jwt(String),
+    /// Secret from `POST /auth/device`.
+    DeviceCode(String),
+    /// End of a sign-in that `POST /auth/oidc` has begun.
+    Callback(FinishOidcLogin),
+}
+
+/// Result that a sign-in would have.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "camelCase")]
+pub struct ProviderTest {
+    /// Claims that have arrived, also those of an invalid JWT.
+    pub claims: BTreeMap<String, Value>,
+    /// Claims that the settings use, and that are absent or unverified.
+    pub missing_claims: Vec<String>,
+    /// Index of the first rule that matches, from 0.
+    pub rule: Option<usize>,
+    /// User after the sign-in. It has the id 0 if it would be new. `null` if the sign-in would fail.
+    pub user: Option<User>,
+    /// Reason why the sign-in would fail.
+    pub refusal: Option<String>,
+}
+
 /// Response to `GET /auth/providers`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -267,6 +297,7 @@ pub struct DeviceLoginPending {
 
 redacted_debug!(
     ProviderSpec,
+    TestProvider,
     JwtLogin,
     OidcLogin,
     FinishOidcLogin,

@@ -1,6 +1,6 @@
 //! `regent login`, `logout` and `whoami`. Only `whoami` uses `REGENT_TOKEN`; the others work on the stored login.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
@@ -94,10 +94,7 @@ async fn authenticate(client: &Client, args: &LoginArgs) -> anyhow::Result<Login
         return Ok(client.login(user, &password).await?);
     }
     if let Some(file) = &args.jwt_file {
-        // Accepts every file mode: Kubernetes mounts the tokens of pods readable for all.
-        let jwt =
-            input::read(file).map_err(|e| UsageError(format!("cannot read {}: {e}", file.display())))?;
-        return Ok(client.login_with_jwt(jwt.trim()).await?);
+        return Ok(client.login_with_jwt(&read_jwt(file)?).await?);
     }
     if let Some(provider) = &args.provider {
         return device_login(client, provider).await;
@@ -113,8 +110,25 @@ async fn authenticate(client: &Client, args: &LoginArgs) -> anyhow::Result<Login
     Err(UsageError(format!("no user name given: run {}", choices.join(" or "))).into())
 }
 
-/// Waits until the user has confirmed the login in a browser (RFC 8628). Outages of nodes or the provider only delay it.
+/// Accepts every file mode: Kubernetes mounts the tokens of pods readable for all.
+pub(super) fn read_jwt(file: &Path) -> Result<String, UsageError> {
+    let jwt = input::read(file).map_err(|e| UsageError(format!("cannot read {}: {e}", file.display())))?;
+    Ok(jwt.trim().to_owned())
+}
+
 async fn device_login(client: &Client, provider: &ProviderName) -> anyhow::Result<LoginResponse> {
+    device_flow(client, provider, async |code| {
+        client.poll_device_login(provider, &code).await
+    })
+    .await
+}
+
+/// Waits until the user has confirmed the login in a browser (RFC 8628). Outages of nodes or the provider only delay it.
+pub(super) async fn device_flow<T>(
+    client: &Client,
+    provider: &ProviderName,
+    poll: impl AsyncFn(String) -> Result<DevicePoll<T>, regent_client::Error>,
+) -> anyhow::Result<T> {
     let device = client.begin_device_login(provider).await?;
     let page = device
         .verification_uri_complete
@@ -123,7 +137,7 @@ async fn device_login(client: &Client, provider: &ProviderName) -> anyhow::Resul
     let (began, mut interval_ms) = (Instant::now(), device.interval_ms);
     while began.elapsed() < Duration::from_millis(device.expires_in_ms) {
         tokio::time::sleep(Duration::from_millis(interval_ms).max(MIN_POLL_INTERVAL)).await;
-        match client.poll_device_login(provider, &device.device_code).await {
+        match poll(device.device_code.clone()).await {
             Ok(DevicePoll::Done(login)) => return Ok(*login),
             Ok(DevicePoll::Pending(pending)) => {
                 interval_ms = interval_ms.max(pending.interval_ms.unwrap_or(0));
@@ -134,7 +148,7 @@ async fn device_login(client: &Client, provider: &ProviderName) -> anyhow::Resul
             Err(error) => return Err(error.into()),
         }
     }
-    anyhow::bail!("the code has expired: run `regent login` again")
+    anyhow::bail!("the code has expired: run the command again")
 }
 
 /// Removes the stored token, then revokes it. The context stays for the next login.

@@ -4,11 +4,12 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use clap::Subcommand;
-use regent_client::Client;
-use regent_types::provider::{IdentityProvider, LinkAccounts, ProviderSpec};
+use regent_client::{Client, DevicePoll};
+use regent_types::provider::{IdentityProvider, LinkAccounts, ProviderSpec, TestProvider};
 use regent_types::{ProviderName, UserName};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
+use super::login::{device_flow, read_jwt};
 use crate::output::{self, Format, or_dash};
 use crate::usage_error::UsageError;
 use crate::{input, secrets};
@@ -47,6 +48,16 @@ pub(crate) enum Command {
     Get {
         /// Name of the provider.
         name: ProviderName,
+    },
+    /// Show the claims of a sign-in, the rule that matches, and the resulting user. Creates nothing.
+    ///
+    /// Exits with 1 if the sign-in would fail.
+    Test {
+        /// Name of the provider.
+        name: ProviderName,
+        /// File with a JWT, or `-` for standard input [default: sign in through a browser].
+        #[arg(long, value_name = "FILE")]
+        jwt_file: Option<PathBuf>,
     },
     /// Link existing users to accounts at a provider. They keep their names and homes, and must sign in again.
     #[command(after_help = LINK_HELP)]
@@ -103,6 +114,7 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
         }
         Command::List => output::records(format, &client.providers().await?.providers, &COLUMNS, row),
         Command::Get { name } => output::document(format, &client.provider(&name).await?),
+        Command::Test { name, jwt_file } => test(client, &name, jwt_file, format).await,
         Command::Link {
             name,
             user,
@@ -127,6 +139,60 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
         }
         Command::Delete { name } => Ok(client.delete_provider(&name).await?),
     }
+}
+
+async fn test(
+    client: &Client,
+    name: &ProviderName,
+    jwt_file: Option<PathBuf>,
+    format: Format,
+) -> anyhow::Result<()> {
+    // Also fails early for callers other than admins.
+    let rules = client.provider(name).await?.spec.rules;
+    let ask = async |body| client.test_provider(name, &body).await;
+    let result = match jwt_file {
+        None => {
+            device_flow(client, name, async |code| {
+                ask(TestProvider::DeviceCode(code)).await
+            })
+            .await?
+        }
+        Some(file) => match ask(TestProvider::Jwt(read_jwt(&file)?)).await? {
+            DevicePoll::Done(result) => *result,
+            DevicePoll::Pending(_) => anyhow::bail!("the node has sent no result"),
+        },
+    };
+    if format == Format::Table {
+        let mut lines = vec!["Claims:".to_owned()];
+        lines.extend(
+            result
+                .claims
+                .iter()
+                .map(|(name, value)| format!("  {name}: {value}")),
+        );
+        lines.extend(
+            result
+                .missing_claims
+                .iter()
+                .map(|name| format!("  ({name} is missing or unverified)")),
+        );
+        let rule = result
+            .rule
+            .and_then(|index| Some(format!("number {}, {}", index + 1, json!(rules.get(index)?))));
+        lines.push(format!("Rule:    {}", or_dash(rule.as_ref())));
+        if let Some(user) = &result.user {
+            let state = if user.id.0 == 0 { "new" } else { "exists" };
+            lines.push(format!("User:    {} ({state})", user.username));
+            lines.push(format!("Role:    {}", user.role.as_str()));
+            lines.push(format!("Groups:  {}", user.groups.join(", ")));
+        }
+        lines.iter().try_for_each(output::line)?;
+    } else {
+        output::document(format, &result)?;
+    }
+    result
+        .refusal
+        .map_or(Ok(()), |reason| anyhow::bail!("the sign-in would fail: {reason}"))
 }
 
 /// Parses the name and the settings. Rejects the output of `get` if applying it would remove the client secret.

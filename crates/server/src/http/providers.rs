@@ -10,13 +10,15 @@ use regent_types::provider as api;
 use regent_types::{ProviderName, Revision};
 use serde_json::Value;
 
+use super::users;
 use crate::api::error::{ApiError, Result, find};
 use crate::api::openapi::{ReadProblems, WriteProblems};
 use crate::api::query::{Name, NoQuery, Query, Read};
 use crate::api::{response, validate};
 use crate::request::{ReadRequest, WriteRequest};
-use crate::sign_in::claims::{MAX_CLAIM_BYTES, members, rule_hash};
-use crate::sign_in::jwt::Keys;
+use crate::sign_in::claims::{self, MAX_CLAIM_BYTES, members, rule_hash};
+use crate::sign_in::jwt::{Keys, unverified};
+use crate::sign_in::oidc::{self, DevicePoll};
 use crate::sign_in::provider::{secure_url, settings};
 
 /// Maximum size of the settings of a provider in bytes, as JSON.
@@ -108,6 +110,59 @@ pub(super) async fn delete(
 ) -> Result<Response> {
     let done = request.propose(Operation::DeleteProvider { name }).await?;
     Ok(response::no_content(done.revision))
+}
+
+/// Test an identity provider
+///
+/// Returns the result that a sign-in would have. Creates neither a user nor a token. Requires the role admin.
+#[utoipa::path(post, path = "/api/v1/identity-providers/{name}/test", tag = "auth", request_body = api::TestProvider,
+    params(("name" = String, Path, description = "Name of the provider")),
+    responses((status = 200, description = "The result, also a refusal", body = api::ProviderTest),
+        (status = 202, description = "The user has not answered yet", body = api::DeviceLoginPending), WriteProblems))]
+pub(super) async fn test_provider(
+    Name(name): Name<ProviderName>,
+    Query(NoQuery {}): Query<NoQuery>,
+    request: WriteRequest,
+) -> Result<Response> {
+    let (app, view) = (&request.app, request.app.read().await?);
+    let (state, now) = (&view.state, app.node().cluster_now());
+    request
+        .caller
+        .revalidate(state, now)?
+        .authorize(state, Permission::ManageProviders)?;
+    let provider = app
+        .providers()
+        .get(state, find::<record::IdentityProvider>(state, &name)?)?;
+    let (spec, mut shown) = (&provider.spec, Value::Null);
+    let verified = match request.json()? {
+        api::TestProvider::Jwt(jwt) => {
+            shown = unverified(jwt.trim());
+            provider.verify(jwt.trim(), &spec.audiences).await
+        }
+        api::TestProvider::Callback(flow) => oidc::finish(&provider, &flow, now).await,
+        api::TestProvider::DeviceCode(code) => match oidc::poll_device(&provider, &code).await {
+            Ok(DevicePoll::Pending(pending)) => {
+                return Ok(response::json(StatusCode::ACCEPTED, view.revision, &pending));
+            }
+            Ok(DevicePoll::Confirmed(claims)) => Ok(claims),
+            Err(error) => Err(error),
+        },
+    };
+    let user = verified.and_then(|claims| {
+        shown = claims;
+        Ok(claims::account(state, &provider, &shown)?.user(state)?)
+    });
+    let body = api::ProviderTest {
+        missing_claims: claims::missing(spec, &shown)
+            .into_iter()
+            .map(str::to_owned)
+            .collect(),
+        rule: claims::matching_rule(spec, &shown),
+        user: user.as_ref().ok().map(users::view),
+        refusal: user.err().map(|error| error.problem().detail.clone()),
+        claims: serde_json::from_value(shown).unwrap_or_default(),
+    };
+    Ok(response::json(StatusCode::OK, view.revision, &body))
 }
 
 /// Link users to accounts

@@ -43,6 +43,7 @@ GET /identity-providers
 GET /identity-providers/$provider
 PUT /identity-providers/$provider | | {"issuer":"https://a","audiences":["a"],"userClaim":"sub","rules":[]}
 POST /identity-providers/$provider/link | | {"from":"none"}
+POST /identity-providers/$provider/test | | {"jwt":"a"}
 DELETE /identity-providers/$provider | | | ends
 GET /sessions | | | shows $session
 GET /sessions?user=$user | `?user=` | | shows $session
