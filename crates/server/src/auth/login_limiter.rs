@@ -1,4 +1,4 @@
-//! Limits failed logins.
+//! Limits logins, both failed and successful ones.
 //!
 //! Failures are counted per user and address, which prevents guessing one account, and per address, which
 //! prevents trying many accounts. An attacker cannot lock a user out, because their failures count only for
@@ -19,8 +19,10 @@ use crate::api::error::{ApiError, Result};
 const MAX_FAILURES_PER_USER: u32 = 10;
 /// Failures per window from one address, which many users may share.
 const MAX_FAILURES_PER_ADDRESS: u32 = 60;
-/// Sign-ins per window with one account of an identity provider. Each writes to the log. Many jobs may share an account.
+/// Successful logins per window with one account. Each writes to the log. Many jobs may share an account.
 const MAX_USES: u32 = 120;
+/// Steps of sign-ins per window from one address, whatever their result. Many cause a request to a provider.
+const MAX_REQUESTS: u32 = 1_200;
 /// Duration of a window.
 const WINDOW: Duration = Duration::from_mins(1);
 /// Maximum number of tracked windows.
@@ -34,6 +36,7 @@ enum Key {
     Address(IpAddr),
     /// Hash of a valid credential. Counts successes too.
     Credential([u8; 32]),
+    Requests(Option<IpAddr>),
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -69,7 +72,6 @@ impl LoginLimiter {
         address: Option<IpAddr>,
         now: Instant,
     ) -> Result<LoginAttempt<'_>> {
-        let address = address.map(network);
         let mut keys = vec![user_key(user, address)];
         keys.extend(address.map(Key::Address));
         self.count(keys, now)
@@ -80,12 +82,18 @@ impl LoginLimiter {
         self.count(vec![Key::Credential(hash)], now).map(drop)
     }
 
+    /// Counts a request of any result, or answers 429 if the address has sent too many.
+    pub(crate) fn admit_request(&self, address: Option<IpAddr>, now: Instant) -> Result<()> {
+        self.count(vec![Key::Requests(address)], now).map(drop)
+    }
+
     fn count(&self, keys: Vec<Key>, now: Instant) -> Result<LoginAttempt<'_>> {
         let mut windows = self.windows.lock();
         for key in &keys {
             let (limit, what) = match key {
                 Key::User(..) => (MAX_FAILURES_PER_USER, "failed logins"),
                 Key::Address(_) => (MAX_FAILURES_PER_ADDRESS, "failed logins"),
+                Key::Requests(_) => (MAX_REQUESTS, "requests from this address"),
                 Key::Credential(_) => (MAX_USES, "logins with this account"),
             };
             if let Some(window) = windows.get(key) {
@@ -160,7 +168,7 @@ fn user_key(user: &str, address: Option<IpAddr>) -> Key {
 }
 
 /// Returns the network of an address. An IPv6 client usually controls a whole /64 network.
-fn network(address: IpAddr) -> IpAddr {
+pub(crate) fn network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(v6) => IpAddr::V6((v6.to_bits() & !u128::from(u64::MAX)).into()),
         v4 @ IpAddr::V4(_) => v4,
@@ -211,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn successful_logins_are_not_limited() {
+    fn successful_logins_are_no_failures() {
         let (limiter, now) = (LoginLimiter::new(), Instant::now());
         for _ in 0..MAX_FAILURES_PER_ADDRESS * 2 {
             limiter.begin("a", Some(HOME), now).unwrap().discard();

@@ -1,10 +1,9 @@
 //! Serves `/auth`: login with a password, and logout.
 
-use std::net::SocketAddr;
 use std::time::Instant;
 
 use axum::body::Body;
-use axum::extract::{ConnectInfo, State};
+use axum::extract::State;
 use axum::http::{Request, StatusCode};
 use axum::response::Response;
 use regent_state::operation::CreateToken;
@@ -24,6 +23,7 @@ use crate::auth::caller::require_initialised;
 use crate::auth::login_limiter::LOGIN_LIMITER;
 use crate::auth::passwords;
 use crate::ids;
+use crate::request::authenticate::ClientAddress;
 use crate::request::{Committed, ReadRequest, WriteRequest};
 
 /// Lifetime of a login token: one day.
@@ -34,19 +34,15 @@ const MAX_PASSWORD_CHARS: usize = 256;
 /// Log in
 ///
 /// Returns an API token that is valid for one day. Answers 401 if the user name or the password is wrong, and
-/// 429 after too many failures.
+/// 429 after too many failures or logins.
 #[utoipa::path(post, path = "/api/v1/auth/login", tag = "auth", request_body = api::Login, security(()),
     responses((status = 200, description = "The login succeeded", body = api::LoginResponse), LoginProblems))]
 pub(super) async fn login(
     Query(NoQuery {}): Query<NoQuery>,
     State(app): State<AppState>,
+    ClientAddress(address): ClientAddress,
     request: Request<Body>,
 ) -> Result<Response> {
-    let address = request.extensions().get::<ConnectInfo<SocketAddr>>().map(|info| {
-        app.options()
-            .trusted_proxies
-            .client(info.0.ip(), request.headers())
-    });
     let body: api::Login = body::read_anonymous(&app.options().trusted_proxies, request).await?;
     let attempt = LOGIN_LIMITER.begin(&body.username, address, Instant::now())?;
     let read = app.read().await.map_err(ApiError::from);
@@ -66,10 +62,12 @@ pub(super) async fn login(
     let (Some(name), Some(hash), true) = (
         name,
         hash.clone(),
-        known && passwords::verify(body.password, hash).await?,
+        known && passwords::verify(address, body.password, hash).await?,
     ) else {
         return Err(wrong_credentials());
     };
+    // A refusal counts as a failure, so that a loop soon causes no more hashes.
+    LOGIN_LIMITER.admit(ids::secret_hash(&hash), Instant::now())?;
     attempt.discard();
     let (secret, token_hash) = ids::secret();
     let operation = CreateToken {

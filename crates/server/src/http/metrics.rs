@@ -8,7 +8,7 @@ mod catalogue;
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::OnceLock;
+use std::sync::{LazyLock, OnceLock};
 use std::time::Duration;
 use std::time::UNIX_EPOCH;
 
@@ -23,7 +23,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::api::error::{ApiError, Result};
 use crate::app::AppState;
+use crate::auth::fair_queue::FairQueue;
 use crate::leader::node_info;
+use crate::request::authenticate::ClientAddress;
 
 /// Histogram buckets in seconds: from a local read to several elections.
 const BUCKETS: [f64; 14] = [
@@ -33,6 +35,8 @@ const BUCKETS: [f64; 14] = [
 /// Interval of [`run_upkeep`].
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
 
+/// A scrape needs no token, and reads all agents and commands.
+static SCRAPES: LazyLock<FairQueue> = LazyLock::new(|| FairQueue::new(1));
 static RECORDER: OnceLock<Option<PrometheusHandle>> = OnceLock::new();
 
 /// Installs the recorder on the first call. Returns `None` if the program uses another recorder.
@@ -75,7 +79,10 @@ pub(crate) async fn run_upkeep(stop: CancellationToken) {
 #[utoipa::path(get, path = "/metrics", tag = "health", security(()),
     responses((status = 200, description = "Metrics in the Prometheus text format", body = String, content_type = "text/plain"),
         crate::api::openapi::ReadProblems))]
-pub(super) async fn get(State(app): State<AppState>) -> Result<Response> {
+pub(super) async fn get(
+    State(app): State<AppState>,
+    ClientAddress(address): ClientAddress,
+) -> Result<Response> {
     let handle = install().ok_or_else(|| ApiError::internal("the process uses another metrics recorder"))?;
     sample_runtime();
     let scrape = move || {
@@ -83,9 +90,7 @@ pub(super) async fn get(State(app): State<AppState>) -> Result<Response> {
         handle.run_upkeep();
         handle.render()
     };
-    let text = tokio::task::spawn_blocking(scrape)
-        .await
-        .map_err(|_| ApiError::internal("failed to collect the metrics"))?;
+    let text = SCRAPES.run(address, scrape).await?;
     let content_type = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
     Ok((content_type, text).into_response())
 }

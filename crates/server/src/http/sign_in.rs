@@ -2,11 +2,12 @@
 //!
 //! These requests need no token, so all that reach a provider or the log are limited.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use axum::extract::{ConnectInfo, FromRequest, Request, State};
+use axum::RequestExt as _;
+use axum::extract::{FromRequest, Request, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use regent_state::operation::{SignIn, VerifiedAccount};
@@ -28,6 +29,7 @@ use crate::auth::caller::require_initialised;
 use crate::auth::login_limiter::LoginAttempt;
 use crate::ids;
 use crate::request::Committed;
+use crate::request::authenticate::ClientAddress;
 use crate::sign_in::claims::account;
 use crate::sign_in::jwt::unverified;
 use crate::sign_in::oidc::{self, DevicePoll};
@@ -41,7 +43,12 @@ const JWT_TTL_MS: u64 = 3_600_000;
 /// Returns the identity providers that have a client id, from the state of this node.
 #[utoipa::path(get, path = "/api/v1/auth/providers", tag = "auth", security(()),
     responses((status = 200, description = "The providers", body = api::SignInProviderList), SignInProblems))]
-pub(super) async fn providers(Query(NoQuery {}): Query<NoQuery>, State(app): State<AppState>) -> Response {
+pub(super) async fn providers(
+    Query(NoQuery {}): Query<NoQuery>,
+    State(app): State<AppState>,
+    ClientAddress(address): ClientAddress,
+) -> Result<Response> {
+    app.providers().limiter.admit_request(address, Instant::now())?;
     let view = app.node().view();
     let providers = (view.state.providers().values())
         .filter(|record| settings(record).is_ok_and(|spec| spec.client_id.is_some()))
@@ -49,11 +56,11 @@ pub(super) async fn providers(Query(NoQuery {}): Query<NoQuery>, State(app): Sta
             name: record.name.clone(),
         })
         .collect();
-    response::json(
+    Ok(response::json(
         StatusCode::OK,
         view.revision,
         &api::SignInProviderList { providers },
-    )
+    ))
 }
 
 /// Log in with a JWT
@@ -258,12 +265,12 @@ pub(super) struct Anonymous<T> {
 impl<T: Serialize + DeserializeOwned> FromRequest<AppState> for Anonymous<T> {
     type Rejection = ApiError;
 
-    async fn from_request(request: Request, app: &AppState) -> Result<Self> {
+    async fn from_request(mut request: Request, app: &AppState) -> Result<Self> {
         let proxies = &app.options().trusted_proxies;
-        let peer = request.extensions().get::<ConnectInfo<SocketAddr>>();
+        let ClientAddress(address) = request.extract_parts_with_state(app).await?;
         Ok(Self {
             app: app.clone(),
-            address: peer.map(|peer| proxies.client(peer.0.ip(), request.headers())),
+            address,
             body: body::read_anonymous(proxies, request).await?,
         })
     }
@@ -283,6 +290,10 @@ impl<T> Anonymous<T> {
     /// Runs an attempt. An unavailable cluster does not count as a failure.
     async fn limited<R>(&self, credential: &str, work: impl Future<Output = Result<R>>) -> Result<R> {
         let attempt = self.attempt(credential)?;
+        self.app
+            .providers()
+            .limiter
+            .admit_request(self.address, Instant::now())?;
         let result = work.await;
         if result
             .as_ref()

@@ -65,7 +65,7 @@ pub(super) async fn create(Query(NoQuery {}): Query<NoQuery>, request: WriteRequ
     let role = validate::role(body.role)?;
     let quota = validate::quota("quota.", &body.quota)?;
     check_password(&body.password)?;
-    let password_hash = passwords::hash(body.password).await?;
+    let password_hash = passwords::hash(&request.caller.principal, body.password).await?;
     let operation = CreateUser {
         name: body.username,
         password_hash: Some(password_hash),
@@ -125,13 +125,13 @@ pub(super) async fn set_password(
                 ApiError::field("currentPassword", "is required to change your own password")
             })?;
             let attempt = LOGIN_LIMITER.begin(name.as_str(), None, std::time::Instant::now())?;
-            if !passwords::verify(given, current).await? {
+            if !passwords::verify(&request.caller.principal, given, current).await? {
                 return Err(ApiError::forbidden("the current password is wrong"));
             }
             attempt.discard();
         }
     }
-    let password_hash = passwords::hash(body.password).await?;
+    let password_hash = passwords::hash(&request.caller.principal, body.password).await?;
     let done = request
         .propose(Operation::SetPassword {
             name,

@@ -56,7 +56,7 @@ async fn initialise(cluster: &ClusterHandle, options: &Options) {
             continue;
         }
         if let (None, Some(password)) = (&password_hash, &options.admin_password) {
-            match passwords::hash(password.clone()).await {
+            match passwords::hash((), password.clone()).await {
                 Ok(hash) => password_hash = Some(hash),
                 Err(error) => {
                     tracing::warn!(?error, "failed to hash the initial password; retrying");

@@ -1,6 +1,8 @@
 //! Authenticates requests by their API token.
 
-use axum::extract::FromRequestParts;
+use std::net::{IpAddr, SocketAddr};
+
+use axum::extract::{ConnectInfo, FromRequestParts};
 use axum::http::HeaderMap;
 use axum::http::request::Parts;
 use regent_state::State;
@@ -9,6 +11,7 @@ use regent_types::{Code, TokenId};
 use crate::api::error::{ApiError, Result};
 use crate::app::AppState;
 use crate::auth::caller::{AuthenticatedCaller, bearer_token, require_initialised};
+use crate::auth::login_limiter::network;
 use crate::ids::secret_hash;
 
 impl AuthenticatedCaller {
@@ -64,5 +67,22 @@ impl FromRequestParts<AppState> for AuthenticatedCaller {
 
     async fn from_request_parts(parts: &mut Parts, app: &AppState) -> Result<Self> {
         Self::authenticate(app, &parts.headers).await
+    }
+}
+
+/// Address by which callers without a token are limited.
+pub(crate) struct ClientAddress(pub(crate) Option<IpAddr>);
+
+impl FromRequestParts<AppState> for ClientAddress {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, app: &AppState) -> Result<Self> {
+        let (peer, proxies) = (
+            parts.extensions.get::<ConnectInfo<SocketAddr>>(),
+            &app.options().trusted_proxies,
+        );
+        Ok(Self(peer.map(|peer| {
+            network(proxies.client(peer.0.ip(), &parts.headers))
+        })))
     }
 }
