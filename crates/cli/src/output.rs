@@ -69,6 +69,25 @@ pub(crate) fn line(line: impl AsRef<str>) -> Result<(), WriteError> {
     text(&format!("{}\n", printable(line.as_ref())))
 }
 
+/// Prints a shell command that sets a variable. Its value may come from a hostile server.
+pub(crate) fn export(name: &str, value: &str) -> Result<(), WriteError> {
+    line(format!("export {name}={}", shell_word(value)))
+}
+
+/// Quotes a text unless all shells read it literally.
+fn shell_word(text: &str) -> String {
+    if text
+        .chars()
+        .all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
+    {
+        return text.to_owned();
+    }
+    // In fish, a backslash also works within single quotes.
+    let text = printable(text);
+    let parts: Vec<_> = text.split('\\').map(|part| part.replace('\'', r"'\''")).collect();
+    format!("'{}'", parts.join(r"'\\'"))
+}
+
 /// Prints a message on stderr.
 pub(crate) fn note(text: &str) {
     message(text);
@@ -288,6 +307,26 @@ pub(crate) fn version(format: Format) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// `eval "$(regent login --print)"` ran commands that the server had put into the token.
+    #[test]
+    fn shell_reads_each_value_as_text() {
+        for value in [
+            "a-b_1",
+            "",
+            "x;echo${IFS}y",
+            "'$(echo y)'",
+            r"\';echo y;'\",
+            "`echo y` ~ #",
+        ] {
+            let script = format!("V={}; printf %s \"$V\"", shell_word(value));
+            let output = std::process::Command::new("sh")
+                .args(["-c", &script])
+                .output()
+                .unwrap();
+            assert_eq!(String::from_utf8_lossy(&output.stdout), value);
+        }
+    }
 
     /// Text from users could change the screen or add rows to a table.
     #[test]

@@ -271,11 +271,8 @@ async fn print_key(client: &Client, source: &SaveArgs, format: Format) -> anyhow
         return output::document(format, &key);
     }
     let nodes: Vec<_> = key.nodes.iter().map(ToString::to_string).collect();
-    output::line(format!(
-        "export RESTIC_REPOSITORY='{}'",
-        key.repository.replace('\'', r"'\''")
-    ))?;
-    output::line(format!("export RESTIC_PASSWORD={}", key.password))?;
+    output::export("RESTIC_REPOSITORY", &key.repository)?;
+    output::export("RESTIC_PASSWORD", &key.password)?;
     Ok(output::line(format!(
         "# on node {}: restic --no-lock restore {} --target FOLDER",
         nodes.join(" or "),

@@ -80,9 +80,7 @@ pub(crate) async fn login(args: LoginArgs, global: &GlobalOptions) -> anyhow::Re
     }
     match global.output {
         Format::Json | Format::Yaml => output::document(global.output, &login),
-        Format::Table | Format::Name if args.print => {
-            Ok(output::line(format!("export REGENT_TOKEN={}", login.token))?)
-        }
+        Format::Table | Format::Name if args.print => Ok(output::export("REGENT_TOKEN", &login.token)?),
         Format::Table | Format::Name => Ok(()),
     }
 }
