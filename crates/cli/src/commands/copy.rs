@@ -91,7 +91,7 @@ pub(super) async fn run(client: &Client, args: CopyArgs) -> anyhow::Result<()> {
 
 async fn download(client: &Client, session: &SessionName, path: &str, to: &str) -> anyhow::Result<()> {
     let destination = (to != STDIO)
-        .then(|| Destination::new(to, path, false))
+        .then(|| Destination::new(to, path, false).map(Destination::with_umask))
         .transpose()?;
     ensure!(
         destination.is_some() || !output::stdout().is_terminal(),

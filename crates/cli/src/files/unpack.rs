@@ -54,6 +54,8 @@ pub(crate) struct Destination {
     name: Option<String>,
     /// Type that the source must have, and the error otherwise.
     required: Option<(EntryType, String)>,
+    /// Umask, if the sender must not open files or folders to other users.
+    umask: Option<u32>,
 }
 
 impl Destination {
@@ -68,6 +70,7 @@ impl Destination {
                 name: source.clone(),
                 source,
                 required: None,
+                umask: None,
             });
         }
         let (folder, name) = split(path);
@@ -85,6 +88,7 @@ impl Destination {
             source,
             name: name.map(str::to_owned),
             required,
+            umask: None,
         })
     }
 
@@ -92,6 +96,27 @@ impl Destination {
     pub(crate) fn created(folder: &str) -> anyhow::Result<Self> {
         fs::create_dir_all(folder).with_context(|| format!("cannot create the folder {folder}"))?;
         Self::new(folder, ".", true)
+    }
+
+    /// Applies the umask of this process. Existing folders and files give other users no further rights.
+    pub(crate) fn with_umask(self) -> Self {
+        // Only a change returns it.
+        let umask = rustix::process::umask(Mode::RWXG | Mode::RWXO);
+        rustix::process::umask(umask);
+        Self {
+            umask: Some(umask.bits()),
+            ..self
+        }
+    }
+
+    /// Returns the mode of a copy.
+    fn mode(&self, relative: &Path, sent: u32) -> u32 {
+        let Some(umask) = self.umask else { return sent };
+        let existing = fs::symlink_metadata(self.folder.join(relative))
+            .ok()
+            .filter(|old| !old.is_symlink());
+        // The sticky bit restricts.
+        existing.map_or(sent, |old| sent & (old.mode() | 0o7700) | old.mode() & 0o1000) & !umask
     }
 
     /// Returns the path below `folder` for a path in the archive.
@@ -193,6 +218,7 @@ impl Staging<'_> {
     fn add(&mut self, entry: &mut Entry<'_, impl Read>, relative: &Path) -> anyhow::Result<()> {
         let header = entry.header();
         let (kind, mode, time) = (header.entry_type(), header.mode()?, header.mtime()?.cast_signed());
+        let mode = self.destination.mode(relative, mode);
         let staged = self.locate(relative, kind)?;
         if kind.is_dir() {
             if let Some(staged) = staged {
@@ -442,6 +468,33 @@ mod tests {
                 0o100_777
             );
         }
+    }
+
+    /// A session could make local files writable for all users.
+    #[test]
+    fn download_opens_nothing_to_other_users() {
+        let top = tempfile::tempdir().unwrap();
+        let path = |name: &str| top.path().join(name);
+        fs::create_dir(path("a")).unwrap();
+        fs::write(path("a/old"), "").unwrap();
+        for name in ["a", "a/old"] {
+            fs::set_permissions(path(name), Permissions::from_mode(0o700)).unwrap();
+        }
+        let entries = [
+            ("a", Directory, ""),
+            ("a/old", Regular, ""),
+            ("a/b", Directory, ""),
+            ("a/b/new", Regular, ""),
+        ];
+        let destination = Destination {
+            umask: Some(0o027),
+            ..Destination::new(top.path().to_str().unwrap(), "a", false).unwrap()
+        };
+        unpack(&*archive(&entries), &destination).unwrap();
+        assert_eq!(
+            entries.map(|(name, ..)| path(name).metadata().unwrap().mode() & 0o777),
+            [0o700, 0o700, 0o750, 0o750]
+        );
     }
 
     /// A session could choose the folder of a second copy to `link/`.

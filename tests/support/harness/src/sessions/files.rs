@@ -193,6 +193,8 @@ impl Copies<'_> {
         }
         assert_same(&lines(&self.there(&list("up"), "%Y")), &expected);
         self.copy(&self.remote("up/tree"), "down");
+        self.here("chmod -R -- -$(umask) want", "");
+        let expected = lines(&self.here(&list("want"), "%Y"));
         assert_same(&lines(&self.here(&list("down"), "%Y")), &expected);
         let blocks = |path: &str| self.local.join(path).metadata().unwrap().blocks();
         assert!(
