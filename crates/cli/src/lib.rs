@@ -32,6 +32,7 @@ mod secrets;
 mod server;
 mod settings;
 mod shutdown_signals;
+mod terminal_filter;
 mod tokio_runtime;
 #[cfg_attr(not(feature = "otlp"), path = "no_traces.rs")]
 mod traces;

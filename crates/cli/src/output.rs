@@ -236,7 +236,7 @@ fn yaml_text(record: &impl Serialize) -> anyhow::Result<String> {
 /// Prints the items of a stream as they arrive, until the stream ends or the reader of the output closes the pipe.
 pub(crate) async fn follow<T, E>(
     mut items: impl Stream<Item = Result<T, E>> + Unpin,
-    print: impl Fn(T) -> anyhow::Result<()>,
+    mut print: impl FnMut(T) -> anyhow::Result<()>,
 ) -> anyhow::Result<()>
 where
     anyhow::Error: From<E>,

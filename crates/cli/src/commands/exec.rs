@@ -23,6 +23,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 
 use crate::global_options::GlobalOptions;
+use crate::terminal_filter::{Permit, TerminalFilter};
 use crate::{cluster_client, output, tokio_runtime};
 
 pub(super) const EXEC_HELP: &str = "\
@@ -127,8 +128,9 @@ async fn execute(args: ExecArgs, global: &GlobalOptions) -> anyhow::Result<u8> {
     let raw = (args.tty && args.interactive)
         .then(RawTerminal::enter)
         .transpose()?;
+    let permit = if args.tty { Permit::Screen } else { Permit::Text };
     let code = tokio::select! {
-        received = receive(events) => received?,
+        received = receive(events, permit) => received?,
         // If sending fails, output and exit code may still arrive. Otherwise `receive` reports the broken connection.
         Ok(error) = send(sink, signals, args.interactive, args.tty.then_some(resized)) => {
             return Err(error).context("cannot read standard input");
@@ -146,12 +148,14 @@ async fn execute(args: ExecArgs, global: &GlobalOptions) -> anyhow::Result<u8> {
 }
 
 /// Prints the output of the program and returns its exit code.
-async fn receive(mut events: ProgramOutput) -> anyhow::Result<u8> {
+async fn receive(mut events: ProgramOutput, permit: Permit) -> anyhow::Result<u8> {
     let (mut stdout, mut stderr) = (output::async_stdout(), tokio::io::stderr());
+    let mut of_stdout = TerminalFilter::new(&output::stdout(), permit);
+    let mut of_stderr = TerminalFilter::new(&io::stderr(), permit);
     loop {
         match events.next().await? {
-            ProgramEvent::Stdout(bytes) => print(&mut stdout, &bytes).await?,
-            ProgramEvent::Stderr(bytes) => print(&mut stderr, &bytes).await?,
+            ProgramEvent::Stdout(bytes) => print(&mut stdout, &of_stdout.pass(&bytes)).await?,
+            ProgramEvent::Stderr(bytes) => print(&mut stderr, &of_stderr.pass(&bytes)).await?,
             ProgramEvent::Exited(code) => return Ok(u8::try_from(code).unwrap_or(u8::MAX)),
         }
     }

@@ -5,6 +5,7 @@ use regent_client::{Client, LogOptions};
 use regent_types::SessionName;
 
 use crate::output;
+use crate::terminal_filter::{Permit, TerminalFilter};
 
 pub(super) const LOGS_HELP: &str = "\
 Examples:
@@ -43,5 +44,6 @@ pub(super) async fn run(client: &Client, args: LogsArgs) -> anyhow::Result<()> {
         timestamps: args.timestamps,
     };
     let log = client.session_logs(&args.name, options);
-    output::follow(log.boxed(), |lines| Ok(output::bytes(&lines)?)).await
+    let mut filter = TerminalFilter::new(&output::stdout(), Permit::Text);
+    output::follow(log.boxed(), |lines| Ok(output::bytes(&filter.pass(&lines))?)).await
 }

@@ -14,6 +14,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::mpsc;
 
 use crate::output::{self, WriteError};
+use crate::terminal_filter::{Permit, TerminalFilter};
 
 /// Maximum number of bytes that are read at a time.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -70,13 +71,14 @@ async fn send(mut writer: impl AsyncWrite + Unpin) -> anyhow::Result<io::Result<
 /// Prints the bytes of the program, and closes standard output after the last one.
 async fn receive(mut reader: impl AsyncRead + Unpin) -> anyhow::Result<()> {
     let (mut stdout, mut buffer) = (output::async_stdout(), vec![0; CHUNK_BYTES]);
+    let mut filter = TerminalFilter::new(&output::stdout(), Permit::Text);
     while let size @ 1.. = reader
         .read(&mut buffer)
         .await
         .context("the connection to the session broke")?
     {
         stdout
-            .write_all(&buffer[..size])
+            .write_all(&filter.pass(&buffer[..size]))
             .await
             .map_err(WriteError::from)?;
         stdout.flush().await.map_err(WriteError::from)?;
