@@ -226,6 +226,22 @@ groups:
         annotations:
           summary: "the certificate of node {{ $labels.instance }} expires within two weeks"
           runbook: docs/operations/alerts.md#regentcertificateexpiring
+      - alert: RegentAuditLogStalls
+        expr: regent_audit_log_delay_seconds > 30
+        for: 0s
+        labels:
+          severity: warning
+        annotations:
+          summary: "node {{ $labels.instance }} cannot write its audit log"
+          runbook: docs/operations/alerts.md#regentauditlogstalls
+      - alert: RegentAuditLogHasGaps
+        expr: increase(regent_audit_log_gaps_total[1h]) > 0 or (regent_audit_log_gaps_total > 0 unless regent_audit_log_gaps_total offset 1h)
+        for: 0s
+        labels:
+          severity: warning
+        annotations:
+          summary: "node {{ $labels.instance }} has missed events in its audit log"
+          runbook: docs/operations/alerts.md#regentauditloghasgaps
       - alert: RegentBackupFails
         expr: increase(regent_backups_total{outcome="failed"}[30m]) > 2
         for: 0s

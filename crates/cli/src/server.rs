@@ -212,6 +212,7 @@ fn options(config: &ServerConfig, joined: Option<PathBuf>) -> anyhow::Result<Opt
                 SnapshotPolicy::every(entries.get())
             }),
         home_store: config.home_store.clone(),
+        audit_log: config.audit_log.clone(),
         backups: backup_schedule(config)?,
         remove_dead_after: config.remove_dead_after.map(HumanDuration::duration),
         min_voters: config

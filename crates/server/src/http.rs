@@ -13,7 +13,7 @@ mod commands;
 mod console;
 mod custom_session;
 mod event_limits;
-mod event_view;
+pub(crate) mod event_view;
 mod events;
 mod findings;
 #[cfg(feature = "testing")]
@@ -153,7 +153,7 @@ fn routes() -> OpenApiRouter<AppState> {
 }
 
 /// Returns a record as events show it: equal on every node, and without secrets.
-fn view_in_event(record: &AnyRecord, state: &State) -> Value {
+pub(crate) fn view_in_event(record: &AnyRecord, state: &State) -> Value {
     match record {
         AnyRecord::Session(record) => json!(sessions::view(record, None)),
         AnyRecord::Home(record) => json!(homes::view(record)),

@@ -8,6 +8,7 @@
 mod agents;
 mod api;
 mod app;
+mod audit_log;
 mod auth;
 mod backups;
 mod cluster;

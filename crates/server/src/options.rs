@@ -66,6 +66,8 @@ pub struct Options {
     pub backups: Option<BackupSchedule>,
     /// Directory or `s3://BUCKET/PREFIX` for the saves of homes [default: none].
     pub home_store: Option<String>,
+    /// File to which all events are appended [default: none].
+    pub audit_log: Option<PathBuf>,
     /// Time after which an unreachable voter is removed automatically [default: disabled].
     pub remove_dead_after: Option<Duration>,
     /// Never remove unreachable voters below this number of voters.
@@ -147,6 +149,7 @@ impl Options {
             snapshots: SnapshotPolicy::default(),
             backups: None,
             home_store: None,
+            audit_log: None,
             remove_dead_after: None,
             min_voters: DEFAULT_MIN_VOTERS,
             limits: Limits::default(),

@@ -14,6 +14,7 @@ use crate::agents::registry::ConnectionRegistry;
 use crate::agents::waiting_streams::WaitingStreams;
 use crate::agents::work_watch::WorkWatch;
 use crate::app::{AppParts, AppState};
+use crate::audit_log::AuditLog;
 use crate::auth::rate_limit::RequestLimiter;
 use crate::cluster::ClusterHandle;
 use crate::dispatcher;
@@ -117,6 +118,16 @@ impl Server {
         ));
         let node = Node::start(raft_options(&options, peer_listener)?, handler.clone()).await?;
         leader_service.attach(node.clone());
+        // After the start, which creates the data folder.
+        let audit_log = options
+            .audit_log
+            .as_ref()
+            .map(|path| {
+                let unusable =
+                    |error| Error::Options(format!("cannot append to audit-log {}: {error}", path.display()));
+                AuditLog::new(path, &options.data).map_err(unusable)
+            })
+            .transpose()?;
 
         let (stop, http_stop) = (CancellationToken::new(), CancellationToken::new());
         let options = Arc::new(options);
@@ -177,6 +188,9 @@ impl Server {
         );
         if let Some(schedule) = options.backups.clone() {
             tasks.spawn(backups::run(cluster.clone(), readiness, schedule, stop.clone()));
+        }
+        if let Some(log) = audit_log {
+            tasks.spawn(log.run(app.node().clone(), stop.clone()));
         }
         if let Some(credentials) = options.tls.clone() {
             tasks.spawn(credentials.follow(stop.clone()));

@@ -538,3 +538,39 @@ tests:
             exp_annotations:
               summary: "1 nodes cannot serve their store of homes"
               runbook: docs/operations/alerts.md#regenthomestoreoffline
+
+  - interval: 1m
+    input_series:
+      - series: 'regent_audit_log_delay_seconds{instance="a:8000"}'
+        values: '0x9 60+60x10'
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: RegentAuditLogStalls
+        exp_alerts: []
+      - eval_time: 15m
+        alertname: RegentAuditLogStalls
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              instance: "a:8000"
+            exp_annotations:
+              summary: "node a:8000 cannot write its audit log"
+              runbook: docs/operations/alerts.md#regentauditlogstalls
+
+  - interval: 1m
+    input_series:
+      - series: 'regent_audit_log_gaps_total{instance="a:8000"}'
+        values: '0x9 1x10'
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: RegentAuditLogHasGaps
+        exp_alerts: []
+      - eval_time: 15m
+        alertname: RegentAuditLogHasGaps
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              instance: "a:8000"
+            exp_annotations:
+              summary: "node a:8000 has missed events in its audit log"
+              runbook: docs/operations/alerts.md#regentauditloghasgaps

@@ -157,6 +157,11 @@ pub(crate) struct ServerConfig {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) home_store: Option<String>,
 
+    /// File to which all events of the cluster are appended as lines of JSON [default: none].
+    #[arg(long, value_name = "FILE", help_heading = "Audit")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) audit_log: Option<PathBuf>,
+
     /// Directory for scheduled backups [default: no backups].
     ///
     /// Nodes that share a directory share its backups: only one of them creates each.

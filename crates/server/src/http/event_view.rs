@@ -42,7 +42,7 @@ pub(super) fn lease_state(id: EventId, name: &LeaseName, state: &State) -> regen
 }
 
 /// Parses an event id of the form `REVISION.N`.
-pub(super) fn parse_event_id(text: &str) -> Option<EventId> {
+pub(crate) fn parse_event_id(text: &str) -> Option<EventId> {
     let (revision, n) = text.split_once('.')?;
     let digits = |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
     (digits(revision) && digits(n)).then_some(())?;

@@ -375,6 +375,18 @@ pub(super) const METRICS: &[(&str, Kind, &[&str], &str)] = &[
         "Requests rejected by the rate limit per user or agent",
     ),
     (
+        "regent_audit_log_delay_seconds",
+        Gauge,
+        &[],
+        "Time since the audit log of this node last had all events; 0 without one",
+    ),
+    (
+        "regent_audit_log_gaps_total",
+        Counter,
+        &[],
+        "Gaps in the audit log of this node",
+    ),
+    (
         "regent_backups_total",
         Counter,
         &["outcome"],
