@@ -13,6 +13,7 @@ import { Leases } from './pages/leases';
 import { Login } from './pages/login';
 import { Open } from './pages/open';
 import { Overview } from './pages/overview';
+import { Providers } from './pages/providers';
 import { SessionPage } from './pages/session';
 import { Sessions } from './pages/sessions';
 import { TemplatePage, Templates } from './pages/templates';
@@ -47,6 +48,7 @@ const PAGES: readonly PageInfo[] = [
   { name: 'leases', title: 'Leases', page: Leases, visible: operators },
   { name: 'events', title: 'Events', page: Events, visible: operators },
   { name: 'users', title: 'Users', page: Users, visible: () => isAdmin.value },
+  { name: 'providers', title: 'Providers', page: Providers, visible: () => isAdmin.value },
   { name: 'account', title: 'Account', page: Account, visible: everyone },
 ];
 
@@ -77,7 +79,7 @@ function Frame() {
         </nav>
         <Connection />
         <p class="who">
-          <span>{user.value?.username}</span>
+          <span title={user.value?.username}>{user.value?.displayName ?? user.value?.username}</span>
           <button type="button" class="quiet" onClick={logOut}>Log out</button>
         </p>
       </header>

@@ -14,7 +14,7 @@ const DISK_INTERVAL_MS = 5000;
 
 export function Account() {
   const [changing, setChanging] = useState(false);
-  const { username = '', role = '', quota = {}, provider } = user.value ?? {};
+  const { username = '', role = '', quota = {}, provider, groups = [] } = user.value ?? {};
   const own = sessions.all.value.filter((session) => session.user === username && !hasEnded(session));
   const sum = (value: (session: (typeof own)[number]) => number) => own.reduce((sum, session) => sum + value(session), 0);
   const cpu = sum((session) => quantity(session.resources.cpu));
@@ -27,6 +27,7 @@ export function Account() {
       <Heading title="Account" note={`${username}, ${role}${provider ? `, signed in with ${provider}` : ''}`}>
         {!provider && <button type="button" onClick={() => setChanging(true)}>Change password</button>}
       </Heading>
+      {groups.length > 0 && <p>Your groups: {groups.join(', ')}</p>}
       <Panel title="Your sessions reserve">
         <Facts
           facts={[

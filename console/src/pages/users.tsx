@@ -7,7 +7,7 @@ import { user as self } from '../state/login';
 import { bytes, cores, plural, quantity } from '../text';
 import { Field, FormDialog, ask, attempt, tell } from '../ui/dialog';
 import { Search, matchesSearch } from '../ui/filters';
-import { Heading, Usage } from '../ui/show';
+import { Facts, Heading, Usage } from '../ui/show';
 import { Table, type Column } from '../ui/table';
 import { Tokens } from '../ui/tokens';
 
@@ -15,12 +15,20 @@ export function Users() {
   const [creating, setCreating] = useState(false);
   const [editing, setEditing] = useState<User | null>(null);
   const columns: Column<User>[] = [
-    { title: 'User', show: (user) => user.username, by: (user) => user.username },
-    { title: 'Role', show: (user) => user.role, by: (user) => user.role },
+    // People can often choose their display name, so it never stands alone.
+    { title: 'User', show: (user) => <TwoLines first={user.username} second={user.displayName ?? ''} />, by: (user) => user.username, class: 'grow' },
+    { title: 'Role', show: (user) => <TwoLines first={user.role} second={user.maxRole ? 'limited' : ''} />, by: (user) => user.role, class: 'short' },
+    {
+      title: 'Provider, groups',
+      show: (user) => <TwoLines first={user.provider ?? 'local'} second={user.groups?.join(', ')} />,
+      by: (user) => user.provider ?? '',
+      class: 'wide status',
+    },
     {
       title: 'Sessions',
       show: (user) => <Usage label="Sessions" used={user.used.sessions} total={user.quota.sessions ?? null} />,
       by: (user) => user.used.sessions,
+      class: 'wide short',
     },
     {
       title: 'CPU',
@@ -53,10 +61,10 @@ export function Users() {
           )}
         </>
       ),
-      class: 'buttons',
+      class: 'buttons pair',
     },
   ];
-  const shown = users.all.value.filter((user) => matchesSearch(user.username, user.role));
+  const shown = users.all.value.filter((user) => matchesSearch(user.username, user.role, user.displayName ?? '', user.provider ?? '', ...(user.groups ?? [])));
   return (
     <>
       <Heading title="Users" note={plural(shown.length, 'user')}>
@@ -68,6 +76,15 @@ export function Users() {
       {creating && <CreateUser onClose={() => setCreating(false)} />}
       {editing && <EditUser user={editing} onClose={() => setEditing(null)} />}
     </>
+  );
+}
+
+function TwoLines({ first, second = '' }: { first: string; second?: string | undefined }) {
+  return (
+    <div class="two-lines" title={`${first}\n${second}`}>
+      <div>{first}</div>
+      {second !== first && <div class="muted">{second}</div>}
+    </div>
   );
 }
 
@@ -98,6 +115,7 @@ function EditUser({ user, onClose }: { user: User; onClose: () => void }) {
   const isSelf = user.username === self.value?.username;
   return (
     <FormDialog title={`Edit ${user.username}`} action="Save" submit={submit} onClose={onClose}>
+      <Facts facts={[['Provider', user.provider ?? 'local'], ['Subject', user.subject], ['Groups', user.groups?.join(', ')]]} />
       <QuotaFields user={user} />
       {!isSelf && !user.provider && (
         <Field label="New password" name="password" type="password" placeholder="unchanged" autocomplete="new-password" />

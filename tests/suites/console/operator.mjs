@@ -31,7 +31,7 @@ const LOAD = 'export PGHOST=127.0.0.1 PGPORT=$PORT PGUSER=postgres; pgbench -iq 
 const PHONE = { width: 390, height: 800 };
 const LAPTOP = { width: 1280, height: 800 };
 const PAGES = [
-  'Overview', 'Catalogue', 'Sessions', 'Homes', 'Templates', 'Agents', 'Commands', 'Leases', 'Events', 'Users', 'Account',
+  'Overview', 'Catalogue', 'Sessions', 'Homes', 'Templates', 'Agents', 'Commands', 'Leases', 'Events', 'Users', 'Providers', 'Account',
 ];
 
 const printing = (name, text) => ({

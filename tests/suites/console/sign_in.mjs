@@ -38,11 +38,11 @@ const provider = new Provider(issuer, {
     grant_types: ['authorization_code', 'urn:ietf:params:oauth:grant-type:device_code'],
   }],
   pkce: { required: () => true },
-  claims: { openid: ['sub'], profile: ['preferred_username'], groups: ['groups'] },
-  conformIdTokenClaims: false,
+  // It sends these only at the userinfo endpoint.
+  claims: { openid: ['sub'], profile: ['preferred_username', 'name'], groups: ['groups'] },
   findAccount: (_, id) => ({
     accountId: id,
-    claims: () => ({ sub: id, preferred_username: id, groups: id === 'mal' ? [] : ['staff'] }),
+    claims: () => ({ sub: id, preferred_username: id, name: `Dr. ${id} Müller`, groups: id === 'mal' ? [] : ['staff'] }),
   }),
   features: { deviceFlow: { enabled: true } },
 });
@@ -89,6 +89,23 @@ await test('sign_in', async (page, context) => {
   const alice = JSON.parse((await regent('whoami', '-o', 'json')).stdout);
   assert.deepEqual([alice.username, alice.role, alice.groups], ['alice', 'user', ['company:staff']]);
   await regent('session', 'create', 'demo', '--name', 'notes', '--queue', '--wait');
+
+  // An admin tests the sign-in of another account, which creates no user.
+  await context.clearCookies();
+  await page.goto(`${front.origin}/console/#token=${dev.admin_token}`);
+  await visit(page, 'Providers');
+  await page.getByText('user if groups is staff').waitFor();
+  await checkAccess(page);
+  await page.getByRole('button', { name: 'Test sign-in' }).click();
+  await logIn(page, 'jürgen');
+  await page.getByText(/^jurgen--\w{8} \(new\)$/).waitFor();
+  await checkAccess(page);
+  await page.getByRole('button', { name: 'Close', exact: true }).click();
+  await visit(page, 'Users');
+  await page.getByRole('row', { name: /Dr. alice Müller.*company:staff/ }).waitFor();
+  assert.deepEqual((await must('GET', '/users')).users.map((user) => user.username), ['admin', 'alice']);
+  await page.getByRole('button', { name: 'Log out' }).click();
+  await button.waitFor();
 
   // An account that matches no rule is refused.
   await context.clearCookies();
