@@ -7,6 +7,7 @@
 
 mod agent_outage;
 mod architecture;
+mod audit;
 mod cli;
 mod connections;
 mod console;

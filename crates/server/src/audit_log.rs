@@ -190,3 +190,74 @@ fn line(id: EventId, event: &Event, state: &State) -> Value {
         "subject": event.record.subject(), "by": event.actor, "reason": event.reason, "record": record,
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use regent_state::operation::{AuditedRequest, InitCluster};
+    use regent_state::{Caller, EVENT_RETENTION_MS, Leadership, Meta, Operation, Request};
+    use regent_types::{NodeId, Revision};
+
+    use super::*;
+
+    fn apply(state: &mut State, operation: Operation) {
+        let leadership = Leadership::default();
+        let meta = Meta {
+            revision: Revision(state.revision().0 + 1),
+            leadership,
+            at: state.now() + 2 * EVENT_RETENTION_MS,
+        };
+        state
+            .apply(
+                &meta,
+                &Request {
+                    caller: Caller::Node(NodeId(1)),
+                    idempotency: None,
+                    operation,
+                },
+            )
+            .unwrap();
+    }
+
+    fn cluster(id: &str) -> State {
+        let mut state = State::new();
+        let init = InitCluster {
+            cluster_id: id.parse().unwrap(),
+            admin: "admin".parse().unwrap(),
+            password_hash: None,
+            token: None,
+        };
+        apply(&mut state, Operation::InitCluster(init));
+        state
+    }
+
+    #[test]
+    fn only_unwritten_events_leave_a_gap() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("audit");
+        // Restarts, writes and rotates.
+        let write = |state: &State| {
+            let mut log = AuditLog::new(&path, folder.path()).unwrap();
+            log.write(state).unwrap();
+            assert!(log.is_complete(state));
+            let text = fs::read_to_string(&path).unwrap();
+            fs::remove_file(&path).unwrap();
+            text.lines()
+                .map(|line| serde_json::from_str(line).unwrap())
+                .collect::<Vec<Value>>()
+        };
+        let (mut state, event) = (cluster("a"), Operation::AuditedRequest(AuditedRequest::Backup));
+        let first = write(&state).len();
+        apply(&mut state, Operation::Prune);
+        assert!(write(&state).is_empty());
+
+        for operation in [event.clone(), Operation::Prune, event] {
+            apply(&mut state, operation);
+        }
+        let [gap, next] = write(&state).try_into().unwrap();
+        assert_eq!(
+            json!([gap["kind"], gap["from"], gap["before"], next["id"]]),
+            json!(["audit.gap", format!("1.{first}"), "3.1", "5.0"])
+        );
+        assert_eq!(write(&cluster("b")).len(), first);
+    }
+}
