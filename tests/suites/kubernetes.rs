@@ -243,9 +243,10 @@ async fn service_account_token_logs_in() {
 
     let login = client.login_with_jwt(&jwt("nightly", "regent")).await.unwrap();
     let user = client.with_token(&login.token).unwrap().me().await.unwrap();
+    assert!(user.username.as_str().starts_with("system-serviceaccount-"));
     assert_eq!(
-        user.username.as_str(),
-        format!("system-serviceaccount-{}-nightly", namespace.name)
+        user.subject,
+        Some(format!("system:serviceaccount:{}:nightly", namespace.name))
     );
     for refused in [jwt("other", "regent"), jwt("nightly", "vault")] {
         let error = client.login_with_jwt(&refused).await.unwrap_err();

@@ -3,6 +3,7 @@
 //! Each test starts its own node on free ports, so that tests run in parallel and in any order.
 
 mod access;
+mod accounts;
 mod agents;
 mod console;
 mod events;
@@ -14,4 +15,5 @@ mod sessions;
 mod sign_in;
 mod surface;
 mod users;
+mod vendors;
 mod waiting;

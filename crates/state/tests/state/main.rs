@@ -5,6 +5,7 @@
 mod golden;
 mod harness;
 mod limits;
+mod names;
 mod properties;
 mod restore;
 mod restored;

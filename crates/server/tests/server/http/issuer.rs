@@ -8,7 +8,7 @@ use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::routing::{get, post};
 use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use parking_lot::Mutex;
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING as P256, EcdsaKeyPair, KeyPair as _};
@@ -69,6 +69,11 @@ pub(crate) struct Behaviour {
     pub(crate) discovery: Value,
     /// Response of the token endpoint.
     pub(crate) answer: Value,
+    pub(crate) userinfo: Value,
+    /// Response of the device authorization endpoint.
+    pub(crate) codes: Value,
+    /// Id and secret that the device flow requires, if it checks them.
+    pub(crate) device_client: Option<(&'static str, Option<&'static str>)>,
     pub(crate) is_down: bool,
     pub(crate) key_fetches: usize,
     /// Form and `Authorization` header of the last request to the token endpoint.
@@ -92,19 +97,25 @@ impl Issuer {
             discovery: json!({
                 "issuer": url, "jwks_uri": format!("{url}/keys"), "authorization_endpoint": format!("{url}/login"),
                 "token_endpoint": format!("{url}/token"), "device_authorization_endpoint": format!("{url}/device"),
-                "scopes_supported": ["openid", "email", "phone"],
+                "scopes_supported": ["openid", "email", "phone"], "userinfo_endpoint": format!("{url}/userinfo"),
             }),
             answer: Value::Null,
+            userinfo: json!({ "sub": "1" }),
+            device_client: None,
+            codes: json!({ "device_code": "secret", "user_code": "AB-CD", "verification_uri": url, "expires_in": 60 }),
             is_down: false,
             key_fetches: 0,
             redeemed: BTreeMap::new(),
         }));
-        let codes = json!({ "device_code": "secret", "user_code": "AB-CD", "verification_uri": url, "expires_in": 60 });
         let router = Router::new()
             .route("/.well-known/openid-configuration", get(discovery))
             .route("/keys", get(keys))
             .route("/token", post(token))
-            .route("/device", post(async move || axum::Json(codes)))
+            .route(
+                "/device",
+                post(async |State(shared): State<Shared>| axum::Json(shared.lock().codes.clone())),
+            )
+            .route("/userinfo", get(userinfo))
             .with_state(behaviour.clone());
         tokio::spawn(async move { axum::serve(listener, router).await });
         Self { url, behaviour }
@@ -152,8 +163,9 @@ impl Issuer {
 
     /// Makes the token endpoint return an ID token with these changes.
     pub(crate) fn confirm(&self, changes: Value) {
-        let jwt = self.jwt(changed(json!({ "aud": "console" }), changes));
-        self.behaviour.lock().answer = json!({ "id_token": jwt });
+        let claims = changed(self.claims(json!({ "aud": "console" })), changes);
+        let jwt = self.behaviour.lock().key.sign(&claims);
+        self.behaviour.lock().answer = json!({ "id_token": jwt, "access_token": "access" });
     }
 
     /// Returns the body of a provider record with these changes.
@@ -183,6 +195,11 @@ async fn discovery(State(shared): State<Shared>) -> axum::Json<Value> {
     axum::Json(shared.lock().discovery.clone())
 }
 
+async fn userinfo(State(shared): State<Shared>, headers: HeaderMap) -> axum::Json<Value> {
+    assert_eq!(headers["authorization"], "Bearer access");
+    axum::Json(shared.lock().userinfo.clone())
+}
+
 async fn keys(State(shared): State<Shared>) -> Result<axum::Json<Value>, StatusCode> {
     let mut behaviour = shared.lock();
     behaviour.key_fetches += 1;
@@ -208,6 +225,15 @@ async fn token(
     behaviour
         .redeemed
         .extend(header.map(|header| ("authorization".to_owned(), header)));
+    let sent = |name: &str| behaviour.redeemed.get(name).cloned();
+    if let Some((id, secret)) = behaviour.device_client.filter(|_| sent("device_code").is_some()) {
+        let basic = secret.map(|secret| format!("Basic {}", STANDARD.encode(format!("{id}:{secret}"))));
+        if sent("authorization") != basic || sent("client_id").as_deref() != secret.is_none().then_some(id) {
+            let error =
+                json!({ "error": "invalid_client", "error_description": "the secret hunter2 has expired" });
+            return (StatusCode::UNAUTHORIZED, axum::Json(error));
+        }
+    }
     let is_error = behaviour.answer["error"].is_string();
     let status = if is_error {
         StatusCode::BAD_REQUEST

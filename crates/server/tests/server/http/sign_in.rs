@@ -11,31 +11,31 @@ use sha2::{Digest as _, Sha256};
 use super::issuer::{Issuer, Key, base64, changed, unsigned};
 use crate::harness::Node;
 
-const PROVIDER: &str = "/api/v1/identity-providers/corp";
+pub(super) const PROVIDER: &str = "/api/v1/identity-providers/corp";
 
-async fn start() -> (Node, Issuer) {
+pub(super) async fn start() -> (Node, Issuer) {
     let (node, issuer) = (Node::start().await, Issuer::start().await);
     node.put(PROVIDER, issuer.spec(json!({}))).await.is(200);
     (node, issuer)
 }
 
-async fn auth(node: &Node, path: &str, body: Value) -> HttpResponse {
+pub(super) async fn auth(node: &Node, path: &str, body: Value) -> HttpResponse {
     node.with_token("")
         .post(&format!("/api/v1/auth/{path}"), body)
         .await
 }
 
-async fn exchange(node: &Node, jwt: &str) -> HttpResponse {
+pub(super) async fn exchange(node: &Node, jwt: &str) -> HttpResponse {
     auth(node, "jwt", json!({ "jwt": jwt })).await
 }
 
-async fn me(node: &Node, login: &HttpResponse) -> HttpResponse {
+pub(super) async fn me(node: &Node, login: &HttpResponse) -> HttpResponse {
     let token = login.body["token"].as_str().unwrap();
     node.with_token(token).get("/api/v1/auth/me").await
 }
 
 /// Begins a code flow. Returns the query of the login page, and the body that finishes the flow.
-async fn begin(node: &Node) -> (BTreeMap<String, String>, Value) {
+pub(super) async fn begin(node: &Node) -> (BTreeMap<String, String>, Value) {
     let body = json!({ "provider": "corp", "origin": node.origin() });
     let begun = auth(node, "oidc", body.clone()).await.ok(200);
     let url = Url::parse(begun["url"].as_str().unwrap()).unwrap();
@@ -112,7 +112,7 @@ async fn invalid_jwts_are_refused_without_a_write() {
         ("exp", json!([null, just_now, 1, "4000000000"])),
         ("nbf", json!([u32::MAX, "1"])),
         ("sub", json!([null, "", 1])),
-        ("email", json!([null, "@"])),
+        ("email", json!([null, ""])),
         ("email_verified", json!([false, null, 0, "False"])),
         ("groups", json!([null, ["guests"], "staffing"])),
     ] {
@@ -130,15 +130,6 @@ async fn invalid_jwts_are_refused_without_a_write() {
     exchange(&node, &issuer.jwt(json!({ "aud": ["other", "regent"] })))
         .await
         .is(200);
-}
-
-#[tokio::test]
-async fn provider_cannot_take_over_a_local_user() {
-    let (node, issuer) = start().await;
-    let reply = exchange(&node, &issuer.jwt(json!({ "email": "admin" })))
-        .await
-        .is(401);
-    assert!(reply.body["detail"].as_str().unwrap().contains("another account"));
 }
 
 #[tokio::test]
@@ -160,7 +151,12 @@ async fn providers_of_one_issuer_use_their_own_keys_and_audiences() {
     issuer.behaviour.lock().discovery["issuer"] = json!("https://other.example");
     let claims = issuer.claims(json!({ "aud": "fixed", "sub": "system:serviceaccount:ci:job" }));
     let login = exchange(&node, &key.sign(&claims)).await.is(200);
-    assert_eq!(login.body["user"]["username"], "system-serviceaccount-ci-job");
+    assert!(
+        login.body["user"]["username"]
+            .as_str()
+            .unwrap()
+            .starts_with("system-serviceaccount-ci-job--")
+    );
     exchange(&node, &issuer.jwt(json!({ "aud": "listed" })))
         .await
         .is(200);
@@ -219,7 +215,7 @@ async fn failures_and_repetitions_are_limited() {
     // The first JWT succeeds, the second fails.
     for jwt in [
         issuer.jwt(json!({})),
-        issuer.jwt(json!({ "email": "admin", "sub": "2" })),
+        issuer.jwt(json!({ "groups": [], "sub": "2" })),
     ] {
         eventually("the limit applies", async || {
             for _ in 0..130 {
@@ -363,11 +359,17 @@ async fn device_flow_follows_the_provider() {
 #[tokio::test]
 async fn client_secret_is_never_shown() {
     let (node, issuer) = start().await;
-    let applied = node.put(PROVIDER, issuer.spec(json!({}))).await.is(200);
+    let applied = node
+        .put(
+            PROVIDER,
+            issuer.spec(json!({ "deviceClientId": "tv", "deviceClientSecret": "hunter2" })),
+        )
+        .await
+        .is(200);
     assert_eq!(applied.body["hasClientSecret"], true);
     let events = node.request(Method::GET, "/api/v1/events?after=oldest&kinds=provider");
     let (mut events, mut shown) = (events.send().await.unwrap(), String::new());
-    while !shown.contains("hasClientSecret") || !shown.ends_with('\n') {
+    while !shown.contains("deviceClientId") || !shown.ends_with('\n') {
         shown.push_str(&String::from_utf8_lossy(&events.chunk().await.unwrap().unwrap()));
     }
     let list = node.get("/api/v1/identity-providers").await.ok(200);
@@ -402,6 +404,7 @@ async fn unsafe_settings_are_refused() {
             json!({ "keys": { "keys": [{ "kty": "oct", "k": "AAAA" }] } }),
         ),
         ("keys", json!({ "keys": { "keys": [private] } })),
+        ("deviceClientSecret", json!({ "deviceClientSecret": "a" })),
         ("ca", json!({ "ca": "none" })),
     ] {
         assert_eq!(

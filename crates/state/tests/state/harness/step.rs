@@ -1280,7 +1280,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 .raw("groups")
                 .into_iter()
                 .flat_map(|groups| groups.split(','));
-            let name = step.text("name", "carol");
+            let name = step.raw("name").unwrap_or("carol").to_owned();
             let verified = regent_state::operation::VerifiedAccount {
                 account: regent_state::record::ProviderAccount {
                     issuer: world

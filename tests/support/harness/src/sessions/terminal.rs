@@ -43,6 +43,8 @@ impl Scenarios {
         std::fs::write(resize, "").unwrap();
         press("until [ \"$(stty size)\" = \"50 120\" ]; do sleep 0.05; done; echo resi\"\"zed\n");
         shown("resized").await;
+        press("printf 'clip\\033]52;c;eA==\\007board\\n'\n");
+        shown("clipboard").await;
         // The output must come from the program itself: a Ctrl-C is lost while the shell is still starting it.
         press("echo wa\"\"its > text; tail -f text\n");
         shown("waits").await;
