@@ -16,8 +16,8 @@ use rustix::net::{
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of descriptors in a message: the sockets of three name servers.
-const MAX_DESCRIPTORS: usize = 6;
+/// Maximum number of descriptors in a message: the sockets of three name servers, and a folder.
+const MAX_DESCRIPTORS: usize = 7;
 /// Maximum size of a message, which holds at most the arguments of one program.
 const MAX_MESSAGE_BYTES: usize = 400 << 10;
 /// Requests that may wait for the parent of a session. A browser opens dozens of connections at once.

@@ -82,9 +82,10 @@ impl Sandbox {
         writer: PipeWriter,
         output: &mut PipeReader,
     ) -> Result<Self, Failure> {
+        let mut shares = quotas::Shares::new();
         if let User::Mapped(_) = plan.user {
             let peers = plan.quotas.join(folder_name(&launch.spec.home_owner()));
-            quotas::enter(plan, &peers, launch.shim)
+            shares = quotas::enter(plan, &peers, launch.shim)
                 .map_err(failed("cannot create the sandbox: cannot enter a user namespace"))?;
         }
         let spawned = (|| -> io::Result<(OwnedFd, Child)> {
@@ -144,8 +145,14 @@ impl Sandbox {
         })?;
         let created = channel::receive::<Reply>(&channel).map_err(|error| with_messages(&error, output));
         let Message {
-            sender, descriptors, ..
+            sender,
+            mut descriptors,
+            ..
         } = created.map_err(failed("cannot create the sandbox"))?.done()?;
+        let settings = descriptors.pop().ok_or(io::ErrorKind::InvalidData.into());
+        settings
+            .and_then(|settings| quotas::apply(shares, &settings))
+            .map_err(failed("cannot set the quotas of the user"))?;
         let init = ProcessId::of(sender.unwrap_or_default()).map_err(failed("cannot find the sandbox"))?;
         let watchdog = launch.spec.exclusive.map(|_| Pid::from_child(&child));
         if watchdog.is_some() {

@@ -42,9 +42,14 @@ fn run() -> Result<(), Failure> {
         receive_launch().map_err(failed("cannot read the launch record"))?;
     // The shim now connects the network. That needs the namespaces that this process is in at the moment.
     let sockets = dns::listen().map_err(failed("cannot open the sockets for DNS"))?;
-    let sent: Vec<_> = sockets.iter().map(OwnedFd::as_fd).collect();
+    let settings = File::open("/proc/sys").map_err(failed("cannot open the kernel's settings"))?;
+    let sent: Vec<_> = sockets
+        .iter()
+        .map(OwnedFd::as_fd)
+        .chain([settings.as_fd()])
+        .collect();
     channel::send(&shim, &Reply::Done, &sent).map_err(failed("cannot reach the shim"))?;
-    drop(sockets);
+    drop((sockets, settings));
     let _netlink =
         filter_network(&launch, &plan).map_err(failed("cannot filter the network of the sandbox"))?;
     complete(&launch, &plan, names).map_err(failed("cannot complete the sandbox"))?;

@@ -13,10 +13,12 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::os::fd::OwnedFd;
 use std::path::Path;
 
 use nix::sched::{CloneFlags, setns, unshare};
 use regent_runtime::lifeline::ProcessId;
+use rustix::fs::{Mode, OFlags};
 use rustix::process::{Resource, getegid, geteuid};
 
 use super::init::lower_limit;
@@ -35,8 +37,21 @@ const SETTINGS: [&str; 4] = [
     "fanotify_marks",
 ];
 
-/// Moves the calling shim into the namespace of its user. Call it before the first thread starts.
-pub(super) fn enter(plan: &Plan, peers: &Path, shim: ProcessId) -> io::Result<()> {
+/// Paths below `/proc/sys`, and their values for one user.
+pub(super) type Shares = Vec<(String, u64)>;
+
+/// Moves the calling shim into the namespace of its user. Call it before the first thread starts, and then [`apply`].
+pub(super) fn enter(plan: &Plan, peers: &Path, shim: ProcessId) -> io::Result<Shares> {
+    // A kernel may lack fanotify.
+    let share = |name| {
+        Some((
+            format!("user/max_{name}"),
+            number(&format!("/proc/sys/user/max_{name}"))
+                .ok()?
+                .div_ceil(SHARE_DIVISOR),
+        ))
+    };
+    let shares = SETTINGS.into_iter().filter_map(share).collect();
     let pids = number("/proc/sys/kernel/pid_max")?;
     lower_limit(Resource::Nproc, |all| all.min(pids))?;
     for resource in [Resource::Nproc, Resource::Sigpending, Resource::Msgqueue] {
@@ -68,23 +83,24 @@ pub(super) fn enter(plan: &Plan, peers: &Path, shim: ProcessId) -> io::Result<()
     File::create(peers.join(shim.to_string()))?;
     lower_limit(Resource::Nproc, |all| plan.pids_limit.min(all / 2))?;
     lower_limit(Resource::Sigpending, |all| all / SHARE_DIVISOR)?;
-    lower_limit(Resource::Msgqueue, |all| all / SHARE_DIVISOR)
+    lower_limit(Resource::Msgqueue, |all| all / SHARE_DIVISOR)?;
+    Ok(shares)
 }
 
 fn create() -> io::Result<()> {
     let (user, group) = (geteuid().as_raw(), getegid().as_raw());
-    let settings = SETTINGS
-        .map(|name| format!("/proc/sys/user/max_{name}"))
-        .map(|path| (number(&path), path));
     unshare(CloneFlags::CLONE_NEWUSER)?;
     fs::write("/proc/self/setgroups", "deny")?;
     fs::write("/proc/self/uid_map", format!("{user} {user} 1"))?;
-    fs::write("/proc/self/gid_map", format!("{group} {group} 1"))?;
-    for (all, path) in settings {
-        // A kernel may lack fanotify.
-        if let Ok(all) = all {
-            fs::write(path, all.div_ceil(SHARE_DIVISOR).to_string())?;
-        }
+    fs::write("/proc/self/gid_map", format!("{group} {group} 1"))
+}
+
+/// Sets the quotas of the caller's namespace. `settings` is `/proc/sys` of a sandbox, because that of the agent is read-only in
+/// system containers.
+pub(super) fn apply(shares: Shares, settings: &OwnedFd) -> io::Result<()> {
+    for (path, share) in shares {
+        let file = rustix::fs::openat(settings, path, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())?;
+        rustix::io::write(file, share.to_string().as_bytes())?;
     }
     Ok(())
 }
