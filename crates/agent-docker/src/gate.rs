@@ -49,6 +49,9 @@ impl Backend {
     pub(crate) async fn start_connected(&self, id: &str) -> Result<(), Error> {
         let container = self.docker.inspect_container(id, None).await?;
         let is_filtered = names::record(&container).is_some_and(|record| record.allowed_networks.is_some());
+        if container.state.and_then(|state| state.running) != Some(true) {
+            self.check_user_files(id).await?;
+        }
         let network = container
             .host_config
             .and_then(|host| host.network_mode)

@@ -1,16 +1,18 @@
-//! Selects the init process of a session's container.
+//! Selects the init process of a session's container, and finds out why its program cannot run.
 //!
 //! A program that runs as process 1 ignores SIGTERM unless it installs a handler, and most programs do not reap
 //! orphans. The engine's own init (`docker run --init`) therefore runs as process 1, unless the image brings an init of
 //! its own: most of those refuse to start with any other process id.
 
+use bollard::errors::Error;
 use bollard::models::ContainerCreateBody;
-use bollard::query_parameters::LogsOptionsBuilder;
+use bollard::query_parameters::{ContainerArchiveInfoOptions, LogsOptionsBuilder};
 use futures::StreamExt as _;
 use regent_runtime::watchdog::START_ERROR;
 use tokio::time::{Duration, Instant};
 
 use crate::backend::{Backend, POLL_INTERVAL};
+use crate::error::is_missing;
 use crate::names::RELAY_FOLDER;
 
 /// Path at which the engine mounts its init in a container.
@@ -35,6 +37,13 @@ const EXECUTE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of log lines that are searched for an error of the engine's init.
 const LOG_LINES: &str = "5";
 
+/// Maximum size of `/etc/passwd` and `/etc/group`. Fits 100,000 users.
+const MAX_USER_FILE_BYTES: i64 = 8 << 20;
+/// Part of the error for any other file there.
+pub(crate) const ODD_USER_FILE: &str = "is not a small regular file";
+/// Bits of a mode that are 0 for a regular file: `fs.ModeType` of Go.
+const GO_FILE_TYPE: u32 = 0x8f28_0000;
+
 impl Backend {
     /// Returns whether the engine's init must run in this container.
     pub(crate) async fn needs_init(&self, container: &ContainerCreateBody) -> bool {
@@ -50,6 +59,34 @@ impl Backend {
             program = config.entrypoint.filter(|words| !words.is_empty()).or(config.cmd);
         }
         !program.is_some_and(|words| is_init(&words))
+    }
+
+    /// Rejects a stopped container whose lists of users would harm the engine. It reads them at each start, without a limit and
+    /// under the lock of the container, so a pipe would block all listings of the agent.
+    pub(crate) async fn check_user_files(&self, id: &str) -> Result<(), Error> {
+        let stat = async |path: &str| {
+            let options = ContainerArchiveInfoOptions {
+                path: path.to_owned(),
+            };
+            match self.docker.get_container_archive_info(id, Some(options)).await {
+                Err(error) if is_missing(&error) => Ok(None),
+                found => found.map(Some),
+            }
+        };
+        for path in ["/etc/passwd", "/etc/group"] {
+            let file = match stat(path).await? {
+                None => continue,
+                Some(link) if !link.link_target.is_empty() => stat(&link.link_target).await?,
+                file => file,
+            };
+            if !file
+                .is_some_and(|file| file.file_mode & GO_FILE_TYPE == 0 && file.size <= MAX_USER_FILE_BYTES)
+            {
+                let why = format!("{path} {ODD_USER_FILE}; restart the session, or repair its image");
+                return Err(std::io::Error::other(why).into());
+            }
+        }
+        Ok(())
     }
 
     /// Returns the error of the engine's init if it could not execute the program of a container that was just started.

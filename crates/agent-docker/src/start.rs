@@ -327,6 +327,7 @@ fn is_program_unusable(error: &str) -> bool {
         "no such file or directory",
         "permission denied",
         "exec format error",
+        crate::init::ODD_USER_FILE,
     ]
     .iter()
     .any(|text| error.contains(text))

@@ -190,6 +190,43 @@ async fn container_has_no_network_before_its_filter() {
     has_started(4).await;
 }
 
+/// A pipe at `/etc/group` blocked the engine at the next wake, and with it the whole agent.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn odd_lists_of_users_never_reach_the_engine() {
+    let engine = &Engine::start();
+    let agent = TestAgent::new(engine, "odd");
+    let runtime = agent.open().await;
+    for (name, script, wakes) in [
+        ("pipe", "mkfifo /etc/group", false),
+        ("large", "truncate -s 100M /etc/passwd", false),
+        (
+            "home",
+            "mkfifo /config/a; ln -s /config/a /b; ln -s ../b /etc/group",
+            false,
+        ),
+        ("device", "ln -sf /dev/zero /etc/passwd", false),
+        ("link", "mv /etc/passwd /a; ln -s /a /etc/passwd", true),
+    ] {
+        let spec = StartSpec {
+            network: Network::None,
+            ..spec(&agent.id, name, SLEEP)
+        };
+        runtime.start(&spec).await.unwrap();
+        engine.docker(&["exec", &agent.container(name), "sh", "-ec", script]);
+        runtime.hibernate(&spec.session_ref()).await.unwrap();
+        let woken = runtime.wake(&spec.session_ref()).await;
+        assert!(
+            if wakes {
+                woken.is_ok()
+            } else {
+                format!("{woken:?}").contains("regular file")
+            },
+            "{name}: {woken:?}"
+        );
+    }
+}
+
 /// All sessions of an agent mount the same files.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and Docker"]
