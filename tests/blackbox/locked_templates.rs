@@ -39,7 +39,10 @@ async fn user_cannot_choose_the_image_of_a_restricted_template() {
             json!({ "baseImage": "hub.example/team/app:1", "allowedUsers": ["admin"] }),
         ),
         ("locked", json!({ "baseImage": "python:3", "allowExec": false })),
-        ("any", json!({ "command": ["true"], "allowImage": true })),
+        (
+            "any",
+            json!({ "baseImage": "hub.example/base:1", "allowImage": true }),
+        ),
         (
             "some",
             json!({ "command": ["true"], "allowImage": true, "allowedImages": ["python:*", "node:24"] }),
@@ -52,6 +55,8 @@ async fn user_cannot_choose_the_image_of_a_restricted_template() {
         ("any", "hub.example/team/app:1", false),
         ("any", "HUB.example:443/team/app", false),
         ("any", "docker.io/library/python:3", false),
+        ("any", "node:24", true),
+        ("any", "127.0.0.1:8081/x:1", false),
         ("any", "3f", false),
         ("any", "sha256:3f", false),
         ("any", &format!("other@sha256:{}", "3f".repeat(32)), false),

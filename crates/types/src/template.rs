@@ -110,8 +110,8 @@ pub struct ManifestSpec {
     /// Let users choose another image for their sessions.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub allow_image: bool,
-    /// Images that users may choose with `allowImage`. A final `*` matches any rest, as in `python:*` [default: all except
-    /// the repositories of templates that are locked or reserved for others].
+    /// Images that users may choose with `allowImage`. A final `*` matches any rest, as in `python:*` [default: Docker Hub and
+    /// the registry of `baseImage`, except the repositories of templates that are locked or reserved for others].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allowed_images: Vec<String>,
     /// Let users replace `args` for their sessions [default: true].

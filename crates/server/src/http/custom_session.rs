@@ -151,6 +151,19 @@ fn check_choice(request: &WriteRequest, spec: &ManifestSpec, image: &str) -> std
     if chosen.may_be_id() || image.contains('@') {
         return Err("an id or digest can select any image of an agent; use NAME:TAG".to_owned());
     }
+    // The engine pulls outside of the session's network, and follows the directions of the registry.
+    let base = spec.base_image.parse::<ImageReference>().ok();
+    if ![
+        None,
+        Some("docker.io"),
+        base.as_ref().and_then(ImageReference::registry),
+    ]
+    .contains(&chosen.registry())
+    {
+        return Err(
+            "its registry is not that of the template; an operator can list it in `allowedImages`".to_owned(),
+        );
+    }
     let closed = view.state.templates().values().filter(|template| {
         template.optional.allow_exec == Some(false)
             || !caller.may(&view.state, Permission::UseTemplate(template))
