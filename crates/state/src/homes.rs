@@ -173,12 +173,25 @@ pub(crate) fn assign(
             name: name.to_string(),
         });
     }
+    let is_locked = template.optional.allow_exec == Some(false);
+    let has_new_lock = (home.is_locked, home.optional.lock_id) != (is_locked, template.lock_id());
+    if has_new_lock
+        && state
+            .saves(&home.id)
+            .is_some_and(|saves| !saves.snapshots.is_empty())
+    {
+        return Err(Rejection::WrongState(format!(
+            "the snapshots of home {} are from before `allowExec` of its template changed, so they could reveal its secrets; \
+             export and delete them first",
+            home.name
+        )));
+    }
     let has_new_owner = home.user_id != Some(owner.id);
     let home = Home {
         name,
         user: owner.name.clone(),
         user_id: Some(owner.id),
-        is_locked: template.optional.allow_exec == Some(false),
+        is_locked,
         state: HomeState::Persistent,
         optional: HomeFields {
             lock_id: template.lock_id(),
@@ -186,7 +199,7 @@ pub(crate) fn assign(
         },
         ..home
     };
-    if has_new_owner {
+    if has_new_owner || has_new_lock {
         saves::change_password(txn, home.id);
     }
     Ok(txn.put(EventKind::HomeUpdated, home).into())

@@ -162,6 +162,18 @@ fn only_a_rescue_and_a_new_owner_get_another_password() {
     assert_eq!(count(&world), (4, 3));
 }
 
+/// A revert after the assignment brought back files that the operator had not checked.
+#[test]
+fn no_snapshot_crosses_the_lock_of_a_template() {
+    let mut world = start();
+    run(
+        &mut world,
+        "stop s command=c2; obey a; assign-home demo to=admin; template demo no-exec",
+    );
+    let output = world.step("assign-home demo to=admin");
+    assert!(output.contains("rejected WrongState: the snapshots"), "{output}");
+}
+
 /// Runs the session `s` on the first of three agents. Its home `demo` has the snapshot `first`.
 fn start() -> World {
     start_with("replace")
