@@ -30,7 +30,8 @@ pub(crate) fn of(state: &State, command: &Command) -> Value {
             .agent(&command.agent)
             .is_some_and(|agent| agent.is_streamspace())
     };
-    match (&command.action, state.session_of(command), home_id) {
+    let session = state.session_of(command);
+    let mut payload = match (&command.action, session, home_id) {
         (Action::StartSession, Some(session), Some(home)) => {
             json!(start(state, command, target, session, home))
         }
@@ -45,8 +46,13 @@ pub(crate) fn of(state: &State, command: &Command) -> Value {
             grace_ms: None,
         }),
         (Action::StartSession | Action::HibernateSession | Action::WakeSession, ..) => json!(target),
-        (Action::Custom(_), ..) => custom(text, Some(&target)),
+        (Action::Custom(_), ..) => return custom(text, Some(&target)),
+    };
+    // Lets the agent share its slots among users.
+    if let Some(session) = session.filter(|_| !is_streamspace()) {
+        payload["user"] = json!(session.user);
     }
+    payload
 }
 
 fn start(
