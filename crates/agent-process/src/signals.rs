@@ -29,11 +29,11 @@ pub(crate) const STOPPING: Signal = Signal::URG;
 
 /// Sends SIGTERM to all processes of a session and SIGKILL after `grace`. Waits until the shim has ended.
 ///
-/// The file `marker` keeps a restarted agent from sending SIGTERM again.
+/// The file `marker` keeps a restarted agent from sending SIGTERM again, and from extending the grace period.
 pub(crate) fn terminate(
     shim: ProcessId,
     running: Option<&ProcessRecord>,
-    grace: Duration,
+    mut grace: Duration,
     marker: &Path,
 ) -> io::Result<()> {
     let Some(shim) = shim.open()? else {
@@ -51,7 +51,9 @@ pub(crate) fn terminate(
     if !grace.is_zero() {
         shim.signal(STOPPING)?;
         let id = shim.process().to_string();
-        if !fs::read_to_string(marker).is_ok_and(|stopped| stopped == id) {
+        if fs::read_to_string(marker).is_ok_and(|stopped| stopped == id) {
+            grace = grace.saturating_sub(fs::metadata(marker)?.modified()?.elapsed().unwrap_or_default());
+        } else {
             send_term(&family.members()?);
             // A full disk must not prevent the stop.
             let _ = fs::write(marker, id);

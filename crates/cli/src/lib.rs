@@ -51,6 +51,9 @@ const FAILED: u8 = 1;
 /// Exit code for a wrong command line or configuration.
 const USAGE: u8 = 2;
 
+/// Time for which an ending service waits for its threads. A stop can wait a minute for its session, and the next agent continues it.
+const BLOCKING_WORK_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
+
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
     if let Some(code) = regent_agent_process::run_internal().or_else(files::run_internal) {
@@ -197,7 +200,7 @@ fn run_service(
     let runtime = tokio_runtime::multi_threaded()?;
     let result = runtime.block_on(service);
     // Ends all tasks, which closes their spans before the last export.
-    drop(runtime);
+    runtime.shutdown_timeout(BLOCKING_WORK_TIMEOUT);
     if let Some(traces) = traces {
         traces.shut_down();
     }
