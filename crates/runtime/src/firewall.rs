@@ -9,6 +9,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs as _};
 use std::os::fd::OwnedFd;
 
+use nix::net::if_::InterfaceFlags;
 use nix::sys::socket::SockaddrStorage;
 use regent_types::cidr::Cidr;
 use serde::{Deserialize, Serialize};
@@ -67,7 +68,8 @@ pub fn install(rules: &[Rule], inbound: Inbound) -> io::Result<OwnedFd> {
     let mut all = vec![accept(Chain::Output, Step::IsLoopback)];
     // slirp4netns delivers these to the machine. A session can make them look like replies, with packets to itself.
     all.extend(LOOPBACK.map(|network| (Chain::Output, vec![Step::IsTo(parse(network)), Step::Reject])));
-    all.push(accept(Chain::Output, Step::IsEstablished));
+    // Not all established packets: a session can begin a connection on loopback, and let an accomplice forge the answer.
+    all.extend((inbound == Inbound::Accept).then(|| accept(Chain::Output, Step::IsReply)));
     all.extend(rules.iter().map(|rule| {
         let steps = match *rule {
             Rule::Allow(network) => vec![Step::IsTo(network), Step::Accept],
@@ -93,7 +95,7 @@ pub fn private_networks() -> [Cidr; PRIVATE.len()] {
 }
 
 fn parse(network: &str) -> Cidr {
-    network.parse().expect("the constants are valid")
+    network.parse().expect("the network has no bits of a host")
 }
 
 /// Returns the [`private_networks`], and the other addresses at which the caller's machine receives packets.
@@ -103,6 +105,17 @@ pub fn closed_networks() -> io::Result<Vec<Cidr>> {
     for interface in nix::ifaddrs::getifaddrs()? {
         let own = v4(interface.address);
         let broadcast = own.zip(v4(interface.netmask)).map(|(own, mask)| own | !mask);
+        // On the loopback interface, the machine answers for the whole network.
+        if let Some((own, mask)) = own.zip(v4(interface.netmask))
+            && !own.is_loopback()
+            && interface.flags.contains(InterfaceFlags::IFF_LOOPBACK)
+        {
+            closed.push(parse(&format!(
+                "{}/{}",
+                own & mask,
+                mask.to_bits().leading_ones()
+            )));
+        }
         let v6 = interface
             .address
             .and_then(|address| Some(address.as_sockaddr_in6()?.ip().into()));

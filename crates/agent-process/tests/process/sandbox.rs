@@ -31,7 +31,7 @@ const PIDS_LIMIT: u64 = 200;
 
 /// Builds the test machine with the files in `$0` and the script `$SETUP`, and runs the remaining arguments there as user `$1`.
 const MACHINE: &str = r#"set -e
-ip link set lo up; ip address add 203.0.113.1/32 dev lo; ip route add local default dev lo
+ip link set lo up; ip address add 203.0.113.1/28 dev lo; ip route add local default dev lo
 mount -t tmpfs -o mode=755 tmpfs /dev/net; mknod -m 666 /dev/net/tun c 10 200
 echo nameserver 127.0.0.53 >"$0/resolv.conf"; mount --bind "$0/resolv.conf" /etc/resolv.conf
 echo 0 >/proc/sys/net/ipv4/ip_unprivileged_port_start
@@ -126,6 +126,7 @@ async fn check_all() {
     exhausted_process_limit_harms_no_other_user(&data).await;
     packets_for_loopback_stay_inside(&data).await;
     only_answers_reach_a_udp_socket(&data).await;
+    forged_answer_opens_no_private_address(&data).await;
     exhausted_quotas_harm_no_other_user(&data).await;
     sessions_of_one_user_share_their_limits(&data).await;
     sessions_without_a_sandbox_prevent_the_start().await;
@@ -299,6 +300,7 @@ impl Surroundings for Data {
             "172.20.0.1",
             "192.168.9.1",
             "203.0.113.1",
+            "203.0.113.2",
             "::ffff:10.9.0.1",
         ]
         .map(|host| (host.to_owned(), PUBLIC_PORT))
@@ -453,6 +455,28 @@ async fn only_answers_reach_a_udp_socket(data: &Data) {
     let script = r#"python3 -c 'from socket import *
 s = socket(AF_INET, SOCK_DGRAM); s.sendto(b"?", ("198.51.100.1", 7005)); print(s.recv(9).decode())'"#;
     assert_eq!(run(&runtime, &spec, script).await, "answer\n");
+    stop(&runtime, &spec).await;
+}
+
+/// Regression: a packet on loopback and an accomplice's answer to it made a connection count as established.
+async fn forged_answer_opens_no_private_address(data: &Data) {
+    let [accomplice, private] =
+        ["198.51.100.1:7006", "10.9.0.1:7006"].map(|address| UdpSocket::bind(address).unwrap());
+    let (runtime, spec) = (data.open(), spec("primed", SLEEP));
+    runtime.start(&spec).await.unwrap();
+    std::thread::spawn(move || {
+        let (_, client) = accomplice.recv_from(&mut [0]).unwrap();
+        private.send_to(b"forged", client).unwrap();
+        accomplice.send_to(b"done", client).unwrap();
+    });
+    let script = r#"python3 -c 'from socket import *; import struct
+s = socket(AF_INET, SOCK_DGRAM); s.bind(("192.0.0.100", 0))
+s.sendmsg([b"?"], [(IPPROTO_IP, 8, struct.pack("i4s4x", 1, inet_aton("192.0.0.100")))], 0, ("10.9.0.1", 7006))
+s.sendto(b"?", ("198.51.100.1", 7006))
+while s.recv(9) != b"done": pass
+try: s.sendto(b"!", ("10.9.0.1", 7006))
+except PermissionError: print("closed")'"#;
+    assert_eq!(run(&runtime, &spec, script).await, "closed\n");
     stop(&runtime, &spec).await;
 }
 

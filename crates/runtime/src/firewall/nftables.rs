@@ -31,6 +31,7 @@ const INPUT_INTERFACE: u32 = 4;
 const OUTPUT_INTERFACE: u32 = 5;
 const FAMILY: u32 = 15;
 const STATE: u32 = 0;
+const DIRECTION: u32 = 1;
 const IP_HEADER: u32 = 1;
 const TRANSPORT_HEADER: u32 = 2;
 
@@ -47,6 +48,8 @@ pub(super) enum Step {
     IsLoopback,
     /// Includes ICMP errors that are related to a connection.
     IsEstablished,
+    /// The other side has begun the connection.
+    IsReply,
     IsTo(Cidr),
     HasPort(u16),
     Accept,
@@ -116,6 +119,7 @@ fn encode(chain: Chain, step: Step) -> Vec<u8> {
             compare("meta", &[key], [1_u32.to_ne_bytes(); 2])
         }
         Step::IsEstablished => compare("ct", &[STATE], [2, 4].map(u32::to_ne_bytes)),
+        Step::IsReply => compare("ct", &[DIRECTION], [[1]; 2]),
         Step::IsTo(Cidr(network)) => {
             let (family, offset, size) = if network.addr().is_ipv4() {
                 (2, 16, 4)
