@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use regent_runtime::firewall::{DNS_PORT, name_servers, resolver_settings};
+use tokio::io::AsyncReadExt as _;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -26,6 +27,8 @@ const ADDRESSES: [Ipv4Addr; 3] = [
 ];
 /// Largest datagram that resolvers ask for (RFC 6891).
 const MAX_DATAGRAM_BYTES: usize = 4096;
+/// Bytes of a connection in each direction. Fits the largest message.
+const MAX_STREAM_BYTES: u64 = 66 << 10;
 /// Queries or connections in flight for each socket. A further one evicts the oldest.
 const MAX_IN_FLIGHT: usize = 256;
 /// Lifetime of a query or connection. The C library waits for 5 s.
@@ -131,8 +134,12 @@ async fn relay_connections(listener: TcpListener, number: usize) {
     loop {
         let accepted = listener.accept().await;
         let relay = async move {
-            tokio::io::copy_bidirectional(&mut accepted?.0, &mut TcpStream::connect(server(number)).await?)
-                .await
+            let limited = |stream: TcpStream| {
+                let (reader, writer) = stream.into_split();
+                tokio::io::join(reader.take(MAX_STREAM_BYTES), writer)
+            };
+            let (client, server) = (accepted?.0, TcpStream::connect(server(number)).await?);
+            tokio::io::copy_bidirectional(&mut limited(client), &mut limited(server)).await
         };
         exchanges.start(relay).await;
     }
