@@ -1,4 +1,4 @@
-//! Identity providers, and the accounts that users have there.
+//! Identity providers.
 
 use std::fmt;
 
@@ -6,7 +6,6 @@ use regent_types::{ProviderName, Revision};
 use serde::{Deserialize, Serialize};
 
 use crate::level::FIRST_LEVEL;
-use crate::record::{Quota, Role};
 use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Timestamp};
@@ -67,36 +66,3 @@ impl fmt::Debug for ClientSecret {
         f.write_str("ClientSecret(..)")
     }
 }
-
-/// Account of a user at an identity provider.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct ProviderAccount {
-    /// Provider through which the user signs in.
-    pub provider: ProviderName,
-    /// Value of the claim `iss`.
-    pub issuer: String,
-    /// Value of the claim `sub`. If it is empty, the next account that claims the same name gets the user.
-    pub subject: String,
-    /// Optional fields.
-    pub optional: AccountFields,
-}
-
-optional_fields! {
-    /// Optional fields of [`ProviderAccount`].
-    AccountFields {
-        /// Value of the provider's `userClaim` at the last sign-in.
-        claimed_name: String = FIRST_LEVEL,
-        /// Name of the person. Neither unique nor verified.
-        display_name: String = FIRST_LEVEL,
-        /// Quota of the rule that matched last. The user follows it while it has no other quota.
-        quota: Quota = FIRST_LEVEL,
-        /// [Rules](ProviderFields::rules) under which the user has got its tokens.
-        rules: Vec<u64> = FIRST_LEVEL,
-        /// Role of the rule that matched last.
-        granted_role: Role = FIRST_LEVEL,
-        /// Highest role that an admin allows.
-        max_role: Role = FIRST_LEVEL,
-    }
-}
-
-impl Correct for ProviderAccount {}

@@ -4,10 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use regent_types::{Revision, UserId, UserName};
+use regent_types::{ProviderName, Revision, UserId, UserName};
 
 use crate::level::FIRST_LEVEL;
-use crate::providers::record::ProviderAccount;
 use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Timestamp};
@@ -79,6 +78,39 @@ optional_fields! {
         account: ProviderAccount = FIRST_LEVEL,
     }
 }
+
+/// Account of a user at an identity provider.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct ProviderAccount {
+    /// Provider through which the user signs in.
+    pub provider: ProviderName,
+    /// Value of the claim `iss`.
+    pub issuer: String,
+    /// Value of the claim `sub`. If it is empty, the next account that claims the same name gets the user.
+    pub subject: String,
+    /// Optional fields.
+    pub optional: AccountFields,
+}
+
+optional_fields! {
+    /// Optional fields of [`ProviderAccount`].
+    AccountFields {
+        /// Value of the provider's `userClaim` at the last sign-in.
+        claimed_name: String = FIRST_LEVEL,
+        /// Name of the person. Neither unique nor verified.
+        display_name: String = FIRST_LEVEL,
+        /// Quota of the rule that matched last. The user follows it while it has no other quota.
+        quota: Quota = FIRST_LEVEL,
+        /// [Rules](crate::record::ProviderFields::rules) under which the user has got its tokens.
+        rules: Vec<u64> = FIRST_LEVEL,
+        /// Role of the rule that matched last.
+        granted_role: Role = FIRST_LEVEL,
+        /// Highest role that an admin allows.
+        max_role: Role = FIRST_LEVEL,
+    }
+}
+
+impl Correct for ProviderAccount {}
 
 /// Role of a caller, in ascending order of rights.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
