@@ -204,14 +204,19 @@ impl Runtime for DockerRuntime {
             self.backend.check_fence(token).await?;
             // The previous leader may have crashed during a start or stop. A slow engine must not delay the takeover.
             let backend = Arc::clone(&self.backend);
-            tokio::spawn(async move {
-                if let Err(error) = backend.open_gates().await {
-                    tracing::warn!(%error, "failed to find interrupted starts; they will time out");
-                }
-                backend.remove_unused_networks(token).await;
-            });
+            tokio::spawn(async move { backend.remove_unused_networks(token).await });
+            self.complete_starts();
             Ok(())
         })
+    }
+
+    fn complete_starts(&self) {
+        let backend = Arc::clone(&self.backend);
+        tokio::spawn(async move {
+            if let Err(error) = backend.open_gates().await {
+                tracing::warn!(%error, "failed to find interrupted starts; they will time out");
+            }
+        });
     }
 
     fn start<'a>(&'a self, spec: &'a StartSpec) -> BoxFuture<'a, Result<Observed, RuntimeError>> {

@@ -174,6 +174,9 @@ impl AgentService {
         let events = runtime.watch();
         let found = runtime.list().await?;
         let replica = options.candidacy();
+        if replica.is_none() {
+            runtime.complete_starts();
+        }
         let permit = match replica {
             Some(_) => Permit::for_replica(),
             None => Permit::unlimited(),

@@ -266,6 +266,10 @@ pub trait Runtime: Send + Sync + 'static {
     /// Raises the backend's fence to this token. Actions with older tokens are rejected from then on.
     fn take_over(&self, token: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>>;
 
+    /// Completes, in the background, the starts of a killed agent whose sessions already count as running. An agent without
+    /// replicas calls this when it starts. [`Runtime::take_over`] includes it.
+    fn complete_starts(&self) {}
+
     /// Starts a session. Returns the existing session if this start was already started. Returns the session as exited
     /// if its program exits before its port accepts connections.
     fn start<'a>(&'a self, spec: &'a StartSpec) -> BoxFuture<'a, Result<Observed, RuntimeError>>;
