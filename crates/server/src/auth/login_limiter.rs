@@ -94,7 +94,7 @@ impl LoginLimiter {
                 Key::User(..) => (MAX_FAILURES_PER_USER, "failed logins"),
                 Key::Address(_) => (MAX_FAILURES_PER_ADDRESS, "failed logins"),
                 Key::Requests(_) => (MAX_REQUESTS, "requests from this address"),
-                Key::Credential(_) => (MAX_USES, "logins with this account"),
+                Key::Credential(_) => (MAX_USES, "logins"),
             };
             if let Some(window) = windows.get(key) {
                 let left = WINDOW.saturating_sub(now.duration_since(window.began));

@@ -150,8 +150,11 @@ pub(super) async fn begin_device(
 ) -> Result<Response> {
     let (app, name) = (&request.app, &request.body.provider);
     let provider = request.limited(name.as_str(), by_name(app, name)).await?;
-    // Counts as a failed login even if it succeeds, because the provider stores the codes.
-    request.attempt(&format!("device {name}"))?;
+    // The provider stores the codes.
+    app.providers().limiter.admit(
+        ids::secret_hash(&format!("device {:?}", request.address)),
+        Instant::now(),
+    )?;
     let login = oidc::begin_device(&provider).await?;
     Ok(response::json(StatusCode::OK, app.node().view().revision, &login))
 }
@@ -169,9 +172,10 @@ pub(super) async fn poll_device(
     let (app, body) = (&request.app, &request.body);
     let work = async {
         let provider = by_name(app, &body.provider).await?;
-        app.providers()
-            .limiter
-            .admit(ids::secret_hash(&body.device_code), Instant::now())?;
+        app.providers().limiter.admit(
+            ids::secret_hash(&format!("poll {}", body.device_code)),
+            Instant::now(),
+        )?;
         match oidc::poll_device(&provider, &body.device_code).await? {
             DevicePoll::Confirmed(claims) => {
                 let account = account(&app.node().view().state, &provider, &claims)?;
@@ -217,7 +221,7 @@ async fn issue(
     idempotency: Option<Idempotency>,
 ) -> Result<Response> {
     let identity = ids::secret_hash(&format!(
-        "{} {}",
+        "account {} {}",
         verified.account.provider, verified.account.subject
     ));
     app.providers().limiter.admit(identity, Instant::now())?;
@@ -287,9 +291,9 @@ impl<T> Anonymous<T> {
             .begin(&hash, self.address, Instant::now())
     }
 
-    /// Runs an attempt. An unavailable cluster does not count as a failure.
+    /// Runs an attempt. It counts only once it has failed, and not for another limit or an unavailable cluster.
     async fn limited<R>(&self, credential: &str, work: impl Future<Output = Result<R>>) -> Result<R> {
-        let attempt = self.attempt(credential)?;
+        self.attempt(credential)?.discard();
         self.app
             .providers()
             .limiter
@@ -297,10 +301,9 @@ impl<T> Anonymous<T> {
         let result = work.await;
         if result
             .as_ref()
-            .err()
-            .is_none_or(|error| error.code().status() == 503)
+            .is_err_and(|error| !matches!(error.code().status(), 429 | 503))
         {
-            attempt.discard();
+            self.attempt(credential)?;
         }
         result
     }

@@ -230,6 +230,27 @@ async fn test_predicts_a_sign_in_and_creates_nothing() {
     }
 }
 
+/// Polls with a crafted code used up the logins of an account, and parallel logins counted as failures.
+#[tokio::test]
+async fn valid_logins_are_not_refused_early() {
+    let (node, issuer) = start().await;
+    issuer.behaviour.lock().answer = json!({ "error": "authorization_pending" });
+    for code in ["corp 1", "account corp 1"].repeat(120) {
+        auth(
+            &node,
+            "device/token",
+            json!({ "provider": "corp", "deviceCode": code }),
+        )
+        .await
+        .is(202);
+    }
+    let jwt = issuer.jwt(json!({}));
+    for login in futures::future::join_all((0..25).map(|_| exchange(&node, &jwt))).await {
+        login.is(200);
+        auth(&node, "device", json!({ "provider": "corp" })).await.is(200);
+    }
+}
+
 #[tokio::test]
 async fn successful_requests_of_an_address_are_limited() {
     let (node, _issuer) = start().await;
