@@ -165,9 +165,15 @@ impl VerifiedAccount {
         if let Some((user, _)) = accounts(state, &own.provider).find(|(_, account)| is_own(account)) {
             return Ok(user.clone());
         }
+        let claimed = |account: &ProviderAccount| {
+            account
+                .optional
+                .claimed_name
+                .as_deref()
+                .map(str::to_ascii_lowercase)
+        };
         let mut namesakes = accounts(state, &own.provider).filter(|(_, other)| {
-            other.optional.claimed_name == own.optional.claimed_name
-                && (other.subject.is_empty() || other.issuer != own.issuer)
+            (other.subject.is_empty() || other.issuer != own.issuer) && claimed(other) == claimed(own)
         });
         if let Some((user, other)) = namesakes.next() {
             if other.issuer == own.issuer && namesakes.next().is_none() {
@@ -175,8 +181,8 @@ impl VerifiedAccount {
             }
             // A new user would look as if all files were lost.
             return Err(Rejection::WrongState(format!(
-                "user {} belongs to another account or issuer; ask an admin to run `regent provider link {}`",
-                user.name, own.provider
+                "a user of this name belongs to an earlier account; an admin can link it to the subject {:?} with `regent provider link`",
+                own.subject
             )));
         }
         // The last tenth of the table stays free for local users.

@@ -60,15 +60,15 @@ pub(crate) enum Command {
         jwt_file: Option<PathBuf>,
     },
     /// Link existing users to accounts at a provider. They keep their names and homes, and must sign in again.
-    #[command(after_help = LINK_HELP)]
+    #[command(after_help = LINK_HELP, group(clap::ArgGroup::new("users").args(["user", "all"]).required(true)))]
     Link {
         /// Provider of the new accounts.
         name: ProviderName,
         /// Link only this user. A local user loses their password.
-        #[arg(long, required_unless_present = "all")]
+        #[arg(long)]
         user: Option<UserName>,
         /// Link all users of the provider.
-        #[arg(long, conflicts_with = "user")]
+        #[arg(long)]
         all: bool,
         /// With --all, take the users of this provider instead.
         #[arg(long, value_name = "PROVIDER", conflicts_with = "user")]

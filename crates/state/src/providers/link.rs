@@ -42,6 +42,16 @@ pub(crate) fn link(txn: &mut Txn<'_>, op: &LinkAccounts) -> Applied {
         LinkedUsers::One(name) => vec![state.require::<User>(name)?],
         LinkedUsers::AllOf(from) => accounts(state, from).map(|(user, _)| user).collect(),
     };
+    if selected.is_empty() {
+        return Err(Rejection::invalid("from", "names no provider that has users"));
+    }
+    let is_waiting = |account: &ProviderAccount| account.subject.is_empty() && account.issuer == *issuer;
+    if op.subject.is_some()
+        && op.users == LinkedUsers::AllOf(op.provider.clone())
+        && accounts(state, &op.provider).any(|(_, account)| is_waiting(account))
+    {
+        return Err(Rejection::WrongState("some users still wait for their accounts, and this would unlink the others again; link single users".to_owned()));
+    }
     let current = accounts(state, &op.provider).filter(|(_, account)| account.issuer == *issuer);
     let mut owners: BTreeMap<_, _> = current
         .map(|(user, account)| (&account.subject, &user.name))
@@ -50,11 +60,14 @@ pub(crate) fn link(txn: &mut Txn<'_>, op: &LinkAccounts) -> Applied {
     for user in selected {
         let (name, old) = (&user.name, user.optional.account.as_ref());
         require_other_admin(state, user)?;
-        let subject = op.subject.as_ref().or(old.map(|old| &old.subject));
-        let subject = subject.ok_or_else(|| {
+        // At an unrelated provider, the same subject is a stranger.
+        let kept = old
+            .filter(|old| old.provider == op.provider || old.issuer == *issuer)
+            .map(|old| &old.subject);
+        let subject = op.subject.as_ref().or(kept).ok_or_else(|| {
             Rejection::invalid(
                 "subject",
-                "is required for a local user, unless you link it by name",
+                "is required for users that are local or of another provider, unless you link them by name",
             )
         })?;
         if let Some(other) = owners

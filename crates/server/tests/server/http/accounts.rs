@@ -120,6 +120,8 @@ async fn linked_users_keep_their_ids() {
 
     // Two users have claimed the name anna.
     link(json!({ "from": "corp", "byName": true })).await.is(200);
+    link(json!({ "from": "corp", "byName": true })).await.is(409);
+    link(json!({ "from": "typo" })).await.is(400);
     sign_in(&node, &new, "4", "anna").await.is(401);
     assert_eq!(id(&new, "5", "Иван").await, ivan);
     assert_ne!(id(&new, "6", "Иван").await, ivan);
@@ -134,7 +136,14 @@ async fn linked_users_keep_their_ids() {
     )
     .await
     .is(401);
-    assert_eq!(name_of(&sign_in(&node, &new, "7", "local").await), "local");
+    assert_eq!(name_of(&sign_in(&node, &new, "7", "Local").await), "local");
+
+    node.put("/api/v1/identity-providers/other", old.spec(json!({})))
+        .await
+        .is(200);
+    node.post("/api/v1/identity-providers/other/link", json!({ "from": "corp" }))
+        .await
+        .is(400);
 }
 
 #[tokio::test]

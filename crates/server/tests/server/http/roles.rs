@@ -42,7 +42,7 @@ POST /auth/device/token | | {"provider":"none","deviceCode":"a"} | 404
 GET /identity-providers
 GET /identity-providers/$provider
 PUT /identity-providers/$provider | | {"issuer":"https://a","audiences":["a"],"userClaim":"sub","rules":[]}
-POST /identity-providers/$provider/link | | {"from":"none"}
+POST /identity-providers/$provider/link | | {"user":"none"} | 404
 POST /identity-providers/$provider/test | | {"jwt":"a"}
 DELETE /identity-providers/$provider | | | ends
 GET /sessions | | | shows $session
