@@ -32,7 +32,11 @@ pub(super) fn choose(state: &State, account: &ProviderAccount, claim: &NameClaim
         !is_generated(name) && !taken.any(|taken| taken.eq_ignore_ascii_case(name.as_str()))
     };
     match claim {
-        NameClaim::Owned(name) if is_free(name) => name.clone(),
+        NameClaim::Owned(name)
+            if is_free(name) && (!is_listed(state, name) || listed(state).any(|listed| listed == name)) =>
+        {
+            name.clone()
+        }
         NameClaim::Contested(name) if is_free(name) && !is_listed(state, name) => name.clone(),
         NameClaim::Owned(name) | NameClaim::Contested(name) => generate(state, account, name.as_str()),
         NameClaim::Hint(text) => generate(state, account, text),
@@ -69,8 +73,12 @@ fn generate(state: &State, account: &ProviderAccount, hint: &str) -> UserName {
         .expect("there are more suffixes than names")
 }
 
-/// Returns true if a template or an agent allows this name.
+/// Returns true if a template or an agent allows this name in any case.
 fn is_listed(state: &State, name: &UserName) -> bool {
+    listed(state).any(|listed| listed.as_str().eq_ignore_ascii_case(name.as_str()))
+}
+
+fn listed(state: &State) -> impl Iterator<Item = &UserName> {
     let of_templates = state
         .templates()
         .values()
@@ -81,7 +89,5 @@ fn is_listed(state: &State, name: &UserName) -> bool {
             .values()
             .filter_map(|agent| agent.allowed.as_deref()),
     );
-    lists
-        .flat_map(|list| list.users.keys())
-        .any(|listed| listed.as_str().eq_ignore_ascii_case(name.as_str()))
+    lists.flat_map(|list| list.users.keys())
 }

@@ -70,6 +70,7 @@ async fn listed_name_admits_only_its_owner() {
             .await;
         assert_eq!((&*name_of(&login), seen.status == 200), (name, is_admitted));
     };
+    expect(&corp, "CFO@corp.example", "cfo#", false).await;
     expect(&corp, "_cfo@corp.example", "cfo#", false).await;
     expect(&corp, "cfo@corp.example", "cfo@corp.example", true).await;
     node.delete("/api/v1/users/cfo@corp.example").await.is(204);
