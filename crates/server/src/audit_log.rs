@@ -32,8 +32,10 @@ const MAX_BATCH: usize = 2_000;
 /// Size of the end of a file that is searched for its last line. Exceeds two of the longest lines.
 const TAIL_BYTES: u64 = 512 << 10;
 /// Fields of records that lines contain. Others may have secrets, such as arguments, variables, payloads and output.
-const FIELDS: &str = "action agentId agents allowedGroups allowedUsers audiences expiresAt groups home id issuer join maxRole owner \
-                      provider quota role rules sessionId sharedWith subject template user users";
+/// Lists that users control are missing too, because they would let one user fill the disk.
+const FIELDS: &str = "action agentId agents allowExec allowedGroups allowedNetworks allowedUsers audiences baseImage clientId \
+                      expiresAt formerClusterIds groups groupsClaim home id issuer join jwksUrl keys maxRole network ownedNames \
+                      owner provider quota role rules scheduling sessionId subject template trustEmail user userClaim users";
 
 #[derive(Clone)]
 pub(crate) struct AuditLog {
@@ -131,7 +133,10 @@ impl AuditLog {
             next = id.next();
         }
         let texts: Vec<_> = lines.iter().map(|line| format!("{line}\n")).collect();
-        file.write_all(texts.concat().as_bytes())?;
+        let size = file.metadata()?.len();
+        // A rotation may take the file before the next attempt. If this fails too, `recover` ends the line.
+        file.write_all(texts.concat().as_bytes())
+            .inspect_err(|_| drop(file.set_len(size)))?;
         if file.metadata()?.is_file() {
             file.sync_data()?;
             // The name of a new file.
@@ -182,6 +187,9 @@ fn open(path: &Path) -> io::Result<File> {
 
 fn line(id: EventId, event: &Event, state: &State) -> Value {
     let mut record = view_in_event(&event.record, state);
+    if let Some(spec) = record.pointer_mut("/manifest/spec") {
+        record = spec.take();
+    }
     if let Some(record) = record.as_object_mut() {
         record.retain(|field, value| !value.is_null() && FIELDS.split(' ').any(|known| known == field));
     }

@@ -102,7 +102,9 @@ pub(crate) fn set_password(txn: &mut Txn<'_>, name: &UserName, hash: &str, revok
     tokens::revoke_all(txn, &Subject::User(name.clone()), |token| {
         revoke_tokens || token.login
     });
-    Ok(txn.put(EventKind::UserUpdated, user).into())
+    Ok(txn
+        .put_with_reason(EventKind::UserUpdated, user, "password changed")
+        .into())
 }
 
 /// Changes a quota. Existing sessions continue even if they exceed it.

@@ -14,6 +14,7 @@ use super::{eviction, exclusive, placement, quota};
 use crate::commands::{self, NewCommand};
 use crate::homes::claim::{self, Claim};
 use crate::level::FIRST_LEVEL;
+use crate::limits::MAX_GROUP_NAME;
 use crate::outcome::{Applied, Outcome, Rejection, check_revision};
 use crate::policy::{Permission, exclusion};
 use crate::record::{
@@ -138,7 +139,22 @@ pub(crate) fn share(txn: &mut Txn<'_>, name: &SessionName, with: &Audience, is_s
         ..Session::clone(&session)
     };
     make_room(txn, &session)?;
-    Ok(txn.put(EventKind::SessionUpdated, session).into())
+    let users = with.users.keys().map(|name| format!("user {name}"));
+    let guests: Vec<_> = users
+        .chain(
+            with.groups
+                .iter()
+                .map(|name| format!("group {name:.MAX_GROUP_NAME$}")),
+        )
+        .collect();
+    let reason = format!(
+        "{}shared with {}",
+        if is_shared { "" } else { "no longer " },
+        guests.join(", ")
+    );
+    Ok(txn
+        .put_with_reason(EventKind::SessionUpdated, session, &reason)
+        .into())
 }
 
 /// Hibernates a running session.
