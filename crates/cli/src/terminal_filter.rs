@@ -5,6 +5,7 @@
 
 use std::borrow::Cow;
 use std::io::IsTerminal;
+use std::os::fd::{AsFd, OwnedFd};
 
 const ESCAPE: char = '\x1b';
 /// Size at which a sequence is dropped. One with two true colours has about 40 bytes.
@@ -19,7 +20,6 @@ pub(crate) enum Permit {
     Screen,
 }
 
-#[derive(Default)]
 pub(crate) struct TerminalFilter {
     /// `None` passes all bytes.
     permit: Option<Permit>,
@@ -29,13 +29,32 @@ pub(crate) struct TerminalFilter {
     sequence: String,
     /// The output is within a control string, such as a title.
     is_in_string: bool,
+    terminal: Option<OwnedFd>,
+    needs_reset: bool,
+}
+
+/// Keeps a session from leaving text unreadable, the cursor invisible, or reports of the mouse enabled.
+impl Drop for TerminalFilter {
+    fn drop(&mut self) {
+        if let Some(terminal) = self.terminal.as_ref().filter(|_| self.needs_reset) {
+            // Fails only if the terminal was closed.
+            let _ = rustix::io::write(
+                terminal,
+                b"\x1b[m\x0f\x1b(B\x1b7\x1b[r\x1b8\x1b[?7;25h\x1b[?1000;1002;1003;1004;1006l",
+            );
+        }
+    }
 }
 
 impl TerminalFilter {
-    pub(crate) fn new(output: &impl IsTerminal, permit: Permit) -> Self {
+    pub(crate) fn new(output: &(impl IsTerminal + AsFd), permit: Permit) -> Self {
         Self {
             permit: output.is_terminal().then_some(permit),
-            ..Self::default()
+            partial: Vec::new(),
+            sequence: String::new(),
+            is_in_string: false,
+            terminal: output.as_fd().try_clone_to_owned().ok(),
+            needs_reset: false,
         }
     }
 
@@ -95,6 +114,7 @@ impl TerminalFilter {
                 'i' | 't' | '\\' => false,
                 _ => is_screen,
             };
+            self.needs_reset |= is_permitted;
             passed.extend(self.sequence.drain(..).filter(|_| is_permitted));
         }
     }
@@ -128,10 +148,8 @@ mod tests {
                 (None, input),
             ] {
                 for size in 1..=input.len() {
-                    let mut filter = TerminalFilter {
-                        permit,
-                        ..TerminalFilter::default()
-                    };
+                    let mut filter = TerminalFilter::new(&tempfile::tempfile().unwrap(), Permit::Text);
+                    filter.permit = permit;
                     let passed: Vec<_> = input.chunks(size).map(|piece| filter.pass(piece)).collect();
                     assert_eq!(passed.concat(), expected, "{}", input.escape_ascii());
                 }

@@ -1,5 +1,7 @@
 //! `regent session logs`: prints the log of a session.
 
+use std::io::IsTerminal as _;
+
 use futures::StreamExt as _;
 use regent_client::{Client, LogOptions};
 use regent_types::SessionName;
@@ -45,5 +47,12 @@ pub(super) async fn run(client: &Client, args: LogsArgs) -> anyhow::Result<()> {
     };
     let log = client.session_logs(&args.name, options);
     let mut filter = TerminalFilter::new(&output::stdout(), Permit::Text);
-    output::follow(log.boxed(), |lines| Ok(output::bytes(&filter.pass(&lines))?)).await
+    tokio::select! {
+        ended = output::follow(log.boxed(), move |lines| Ok(output::bytes(&filter.pass(&lines))?)) => return ended,
+        // Drops the filter, which resets the terminal.
+        Ok(()) = tokio::signal::ctrl_c(), if output::stdout().is_terminal() => {}
+    }
+    Ok(signal_hook::low_level::emulate_default_handler(
+        signal_hook::consts::SIGINT,
+    )?)
 }
