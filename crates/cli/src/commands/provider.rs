@@ -148,7 +148,18 @@ async fn test(
     format: Format,
 ) -> anyhow::Result<()> {
     // Also fails early for callers other than admins.
-    let rules = client.provider(name).await?.spec.rules;
+    let ProviderSpec {
+        rules,
+        client_id,
+        issuer,
+        audiences,
+        ..
+    } = client.provider(name).await?.spec;
+    anyhow::ensure!(
+        client_id.is_some() || jwt_file.is_some(),
+        "provider {name} has no clientId: use --jwt-file"
+    );
+    let expected = json!({ "iss": issuer, "aud": if jwt_file.is_some() { audiences } else { Vec::from_iter(client_id) } });
     let ask = async |body| client.test_provider(name, &body).await;
     let result = match jwt_file {
         None => {
@@ -186,6 +197,7 @@ async fn test(
             lines.push(format!("Role:    {}", user.role.as_str()));
             lines.push(format!("Groups:  {}", user.groups.join(", ")));
         }
+        lines.extend(result.refusal.as_ref().map(|_| format!("Accepts: {expected}")));
         lines.iter().try_for_each(output::line)?;
     } else {
         output::document(format, &result)?;

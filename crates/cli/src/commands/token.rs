@@ -87,7 +87,7 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
             if let (None, Some(at)) = (body.expires_in, token.expires_at) {
                 output::note(&format!(
                     "this token expires with the one that created it, at {at} at the latest; an operator can \
-                     create one with --permanent"
+                     create one with --permanent for a local user"
                 ));
             }
             print_secret(format, &token)

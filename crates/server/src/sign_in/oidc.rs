@@ -4,7 +4,7 @@
 //! check them, and no other browser can finish the flow.
 
 use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use regent_types::provider::{DeviceLogin, DeviceLoginPending, FinishOidcLogin, OidcLogin};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
@@ -210,13 +210,15 @@ fn check_error(provider: &Provider, answer: &Value) -> Result<()> {
         .as_str()
         .map_or(error.to_owned(), |why| format!("{error}: {why}"));
     // Strangers can cause this error, and a provider may quote the request.
-    for secret in provider
-        .spec
-        .client_secret
-        .iter()
-        .chain(&provider.spec.device_client_secret)
-    {
-        text = text.replace(secret, "***").replace(&encode(secret), "***");
+    for Client { id, secret } in [web_client(provider)?, device_client(provider)?] {
+        let Some(secret) = secret else { continue };
+        for sent in [
+            STANDARD.encode(format!("{}:{}", encode(id), encode(secret))),
+            encode(secret),
+            secret.to_owned(),
+        ] {
+            text = text.replace(&sent, "***");
+        }
     }
     let text: String = text.chars().take(MAX_ERROR_CHARS).collect();
     Err(refused(format!(
