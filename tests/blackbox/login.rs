@@ -235,8 +235,18 @@ async fn stored_token_reaches_only_its_own_cluster() {
     );
     shell.expect(&format!("logout --url {two}"), 0, "no login is stored");
 
-    // Concurrent logins lose none of each other's contexts.
+    // The node chooses the token, and a shell evaluates it.
     let jwt = shell.0.path().join("jwt");
+    fs::write(&jwt, "x;$(id)").unwrap();
+    for (flag, printed) in [("", "export REGENT_TOKEN='x;$(id)'"), (" -o json", "\"token\":")] {
+        let mut print = shell.command(&format!(
+            "login --print --url {two} --jwt-file {}{flag}",
+            jwt.display()
+        ));
+        check(&print.env("REGENT_OUTPUT", "yaml").output().unwrap(), 0, printed);
+    }
+
+    // Concurrent logins lose none of each other's contexts.
     fs::write(&jwt, "of-jwt\n").unwrap();
     let start = |number| {
         let line = format!(

@@ -38,6 +38,15 @@ impl Args {
         let mut command = without_empty_variables(command());
         let matches = command.try_get_matches_from_mut(std::env::args_os())?;
         let mut args = Self::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
+        // A shell evaluates their output, and would run the texts of a document as commands.
+        let is_for_shell = matches!(
+            args.command,
+            Command::Login(commands::login::LoginArgs { print: true, .. })
+                | Command::Home(commands::home::Command::Key(_))
+        );
+        if is_for_shell && matches.value_source("output") == Some(clap::parser::ValueSource::EnvVariable) {
+            args.global.output = Format::Table;
+        }
         if args.global.quiet {
             args.global.output = Format::Name;
         }

@@ -45,7 +45,7 @@ pub(crate) struct LoginArgs {
     jwt_file: Option<PathBuf>,
     /// Print the API token as a shell command, and store nothing.
     #[arg(long)]
-    print: bool,
+    pub(crate) print: bool,
 }
 
 /// Logs in, and stores or prints the token.
