@@ -82,18 +82,18 @@ pub(crate) fn delete(txn: &mut Txn<'_>, name: &ProviderName) -> Applied {
 fn end_access(txn: &mut Txn<'_>, provider: &ProviderName, which: impl Fn(&ProviderAccount) -> bool) {
     let users = accounts(txn.state(), provider).filter(|(_, account)| which(account));
     for user in users.map(|(user, _)| user.clone()).collect::<Vec<_>>() {
-        sign_out(txn, user);
+        sign_out(txn, user, "its provider or its rule has changed");
     }
 }
 
 /// Stores a user without tokens, and with the lowest role until its next sign-in.
-fn sign_out(txn: &mut Txn<'_>, mut user: User) {
+fn sign_out(txn: &mut Txn<'_>, mut user: User, reason: &str) {
     tokens::revoke_all(txn, &Subject::User(user.name.clone()), |_| true);
     if let Some(account) = &mut user.optional.account {
         (account.optional.rules, account.optional.granted_role) = (None, None);
     }
     user.role = Role::User;
-    crate::users::update(txn, user);
+    crate::users::update(txn, user, reason);
 }
 
 /// Creates or updates the user of an account, and returns a new login token.
@@ -124,7 +124,7 @@ pub(crate) fn sign_in(txn: &mut Txn<'_>, op: &SignIn) -> Applied {
         tokens::revoke_all(txn, &subject, |token| token.id != op.token);
     }
     if user != *old {
-        crate::users::update(txn, user);
+        crate::users::update(txn, user, "");
     }
     Ok(created)
 }
@@ -165,15 +165,8 @@ impl VerifiedAccount {
         if let Some((user, _)) = accounts(state, &own.provider).find(|(_, account)| is_own(account)) {
             return Ok(user.clone());
         }
-        let claimed = |account: &ProviderAccount| {
-            account
-                .optional
-                .claimed_name
-                .as_deref()
-                .map(str::to_ascii_lowercase)
-        };
         let mut namesakes = accounts(state, &own.provider).filter(|(_, other)| {
-            (other.subject.is_empty() || other.issuer != own.issuer) && claimed(other) == claimed(own)
+            (other.subject.is_empty() || other.issuer != own.issuer) && other.link_name() == own.link_name()
         });
         if let Some((user, other)) = namesakes.next() {
             if other.issuer == own.issuer && namesakes.next().is_none() {

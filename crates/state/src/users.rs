@@ -128,12 +128,12 @@ pub(crate) fn set_role(txn: &mut Txn<'_>, name: &UserName, role: Role) -> Applie
             return Err(set_by(account, name));
         }
         user.role = policy::limited(granted, Some(role));
-        return Ok(update(txn, user).into());
+        return Ok(update(txn, user, "").into());
     }
     if role != Role::Admin {
         require_other_admin(txn.state(), &user)?;
     }
-    Ok(update(txn, User { role, ..user }).into())
+    Ok(update(txn, User { role, ..user }, "").into())
 }
 
 /// Replaces the groups of a user.
@@ -148,17 +148,17 @@ pub(crate) fn set_groups(txn: &mut Txn<'_>, name: &UserName, groups: &BTreeSet<S
     if let Some(account) = &user.optional.account {
         return Err(set_by(account, name));
     }
-    Ok(update(txn, User { groups, ..user }).into())
+    Ok(update(txn, User { groups, ..user }, "").into())
 }
 
 /// Stores a user after a change of role or groups. A former admin loses its agent connections, and the tokens that it has created
 /// for other users.
-pub(crate) fn update(txn: &mut Txn<'_>, user: User) -> Arc<User> {
+pub(crate) fn update(txn: &mut Txn<'_>, user: User, reason: &str) -> Arc<User> {
     let was_admin = txn
         .state()
         .user(&user.name)
         .is_some_and(|old| old.role == Role::Admin);
-    let user = txn.put(EventKind::UserUpdated, user);
+    let user = txn.put_with_reason(EventKind::UserUpdated, user, reason);
     if was_admin && user.role != Role::Admin {
         let subject = Subject::User(user.name.clone());
         let own: BTreeSet<_> = txn

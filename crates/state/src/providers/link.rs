@@ -2,7 +2,7 @@
 //!
 //! A user keeps its name and id, and with them its homes, sessions and entries in lists. Invariant: an account has at most one user.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use regent_types::{ProviderName, UserName};
 use serde::{Deserialize, Serialize};
@@ -52,9 +52,16 @@ pub(crate) fn link(txn: &mut Txn<'_>, op: &LinkAccounts) -> Applied {
     {
         return Err(Rejection::WrongState("some users still wait for their accounts, and this would unlink the others again; link single users".to_owned()));
     }
-    let current = accounts(state, &op.provider).filter(|(_, account)| account.issuer == *issuer);
-    let mut owners: BTreeMap<_, _> = current
+    let ids: BTreeSet<_> = selected.iter().map(|user| user.id).collect();
+    let others = || {
+        accounts(state, &op.provider)
+            .filter(|(user, account)| account.issuer == *issuer && !ids.contains(&user.id))
+    };
+    let mut by_subject: BTreeMap<_, _> = others()
         .map(|(user, account)| (&account.subject, &user.name))
+        .collect();
+    let by_name: BTreeMap<_, _> = others()
+        .map(|(user, account)| (account.link_name(), &user.name))
         .collect();
     let mut linked = Vec::new();
     for user in selected {
@@ -70,14 +77,6 @@ pub(crate) fn link(txn: &mut Txn<'_>, op: &LinkAccounts) -> Applied {
                 "is required for users that are local or of another provider, unless you link them by name",
             )
         })?;
-        if let Some(other) = owners
-            .insert(subject, name)
-            .filter(|other| *other != name && !subject.is_empty())
-        {
-            return Err(Rejection::WrongState(format!(
-                "users {name} and {other} would have the same account; delete one of them first, and assign its homes"
-            )));
-        }
         let mut account = ProviderAccount {
             provider: op.provider.clone(),
             issuer: issuer.clone(),
@@ -88,15 +87,25 @@ pub(crate) fn link(txn: &mut Txn<'_>, op: &LinkAccounts) -> Applied {
             .optional
             .claimed_name
             .get_or_insert_with(|| name.to_string());
+        let rival = if subject.is_empty() {
+            by_name.get(&account.link_name()).copied()
+        } else {
+            by_subject.insert(subject, name)
+        };
+        if let Some(other) = rival {
+            return Err(Rejection::WrongState(format!(
+                "users {name} and {other} would have the same account; delete one of them first, and assign its homes"
+            )));
+        }
         if old != Some(&account) {
             let mut user = user.clone();
             (user.password_hash, user.optional.account) = (None, Some(account));
             linked.push(user);
         }
     }
-    let count = linked.len() as u64;
+    let (count, reason) = (linked.len() as u64, format!("linked to an account of {issuer}"));
     for user in linked {
-        sign_out(txn, user);
+        sign_out(txn, user, &reason);
     }
     Ok(Outcome::Count(count))
 }

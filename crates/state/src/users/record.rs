@@ -110,6 +110,13 @@ optional_fields! {
     }
 }
 
+impl ProviderAccount {
+    /// Returns the text by which accounts are linked by name. Unicode's rules of case would admit look-alikes.
+    pub(crate) fn link_name(&self) -> Option<String> {
+        self.optional.claimed_name.as_deref().map(str::to_ascii_lowercase)
+    }
+}
+
 impl Correct for ProviderAccount {}
 
 /// Role of a caller, in ascending order of rights.

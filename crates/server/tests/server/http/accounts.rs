@@ -120,6 +120,7 @@ async fn linked_users_keep_their_ids() {
     assert_ne!(id(&new, "1", "anna").await, anna);
 
     // Two users have claimed the name anna.
+    link(json!({ "user": "anna", "byName": true })).await.is(409);
     link(json!({ "from": "corp", "byName": true })).await.is(200);
     link(json!({ "from": "corp", "byName": true })).await.is(409);
     link(json!({ "from": "typo" })).await.is(400);
