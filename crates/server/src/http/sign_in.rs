@@ -79,6 +79,7 @@ pub(super) async fn jwt(
         require_initialised(&view.state)?;
         let claimed = unverified(jwt);
         let mut error = refused("the JWT is malformed, or no identity provider has its issuer");
+        let mut of_account = None;
         // Providers can share an issuer, for example with different audiences.
         for record in view.state.providers().values() {
             if claimed["iss"] != record.issuer {
@@ -86,12 +87,13 @@ pub(super) async fn jwt(
             }
             let provider = app.providers().get(&view.state, record)?;
             let claims = provider.verify(jwt, &provider.spec.audiences).await;
-            match claims.and_then(|claims| account(&view.state, &provider, &claims)) {
-                Ok(account) => return issue(app, account, JWT_TTL_MS, None).await,
+            match claims.map(|claims| account(&view.state, &provider, &claims)) {
+                Ok(Ok(account)) => return issue(app, account, JWT_TTL_MS, None).await,
+                Ok(Err(refusal)) => of_account = Some(refusal),
                 Err(refusal) => error = refusal,
             }
         }
-        Err(error)
+        Err(of_account.unwrap_or(error))
     };
     request.limited(jwt, work).await
 }
@@ -106,12 +108,10 @@ pub(super) async fn begin(
     request: Anonymous<api::BeginOidcLogin>,
 ) -> Result<Response> {
     let (app, body) = (&request.app, &request.body);
-    let work = async {
-        let provider = for_console(app, &body.provider, &body.origin).await?;
-        let login = oidc::begin(&provider, &body.origin, app.node().cluster_now()).await?;
-        Ok(response::json(StatusCode::OK, app.node().view().revision, &login))
-    };
-    request.limited(&format!("begin {}", body.provider), work).await
+    request.admit()?;
+    let provider = for_console(app, &body.provider, &body.origin).await?;
+    let login = oidc::begin(&provider, &body.origin, app.node().cluster_now()).await?;
+    Ok(response::json(StatusCode::OK, app.node().view().revision, &login))
 }
 
 /// Finish a sign-in in a browser
@@ -149,7 +149,8 @@ pub(super) async fn begin_device(
     request: Anonymous<api::BeginDeviceLogin>,
 ) -> Result<Response> {
     let (app, name) = (&request.app, &request.body.provider);
-    let provider = request.limited(name.as_str(), by_name(app, name)).await?;
+    request.admit()?;
+    let provider = by_name(app, name).await?;
     // The provider stores the codes.
     app.providers().limiter.admit(
         ids::secret_hash(&format!("device {:?}", request.address)),
@@ -281,6 +282,14 @@ impl<T: Serialize + DeserializeOwned> FromRequest<AppState> for Anonymous<T> {
 }
 
 impl<T> Anonymous<T> {
+    /// Counts the request, or answers 429 if its address has sent too many.
+    fn admit(&self) -> Result<()> {
+        self.app
+            .providers()
+            .limiter
+            .admit_request(self.address, Instant::now())
+    }
+
     /// Starts an attempt with a credential, which counts like a user name. Answers 429 after too many failures.
     fn attempt(&self, credential: &str) -> Result<LoginAttempt<'_>> {
         // JWTs of one provider begin with the same text, and the limiter truncates names.
@@ -294,10 +303,7 @@ impl<T> Anonymous<T> {
     /// Runs an attempt. It counts only once it has failed, and not for another limit or an unavailable cluster.
     async fn limited<R>(&self, credential: &str, work: impl Future<Output = Result<R>>) -> Result<R> {
         self.attempt(credential)?.discard();
-        self.app
-            .providers()
-            .limiter
-            .admit_request(self.address, Instant::now())?;
+        self.admit()?;
         let result = work.await;
         if result
             .as_ref()
