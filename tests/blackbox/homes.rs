@@ -22,8 +22,13 @@ async fn files_survive_on_docker() {
     let flags = ["--nodes", "1", "--agents", "2", "--runtime", "docker"];
     let dev = Dev::start_with_env(&flags, &[("DOCKER_HOST", &engine.host)]);
     let spec = json!({ "baseImage": "regent-test:1" });
-    files_survive(dev, spec).await;
-    assert_eq!(engine.docker(&["ps", "--all", "--quiet"]), "");
+    let errors = files_survive(dev, spec).await;
+    let format = "{{.Names}} {{.Status}} {{.Command}}";
+    assert_eq!(
+        engine.docker(&["ps", "--all", "--no-trunc", "--format", format]),
+        "",
+        "{errors}"
+    );
 }
 
 /// The entries are the creation, and the sending, acknowledgement and completion of the command. Saves would add their own later.
@@ -53,7 +58,8 @@ async fn start_costs_four_log_entries_with_any_home() {
     }
 }
 
-async fn files_survive(mut dev: Dev, spec: Value) {
+/// Returns the standard error of `regent dev`.
+async fn files_survive(mut dev: Dev, spec: Value) -> String {
     for (name, script, allow_exec) in [
         ("idle", "trap exit TERM; sleep 1000 & wait", true),
         ("locked", "echo hunter2 | tee $HOME/secret", false),
@@ -68,7 +74,8 @@ async fn files_survive(mut dev: Dev, spec: Value) {
     next_session_finds_its_home(&dev, &first, &second);
     reused_names_get_nothing(&mut dev, &first).await;
     restore_keeps_newer_files(&mut dev).await;
-    drop(dev.end(rustix::process::Signal::TERM));
+    let folder = dev.end(rustix::process::Signal::TERM);
+    std::fs::read_to_string(folder.path().join("dev.stderr")).unwrap()
 }
 
 /// F1 and F2.

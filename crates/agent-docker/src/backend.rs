@@ -17,6 +17,7 @@ use regent_runtime::{RuntimeError, RuntimeEvent};
 use regent_types::cidr::Cidr;
 use regent_types::image::ImageReference;
 use regent_types::{ClusterId, FencingToken};
+use sha2::{Digest as _, Sha256};
 use tokio::sync::broadcast;
 
 use crate::exit_tracker::ExitTracker;
@@ -76,6 +77,12 @@ impl Backend {
             relays: Mutex::default(),
             network_reservations: tokio::sync::Mutex::default(),
         }
+    }
+
+    /// Returns an id that the replicas of this agent share, also before they have joined a cluster.
+    pub(crate) fn installation(&self) -> String {
+        let hash = Sha256::digest(format!("{} {}", self.options.agent, self.options.data.display()));
+        format!("{:08x}", u32::from_le_bytes([hash[0], hash[1], hash[2], hash[3]]))
     }
 
     /// Sets the cluster of this agent. Only the first call has an effect.

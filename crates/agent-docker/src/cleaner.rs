@@ -41,6 +41,7 @@ impl Backend {
                     .map(str::to_owned)
                     .into(),
             ),
+            labels: Some(self.transient_labels()),
             user: Some("0".to_owned()),
             network_disabled: Some(true),
             host_config: Some(HostConfig {

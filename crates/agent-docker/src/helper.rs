@@ -3,19 +3,16 @@
 use bollard::container::LogOutput;
 use bollard::errors::Error;
 use bollard::models::{ContainerCreateBody, HostConfig, HostConfigLogConfig};
-use bollard::query_parameters::{
-    AttachContainerOptionsBuilder, CreateContainerOptionsBuilder, RemoveContainerOptionsBuilder,
-};
+use bollard::query_parameters::{AttachContainerOptionsBuilder, CreateContainerOptionsBuilder};
 use futures::TryStreamExt as _;
 use regent_runtime::RuntimeError;
 use regent_runtime::saves::{Access, HELPER_MEMORY_BYTES, HelperSpec};
 use regent_stream::BoxedDuplex;
-use tokio::time::Instant;
 use tokio_util::io::StreamReader;
 
-use crate::backend::{Backend, CALL_TIMEOUT, POLL_INTERVAL};
+use crate::backend::Backend;
 use crate::cleaner::VOLUME_PATH;
-use crate::error::{engine_error, is_conflict, is_missing};
+use crate::error::engine_error;
 use crate::names::Scope;
 use crate::regent_image::REGENT_PATH;
 
@@ -59,6 +56,7 @@ impl Backend {
                     .into(),
             ),
             env: Some(vec!["TZ=UTC".to_owned()]),
+            labels: Some(self.transient_labels()),
             user: Some("0".to_owned()),
             open_stdin: Some(true),
             stdin_once: Some(true),
@@ -114,17 +112,7 @@ impl Backend {
 
     /// Removes the helper of a volume, or waits until the engine has done so.
     pub(crate) async fn remove_helper(&self, volume: &str) -> Result<(), Error> {
-        let deadline = Instant::now() + CALL_TIMEOUT;
-        loop {
-            let force = RemoveContainerOptionsBuilder::new().force(true).build();
-            match self.docker.remove_container(&name_of(volume), Some(force)).await {
-                Err(error) if is_conflict(&error) && Instant::now() < deadline => {
-                    tokio::time::sleep(POLL_INTERVAL).await;
-                }
-                Err(error) if !is_missing(&error) => return Err(error),
-                _ => return Ok(()),
-            }
-        }
+        self.remove_by_force(&name_of(volume)).await
     }
 }
 

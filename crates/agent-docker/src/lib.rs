@@ -14,6 +14,7 @@
 //! | `probe` | tests that the engine separates networks |
 //! | `relay` | program inside each container that connects the agent to its ports |
 //! | `cleaner` | program that empties a volume which the engine cannot remove |
+//! | `transient` | removes abandoned containers of tools, helpers and cleaners |
 //! | `events`, `exits`, `exit_tracker` | follow engine events and report the exit of each session once |
 //! | `backend` | state that all of these share |
 //!
@@ -72,6 +73,7 @@ mod spec;
 mod start;
 mod stop;
 mod tools;
+mod transient;
 mod usage;
 mod volumes;
 

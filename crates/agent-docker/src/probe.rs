@@ -9,7 +9,6 @@ use std::io;
 use bollard::errors::Error;
 use bollard::models::{Ipam, IpamConfig, NetworkCreateRequest, NetworkDisconnectRequest};
 use regent_runtime::{RuntimeError, run_blocking};
-use sha2::{Digest as _, Sha256};
 
 use crate::backend::Backend;
 use crate::error::{engine_error, is_missing, message};
@@ -42,11 +41,10 @@ impl Backend {
     async fn probe(&self) -> Result<bool, Error> {
         // Replicas use the same names, so each removes what a killed one has left.
         let path = self.options.data.join("probe.lock");
-        let hash = Sha256::digest(format!("{} {}", self.options.agent, path.display()));
-        let id = u32::from_le_bytes([hash[0], hash[1], hash[2], hash[3]]);
+        let id = self.installation();
         let _lock =
             run_blocking(move || File::create(path).and_then(|file| file.lock().map(|()| file))).await?;
-        let names = ["server", "client"].map(|side| format!("regent-probe.{id:08x}.{side}"));
+        let names = ["server", "client"].map(|side| format!("regent-probe.{id}.{side}"));
         let test = async {
             for name in &names {
                 self.remove_probe_network(name).await?;

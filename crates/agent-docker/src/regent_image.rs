@@ -16,7 +16,7 @@ use bollard::errors::Error;
 use bollard::models::ContainerCreateBody;
 use bollard::query_parameters::{
     CreateContainerOptionsBuilder, CreateImageOptionsBuilder, ListContainersOptionsBuilder,
-    ListImagesOptionsBuilder, RemoveContainerOptionsBuilder, RemoveImageOptionsBuilder,
+    ListImagesOptionsBuilder, RemoveImageOptionsBuilder,
 };
 use futures::StreamExt as _;
 use regent_runtime::run_blocking;
@@ -138,8 +138,7 @@ impl Backend {
         let holders = self.docker.list_containers(Some(options.build())).await?;
         let ids = holders.into_iter().filter_map(|holder| holder.id);
         for id in ids.filter(|id| Some(id.as_str()) != keep) {
-            let options = RemoveContainerOptionsBuilder::new().v(true).build();
-            self.docker.remove_container(&id, Some(options)).await?;
+            self.remove_by_force(&id).await?;
         }
         Ok(())
     }

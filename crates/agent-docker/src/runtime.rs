@@ -27,7 +27,7 @@ use crate::backend::EngineInfo;
 use crate::backend::{Backend, CALL_TIMEOUT};
 use crate::error::engine_error;
 use crate::options::DockerOptions;
-use crate::{events, exclusive};
+use crate::{events, exclusive, transient};
 
 /// Runs sessions as containers. Must be used within a tokio runtime.
 pub struct DockerRuntime {
@@ -106,6 +106,7 @@ impl DockerRuntime {
         let backend = Arc::new(Backend::new(docker, options, engine_info, fence));
         let stopped = CancellationToken::new();
         tokio::spawn(events::follow(Arc::downgrade(&backend), stopped.clone()));
+        tokio::spawn(transient::sweep(Arc::downgrade(&backend)));
         Ok(Self {
             backend,
             runtime_id,
@@ -131,10 +132,17 @@ impl DockerRuntime {
         })
     }
 
-    /// Removes the agent's unused networks and the files of its relay. Call this after the last stop of an agent that does not
-    /// return.
+    /// Removes the agent's helpers, its unused networks and the files of its relay. Call this after the last stop of an agent
+    /// that does not return.
     pub async fn clean_up(&self, token: FencingToken) -> Result<(), RuntimeError> {
         self.backend.try_remove_unused_networks(token).await?;
+        let helpers = self.backend.transient_containers(None).await;
+        for id in helpers.map_err(engine_error("cannot list the helpers"))? {
+            self.backend
+                .remove_by_force(&id)
+                .await
+                .map_err(engine_error("cannot remove a helper"))?;
+        }
         let removed = self
             .backend
             .remove_holders(&self.backend.require_scope()?, None)

@@ -60,6 +60,7 @@ impl Backend {
                     .map(str::to_owned)
                     .into(),
             ),
+            labels: Some(self.transient_labels()),
             user: Some("0".to_owned()),
             open_stdin: Some(true),
             stdin_once: Some(true),

@@ -139,9 +139,12 @@ pub(crate) async fn run(args: DevArgs) -> anyhow::Result<ExitCode> {
             printed?;
             #[cfg(feature = "docker")]
             if args.runtime == RuntimeKind::Docker {
+                let mut ended = Ok(());
                 for AgentProcess { id, .. } in &file.agents {
-                    runtimes::docker::end_sessions(id, &folder.agent_data(id), temporary.is_some()).await?;
+                    let data = folder.agent_data(id);
+                    ended = ended.and(runtimes::docker::end_sessions(id, &data, temporary.is_some()).await);
                 }
+                ended?;
             }
             // Home folders may be too deep or too restricted for the removal of `TempDir`.
             if let Some(Err(error)) = temporary

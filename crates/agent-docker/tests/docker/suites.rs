@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use futures::{StreamExt as _, stream};
 use regent_harness::docker::Engine;
+use regent_harness::eventually;
 use regent_runtime::Runtime as _;
+use regent_runtime::saves::{Access, HelperSpec, HomeAccess as _};
 
 use crate::agent::{PAGE, TestAgent, page, stop, with_port};
 use crate::networks::of_user;
@@ -38,4 +40,34 @@ async fn hundred_users_get_a_network_each() {
     let stops = stream::iter(&specs).for_each_concurrent(4, |spec| stop(&runtime, spec));
     stops.await;
     assert_eq!(agent.networks(), [""; 0]);
+}
+
+/// Regression: helpers outlasted `regent dev`, and those that were never started stayed for ever.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "minutes: tests/suites/run.sh engines"]
+async fn abandoned_helpers_are_removed() {
+    let engine = Engine::start();
+    let agent = TestAgent::new(&engine, "tidy");
+    let (runtime, spec) = (agent.open().await, of_user(&agent, 1, PAGE));
+    let helper = HelperSpec {
+        home: spec.new_home().unwrap(),
+        user_id: spec.user_id,
+        access: Access::None,
+        is_background: false,
+    };
+    let _pipe = runtime.start_helper(helper).await.unwrap();
+    let [running, label] =
+        ["{{.ID}}", "{{.Labels}}"].map(|format| engine.docker(&["ps", "--format", format]));
+    let create = |label| engine.docker(&["create", "--label", label, "regent-test:1", "true"]);
+    let (unstarted, foreign) = (create(&label), create("regent.transient=other"));
+    let all = || engine.docker(&["ps", "--all", "--quiet", "--no-trunc"]);
+
+    let next = agent.open().await;
+    eventually("the removal", async || {
+        (!all().contains(&unstarted)).then_some(())
+    })
+    .await;
+    assert!(all().contains(&running));
+    next.clean_up(spec.token).await.unwrap();
+    assert_eq!(all(), foreign);
 }

@@ -123,7 +123,7 @@ pub(crate) mod docker {
     use crate::secrets;
 
     /// Timeout for ending the sessions of `regent dev`.
-    const END_SESSIONS_TIMEOUT: Duration = Duration::from_secs(10);
+    const END_SESSIONS_TIMEOUT: Duration = Duration::from_mins(1);
 
     pub(super) async fn open(
         config: &AgentConfig,
