@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bollard::errors::Error;
 use bollard::models::{ContainerCreateBody, HostConfig};
-use regent_runtime::firewall::{self, Inbound, Rule};
+use regent_runtime::firewall::{self, Rule, Uplink};
 use regent_stream::BoxedDuplex;
 use regent_types::cidr::Cidr;
 use rustix::process::{Resource, getrlimit};
@@ -111,7 +111,7 @@ fn answer(tool: Tool) -> io::Result<Value> {
         Tool::Limits => json!(
             [Resource::Nofile, Resource::Sigpending, Resource::Msgqueue].map(|kind| getrlimit(kind).maximum)
         ),
-        Tool::Filter(rules) => json!(firewall::install(&rules, Inbound::Accept).map(std::mem::forget)?),
+        Tool::Filter(rules) => json!(firewall::install(&rules, Uplink::Bridge).map(std::mem::forget)?),
         Tool::Listen => json!(TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)).map(std::mem::forget)?),
         Tool::Connect(address) => {
             json!(TcpStream::connect_timeout(&(address, PORT).into(), CONNECT_TIMEOUT).is_ok())

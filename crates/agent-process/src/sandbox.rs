@@ -13,6 +13,7 @@
 //! This module is the shim's side. Invariant: the program starts only after every step has succeeded, and the sandbox ends
 //! with its shim.
 
+mod allowance;
 mod dns;
 mod etc;
 pub(crate) mod factory;
@@ -70,6 +71,7 @@ pub(crate) struct Sandbox {
     /// Channel to the first process. `None` after that has ended.
     channel: Option<OwnedFd>,
     slirp: Option<Slirp>,
+    _slot: File,
 }
 
 impl Sandbox {
@@ -82,9 +84,12 @@ impl Sandbox {
         writer: PipeWriter,
         output: &mut PipeReader,
     ) -> Result<Self, Failure> {
+        let owner = folder_name(&launch.spec.home_owner());
+        let (slot, lock) = allowance::lock_slot(&plan.quotas.join("slots").join(&owner))
+            .map_err(failed("cannot reserve terminals and ports"))?;
         let mut shares = quotas::Shares::new();
         if let User::Mapped(_) = plan.user {
-            let peers = plan.quotas.join(folder_name(&launch.spec.home_owner()));
+            let peers = plan.quotas.join("shims").join(&owner);
             shares = quotas::enter(plan, &peers, launch.shim)
                 .map_err(failed("cannot create the sandbox: cannot enter a user namespace"))?;
         }
@@ -129,7 +134,7 @@ impl Sandbox {
                 }
             }
             view::mount(&mut bwrap, launch, plan, folder);
-            bwrap.args(["--", view::REGENT, "internal", "init"]);
+            bwrap.args(["--", view::REGENT, "internal", "init", &slot.to_string()]);
             let child = bwrap
                 .stdin(other)
                 .stdout(writer.try_clone()?)
@@ -168,6 +173,7 @@ impl Sandbox {
             status: None,
             channel: Some(channel),
             slirp: slirp.transpose().map_err(failed("cannot start slirp4netns"))?,
+            _slot: lock,
         })
     }
 

@@ -51,25 +51,28 @@ pub enum Rule {
     Reject(Cidr),
 }
 
-/// Treatment of packets from outside that answer nothing.
+/// Connection of a network namespace to its machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Inbound {
-    /// They reach the session.
-    Accept,
-    /// They are discarded.
-    Drop,
+pub enum Uplink {
+    /// Neighbours can connect to the session.
+    Bridge,
+    /// slirp4netns, which opens a port of the machine for each UDP source port, and accepts any sender there.
+    Slirp {
+        /// Number of source ports to which those of the programs are translated. At least one.
+        udp_ports: u16,
+    },
 }
 
 /// Installs the filter in the caller's network namespace. Needs `CAP_NET_ADMIN`. The loopback interface stays open.
 ///
 /// Returns the netlink socket, because closing it right away can block for several milliseconds.
-pub fn install(rules: &[Rule], inbound: Inbound) -> io::Result<OwnedFd> {
+pub fn install(rules: &[Rule], uplink: Uplink) -> io::Result<OwnedFd> {
     let accept = |chain, step| (chain, vec![step, Step::Accept]);
     let mut all = vec![accept(Chain::Output, Step::IsLoopback)];
     // slirp4netns delivers these to the machine. A session can make them look like replies, with packets to itself.
     all.extend(LOOPBACK.map(|network| (Chain::Output, vec![Step::IsTo(parse(network)), Step::Reject])));
     // Not all established packets: a session can begin a connection on loopback, and let an accomplice forge the answer.
-    all.extend((inbound == Inbound::Accept).then(|| accept(Chain::Output, Step::IsReply)));
+    all.extend((uplink == Uplink::Bridge).then(|| accept(Chain::Output, Step::IsReply)));
     all.extend(rules.iter().map(|rule| {
         let steps = match *rule {
             Rule::Allow(network) => vec![Step::IsTo(network), Step::Accept],
@@ -78,13 +81,22 @@ pub fn install(rules: &[Rule], inbound: Inbound) -> io::Result<OwnedFd> {
         };
         (Chain::Output, steps)
     }));
-    if inbound == Inbound::Drop {
+    if let Uplink::Slirp { udp_ports } = uplink {
         all.extend([Step::IsLoopback, Step::IsEstablished].map(|step| accept(Chain::Input, step)));
         all.push((Chain::Input, vec![Step::Drop]));
+        let ports = [u16::MAX - (udp_ports - 1), u16::MAX];
+        all.extend([
+            accept(Chain::Translate, Step::IsLoopback),
+            (Chain::Translate, vec![Step::IsUdp, Step::Masquerade(ports)]),
+            // A connection that has begun on loopback is not translated.
+            accept(Chain::Translated, Step::IsLoopback),
+            accept(Chain::Translated, Step::HasSourcePort(ports)),
+            (Chain::Translated, vec![Step::IsUdp, Step::Drop]),
+        ]);
     }
     nftables::append(&all).map_err(|error| {
         io::Error::other(format!(
-            "nftables: {error}; load the kernel modules nf_tables, nft_ct and nft_reject_inet"
+            "nftables: {error}; load the kernel modules nf_tables, nft_chain_nat, nft_ct, nft_masq and nft_reject_inet"
         ))
     })
 }

@@ -4,14 +4,13 @@
 //! has an address in the sandbox. Process 1 opens the sockets, and a thread of the shim serves them. The program's resolver
 //! chooses among the servers, as it would on the machine.
 //!
-//! Invariant: messages are not parsed, and go only to port 53 of a server in the machine's `resolv.conf`.
+//! Invariant: messages are not parsed beyond their id, and go only to port 53 of a server in the machine's `resolv.conf`.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::OwnedFd;
-use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use regent_runtime::firewall::{DNS_PORT, name_servers, resolver_settings};
 use tokio::io::AsyncReadExt as _;
@@ -90,35 +89,98 @@ pub(super) fn serve(sockets: Vec<OwnedFd>) -> io::Result<()> {
         .map(drop)
 }
 
+/// Relays queries through one port of the machine, so that sandboxes cannot use up the ports. It changes when no query is open.
 async fn relay_datagrams(socket: UdpSocket, number: usize) {
-    let (socket, mut exchanges) = (Arc::new(socket), Exchanges::default());
+    let (mut upstream, mut pace) = (Upstream::default(), Pace::default());
     loop {
-        let (socket, mut query) = (socket.clone(), Vec::with_capacity(MAX_DATAGRAM_BYTES));
-        let received = socket.recv_buf_from(&mut query).await;
-        let relay = async move {
-            let (_, client) = received?;
-            let answer = ask(server(number), &query)
-                .await
-                .unwrap_or_else(|_| refusal(query));
-            socket.send_to(&answer, client).await
+        let mut query = Vec::with_capacity(MAX_DATAGRAM_BYTES);
+        let relayed = tokio::select! {
+            biased;
+            answered = upstream.answer(&socket) => answered,
+            received = socket.recv_buf_from(&mut query) => {
+                pace.wait().await;
+                let Ok((_, client)) = received else { continue };
+                upstream.ask(server(number), query, client).await
+            }
         };
-        exchanges.start(relay).await;
+        if relayed.is_err() {
+            for query in std::mem::take(&mut upstream).open {
+                // The resolver asks again.
+                let _ = socket.try_send_to(&refusal(query.message), query.client);
+            }
+        }
     }
 }
 
-async fn ask(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
-    let any: IpAddr = if server.is_ipv4() {
-        Ipv4Addr::UNSPECIFIED.into()
-    } else {
-        Ipv6Addr::UNSPECIFIED.into()
-    };
-    let socket = UdpSocket::bind((any, 0)).await?;
-    socket.connect(server).await?;
-    socket.send(query).await?;
-    let mut answer = vec![0; MAX_DATAGRAM_BYTES];
-    let size = socket.recv(&mut answer).await?;
-    answer.truncate(size);
-    Ok(answer)
+/// Socket to one name server, with the queries that wait for an answer.
+#[derive(Default)]
+struct Upstream {
+    socket: Option<UdpSocket>,
+    open: VecDeque<Query>,
+}
+
+struct Query {
+    /// Id under which it was sent. Differs from that in `message` if another client had chosen the same.
+    id: [u8; 2],
+    message: Vec<u8>,
+    client: SocketAddr,
+    sent_at: Instant,
+}
+
+impl Upstream {
+    async fn ask(&mut self, server: SocketAddr, message: Vec<u8>, client: SocketAddr) -> io::Result<()> {
+        let Some((&(mut id), rest)) = message.split_first_chunk() else {
+            return Ok(());
+        };
+        self.open.retain(|query| query.sent_at.elapsed() < QUERY_TIMEOUT);
+        if self.open.len() == MAX_IN_FLIGHT {
+            self.open.pop_front();
+        }
+        let taken: BTreeSet<_> = self.open.iter().map(|query| query.id).collect();
+        while taken.contains(&id) {
+            id = u16::from_be_bytes(id).wrapping_add(1).to_be_bytes();
+        }
+        let sent = [&id, rest].concat();
+        self.open.push_back(Query {
+            id,
+            message,
+            client,
+            sent_at: Instant::now(),
+        });
+        let socket = match self.socket.take() {
+            Some(socket) if !taken.is_empty() && socket.peer_addr()? == server => socket,
+            _ => {
+                let any: IpAddr = if server.is_ipv4() {
+                    Ipv4Addr::UNSPECIFIED.into()
+                } else {
+                    Ipv6Addr::UNSPECIFIED.into()
+                };
+                let socket = UdpSocket::bind((any, 0)).await?;
+                socket.connect(server).await?;
+                socket
+            }
+        };
+        self.socket.insert(socket).send(&sent).await.map(drop)
+    }
+
+    /// Passes the next answer to its client. Loses none if it is cancelled.
+    async fn answer(&mut self, clients: &UdpSocket) -> io::Result<()> {
+        let Some(socket) = &self.socket else {
+            return std::future::pending().await;
+        };
+        let mut answer = vec![0; MAX_DATAGRAM_BYTES];
+        let size = socket.recv(&mut answer).await?;
+        let position = self
+            .open
+            .iter()
+            .position(|query| answer[..size].starts_with(&query.id));
+        if let Some(query) = position.and_then(|position| self.open.remove(position)) {
+            answer[..2].copy_from_slice(&query.message[..2]);
+            // The resolver asks again.
+            let _ = clients.try_send_to(&answer[..size], query.client);
+        }
+        Ok(())
+    }
 }
 
 /// Turns a query into the answer REFUSED (RFC 1035, 4.1.1), so that the resolver asks the next server immediately.
@@ -130,7 +192,7 @@ fn refusal(mut query: Vec<u8>) -> Vec<u8> {
 }
 
 async fn relay_connections(listener: TcpListener, number: usize) {
-    let mut exchanges = Exchanges::default();
+    let (mut in_flight, mut pace) = (VecDeque::<JoinHandle<_>>::new(), Pace::default());
     loop {
         let accepted = listener.accept().await;
         let relay = async move {
@@ -141,29 +203,26 @@ async fn relay_connections(listener: TcpListener, number: usize) {
             let (client, server) = (accepted?.0, TcpStream::connect(server(number)).await?);
             tokio::io::copy_bidirectional(&mut limited(client), &mut limited(server)).await
         };
-        exchanges.start(relay).await;
+        in_flight.retain(|task| !task.is_finished());
+        if in_flight.len() == MAX_IN_FLIGHT
+            && let Some(oldest) = in_flight.pop_front()
+        {
+            oldest.abort();
+        }
+        // After a failure, the resolver asks again.
+        in_flight.push_back(tokio::spawn(timeout(QUERY_TIMEOUT, relay)));
+        pace.wait().await;
     }
 }
 
 #[derive(Default)]
-struct Exchanges {
-    in_flight: VecDeque<JoinHandle<()>>,
+struct Pace {
     /// Queries since the last pause.
     burst: u32,
 }
 
-impl Exchanges {
-    /// Starts an exchange, and waits until the next one may start. After a failure, the resolver asks again.
-    async fn start<T>(&mut self, exchange: impl Future<Output = io::Result<T>> + Send + 'static) {
-        self.in_flight.retain(|task| !task.is_finished());
-        if self.in_flight.len() == MAX_IN_FLIGHT
-            && let Some(oldest) = self.in_flight.pop_front()
-        {
-            oldest.abort();
-        }
-        self.in_flight.push_back(tokio::spawn(async {
-            drop(timeout(QUERY_TIMEOUT, exchange).await);
-        }));
+impl Pace {
+    async fn wait(&mut self) {
         self.burst = (self.burst + 1) % MAX_BURST;
         if self.burst == 0 {
             tokio::time::sleep(QUERY_INTERVAL * MAX_BURST).await;

@@ -10,25 +10,23 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::process::ExitCode;
 
 use nix::sched::CloneFlags;
-use regent_runtime::firewall::{self, Inbound, Rule};
+use regent_runtime::firewall::{self, Rule, Uplink};
 use regent_types::template::Network;
 use rustix::fs::Mode;
 use rustix::mount::MountFlags;
 use rustix::process::{DumpableBehavior, Gid, PidfdFlags, Resource, Rlimit, Signal, Uid};
 use rustix::thread::{CapabilitySet, CapabilitySets};
 
+use super::allowance::Allowance;
 use super::plan::{Plan, User};
 use super::{dns, etc, filter, limits};
 use crate::channel::{self, Failure, Reply, failed};
 use crate::layout::LaunchRecord;
 use crate::parent::Parent;
 
-/// Options of the sandbox's terminals. The machine has a few thousand for all sandboxes.
-const TERMINALS: &std::ffi::CStr = c"ptmxmode=0666,mode=620,max=128";
-
-/// Main function of `regent internal init`.
-pub(crate) fn main() -> ExitCode {
-    let Err(failure) = run() else {
+/// Main function of `regent internal init SLOT`.
+pub(crate) fn main(slot: u16) -> ExitCode {
+    let Err(failure) = run(Allowance::of(slot)) else {
         return ExitCode::SUCCESS;
     };
     // Fails if the shim has ended.
@@ -36,7 +34,7 @@ pub(crate) fn main() -> ExitCode {
     ExitCode::FAILURE
 }
 
-fn run() -> Result<(), Failure> {
+fn run(allowance: Allowance) -> Result<(), Failure> {
     let shim = io::stdin();
     let (launch, plan, listener, names) =
         receive_launch().map_err(failed("cannot read the launch record"))?;
@@ -50,9 +48,9 @@ fn run() -> Result<(), Failure> {
         .collect();
     channel::send(&shim, &Reply::Done, &sent).map_err(failed("cannot reach the shim"))?;
     drop((sockets, settings));
-    let _netlink =
-        filter_network(&launch, &plan).map_err(failed("cannot filter the network of the sandbox"))?;
-    complete(&launch, &plan, names).map_err(failed("cannot complete the sandbox"))?;
+    let _netlink = filter_network(&launch, &plan, allowance)
+        .map_err(failed("cannot filter the network of the sandbox"))?;
+    complete(&launch, &plan, allowance, names).map_err(failed("cannot complete the sandbox"))?;
     protect_settings().map_err(failed("cannot protect the kernel's settings"))?;
     channel::receive::<Reply>(&shim).map_err(failed("cannot reach the shim"))?;
     limits::show(&launch).map_err(failed("cannot show the limits"))?;
@@ -84,18 +82,22 @@ fn receive_launch() -> io::Result<(LaunchRecord, Plan, OwnedFd, [OwnedFd; 2])> {
 }
 
 /// Installs the packet filter. Every sandbox needs one, because slirp4netns passes on too much in both directions.
-fn filter_network(launch: &LaunchRecord, plan: &Plan) -> io::Result<OwnedFd> {
+fn filter_network(launch: &LaunchRecord, plan: &Plan, allowance: Allowance) -> io::Result<OwnedFd> {
     let mut rules = Vec::new();
     if launch.spec.network == Network::Public {
         rules.extend(launch.spec.allowed_networks.iter().copied().map(Rule::Allow));
         rules.extend(plan.closed_networks.iter().copied().map(Rule::Reject));
     }
-    // The UDP ports of slirp4netns accept packets from any sender.
-    firewall::install(&rules, Inbound::Drop)
+    firewall::install(
+        &rules,
+        Uplink::Slirp {
+            udp_ports: allowance.udp_ports,
+        },
+    )
 }
 
 /// Fills `/etc`, and lets programs listen on every port.
-fn complete(launch: &LaunchRecord, plan: &Plan, names: [OwnedFd; 2]) -> io::Result<()> {
+fn complete(launch: &LaunchRecord, plan: &Plan, allowance: Allowance, names: [OwnedFd; 2]) -> io::Result<()> {
     rustix::process::umask(Mode::from_raw_mode(0o022));
     // Fails only if the agent has an even higher score, which is then inherited.
     let _ = fs::write(
@@ -115,7 +117,8 @@ fn complete(launch: &LaunchRecord, plan: &Plan, names: [OwnedFd; 2]) -> io::Resu
             let _ = std::os::unix::fs::lchown(folder, Some(id), Some(id));
         }
     }
-    rustix::mount::mount_remount("/dev/pts", MountFlags::NOSUID | MountFlags::NOEXEC, TERMINALS)?;
+    let terminals = format!("ptmxmode=0666,mode=620,max={}", allowance.terminals);
+    rustix::mount::mount_remount("/dev/pts", MountFlags::NOSUID | MountFlags::NOEXEC, terminals)?;
     fs::write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0")
 }
 

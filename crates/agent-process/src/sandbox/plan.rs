@@ -17,7 +17,7 @@ pub(crate) struct Plan {
     /// Folder with the deadlines of exclusive sessions.
     #[serde(default)]
     pub(crate) deadlines: PathBuf,
-    /// Folder in which the shims of each user find each other.
+    /// Folder in which the shims of each user find each other, and lock their slots.
     #[serde(default)]
     pub(crate) quotas: PathBuf,
     /// Host name of the machine.

@@ -115,6 +115,63 @@ async fn later_mount_is_not_writable() {
     stop(&runtime, &spec).await;
 }
 
+#[test]
+#[ignore = "needs root and the sandbox"]
+fn further_sandboxes_get_less_with_root() {
+    on_test_machine(0, further_sandboxes_get_less);
+}
+
+#[test]
+#[ignore = "needs root and the sandbox"]
+fn further_sandboxes_get_less_without_root() {
+    on_test_machine(4243, further_sandboxes_get_less);
+}
+
+/// Regression: seven sandboxes of one user took all UDP ports of the machine, and 24 all terminals.
+async fn further_sandboxes_get_less() {
+    const EXHAUST: &str = r#"python3 -c 'from socket import *; import os, struct
+def udp(): s = socket(AF_INET, SOCK_DGRAM); s.bind(("192.0.0.100", 0)); s.settimeout(60); kept.append(s); return s
+kept, ports, terminals, server = [], set(), 0, ("198.51.100.1", 7007)
+for n in range(1600):
+    try:
+        s = udp()
+        if n % 2: s.sendmsg([b"?"], [(IPPROTO_IP, 8, struct.pack("i4s4x", 1, inet_aton("192.0.0.100")))], 0, server)
+        s.sendto(b"?", server); ports.add(s.recv(9))
+    except PermissionError: pass
+queries = [udp() for _ in range(100)]
+for n, s in enumerate(queries): s.sendto(bytes(12) + b"\2%02d\0\0\1\0\1" % n, ("127.0.53.1", 53))
+for n, s in enumerate(queries): answer = s.recv(99); assert answer[:2] + answer[13:15] == b"\0\0%02d" % n
+try:
+    while os.openpty(): terminals += 1
+except OSError: print(terminals, len(ports))'"#;
+    let server = UdpSocket::bind("198.51.100.1:7007").unwrap();
+    std::thread::spawn(move || {
+        while let Ok((_, client)) = server.recv_from(&mut [0]) {
+            server.send_to(&client.port().to_be_bytes(), client).unwrap();
+        }
+    });
+    let data = data();
+    let runtime = data.open();
+    let mut specs: Vec<_> = (0..11).map(|n| spec(&format!("s{n}"), SLEEP)).collect();
+    specs[9].user = "bob".parse().unwrap();
+    for spec in &specs[..10] {
+        runtime.start(spec).await.unwrap();
+    }
+    stop(&runtime, &specs[0]).await;
+    runtime.start(&specs[10]).await.unwrap();
+    for (n, expected) in [
+        (7, "64 512\n"),
+        (8, "16 128\n"),
+        (9, "64 512\n"),
+        (10, "64 512\n"),
+    ] {
+        assert_eq!(run(&runtime, &specs[n], EXHAUST).await, expected, "sandbox {n}");
+    }
+    for spec in &specs[1..] {
+        stop(&runtime, spec).await;
+    }
+}
+
 async fn check_all() {
     conformance::check(&data()).await.unwrap();
     let data = data();

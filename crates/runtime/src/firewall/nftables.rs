@@ -3,6 +3,7 @@
 //! A message is a tree of numbered attributes. All numbers are from `linux/netfilter/nf_tables.h`.
 //! `nsenter --net=... nft list ruleset` shows the result.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
@@ -24,22 +25,28 @@ const REQUEST: u16 = 1;
 const ACK: u16 = 4;
 const CREATE_AT_END: u16 = 0xc00;
 const NESTED: u16 = 0x8000;
+/// Flag of a translation with a range of ports, from `nf_nat.h`.
+const WITH_PORTS: u32 = 2;
 /// Register that holds the value to compare.
 const REGISTER: u32 = 1;
 // Keys of the expressions `meta` and `ct`, and bases of `payload`.
 const INPUT_INTERFACE: u32 = 4;
 const OUTPUT_INTERFACE: u32 = 5;
 const FAMILY: u32 = 15;
+const PROTOCOL: u32 = 16;
 const STATE: u32 = 0;
 const DIRECTION: u32 = 1;
 const IP_HEADER: u32 = 1;
 const TRANSPORT_HEADER: u32 = 2;
 
-/// Chain, with the number of its hook.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Chain {
-    Input = 1,
-    Output = 3,
+    Input,
+    Output,
+    /// Sees only the first outgoing packet of a connection, and can change its source.
+    Translate,
+    /// Sees all outgoing packets after that.
+    Translated,
 }
 
 /// Condition or verdict of a rule.
@@ -51,7 +58,12 @@ pub(super) enum Step {
     /// The other side has begun the connection.
     IsReply,
     IsTo(Cidr),
+    IsUdp,
     HasPort(u16),
+    /// First and last port.
+    HasSourcePort([u16; 2]),
+    /// Changes the source to the address of the interface, and to a port in this range.
+    Masquerade([u16; 2]),
     Accept,
     Drop,
     /// Drops the packet, and answers TCP with a reset.
@@ -63,14 +75,21 @@ pub(super) fn append(rules: &[(Chain, Vec<Step>)]) -> io::Result<OwnedFd> {
     let table = || attribute(1, TABLE);
     let name = |kind, chain: Chain| attribute(kind, format!("{chain:?}\0").as_bytes());
     let mut batch = [message(BATCH_BEGIN, 0, &[]), message(NEW_TABLE, 0, &[table()])].concat();
-    for chain in [Chain::Input, Chain::Output] {
+    for chain in rules.iter().map(|(chain, _)| *chain).collect::<BTreeSet<_>>() {
+        let (kind, hook, priority) = match chain {
+            Chain::Input => (c"filter", 1, 0),
+            Chain::Output => (c"filter", 3, 0),
+            Chain::Translate => (c"nat", 4, 100),
+            Chain::Translated => (c"filter", 4, 200),
+        };
         batch.extend(message(
             NEW_CHAIN,
             0,
             &[
                 table(),
                 name(3, chain),
-                attribute(NESTED | 4, &numbers(&[chain as u32, 0])),
+                attribute(NESTED | 4, &numbers(&[hook, priority])),
+                attribute(7, kind.to_bytes_with_nul()),
             ],
         ));
     }
@@ -105,10 +124,10 @@ fn encode(chain: Chain, step: Step) -> Vec<u8> {
         IpAddr::V4(address) => address.octets().to_vec(),
         IpAddr::V6(address) => address.octets().to_vec(),
     };
-    let verdict = |code| {
-        let data = attribute(NESTED | 2, &attribute(NESTED | 2, &numbers(&[code])));
-        expression("immediate", &[numbers(&[0]), data])
+    let load = |register, data: Vec<u8>| {
+        expression("immediate", &[numbers(&[register]), attribute(NESTED | 2, &data)])
     };
+    let verdict = |code| load(0, attribute(NESTED | 2, &numbers(&[code])));
     match step {
         Step::IsLoopback => {
             let key = if chain == Chain::Input {
@@ -134,6 +153,16 @@ fn encode(chain: Chain, step: Step) -> Vec<u8> {
             .concat()
         }
         Step::HasPort(port) => compare("payload", &[TRANSPORT_HEADER, 2, 2], [port.to_be_bytes(); 2]),
+        Step::IsUdp => compare("meta", &[PROTOCOL], [[17]; 2]),
+        Step::HasSourcePort(ports) => {
+            compare("payload", &[TRANSPORT_HEADER, 0, 2], ports.map(u16::to_be_bytes))
+        }
+        Step::Masquerade([first, last]) => [
+            load(REGISTER, attribute(1, &first.to_be_bytes())),
+            load(REGISTER + 1, attribute(1, &last.to_be_bytes())),
+            expression("masq", &[numbers(&[WITH_PORTS, REGISTER, REGISTER + 1])]),
+        ]
+        .concat(),
         Step::Accept => verdict(1),
         Step::Drop => verdict(0),
         Step::Reject => expression("reject", &[numbers(&[1])]),
