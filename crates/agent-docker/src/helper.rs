@@ -69,6 +69,7 @@ impl Backend {
                 security_opt: Some(vec!["no-new-privileges".to_owned()]),
                 readonly_rootfs: Some(true),
                 memory: Some(HELPER_MEMORY_BYTES.cast_signed()),
+                oom_score_adj: Some(regent_runtime::OOM_SCORE_ADJ),
                 pids_limit: Some(MAX_THREADS),
                 cpu_shares: spec.is_background.then_some(BACKGROUND_SHARES),
                 // The log would be a copy of the whole home.

@@ -182,6 +182,7 @@ fn helper_command(engine: &Engine, spec: &HelperSpec) -> Result<Command, Runtime
 pub(crate) fn confine_main(user: Option<u32>, niceness: i32, home: &Path) -> ExitCode {
     let confine = || {
         rustix::process::nice(niceness)?;
+        init::raise_oom_score();
         init::lower_limit(Resource::Data, |limit| limit.min(HELPER_MEMORY_BYTES))?;
         if let Some(id) = user {
             if rustix::process::geteuid().is_root() {

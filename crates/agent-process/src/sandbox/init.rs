@@ -99,11 +99,7 @@ fn filter_network(launch: &LaunchRecord, plan: &Plan, allowance: Allowance) -> i
 /// Fills `/etc`, and lets programs listen on every port.
 fn complete(launch: &LaunchRecord, plan: &Plan, allowance: Allowance, names: [OwnedFd; 2]) -> io::Result<()> {
     rustix::process::umask(Mode::from_raw_mode(0o022));
-    // Fails only if the agent has an even higher score, which is then inherited.
-    let _ = fs::write(
-        "/proc/self/oom_score_adj",
-        regent_runtime::OOM_SCORE_ADJ.to_string(),
-    );
+    raise_oom_score();
     plan.view.seal()?;
     etc::fill(launch, plan, names)?;
     if let User::Assigned(id) = plan.user {
@@ -120,6 +116,15 @@ fn complete(launch: &LaunchRecord, plan: &Plan, allowance: Allowance, names: [Ow
     let terminals = format!("ptmxmode=0666,mode=620,max={}", allowance.terminals);
     rustix::mount::mount_remount("/dev/pts", MountFlags::NOSUID | MountFlags::NOEXEC, terminals)?;
     fs::write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0")
+}
+
+/// Makes the kernel kill this process and its descendants before the agent, if memory runs out.
+pub(crate) fn raise_oom_score() {
+    // Fails only if the agent has an even higher score, which is then inherited.
+    let _ = fs::write(
+        "/proc/self/oom_score_adj",
+        regent_runtime::OOM_SCORE_ADJ.to_string(),
+    );
 }
 
 /// Makes `/proc/sys` read-only.

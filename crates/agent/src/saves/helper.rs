@@ -115,7 +115,7 @@ impl<'a> Helper<'a> {
                 Ok(Ok(received)) => received,
                 Ok(Err(_)) => {
                     return Err(Failure::new(
-                        "the helper has ended early; it may have run out of memory",
+                        "the helper has ended early; it may have run out of memory or threads",
                     ));
                 }
                 Err(_) => return Err(Failure::new("the helper makes no progress")),
