@@ -38,7 +38,7 @@ pub use crate::leases::queue::Campaign;
 pub use crate::members::AdmitMember;
 pub use crate::providers::link::{LinkAccounts, LinkedUsers};
 pub use crate::providers::names::NameClaim;
-pub use crate::providers::{SignIn, VerifiedAccount};
+pub use crate::providers::{SignIn, SignOut, VerifiedAccount};
 pub use crate::sessions::access::SessionAccess;
 pub use crate::sessions::create::CreateSession;
 pub use crate::sessions::reported::{ReportFields, ReportedSession, ReportedStart, ReportedState};
@@ -386,6 +386,8 @@ pub enum Operation {
     RepositoryDeleted(RepositoryId),
     /// Links users to accounts at a provider, and revokes their tokens.
     LinkAccounts(LinkAccounts),
+    /// Ends the access of an account that no rule of its provider admits any more.
+    SignOut(SignOut),
 }
 
 impl Operation {
@@ -545,6 +547,7 @@ impl Operation {
             Self::PutProvider(provider) => providers::put(txn, provider),
             Self::DeleteProvider { name } => providers::delete(txn, name),
             Self::LinkAccounts(op) => providers::link::link(txn, op),
+            Self::SignOut(op) => providers::refuse(txn, op),
             Self::SignIn(op) => providers::sign_in(txn, op),
         }
     }
@@ -641,6 +644,7 @@ impl Operation {
             | Self::AuditedRequest(_)
             | Self::CorrectTime { .. }
             | Self::LinkAccounts(_)
+            | Self::SignOut(_)
             | Self::DeleteProvider { .. }
             | Self::SetLeasePrefix { .. }
             | Self::DeleteLeasePrefix { .. } => FIRST_LEVEL,

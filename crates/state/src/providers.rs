@@ -49,6 +49,28 @@ pub struct SignIn {
     pub ttl_ms: u64,
 }
 
+/// Arguments of [`Operation::SignOut`](crate::Operation::SignOut).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the names and types of most fields say everything")]
+pub struct SignOut {
+    pub provider: ProviderName,
+    /// Revision of the provider's record whose rules have refused the account.
+    pub verified_with: Revision,
+    pub subject: String,
+}
+
+impl SignOut {
+    /// Returns the user of the account, unless it has no access left or the provider has changed since the refusal.
+    pub fn user<'a>(&'a self, state: &'a State) -> Option<&'a User> {
+        let provider = state
+            .provider(&self.provider)
+            .filter(|provider| provider.changed == self.verified_with)?;
+        let (user, account) = accounts(state, &self.provider)
+            .find(|(_, account)| account.subject == self.subject && account.issuer == provider.issuer)?;
+        (account.optional.rules.is_some() || !user.groups.is_empty()).then_some(user)
+    }
+}
+
 /// Creates or replaces a provider. Ends the access of users whose issuer or rule has changed.
 pub(crate) fn put(txn: &mut Txn<'_>, provider: &IdentityProvider) -> Applied {
     txn.authorize(Permission::ManageProviders)?;
@@ -79,6 +101,16 @@ pub(crate) fn delete(txn: &mut Txn<'_>, name: &ProviderName) -> Applied {
     Ok(Outcome::Done)
 }
 
+/// Ends the access of a refused account. It also loses its groups, so its sessions no longer start on their rights.
+pub(crate) fn refuse(txn: &mut Txn<'_>, op: &SignOut) -> Applied {
+    txn.authorize(Permission::ActAsCluster)?;
+    if let Some(mut user) = op.user(txn.state()).cloned() {
+        user.groups.clear();
+        sign_out(txn, user, "its account no longer matches a rule");
+    }
+    Ok(Outcome::Done)
+}
+
 fn end_access(txn: &mut Txn<'_>, provider: &ProviderName, which: impl Fn(&ProviderAccount) -> bool) {
     let users = accounts(txn.state(), provider).filter(|(_, account)| which(account));
     for user in users.map(|(user, _)| user.clone()).collect::<Vec<_>>() {
@@ -86,7 +118,8 @@ fn end_access(txn: &mut Txn<'_>, provider: &ProviderName, which: impl Fn(&Provid
     }
 }
 
-/// Stores a user without tokens, and with the lowest role until its next sign-in.
+/// Stores a user without tokens, and with the lowest role until its next sign-in. It keeps its groups, so that an edit of
+/// a rule does not end the sessions on reserved agents.
 fn sign_out(txn: &mut Txn<'_>, mut user: User, reason: &str) {
     tokens::revoke_all(txn, &Subject::User(user.name.clone()), |_| true);
     if let Some(account) = &mut user.optional.account {

@@ -17,6 +17,7 @@ use regent_types::auth::LoginResponse;
 use regent_types::{ProviderName, provider as api};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use super::login::LOGIN_TTL_MS;
 use super::{console, users};
@@ -30,7 +31,7 @@ use crate::auth::login_limiter::LoginAttempt;
 use crate::ids;
 use crate::request::Committed;
 use crate::request::authenticate::ClientAddress;
-use crate::sign_in::claims::account;
+use crate::sign_in::claims::{account, sign_out};
 use crate::sign_in::jwt::unverified;
 use crate::sign_in::oidc::{self, DevicePoll};
 use crate::sign_in::provider::{Provider, refused, settings};
@@ -133,7 +134,7 @@ pub(super) async fn finish(
             key: std::array::from_fn(|n| hash[n]),
             body: rand::random(),
         };
-        let account = account(&app.node().view().state, &provider, &claims)?;
+        let account = account_of_person(app, &provider, &claims).await?;
         issue(app, account, LOGIN_TTL_MS, Some(once)).await
     };
     request.limited(&flow.verifier, work).await
@@ -179,7 +180,7 @@ pub(super) async fn poll_device(
         )?;
         match oidc::poll_device(&provider, &body.device_code).await? {
             DevicePoll::Confirmed(claims) => {
-                let account = account(&app.node().view().state, &provider, &claims)?;
+                let account = account_of_person(app, &provider, &claims).await?;
                 issue(app, account, LOGIN_TTL_MS, None).await
             }
             DevicePoll::Pending(pending) => Ok(response::json(
@@ -212,6 +213,22 @@ async fn for_console(app: &AppState, name: &ProviderName, origin: &str) -> Resul
     }
     let message = "must be the URL of a member or --console-url; open the console there";
     Err(ApiError::field("origin", message))
+}
+
+/// Returns the account of claims that the provider has just sent. If no rule admits it, its earlier logins end.
+///
+/// Not for JWTs of jobs: those may be old, and a job that no rule admits can share its subject with others.
+async fn account_of_person(app: &AppState, provider: &Provider, claims: &Value) -> Result<VerifiedAccount> {
+    let view = app.node().view();
+    if let Some(refusal) = sign_out(provider, claims).filter(|refusal| refusal.user(&view.state).is_some()) {
+        let request = regent_state::Request {
+            caller: Caller::Node(app.id()),
+            idempotency: None,
+            operation: Operation::SignOut(refusal),
+        };
+        Committed::from_proposal(app.propose(request).await?).map_err(|(rejection, _)| rejection)?;
+    }
+    account(&view.state, provider, claims)
 }
 
 /// Creates or updates the user of a verified account, and returns its new token.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use regent_state::State;
 use regent_state::limits::MAX_GROUP_NAME;
-use regent_state::operation::{NameClaim, VerifiedAccount};
+use regent_state::operation::{NameClaim, SignOut, VerifiedAccount};
 use regent_state::record::{AccountFields, ProviderAccount};
 use regent_types::UserName;
 use regent_types::provider::ProviderSpec;
@@ -97,6 +97,19 @@ pub(crate) fn account(state: &State, source: &Provider, claims: &Value) -> Resul
         name: name_claim(state, source, &name)?,
         role: validate::role(rule.role)?,
         groups,
+    })
+}
+
+/// Returns the end of an account's access if no rule matches. Claims that were left out for their size prove nothing.
+pub(crate) fn sign_out(source: &Provider, claims: &Value) -> Option<SignOut> {
+    let subject = texts(claims.get("sub"))
+        .next()
+        .filter(|subject| !subject.is_empty())?;
+    let is_refused = matching_rule(&source.spec, claims).is_none() && claims["_claim_names"].is_null();
+    is_refused.then(|| SignOut {
+        provider: source.name.clone(),
+        verified_with: source.changed,
+        subject,
     })
 }
 

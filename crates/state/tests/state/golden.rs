@@ -88,6 +88,7 @@ host-timeout dev2
 lost dev2
 provider corp issuer=a secret=s
 sign-in corp t9 subject=1 name=carol groups=corp:ops
+sign-out corp
 link corp user=carol subject=2
 delete-provider corp
 unfreeze
@@ -161,6 +162,7 @@ fn name(request: &Request) -> &'static str {
         Op::PutProvider(_) => "PutProvider",
         Op::DeleteProvider { .. } => "DeleteProvider",
         Op::LinkAccounts(_) => "LinkAccounts",
+        Op::SignOut(_) => "SignOut",
         Op::SignIn(_) => "SignIn",
         Op::SetLeasePrefix { .. } => "SetLeasePrefix",
         Op::DeleteLeasePrefix { .. } => "DeleteLeasePrefix",
@@ -183,7 +185,7 @@ fn name(request: &Request) -> &'static str {
 }
 
 /// Number of operations in [`name`].
-const VARIANTS: usize = 75;
+const VARIANTS: usize = 76;
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {

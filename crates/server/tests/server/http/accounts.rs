@@ -219,6 +219,32 @@ async fn access_ends_with_its_rule() {
 }
 
 #[tokio::test]
+async fn refused_person_loses_earlier_logins() {
+    let (node, issuer) = start().await;
+    let rules = json!([{ "claims": { "groups": "ops" }, "role": "operator" }]);
+    node.put(PROVIDER, issuer.spec(json!({ "rules": rules })))
+        .await
+        .is(200);
+    let log_in = async |claims| {
+        issuer.confirm(claims);
+        super::vendors::device_login(&node).await
+    };
+    let login = log_in(json!({ "groups": ["ops"] })).await.is(200);
+    let left = json!({ "groups": ["sales"] });
+    exchange(&node, &issuer.jwt(left.clone())).await.is(401);
+    log_in(json!({ "sub": "stranger", "groups": [] })).await.is(401);
+    log_in(json!({ "groups": null, "_claim_names": { "groups": "src" } }))
+        .await
+        .is(401);
+    assert_eq!(me(&node, &login).await.ok(200)["groups"], json!(["corp:ops"]));
+
+    log_in(left).await.is(401);
+    me(&node, &login).await.is(401);
+    let user = &node.get("/api/v1/users").await.ok(200)["users"][1];
+    assert_eq!(json!([user["role"], user["groups"]]), json!(["user", []]));
+}
+
+#[tokio::test]
 async fn test_predicts_a_sign_in_and_creates_nothing() {
     let (node, issuer) = start().await;
     let test = async |body| node.post(&format!("{PROVIDER}/test"), body).await.ok(200);

@@ -26,7 +26,7 @@ async fn apply(node: &Node, issuer: &Issuer, heading: &str) {
     .is(200);
 }
 
-async fn device_login(node: &Node) -> HttpResponse {
+pub(super) async fn device_login(node: &Node) -> HttpResponse {
     auth(
         node,
         "device/token",

@@ -1270,6 +1270,19 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 false,
             )
         }
+        "sign-out" => {
+            let provider = step.arg(0).parse().unwrap();
+            let current = world
+                .state
+                .provider(&provider)
+                .map_or(0, |record| record.changed.0);
+            let op = regent_state::operation::SignOut {
+                provider,
+                verified_with: Revision(step.number("verified-with").unwrap_or(current)),
+                subject: step.text("subject", "1"),
+            };
+            (Operation::SignOut(op), true)
+        }
         "sign-in" => {
             let provider = step.arg(0).parse().unwrap();
             let current = world
