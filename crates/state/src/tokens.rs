@@ -158,7 +158,18 @@ fn may_create(txn: &Txn<'_>, op: &CreateToken) -> Result<(), Rejection> {
         txn.authorize(Permission::CreatePermanentToken(&op.subject))?;
     }
     match &op.subject {
-        Subject::User(name) => txn.state().require::<User>(name).map(drop),
+        Subject::User(name) => {
+            let has_provider = txn.state().require::<User>(name)?.optional.account.is_some();
+            let expires =
+                op.ttl_ms.is_some() || parent_of(txn, op).is_some_and(|parent| parent.expires_at.is_some());
+            if has_provider && !expires {
+                return Err(Rejection::invalid(
+                    "expiresIn",
+                    "must be given for users of an identity provider",
+                ));
+            }
+            Ok(())
+        }
         Subject::Agent(_) => Ok(()),
         Subject::Join(scope) => check_join_token(scope, op.ttl_ms),
     }

@@ -205,6 +205,11 @@ async fn access_ends_with_its_rule() {
     olga.post("/api/v1/tokens", json!({ "permanent": true }))
         .await
         .is(403);
+    for (lifetime, status) in [(None, 400), (Some("1h"), 201)] {
+        node.post("/api/v1/tokens", json!({ "user": "olga", "expiresIn": lifetime }))
+            .await
+            .is(status);
+    }
     for (role, status, result) in [
         ("admin", 409, "operator"),
         ("user", 200, "user"),
