@@ -134,14 +134,10 @@ impl AuditLog {
         }
         let texts: Vec<_> = lines.iter().map(|line| format!("{line}\n")).collect();
         let size = file.metadata()?.len();
-        // A rotation may take the file before the next attempt. If this fails too, `recover` ends the line.
-        file.write_all(texts.concat().as_bytes())
+        // After a failed sync, lines can be readable but not durable. And a rotation may take the file before the next attempt.
+        // If this fails too, `recover` ends the line.
+        self.append(&mut file, &texts.concat())
             .inspect_err(|_| drop(file.set_len(size)))?;
-        if file.metadata()?.is_file() {
-            file.sync_data()?;
-            // The name of a new file.
-            File::open(std::path::absolute(&self.path)?.with_file_name("."))?.sync_all()?;
-        }
         if is_loss {
             metrics::counter!("regent_audit_log_gaps_total").increment(1);
             tracing::error!(before = %floor, "the audit log has missed events; look for them on another node");
@@ -153,6 +149,28 @@ impl AuditLog {
             let _ = fs::write(&new, last).and_then(|()| fs::rename(new, &self.last_line));
         }
         Ok(())
+    }
+
+    fn append(&self, file: &mut File, text: &str) -> io::Result<()> {
+        file.write_all(text.as_bytes())?;
+        if !file.metadata()?.is_file() {
+            return Ok(());
+        }
+        file.sync_data()?;
+        // The name of a new file. A folder can be write-only, and some file systems cannot sync one.
+        match File::open(std::path::absolute(&self.path)?.with_file_name("."))
+            .and_then(|folder| folder.sync_all())
+        {
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidInput
+                ) =>
+            {
+                Ok(())
+            }
+            synced => synced,
+        }
     }
 
     /// Removes an incomplete line, and returns the id after the last line of this cluster.
