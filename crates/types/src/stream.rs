@@ -106,7 +106,7 @@ impl fmt::Display for StreamTarget {
             Self::Export(_) => f.write_str("export"),
             Self::Usage => f.write_str("usage"),
             // Without its arguments, which may contain secrets.
-            Self::Exec(request) => write!(f, "program {:?}", request.program()),
+            Self::Exec(request) => write!(f, "program {:?}", request.public_name()),
         }
     }
 }
@@ -176,13 +176,21 @@ impl ExecRequest {
     pub fn program(&self) -> &str {
         self.command.first().map_or("", String::as_str)
     }
+
+    /// Returns the program for events and logs. Callers pass a whole command line, an assignment or a URL by mistake, with secrets.
+    pub fn public_name(&self) -> &str {
+        self.program()
+            .split(|c: char| c.is_whitespace() || matches!(c, '=' | ':'))
+            .next()
+            .unwrap_or_default()
+    }
 }
 
 // Not derived, so that arguments and variables do not appear in logs. They may contain secrets.
 impl fmt::Debug for ExecRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ExecRequest")
-            .field("program", &self.program())
+            .field("program", &self.public_name())
             .field("tty", &self.tty)
             .finish_non_exhaustive()
     }

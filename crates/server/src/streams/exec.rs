@@ -70,8 +70,9 @@ pub(crate) async fn connect(
     if !program.env.is_empty() {
         check_allows_env(&app, &caller, &name).await?;
     }
-    let purpose = format!("started {:?}", program.program());
-    let span = tracing::debug_span!("exec", session = %name, program = program.program());
+    let word = program.public_name();
+    let purpose = format!("started {word:?}");
+    let span = tracing::debug_span!("exec", session = %name, program = word);
     let program = start(&app, &caller, &name, StreamTarget::Exec(program), purpose).await?;
     spawn(
         async move {
@@ -277,5 +278,17 @@ mod tests {
         ] {
             assert!(parse_query(bad).is_err(), "{bad:?} was accepted");
         }
+    }
+
+    #[test]
+    fn quoted_command_line_is_not_recorded() {
+        let programs = ["/bin/ls", "mysql -psecret", "KEY=secret make", "db://u:secret@h"];
+        let name = |program| {
+            parse_query(&format!("command={program}"))
+                .unwrap()
+                .public_name()
+                .to_owned()
+        };
+        assert_eq!(programs.map(name), ["/bin/ls", "mysql", "KEY", "db"]);
     }
 }
