@@ -151,6 +151,7 @@ async fn test(
     let ProviderSpec {
         rules,
         client_id,
+        device_client_id,
         issuer,
         audiences,
         ..
@@ -159,7 +160,7 @@ async fn test(
         client_id.is_some() || jwt_file.is_some(),
         "provider {name} has no clientId: use --jwt-file"
     );
-    let expected = json!({ "iss": issuer, "aud": if jwt_file.is_some() { audiences } else { Vec::from_iter(client_id) } });
+    let expected = json!({ "iss": issuer, "aud": if jwt_file.is_some() { audiences } else { Vec::from_iter(device_client_id.or(client_id)) } });
     let ask = async |body| client.test_provider(name, &body).await;
     let result = match jwt_file {
         None => {
