@@ -74,6 +74,9 @@ pub(crate) struct DevArgs {
     /// Isolation of processes: `none`, or `sandbox`, which needs bubblewrap and slirp4netns.
     #[arg(long, value_name = "MODE", value_enum, default_value_t = Isolation::None, hide_possible_values = true)]
     isolation: Isolation,
+    /// Further file or folder that sandboxes can read. Repeatable.
+    #[arg(long, value_name = "PATH")]
+    process_share: Vec<PathBuf>,
     /// Export traces to this OpenTelemetry collector (OTLP over HTTP) [default: disabled].
     #[arg(long, value_name = "URL", env = "REGENT_OTLP_ENDPOINT", hide_env = true)]
     otlp_endpoint: Option<OtlpEndpoint>,
@@ -90,6 +93,11 @@ pub(crate) async fn run(args: DevArgs) -> anyhow::Result<ExitCode> {
     }
     if args.runtime != RuntimeKind::Process && args.isolation == Isolation::Sandbox {
         return Err(UsageError("containers are always isolated: remove --isolation".to_owned()).into());
+    }
+    if !args.process_share.is_empty() && args.isolation != Isolation::Sandbox {
+        return Err(
+            UsageError("--process-share is for sandboxes: add --isolation sandbox".to_owned()).into(),
+        );
     }
     otlp_endpoint::check_support(args.otlp_endpoint.as_ref())?;
     // Installed first, so that a signal during the start ends all processes that were started.
@@ -233,6 +241,12 @@ async fn start(
                 Isolation::Sandbox => "sandbox",
             };
             command.extend(["--isolation", mode].map(str::to_owned));
+            for path in &args.process_share {
+                command.push(format!(
+                    "--process-share={}",
+                    std::path::absolute(path)?.display()
+                ));
+            }
         }
         let log = folder.log(&format!("agent-{agent}"));
         let pid = children.spawn(&format!("agent {agent}"), &command, &log)?;
