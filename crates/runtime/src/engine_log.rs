@@ -4,11 +4,12 @@
 //! while a follower was behind. Invariant: each line has one time, times never go back, and [`lost_lines`] marks a gap.
 
 use std::io;
+use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use futures::stream::{self, BoxStream, StreamExt as _};
+use futures::stream::{self, BoxStream, Peekable, StreamExt as _};
 use regent_types::LogTime;
 use regent_types::stream::LogRequest;
 
@@ -16,6 +17,9 @@ use crate::exec::LogStream;
 
 /// Timeout for the oldest line of a log. A file that was just rotated may have none.
 const OLDEST_LINE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Silence after which a follower checks once that the engine has no newer line.
+const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Lines, or parts of long lines, with their times.
 pub type LogParts = BoxStream<'static, io::Result<(LogTime, Bytes)>>;
@@ -28,12 +32,13 @@ pub async fn read<E: 'static>(
 ) -> Result<LogStream, E> {
     let reader = Reader {
         checked: LogTime::now(),
-        parts: open(request.clone()).await?,
+        parts: open(request.clone()).await?.peekable(),
         open,
         since: request.since,
         rotation: request.follow.then_some(rotation),
         last: None,
         in_line: false,
+        repeated_until: None,
     };
     let lines = stream::unfold(reader, |mut reader| async {
         Some((reader.next().await?, reader))
@@ -56,7 +61,7 @@ pub fn lost_lines(time: LogTime, in_line: bool) -> String {
 
 struct Reader<F> {
     open: F,
-    parts: LogParts,
+    parts: Peekable<LogParts>,
     since: Option<LogTime>,
     /// `None` unless the log is followed. The engine then opens all files at once.
     rotation: Option<Duration>,
@@ -64,13 +69,22 @@ struct Reader<F> {
     checked: LogTime,
     last: Option<LogTime>,
     in_line: bool,
+    /// Time of the last line that was read before the log was opened again, until a later one arrives.
+    repeated_until: Option<LogTime>,
 }
 
 impl<F: Fn(LogRequest) -> BoxFuture<'static, Result<LogParts, E>>, E> Reader<F> {
     async fn next(&mut self) -> Option<io::Result<Bytes>> {
         loop {
             let asked = LogTime::now();
-            let (time, text) = match self.parts.next().await? {
+            let part = match tokio::time::timeout(STALL_TIMEOUT, self.parts.next()).await {
+                Ok(part) => part,
+                Err(_) => match self.resume_if_stalled().await {
+                    Some(gap) => return Some(Ok(gap)),
+                    None => self.parts.next().await,
+                },
+            };
+            let (time, text) = match part? {
                 Ok(part) => part,
                 Err(error) => return Some(Err(error)),
             };
@@ -78,6 +92,10 @@ impl<F: Fn(LogRequest) -> BoxFuture<'static, Result<LogParts, E>>, E> Reader<F> 
             if self.last.is_none() && Some(time) < self.since {
                 continue;
             }
+            if Some(time) <= self.repeated_until {
+                continue;
+            }
+            self.repeated_until = None;
             // A gap looks like a pause of the program, after which the next line was already waiting.
             if let Some((last, rotation)) = self.last.zip(self.rotation)
                 && (self.checked..asked).contains(&time)
@@ -96,6 +114,43 @@ impl<F: Fn(LogRequest) -> BoxFuture<'static, Result<LogParts, E>>, E> Reader<F> 
         }
     }
 
+    /// Opens the log again if the engine withholds lines, as Docker 20.10 can after a rotation. Returns the mark of a gap.
+    async fn resume_if_stalled(&mut self) -> Option<Bytes> {
+        let last = self.rotation.and(self.last)?;
+        let mut tail = (self.open)(LogRequest {
+            tail: Some(1),
+            ..LogRequest::default()
+        })
+        .await
+        .ok()?;
+        let (newest, _) = tokio::time::timeout(OLDEST_LINE_TIMEOUT, tail.next())
+            .await
+            .ok()??
+            .ok()?;
+        // The line may be on its way.
+        if newest <= last
+            || tokio::time::timeout(STALL_TIMEOUT, Pin::new(&mut self.parts).peek())
+                .await
+                .is_ok()
+        {
+            return None;
+        }
+        if self.restart_if_behind(last).await {
+            return Some(lost_lines(last, std::mem::take(&mut self.in_line)).into());
+        }
+        self.parts = (self.open)(LogRequest {
+            follow: true,
+            since: Some(last),
+            ..LogRequest::default()
+        })
+        .await
+        .ok()?
+        .peekable();
+        self.repeated_until = Some(last);
+        // The remaining parts of a long line have the same time.
+        std::mem::take(&mut self.in_line).then(|| lost_lines(last, true).into())
+    }
+
     /// Continues with the oldest line of the engine if that is later than `last`. Returns whether it is.
     async fn restart_if_behind(&mut self, last: LogTime) -> bool {
         let whole = LogRequest {
@@ -112,7 +167,7 @@ impl<F: Fn(LogRequest) -> BoxFuture<'static, Result<LogParts, E>>, E> Reader<F> 
         };
         let is_behind = oldest.0 > last;
         if is_behind {
-            self.parts = stream::iter([Ok(oldest)]).chain(parts).boxed();
+            self.parts = stream::iter([Ok(oldest)]).chain(parts).boxed().peekable();
         }
         is_behind
     }
@@ -137,12 +192,13 @@ mod tests {
     async fn text(sent: &[(i128, &'static str)], kept: &[(i128, &'static str)]) -> String {
         let mut reader = Reader {
             open: |_| std::future::ready(Ok::<_, ()>(parts(kept))).boxed(),
-            parts: parts(sent),
+            parts: parts(sent).peekable(),
             since: Some(at(2)),
             rotation: Some(Duration::from_millis(10)),
             checked: at(0),
             last: None,
             in_line: false,
+            repeated_until: None,
         };
         let mut text = Vec::new();
         while let Some(bytes) = reader.next().await {
@@ -163,6 +219,30 @@ mod tests {
         let log = text(&[(2, "a"), (90, "d\n")], &[(60, "c\n"), (90, "d\n")]).await;
         let gap = lost_lines(at(2), true);
         assert_eq!(log, format!("{} a{gap}{} c\n{} d\n", at(2), at(60), at(90)));
+    }
+
+    #[tokio::test]
+    async fn stalled_follower_continues() {
+        let all = [(1, "a\n"), (2, "b\n"), (3, "c\n")];
+        let open = move |request: LogRequest| {
+            let parts = match (request.tail, request.since) {
+                (Some(_), _) => parts(&all[2..]),
+                (None, Some(_)) => parts(&all),
+                (None, None) => parts(&all[..1]).chain(stream::pending()).boxed(),
+            };
+            std::future::ready(Ok::<_, ()>(parts)).boxed()
+        };
+        let request = LogRequest {
+            follow: true,
+            ..LogRequest::default()
+        };
+        let lines = read(open, &request, Duration::MAX)
+            .await
+            .unwrap()
+            .map(Result::unwrap)
+            .collect::<Vec<_>>();
+        let lines = tokio::time::timeout(Duration::from_mins(1), lines).await.unwrap();
+        assert_eq!(lines, all.map(|(ms, text)| format!("{} {text}", at(ms))));
     }
 
     #[test]
