@@ -1,9 +1,11 @@
-//! Sends generated requests for all operations in the OpenAPI document, using schemathesis. No response may be a server
-//! error, except 503 for a temporary condition.
+//! Checks the OpenAPI document: its ids, the clients that are generated from it, and generated requests for all operations.
+//! No response may be a server error, except 503 for a temporary condition.
 
+use std::collections::BTreeSet;
 use std::process::Command;
 
-use regent_harness::{Dev, require_programs};
+use regent_harness::{Dev, regent, require_programs};
+use serde_json::Value;
 
 /// Examples per operation: enough to make each field invalid, and few enough to finish within a minute.
 const EXAMPLES: &str = "15";
@@ -28,6 +30,27 @@ const LAST: [&str; 3] = [
     "/api/v1/tokens/{id}",
     "/api/v1/users/{name}",
 ];
+
+/// Generated clients name their functions after the ids. So `operations.txt` may only gain lines.
+#[test]
+fn ids_of_operations_are_unique_and_stable() {
+    let printed = Command::new(regent())
+        .args(["internal", "openapi"])
+        .output()
+        .unwrap();
+    let document: Value = serde_json::from_slice(&printed.stdout).unwrap();
+    let mut known: BTreeSet<_> = include_str!("openapi/operations.txt").lines().collect();
+    let mut ids = BTreeSet::new();
+    for (path, operations) in document["paths"].as_object().unwrap() {
+        for (method, operation) in operations.as_object().unwrap() {
+            let id = operation["operationId"].as_str().unwrap();
+            let line = format!("{} {path} {id}", method.to_uppercase());
+            assert!(ids.insert(id), "{id} is used twice");
+            assert!(known.remove(&*line), "operations.txt lacks: {line}");
+        }
+    }
+    assert_eq!(known, BTreeSet::new());
+}
 
 #[tokio::test]
 #[ignore = "needs schemathesis"]

@@ -59,7 +59,8 @@ pub(crate) struct ConnectQuery {
 ///
 /// Upgrades the request to a WebSocket; docs/agent-protocol.md describes the frames. Requires the agent's own token, or
 /// an admin's. Answers 429 when this node, or this agent on this node, has too many connections: connect to another node.
-#[utoipa::path(get, path = "/api/v1/agents/connect", tag = "agents", security(("token" = []), ("agent" = [])),
+#[utoipa::path(get, path = "/api/v1/agents/connect", tag = "agents", operation_id = "connectAgent",
+    security(("token" = []), ("agent" = [])),
     params(("agent_id" = String, Query, description = "Agent id"),
         ("replica" = Option<String>, Query, description = "Replica name; empty for an agent without replicas"),
         ("cluster" = Option<String>, Query, description = "Id of the cluster that has welcomed the agent before. That cluster answers 410 instead of 401 if it has deleted the agent"),

@@ -35,7 +35,8 @@ use crate::request::{Committed, ReadRequest, ReadView, WriteRequest};
 /// List agents
 ///
 /// Sorted by id. Requires the role operator; an agent's token sees only that agent.
-#[utoipa::path(get, path = "/api/v1/agents", tag = "agents", params(PageQuery),
+#[utoipa::path(get, path = "/api/v1/agents", tag = "agents", operation_id = "listAgents",
+    params(PageQuery),
     responses((status = 200, description = "One page", body = api::AgentList), ReadProblems))]
 pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -> Result<Response> {
     let page = query.page("agents")?;
@@ -62,7 +63,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
 /// Get an agent
 ///
 /// Requires the role operator, or the agent's own token.
-#[utoipa::path(get, path = "/api/v1/agents/{id}", tag = "agents",
+#[utoipa::path(get, path = "/api/v1/agents/{id}", tag = "agents", operation_id = "getAgent",
     params(("id" = String, Path, description = "Agent id"), Read),
     responses((status = 200, description = "The agent", body = api::Agent), ReadProblems))]
 pub(super) async fn get(
@@ -89,7 +90,8 @@ pub(super) async fn get(
 /// region, labels and capacity that an operator sets take precedence: the agent cannot change them and can only
 /// report a smaller capacity. Requires the role operator, or the agent's own token. Only operators can
 /// reserve the agent for users and groups.
-#[utoipa::path(post, path = "/api/v1/agents/register", tag = "agents", request_body = api::RegisterAgent,
+#[utoipa::path(post, path = "/api/v1/agents/register", tag = "agents", operation_id = "registerAgent",
+    request_body = api::RegisterAgent,
     params(("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 201, description = "The agent was created", body = api::Agent),
         (status = 200, description = "The agent was updated", body = api::Agent), WriteProblems))]
@@ -128,7 +130,7 @@ pub(super) struct DeleteAgent {
 ///
 /// Removes the agent and revokes its tokens. Answers 409 if it has active sessions, unless `force` is set.
 /// Requires the role operator.
-#[utoipa::path(delete, path = "/api/v1/agents/{id}", tag = "agents",
+#[utoipa::path(delete, path = "/api/v1/agents/{id}", tag = "agents", operation_id = "removeAgent",
     params(("id" = String, Path, description = "Agent id"), DeleteAgent),
     responses((status = 200, description = "The agent before its removal", body = api::Agent), WriteProblems))]
 pub(super) async fn delete(
@@ -148,7 +150,7 @@ pub(super) async fn delete(
 /// Cordon an agent
 ///
 /// Assigns no new sessions to the agent. Its existing sessions continue. Requires the role operator.
-#[utoipa::path(post, path = "/api/v1/agents/{id}/cordon", tag = "agents",
+#[utoipa::path(post, path = "/api/v1/agents/{id}/cordon", tag = "agents", operation_id = "cordonAgent",
     params(("id" = String, Path, description = "Agent id"),
         ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 200, description = "The agent", body = api::Agent), WriteProblems))]
@@ -163,7 +165,7 @@ pub(super) async fn cordon(
 /// Uncordon an agent
 ///
 /// Allows new sessions on the agent again. Requires the role operator.
-#[utoipa::path(post, path = "/api/v1/agents/{id}/uncordon", tag = "agents",
+#[utoipa::path(post, path = "/api/v1/agents/{id}/uncordon", tag = "agents", operation_id = "uncordonAgent",
     params(("id" = String, Path, description = "Agent id"),
         ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 200, description = "The agent", body = api::Agent), WriteProblems))]
@@ -179,7 +181,7 @@ pub(super) async fn uncordon(
 ///
 /// Assigns no new sessions to the agent. Sessions with `onHostLost: replace` move to other agents, one after another. The
 /// others may end by themselves; with a deadline, they are terminated then. Requires the role operator.
-#[utoipa::path(post, path = "/api/v1/agents/{id}/drain", tag = "agents",
+#[utoipa::path(post, path = "/api/v1/agents/{id}/drain", tag = "agents", operation_id = "drainAgent",
     request_body(content = Option<api::DrainAgent>, description = "Optional"),
     params(("id" = String, Path, description = "Agent id"),
         ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
@@ -214,7 +216,7 @@ pub(super) struct LostQuery {
 /// Sessions with `onHostLost: replace` start on other agents at once, exclusive ones after the lease `host/{id}` has expired;
 /// the others become `lost`. The agent keeps its registration and its tokens, so that it ends the old programs if it
 /// returns. Answers 409 if it is online. Requires the role operator.
-#[utoipa::path(post, path = "/api/v1/agents/{id}/lost", tag = "agents",
+#[utoipa::path(post, path = "/api/v1/agents/{id}/lost", tag = "agents", operation_id = "declareAgentLost",
     params(("id" = String, Path, description = "Agent id"), LostQuery,
         ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 200, description = "The agent", body = api::Agent), WriteProblems))]
@@ -249,7 +251,7 @@ async fn schedule(
 ///
 /// Returns a new API token for the agent. The secret cannot be retrieved again. Requires the role operator, or
 /// a join token for this agent, which can be used once.
-#[utoipa::path(post, path = "/api/v1/agents/{id}/token", tag = "agents",
+#[utoipa::path(post, path = "/api/v1/agents/{id}/token", tag = "agents", operation_id = "createAgentToken",
     params(("id" = String, Path, description = "Agent id. The agent need not be registered yet"),
         ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe for 24 h. A retry returns the same token, but without its secret")),
     responses((status = 201, description = "The token", body = ApiToken), WriteProblems))]
@@ -302,7 +304,8 @@ pub(super) async fn token(
 ///
 /// Queues a custom action. Session actions, such as `start_session`, are rejected: use the operations of the
 /// session. Requires the role operator.
-#[utoipa::path(post, path = "/api/v1/agents/{id}/commands", tag = "commands", request_body = CreateCommandBody,
+#[utoipa::path(post, path = "/api/v1/agents/{id}/commands", tag = "commands", operation_id = "sendCommand",
+    request_body = CreateCommandBody,
     params(("id" = String, Path, description = "Agent id"),
         ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 202, description = "The queued command", body = Command), WriteProblems))]

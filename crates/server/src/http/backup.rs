@@ -42,7 +42,8 @@ const RETRY_AFTER: u64 = 10;
 /// Streams the whole state. By default it contains every write acknowledged before the request. With
 /// `consistency=stale` it contains the state of this node, which works without a quorum. The backup contains
 /// password hashes. An event records the request. Requires the role admin.
-#[utoipa::path(get, path = "/api/v1/cluster/backup", tag = "cluster", params(Read),
+#[utoipa::path(get, path = "/api/v1/cluster/backup", tag = "cluster", operation_id = "downloadBackup",
+    params(Read),
     responses((status = 200, description = "Backup file for `regent cluster restore`", body = [u8],
         content_type = "application/octet-stream"), WriteProblems))]
 pub(super) async fn get(request: ReadRequest, Query(read): Query<Read>) -> Result<Response> {

@@ -37,7 +37,8 @@ const MAX_NAMED_AGENTS: usize = 5;
 ///
 /// Returns the members, the leader, the replication progress of each member, and detected problems. This is the
 /// view of the node that answers; it works without a quorum. Operators also see the problems of agents and sessions.
-#[utoipa::path(get, path = "/api/v1/cluster", tag = "cluster", params(Read),
+#[utoipa::path(get, path = "/api/v1/cluster", tag = "cluster", operation_id = "getCluster",
+    params(Read),
     responses((status = 200, description = "The cluster as this node sees it", body = Cluster), ReadProblems))]
 pub(super) async fn get(request: ReadRequest, Query(read): Query<Read>) -> Result<Response> {
     // Membership and reachability are local knowledge of this node, which a quorum could not improve.
@@ -59,7 +60,8 @@ pub(super) async fn get(request: ReadRequest, Query(read): Query<Read>) -> Resul
 ///
 /// Makes another voter the leader: the given one, or one that has caught up. Writes wait during the transfer
 /// and do not fail. Does nothing if the given node already leads. Requires the role operator.
-#[utoipa::path(post, path = "/api/v1/cluster/transfer", tag = "cluster", request_body = Transfer,
+#[utoipa::path(post, path = "/api/v1/cluster/transfer", tag = "cluster", operation_id = "transferLeadership",
+    request_body = Transfer,
     responses((status = 200, description = "The cluster with its new leader", body = Cluster), WriteProblems))]
 pub(super) async fn transfer(Query(NoQuery {}): Query<NoQuery>, request: WriteRequest) -> Result<Response> {
     let Transfer { to } = request.json_or_default()?;
@@ -98,7 +100,7 @@ pub(super) async fn transfer(Query(NoQuery {}): Query<NoQuery>, request: WriteRe
 ///
 /// Confirms that the previous cluster and its lease holders have stopped. Leases are then granted and agents connect. Does
 /// nothing if the cluster does not wait. Requires the role admin.
-#[utoipa::path(post, path = "/api/v1/cluster/unfreeze", tag = "cluster",
+#[utoipa::path(post, path = "/api/v1/cluster/unfreeze", tag = "cluster", operation_id = "unfreezeCluster",
     responses((status = 200, description = "The cluster", body = Cluster), WriteProblems))]
 pub(super) async fn unfreeze(Query(NoQuery {}): Query<NoQuery>, request: WriteRequest) -> Result<Response> {
     let done = request.propose(regent_state::Operation::Unfreeze).await?;

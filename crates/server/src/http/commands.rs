@@ -55,7 +55,8 @@ pub(super) struct ListCommands {
 ///
 /// Sorted by creation, oldest first. Users see the commands of their own sessions, agents their own, operators
 /// all.
-#[utoipa::path(get, path = "/api/v1/commands", tag = "commands", params(ListCommands),
+#[utoipa::path(get, path = "/api/v1/commands", tag = "commands", operation_id = "listCommands",
+    params(ListCommands),
     responses((status = 200, description = "One page", body = api::CommandList), ReadProblems))]
 pub(super) async fn list(request: ReadRequest, Query(query): Query<ListCommands>) -> Result<Response> {
     let page = Page::new("commands", query.limit, query.cursor.as_deref())?;
@@ -98,7 +99,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListCommands>
 /// Get a command
 ///
 /// Requires the user of the command's session, the command's agent, or an operator.
-#[utoipa::path(get, path = "/api/v1/commands/{id}", tag = "commands",
+#[utoipa::path(get, path = "/api/v1/commands/{id}", tag = "commands", operation_id = "getCommand",
     params(("id" = String, Path, description = "Command id"), Read),
     responses((status = 200, description = "The command", body = api::Command), ReadProblems))]
 pub(super) async fn get(
@@ -120,7 +121,7 @@ pub(super) async fn get(
 /// Cancel a command
 ///
 /// Answers 409 if the agent has already acknowledged the command. Requires the role operator.
-#[utoipa::path(post, path = "/api/v1/commands/{id}/cancel", tag = "commands",
+#[utoipa::path(post, path = "/api/v1/commands/{id}/cancel", tag = "commands", operation_id = "cancelCommand",
     params(("id" = String, Path, description = "Command id"),
         ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 200, description = "The command", body = api::Command), WriteProblems))]
@@ -136,7 +137,7 @@ pub(super) async fn cancel(
 /// Retry a command
 ///
 /// Queues a failed, cancelled or expired command again, as a new run. Requires the role operator.
-#[utoipa::path(post, path = "/api/v1/commands/{id}/retry", tag = "commands",
+#[utoipa::path(post, path = "/api/v1/commands/{id}/retry", tag = "commands", operation_id = "retryCommand",
     params(("id" = String, Path, description = "Command id"),
         ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 202, description = "The command", body = api::Command), WriteProblems))]

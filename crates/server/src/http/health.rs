@@ -45,7 +45,8 @@ pub(super) struct Health {
 /// Check liveness
 ///
 /// Succeeds while the process responds. It does not check the cluster.
-#[utoipa::path(get, path = "/livez", tag = "health", security(()),
+#[utoipa::path(get, path = "/livez", tag = "health", operation_id = "checkLiveness",
+    security(()),
     responses((status = 200, description = "The process responds", body = String, content_type = "text/plain")))]
 pub(super) async fn livez() -> &'static str {
     "ok\n"
@@ -55,7 +56,8 @@ pub(super) async fn livez() -> &'static str {
 ///
 /// Succeeds if this node can write to the cluster, which it verifies with a write. Answers 503 with the reasons
 /// otherwise.
-#[utoipa::path(get, path = "/readyz", tag = "health", security(()),
+#[utoipa::path(get, path = "/readyz", tag = "health", operation_id = "checkReadiness",
+    security(()),
     responses((status = 200, description = "The node is ready", body = Readiness),
         (status = 503, description = "The node is not ready", body = Readiness)))]
 pub(super) async fn readyz(State(app): State<AppState>) -> Response {
@@ -79,7 +81,8 @@ pub(super) async fn readyz(State(app): State<AppState>) -> Response {
 /// Get the health summary
 ///
 /// Returns the health of this node and its cluster. Answers 503 if the node does not serve requests.
-#[utoipa::path(get, path = "/health", tag = "health", security(()),
+#[utoipa::path(get, path = "/health", tag = "health", operation_id = "getHealth",
+    security(()),
     responses((status = 200, description = "The node serves requests", body = Health),
         (status = 503, description = "The node does not serve requests", body = Health)))]
 pub(super) async fn health(State(app): State<AppState>) -> Response {
@@ -124,7 +127,8 @@ pub(super) async fn health(State(app): State<AppState>) -> Response {
 /// Get the version
 ///
 /// Returns the version of Regent, the agent protocol and the supported feature level.
-#[utoipa::path(get, path = "/version", tag = "health", security(()),
+#[utoipa::path(get, path = "/version", tag = "health", operation_id = "getVersion",
+    security(()),
     responses((status = 200, description = "The version", body = Version)))]
 pub(super) async fn version() -> Json<Version> {
     Json(Version {

@@ -15,7 +15,7 @@ use crate::request::ReadRequest;
 ///
 /// Returns samples that the node which answers has taken every ten seconds since it started. `GET /metrics` has all
 /// current values. Requires the role operator.
-#[utoipa::path(get, path = "/api/v1/cluster/history", tag = "cluster",
+#[utoipa::path(get, path = "/api/v1/cluster/history", tag = "cluster", operation_id = "getMetricHistory",
     responses((status = 200, description = "The samples", body = MetricHistory), ReadProblems))]
 pub(super) async fn get(request: ReadRequest, Query(NoQuery {}): Query<NoQuery>) -> Result<Response> {
     let read = Read {

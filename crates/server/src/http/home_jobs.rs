@@ -64,7 +64,7 @@ pub(super) struct File {
 /// List an agent's work on homes
 ///
 /// For agents. Lists the homes that need periodic saves, or have a job.
-#[utoipa::path(get, path = "/api/v1/agents/{id}/homes", tag = "agents",
+#[utoipa::path(get, path = "/api/v1/agents/{id}/homes", tag = "agents", operation_id = "listHomeWork",
     params(("id" = String, Path, description = "Agent id"), Seen),
     responses((status = 200, description = "The work", body = HomeWorkList), ReadProblems))]
 pub(super) async fn list_work(
@@ -111,7 +111,8 @@ pub(super) async fn list_work(
 /// Begin a job on a home
 ///
 /// For agents. Answers `null` if the agent has no job for the home.
-#[utoipa::path(post, path = "/api/v1/agents/{id}/homes/jobs", tag = "agents", request_body = JobRequest,
+#[utoipa::path(post, path = "/api/v1/agents/{id}/homes/jobs", tag = "agents", operation_id = "beginHomeJob",
+    request_body = JobRequest,
     params(("id" = String, Path, description = "Agent id")),
     responses((status = 200, description = "The job", body = Option<HomeJob>), WriteProblems))]
 pub(super) async fn begin_job(Name(agent): Name<AgentId>, request: WriteRequest) -> Result<Response> {
@@ -151,7 +152,8 @@ pub(super) async fn begin_job(Name(agent): Name<AgentId>, request: WriteRequest)
 /// Report the result of a job
 ///
 /// For agents. Answers 409 if the home was saved, moved or reverted after the job began.
-#[utoipa::path(post, path = "/api/v1/agents/{id}/homes/reports", tag = "agents", request_body = JobReport,
+#[utoipa::path(post, path = "/api/v1/agents/{id}/homes/reports", tag = "agents", operation_id = "reportHomeJob",
+    request_body = JobReport,
     params(("id" = String, Path, description = "Agent id")),
     responses((status = 204, description = "The result is committed"), WriteProblems))]
 pub(super) async fn report_job(Name(agent): Name<AgentId>, request: WriteRequest) -> Result<Response> {
@@ -223,7 +225,7 @@ async fn propose_if_needed(
 /// Read a file of a repository
 ///
 /// For the agent that has the home, or is getting it. The body is empty if the file does not exist.
-#[utoipa::path(get, path = "/api/v1/agents/{id}/homes/files", tag = "agents",
+#[utoipa::path(get, path = "/api/v1/agents/{id}/homes/files", tag = "agents", operation_id = "readRepositoryFile",
     params(("id" = String, Path, description = "Agent id"), File),
     responses((status = 200, description = "The bytes", body = Vec<u8>, content_type = "application/octet-stream"), ReadProblems))]
 pub(super) async fn read_file(
@@ -245,7 +247,7 @@ pub(super) async fn read_file(
 /// Add a file to a repository
 ///
 /// For the agent that saves the home. A file has at most 64 MiB. An existing file stays as it is. Answers 409 if the store is full.
-#[utoipa::path(put, path = "/api/v1/agents/{id}/homes/files", tag = "agents",
+#[utoipa::path(put, path = "/api/v1/agents/{id}/homes/files", tag = "agents", operation_id = "addRepositoryFile",
     params(("id" = String, Path, description = "Agent id"), File),
     request_body(content = Vec<u8>, content_type = "application/octet-stream"),
     responses((status = 204, description = "The store has a file of this name, durably"), WriteProblems))]

@@ -67,7 +67,8 @@ impl Owner {
 ///
 /// Oldest first. Users see their own homes, operators also those of others and unknown ones, and admins also those of deleted
 /// users. The temporary home of a session is not listed.
-#[utoipa::path(get, path = "/api/v1/homes", tag = "homes", params(ListHomes),
+#[utoipa::path(get, path = "/api/v1/homes", tag = "homes", operation_id = "listHomes",
+    params(ListHomes),
     responses((status = 200, description = "One page", body = api::HomeList), ReadProblems))]
 pub(super) async fn list(request: ReadRequest, Query(query): Query<ListHomes>) -> Result<Response> {
     let page = Page::new("homes", query.limit, query.cursor.as_deref())?;
@@ -117,7 +118,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListHomes>) -
 /// Get a home
 ///
 /// Requires its owner or an operator.
-#[utoipa::path(get, path = "/api/v1/homes/{name}", tag = "homes",
+#[utoipa::path(get, path = "/api/v1/homes/{name}", tag = "homes", operation_id = "getHome",
     params(("name" = String, Path, description = "Name of the home"), Owner),
     responses((status = 200, description = "The home", body = api::Home), ReadProblems))]
 pub(super) async fn get(
@@ -143,7 +144,7 @@ pub(super) async fn get(
 ///
 /// Its files and snapshots cannot be recovered. The name is free at once; the home is listed as `deleting` until its agent has confirmed the
 /// deletion. Answers 409 `home_in_use` while a session uses it.
-#[utoipa::path(delete, path = "/api/v1/homes/{name}", tag = "homes",
+#[utoipa::path(delete, path = "/api/v1/homes/{name}", tag = "homes", operation_id = "deleteHome",
     params(("name" = String, Path, description = "Name of the home"), Owner,
         ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 202, description = "The home is being deleted", body = api::Home), WriteProblems))]
@@ -160,7 +161,8 @@ pub(super) async fn delete(
 ///
 /// Gives a home to a user as a persistent one, for example an `unknown` home after a restore. The user can then read all
 /// its files if the template allows programs now. Requires the role operator.
-#[utoipa::path(post, path = "/api/v1/homes/{name}/assign", tag = "homes", request_body = api::AssignHome,
+#[utoipa::path(post, path = "/api/v1/homes/{name}/assign", tag = "homes", operation_id = "assignHome",
+    request_body = api::AssignHome,
     params(("name" = String, Path, description = "Name of the home"), Owner),
     responses((status = 200, description = "The home", body = api::Home), WriteProblems))]
 pub(super) async fn assign(

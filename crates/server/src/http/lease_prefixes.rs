@@ -17,7 +17,8 @@ use crate::request::{ReadRequest, WriteRequest};
 /// List lease prefixes
 ///
 /// Requires the role operator.
-#[utoipa::path(get, path = "/api/v1/lease-prefixes", tag = "leases", params(PageQuery),
+#[utoipa::path(get, path = "/api/v1/lease-prefixes", tag = "leases", operation_id = "listLeasePrefixes",
+    params(PageQuery),
     responses((status = 200, description = "One page", body = api::LeasePrefixList), ReadProblems))]
 pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -> Result<Response> {
     let page = query.page("lease-prefixes")?;
@@ -39,7 +40,8 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
 /// Reserves all lease names that start with the prefix for the given users and agents. Operators can still
 /// acquire these leases, and current holders keep theirs. Prefixes that start with `agent/` or `user/` are not
 /// permitted. Requires the role operator.
-#[utoipa::path(put, path = "/api/v1/lease-prefixes/{prefix}", tag = "leases", request_body = api::SetLeasePrefix,
+#[utoipa::path(put, path = "/api/v1/lease-prefixes/{prefix}", tag = "leases", operation_id = "reserveLeasePrefix",
+    request_body = api::SetLeasePrefix,
     params(("prefix" = String, Path, description = "Name prefix, with `/` encoded as `%2F`")),
     responses((status = 200, description = "The reservation", body = api::LeasePrefix), WriteProblems))]
 pub(super) async fn set(
@@ -68,7 +70,7 @@ pub(super) async fn set(
 /// Delete a lease prefix
 ///
 /// Any user or agent can then acquire these leases. Requires the role operator.
-#[utoipa::path(delete, path = "/api/v1/lease-prefixes/{prefix}", tag = "leases",
+#[utoipa::path(delete, path = "/api/v1/lease-prefixes/{prefix}", tag = "leases", operation_id = "deleteLeasePrefix",
     params(("prefix" = String, Path, description = "Name prefix, with `/` encoded as `%2F`")),
     responses((status = 204, description = "The reservation was deleted"), WriteProblems))]
 pub(super) async fn delete(

@@ -38,7 +38,8 @@ const LISTED_CANDIDATES: usize = 10;
 ///
 /// Returns the leases that are currently held, sorted by lease name. Users and agents see only their own;
 /// operators see all. Each lease shows the first ten waiting candidates.
-#[utoipa::path(get, path = "/api/v1/leases", tag = "leases", params(PageQuery),
+#[utoipa::path(get, path = "/api/v1/leases", tag = "leases", operation_id = "listLeases",
+    params(PageQuery),
     responses((status = 200, description = "One page", body = api::LeaseList), ReadProblems))]
 pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -> Result<Response> {
     let page = query.page("leases")?;
@@ -72,7 +73,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
 ///
 /// Answers 404 if the lease is not held. Requires the lease's owner, an operator, or a user or agent with a
 /// reservation for the name.
-#[utoipa::path(get, path = "/api/v1/leases/{name}", tag = "leases",
+#[utoipa::path(get, path = "/api/v1/leases/{name}", tag = "leases", operation_id = "getLease",
     params(("name" = String, Path, description = "Lease name, with `/` encoded as `%2F`"), Read),
     responses((status = 200, description = "The lease", body = api::Lease), ReadProblems))]
 pub(super) async fn get(
@@ -101,7 +102,8 @@ pub(super) async fn get(
 /// Grants a free lease, or waits in a queue for up to `waitMs` milliseconds. If `waited` is false in the
 /// response, the TTL counts from when the request was sent. If it is true, the TTL counts from the first
 /// renewal: renew within 2 s and before acting under the lease. Answers 409 if another holder keeps the lease.
-#[utoipa::path(post, path = "/api/v1/leases/{name}/acquire", tag = "leases", request_body = api::AcquireLease,
+#[utoipa::path(post, path = "/api/v1/leases/{name}/acquire", tag = "leases", operation_id = "acquireLease",
+    request_body = api::AcquireLease,
     params(("name" = String, Path, description = "Lease name, with `/` encoded as `%2F`"),
         ("Idempotency-Key" = Option<String>, Header,
             description = "Makes retries safe. A retry returns the same grant while it is valid, and keeps the place in the queue")),
@@ -228,7 +230,8 @@ fn grant_reply(lease: &record::Lease, revision: Revision, waited: bool) -> Respo
 ///
 /// Restarts the TTL, which counts from when the request was sent. Requires the lease's owner. Answers 409 if
 /// the token is no longer current.
-#[utoipa::path(post, path = "/api/v1/leases/{name}/renew", tag = "leases", request_body = api::LeaseTokenBody,
+#[utoipa::path(post, path = "/api/v1/leases/{name}/renew", tag = "leases", operation_id = "renewLease",
+    request_body = api::LeaseTokenBody,
     params(("name" = String, Path, description = "Lease name, with `/` encoded as `%2F`")),
     responses((status = 200, description = "The lease was renewed", body = api::LeaseConfirmed), WriteProblems))]
 pub(super) async fn renew(
@@ -254,7 +257,8 @@ pub(super) async fn renew(
 /// Release a lease
 ///
 /// Requires the lease's owner. Answers 409 if the token is no longer current.
-#[utoipa::path(post, path = "/api/v1/leases/{name}/release", tag = "leases", request_body = api::LeaseTokenBody,
+#[utoipa::path(post, path = "/api/v1/leases/{name}/release", tag = "leases", operation_id = "releaseLease",
+    request_body = api::LeaseTokenBody,
     params(("name" = String, Path, description = "Lease name, with `/` encoded as `%2F`"),
         ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 200, description = "The lease was released", body = api::LeaseConfirmed), WriteProblems))]
@@ -286,7 +290,8 @@ pub(super) async fn release(
 /// Checks whether the token is the current one of the lease. A resource that is protected by the lease can use
 /// this to reject requests with old tokens. Any valid API token suffices. Answers 409 if the token is no longer
 /// current.
-#[utoipa::path(post, path = "/api/v1/leases/{name}/verify", tag = "leases", request_body = api::LeaseTokenBody,
+#[utoipa::path(post, path = "/api/v1/leases/{name}/verify", tag = "leases", operation_id = "verifyLease",
+    request_body = api::LeaseTokenBody,
     params(("name" = String, Path, description = "Lease name, with `/` encoded as `%2F`")),
     responses((status = 200, description = "The token is current", body = api::LeaseConfirmed), WriteProblems))]
 pub(super) async fn verify(
@@ -332,7 +337,7 @@ pub(super) struct ForceRelease {
 /// Takes the lease from its holder: renewals fail from now on. The lease shows `revoked` until its TTL is over, and
 /// then goes to the next candidate. The event `lease.force_released` records the caller and the reason. Requires the
 /// role operator.
-#[utoipa::path(delete, path = "/api/v1/leases/{name}", tag = "leases",
+#[utoipa::path(delete, path = "/api/v1/leases/{name}", tag = "leases", operation_id = "forceReleaseLease",
     params(("name" = String, Path, description = "Lease name, with `/` encoded as `%2F`"), ForceRelease),
     responses((status = 200, description = "The lease that was taken from its holder", body = api::Lease), WriteProblems))]
 pub(super) async fn force_release(

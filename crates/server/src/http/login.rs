@@ -35,7 +35,8 @@ const MAX_PASSWORD_CHARS: usize = 256;
 ///
 /// Returns an API token that is valid for one day. Answers 401 if the user name or the password is wrong, and
 /// 429 after too many failures or logins.
-#[utoipa::path(post, path = "/api/v1/auth/login", tag = "auth", request_body = api::Login, security(()),
+#[utoipa::path(post, path = "/api/v1/auth/login", tag = "auth", operation_id = "logIn",
+    request_body = api::Login, security(()),
     responses((status = 200, description = "The login succeeded", body = api::LoginResponse), LoginProblems))]
 pub(super) async fn login(
     Query(NoQuery {}): Query<NoQuery>,
@@ -109,7 +110,7 @@ fn wrong_credentials() -> ApiError {
 /// Log out
 ///
 /// Revokes the token of this request.
-#[utoipa::path(post, path = "/api/v1/auth/logout", tag = "auth",
+#[utoipa::path(post, path = "/api/v1/auth/logout", tag = "auth", operation_id = "logOut",
     responses((status = 204, description = "The token is revoked"), WriteProblems))]
 pub(super) async fn logout(Query(NoQuery {}): Query<NoQuery>, request: WriteRequest) -> Result<Response> {
     let id = request.caller.token.clone();
@@ -120,7 +121,8 @@ pub(super) async fn logout(Query(NoQuery {}): Query<NoQuery>, request: WriteRequ
 /// Get the authenticated user
 ///
 /// Returns the owner of the token in this request.
-#[utoipa::path(get, path = "/api/v1/auth/me", tag = "auth", params(Read),
+#[utoipa::path(get, path = "/api/v1/auth/me", tag = "auth", operation_id = "getCurrentUser",
+    params(Read),
     responses((status = 200, description = "The user", body = api::User), ReadProblems))]
 pub(super) async fn me(request: ReadRequest, Query(read): Query<Read>) -> Result<Response> {
     let snapshot = request.view(read).await?;

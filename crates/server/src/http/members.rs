@@ -36,7 +36,8 @@ const MAX_ADDRESS: usize = 300;
 ///
 /// Sent by a new node, with a join token as its bearer token. The node then receives the log, and becomes a
 /// voter once it has caught up. The same node can repeat the request with the same token.
-#[utoipa::path(post, path = "/api/v1/cluster/members", tag = "cluster", request_body = Join,
+#[utoipa::path(post, path = "/api/v1/cluster/members", tag = "cluster", operation_id = "joinCluster",
+    request_body = Join,
     responses((status = 201, description = "The node is a member. The response contains the cluster secret", body = JoinResponse), WriteProblems))]
 pub(super) async fn join(
     Query(NoQuery {}): Query<NoQuery>,
@@ -120,7 +121,7 @@ pub(super) async fn join(
 ///
 /// Removes the node permanently: its id cannot be used again. Answers 409 if the remaining voters would have no
 /// quorum. Requires the role admin.
-#[utoipa::path(delete, path = "/api/v1/cluster/members/{id}", tag = "cluster",
+#[utoipa::path(delete, path = "/api/v1/cluster/members/{id}", tag = "cluster", operation_id = "removeMember",
     params(("id" = u64, Path, description = "Node id")),
     responses((status = 200, description = "The cluster. The member leaves the Raft configuration shortly afterwards", body = Cluster), WriteProblems))]
 pub(super) async fn remove(
@@ -165,7 +166,7 @@ pub(super) async fn remove(
 ///
 /// Makes the member a voter now instead of after its probation. The member must have caught up. Requires the
 /// role admin.
-#[utoipa::path(post, path = "/api/v1/cluster/members/{id}/promote", tag = "cluster",
+#[utoipa::path(post, path = "/api/v1/cluster/members/{id}/promote", tag = "cluster", operation_id = "promoteMember",
     params(("id" = u64, Path, description = "Node id")),
     responses((status = 200, description = "The cluster", body = Cluster), WriteProblems))]
 pub(super) async fn promote(

@@ -76,7 +76,8 @@ pub(crate) async fn run_upkeep(stop: CancellationToken) {
 /// Get the metrics
 ///
 /// Returns the metrics of this node in the Prometheus text format.
-#[utoipa::path(get, path = "/metrics", tag = "health", security(()),
+#[utoipa::path(get, path = "/metrics", tag = "health", operation_id = "getMetrics",
+    security(()),
     responses((status = 200, description = "Metrics in the Prometheus text format", body = String, content_type = "text/plain"),
         crate::api::openapi::ReadProblems))]
 pub(super) async fn get(

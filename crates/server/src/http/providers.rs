@@ -27,7 +27,8 @@ const MAX_SETTINGS_BYTES: usize = 64 << 10;
 /// List identity providers
 ///
 /// Requires the role admin.
-#[utoipa::path(get, path = "/api/v1/identity-providers", tag = "auth", params(Read),
+#[utoipa::path(get, path = "/api/v1/identity-providers", tag = "auth", operation_id = "listIdentityProviders",
+    params(Read),
     responses((status = 200, description = "All providers", body = api::IdentityProviderList), ReadProblems))]
 pub(super) async fn list(request: ReadRequest, Query(read): Query<Read>) -> Result<Response> {
     let snapshot = request.view(read).await?;
@@ -42,7 +43,7 @@ pub(super) async fn list(request: ReadRequest, Query(read): Query<Read>) -> Resu
 /// Get an identity provider
 ///
 /// Requires the role admin.
-#[utoipa::path(get, path = "/api/v1/identity-providers/{name}", tag = "auth",
+#[utoipa::path(get, path = "/api/v1/identity-providers/{name}", tag = "auth", operation_id = "getIdentityProvider",
     params(("name" = String, Path, description = "Name of the provider"), Read),
     responses((status = 200, description = "The provider", body = api::IdentityProvider), ReadProblems))]
 pub(super) async fn get(
@@ -64,7 +65,8 @@ pub(super) async fn get(
 ///
 /// New rules apply from the next sign-in of each user. Revokes the tokens of users whose rule was changed or removed, and
 /// of all if `issuer`, `audiences`, `clientId`, `groupsClaim` or `trustEmail` changes. Requires the role admin.
-#[utoipa::path(put, path = "/api/v1/identity-providers/{name}", tag = "auth", request_body = api::ProviderSpec,
+#[utoipa::path(put, path = "/api/v1/identity-providers/{name}", tag = "auth", operation_id = "applyIdentityProvider",
+    request_body = api::ProviderSpec,
     params(("name" = String, Path, description = "Name of the provider")),
     responses((status = 200, description = "The provider", body = api::IdentityProvider), WriteProblems))]
 pub(super) async fn put(
@@ -100,7 +102,7 @@ pub(super) async fn put(
 /// Delete an identity provider
 ///
 /// Revokes all tokens of its users. The users and their sessions stay. Requires the role admin.
-#[utoipa::path(delete, path = "/api/v1/identity-providers/{name}", tag = "auth",
+#[utoipa::path(delete, path = "/api/v1/identity-providers/{name}", tag = "auth", operation_id = "deleteIdentityProvider",
     params(("name" = String, Path, description = "Name of the provider")),
     responses((status = 204, description = "The provider was deleted"), WriteProblems))]
 pub(super) async fn delete(
@@ -115,7 +117,8 @@ pub(super) async fn delete(
 /// Test an identity provider
 ///
 /// Returns the result that a sign-in would have. Creates neither a user nor a token. Requires the role admin.
-#[utoipa::path(post, path = "/api/v1/identity-providers/{name}/test", tag = "auth", request_body = api::TestProvider,
+#[utoipa::path(post, path = "/api/v1/identity-providers/{name}/test", tag = "auth", operation_id = "testIdentityProvider",
+    request_body = api::TestProvider,
     params(("name" = String, Path, description = "Name of the provider")),
     responses((status = 200, description = "The result, also a refusal", body = api::ProviderTest),
         (status = 202, description = "The user has not answered yet", body = api::DeviceLoginPending), WriteProblems))]
@@ -169,7 +172,8 @@ pub(super) async fn test_provider(
 ///
 /// The users keep their names, homes, sessions and quotas. Their tokens are revoked, and the next sign-in sets their role and
 /// groups. Answers 409 and links no user if two would have the same account. Requires the role admin.
-#[utoipa::path(post, path = "/api/v1/identity-providers/{name}/link", tag = "auth", request_body = api::LinkAccounts,
+#[utoipa::path(post, path = "/api/v1/identity-providers/{name}/link", tag = "auth", operation_id = "linkAccounts",
+    request_body = api::LinkAccounts,
     params(("name" = String, Path, description = "Provider of the new accounts")),
     responses((status = 200, description = "The users are linked", body = api::LinkedAccounts), WriteProblems))]
 pub(super) async fn link_accounts(

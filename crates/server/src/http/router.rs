@@ -69,7 +69,8 @@ pub fn openapi_json() -> &'static str {
 }
 
 /// Get the OpenAPI document
-#[utoipa::path(get, path = "/openapi.json", tag = "health", security(()),
+#[utoipa::path(get, path = "/openapi.json", tag = "health", operation_id = "getOpenApi",
+    security(()),
     responses((status = 200, description = "The OpenAPI document", body = Object)))]
 pub(super) async fn openapi_document() -> Result<impl IntoResponse> {
     // The first call builds the document, which takes long in debug builds.

@@ -86,7 +86,8 @@ pub(super) struct Target {
 /// List sessions
 ///
 /// Sorted by session name. Users see only their own sessions; operators see all.
-#[utoipa::path(get, path = "/api/v1/sessions", tag = "sessions", params(ListSessions),
+#[utoipa::path(get, path = "/api/v1/sessions", tag = "sessions", operation_id = "listSessions",
+    params(ListSessions),
     responses((status = 200, description = "One page", body = api::SessionList), ReadProblems))]
 pub(super) async fn list(request: ReadRequest, Query(query): Query<ListSessions>) -> Result<Response> {
     let page = Page::new("sessions", query.limit, query.cursor.as_deref())?;
@@ -134,7 +135,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListSessions>
 /// Get a session
 ///
 /// Requires the session's user or an operator. Guests of a shared session see its state and address, without details.
-#[utoipa::path(get, path = "/api/v1/sessions/{name}", tag = "sessions",
+#[utoipa::path(get, path = "/api/v1/sessions/{name}", tag = "sessions", operation_id = "getSession",
     params(("name" = String, Path, description = "Session name"), Read),
     responses((status = 200, description = "The session", body = api::Session), ReadProblems))]
 pub(super) async fn get(
@@ -169,7 +170,8 @@ pub(super) async fn get(
 ///
 /// Assigns the session to an agent and queues its start. Without `wait`, the response precedes the start. If
 /// no agent has room, answers 503, or queues the session with `"whenFull": "queue"`.
-#[utoipa::path(post, path = "/api/v1/sessions", tag = "sessions", request_body = api::CreateSession,
+#[utoipa::path(post, path = "/api/v1/sessions", tag = "sessions", operation_id = "createSession",
+    request_body = api::CreateSession,
     params(CreateQuery, ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 202, description = "The new session: `pending`, or its state after `wait`", body = api::Session), WriteProblems))]
 pub(super) async fn create(Query(query): Query<CreateQuery>, request: WriteRequest) -> Result<Response> {
@@ -281,7 +283,8 @@ async fn created_reply(request: &WriteRequest, done: &Committed, wait: Option<Wa
 /// Update a session
 ///
 /// Changes tags, idle timeout and maximum duration. Missing fields keep their value; `null` removes a limit.
-#[utoipa::path(patch, path = "/api/v1/sessions/{name}", tag = "sessions", request_body = api::PatchSession,
+#[utoipa::path(patch, path = "/api/v1/sessions/{name}", tag = "sessions", operation_id = "updateSession",
+    request_body = api::PatchSession,
     params(("name" = String, Path, description = "Session name"),
         ("If-Match" = Option<String>, Header, description = "`ETag` of an earlier response. Answers 412 if the record has changed since")),
     responses((status = 200, description = "The session", body = api::Session), WriteProblems))]
@@ -319,7 +322,7 @@ pub(super) async fn patch(
 ///
 /// The agent stops the session asynchronously and deletes its temporary home, also if the session has ended. A
 /// persistent home stays. Repeating the request returns the command of the first one.
-#[utoipa::path(delete, path = "/api/v1/sessions/{name}", tag = "sessions",
+#[utoipa::path(delete, path = "/api/v1/sessions/{name}", tag = "sessions", operation_id = "deleteSession",
     params(("name" = String, Path, description = "Session name"), Target),
     responses((status = 202, description = "The session is terminating", body = api::SessionAction), WriteProblems))]
 pub(super) async fn delete(
@@ -334,7 +337,8 @@ pub(super) async fn delete(
 ///
 /// Starts the program again, with the same name, address, settings and home. Also for sessions that have ended.
 /// Answers 409 if the session was deleted or is changing its state, or if the agent with its files cannot run it.
-#[utoipa::path(post, path = "/api/v1/sessions/{name}/restart", tag = "sessions", request_body = Option<api::RestartSession>,
+#[utoipa::path(post, path = "/api/v1/sessions/{name}/restart", tag = "sessions", operation_id = "restartSession",
+    request_body = Option<api::RestartSession>,
     params(("name" = String, Path, description = "Session name"), Target,
         ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 202, description = "The session is starting", body = api::SessionAction), WriteProblems))]
@@ -355,7 +359,7 @@ pub(super) async fn restart(
 /// Hibernate a session
 ///
 /// The agent stops the running session asynchronously and keeps what it needs to wake it.
-#[utoipa::path(put, path = "/api/v1/sessions/{name}/hibernate", tag = "sessions",
+#[utoipa::path(put, path = "/api/v1/sessions/{name}/hibernate", tag = "sessions", operation_id = "hibernateSession",
     params(("name" = String, Path, description = "Session name"), Target),
     responses((status = 202, description = "The session is hibernating", body = api::SessionAction), WriteProblems))]
 pub(super) async fn hibernate(
@@ -369,7 +373,7 @@ pub(super) async fn hibernate(
 /// Wake a session
 ///
 /// The agent starts the hibernated session asynchronously.
-#[utoipa::path(put, path = "/api/v1/sessions/{name}/wake", tag = "sessions",
+#[utoipa::path(put, path = "/api/v1/sessions/{name}/wake", tag = "sessions", operation_id = "wakeSession",
     params(("name" = String, Path, description = "Session name"), Target),
     responses((status = 202, description = "The session is waking", body = api::SessionAction), WriteProblems))]
 pub(super) async fn wake(
@@ -425,7 +429,8 @@ fn action_message(session: &record::Session) -> String {
 ///
 /// Returns a link to one port, valid once and for a minute. Opening it sets a cookie, which is valid as long as the API token
 /// of this request, and leads to `/`, or to the path that is appended as `&path=`. Answers 409 if this node has no session domain.
-#[utoipa::path(post, path = "/api/v1/sessions/{name}/open", tag = "sessions", request_body = api::OpenSession,
+#[utoipa::path(post, path = "/api/v1/sessions/{name}/open", tag = "sessions", operation_id = "openSession",
+    request_body = api::OpenSession,
     params(("name" = String, Path, description = "Session name")),
     responses((status = 200, description = "The link", body = api::SessionLink), WriteProblems))]
 pub(super) async fn open(
@@ -463,7 +468,7 @@ pub(super) async fn open(
 /// Report session activity
 ///
 /// Restarts the idle timeout of the session. Answers 409 if the session has ended.
-#[utoipa::path(post, path = "/api/v1/sessions/{name}/heartbeat", tag = "sessions",
+#[utoipa::path(post, path = "/api/v1/sessions/{name}/heartbeat", tag = "sessions", operation_id = "reportSessionActivity",
     params(("name" = String, Path, description = "Session name")),
     responses((status = 204, description = "Activity recorded"), WriteProblems))]
 pub(super) async fn heartbeat(

@@ -18,7 +18,8 @@ use crate::request::WriteRequest;
 ///
 /// Lets a user or the members of a group open the pages of the session, and read its state and address. They cannot start
 /// programs, copy files, read logs, forward ports or change it. Requires the session's user or an operator.
-#[utoipa::path(post, path = "/api/v1/sessions/{name}/share", tag = "sessions", request_body = api::ShareSession,
+#[utoipa::path(post, path = "/api/v1/sessions/{name}/share", tag = "sessions", operation_id = "shareSession",
+    request_body = api::ShareSession,
     params(("name" = String, Path, description = "Session name")),
     responses((status = 200, description = "The session", body = api::Session), WriteProblems))]
 pub(super) async fn share(
@@ -32,7 +33,8 @@ pub(super) async fn share(
 /// Stop sharing a session
 ///
 /// Removes a user or a group from `sharedWith`. Requires the session's user or an operator.
-#[utoipa::path(post, path = "/api/v1/sessions/{name}/unshare", tag = "sessions", request_body = api::ShareSession,
+#[utoipa::path(post, path = "/api/v1/sessions/{name}/unshare", tag = "sessions", operation_id = "unshareSession",
+    request_body = api::ShareSession,
     params(("name" = String, Path, description = "Session name")),
     responses((status = 200, description = "The session", body = api::Session), WriteProblems))]
 pub(super) async fn unshare(

@@ -42,7 +42,8 @@ const JWT_TTL_MS: u64 = 3_600_000;
 /// List the providers for a sign-in
 ///
 /// Returns the identity providers that have a client id, from the state of this node.
-#[utoipa::path(get, path = "/api/v1/auth/providers", tag = "auth", security(()),
+#[utoipa::path(get, path = "/api/v1/auth/providers", tag = "auth", operation_id = "listSignInProviders",
+    security(()),
     responses((status = 200, description = "The providers", body = api::SignInProviderList), SignInProblems))]
 pub(super) async fn providers(
     Query(NoQuery {}): Query<NoQuery>,
@@ -68,7 +69,8 @@ pub(super) async fn providers(
 ///
 /// Returns an API token that is valid for one hour. Answers 401 if no identity provider accepts the JWT, or if none of
 /// its rules matches.
-#[utoipa::path(post, path = "/api/v1/auth/jwt", tag = "auth", request_body = api::JwtLogin, security(()),
+#[utoipa::path(post, path = "/api/v1/auth/jwt", tag = "auth", operation_id = "logInWithJwt",
+    request_body = api::JwtLogin, security(()),
     responses((status = 200, description = "The login succeeded", body = LoginResponse), SignInProblems))]
 pub(super) async fn jwt(
     Query(NoQuery {}): Query<NoQuery>,
@@ -102,7 +104,8 @@ pub(super) async fn jwt(
 /// Begin a sign-in in a browser
 ///
 /// Returns the login page of the provider, and a secret that the browser needs when it returns.
-#[utoipa::path(post, path = "/api/v1/auth/oidc", tag = "auth", request_body = api::BeginOidcLogin, security(()),
+#[utoipa::path(post, path = "/api/v1/auth/oidc", tag = "auth", operation_id = "beginOidcLogin",
+    request_body = api::BeginOidcLogin, security(()),
     responses((status = 200, description = "The sign-in has begun", body = api::OidcLogin), SignInProblems))]
 pub(super) async fn begin(
     Query(NoQuery {}): Query<NoQuery>,
@@ -118,7 +121,8 @@ pub(super) async fn begin(
 /// Finish a sign-in in a browser
 ///
 /// Returns an API token that is valid for one day. Any node accepts the request, once.
-#[utoipa::path(post, path = "/api/v1/auth/oidc/token", tag = "auth", request_body = api::FinishOidcLogin, security(()),
+#[utoipa::path(post, path = "/api/v1/auth/oidc/token", tag = "auth", operation_id = "finishOidcLogin",
+    request_body = api::FinishOidcLogin, security(()),
     responses((status = 200, description = "The login succeeded", body = LoginResponse), SignInProblems))]
 pub(super) async fn finish(
     Query(NoQuery {}): Query<NoQuery>,
@@ -143,7 +147,8 @@ pub(super) async fn finish(
 /// Begin a sign-in for a device
 ///
 /// Returns a code that the user confirms in a browser.
-#[utoipa::path(post, path = "/api/v1/auth/device", tag = "auth", request_body = api::BeginDeviceLogin, security(()),
+#[utoipa::path(post, path = "/api/v1/auth/device", tag = "auth", operation_id = "beginDeviceLogin",
+    request_body = api::BeginDeviceLogin, security(()),
     responses((status = 200, description = "The sign-in has begun", body = api::DeviceLogin), SignInProblems))]
 pub(super) async fn begin_device(
     Query(NoQuery {}): Query<NoQuery>,
@@ -164,7 +169,8 @@ pub(super) async fn begin_device(
 /// Poll a sign-in for a device
 ///
 /// Returns an API token that is valid for one day. Answers 401 if the user has denied the sign-in, or if it has expired.
-#[utoipa::path(post, path = "/api/v1/auth/device/token", tag = "auth", request_body = api::PollDeviceLogin, security(()),
+#[utoipa::path(post, path = "/api/v1/auth/device/token", tag = "auth", operation_id = "pollDeviceLogin",
+    request_body = api::PollDeviceLogin, security(()),
     responses((status = 200, description = "The login succeeded", body = LoginResponse),
         (status = 202, description = "The user has not answered yet", body = api::DeviceLoginPending), SignInProblems))]
 pub(super) async fn poll_device(

@@ -45,7 +45,8 @@ pub(super) struct Selection {
 ///
 /// The save is committed when `saving` and `saveLost` are `false`. A `saveError` before that means that it has failed. Answers
 /// 409 if the home is not saved or its agent is offline, and 403 `quota_exceeded` for one snapshot too many.
-#[utoipa::path(post, path = "/api/v1/homes/{name}/save", tag = "homes", request_body = api::SaveHome,
+#[utoipa::path(post, path = "/api/v1/homes/{name}/save", tag = "homes", operation_id = "saveHome",
+    request_body = api::SaveHome,
     params(("name" = String, Path, description = "Name of the home"), Owner),
     responses((status = 202, description = "The home", body = api::Home), WriteProblems))]
 pub(super) async fn save_home(
@@ -68,7 +69,8 @@ pub(super) async fn save_home(
 ///
 /// Ends the program of its session, keeps the current files as the snapshot `before-revert-TIME`, restores, and starts the program
 /// again. The revert is cancelled if the current files cannot be saved.
-#[utoipa::path(post, path = "/api/v1/homes/{name}/revert", tag = "homes", request_body = api::RevertHome,
+#[utoipa::path(post, path = "/api/v1/homes/{name}/revert", tag = "homes", operation_id = "revertHome",
+    request_body = api::RevertHome,
     params(("name" = String, Path, description = "Name of the home"), Owner),
     responses((status = 202, description = "The home", body = api::Home), WriteProblems))]
 pub(super) async fn revert_home(
@@ -90,7 +92,8 @@ pub(super) async fn revert_home(
 /// Copy a home
 ///
 /// Creates a persistent home of the same user and template from a save. A session can be created in it immediately.
-#[utoipa::path(post, path = "/api/v1/homes/{name}/copy", tag = "homes", request_body = api::CopyHome,
+#[utoipa::path(post, path = "/api/v1/homes/{name}/copy", tag = "homes", operation_id = "copyHome",
+    request_body = api::CopyHome,
     params(("name" = String, Path, description = "Name of the home"), Owner),
     responses((status = 201, description = "The new home", body = api::Home), WriteProblems))]
 pub(super) async fn copy_home(
@@ -110,7 +113,7 @@ pub(super) async fn copy_home(
 }
 
 /// Delete a snapshot
-#[utoipa::path(delete, path = "/api/v1/homes/{name}/snapshots", tag = "homes",
+#[utoipa::path(delete, path = "/api/v1/homes/{name}/snapshots", tag = "homes", operation_id = "deleteSnapshot",
     params(("name" = String, Path, description = "Name of the home"), Selection),
     responses((status = 200, description = "The home", body = api::Home), WriteProblems))]
 pub(super) async fn delete_snapshot(
@@ -133,7 +136,7 @@ pub(super) async fn delete_snapshot(
 ///
 /// Returns a save as a tar archive, which the agent of the home reads from the store. The connection breaks if the archive is
 /// incomplete. Needs the same rights as copying files from a session.
-#[utoipa::path(get, path = "/api/v1/homes/{name}/export", tag = "homes",
+#[utoipa::path(get, path = "/api/v1/homes/{name}/export", tag = "homes", operation_id = "exportHome",
     params(("name" = String, Path, description = "Name of the home"), Selection),
     responses((status = 200, description = "The archive", body = Vec<u8>, content_type = "application/x-tar"), ReadProblems))]
 pub(super) async fn export_home(
@@ -167,7 +170,7 @@ pub(super) async fn export_home(
 /// Get the key of a home
 ///
 /// With it and access to the store, `restic` restores the home without a cluster. Needs the same rights as an export.
-#[utoipa::path(get, path = "/api/v1/homes/{name}/key", tag = "homes",
+#[utoipa::path(get, path = "/api/v1/homes/{name}/key", tag = "homes", operation_id = "getHomeKey",
     params(("name" = String, Path, description = "Name of the home"), Selection),
     responses((status = 200, description = "The key", body = api::HomeKey), ReadProblems))]
 pub(super) async fn home_key(

@@ -67,7 +67,8 @@ pub(super) struct WriteQuery {
 ///
 /// Sorted by template name. Users see only the templates that they may use. Only operators see the values of environment variables.
 /// A page ends before `limit` if its manifests and icons have 2 MiB.
-#[utoipa::path(get, path = "/api/v1/templates", tag = "templates", params(PageQuery),
+#[utoipa::path(get, path = "/api/v1/templates", tag = "templates", operation_id = "listTemplates",
+    params(PageQuery),
     responses((status = 200, description = "One page", body = api::TemplateList), ReadProblems))]
 pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -> Result<Response> {
     let page = query.page("templates")?;
@@ -103,7 +104,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
 /// Get a template
 ///
 /// Answers 404 if the caller may not use it. Only operators see the values of environment variables.
-#[utoipa::path(get, path = "/api/v1/templates/{name}", tag = "templates",
+#[utoipa::path(get, path = "/api/v1/templates/{name}", tag = "templates", operation_id = "getTemplate",
     params(("name" = String, Path, description = "Template name"), Read),
     responses((status = 200, description = "The template", body = api::Template), ReadProblems))]
 pub(super) async fn get(
@@ -141,7 +142,8 @@ pub(super) fn find_usable<'a>(
 /// Create a template
 ///
 /// Answers 409 if a template with this name exists. Treats unknown keys as `PUT` does. Requires the role operator.
-#[utoipa::path(post, path = "/api/v1/templates", tag = "templates", request_body = Manifest,
+#[utoipa::path(post, path = "/api/v1/templates", tag = "templates", operation_id = "createTemplate",
+    request_body = Manifest,
     params(WriteQuery, ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 201, description = "The template", body = api::Template), WriteProblems))]
 pub(super) async fn create(Query(query): Query<WriteQuery>, request: WriteRequest) -> Result<Response> {
@@ -152,7 +154,8 @@ pub(super) async fn create(Query(query): Query<WriteQuery>, request: WriteReques
 ///
 /// A key without effect gives a warning, unless it may be meant to protect sessions: then the answer is 400. Requires the role
 /// operator.
-#[utoipa::path(put, path = "/api/v1/templates/{name}", tag = "templates", request_body = Manifest,
+#[utoipa::path(put, path = "/api/v1/templates/{name}", tag = "templates", operation_id = "applyTemplate",
+    request_body = Manifest,
     params(("name" = String, Path, description = "Template name; must match `metadata.name`"), WriteQuery,
         ("If-Match" = Option<String>, Header, description = "`ETag` of an earlier response. Answers 412 if the record has changed since")),
     responses((status = 200, description = "The template was replaced", body = api::Template),
@@ -294,7 +297,7 @@ fn stored_icon(url: &str) -> Result<Option<String>> {
 /// Delete a template
 ///
 /// Existing sessions keep their copy of the manifest. Requires the role operator.
-#[utoipa::path(delete, path = "/api/v1/templates/{name}", tag = "templates",
+#[utoipa::path(delete, path = "/api/v1/templates/{name}", tag = "templates", operation_id = "deleteTemplate",
     params(("name" = String, Path, description = "Template name")),
     responses((status = 204, description = "The template was deleted"), WriteProblems))]
 pub(super) async fn delete(

@@ -50,7 +50,8 @@ pub(super) struct ListTokens {
 /// List tokens
 ///
 /// Sorted by id, without their secrets. Admins see all tokens; others see only their own.
-#[utoipa::path(get, path = "/api/v1/tokens", tag = "users", params(ListTokens),
+#[utoipa::path(get, path = "/api/v1/tokens", tag = "users", operation_id = "listTokens",
+    params(ListTokens),
     responses((status = 200, description = "One page", body = api::TokenList), ReadProblems))]
 pub(super) async fn list(request: ReadRequest, Query(query): Query<ListTokens>) -> Result<Response> {
     let page = Page::new("tokens", query.limit, query.cursor.as_deref())?;
@@ -98,7 +99,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListTokens>) 
 /// Creates an API token for the caller or, as an admin, for another user. With `join`, creates a join token for
 /// one node (requires the role admin) or one agent (operator). The response contains the secret, which cannot
 /// be retrieved again. An API token ends with the token of this request, unless it is `permanent`.
-#[utoipa::path(post, path = "/api/v1/tokens", tag = "users",
+#[utoipa::path(post, path = "/api/v1/tokens", tag = "users", operation_id = "createToken",
     request_body(content = Option<api::CreateToken>, description = "Optional"),
     params(("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe for 24 h. A retry returns the same token, but without its secret")),
     responses((status = 201, description = "The token", body = api::ApiToken), WriteProblems))]
@@ -145,7 +146,7 @@ fn join_scope(text: &str) -> Result<JoinScope> {
 ///
 /// Users can revoke their own tokens. Operators can also revoke tokens of agents, and admins any token. Also revokes
 /// the tokens that were created with it, except permanent ones.
-#[utoipa::path(delete, path = "/api/v1/tokens/{id}", tag = "users",
+#[utoipa::path(delete, path = "/api/v1/tokens/{id}", tag = "users", operation_id = "revokeToken",
     params(("id" = String, Path, description = "Token id")),
     responses((status = 204, description = "The token was revoked"), WriteProblems))]
 pub(super) async fn delete(

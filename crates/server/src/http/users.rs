@@ -26,7 +26,8 @@ const PASSWORD_CHARS: std::ops::RangeInclusive<usize> = 8..=256;
 /// List users
 ///
 /// Sorted by user name. Admins see all users; others see only themselves.
-#[utoipa::path(get, path = "/api/v1/users", tag = "users", params(PageQuery),
+#[utoipa::path(get, path = "/api/v1/users", tag = "users", operation_id = "listUsers",
+    params(PageQuery),
     responses((status = 200, description = "One page", body = api::UserList), ReadProblems))]
 pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -> Result<Response> {
     let page = query.page("users")?;
@@ -56,7 +57,8 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
 /// Create a user
 ///
 /// Requires the role admin.
-#[utoipa::path(post, path = "/api/v1/users", tag = "users", request_body = api::CreateUser,
+#[utoipa::path(post, path = "/api/v1/users", tag = "users", operation_id = "createUser",
+    request_body = api::CreateUser,
     params(("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 201, description = "The user", body = api::User), WriteProblems))]
 pub(super) async fn create(Query(NoQuery {}): Query<NoQuery>, request: WriteRequest) -> Result<Response> {
@@ -86,7 +88,7 @@ pub(super) async fn create(Query(NoQuery {}): Query<NoQuery>, request: WriteRequ
 /// Delete a user
 ///
 /// Revokes the user's tokens, releases their leases and terminates their sessions. Requires the role admin.
-#[utoipa::path(delete, path = "/api/v1/users/{name}", tag = "users",
+#[utoipa::path(delete, path = "/api/v1/users/{name}", tag = "users", operation_id = "deleteUser",
     params(("name" = String, Path, description = "User name")),
     responses((status = 204, description = "The user was deleted"), WriteProblems))]
 pub(super) async fn delete(
@@ -103,7 +105,8 @@ pub(super) async fn delete(
 /// Revokes the tokens from the user's logins and the tokens created with them, or all of the user's tokens with
 /// `revokeTokens`. Users must provide their current password; admins can change any other user's password
 /// without it.
-#[utoipa::path(put, path = "/api/v1/users/{name}/password", tag = "users", request_body = api::SetPassword,
+#[utoipa::path(put, path = "/api/v1/users/{name}/password", tag = "users", operation_id = "setUserPassword",
+    request_body = api::SetPassword,
     params(("name" = String, Path, description = "User name")),
     responses((status = 204, description = "The password was changed"), WriteProblems))]
 pub(super) async fn set_password(
@@ -146,7 +149,8 @@ pub(super) async fn set_password(
 ///
 /// Limits the resources of all the user's sessions together. A missing field means no limit. Requires the role
 /// admin.
-#[utoipa::path(put, path = "/api/v1/users/{name}/quota", tag = "users", request_body = api::Quota,
+#[utoipa::path(put, path = "/api/v1/users/{name}/quota", tag = "users", operation_id = "setUserQuota",
+    request_body = api::Quota,
     params(("name" = String, Path, description = "User name")),
     responses((status = 200, description = "The user", body = api::User), WriteProblems))]
 pub(super) async fn set_quota(
@@ -164,7 +168,8 @@ pub(super) async fn set_quota(
 ///
 /// Applies to the user's existing tokens immediately. For the user of an identity provider, sets the maximum of what its rules
 /// grant; `admin` lifts it. Answers 409 for the last local admin, and for an attempt to exceed those rules. Requires the role admin.
-#[utoipa::path(put, path = "/api/v1/users/{name}/role", tag = "users", request_body = api::SetRole,
+#[utoipa::path(put, path = "/api/v1/users/{name}/role", tag = "users", operation_id = "setUserRole",
+    request_body = api::SetRole,
     params(("name" = String, Path, description = "User name")),
     responses((status = 200, description = "The user", body = api::User), WriteProblems))]
 pub(super) async fn set_role(
@@ -180,7 +185,8 @@ pub(super) async fn set_role(
 ///
 /// Replaces all groups. Applies to the user's existing tokens immediately. Answers 409 for users of an identity provider.
 /// Requires the role admin.
-#[utoipa::path(put, path = "/api/v1/users/{name}/groups", tag = "users", request_body = api::SetGroups,
+#[utoipa::path(put, path = "/api/v1/users/{name}/groups", tag = "users", operation_id = "setUserGroups",
+    request_body = api::SetGroups,
     params(("name" = String, Path, description = "User name")),
     responses((status = 200, description = "The user", body = api::User), WriteProblems))]
 pub(super) async fn set_groups(

@@ -45,7 +45,7 @@ const AGENT_LOST: &str = "the connection to the session's agent was lost; the pr
 /// output, 2 standard error, 3 the end of the program as JSON with its `exitCode`, 4 the size of the terminal as JSON with
 /// `width` and `height`, 5 a signal such as `INT`, 255 the number of a channel that ends. The program ends if the connection
 /// is lost. Wakes a hibernated session and waits up to 30 s until it runs.
-#[utoipa::path(get, path = "/api/v1/sessions/{name}/exec", tag = "sessions",
+#[utoipa::path(get, path = "/api/v1/sessions/{name}/exec", tag = "sessions", operation_id = "execInSession",
     params(("name" = String, Path, description = "Session name"),
         ("command" = Vec<String>, Query, description = "Program and arguments, one parameter each"),
         ("tty" = Option<bool>, Query, description = "Run the program in a terminal [default: false]"),

@@ -64,7 +64,7 @@ pub(crate) struct UploadQuery {
 ///
 /// Returns a tar archive with the file or folder under its last name. The connection breaks if a file cannot be read
 /// completely. Wakes a hibernated session. On Kubernetes, the image must contain `sh` and `tar`.
-#[utoipa::path(get, path = "/api/v1/sessions/{name}/files", tag = "sessions",
+#[utoipa::path(get, path = "/api/v1/sessions/{name}/files", tag = "sessions", operation_id = "downloadFiles",
     params(("name" = String, Path, description = "Session name"), DownloadQuery),
     responses((status = 200, description = "The archive", body = Vec<u8>, content_type = "application/x-tar"), ReadProblems))]
 pub(crate) async fn download(
@@ -119,7 +119,7 @@ pub(crate) async fn download(
 /// Extracts the tar archive in the body into a folder, which is created if it is missing. Replaces files only after the
 /// complete archive has arrived. Wakes a hibernated session. On Kubernetes, the image must contain `sh`, `tar` and coreutils
 /// or busybox.
-#[utoipa::path(put, path = "/api/v1/sessions/{name}/files", tag = "sessions",
+#[utoipa::path(put, path = "/api/v1/sessions/{name}/files", tag = "sessions", operation_id = "uploadFiles",
     params(("name" = String, Path, description = "Session name"), UploadQuery),
     request_body(content = Vec<u8>, content_type = "application/x-tar"),
     responses((status = 204, description = "The files were extracted"), WriteProblems))]

@@ -30,7 +30,7 @@ use crate::relay::broker::SessionTarget;
 /// of the template. Answers 502 if no program listens on the port. If the node ends the connection, for example because
 /// the session hibernates, its close frame has the code 1011 and the reason. Other text messages get the code 1003, and
 /// invalid frames 1002. With `allowExec: false`, users get 403 for a port that the template does not list.
-#[utoipa::path(get, path = "/api/v1/sessions/{name}/ports/{port}", tag = "sessions",
+#[utoipa::path(get, path = "/api/v1/sessions/{name}/ports/{port}", tag = "sessions", operation_id = "connectPort",
     params(("name" = String, Path, description = "Session name"),
         ("port" = u16, Path, description = "TCP port inside the session")),
     responses((status = 101, description = "Switched to WebSocket"), ReadProblems))]
