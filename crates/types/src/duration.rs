@@ -10,7 +10,7 @@ use crate::problem::quoted;
 /// A duration as text: numbers with the units `d`, `h`, `m`, `s` and `ms`, such as `1h30m`, `45s` or `250ms`.
 /// Responses do not use `d`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = String, example = "30m"))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = String, example = "30m", pattern = "^(0|([0-9]{1,20}(d|h|m|s|ms))+)$"))]
 pub struct HumanDuration(
     /// Length in milliseconds.
     pub u64,

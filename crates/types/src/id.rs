@@ -21,10 +21,10 @@ pub struct IdError {
 }
 
 macro_rules! text_id {
-    ($(#[$doc:meta])* $name:ident, $what:literal, $rule:literal, $check:expr) => {
+    ($(#[$doc:meta])* $name:ident, $what:literal, $rule:literal, $pattern:literal, $check:expr) => {
         $(#[$doc])*
         #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-        #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = String))]
+        #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = String, pattern = $pattern))]
         pub struct $name(ArcStr);
 
         impl $name {
@@ -148,12 +148,14 @@ text_id!(
     /// digit.
     AgentId, "agent id",
     "1 to 128 letters, digits, `.`, `_` or `-`, beginning with a letter or digit",
+    "^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$",
     |t| is_word(t, 128)
 );
 text_id!(
     /// Name of a replica of an agent, up to 64 characters. Empty for an agent without replicas.
     ReplicaName, "replica name",
     "empty, or 1 to 64 letters, digits, `.`, `_` or `-`, beginning with a letter or digit",
+    "^([A-Za-z0-9][A-Za-z0-9._-]{0,63})?$",
     |t| t.is_empty() || is_word(t, 64)
 );
 text_id!(
@@ -161,18 +163,21 @@ text_id!(
     /// accept as a name.
     SessionName, "session name",
     "1 to 63 lower-case letters, digits or `-`, beginning and ending with a letter or digit",
+    "^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$",
     |t| is_dns_label(t, 63)
 );
 text_id!(
     /// Id of a command.
     CommandId, "command id",
     "1 to 64 letters, digits, `.`, `_` or `-`, beginning with a letter or digit",
+    "^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$",
     |t| is_word(t, 64)
 );
 text_id!(
     /// Name of a template: 1 to 63 lower-case letters, digits, `.`, `_` or `-`.
     TemplateName, "template name",
     "1 to 63 lower-case letters, digits, `.`, `_` or `-`, beginning and ending with a letter or digit",
+    "^[a-z0-9]([a-z0-9._-]{0,61}[a-z0-9])?$",
     |t| is_word(t, 63) && !t.ends_with(['.', '_', '-']) && !t.bytes().any(|b| b.is_ascii_uppercase())
 );
 text_id!(
@@ -180,6 +185,7 @@ text_id!(
     /// chooses end with `~` and the id of the home.
     HomeName, "home name",
     "1 to 63 lower-case letters, digits, `.`, `_` or `-`, beginning and ending with a letter or digit",
+    "^[a-z0-9]([a-z0-9._-]{0,61}[a-z0-9])?(~(0|[1-9][0-9]{0,19}))?$",
     |t| {
         let (base, id) = t.split_once('~').unwrap_or((t, "0"));
         TemplateName::new(base).is_ok() && id.parse::<u64>().is_ok_and(|number| number.to_string() == id)
@@ -189,6 +195,7 @@ text_id!(
     /// Name of a user: 1 to 128 letters, digits, `.`, `_`, `@`, `+` or `-`, beginning with a letter or digit.
     UserName, "user name",
     "1 to 128 letters, digits, `.`, `_`, `@`, `+` or `-`, beginning with a letter or digit",
+    "^[A-Za-z0-9][A-Za-z0-9._@+-]{0,127}$",
     |t| {
         t.len() <= 128
             && t.as_bytes().first().is_some_and(u8::is_ascii_alphanumeric)
@@ -199,12 +206,14 @@ text_id!(
     /// Name of an identity provider: 1 to 63 lower-case letters, digits or `-` (a DNS-1123 label).
     ProviderName, "provider name",
     "1 to 63 lower-case letters, digits or `-`, beginning and ending with a letter or digit",
+    "^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$",
     |t| is_dns_label(t, 63)
 );
 text_id!(
     /// Id of an API token; not a secret.
     TokenId, "token id",
     "1 to 64 letters, digits, `.`, `_` or `-`, beginning with a letter or digit",
+    "^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$",
     |t| is_word(t, 64)
 );
 text_id!(
@@ -212,6 +221,7 @@ text_id!(
     /// operators can reserve all names with a common prefix.
     LeaseName, "lease name",
     "1 to 200 printable characters without spaces",
+    r"^[^\x00-\x20\x7f-\xa0]{1,200}$",
     |t| (1..=200).contains(&t.chars().count()) && t.chars().all(|c| !c.is_control() && !c.is_whitespace())
 );
 text_id!(
@@ -219,42 +229,49 @@ text_id!(
     /// receives the lease if it was granted in the meantime.
     CandidateId, "candidate id",
     "1 to 64 letters, digits, `.`, `_` or `-`, beginning with a letter or digit",
+    "^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$",
     |t| is_word(t, 64)
 );
 text_id!(
     /// Id of a cluster, generated at its first start.
     ClusterId, "cluster id",
     "1 to 64 letters, digits, `.`, `_` or `-`, beginning with a letter or digit",
+    "^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$",
     |t| is_word(t, 64)
 );
 text_id!(
     /// Name of a snapshot, unique for its home: 1 to 63 letters, digits, `.`, `_` or `-`.
     SnapshotName, "snapshot name",
     "1 to 63 letters, digits, `.`, `_` or `-`, beginning with a letter or digit",
+    "^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$",
     |t| is_word(t, 63)
 );
 text_id!(
     /// Id of a save, which restic calls a snapshot id.
     SaveId, "save id",
     "64 hexadecimal digits in lower case",
+    "^[0-9a-f]{64}$",
     |t| t.len() == 64 && consists_of(t, &const { alphabet(b"0123456789abcdef") })
 );
 text_id!(
     /// Id of a repository, and the name of its folder in a store: `HOME-REVISION-CLUSTER`.
     RepositoryId, "repository id",
     "1 to 128 letters, digits, `.`, `_` or `-`, beginning with a letter or digit",
+    "^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$",
     |t| is_word(t, 128)
 );
 text_id!(
     /// Id of a store of homes, generated when a node first uses it.
     StoreId, "store id",
     "1 to 64 letters, digits, `.`, `_` or `-`, beginning with a letter or digit",
+    "^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$",
     |t| is_word(t, 64)
 );
 text_id!(
     /// Path of a file in a repository.
     FileName, "name of a repository file",
     "`config`, `keys/ID`, `index/ID`, `snapshots/ID` or `data/XX/ID`",
+    "^(config|(keys|index|snapshots|data/[0-9a-f]{2})/[0-9a-f]{64})$",
     |t| t == "config" || t.rsplit_once('/').is_some_and(|(folder, id)| {
         SaveId::new(id).is_ok()
             && (matches!(folder, "keys" | "index" | "snapshots") || folder.strip_prefix("data/") == id.get(..2))

@@ -10,7 +10,7 @@ use crate::problem::quoted;
 
 /// Amount of CPU in cores, such as `2` or `1.5`, or in thousandths of a core, such as `500m`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = String, example = "500m"))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = String, example = "500m", pattern = "^[0-9]{1,20}([.][0-9]{0,9})? *(m|cores?)?$"))]
 pub struct Cpu(
     /// Thousandths of a core.
     pub u64,
@@ -18,7 +18,7 @@ pub struct Cpu(
 
 /// Amount of memory or disk space in bytes with an optional unit, such as `512Mi`, `2Gi` or `1500M`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = String, example = "512Mi"))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = String, example = "512Mi", pattern = "^[0-9]{1,20}([.][0-9]{0,9})? *(B|k|[KMGT][Bi]?|[KMG]iB)?$"))]
 pub struct Memory(
     /// Bytes.
     pub u64,

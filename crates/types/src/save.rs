@@ -76,6 +76,8 @@ pub struct HomeJob {
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub user_id: UserId,
     /// Kind of the job.
+    // openapi-python-client cannot refer to a union of nested objects.
+    #[cfg_attr(feature = "openapi", schema(inline))]
     pub duty: Duty,
     /// Repository to use; `null` if the duty needs none, or if no store is online.
     pub repository: Option<RepositoryKey>,
@@ -149,6 +151,8 @@ pub struct JobReport {
     /// Bytes that the job has added to the repository; 0 with `progress`.
     pub stored_bytes: u64,
     /// Result so far.
+    // openapi-python-client cannot refer to a union of nested objects.
+    #[cfg_attr(feature = "openapi", schema(inline))]
     pub result: JobResult,
 }
 

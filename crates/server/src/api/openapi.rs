@@ -8,7 +8,7 @@ use utoipa::openapi::header::HeaderBuilder;
 use utoipa::openapi::schema::{Object, Type};
 use utoipa::openapi::security::{ApiKey, ApiKeyValue, Http, HttpAuthScheme, SecurityScheme};
 use utoipa::openapi::{ContentBuilder, Ref, RefOr, Response, ResponseBuilder};
-use utoipa::{IntoResponses, Modify, OpenApi};
+use utoipa::{IntoResponses, Modify, OpenApi, ToSchema};
 
 /// The document without its routes.
 #[derive(OpenApi)]
@@ -37,6 +37,11 @@ impl Modify for Security {
 pub(crate) fn base() -> utoipa::openapi::OpenApi {
     Base::openapi()
 }
+
+/// Raw bytes.
+#[derive(ToSchema)]
+#[schema(value_type = String, format = Binary)]
+pub(crate) struct Binary(());
 
 const READ: [Code; 22] = [
     Code::InvalidRequest,

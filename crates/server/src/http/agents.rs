@@ -64,7 +64,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
 ///
 /// Requires the role operator, or the agent's own token.
 #[utoipa::path(get, path = "/api/v1/agents/{id}", tag = "agents", operation_id = "getAgent",
-    params(("id" = String, Path, description = "Agent id"), Read),
+    params(("id" = AgentId, Path, description = "Agent id"), Read),
     responses((status = 200, description = "The agent", body = api::Agent), ReadProblems))]
 pub(super) async fn get(
     request: ReadRequest,
@@ -92,7 +92,7 @@ pub(super) async fn get(
 /// reserve the agent for users and groups.
 #[utoipa::path(post, path = "/api/v1/agents/register", tag = "agents", operation_id = "registerAgent",
     request_body = api::RegisterAgent,
-    params(("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
+    params(("Idempotency-Key" = Option<String>, Header, nullable = false, description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 201, description = "The agent was created", body = api::Agent),
         (status = 200, description = "The agent was updated", body = api::Agent), WriteProblems))]
 pub(super) async fn register(Query(NoQuery {}): Query<NoQuery>, request: WriteRequest) -> Result<Response> {
@@ -131,7 +131,7 @@ pub(super) struct DeleteAgent {
 /// Removes the agent and revokes its tokens. Answers 409 if it has active sessions, unless `force` is set.
 /// Requires the role operator.
 #[utoipa::path(delete, path = "/api/v1/agents/{id}", tag = "agents", operation_id = "removeAgent",
-    params(("id" = String, Path, description = "Agent id"), DeleteAgent),
+    params(("id" = AgentId, Path, description = "Agent id"), DeleteAgent),
     responses((status = 200, description = "The agent before its removal", body = api::Agent), WriteProblems))]
 pub(super) async fn delete(
     Name(id): Name<AgentId>,
@@ -151,8 +151,8 @@ pub(super) async fn delete(
 ///
 /// Assigns no new sessions to the agent. Its existing sessions continue. Requires the role operator.
 #[utoipa::path(post, path = "/api/v1/agents/{id}/cordon", tag = "agents", operation_id = "cordonAgent",
-    params(("id" = String, Path, description = "Agent id"),
-        ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
+    params(("id" = AgentId, Path, description = "Agent id"),
+        ("Idempotency-Key" = Option<String>, Header, nullable = false, description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 200, description = "The agent", body = api::Agent), WriteProblems))]
 pub(super) async fn cordon(
     Name(id): Name<AgentId>,
@@ -166,8 +166,8 @@ pub(super) async fn cordon(
 ///
 /// Allows new sessions on the agent again. Requires the role operator.
 #[utoipa::path(post, path = "/api/v1/agents/{id}/uncordon", tag = "agents", operation_id = "uncordonAgent",
-    params(("id" = String, Path, description = "Agent id"),
-        ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
+    params(("id" = AgentId, Path, description = "Agent id"),
+        ("Idempotency-Key" = Option<String>, Header, nullable = false, description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 200, description = "The agent", body = api::Agent), WriteProblems))]
 pub(super) async fn uncordon(
     Name(id): Name<AgentId>,
@@ -183,8 +183,8 @@ pub(super) async fn uncordon(
 /// others may end by themselves; with a deadline, they are terminated then. Requires the role operator.
 #[utoipa::path(post, path = "/api/v1/agents/{id}/drain", tag = "agents", operation_id = "drainAgent",
     request_body(content = Option<api::DrainAgent>, description = "Optional"),
-    params(("id" = String, Path, description = "Agent id"),
-        ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
+    params(("id" = AgentId, Path, description = "Agent id"),
+        ("Idempotency-Key" = Option<String>, Header, nullable = false, description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 200, description = "The agent", body = api::Agent), WriteProblems))]
 pub(super) async fn drain(
     Name(id): Name<AgentId>,
@@ -217,8 +217,8 @@ pub(super) struct LostQuery {
 /// the others become `lost`. The agent keeps its registration and its tokens, so that it ends the old programs if it
 /// returns. Answers 409 if it is online. Requires the role operator.
 #[utoipa::path(post, path = "/api/v1/agents/{id}/lost", tag = "agents", operation_id = "declareAgentLost",
-    params(("id" = String, Path, description = "Agent id"), LostQuery,
-        ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
+    params(("id" = AgentId, Path, description = "Agent id"), LostQuery,
+        ("Idempotency-Key" = Option<String>, Header, nullable = false, description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 200, description = "The agent", body = api::Agent), WriteProblems))]
 pub(super) async fn lost(
     Name(id): Name<AgentId>,
@@ -252,8 +252,8 @@ async fn schedule(
 /// Returns a new API token for the agent. The secret cannot be retrieved again. Requires the role operator, or
 /// a join token for this agent, which can be used once.
 #[utoipa::path(post, path = "/api/v1/agents/{id}/token", tag = "agents", operation_id = "createAgentToken",
-    params(("id" = String, Path, description = "Agent id. The agent need not be registered yet"),
-        ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe for 24 h. A retry returns the same token, but without its secret")),
+    params(("id" = AgentId, Path, description = "Agent id. The agent need not be registered yet"),
+        ("Idempotency-Key" = Option<String>, Header, nullable = false, description = "Makes retries safe for 24 h. A retry returns the same token, but without its secret")),
     responses((status = 201, description = "The token", body = ApiToken), WriteProblems))]
 pub(super) async fn token(
     Name(id): Name<AgentId>,
@@ -306,8 +306,8 @@ pub(super) async fn token(
 /// session. Requires the role operator.
 #[utoipa::path(post, path = "/api/v1/agents/{id}/commands", tag = "commands", operation_id = "sendCommand",
     request_body = CreateCommandBody,
-    params(("id" = String, Path, description = "Agent id"),
-        ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
+    params(("id" = AgentId, Path, description = "Agent id"),
+        ("Idempotency-Key" = Option<String>, Header, nullable = false, description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 202, description = "The queued command", body = Command), WriteProblems))]
 pub(super) async fn command(
     Name(agent): Name<AgentId>,

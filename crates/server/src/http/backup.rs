@@ -18,7 +18,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc};
 
 use crate::api::error::{ApiError, Result};
-use crate::api::openapi::WriteProblems;
+use crate::api::openapi::{Binary, WriteProblems};
 use crate::api::query::{Consistency, Query, Read};
 use crate::api::response;
 use crate::request::ReadRequest;
@@ -44,7 +44,7 @@ const RETRY_AFTER: u64 = 10;
 /// password hashes. An event records the request. Requires the role admin.
 #[utoipa::path(get, path = "/api/v1/cluster/backup", tag = "cluster", operation_id = "downloadBackup",
     params(Read),
-    responses((status = 200, description = "Backup file for `regent cluster restore`", body = [u8],
+    responses((status = 200, description = "Backup file for `regent cluster restore`", body = inline(Binary),
         content_type = "application/octet-stream"), WriteProblems))]
 pub(super) async fn get(request: ReadRequest, Query(read): Query<Read>) -> Result<Response> {
     let is_stale = read.consistency == Consistency::Stale;

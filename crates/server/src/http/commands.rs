@@ -28,10 +28,8 @@ use crate::request::{Committed, ReadRequest, WriteRequest};
 #[into_params(parameter_in = Query)]
 pub(super) struct ListCommands {
     /// Only commands for this agent.
-    #[param(value_type = Option<String>)]
     agent: Option<AgentId>,
     /// Only commands of this session.
-    #[param(value_type = Option<String>)]
     session: Option<SessionName>,
     /// Only commands with this status.
     #[param(inline)]
@@ -100,7 +98,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListCommands>
 ///
 /// Requires the user of the command's session, the command's agent, or an operator.
 #[utoipa::path(get, path = "/api/v1/commands/{id}", tag = "commands", operation_id = "getCommand",
-    params(("id" = String, Path, description = "Command id"), Read),
+    params(("id" = CommandId, Path, description = "Command id"), Read),
     responses((status = 200, description = "The command", body = api::Command), ReadProblems))]
 pub(super) async fn get(
     request: ReadRequest,
@@ -122,8 +120,8 @@ pub(super) async fn get(
 ///
 /// Answers 409 if the agent has already acknowledged the command. Requires the role operator.
 #[utoipa::path(post, path = "/api/v1/commands/{id}/cancel", tag = "commands", operation_id = "cancelCommand",
-    params(("id" = String, Path, description = "Command id"),
-        ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
+    params(("id" = CommandId, Path, description = "Command id"),
+        ("Idempotency-Key" = Option<String>, Header, nullable = false, description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 200, description = "The command", body = api::Command), WriteProblems))]
 pub(super) async fn cancel(
     Name(id): Name<CommandId>,
@@ -138,8 +136,8 @@ pub(super) async fn cancel(
 ///
 /// Queues a failed, cancelled or expired command again, as a new run. Requires the role operator.
 #[utoipa::path(post, path = "/api/v1/commands/{id}/retry", tag = "commands", operation_id = "retryCommand",
-    params(("id" = String, Path, description = "Command id"),
-        ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
+    params(("id" = CommandId, Path, description = "Command id"),
+        ("Idempotency-Key" = Option<String>, Header, nullable = false, description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 202, description = "The command", body = api::Command), WriteProblems))]
 pub(super) async fn retry(
     Name(id): Name<CommandId>,

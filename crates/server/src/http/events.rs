@@ -67,7 +67,7 @@ pub(super) struct WatchEvents {
 /// Streams changes as server-sent events. Callers receive events only for records that they may read. To
 /// resume, send the last received id as `Last-Event-ID`; the response is 410 if later events were pruned.
 #[utoipa::path(get, path = "/api/v1/events", tag = "events", operation_id = "watchEvents",
-    params(WatchEvents, ("Last-Event-ID" = Option<String>, Header, description = "Event id after which to resume; takes precedence over `after`")),
+    params(WatchEvents, ("Last-Event-ID" = Option<String>, Header, nullable = false, description = "Event id after which to resume; takes precedence over `after`")),
     responses((status = 200, description = "Server-sent events; each `data` field is an Event",
         body = regent_types::event::Event, content_type = "text/event-stream"), EventProblems))]
 pub(super) async fn watch(
@@ -93,8 +93,8 @@ pub(super) async fn watch(
 /// is not held. Further events follow for each grant, end and candidate. Requires the same permissions as
 /// reading the lease. The stream ends when another user or agent acquires the lease.
 #[utoipa::path(get, path = "/api/v1/leases/{name}/watch", tag = "leases", operation_id = "watchLease",
-    params(("name" = String, Path, description = "Lease name, with `/` encoded as `%2F`"), Read,
-        ("Last-Event-ID" = Option<String>, Header, description = "Resume after this event, without `lease.state`")),
+    params(("name" = LeaseName, Path, description = "Lease name, with `/` encoded as `%2F`"), Read,
+        ("Last-Event-ID" = Option<String>, Header, nullable = false, description = "Resume after this event, without `lease.state`")),
     responses((status = 200, description = "Server-sent events; each `data` field is an Event",
         body = regent_types::event::Event, content_type = "text/event-stream"), EventProblems))]
 pub(super) async fn watch_lease(

@@ -21,7 +21,7 @@ use utoipa::IntoParams;
 
 use super::event_limits::{Permit, Streams};
 use crate::api::error::{ApiError, Result, find, not_serving};
-use crate::api::openapi::{ReadProblems, WriteProblems};
+use crate::api::openapi::{Binary, ReadProblems, WriteProblems};
 use crate::api::query::{Name, Query, Read};
 use crate::api::{body, response};
 use crate::app::AppState;
@@ -50,7 +50,6 @@ pub(super) struct Seen {
 #[into_params(parameter_in = Query)]
 pub(super) struct File {
     /// Repository of the job.
-    #[param(value_type = String)]
     repository: RepositoryId,
     /// Path in the repository, such as `config` or `index/ID`.
     #[param(value_type = String)]
@@ -65,7 +64,7 @@ pub(super) struct File {
 ///
 /// For agents. Lists the homes that need periodic saves, or have a job.
 #[utoipa::path(get, path = "/api/v1/agents/{id}/homes", tag = "agents", operation_id = "listHomeWork",
-    params(("id" = String, Path, description = "Agent id"), Seen),
+    params(("id" = AgentId, Path, description = "Agent id"), Seen),
     responses((status = 200, description = "The work", body = HomeWorkList), ReadProblems))]
 pub(super) async fn list_work(
     request: ReadRequest,
@@ -113,7 +112,7 @@ pub(super) async fn list_work(
 /// For agents. Answers `null` if the agent has no job for the home.
 #[utoipa::path(post, path = "/api/v1/agents/{id}/homes/jobs", tag = "agents", operation_id = "beginHomeJob",
     request_body = JobRequest,
-    params(("id" = String, Path, description = "Agent id")),
+    params(("id" = AgentId, Path, description = "Agent id")),
     responses((status = 200, description = "The job", body = Option<HomeJob>), WriteProblems))]
 pub(super) async fn begin_job(Name(agent): Name<AgentId>, request: WriteRequest) -> Result<Response> {
     request.authorize(Permission::ConnectAgent(&agent))?;
@@ -154,7 +153,7 @@ pub(super) async fn begin_job(Name(agent): Name<AgentId>, request: WriteRequest)
 /// For agents. Answers 409 if the home was saved, moved or reverted after the job began.
 #[utoipa::path(post, path = "/api/v1/agents/{id}/homes/reports", tag = "agents", operation_id = "reportHomeJob",
     request_body = JobReport,
-    params(("id" = String, Path, description = "Agent id")),
+    params(("id" = AgentId, Path, description = "Agent id")),
     responses((status = 204, description = "The result is committed"), WriteProblems))]
 pub(super) async fn report_job(Name(agent): Name<AgentId>, request: WriteRequest) -> Result<Response> {
     request.authorize(Permission::ConnectAgent(&agent))?;
@@ -226,8 +225,8 @@ async fn propose_if_needed(
 ///
 /// For the agent that has the home, or is getting it. The body is empty if the file does not exist.
 #[utoipa::path(get, path = "/api/v1/agents/{id}/homes/files", tag = "agents", operation_id = "readRepositoryFile",
-    params(("id" = String, Path, description = "Agent id"), File),
-    responses((status = 200, description = "The bytes", body = Vec<u8>, content_type = "application/octet-stream"), ReadProblems))]
+    params(("id" = AgentId, Path, description = "Agent id"), File),
+    responses((status = 200, description = "The bytes", body = inline(Binary), content_type = "application/octet-stream"), ReadProblems))]
 pub(super) async fn read_file(
     request: ReadRequest,
     Name(id): Name<AgentId>,
@@ -248,8 +247,8 @@ pub(super) async fn read_file(
 ///
 /// For the agent that saves the home. A file has at most 64 MiB. An existing file stays as it is. Answers 409 if the store is full.
 #[utoipa::path(put, path = "/api/v1/agents/{id}/homes/files", tag = "agents", operation_id = "addRepositoryFile",
-    params(("id" = String, Path, description = "Agent id"), File),
-    request_body(content = Vec<u8>, content_type = "application/octet-stream"),
+    params(("id" = AgentId, Path, description = "Agent id"), File),
+    request_body(content = inline(Binary), content_type = "application/octet-stream"),
     responses((status = 204, description = "The store has a file of this name, durably"), WriteProblems))]
 pub(super) async fn add_file(
     State(app): State<AppState>,

@@ -26,10 +26,8 @@ use crate::request::{ReadRequest, WriteRequest};
 #[into_params(parameter_in = Query)]
 pub(super) struct ListHomes {
     /// Only homes of this user. Another user's homes require the role operator.
-    #[param(value_type = Option<String>)]
     user: Option<UserName>,
     /// Only homes on this agent.
-    #[param(value_type = Option<String>)]
     agent: Option<AgentId>,
     /// Maximum number of records per page: 1 to 1000 [default: 100].
     #[param(minimum = 1, maximum = 1000)]
@@ -119,7 +117,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListHomes>) -
 ///
 /// Requires its owner or an operator.
 #[utoipa::path(get, path = "/api/v1/homes/{name}", tag = "homes", operation_id = "getHome",
-    params(("name" = String, Path, description = "Name of the home"), Owner),
+    params(("name" = HomeName, Path, description = "Name of the home"), Owner),
     responses((status = 200, description = "The home", body = api::Home), ReadProblems))]
 pub(super) async fn get(
     request: ReadRequest,
@@ -145,8 +143,8 @@ pub(super) async fn get(
 /// Its files and snapshots cannot be recovered. The name is free at once; the home is listed as `deleting` until its agent has confirmed the
 /// deletion. Answers 409 `home_in_use` while a session uses it.
 #[utoipa::path(delete, path = "/api/v1/homes/{name}", tag = "homes", operation_id = "deleteHome",
-    params(("name" = String, Path, description = "Name of the home"), Owner,
-        ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
+    params(("name" = HomeName, Path, description = "Name of the home"), Owner,
+        ("Idempotency-Key" = Option<String>, Header, nullable = false, description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 202, description = "The home is being deleted", body = api::Home), WriteProblems))]
 pub(super) async fn delete(
     Name(name): Name<HomeName>,
@@ -163,7 +161,7 @@ pub(super) async fn delete(
 /// its files if the template allows programs now. Requires the role operator.
 #[utoipa::path(post, path = "/api/v1/homes/{name}/assign", tag = "homes", operation_id = "assignHome",
     request_body = api::AssignHome,
-    params(("name" = String, Path, description = "Name of the home"), Owner),
+    params(("name" = HomeName, Path, description = "Name of the home"), Owner),
     responses((status = 200, description = "The home", body = api::Home), WriteProblems))]
 pub(super) async fn assign(
     Name(name): Name<HomeName>,

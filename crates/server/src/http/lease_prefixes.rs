@@ -42,7 +42,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
 /// permitted. Requires the role operator.
 #[utoipa::path(put, path = "/api/v1/lease-prefixes/{prefix}", tag = "leases", operation_id = "reserveLeasePrefix",
     request_body = api::SetLeasePrefix,
-    params(("prefix" = String, Path, description = "Name prefix, with `/` encoded as `%2F`")),
+    params(("prefix" = LeaseName, Path, description = "Name prefix, with `/` encoded as `%2F`")),
     responses((status = 200, description = "The reservation", body = api::LeasePrefix), WriteProblems))]
 pub(super) async fn set(
     Name(prefix): Name<LeaseName>,
@@ -71,7 +71,7 @@ pub(super) async fn set(
 ///
 /// Any user or agent can then acquire these leases. Requires the role operator.
 #[utoipa::path(delete, path = "/api/v1/lease-prefixes/{prefix}", tag = "leases", operation_id = "deleteLeasePrefix",
-    params(("prefix" = String, Path, description = "Name prefix, with `/` encoded as `%2F`")),
+    params(("prefix" = LeaseName, Path, description = "Name prefix, with `/` encoded as `%2F`")),
     responses((status = 204, description = "The reservation was deleted"), WriteProblems))]
 pub(super) async fn delete(
     Name(prefix): Name<LeaseName>,

@@ -74,7 +74,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
 /// Answers 404 if the lease is not held. Requires the lease's owner, an operator, or a user or agent with a
 /// reservation for the name.
 #[utoipa::path(get, path = "/api/v1/leases/{name}", tag = "leases", operation_id = "getLease",
-    params(("name" = String, Path, description = "Lease name, with `/` encoded as `%2F`"), Read),
+    params(("name" = LeaseName, Path, description = "Lease name, with `/` encoded as `%2F`"), Read),
     responses((status = 200, description = "The lease", body = api::Lease), ReadProblems))]
 pub(super) async fn get(
     request: ReadRequest,
@@ -104,8 +104,8 @@ pub(super) async fn get(
 /// renewal: renew within 2 s and before acting under the lease. Answers 409 if another holder keeps the lease.
 #[utoipa::path(post, path = "/api/v1/leases/{name}/acquire", tag = "leases", operation_id = "acquireLease",
     request_body = api::AcquireLease,
-    params(("name" = String, Path, description = "Lease name, with `/` encoded as `%2F`"),
-        ("Idempotency-Key" = Option<String>, Header,
+    params(("name" = LeaseName, Path, description = "Lease name, with `/` encoded as `%2F`"),
+        ("Idempotency-Key" = Option<String>, Header, nullable = false,
             description = "Makes retries safe. A retry returns the same grant while it is valid, and keeps the place in the queue")),
     responses((status = 200, description = "The lease was granted", body = api::LeaseGrant), WriteProblems))]
 pub(super) async fn acquire(
@@ -232,7 +232,7 @@ fn grant_reply(lease: &record::Lease, revision: Revision, waited: bool) -> Respo
 /// the token is no longer current.
 #[utoipa::path(post, path = "/api/v1/leases/{name}/renew", tag = "leases", operation_id = "renewLease",
     request_body = api::LeaseTokenBody,
-    params(("name" = String, Path, description = "Lease name, with `/` encoded as `%2F`")),
+    params(("name" = LeaseName, Path, description = "Lease name, with `/` encoded as `%2F`")),
     responses((status = 200, description = "The lease was renewed", body = api::LeaseConfirmed), WriteProblems))]
 pub(super) async fn renew(
     Name(name): Name<LeaseName>,
@@ -259,8 +259,8 @@ pub(super) async fn renew(
 /// Requires the lease's owner. Answers 409 if the token is no longer current.
 #[utoipa::path(post, path = "/api/v1/leases/{name}/release", tag = "leases", operation_id = "releaseLease",
     request_body = api::LeaseTokenBody,
-    params(("name" = String, Path, description = "Lease name, with `/` encoded as `%2F`"),
-        ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
+    params(("name" = LeaseName, Path, description = "Lease name, with `/` encoded as `%2F`"),
+        ("Idempotency-Key" = Option<String>, Header, nullable = false, description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 200, description = "The lease was released", body = api::LeaseConfirmed), WriteProblems))]
 pub(super) async fn release(
     Name(name): Name<LeaseName>,
@@ -292,7 +292,7 @@ pub(super) async fn release(
 /// current.
 #[utoipa::path(post, path = "/api/v1/leases/{name}/verify", tag = "leases", operation_id = "verifyLease",
     request_body = api::LeaseTokenBody,
-    params(("name" = String, Path, description = "Lease name, with `/` encoded as `%2F`")),
+    params(("name" = LeaseName, Path, description = "Lease name, with `/` encoded as `%2F`")),
     responses((status = 200, description = "The token is current", body = api::LeaseConfirmed), WriteProblems))]
 pub(super) async fn verify(
     Name(name): Name<LeaseName>,
@@ -338,7 +338,7 @@ pub(super) struct ForceRelease {
 /// then goes to the next candidate. The event `lease.force_released` records the caller and the reason. Requires the
 /// role operator.
 #[utoipa::path(delete, path = "/api/v1/leases/{name}", tag = "leases", operation_id = "forceReleaseLease",
-    params(("name" = String, Path, description = "Lease name, with `/` encoded as `%2F`"), ForceRelease),
+    params(("name" = LeaseName, Path, description = "Lease name, with `/` encoded as `%2F`"), ForceRelease),
     responses((status = 200, description = "The lease that was taken from its holder", body = api::Lease), WriteProblems))]
 pub(super) async fn force_release(
     Name(name): Name<LeaseName>,

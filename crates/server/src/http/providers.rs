@@ -44,7 +44,7 @@ pub(super) async fn list(request: ReadRequest, Query(read): Query<Read>) -> Resu
 ///
 /// Requires the role admin.
 #[utoipa::path(get, path = "/api/v1/identity-providers/{name}", tag = "auth", operation_id = "getIdentityProvider",
-    params(("name" = String, Path, description = "Name of the provider"), Read),
+    params(("name" = ProviderName, Path, description = "Name of the provider"), Read),
     responses((status = 200, description = "The provider", body = api::IdentityProvider), ReadProblems))]
 pub(super) async fn get(
     Name(name): Name<ProviderName>,
@@ -67,7 +67,7 @@ pub(super) async fn get(
 /// of all if `issuer`, `audiences`, `clientId`, `groupsClaim` or `trustEmail` changes. Requires the role admin.
 #[utoipa::path(put, path = "/api/v1/identity-providers/{name}", tag = "auth", operation_id = "applyIdentityProvider",
     request_body = api::ProviderSpec,
-    params(("name" = String, Path, description = "Name of the provider")),
+    params(("name" = ProviderName, Path, description = "Name of the provider")),
     responses((status = 200, description = "The provider", body = api::IdentityProvider), WriteProblems))]
 pub(super) async fn put(
     Name(name): Name<ProviderName>,
@@ -103,7 +103,7 @@ pub(super) async fn put(
 ///
 /// Revokes all tokens of its users. The users and their sessions stay. Requires the role admin.
 #[utoipa::path(delete, path = "/api/v1/identity-providers/{name}", tag = "auth", operation_id = "deleteIdentityProvider",
-    params(("name" = String, Path, description = "Name of the provider")),
+    params(("name" = ProviderName, Path, description = "Name of the provider")),
     responses((status = 204, description = "The provider was deleted"), WriteProblems))]
 pub(super) async fn delete(
     Name(name): Name<ProviderName>,
@@ -119,7 +119,7 @@ pub(super) async fn delete(
 /// Returns the result that a sign-in would have. Creates neither a user nor a token. Requires the role admin.
 #[utoipa::path(post, path = "/api/v1/identity-providers/{name}/test", tag = "auth", operation_id = "testIdentityProvider",
     request_body = api::TestProvider,
-    params(("name" = String, Path, description = "Name of the provider")),
+    params(("name" = ProviderName, Path, description = "Name of the provider")),
     responses((status = 200, description = "The result, also a refusal", body = api::ProviderTest),
         (status = 202, description = "The user has not answered yet", body = api::DeviceLoginPending), WriteProblems))]
 pub(super) async fn test_provider(
@@ -174,7 +174,7 @@ pub(super) async fn test_provider(
 /// groups. Answers 409 and links no user if two would have the same account. Requires the role admin.
 #[utoipa::path(post, path = "/api/v1/identity-providers/{name}/link", tag = "auth", operation_id = "linkAccounts",
     request_body = api::LinkAccounts,
-    params(("name" = String, Path, description = "Provider of the new accounts")),
+    params(("name" = ProviderName, Path, description = "Provider of the new accounts")),
     responses((status = 200, description = "The users are linked", body = api::LinkedAccounts), WriteProblems))]
 pub(super) async fn link_accounts(
     Name(provider): Name<ProviderName>,

@@ -24,7 +24,7 @@ const MAX_CHANGES: usize = 100;
 ///
 /// Its creation and its last 100 changes, as far as their events are still stored. `GET /events` also shows who accessed it.
 #[utoipa::path(get, path = "/api/v1/sessions/{name}/timeline", tag = "sessions", operation_id = "getSessionTimeline",
-    params(("name" = String, Path, description = "Session name"), Read),
+    params(("name" = SessionName, Path, description = "Session name"), Read),
     responses((status = 200, description = "The timeline", body = Timeline), ReadProblems))]
 pub(super) async fn get(
     request: ReadRequest,

@@ -34,7 +34,7 @@ const MAX_RESULT_BYTES: u64 = 4 << 10;
 /// CPU, memory, processes and disk space, measured now by its agent. Takes one or two seconds. Answers 409 unless the session runs. Does
 /// not wake the session, and does not count as its use.
 #[utoipa::path(get, path = "/api/v1/sessions/{name}/usage", tag = "sessions", operation_id = "getSessionUsage",
-    params(("name" = String, Path, description = "Session name"), Read),
+    params(("name" = SessionName, Path, description = "Session name"), Read),
     responses((status = 200, description = "The usage", body = SessionUsage), ReadProblems))]
 pub(super) async fn get(
     request: ReadRequest,

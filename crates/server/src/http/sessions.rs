@@ -46,7 +46,6 @@ const ATTEMPTS: u32 = 4;
 #[into_params(parameter_in = Query)]
 pub(super) struct ListSessions {
     /// Only sessions of this user. Another user's sessions require the role operator.
-    #[param(value_type = Option<String>)]
     user: Option<UserName>,
     /// Only sessions in this state.
     #[param(inline)]
@@ -54,7 +53,6 @@ pub(super) struct ListSessions {
     /// `true` for only the sessions that have not ended, `false` for only those that have.
     live: Option<bool>,
     /// Only sessions on this agent.
-    #[param(value_type = Option<String>)]
     agent: Option<AgentId>,
     /// Only sessions with this tag.
     tag: Option<String>,
@@ -136,7 +134,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListSessions>
 ///
 /// Requires the session's user or an operator. Guests of a shared session see its state and address, without details.
 #[utoipa::path(get, path = "/api/v1/sessions/{name}", tag = "sessions", operation_id = "getSession",
-    params(("name" = String, Path, description = "Session name"), Read),
+    params(("name" = SessionName, Path, description = "Session name"), Read),
     responses((status = 200, description = "The session", body = api::Session), ReadProblems))]
 pub(super) async fn get(
     request: ReadRequest,
@@ -172,7 +170,7 @@ pub(super) async fn get(
 /// no agent has room, answers 503, or queues the session with `"whenFull": "queue"`.
 #[utoipa::path(post, path = "/api/v1/sessions", tag = "sessions", operation_id = "createSession",
     request_body = api::CreateSession,
-    params(CreateQuery, ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
+    params(CreateQuery, ("Idempotency-Key" = Option<String>, Header, nullable = false, description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 202, description = "The new session: `pending`, or its state after `wait`", body = api::Session), WriteProblems))]
 pub(super) async fn create(Query(query): Query<CreateQuery>, request: WriteRequest) -> Result<Response> {
     let wait = query.admit(&request.caller)?;
@@ -285,8 +283,8 @@ async fn created_reply(request: &WriteRequest, done: &Committed, wait: Option<Wa
 /// Changes tags, idle timeout and maximum duration. Missing fields keep their value; `null` removes a limit.
 #[utoipa::path(patch, path = "/api/v1/sessions/{name}", tag = "sessions", operation_id = "updateSession",
     request_body = api::PatchSession,
-    params(("name" = String, Path, description = "Session name"),
-        ("If-Match" = Option<String>, Header, description = "`ETag` of an earlier response. Answers 412 if the record has changed since")),
+    params(("name" = SessionName, Path, description = "Session name"),
+        ("If-Match" = Option<String>, Header, nullable = false, description = "`ETag` of an earlier response. Answers 412 if the record has changed since")),
     responses((status = 200, description = "The session", body = api::Session), WriteProblems))]
 pub(super) async fn patch(
     Name(name): Name<SessionName>,
@@ -323,7 +321,7 @@ pub(super) async fn patch(
 /// The agent stops the session asynchronously and deletes its temporary home, also if the session has ended. A
 /// persistent home stays. Repeating the request returns the command of the first one.
 #[utoipa::path(delete, path = "/api/v1/sessions/{name}", tag = "sessions", operation_id = "deleteSession",
-    params(("name" = String, Path, description = "Session name"), Target),
+    params(("name" = SessionName, Path, description = "Session name"), Target),
     responses((status = 202, description = "The session is terminating", body = api::SessionAction), WriteProblems))]
 pub(super) async fn delete(
     name: Name<SessionName>,
@@ -339,8 +337,8 @@ pub(super) async fn delete(
 /// Answers 409 if the session was deleted or is changing its state, or if the agent with its files cannot run it.
 #[utoipa::path(post, path = "/api/v1/sessions/{name}/restart", tag = "sessions", operation_id = "restartSession",
     request_body = Option<api::RestartSession>,
-    params(("name" = String, Path, description = "Session name"), Target,
-        ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
+    params(("name" = SessionName, Path, description = "Session name"), Target,
+        ("Idempotency-Key" = Option<String>, Header, nullable = false, description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 202, description = "The session is starting", body = api::SessionAction), WriteProblems))]
 pub(super) async fn restart(
     name: Name<SessionName>,
@@ -360,7 +358,7 @@ pub(super) async fn restart(
 ///
 /// The agent stops the running session asynchronously and keeps what it needs to wake it.
 #[utoipa::path(put, path = "/api/v1/sessions/{name}/hibernate", tag = "sessions", operation_id = "hibernateSession",
-    params(("name" = String, Path, description = "Session name"), Target),
+    params(("name" = SessionName, Path, description = "Session name"), Target),
     responses((status = 202, description = "The session is hibernating", body = api::SessionAction), WriteProblems))]
 pub(super) async fn hibernate(
     name: Name<SessionName>,
@@ -374,7 +372,7 @@ pub(super) async fn hibernate(
 ///
 /// The agent starts the hibernated session asynchronously.
 #[utoipa::path(put, path = "/api/v1/sessions/{name}/wake", tag = "sessions", operation_id = "wakeSession",
-    params(("name" = String, Path, description = "Session name"), Target),
+    params(("name" = SessionName, Path, description = "Session name"), Target),
     responses((status = 202, description = "The session is waking", body = api::SessionAction), WriteProblems))]
 pub(super) async fn wake(
     name: Name<SessionName>,
@@ -431,7 +429,7 @@ fn action_message(session: &record::Session) -> String {
 /// of this request, and leads to `/`, or to the path that is appended as `&path=`. Answers 409 if this node has no session domain.
 #[utoipa::path(post, path = "/api/v1/sessions/{name}/open", tag = "sessions", operation_id = "openSession",
     request_body = api::OpenSession,
-    params(("name" = String, Path, description = "Session name")),
+    params(("name" = SessionName, Path, description = "Session name")),
     responses((status = 200, description = "The link", body = api::SessionLink), WriteProblems))]
 pub(super) async fn open(
     Name(name): Name<SessionName>,
@@ -469,7 +467,7 @@ pub(super) async fn open(
 ///
 /// Restarts the idle timeout of the session. Answers 409 if the session has ended.
 #[utoipa::path(post, path = "/api/v1/sessions/{name}/heartbeat", tag = "sessions", operation_id = "reportSessionActivity",
-    params(("name" = String, Path, description = "Session name")),
+    params(("name" = SessionName, Path, description = "Session name")),
     responses((status = 204, description = "Activity recorded"), WriteProblems))]
 pub(super) async fn heartbeat(
     Name(name): Name<SessionName>,

@@ -20,7 +20,7 @@ use crate::request::WriteRequest;
 /// programs, copy files, read logs, forward ports or change it. Requires the session's user or an operator.
 #[utoipa::path(post, path = "/api/v1/sessions/{name}/share", tag = "sessions", operation_id = "shareSession",
     request_body = api::ShareSession,
-    params(("name" = String, Path, description = "Session name")),
+    params(("name" = SessionName, Path, description = "Session name")),
     responses((status = 200, description = "The session", body = api::Session), WriteProblems))]
 pub(super) async fn share(
     Name(name): Name<SessionName>,
@@ -35,7 +35,7 @@ pub(super) async fn share(
 /// Removes a user or a group from `sharedWith`. Requires the session's user or an operator.
 #[utoipa::path(post, path = "/api/v1/sessions/{name}/unshare", tag = "sessions", operation_id = "unshareSession",
     request_body = api::ShareSession,
-    params(("name" = String, Path, description = "Session name")),
+    params(("name" = SessionName, Path, description = "Session name")),
     responses((status = 200, description = "The session", body = api::Session), WriteProblems))]
 pub(super) async fn unshare(
     Name(name): Name<SessionName>,

@@ -19,7 +19,7 @@ use utoipa::IntoParams;
 use super::event_limits::Streams;
 use super::homes::{Owner, view_in};
 use crate::api::error::{ApiError, Result};
-use crate::api::openapi::{ReadProblems, WriteProblems};
+use crate::api::openapi::{Binary, ReadProblems, WriteProblems};
 use crate::api::query::{Name, Query};
 use crate::api::response;
 use crate::api::slow_reader::SlowReader;
@@ -34,10 +34,8 @@ const READ_BYTES: usize = 64 << 10;
 #[into_params(parameter_in = Query)]
 pub(super) struct Selection {
     /// Owner of the home [default: the caller].
-    #[param(value_type = Option<String>)]
     user: Option<UserName>,
     /// Name of a snapshot. Reads default to the save of `savedAt`.
-    #[param(value_type = Option<String>)]
     snapshot: Option<SnapshotName>,
 }
 
@@ -47,7 +45,7 @@ pub(super) struct Selection {
 /// 409 if the home is not saved or its agent is offline, and 403 `quota_exceeded` for one snapshot too many.
 #[utoipa::path(post, path = "/api/v1/homes/{name}/save", tag = "homes", operation_id = "saveHome",
     request_body = api::SaveHome,
-    params(("name" = String, Path, description = "Name of the home"), Owner),
+    params(("name" = HomeName, Path, description = "Name of the home"), Owner),
     responses((status = 202, description = "The home", body = api::Home), WriteProblems))]
 pub(super) async fn save_home(
     Name(name): Name<HomeName>,
@@ -71,7 +69,7 @@ pub(super) async fn save_home(
 /// again. The revert is cancelled if the current files cannot be saved.
 #[utoipa::path(post, path = "/api/v1/homes/{name}/revert", tag = "homes", operation_id = "revertHome",
     request_body = api::RevertHome,
-    params(("name" = String, Path, description = "Name of the home"), Owner),
+    params(("name" = HomeName, Path, description = "Name of the home"), Owner),
     responses((status = 202, description = "The home", body = api::Home), WriteProblems))]
 pub(super) async fn revert_home(
     Name(name): Name<HomeName>,
@@ -94,7 +92,7 @@ pub(super) async fn revert_home(
 /// Creates a persistent home of the same user and template from a save. A session can be created in it immediately.
 #[utoipa::path(post, path = "/api/v1/homes/{name}/copy", tag = "homes", operation_id = "copyHome",
     request_body = api::CopyHome,
-    params(("name" = String, Path, description = "Name of the home"), Owner),
+    params(("name" = HomeName, Path, description = "Name of the home"), Owner),
     responses((status = 201, description = "The new home", body = api::Home), WriteProblems))]
 pub(super) async fn copy_home(
     Name(name): Name<HomeName>,
@@ -114,7 +112,7 @@ pub(super) async fn copy_home(
 
 /// Delete a snapshot
 #[utoipa::path(delete, path = "/api/v1/homes/{name}/snapshots", tag = "homes", operation_id = "deleteSnapshot",
-    params(("name" = String, Path, description = "Name of the home"), Selection),
+    params(("name" = HomeName, Path, description = "Name of the home"), Selection),
     responses((status = 200, description = "The home", body = api::Home), WriteProblems))]
 pub(super) async fn delete_snapshot(
     Name(name): Name<HomeName>,
@@ -137,8 +135,8 @@ pub(super) async fn delete_snapshot(
 /// Returns a save as a tar archive, which the agent of the home reads from the store. The connection breaks if the archive is
 /// incomplete. Needs the same rights as copying files from a session.
 #[utoipa::path(get, path = "/api/v1/homes/{name}/export", tag = "homes", operation_id = "exportHome",
-    params(("name" = String, Path, description = "Name of the home"), Selection),
-    responses((status = 200, description = "The archive", body = Vec<u8>, content_type = "application/x-tar"), ReadProblems))]
+    params(("name" = HomeName, Path, description = "Name of the home"), Selection),
+    responses((status = 200, description = "The tar archive", body = inline(Binary), content_type = "application/octet-stream"), ReadProblems))]
 pub(super) async fn export_home(
     Name(name): Name<HomeName>,
     Query(selection): Query<Selection>,
@@ -164,14 +162,14 @@ pub(super) async fn export_home(
     };
     reader.inspect(|reader| reader.allow());
     let body = Body::from_stream(futures::stream::iter([Ok(first)]).chain(pieces));
-    Ok(([(header::CONTENT_TYPE, "application/x-tar")], body).into_response())
+    Ok(([(header::CONTENT_TYPE, "application/octet-stream")], body).into_response())
 }
 
 /// Get the key of a home
 ///
 /// With it and access to the store, `restic` restores the home without a cluster. Needs the same rights as an export.
 #[utoipa::path(get, path = "/api/v1/homes/{name}/key", tag = "homes", operation_id = "getHomeKey",
-    params(("name" = String, Path, description = "Name of the home"), Selection),
+    params(("name" = HomeName, Path, description = "Name of the home"), Selection),
     responses((status = 200, description = "The key", body = api::HomeKey), ReadProblems))]
 pub(super) async fn home_key(
     Name(name): Name<HomeName>,

@@ -105,7 +105,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
 ///
 /// Answers 404 if the caller may not use it. Only operators see the values of environment variables.
 #[utoipa::path(get, path = "/api/v1/templates/{name}", tag = "templates", operation_id = "getTemplate",
-    params(("name" = String, Path, description = "Template name"), Read),
+    params(("name" = TemplateName, Path, description = "Template name"), Read),
     responses((status = 200, description = "The template", body = api::Template), ReadProblems))]
 pub(super) async fn get(
     request: ReadRequest,
@@ -144,7 +144,7 @@ pub(super) fn find_usable<'a>(
 /// Answers 409 if a template with this name exists. Treats unknown keys as `PUT` does. Requires the role operator.
 #[utoipa::path(post, path = "/api/v1/templates", tag = "templates", operation_id = "createTemplate",
     request_body = Manifest,
-    params(WriteQuery, ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
+    params(WriteQuery, ("Idempotency-Key" = Option<String>, Header, nullable = false, description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 201, description = "The template", body = api::Template), WriteProblems))]
 pub(super) async fn create(Query(query): Query<WriteQuery>, request: WriteRequest) -> Result<Response> {
     put_manifest(&request, request.json()?, true, None, query.dry_run).await
@@ -156,8 +156,8 @@ pub(super) async fn create(Query(query): Query<WriteQuery>, request: WriteReques
 /// operator.
 #[utoipa::path(put, path = "/api/v1/templates/{name}", tag = "templates", operation_id = "applyTemplate",
     request_body = Manifest,
-    params(("name" = String, Path, description = "Template name; must match `metadata.name`"), WriteQuery,
-        ("If-Match" = Option<String>, Header, description = "`ETag` of an earlier response. Answers 412 if the record has changed since")),
+    params(("name" = TemplateName, Path, description = "Template name; must match `metadata.name`"), WriteQuery,
+        ("If-Match" = Option<String>, Header, nullable = false, description = "`ETag` of an earlier response. Answers 412 if the record has changed since")),
     responses((status = 200, description = "The template was replaced", body = api::Template),
         (status = 201, description = "The template was created", body = api::Template), WriteProblems))]
 pub(super) async fn put(
@@ -298,7 +298,7 @@ fn stored_icon(url: &str) -> Result<Option<String>> {
 ///
 /// Existing sessions keep their copy of the manifest. Requires the role operator.
 #[utoipa::path(delete, path = "/api/v1/templates/{name}", tag = "templates", operation_id = "deleteTemplate",
-    params(("name" = String, Path, description = "Template name")),
+    params(("name" = TemplateName, Path, description = "Template name")),
     responses((status = 204, description = "The template was deleted"), WriteProblems))]
 pub(super) async fn delete(
     Name(name): Name<TemplateName>,

@@ -30,7 +30,6 @@ use crate::request::{Committed, ReadRequest, WriteRequest};
 #[into_params(parameter_in = Query)]
 pub(super) struct ListTokens {
     /// Only tokens of this user. Another user's tokens require the role admin.
-    #[param(value_type = Option<String>)]
     user: Option<UserName>,
     /// Maximum number of records per page: 1 to 1000 [default: 100].
     #[param(minimum = 1, maximum = 1000)]
@@ -101,7 +100,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListTokens>) 
 /// be retrieved again. An API token ends with the token of this request, unless it is `permanent`.
 #[utoipa::path(post, path = "/api/v1/tokens", tag = "users", operation_id = "createToken",
     request_body(content = Option<api::CreateToken>, description = "Optional"),
-    params(("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe for 24 h. A retry returns the same token, but without its secret")),
+    params(("Idempotency-Key" = Option<String>, Header, nullable = false, description = "Makes retries safe for 24 h. A retry returns the same token, but without its secret")),
     responses((status = 201, description = "The token", body = api::ApiToken), WriteProblems))]
 pub(super) async fn create(Query(NoQuery {}): Query<NoQuery>, request: WriteRequest) -> Result<Response> {
     let body: api::CreateToken = request.json_or_default()?;
@@ -147,7 +146,7 @@ fn join_scope(text: &str) -> Result<JoinScope> {
 /// Users can revoke their own tokens. Operators can also revoke tokens of agents, and admins any token. Also revokes
 /// the tokens that were created with it, except permanent ones.
 #[utoipa::path(delete, path = "/api/v1/tokens/{id}", tag = "users", operation_id = "revokeToken",
-    params(("id" = String, Path, description = "Token id")),
+    params(("id" = TokenId, Path, description = "Token id")),
     responses((status = 204, description = "The token was revoked"), WriteProblems))]
 pub(super) async fn delete(
     Name(id): Name<TokenId>,

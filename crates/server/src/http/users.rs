@@ -59,7 +59,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
 /// Requires the role admin.
 #[utoipa::path(post, path = "/api/v1/users", tag = "users", operation_id = "createUser",
     request_body = api::CreateUser,
-    params(("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: for 24 h, the same key returns the original result")),
+    params(("Idempotency-Key" = Option<String>, Header, nullable = false, description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 201, description = "The user", body = api::User), WriteProblems))]
 pub(super) async fn create(Query(NoQuery {}): Query<NoQuery>, request: WriteRequest) -> Result<Response> {
     request.authorize(Permission::CreateUser)?;
@@ -89,7 +89,7 @@ pub(super) async fn create(Query(NoQuery {}): Query<NoQuery>, request: WriteRequ
 ///
 /// Revokes the user's tokens, releases their leases and terminates their sessions. Requires the role admin.
 #[utoipa::path(delete, path = "/api/v1/users/{name}", tag = "users", operation_id = "deleteUser",
-    params(("name" = String, Path, description = "User name")),
+    params(("name" = UserName, Path, description = "User name")),
     responses((status = 204, description = "The user was deleted"), WriteProblems))]
 pub(super) async fn delete(
     Name(name): Name<UserName>,
@@ -107,7 +107,7 @@ pub(super) async fn delete(
 /// without it.
 #[utoipa::path(put, path = "/api/v1/users/{name}/password", tag = "users", operation_id = "setUserPassword",
     request_body = api::SetPassword,
-    params(("name" = String, Path, description = "User name")),
+    params(("name" = UserName, Path, description = "User name")),
     responses((status = 204, description = "The password was changed"), WriteProblems))]
 pub(super) async fn set_password(
     Name(name): Name<UserName>,
@@ -151,7 +151,7 @@ pub(super) async fn set_password(
 /// admin.
 #[utoipa::path(put, path = "/api/v1/users/{name}/quota", tag = "users", operation_id = "setUserQuota",
     request_body = api::Quota,
-    params(("name" = String, Path, description = "User name")),
+    params(("name" = UserName, Path, description = "User name")),
     responses((status = 200, description = "The user", body = api::User), WriteProblems))]
 pub(super) async fn set_quota(
     Name(name): Name<UserName>,
@@ -170,7 +170,7 @@ pub(super) async fn set_quota(
 /// grant; `admin` lifts it. Answers 409 for the last local admin, and for an attempt to exceed those rules. Requires the role admin.
 #[utoipa::path(put, path = "/api/v1/users/{name}/role", tag = "users", operation_id = "setUserRole",
     request_body = api::SetRole,
-    params(("name" = String, Path, description = "User name")),
+    params(("name" = UserName, Path, description = "User name")),
     responses((status = 200, description = "The user", body = api::User), WriteProblems))]
 pub(super) async fn set_role(
     Name(name): Name<UserName>,
@@ -187,7 +187,7 @@ pub(super) async fn set_role(
 /// Requires the role admin.
 #[utoipa::path(put, path = "/api/v1/users/{name}/groups", tag = "users", operation_id = "setUserGroups",
     request_body = api::SetGroups,
-    params(("name" = String, Path, description = "User name")),
+    params(("name" = UserName, Path, description = "User name")),
     responses((status = 200, description = "The user", body = api::User), WriteProblems))]
 pub(super) async fn set_groups(
     Name(name): Name<UserName>,

@@ -29,7 +29,6 @@ use crate::leader::protocol::encode;
 #[into_params(parameter_in = Query)]
 pub(crate) struct ConnectStream {
     /// Agent id.
-    #[param(value_type = String)]
     agent_id: AgentId,
 }
 

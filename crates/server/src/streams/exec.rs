@@ -46,7 +46,7 @@ const AGENT_LOST: &str = "the connection to the session's agent was lost; the pr
 /// `width` and `height`, 5 a signal such as `INT`, 255 the number of a channel that ends. The program ends if the connection
 /// is lost. Wakes a hibernated session and waits up to 30 s until it runs.
 #[utoipa::path(get, path = "/api/v1/sessions/{name}/exec", tag = "sessions", operation_id = "execInSession",
-    params(("name" = String, Path, description = "Session name"),
+    params(("name" = SessionName, Path, description = "Session name"),
         ("command" = Vec<String>, Query, description = "Program and arguments, one parameter each"),
         ("tty" = Option<bool>, Query, description = "Run the program in a terminal [default: false]"),
         ("stdin" = Option<bool>, Query, description = "Connect the standard input [default: false]"),

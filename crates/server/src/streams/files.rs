@@ -20,7 +20,7 @@ use utoipa::IntoParams;
 
 use super::program::{RunningProgram, start};
 use crate::api::error::{ApiError, Result};
-use crate::api::openapi::{ReadProblems, WriteProblems};
+use crate::api::openapi::{Binary, ReadProblems, WriteProblems};
 use crate::api::query::{Name, Query};
 use crate::api::slow_reader::SlowReader;
 use crate::app::AppState;
@@ -65,8 +65,8 @@ pub(crate) struct UploadQuery {
 /// Returns a tar archive with the file or folder under its last name. The connection breaks if a file cannot be read
 /// completely. Wakes a hibernated session. On Kubernetes, the image must contain `sh` and `tar`.
 #[utoipa::path(get, path = "/api/v1/sessions/{name}/files", tag = "sessions", operation_id = "downloadFiles",
-    params(("name" = String, Path, description = "Session name"), DownloadQuery),
-    responses((status = 200, description = "The archive", body = Vec<u8>, content_type = "application/x-tar"), ReadProblems))]
+    params(("name" = SessionName, Path, description = "Session name"), DownloadQuery),
+    responses((status = 200, description = "The tar archive", body = inline(Binary), content_type = "application/octet-stream"), ReadProblems))]
 pub(crate) async fn download(
     State(app): State<AppState>,
     caller: AuthenticatedCaller,
@@ -109,7 +109,7 @@ pub(crate) async fn download(
     let pieces = stream::iter([Ok(Bytes::from(first))]).chain(pieces);
     let kind = [(
         header::CONTENT_TYPE,
-        HeaderValue::from_static("application/x-tar"),
+        HeaderValue::from_static("application/octet-stream"),
     )];
     Ok((kind, Body::from_stream(pieces)).into_response())
 }
@@ -120,8 +120,8 @@ pub(crate) async fn download(
 /// complete archive has arrived. Wakes a hibernated session. On Kubernetes, the image must contain `sh`, `tar` and coreutils
 /// or busybox.
 #[utoipa::path(put, path = "/api/v1/sessions/{name}/files", tag = "sessions", operation_id = "uploadFiles",
-    params(("name" = String, Path, description = "Session name"), UploadQuery),
-    request_body(content = Vec<u8>, content_type = "application/x-tar"),
+    params(("name" = SessionName, Path, description = "Session name"), UploadQuery),
+    request_body(content = inline(Binary), content_type = "application/octet-stream"),
     responses((status = 204, description = "The files were extracted"), WriteProblems))]
 pub(crate) async fn upload(
     State(app): State<AppState>,

@@ -53,7 +53,7 @@ pub(crate) struct ReadLog {
 /// Standard output and standard error of the session's program. Ended sessions keep the last MiB for 24 hours. Does not wake
 /// the session.
 #[utoipa::path(get, path = "/api/v1/sessions/{name}/logs", tag = "sessions", operation_id = "getSessionLogs",
-    params(("name" = String, Path, description = "Session name"), ReadLog),
+    params(("name" = SessionName, Path, description = "Session name"), ReadLog),
     responses((status = 200, description = "The lines", body = String, content_type = "text/plain"), ReadProblems))]
 pub(crate) async fn read(
     State(app): State<AppState>,

@@ -31,8 +31,8 @@ use crate::relay::broker::SessionTarget;
 /// the session hibernates, its close frame has the code 1011 and the reason. Other text messages get the code 1003, and
 /// invalid frames 1002. With `allowExec: false`, users get 403 for a port that the template does not list.
 #[utoipa::path(get, path = "/api/v1/sessions/{name}/ports/{port}", tag = "sessions", operation_id = "connectPort",
-    params(("name" = String, Path, description = "Session name"),
-        ("port" = u16, Path, description = "TCP port inside the session")),
+    params(("name" = SessionName, Path, description = "Session name"),
+        ("port" = u16, Path, minimum = 1, maximum = 65535, description = "TCP port inside the session")),
     responses((status = 101, description = "Switched to WebSocket"), ReadProblems))]
 pub(crate) async fn connect(
     State(app): State<AppState>,
