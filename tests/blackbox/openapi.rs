@@ -1,4 +1,4 @@
-//! Checks the OpenAPI document: its ids, the clients that are generated from it, and generated requests for all operations.
+//! Checks the OpenAPI document: its ids, and generated requests for all operations.
 //! No response may be a server error, except 503 for a temporary condition.
 
 use std::collections::BTreeSet;

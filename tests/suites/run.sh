@@ -16,6 +16,7 @@
 #   go           the Go client against a real cluster; REGENT_TEST_BINARY selects another build of regent
 #   helm         the Helm chart on a real cluster; takes REGENT_TEST_BINARY
 #   kubernetes   the agent's runtime on a real cluster
+#   openapi      validates the OpenAPI document, and uses generated clients in Python and TypeScript; takes REGENT_TEST_BINARY
 #   python       the Python client and its adapters against a real cluster; takes REGENT_TEST_BINARY too
 #   readme       the two commands of the README, with the default features; CI has all features
 #   release      packages the program, then installs and starts each file; lints the workflows. Takes REGENT_TEST_BINARY, or
@@ -85,6 +86,10 @@ select_covered() {
       covers=(crates/agent-kubernetes crates/runtime/src/{conformance,exec,lib,spec} deploy/kubernetes tests/suites/kubernetes
         tests/blackbox/engines/{cluster,scenarios} tests/support/{docker/add-root-init.sh,harness/src/sessions,kubernetes})
       packages='kube|kube-client|kube-core|kube-runtime|k8s-openapi'
+      ;;
+    openapi)
+      covers=(crates/server/src/{api/openapi,http,streams} crates/types/src tests/suites/openapi)
+      packages='utoipa|utoipa-gen'
       ;;
     python)
       covers=(clients/{python,vectors} crates/server/src/streams/{exec,files,log,port}
@@ -307,6 +312,21 @@ suite_python() {
     mypy
     unshare --net sh -ec 'ip link set lo up; ip address add "$REGENT_TEST_ADDRESS" dev lo; exec timeout -s INT 20m pytest -q'
   )
+}
+
+suite_openapi() {
+  install_packages python3-venv
+  command -v npm > /dev/null || install_packages nodejs npm
+  [ -n "${REGENT_TEST_BINARY-}" ] || build
+  local tools=$PWD/target/openapi
+  if [ ! -e "$tools/complete" ]; then
+    /usr/bin/python3 -m venv "$tools"
+    "$tools/bin/pip" install -q --disable-pip-version-check 'openapi-python-client==0.29.*' 'openapi-spec-validator==0.9.*'
+    npm install --prefix "$tools" --ignore-scripts --no-audit --no-fund @types/node@20 openapi-fetch@0.17 openapi-typescript@7 typescript@5
+    touch "$tools/complete"
+  fi
+  REGENT_TEST_BINARY=$(realpath "${REGENT_TEST_BINARY:-target/debug/regent}") PATH=$tools/bin:$tools/node_modules/.bin:$PATH \
+    tests/suites/openapi/run.sh "$tools"
 }
 
 suite_electors() {
