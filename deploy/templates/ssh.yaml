@@ -1,23 +1,27 @@
 # An SSH server, for agents with the runtime `process`. Their machines need Debian's package openssh-server.
-#   regent session create ssh --name box --env AUTHORIZED_KEYS="$(cat ~/.ssh/id_ed25519.pub)"
+#   regent session create ssh --name box --param AUTHORIZED_KEYS="$(cat ~/.ssh/id_ed25519.pub)"
 #   ssh -o ProxyCommand='regent session port-forward --stdio %h 22' USER@box
 # USER is your name in Regent, or the Unix user of an agent without isolation. The log of the session shows it.
 metadata:
   name: ssh
 spec:
   displayName: SSH server
-  description: For ssh, rsync, git and editors. Set AUTHORIZED_KEYS to your public key, or add it to .ssh/authorized_keys.
+  description: For ssh, rsync, git and editors.
   category: Development
   tags: [shell, sftp]
   icon: icons/terminal.svg
   persistentHome: true
+  parameters:
+    - name: AUTHORIZED_KEYS
+      description: Your public key. Keys in .ssh/authorized_keys of the home work too.
+      default: ""
   command: [sh, -ec]
   args:
     - |
       ssh=$HOME/.ssh
       mkdir -p -m 700 "$ssh"
       [ -f "$ssh/host_key" ] || ssh-keygen -q -t ed25519 -N '' -f "$ssh/host_key"
-      printf '%s\n' "${AUTHORIZED_KEYS-}" > "$ssh/keys_from_env"
+      printf '%s\n' "$AUTHORIZED_KEYS" > "$ssh/keys_from_env"
       cat > "$ssh/sshd_config" << END
       ListenAddress 127.0.0.1:$PORT
       HostKey "$ssh/host_key"

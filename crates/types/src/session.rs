@@ -254,6 +254,9 @@ pub struct CreateSession {
     /// operators can read their values.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub env: BTreeMap<String, String>,
+    /// Values for the `parameters` of the template. They become environment variables.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub parameters: BTreeMap<String, String>,
     /// CPU, memory and disk space.
     #[serde(default)]
     pub resources: Resources,
@@ -302,6 +305,7 @@ impl CreateSession {
             image: None,
             args: None,
             env: BTreeMap::new(),
+            parameters: BTreeMap::new(),
             resources: Resources::default(),
             persistent_home: None,
             home: None,
@@ -599,7 +603,7 @@ pub struct SessionProgram {
     pub command: Vec<String>,
     /// Arguments after `command`.
     pub args: Vec<String>,
-    /// Environment variables that the creator of the session has set. Those of the template are not shown.
+    /// Environment variables that the creator of the session has set, and parameters. The `env` of the template is not shown.
     pub env: BTreeMap<String, String>,
     /// Health check of the template.
     #[serde(default, rename = "healthCheck", skip_serializing_if = "Option::is_none")]

@@ -83,6 +83,23 @@ pub struct ManifestMetadata {
     pub annotations: BTreeMap<String, String>,
 }
 
+/// Environment variable whose value a user chooses. All users of the template can read these fields.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Parameter {
+    /// Name of the variable: letters, digits and `_`, not beginning with a digit.
+    pub name: String,
+    /// Explanation for users.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub description: String,
+    /// Value if the user gives none. Without a default, the parameter is required.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub default: Option<String>,
+    /// Allowed values [default: any text].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub choices: Vec<String>,
+}
+
 /// Specification of the sessions of a template. Lists have up to 128 entries.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -142,6 +159,9 @@ pub struct ManifestSpec {
     /// Environment variables.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub env: Vec<ManifestEnv>,
+    /// Variables whose values users choose for each session, also if `allowEnv` is false.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub parameters: Vec<Parameter>,
     /// Mounted volumes. Ignored for processes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volume_mounts: Vec<ManifestMount>,

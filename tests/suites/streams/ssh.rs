@@ -54,7 +54,7 @@ async fn ssh_tools_work_through_one_proxy_command() {
         "-f",
         deployed("templates/ssh.yaml").to_str().unwrap(),
     ]);
-    dev.cli_output(&["session", "create", "ssh", "--name", "box", "--env", key.trim()]);
+    dev.cli_output(&["session", "create", "ssh", "--name", "box", "--param", key.trim()]);
     let name = SessionName::new("box").unwrap();
     session_state(&dev.client(), &name, SessionState::Running).await;
     let (user, port) = eventually("the SSH server", || async {

@@ -152,6 +152,9 @@ pub(crate) struct CreateArgs {
     /// Environment variable; repeatable. Only you and operators can read its value.
     #[arg(long, value_name = "NAME=VALUE", value_parser = pair)]
     env: Vec<(String, String)>,
+    /// Value for a parameter of the template; repeatable. `regent template get` shows the parameters.
+    #[arg(long = "param", value_name = "NAME=VALUE", value_parser = pair)]
+    parameters: Vec<(String, String)>,
     /// Container image, if the template allows another one.
     #[arg(long)]
     image: Option<String>,
@@ -399,6 +402,7 @@ fn body(create: CreateArgs) -> CreateSession {
     body.image = create.image;
     body.args = (!create.args.is_empty()).then_some(create.args);
     body.env = create.env.into_iter().collect();
+    body.parameters = create.parameters.into_iter().collect();
     body.user = create.user;
     body.resources = Resources {
         memory: create.memory,

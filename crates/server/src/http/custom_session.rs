@@ -1,5 +1,6 @@
 //! Sessions with a name or settings that their creator chose.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use regent_state::Permission;
@@ -9,7 +10,7 @@ use regent_types::session as api;
 use regent_types::template::{Manifest, ManifestEnv, ManifestSpec};
 use regent_types::{Revision, SessionName, TemplateName};
 
-use super::templates::{check_count, check_image, check_text, find_usable, stored};
+use super::templates::{check_count, check_image, check_text, find_usable, parameters, stored};
 use crate::api::error::{ApiError, Result};
 use crate::request::WriteRequest;
 
@@ -22,6 +23,7 @@ pub(super) struct Customization {
     image: Option<String>,
     args: Option<Vec<String>>,
     env: Vec<ManifestEnv>,
+    parameters: BTreeMap<String, String>,
 }
 
 impl Customization {
@@ -32,6 +34,7 @@ impl Customization {
             name: body.name.take(),
             image: body.image.take(),
             args: body.args.take(),
+            parameters: std::mem::take(&mut body.parameters),
             env: env.map(|(name, value)| ManifestEnv { name, value }).collect(),
         };
         if let Some(name) = &customization.name {
@@ -73,11 +76,28 @@ impl Customization {
         name: &TemplateName,
         is_retry: bool,
     ) -> Result<Option<(record::Manifest, Revision)>> {
-        if self.image.is_none() && self.args.is_none() && self.env.is_empty() {
+        let is_plain =
+            self.image.is_none() && self.args.is_none() && self.env.is_empty() && self.parameters.is_empty();
+        // If this node has an outdated template, the cluster rejects the session, and the caller retries.
+        let has_parameters = |template: &Arc<Template>| template.optional.has_parameters == Some(true);
+        if is_plain
+            && !is_retry
+            && !request
+                .app
+                .node()
+                .view()
+                .state
+                .template(name)
+                .is_some_and(has_parameters)
+        {
             return Ok(None);
         }
-        let template = template(request, name, is_retry).await?;
-        Ok(Some((self.change(request, &template)?, template.changed)))
+        let change = |template: Arc<Template>| Ok(Some((self.change(request, &template)?, template.changed)));
+        match change(template(request, name, is_retry).await?) {
+            // The latest template may allow it.
+            Err(_) if !is_retry => change(template(request, name, true).await?),
+            changed => changed,
+        }
     }
 
     /// Returns the manifest of the template with the changes.
@@ -117,6 +137,7 @@ impl Customization {
         spec.env
             .retain(|variable| !self.env.iter().any(|own| own.name == variable.name));
         spec.env.extend(self.env.iter().cloned());
+        parameters::apply(spec, &self.parameters)?;
         stored(&manifest)
     }
 }

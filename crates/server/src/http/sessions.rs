@@ -743,7 +743,9 @@ fn program(record: &record::Session) -> api::SessionProgram {
         env: spec
             .env
             .into_iter()
-            .filter(|variable| own.contains(&variable.name))
+            .filter(|variable| {
+                own.contains(&variable.name) || spec.parameters.iter().any(|it| it.name == variable.name)
+            })
             .map(|variable| (variable.name, variable.value))
             .collect(),
     }

@@ -3,6 +3,7 @@
 //! A manifest has the format of StreamSpace. It is validated and serialized again before it is proposed, so
 //! that every stored manifest can be parsed.
 
+pub(super) mod parameters;
 mod warnings;
 
 use std::sync::Arc;
@@ -188,6 +189,7 @@ async fn put_manifest(
     let icon = stored_icon(&std::mem::take(&mut manifest.spec.icon))?;
     let stored = stored(&manifest)?;
     let spec = &manifest.spec;
+    parameters::check(spec)?;
     let stop_timeouts = std::time::Duration::from_secs(1)..=api::MAX_STOP_TIMEOUT;
     if spec
         .stop_timeout
@@ -205,6 +207,7 @@ async fn put_manifest(
         if_match,
         optional: record::TemplateFields {
             lock_id: None,
+            has_parameters: (!spec.parameters.is_empty()).then_some(true),
             disk: validate::disk("spec.defaultResources", &spec.default_resources)?,
             persistent_home: spec.persistent_home,
             idle_timeout: validate::span("spec.idleTimeout", spec.idle_timeout)?,

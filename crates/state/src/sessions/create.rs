@@ -74,7 +74,9 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
         None => None,
     };
     let (manifest, based_on) = op.manifest.clone().unzip();
-    check_revision(template.changed, based_on)?;
+    // A node that has not filled in the parameters has seen an older template.
+    let unfilled = template.optional.has_parameters.map(|_| Revision(0));
+    check_revision(template.changed, based_on.or(unfilled))?;
     let manifest = manifest.unwrap_or_else(|| template.manifest.clone());
     state.require_absent::<Command>(&op.command)?;
     check_tags(&tags)?;

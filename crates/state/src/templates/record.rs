@@ -109,6 +109,8 @@ optional_fields! {
         disk: u64 = FIRST_LEVEL,
         /// Rules for the saves of its homes.
         saves: Box<SaveRules> = FIRST_LEVEL,
+        /// Each session needs a manifest of its own, with the values.
+        has_parameters: bool = FIRST_LEVEL,
     }
 }
 

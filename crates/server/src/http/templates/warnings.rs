@@ -41,6 +41,8 @@ const PROTECTIVE: [&str; 22] = [
 const PROTECTIVE_PREFIXES: [&str; 8] = [
     "allow", "deny", "disable", "network", "runas", "runtime", "save", "security",
 ];
+/// Objects in which any key may restrict a session.
+const STRICT_PATHS: [&str; 3] = ["spec.parameters", "spec.security", "spec.volumeMounts"];
 /// Maximum number of unknown keys, which bounds the work and the size of the response.
 const MAX_UNKNOWN_KEYS: usize = 100;
 /// Characters of an unknown key that are compared and reported.
@@ -117,7 +119,7 @@ fn check_keys(path: &str, value: &Value, schema: &Value, warnings: &mut Vec<Stri
             _ => closest(&key, known.keys().map(String::as_str))
                 .map_or_else(String::new, |known| format!("; did you mean `{known}`?")),
         };
-        if path == "spec.security" || path.starts_with("spec.volumeMounts") || may_protect(&key, value) {
+        if STRICT_PATHS.iter().any(|strict| path.starts_with(strict)) || may_protect(&key, value) {
             let advice = if hint.is_empty() {
                 "; correct, move or remove it"
             } else {

@@ -49,6 +49,67 @@ async fn template_secrets_stay_out_of_sessions() {
 }
 
 #[tokio::test]
+async fn parameters_become_variables_also_if_locked() {
+    let node = Node::start().await;
+    let mal = node.user("mal", "user").await;
+    let create = async |values: Value, env: Value| {
+        let body = json!({ "template": "t", "whenFull": "queue", "parameters": values, "env": env });
+        let created = mal.post("/api/v1/sessions", body).await;
+        match created.body["name"].as_str() {
+            Some(name) => mal.get(&format!("/api/v1/sessions/{name}")).await.ok(200)["program"]["env"].take(),
+            None => created.ok(400)["fields"][0]["field"].take(),
+        }
+    };
+    let size = json!({ "name": "SIZE", "default": "s", "choices": ["s", "l"] });
+    put_template(
+        &node,
+        json!({ "allowEnv": false, "allowExec": false, "parameters": [{ "name": "KEY" }, size] }),
+    )
+    .await;
+    for (values, expected) in [
+        (json!({ "KEY": "a\nb" }), json!({ "KEY": "a\nb", "SIZE": "s" })),
+        (
+            json!({ "KEY": "", "SIZE": "l" }),
+            json!({ "KEY": "", "SIZE": "l" }),
+        ),
+        (json!({}), json!("parameters.KEY")),
+        (json!({ "KEY": "$(PW)" }), json!("parameters.KEY")),
+        (json!({ "KEY": "\0" }), json!("parameters.KEY")),
+        (json!({ "KEY": "a", "SIZE": "xl" }), json!("parameters.SIZE")),
+        (json!({ "KEY": "a", "PW": "mine" }), json!("parameters.PW")),
+    ] {
+        assert_eq!(create(values, json!({})).await, expected);
+    }
+    put_template(&node, json!({ "parameters": [size] })).await;
+    assert_eq!(create(json!({}), json!({})).await, json!({ "SIZE": "s" }));
+    assert_eq!(
+        create(json!({}), json!({ "SIZE": "xl" })).await,
+        "parameters.SIZE"
+    );
+
+    for (parameter, key) in [
+        (json!({ "name": "PW" }), "name"),
+        (json!({ "name": "ssh key" }), "name"),
+        (json!({ "name": "PORT" }), "name"),
+        (
+            json!({ "name": "A", "default": "b", "choices": ["a"] }),
+            "default",
+        ),
+        (json!({ "name": "A", "choice": ["a"] }), "choice"),
+    ] {
+        let spec = json!({ "command": ["true"], "env": [{ "name": "PW", "value": "a" }], "parameters": [parameter] });
+        let refusal = node
+            .put(
+                "/api/v1/templates/t",
+                json!({ "metadata": { "name": "t" }, "spec": spec }),
+            )
+            .await
+            .ok(400);
+        assert_eq!(refusal["fields"][0]["field"], format!("spec.parameters[0].{key}"));
+    }
+}
+
+#[tokio::test]
 async fn guest_sees_no_details_of_a_shared_session() {
     let node = Node::start().await;
     let bob = node.user("bob", "user").await;

@@ -725,6 +725,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                     idle_timeout: step.number("idle"),
                     restart: options(step).restart,
                     allowed: audience(step).non_empty(),
+                    has_parameters: step.flag("parameters").then_some(true),
                     allow_exec: step.flag("no-exec").then_some(false),
                     ..TemplateFields::default()
                 },
