@@ -27,6 +27,8 @@ const MEASUREMENT_DURATION: Duration = Duration::from_secs(3);
 pub struct SessionFilter {
     /// Sessions of this user.
     pub user: Option<UserName>,
+    /// Sessions that others share with the caller, instead of its own.
+    pub shared: bool,
     /// Sessions in this state.
     pub state: Option<SessionState>,
     /// Sessions that have not ended (`true`), or that have (`false`).
@@ -44,6 +46,7 @@ impl SessionFilter {
             ("state", self.state.map(|state| state.as_str().to_owned())),
             ("agent", self.agent.as_ref().map(ToString::to_string)),
             ("live", self.live.map(|live| live.to_string())),
+            ("shared", self.shared.then(|| true.to_string())),
             ("tag", self.tag.clone()),
         ]
         .into_iter()

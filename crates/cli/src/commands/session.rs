@@ -33,12 +33,15 @@ Examples:
 pub(crate) enum Command {
     /// Create a session from a template.
     Create(Box<CreateArgs>),
-    /// List sessions that have not ended.
+    /// List sessions that have not ended. The table also has those that others share with you.
     List {
         /// Also show sessions that have ended.
         #[arg(long, short)]
         all: bool,
-        /// Show only sessions of this user.
+        /// Show only sessions that others share with you.
+        #[arg(long, conflicts_with = "tag")]
+        shared: bool,
+        /// Show only sessions of this user. Guests add --shared.
         #[arg(long, value_name = "NAME")]
         user: Option<UserName>,
         /// Show only sessions in this state, such as running or failed; implies --all.
@@ -251,6 +254,7 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
         }
         Command::List {
             all,
+            shared,
             user,
             state,
             agent,
@@ -261,10 +265,24 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
                 user,
                 state,
                 live,
+                shared,
                 agent,
                 tag,
             };
-            let sessions = client.all_sessions(&filter).await?;
+            let mut sessions = client.all_sessions(&filter).await?;
+            // Scripts pass the other formats to commands that a guest cannot run.
+            if format == Format::Table && !shared && filter.tag.is_none() {
+                sessions.extend(
+                    client
+                        .all_sessions(&SessionFilter {
+                            shared: true,
+                            ..filter
+                        })
+                        .await?,
+                );
+                sessions.sort_by(|a, b| a.name.cmp(&b.name));
+                sessions.dedup_by_key(|session| session.id);
+            }
             output::records(format, &sessions, &COLUMNS, row)?;
             if sessions.is_empty() && live.is_some() && format == Format::Table {
                 output::note("--all also shows sessions that have ended");

@@ -223,7 +223,15 @@ fn fields(s: &Session, usage: &Result<SessionUsage, String>) -> Vec<(&'static st
         (
             "Home",
             Some(s.home.as_ref().map_or_else(
-                || "temporary: deleted with the session".to_owned(),
+                // Guests do not see the name.
+                || {
+                    if s.persistent_home {
+                        "persistent"
+                    } else {
+                        "temporary: deleted with the session"
+                    }
+                    .to_owned()
+                },
                 |name| format!("{name} (persistent)"),
             )),
         ),

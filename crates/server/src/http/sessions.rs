@@ -47,6 +47,9 @@ const ATTEMPTS: u32 = 4;
 pub(super) struct ListSessions {
     /// Only sessions of this user. Another user's sessions require the role operator.
     user: Option<UserName>,
+    /// List the sessions that others share with the caller instead, without their details.
+    #[serde(default)]
+    shared: bool,
     /// Only sessions in this state.
     #[param(inline)]
     state: Option<SessionState>,
@@ -95,13 +98,29 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListSessions>
             min_index: query.min_index,
         })
         .await?;
-    let owner = match &query.user {
-        None if !snapshot.may(Permission::ListSessions(None)) => Some(snapshot.caller.user()?),
-        user => user.as_ref(),
+    let (owner, guest) = match &query.user {
+        _ if query.shared && query.tag.is_some() => {
+            return Err(ApiError::field(
+                "tag",
+                "is hidden from guests; remove it or `shared`",
+            ));
+        }
+        user if query.shared => (
+            user.as_ref(),
+            Some(&**find::<record::User>(
+                snapshot.state(),
+                snapshot.caller.user()?,
+            )?),
+        ),
+        None if !snapshot.may(Permission::ListSessions(None)) => (Some(snapshot.caller.user()?), None),
+        user => (user.as_ref(), None),
     };
-    snapshot.authorize(Permission::ListSessions(owner))?;
+    if guest.is_none() {
+        snapshot.authorize(Permission::ListSessions(owner))?;
+    }
     let filter = SessionFilter {
         user: owner,
+        guest,
         agent: query.agent.as_ref(),
         state: query.state,
         is_live: query.live,
@@ -110,7 +129,11 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListSessions>
     let state = snapshot.state();
     let (records, total, next_cursor) = page.take_counted(
         state.count_found(&filter),
-        |keys| state.find_sessions(filter, keys),
+        |keys| {
+            state
+                .find_sessions(filter, keys)
+                .filter(|session| !query.shared || snapshot.may(Permission::OpenSessionPage(session)))
+        },
         |session| session.name.to_string(),
     );
     let names: Vec<SessionName> = records.iter().map(|record| record.name.clone()).collect();
@@ -119,7 +142,8 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListSessions>
         .into_iter()
         .map(|record| {
             let shown = view_in(state, record, active.get(&record.name).copied());
-            with_url(request.app(), record, shown)
+            let shown = with_url(request.app(), record, shown);
+            if query.shared { for_guest(shown) } else { shown }
         })
         .collect();
     let body = api::SessionList {

@@ -7,7 +7,7 @@ use imbl::OrdSet;
 use regent_types::session::SessionState as StateKind;
 use regent_types::{AgentId, SessionName, UserName};
 
-use crate::record::Session;
+use crate::record::{Session, User};
 use crate::state::State;
 
 /// Conditions that a listed session must meet.
@@ -15,6 +15,8 @@ use crate::state::State;
 pub struct SessionFilter<'a> {
     /// Its user.
     pub user: Option<&'a UserName>,
+    /// Another user with whom it is shared.
+    pub guest: Option<&'a User>,
     /// Its agent.
     pub agent: Option<&'a AgentId>,
     /// Its state.
@@ -35,6 +37,10 @@ impl SessionFilter<'_> {
                 .agent
                 .is_none_or(|agent| session.agent.as_ref() == Some(agent))
             && self.tag.is_none_or(|tag| session.tags.contains(tag))
+            && self.guest.is_none_or(|guest| {
+                let guests = session.options.optional.shared_with.as_ref();
+                guest.name != session.user && guests.is_some_and(|guests| guests.contains(guest))
+            })
     }
 }
 
@@ -52,6 +58,7 @@ impl State {
         };
         match filter {
             SessionFilter { user: Some(user), .. } => of_index(self.names_of_user(user)),
+            SessionFilter { guest: Some(_), .. } => of_index(Some(&self.index.shared_sessions)),
             SessionFilter {
                 agent: Some(agent), ..
             } => {
@@ -75,6 +82,7 @@ impl State {
         match filter {
             SessionFilter {
                 user: None,
+                guest: None,
                 agent: None,
                 tag: None,
                 state,

@@ -49,6 +49,8 @@ pub(crate) struct Indexes {
     pub(crate) by_user: OrdMap<UserId, OrdSet<SessionName>>,
     /// Sessions that do not run. There is no set of those that run, because they usually are the majority.
     pub(crate) by_state: OrdMap<StateKind, OrdSet<SessionName>>,
+    /// Sessions that have guests.
+    pub(crate) shared_sessions: OrdSet<SessionName>,
     /// Agents that get new sessions, least loaded first.
     pub(crate) by_load: OrdSet<Load>,
     /// Sessions waiting for capacity, by creation time.
@@ -207,6 +209,19 @@ impl Indexes {
             };
             change_in_set(&mut self.timers, entry(old), entry(new));
         }
+        let shared = |session: &Session| {
+            session
+                .options
+                .optional
+                .shared_with
+                .as_ref()
+                .map(|_| name.clone())
+        };
+        change_in_set(
+            &mut self.shared_sessions,
+            old.and_then(shared),
+            new.and_then(shared),
+        );
         if before == after {
             return;
         }

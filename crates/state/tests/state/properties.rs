@@ -355,6 +355,7 @@ fn check_lists(state: &State) {
             (Some(&alice), Some(&dev)),
         ] {
             let filter = SessionFilter {
+                guest: None,
                 user,
                 agent,
                 state: Some(kind),

@@ -132,6 +132,11 @@ async fn guest_sees_no_details_of_a_shared_session() {
         seen["state"] == "pending" && !seen.to_string().contains("private"),
         "{seen}"
     );
+    let (list, eve) = ("/api/v1/sessions?shared=true", node.user("eve", "user").await);
+    assert_eq!(bob.get(list).await.ok(200)["sessions"], json!([seen]));
+    bob.get(&format!("{list}&tag=private")).await.is(400);
+    assert_eq!(eve.get(&format!("{list}&user=admin")).await.ok(200)["total"], 0);
     node.post("/api/v1/sessions/web/unshare", with).await.is(200);
+    assert_eq!(bob.get(list).await.ok(200)["total"], 0);
     get().await.is(403);
 }
