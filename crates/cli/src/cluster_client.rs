@@ -114,7 +114,7 @@ pub(crate) fn with_connection_hint(error: anyhow::Error) -> anyhow::Error {
     });
     if unreachable {
         return error
-            .context("cannot reach the cluster; check that it runs, and its URL in --url (REGENT_URL)");
+            .context("cannot reach the cluster; check that it runs, or choose another with `regent login --url URL`, --url or REGENT_URL");
     }
     with_tls_hint(error, "--ca-file (REGENT_CA_FILE)")
 }

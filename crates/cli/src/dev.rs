@@ -141,7 +141,7 @@ pub(crate) async fn run(args: DevArgs) -> anyhow::Result<ExitCode> {
             // A script may close the output after it has read the first line.
             let printed = printed.or_else(|error| output::is_closed(&error).then_some(()).ok_or(error));
             if printed.is_ok() {
-                children.watch_until(shutdown.received()).await;
+                children.watch_until(&path, shutdown.received()).await;
             }
             children.end(&path).await;
             printed?;

@@ -132,16 +132,17 @@ impl Children {
     pub(super) fn next_ended(&mut self) -> Option<String> {
         self.started.iter_mut().find_map(|child| {
             let status = child.take_exit_status()?;
-            Some(format!(
-                "{} ended ({status}): {}",
-                child.name,
-                child.last_log_line()
-            ))
+            // A killed process has not logged the cause.
+            let cause = match status.code() {
+                Some(1..) => child.last_log_line(),
+                _ => format!("its log is {}", child.log.display()),
+            };
+            Some(format!("{} ended ({status}): {cause}", child.name))
         })
     }
 
     /// Reports ended processes on stderr until `end` completes.
-    pub(super) async fn watch_until(&mut self, end: impl Future<Output = ()>) {
+    pub(super) async fn watch_until(&mut self, folder: &Path, end: impl Future<Output = ()>) {
         let mut end = std::pin::pin!(end);
         loop {
             tokio::select! {
@@ -150,7 +151,8 @@ impl Children {
             }
             while let Some(ended) = self.next_ended() {
                 crate::output::note(&format!(
-                    "{ended}\nto start it again, run its command from dev.json"
+                    "{ended}\nto start it again, run its command from {}/dev.json",
+                    folder.display()
                 ));
             }
         }

@@ -200,7 +200,8 @@ impl ConnectionDriver {
                         return;
                     }
                     Some(Err(error)) => {
-                        self.close_reason = Some(format!("the connection broke: {error}"));
+                        tracing::info!(%error, "connection to the agent broke");
+                        self.close_reason = Some("the connection broke".to_owned());
                         self.connection.on_closed();
                         return;
                     }

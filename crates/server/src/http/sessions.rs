@@ -275,8 +275,17 @@ pub(super) async fn create(Query(query): Query<CreateQuery>, request: WriteReque
                 },
                 revision,
             )) => {
-                let detail =
-                    format!("session {name} exists already; choose another name, or delete it first");
+                let view = request.app.node().view();
+                let is_own = view
+                    .state
+                    .session(&operation.name)
+                    .is_some_and(|other| other.user == operation.user);
+                let advice = if is_own {
+                    ", or delete it first"
+                } else {
+                    ", because names are unique across users"
+                };
+                let detail = format!("session {name} exists already; choose another name{advice}");
                 return Err(ApiError::new(Code::SessionExists, detail).at(revision));
             }
             Err((rejection, revision)) => return Err(ApiError::from(rejection).at(revision)),

@@ -501,9 +501,11 @@ impl fmt::Display for Obstacle<'_> {
                 write!(f, "{wanted}m CPU requested, but only {free}m of {max}m are free")
             }
             Self::Memory { wanted, free, max } => {
+                let [free, max] = [free, max].map(|bytes| regent_types::Memory(bytes >> 20 << 20));
+                let wanted = regent_types::Memory::rounded(*wanted);
                 write!(
                     f,
-                    "{wanted} bytes of memory requested, but only {free} of {max} are free"
+                    "{wanted} memory requested, but only {free} of {max} are free"
                 )
             }
         }

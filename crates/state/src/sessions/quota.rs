@@ -104,7 +104,7 @@ pub(crate) fn check_disk(
          delete sessions or homes",
         user.name,
         Memory::rounded(others),
-        Memory(max),
+        Memory(max >> 20 << 20),
         Memory(limit)
     )))
 }
@@ -143,8 +143,10 @@ fn check_usage(user: &User, used: Usage, cpu: u64, memory: u64) -> Result<(), St
         .filter(|max| used.memory.saturating_add(memory) > *max)
     {
         return Err(format!(
-            "{name} uses {} of {max} bytes of memory; the session needs {memory}",
-            used.memory
+            "{name} uses {} of {} memory; the session needs {}",
+            Memory::rounded(used.memory),
+            Memory(max >> 20 << 20),
+            Memory::rounded(memory)
         ));
     }
     Ok(())
