@@ -57,6 +57,8 @@ async fn catalogue_applies_despite_its_invalid_files() {
         ("web/icon.svg", SVG),
         ("web/all.yml", &documents.join("\n---\n")),
         ("index.yaml", "kind: Catalog"),
+        ("popular.json", r#"{"metadata": {}, "images": [{"name": "a"}]}"#),
+        ("names.json", r#"["a", {"name": "b"}]"#),
         (".hidden.yaml", "["),
         ("broken.yaml", "["),
         (
@@ -73,7 +75,8 @@ async fn catalogue_applies_despite_its_invalid_files() {
         "broken.yaml: ",
         "open.yaml: template open: ",
         "did you mean `allowedUsers`?",
-        "index.yaml: skipped",
+        "index.yaml, ",
+        "popular.json: skipped",
         "not_found: spec.icon was left out: cannot download it from 127.0.0.1: status 404",
         "outside: spec.icon was left out",
         "beside and 1 more: spec.kasmvnc has no effect",

@@ -129,6 +129,7 @@ impl Report {
             }
             return Ok(());
         }
+        let mut has_skipped = false;
         for text in input::documents(&input::read(path)?) {
             for body in manifests(&text).unwrap_or_else(|error| {
                 self.fail(path, error);
@@ -136,10 +137,12 @@ impl Report {
             }) {
                 // Catalogues have other objects beside their templates, such as an index.
                 if in_folder && is_other_object(&body) {
-                    self.warn(
-                        "skipped an object that is not a template".to_owned(),
-                        &path.display(),
-                    );
+                    if !std::mem::replace(&mut has_skipped, true) {
+                        self.warn(
+                            "skipped an object that is not a template".to_owned(),
+                            &path.display(),
+                        );
+                    }
                     continue;
                 }
                 match TemplateName::deserialize(&body["metadata"]["name"]).context("metadata.name") {
@@ -182,7 +185,18 @@ fn is_other_object(body: &Value) -> bool {
     let has_program = ["baseImage", "command"]
         .iter()
         .any(|key| !body["spec"][key].is_null());
-    body["kind"].as_str().is_some_and(|kind| kind != "Template") && !has_program
+    match body["kind"].as_str() {
+        Some(kind) => kind != "Template" && !has_program,
+        None => [
+            "/baseImage",
+            "/command",
+            "/manifest/spec",
+            "/metadata/name",
+            "/spec",
+        ]
+        .iter()
+        .all(|path| body.pointer(path).is_none()),
+    }
 }
 
 /// Returns the manifests of a document: a manifest, or the output of `template get`, `template list` or `kubectl get`.
@@ -197,7 +211,9 @@ fn manifests(text: &str) -> anyhow::Result<Vec<Value>> {
     }
     let mut value: Value = input::parse(text)?;
     // Lists with an invalid item stay as they are, so that the server rejects only that item.
-    let items = if let Some(items) = value.get_mut("items") {
+    let items = if value["spec"].is_null()
+        && let Some(items) = value.get_mut("items")
+    {
         value = items.take();
         input::parse::<List>(text).map(|list| list.items)
     } else {
@@ -209,7 +225,7 @@ fn manifests(text: &str) -> anyhow::Result<Vec<Value>> {
     let values = match value {
         Value::Null => Vec::new(),
         Value::Array(values) => values,
-        _ if is_other_object(&value) => vec![value],
+        Value::Object(_) if is_other_object(&value) => vec![value],
         _ => {
             let typed = match value.get("manifest") {
                 Some(_) => json!({ "manifest": input::parse::<Printed>(text)?.manifest }),
