@@ -15,12 +15,24 @@ afterEach(() => vi.unstubAllGlobals());
 
 test.each(['outcome_unknown', null])('a change that must happen once is not repeated after %s', async (code) => {
   const fetch = failOnce(code);
-  await expect(request('/leases/a', { method: 'DELETE', once: true })).rejects.toThrow('may or may not');
+  await expect(request('/leases/a', { method: 'DELETE' })).rejects.toThrow('may or may not');
   expect(fetch).toHaveBeenCalledTimes(1);
 });
 
 test('a change that must happen once is repeated if it was not executed', async () => {
   const fetch = failOnce('no_leader');
-  await request('/leases/a', { method: 'DELETE', once: true });
+  await request('/leases/a', { method: 'DELETE' });
+  expect(fetch).toHaveBeenCalledTimes(2);
+});
+
+test('the error of a proxy leaves the outcome unknown', async () => {
+  const fetch = vi.fn(async () => new Response('{}')).mockResolvedValueOnce(new Response('', { status: 504 }));
+  vi.stubGlobal('fetch', fetch);
+  await expect(request('/users/anna/password', { method: 'PUT' })).rejects.toThrow('may or may not');
+});
+
+test('a change with an id is repeated', async () => {
+  const fetch = failOnce(null);
+  await request('/sessions/web?id=7', { method: 'DELETE' });
   expect(fetch).toHaveBeenCalledTimes(2);
 });

@@ -38,8 +38,6 @@ export interface Call {
   body?: unknown;
   headers?: Record<string, string>;
   signal?: AbortSignal;
-  /** Repeats the request only if it was certainly not executed. */
-  once?: boolean;
 }
 
 /** Sends a request. Throws an `ApiProblem` if the API refuses it. */
@@ -56,6 +54,8 @@ export async function request(path: string, call: Call = {}): Promise<Response> 
     body = JSON.stringify(call.body);
   }
   const init: RequestInit = { method: call.method ?? 'GET', headers, body, credentials: 'omit', cache: 'no-store' };
+  // Without a key or an id, a repeated change could hit a new record of the same name.
+  const once = !['GET', 'POST'].includes(call.method ?? 'GET') && !/[?&]id=/.test(path);
   const deadline = Date.now() + RETRY_MS;
   for (let attempt = 0; ; attempt++) {
     const node = nodes.current.value;
@@ -75,7 +75,7 @@ export async function request(path: string, call: Call = {}): Promise<Response> 
       failure = new Error('No node answers. Check your network, or ask an operator.');
     }
     nodes.failed(node);
-    if (call.once && !(failure instanceof ApiProblem && NOT_EXECUTED.includes(failure.code))) {
+    if (once && !(failure instanceof ApiProblem && NOT_EXECUTED.includes(failure.code))) {
       throw new Error('The change may or may not have happened. Check the result before you try again.');
     }
     if (Date.now() > deadline) throw failure;
@@ -180,7 +180,8 @@ async function problemOf(response: Response): Promise<Problem> {
   const isProblem = response.headers.get('content-type')?.includes('problem+json');
   if (isProblem) return parse<Problem>(response);
   const detail = `A proxy between this page and the cluster answered ${response.status}.`;
-  const code = response.status >= 502 ? 'not_serving' : 'internal';
+  // The proxy may have passed the request on.
+  const code = response.status >= 502 ? 'outcome_unknown' : 'internal';
   return { type: '', title: '', status: response.status, detail, code };
 }
 

@@ -76,7 +76,7 @@ function ReleaseButton({ lease }: { lease: Lease }) {
     const text = `${lease.holder} loses the lease ${lease.name}. ${next} within ${duration(lease.ttlMs)}, when its TTL is over.`;
     if (await ask('Take this lease away?', text, 'Release lease')) {
       // A second attempt could take the lease from the next holder.
-      await attempt(() => request(`/leases/${encodeURIComponent(lease.name)}`, { method: 'DELETE', once: true }));
+      await attempt(() => request(`/leases/${encodeURIComponent(lease.name)}`, { method: 'DELETE' }));
     }
   };
   return <button type="button" onClick={release} disabled={lease.revoked} aria-label={`Release ${lease.name}`}>Release</button>;
