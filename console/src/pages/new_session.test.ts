@@ -17,6 +17,16 @@ test('cores, GiB, variables and tags are collected', () => {
   });
 });
 
+test('parameters keep the exact texts of the template, and can be cleared', () => {
+  const parameters = [{ name: 'A', default: 'one\ntwo\n' }, { name: 'B', default: 'b' }];
+  expect(bodyOf('demo', { 'parameter-A': 'onetwo', 'parameter-B': '' }, parameters).parameters).toEqual({ A: 'one\ntwo\n', B: '' });
+});
+
+test('region and labels choose the agent', () => {
+  expect(bodyOf('demo', { region: 'eu', labels: 'disk = ssd, a=b=c' }).placement).toEqual({ region: 'eu', labels: { disk: 'ssd', a: 'b=c' } });
+  expect(() => bodyOf('demo', { labels: 'gpu' })).toThrow('KEY=VALUE');
+});
+
 test('only an explicit choice overrides the template', () => {
   expect(bodyOf('demo', { restart: '', onHostLost: '', persistentHome: '' })).toEqual({ template: 'demo', resources: {} });
   const chosen = bodyOf('demo', { restart: 'never', onHostLost: 'replace', persistentHome: 'no' });

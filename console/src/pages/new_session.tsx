@@ -13,6 +13,8 @@ import { Heading } from '../ui/show';
 const FROM_TEMPLATE = 'from the template';
 const GIB = 2 ** 30;
 
+type Parameter = NonNullable<Template['manifest']['spec']['parameters']>[number];
+
 export function NewSession({ template }: { template: Template }) {
   const icon = <TemplateIcon name={template.name} size="large" />;
   return (
@@ -28,6 +30,7 @@ export function NewSession({ template }: { template: Template }) {
 function SessionForm({ template }: { template: Template }) {
   const { spec } = template.manifest;
   const { cpu, memory, disk } = spec.defaultResources ?? {};
+  const onHostLost = spec.exclusive ? 'exclusive' : (spec.onHostLost ?? 'wait');
   const short = (amount: number) => `${Number(amount.toFixed(3))}`;
   const [variables, setVariables] = useState(1);
   /** The page Homes links here with the name of a home. */
@@ -39,7 +42,7 @@ function SessionForm({ template }: { template: Template }) {
     if (['home', 'persistentHome', 'user'].includes(name)) setEntered({ ...entered, [name]: value.trim() });
   };
   const submit = async (values: Record<string, string>) => {
-    const session = await send<Session>('POST', '/sessions', bodyOf(template.name, values));
+    const session = await send<Session>('POST', '/sessions', bodyOf(template.name, values, spec.parameters));
     go(to(['sessions', session.name]));
   };
   return (
@@ -51,6 +54,17 @@ function SessionForm({ template }: { template: Template }) {
           <Field label="Memory in GiB" name="memory" type="amount" placeholder={short(quantity(memory ?? DEFAULT_MEMORY) / GIB)} />
           <Field label="Disk in GiB" name="disk" type="amount" placeholder={disk ? short(quantity(disk) / GIB) : 'optional'} />
         </div>
+        {spec.parameters?.map(({ name, description, default: value, choices }) => (
+          <Field
+            key={name}
+            label={name}
+            name={`parameter-${name}`}
+            hint={description}
+            value={value ?? ''}
+            required={value == null}
+            {...(choices && { options: choices, placeholder: value == null ? 'choose one' : '' })}
+          />
+        ))}
         <div class="columns">
           <Field
             label="Keep the home directory"
@@ -78,8 +92,12 @@ function SessionForm({ template }: { template: Template }) {
             {isOperator.value && <Field label="Owner" name="user" placeholder={user.value?.username ?? ''} />}
           </div>
           <div class="columns">
-            <Field label="Restart policy" name="restart" placeholder={FROM_TEMPLATE} options={['never', 'on-failure', 'always']} />
-            <Field label="If its machine is lost" name="onHostLost" placeholder={FROM_TEMPLATE} options={['wait', 'replace', 'exclusive']} />
+            <Field label="Restart policy" name="restart" placeholder={`${FROM_TEMPLATE}: ${spec.restart ?? 'never'}`} options={['never', 'on-failure', 'always']} />
+            <Field label="If its machine is lost" name="onHostLost" placeholder={`${FROM_TEMPLATE}: ${onHostLost}`} options={['wait', 'replace', 'exclusive']} />
+          </div>
+          <div class="columns">
+            <Field label="Region" name="region" placeholder="any" />
+            <Field label="Labels of the agent" name="labels" placeholder="any" hint="Such as disk=ssd, gpu=yes" />
           </div>
           {spec.allowEnv !== false && (
             <fieldset>
@@ -123,14 +141,26 @@ export function describeHome(name: string, template: string, home: Home | undefi
 }
 
 /** Returns the body of the request. Leaves out what the user did not enter, so that the defaults apply. */
-export function bodyOf(template: string, values: Record<string, string>): Record<string, unknown> {
+export function bodyOf(template: string, values: Record<string, string>, parameters: Parameter[] = []): Record<string, unknown> {
   const env: Record<string, string> = {};
   for (const [field, name] of Object.entries(values)) {
     if (field.startsWith('variable-') && name) env[name] = values[field.replace('variable', 'value')] ?? '';
   }
   const given = (...fields: string[]) =>
     Object.fromEntries(fields.filter((field) => values[field]).map((field) => [field, values[field]]));
-  const tags = (values.tags ?? '').split(',').map((tag) => tag.trim()).filter(Boolean);
+  const list = (text = '') => text.split(',').map((item) => item.trim()).filter(Boolean);
+  const tags = list(values.tags);
+  const labels = list(values.labels).map((label) => {
+    const pair = /^(.+?)\s*=\s*(.*)$/.exec(label);
+    if (!pair) throw new Error(`The label ${label} has no value. Write it as KEY=VALUE.`);
+    return pair.slice(1);
+  });
+  // A form drops line breaks and outer spaces, also from the texts of the template.
+  const plain = (text: string) => text.replace(/[\r\n]/g, '').trim();
+  const chosen = parameters.map(({ name, default: value, choices = [] }) => {
+    const entered = values[`parameter-${name}`] ?? '';
+    return [name, [value, ...choices].find((known) => known != null && plain(known) === plain(entered)) ?? entered];
+  });
   return {
     template,
     resources: {
@@ -141,6 +171,8 @@ export function bodyOf(template: string, values: Record<string, string>): Record
     ...given('name', 'idleTimeout', 'maxSessionDuration', 'image', 'user', 'restart', 'home'),
     ...(values.onHostLost === 'exclusive' ? { exclusive: true } : given('onHostLost')),
     ...(Object.keys(env).length && { env }),
+    ...(chosen.length && { parameters: Object.fromEntries(chosen) }),
+    ...((values.region || labels.length) && { placement: { ...given('region'), labels: Object.fromEntries(labels) } }),
     ...(tags.length && { tags }),
     ...(values.persistentHome && { persistentHome: values.persistentHome === 'yes' }),
     ...(values.queue && { whenFull: 'queue' }),

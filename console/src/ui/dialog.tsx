@@ -162,9 +162,9 @@ export function Field(props: {
     <div class="field">
       <label for={id}>{props.label}</label>
       {props.options ? (
-        <select {...common}>
+        <select {...common} required={props.required ?? false}>
           {props.placeholder && <option value="">{props.placeholder}</option>}
-          {props.options.map((option) => <option selected={option === props.value}>{option}</option>)}
+          {props.options.map((option) => <option value={option} selected={option === props.value}>{option}</option>)}
         </select>
       ) : (
         <input

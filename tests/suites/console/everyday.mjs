@@ -12,7 +12,8 @@ spec:
   colour: blue
   allowEnv: false
   allowExec: false
-  command: [sh, -c, 'exec python3 -m http.server --bind 127.0.0.1 "$PORT"']
+  parameters: [{name: YEAR, description: Year of the accounts}, {name: CURRENCY, default: EUR, choices: [CHF, EUR]}]
+  command: [sh, -c, 'echo "$YEAR in $CURRENCY"; exec python3 -m http.server --bind 127.0.0.1 "$PORT"']
   ports: [{name: sql, containerPort: 5432, appProtocol: tcp}]
 `;
 
@@ -84,6 +85,11 @@ await test('everyday', async (page) => {
   await page.getByLabel('Name', { exact: true }).fill('books');
   await page.getByLabel('CPU cores').fill('0.25');
   await page.getByLabel('Memory in GiB').fill('0.5');
+  await page.getByLabel('YEAR').fill('2026');
+  assert.equal(await page.getByLabel('CURRENCY').inputValue(), 'EUR');
+  await page.getByLabel('CURRENCY').selectOption('CHF');
+  // Renders the form again, which must keep the choice.
+  await page.getByLabel('Keep the home directory').selectOption('no');
   assert.equal(await page.getByText(/^(Environment variables|Image)$/).count(), 0);
   await page.getByText('Its files are deleted with the session.').waitFor();
   await button('Start session').click();
@@ -96,6 +102,9 @@ await test('everyday', async (page) => {
   assert.equal(await page.getByRole('button', { name: /^Open/ }).count(), 0);
   assert.doesNotMatch(await page.locator('main').textContent(), /[{}]|\bpid\b|\/(tmp|var|home)\//);
   await checkAccess(page);
+
+  await tab('Log').click();
+  await page.getByText('2026 in CHF').waitFor();
 
   // A shell survives other tabs and the button Back.
   for (const session of [{ name: 'web', persistentHome: false }, { name: 'spare', home: 'drafts' }]) {
