@@ -7,6 +7,9 @@ use std::sync::{OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use bollard::Docker;
+use bollard::errors::Error;
+use bollard::models::{ContainerCreateBody, ContainerCreateResponse};
+use bollard::query_parameters::CreateContainerOptions;
 use bytes::Bytes;
 use http_body_util::Empty;
 use hyper::client::conn::http2;
@@ -50,6 +53,8 @@ pub(crate) struct Backend {
     pub(crate) is_probe_due: tokio::sync::Mutex<bool>,
     /// Result of `Tool::Limits`.
     pub(crate) default_limits: tokio::sync::OnceCell<[Option<i64>; 3]>,
+    /// The agent is exiting. Each creation of a container holds this for reading.
+    pub(crate) is_closed: Arc<tokio::sync::RwLock<bool>>,
     /// Relays by container id.
     pub(crate) relays: Mutex<HashMap<String, RelaySlot>>,
     /// Locks by container id. A freeze holds one for writing.
@@ -73,6 +78,7 @@ impl Backend {
             addresses: tokio::sync::Mutex::default(),
             is_probe_due: tokio::sync::Mutex::default(),
             default_limits: tokio::sync::OnceCell::new(),
+            is_closed: Arc::default(),
             freezes: Mutex::default(),
             relays: Mutex::default(),
             network_reservations: tokio::sync::Mutex::default(),
@@ -83,6 +89,26 @@ impl Backend {
     pub(crate) fn installation(&self) -> String {
         let hash = Sha256::digest(format!("{} {}", self.options.agent, self.options.data.display()));
         format!("{:08x}", u32::from_le_bytes([hash[0], hash[1], hash[2], hash[3]]))
+    }
+
+    /// Creates a container. The engine completes that even if the caller is cancelled, so the agent's exit waits for it.
+    pub(crate) async fn create(
+        &self,
+        docker: &Docker,
+        options: Option<CreateContainerOptions>,
+        body: ContainerCreateBody,
+    ) -> Result<ContainerCreateResponse, Error> {
+        let (docker, is_closed) = (docker.clone(), self.is_closed.clone().read_owned().await);
+        if *is_closed {
+            // An error would be recorded as the outcome of a command.
+            drop(is_closed);
+            return std::future::pending().await;
+        }
+        let call = tokio::spawn(async move {
+            let _in_flight = is_closed;
+            docker.create_container(options, body).await
+        });
+        call.await.map_err(std::io::Error::other)?
     }
 
     /// Sets the cluster of this agent. Only the first call has an effect.

@@ -54,7 +54,7 @@ impl Backend {
             ..ContainerCreateBody::default()
         };
         let options = CreateContainerOptionsBuilder::new().name(&name).build();
-        self.docker.create_container(Some(options), cleaner).await?;
+        self.create(&self.docker, Some(options), cleaner).await?;
         self.start_container(&name).await?;
         // If the cleaner fails, the removal of the volume reports it.
         self.docker.wait_container(&name, None).next().await;

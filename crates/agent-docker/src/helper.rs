@@ -89,7 +89,7 @@ impl Backend {
                 .name(&name_of(volume))
                 .build()
         });
-        let id = self.docker.create_container(name, helper).await?.id;
+        let id = self.create(&self.docker, name, helper).await?.id;
         self.start_attached(&id).await
     }
 

@@ -75,7 +75,7 @@ impl Backend {
                 ..ContainerCreateBody::default()
             };
             let options = CreateContainerOptionsBuilder::new().name(&image.holder).build();
-            match docker.create_container(Some(options), holder).await {
+            match self.create(&docker, Some(options), holder).await {
                 Ok(created) => {
                     if let Err(error) = self.remove_holders(scope, Some(&created.id)).await {
                         tracing::warn!(

@@ -25,6 +25,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::backend::EngineInfo;
 use crate::backend::{Backend, CALL_TIMEOUT};
+use crate::containers::ContainerPhase;
 use crate::error::engine_error;
 use crate::options::DockerOptions;
 use crate::{events, exclusive, transient};
@@ -135,6 +136,18 @@ impl DockerRuntime {
     /// Removes the agent's helpers, its unused networks and the files of its relay. Call this after the last stop of an agent
     /// that does not return.
     pub async fn clean_up(&self, token: FencingToken) -> Result<(), RuntimeError> {
+        // `list` omits unfinished starts.
+        for container in self
+            .backend
+            .list_containers(&self.backend.require_scope()?, None)
+            .await?
+        {
+            if container.phase() == ContainerPhase::Created {
+                self.backend
+                    .stop(&container.session_ref(token), Duration::ZERO)
+                    .await?;
+            }
+        }
         self.backend.try_remove_unused_networks(token).await?;
         let helpers = self.backend.transient_containers(None).await;
         for id in helpers.map_err(engine_error("cannot list the helpers"))? {
@@ -225,6 +238,10 @@ impl Runtime for DockerRuntime {
                 tracing::warn!(%error, "failed to find interrupted starts; they will time out");
             }
         });
+    }
+
+    fn close(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async { *self.backend.is_closed.write().await = true })
     }
 
     fn start<'a>(&'a self, spec: &'a StartSpec) -> BoxFuture<'a, Result<Observed, RuntimeError>> {

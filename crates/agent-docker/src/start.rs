@@ -195,7 +195,7 @@ impl Backend {
         }
         let name = scope.container(&spec.session, spec.start_id);
         let options = CreateContainerOptionsBuilder::new().name(&name).build();
-        match self.docker.create_container(Some(options), plan.container).await {
+        match self.create(&self.docker, Some(options), plan.container).await {
             Ok(created) => Ok(Some(created.id)),
             Err(error) if is_conflict(&error) => {
                 tracing::info!(%name, error = message(&error), "another start already created the container");

@@ -78,7 +78,7 @@ impl Backend {
             }),
             ..ContainerCreateBody::default()
         };
-        let container = self.docker.create_container(None, body).await?.id;
+        let container = self.create(&self.docker, None, body).await?.id;
         let (mut pipe, mut line) = (self.start_attached(&container).await?, String::new());
         tokio::time::timeout(CALL_TIMEOUT, BufReader::new(&mut pipe).read_line(&mut line))
             .await

@@ -361,6 +361,14 @@ impl AgentService {
         {
             tracing::warn!("timed out stopping sessions; some are still running");
         }
+        // Otherwise the next start of the agent finds what is left.
+        if with_sessions
+            && tokio::time::timeout(shutdown::CLOSE_TIMEOUT, self.runtime.close())
+                .await
+                .is_err()
+        {
+            tracing::warn!("timed out waiting for the runtime; a container may be left");
+        }
     }
 
     /// Registers the agent if necessary, lists the runtime's sessions, and connects.

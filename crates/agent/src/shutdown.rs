@@ -9,6 +9,8 @@ use regent_runtime::{Runtime, SessionRef};
 
 /// Grace period of each session before it is killed.
 const STOP_GRACE: Duration = Duration::from_secs(2);
+/// Timeout of [`Runtime::close`].
+pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout of stopping all sessions.
 pub(crate) const STOP_SESSIONS_TIMEOUT: Duration = Duration::from_secs(8);
 /// Number of sessions stopped in parallel.

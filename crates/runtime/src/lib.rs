@@ -270,6 +270,11 @@ pub trait Runtime: Send + Sync + 'static {
     /// replicas calls this when it starts. [`Runtime::take_over`] includes it.
     fn complete_starts(&self) {}
 
+    /// Waits for calls that would create objects after the agent has exited, and makes no more of them.
+    fn close(&self) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::ready(()))
+    }
+
     /// Starts a session. Returns the existing session if this start was already started. Returns the session as exited
     /// if its program exits before its port accepts connections.
     fn start<'a>(&'a self, spec: &'a StartSpec) -> BoxFuture<'a, Result<Observed, RuntimeError>>;

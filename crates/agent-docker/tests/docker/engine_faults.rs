@@ -1,5 +1,6 @@
 //! An engine that blocks, restarts or cannot be reached.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use regent_agent_docker::{DockerOptions, DockerRuntime};
@@ -9,6 +10,7 @@ use regent_runtime::{Exit, ObservedState, Runtime as _, RuntimeEvent, StartSpec}
 use rustix::process::Signal;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::Notify;
 
 use crate::agent::{GRACE, SLEEP, TestAgent, next, next_exit, spec, stop};
 
@@ -87,7 +89,12 @@ async fn slow_inspection_of_a_stopped_container_is_awaited() {
     let socket = agent.data.path().join("slow.sock");
     let proxy = UnixListener::bind(&socket).unwrap();
     let inspection = format!("/containers/{}/json", agent.container("slow-inspection-1"));
-    tokio::spawn(delay_requests(proxy, engine.host.clone(), inspection));
+    tokio::spawn(delay_requests(
+        proxy,
+        engine.host.clone(),
+        inspection,
+        Arc::default(),
+    ));
     let options = DockerOptions {
         host: format!("unix://{}", socket.display()),
         ..agent.options()
@@ -98,8 +105,41 @@ async fn slow_inspection_of_a_stopped_container_is_awaited() {
     stop(&runtime, &spec).await;
 }
 
+/// Regression: the engine created a container after its agent had exited, and `regent dev` had cleaned up.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn close_waits_for_a_cancelled_creation() {
+    let engine = &Engine::start();
+    let agent = TestAgent::new(engine, "closing");
+    let (socket, delayed) = (agent.data.path().join("slow.sock"), Arc::new(Notify::new()));
+    let (proxy, creation) = (
+        UnixListener::bind(&socket).unwrap(),
+        "/create?name=regent-closing-1".to_owned(),
+    );
+    tokio::spawn(delay_requests(
+        proxy,
+        engine.host.clone(),
+        creation,
+        delayed.clone(),
+    ));
+    let runtime = agent
+        .open_with(DockerOptions {
+            host: format!("unix://{}", socket.display()),
+            ..agent.options()
+        })
+        .await;
+    let spec = spec(&agent.id, "closing-1", SLEEP);
+    tokio::select! {
+        started = runtime.start(&spec) => panic!("{started:?}"),
+        () = delayed.notified() => runtime.close().await,
+    }
+    assert!(!agent.container("closing-1").is_empty());
+    agent.open().await.clean_up(spec.token).await.unwrap();
+    assert_eq!(engine.docker(&["ps", "--all", "--quiet"]), "");
+}
+
 /// Forwards connections to the engine, and delays the requests for one path.
-async fn delay_requests(proxy: UnixListener, engine: String, path: String) {
+async fn delay_requests(proxy: UnixListener, engine: String, path: String, delayed: Arc<Notify>) {
     /// Longer than the runtime waits for a running container.
     const DELAY: Duration = Duration::from_secs(3);
     while let Ok((client, _)) = proxy.accept().await {
@@ -107,11 +147,12 @@ async fn delay_requests(proxy: UnixListener, engine: String, path: String) {
         let (mut from_engine, mut to_engine) = engine.unwrap().into_split();
         let (mut from_client, mut to_client) = client.into_split();
         tokio::spawn(async move { tokio::io::copy(&mut from_engine, &mut to_client).await });
-        let path = path.clone();
+        let (path, delayed) = (path.clone(), delayed.clone());
         tokio::spawn(async move {
             let mut buffer = vec![0; 64 << 10];
             while let Ok(size @ 1..) = from_client.read(&mut buffer).await {
                 if String::from_utf8_lossy(&buffer[..size]).contains(&path) {
+                    delayed.notify_one();
                     tokio::time::sleep(DELAY).await;
                 }
                 to_engine.write_all(&buffer[..size]).await?;

@@ -19,8 +19,9 @@ use tokio::time::Instant;
 
 /// Time between SIGTERM and SIGKILL for nodes and agents. A node shuts down within 5 s.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);
-/// Time for session processes to end after the keeper. Their shims kill them after 2 s.
-const SESSIONS_END_TIMEOUT: Duration = Duration::from_secs(6);
+/// Time for session processes to end after the keeper. Their shims kill them after 2 s. An agent that was restarted by hand
+/// ends only then, and can take longer.
+const SESSIONS_END_TIMEOUT: Duration = Duration::from_secs(15);
 /// Interval at which processes are checked for their end.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
