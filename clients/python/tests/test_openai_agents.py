@@ -1,8 +1,11 @@
 """The OpenAI Agents SDK, with a scripted model."""
 
+import asyncio
 import io
 import json
+from collections.abc import Generator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from agents import RunConfig, Runner
@@ -11,11 +14,43 @@ from agents.sandbox.capabilities import Shell
 from agents.sandbox.entries import File
 from agents.sandbox.errors import ExecTimeoutError, WorkspaceReadNotFoundError
 from agents.sandbox.snapshot import LocalSnapshotSpec, NoopSnapshotSpec
-from agents.testing import ScriptedModel, assistant_message, function_call
+from agents.testing import ModelCall, ModelStep, ScriptedModel, assistant_message, function_call
 from cluster import Cluster
 
 from regent_client import AsyncClient
 from regent_client.openai_agents import RegentSandboxClient
+
+# Yields the calls of tools, and receives their output as a model sees it.
+Script = Generator[tuple[str, dict[str, Any]], str, None]
+MAX_TURNS = 100
+
+
+def agent_of(script: Script) -> SandboxAgent[None]:
+    def respond(call: ModelCall) -> ModelStep:
+        try:
+            tool, arguments = script.send(call.input[-1].get("output"))
+        except StopIteration:
+            return ModelStep([assistant_message("done")])
+        return ModelStep([function_call(tool, arguments, call_id=str(len(call.input)))])
+
+    return SandboxAgent(name="worker", model=ScriptedModel([ModelStep.respond(respond)] * MAX_TURNS))
+
+
+@pytest.fixture
+def config(cluster: Cluster) -> RunConfig:
+    sandboxes = RegentSandboxClient(AsyncClient(cluster.urls, cluster.token), "workspace")
+    return RunConfig(sandbox=SandboxRunConfig(client=sandboxes, snapshot=NoopSnapshotSpec()))
+
+
+# `run_sync` causes this warning for every asynchronous generator of a later run.
+@pytest.mark.filterwarnings("ignore:asynchronous generator .* was scheduled after:ResourceWarning")
+def test_one_client_serves_several_runs(config: RunConfig) -> None:
+    def script() -> Script:
+        assert "exited with code 0" in (yield "exec_command", {"cmd": "mkdir only-once"})
+
+    with asyncio.Runner():  # owns the event loop of `run_sync`
+        for _ in range(3):
+            assert Runner.run_sync(agent_of(script()), "work", run_config=config).final_output == "done"
 
 
 async def test_model_runs_a_command_and_reads_a_file(cluster: Cluster) -> None:

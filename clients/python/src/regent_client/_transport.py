@@ -140,7 +140,8 @@ class Transport:
 
     async def _pool(self) -> "_Pool":
         loop = asyncio.get_running_loop()
-        if loop not in self._pools:
+        # `shutdown_asyncgens` closes the pool, and some callers use their loop again afterwards.
+        if loop not in self._pools or self._pools[loop][0].http.closed:
             for closed in [other for other in list(self._pools) if other.is_closed()]:
                 self._pools.pop(closed, None)
             owner = _own_pool()
