@@ -90,3 +90,12 @@ async def test_resume_finds_the_session_or_restores_its_snapshot(cluster: Cluste
             state = resumed.state
             names.append(state.model_dump()["session_name"])
     assert first.state.model_dump()["session_name"] == names[0] != names[1]
+
+
+@pytest.mark.parametrize("options", [{}, {"shell": "/bin/bash", "login": False, "tty": True}])
+async def test_model_sends_a_long_command(config: RunConfig, options: dict[str, Any]) -> None:
+    def script() -> Script:
+        command = "wc -l << 'END'\n" + "print('{}')\n" * 23_456 + "END"
+        assert "Output:\n23456" in (yield "exec_command", {"cmd": command, **options})
+
+    await Runner.run(agent_of(script()), "work", run_config=config)

@@ -47,14 +47,26 @@ def test_exec_passes_words_input_and_settings(session: Session) -> None:
     assert session.exec(["sleep", "600"], timeout=0.2).exit_code == 124
     with pytest.raises(errors.StreamError, match="more than 1000 bytes"):
         session.exec(["yes"], max_bytes=1000)
-    with pytest.raises(TypeError, match="list of words"):
-        session.exec("ls -l")
-    with pytest.raises(TypeError, match="encode"):
-        session.exec(["cat"], stdin="text")  # type: ignore[arg-type]
+    with pytest.raises(TypeError, match="text or bytes"):
+        session.exec(["cat"], stdin=1)  # type: ignore[arg-type]
     with pytest.raises(errors.InvalidRequest):
         session.exec([])
     with pytest.raises(ValueError, match="stdin"):
         session.exec(["echo", "x" * 100_000])
+
+
+def test_run_takes_a_script_and_returns_text(session: Session) -> None:
+    assert session.run(r"cat; printf '\377' >&2; exit 3", stdin="ü") == ExecResult(3, "ü", "\ufffd")
+    with pytest.raises(errors.CommandFailed, match="code 3\nbroken") as failed:
+        session.run("echo half; echo broken >&2; exit 3", check=True)
+    assert (failed.value.exit_code, failed.value.stdout) == (3, "half\n")
+
+
+def test_long_script_keeps_its_input_and_leaves_no_file(session: Session) -> None:
+    text = "ü $HOME `'\"\\\n" * 50_000
+    script = f"/bin/cat << 'END'\n{text}END\n/bin/cat; exit 3"
+    assert session.run(script, stdin="input", env={"PATH": "/none"}) == ExecResult(3, text + "input", "")
+    assert "regent-script" not in session.run("ls /tmp").stdout
 
 
 def test_streamed_program_takes_signals_and_ends_with_the_block(session: Session) -> None:
@@ -104,8 +116,8 @@ def test_file_errors_name_their_cause(session: Session, tmp_path: Path) -> None:
     assert session.read_file("/tmp/new/a&b #?.txt") == b"content"
     with pytest.raises(errors.StreamError, match="max_bytes"):
         session.read_file("/tmp/new/a&b #?.txt", max_bytes=3)
-    with pytest.raises(TypeError, match="encode"):
-        session.write_file("f", "text")  # type: ignore[arg-type]
+    with pytest.raises(TypeError, match="text or bytes"):
+        session.write_file("f", 1)  # type: ignore[arg-type]
     with pytest.raises(IsADirectoryError):
         session.read_file("/tmp/new")
     with pytest.raises(errors.NotFound, match="file_not_found"):

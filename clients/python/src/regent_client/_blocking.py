@@ -193,6 +193,7 @@ class Session(_Wrapper[AsyncSession]):
     hibernate = _call(AsyncSession.hibernate)
     wake = _call(AsyncSession.wake)
     restart = _call(AsyncSession.restart)
+    run = _call(AsyncSession.run)
     exec = _call(AsyncSession.exec)
     exec_stream = _context(AsyncSession.exec_stream, Process)
     read_file = _call(AsyncSession.read_file)

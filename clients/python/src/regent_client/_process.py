@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import json
 from dataclasses import dataclass
-from typing import Literal, NamedTuple, Self
+from typing import AnyStr, Generic, Literal, NamedTuple, Self
 
 from aiohttp import ClientError, WSMsgType
 
@@ -19,12 +19,12 @@ SILENCE_TIMEOUT = 90.0
 
 
 @dataclass(frozen=True)
-class ExecResult:
+class ExecResult(Generic[AnyStr]):
     """`exit_code` is 124 after a timeout, 126 or 127 if the program cannot start, and 128 + N after signal N."""
 
     exit_code: int
-    stdout: bytes
-    stderr: bytes
+    stdout: AnyStr
+    stderr: AnyStr
 
 
 class Output(NamedTuple):
@@ -62,8 +62,9 @@ class AsyncProcess:
                 self.exit_code = status["exitCode"]
         raise StopAsyncIteration
 
-    async def write(self, data: bytes) -> None:
+    async def write(self, data: str | bytes) -> None:
         """Writes to standard input. Waits while the program does not read, so read its output concurrently."""
+        data = to_bytes(data)
         for start in range(0, len(data), MESSAGE_BYTES):
             await self._send(STDIN, data[start : start + MESSAGE_BYTES])
 
@@ -83,7 +84,7 @@ class AsyncProcess:
         except (ClientError, OSError) as error:
             raise StreamError(f"the connection to the program is closed: {error}") from error
 
-    async def _communicate(self, stdin: bytes | None, max_bytes: int) -> ExecResult:
+    async def _communicate(self, stdin: bytes | None, max_bytes: int) -> ExecResult[bytes]:
         async def feed() -> None:
             # The program may end without reading. The output shows whether the connection broke.
             with contextlib.suppress(StreamError):
@@ -102,3 +103,10 @@ class AsyncProcess:
             feeder.cancel()
         assert self.exit_code is not None, "the iteration ends only with an exit code"
         return ExecResult(self.exit_code, bytes(stdout), bytes(stderr))
+
+
+def to_bytes(data: str | bytes) -> bytes:
+    """Encodes text. Rejects other types early, because the task that sends the data cannot raise to the caller."""
+    if not isinstance(data, str | bytes | bytearray | memoryview):
+        raise TypeError(f"expected text or bytes, not {type(data).__name__}")
+    return data.encode() if isinstance(data, str) else data

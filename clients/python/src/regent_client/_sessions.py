@@ -15,7 +15,17 @@ from ._config import StrPath
 from ._ports import AsyncConnection
 from ._process import AsyncProcess, ExecResult
 from ._transport import ATTEMPT_TIMEOUT, Transport, backoff, close_websocket, log, new_key, now, read_chunk, route
-from .errors import ApiError, Busy, NotFound, RegentError, SessionEnded, StreamError, Unreachable, UnsafeArchive
+from .errors import (
+    ApiError,
+    Busy,
+    CommandFailed,
+    NotFound,
+    RegentError,
+    SessionEnded,
+    StreamError,
+    Unreachable,
+    UnsafeArchive,
+)
 
 FINAL_STATES = ("terminated", "failed", "lost")
 # A node holds a create for this time if the session does not run earlier. Then the client polls.
@@ -26,6 +36,9 @@ MAX_LINKS_FOLLOWED = 8
 COPY_SILENCE_TIMEOUT = 120.0
 # Limit of the HTTP server of a node.
 MAX_TARGET_BYTES = 65_534
+# Longer scripts travel in a file. A URL needs up to three characters per byte, and proxies often limit it to 8 KiB.
+MAX_INLINE_SCRIPT_BYTES = 2048
+SHELLS = ("sh", "bash", "dash", "zsh")
 
 
 class AsyncSessions:
@@ -199,26 +212,47 @@ class AsyncSession:
         """Starts the program again. With `empty_home`, it starts without its files."""
         await self._act("POST", "restart", body={"emptyHome": True} if empty_home else None)
 
-    async def exec(
+    async def run(
         self,
-        command: Sequence[str],
+        command: str | Sequence[str],
         *,
-        stdin: bytes | None = None,
+        check: bool = False,
+        stdin: str | bytes | None = None,
         cwd: str | None = None,
         env: Mapping[str, str] | None = None,
         timeout: float | None = None,
         max_bytes: int = MAX_BUFFERED_BYTES,
-    ) -> ExecResult:
-        """Runs a program to its end. An exit code other than 0 is no error."""
-        if stdin is not None:
-            _require_bytes(stdin)
-        async with self.exec_stream(command, stdin=stdin is not None, cwd=cwd, env=env, timeout=timeout) as process:
-            return await process._communicate(stdin, max_bytes)
+    ) -> ExecResult[str]:
+        """Works like `exec`, and decodes the output as UTF-8. Invalid bytes become U+FFFD."""
+        raw = await self.exec(command, check=check, stdin=stdin, cwd=cwd, env=env, timeout=timeout, max_bytes=max_bytes)
+        return ExecResult(*_decoded(raw))
+
+    async def exec(
+        self,
+        command: str | Sequence[str],
+        *,
+        check: bool = False,
+        stdin: str | bytes | None = None,
+        cwd: str | None = None,
+        env: Mapping[str, str] | None = None,
+        timeout: float | None = None,
+        max_bytes: int = MAX_BUFFERED_BYTES,
+    ) -> ExecResult[bytes]:
+        """Runs a script for `sh`, or a list of words, to its end.
+
+        With `check`, an exit code other than 0 raises `CommandFailed`.
+        """
+        data = None if stdin is None else _process.to_bytes(stdin)
+        async with self.exec_stream(command, stdin=data is not None, cwd=cwd, env=env, timeout=timeout) as process:
+            result = await process._communicate(data, max_bytes)
+        if check and result.exit_code != 0:
+            raise CommandFailed(*_decoded(result))
+        return result
 
     @contextlib.asynccontextmanager
     async def exec_stream(
         self,
-        command: Sequence[str],
+        command: str | Sequence[str],
         *,
         stdin: bool = False,
         tty: bool = False,
@@ -227,11 +261,10 @@ class AsyncSession:
         timeout: float | None = None,
     ) -> AsyncGenerator[AsyncProcess, None]:
         """Starts a program, at most once. It ends with the `with` block."""
-        if isinstance(command, str):
-            raise TypeError(f"the command is a list of words; for a shell, write ['sh', '-c', {command!r}]")
+        words = await self._words(command)
         variables = [f"{name}={value}" for name, value in (env or {}).items()]
         limit = None if timeout is None else f"{math.ceil(timeout * 1000)}ms"
-        target = self._route("exec", command=command, stdin=stdin, tty=tty, cwd=cwd, env=variables, timeout=limit)
+        target = self._route("exec", command=words, stdin=stdin, tty=tty, cwd=cwd, env=variables, timeout=limit)
         if len(target) > MAX_TARGET_BYTES:
             raise ValueError("the command and its variables are too long for a URL: pass large data through stdin")
         websocket = await self._transport.websocket(target, "once", _process.SILENCE_TIMEOUT)
@@ -239,6 +272,16 @@ class AsyncSession:
             yield AsyncProcess(websocket)
         finally:
             await close_websocket(websocket, _ports.CLOSE_TIMEOUT)
+
+    async def _words(self, command: str | Sequence[str]) -> list[str]:
+        """Returns the words for the URL. Moves a long script into a file, so that standard input stays free."""
+        match words := ["/bin/sh", "-c", command] if isinstance(command, str) else list(command):
+            case [str(shell), "-c" | "-lc" as flag, str(script)] if posixpath.basename(shell) in SHELLS:
+                if len(script.encode()) > MAX_INLINE_SCRIPT_BYTES:
+                    file = f"/tmp/regent-script-{new_key()}"
+                    await self.exec(f"umask 077; set -C; cat > {file}", stdin=script, check=True)
+                    return [shell, flag, f'eval "$(command -p cat {file} || echo exit 126; command -p rm {file})"']
+        return words
 
     async def read_file(self, path: str, *, max_bytes: int = MAX_BUFFERED_BYTES) -> bytes:
         """Returns the content of a file. Follows links inside the session."""
@@ -263,10 +306,10 @@ class AsyncSession:
                 return content
         raise OSError(errno.ELOOP, "too many links", path)
 
-    async def write_file(self, path: str, data: bytes, *, mode: int = 0o644) -> None:
+    async def write_file(self, path: str, data: str | bytes, *, mode: int = 0o644) -> None:
         """Creates or replaces a file, and creates missing folders."""
-        _require_bytes(data)
-        await self._upload(path, lambda name: _archive.pack_bytes(name, data, mode))
+        content = _process.to_bytes(data)
+        await self._upload(path, lambda name: _archive.pack_bytes(name, content, mode))
 
     async def download(self, path: str, local: StrPath, *, max_bytes: int = 4 << 30, max_files: int = 200_000) -> None:
         """Copies a file or folder so that it has the path `local`. Skips links that lead out of the folder."""
@@ -345,10 +388,8 @@ class AsyncSession:
         return route("sessions", self.name, *segments, **query)
 
 
-def _require_bytes(data: object) -> None:
-    """Fails early, because the task that sends the data cannot raise to the caller."""
-    if not isinstance(data, bytes | bytearray | memoryview):
-        raise TypeError(f"expected bytes, not {type(data).__name__}: call encode() on text")
+def _decoded(result: ExecResult[bytes]) -> tuple[int, str, str]:
+    return result.exit_code, result.stdout.decode(errors="replace"), result.stderr.decode(errors="replace")
 
 
 def _camel_case(name: str) -> str:

@@ -33,6 +33,17 @@ class SessionEnded(RegentError):
     """A session ended while the caller waited for another state."""
 
 
+class CommandFailed(RegentError):
+    """A program ended with an exit code other than 0. The message has the end of its output."""
+
+    def __init__(self, exit_code: int, stdout: str, stderr: str) -> None:
+        super().__init__(exit_code, stdout, stderr)
+        self.exit_code, self.stdout, self.stderr = exit_code, stdout, stderr
+
+    def __str__(self) -> str:
+        return f"the command exited with code {self.exit_code}\n{(self.stderr or self.stdout)[-2000:]}".strip()
+
+
 class ApiError(RegentError):
     """The cluster rejected a request. `problem` is its whole answer (RFC 9457)."""
 

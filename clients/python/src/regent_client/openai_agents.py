@@ -75,7 +75,7 @@ class RegentSandboxSession(BaseSandboxSession):
         script = 'mkdir -p -- "${1%/*}/" && cat > "$1"'
         command = self._prepare_exec_command("sh", "-c", script, "sh", inside.as_posix(), shell=False, user=user)
         try:
-            await self._checked(command, content.encode() if isinstance(content, str) else content)
+            await self._checked(command, content)
         except (RegentError, sdk_errors.ExecNonZeroError) as error:
             raise sdk_errors.WorkspaceArchiveWriteError(path=path, cause=error) from error
 
@@ -86,7 +86,7 @@ class RegentSandboxSession(BaseSandboxSession):
     async def hydrate_workspace(self, data: io.IOBase) -> None:
         await self._checked(["tar", "-C", self.state.manifest.root, "-xf", "-"], data.read())
 
-    async def _checked(self, command: list[str], stdin: bytes | None = None) -> bytes:
+    async def _checked(self, command: list[str], stdin: str | bytes | None = None) -> bytes:
         result = await self.session.exec(command, stdin=stdin, max_bytes=MAX_WORKSPACE_BYTES)
         if result.exit_code != 0:
             failed = ExecResult(stdout=b"", stderr=result.stderr, exit_code=result.exit_code)
