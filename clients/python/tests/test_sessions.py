@@ -111,6 +111,27 @@ def test_folder_returns_unchanged(session: Session, tmp_path: Path) -> None:
     assert (tmp_path / "again/hard").read_bytes() == (source / "large").read_bytes()
 
 
+def test_tilde_means_the_home(session: Session, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    session.write_file("~/tilde/f", b"x")
+    assert session.exec(["test", "-e", "~"]).exit_code == 1
+    session.download("~/tilde", "~/local")
+    session.upload("~/local", "~/back")
+    assert session.read_file("~/back/f") == (tmp_path / "local/f").read_bytes() == b"x"
+    assert session.run("cat f $HOME/back/f", cwd="~/tilde").stdout == "xx"
+
+
+def test_write_keeps_modes_and_links(session: Session) -> None:
+    session.write_file("script", bytes(20 << 20), mode=0o700)
+    session.exec(["ln", "-s", "script", "alias"])
+    for path in ("script", "alias"):
+        session.write_file(path, f"#!/bin/sh\necho {path}; stat -c %a script".encode())
+        assert session.exec(["./script"]).stdout == f"{path}\n700\n".encode()
+    session.write_file("script", b"", mode=0o600)
+    session.write_file("plain", b"")
+    assert session.run("stat -c %a script plain").stdout == "600\n644\n"
+
+
 def test_file_errors_name_their_cause(session: Session, tmp_path: Path) -> None:
     session.write_file("/tmp/new/a&b #?.txt", b"content")
     assert session.read_file("/tmp/new/a&b #?.txt") == b"content"

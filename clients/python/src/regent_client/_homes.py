@@ -77,6 +77,7 @@ class AsyncHomes:
         """Writes a snapshot, or else a new save, to a tar file. The file gets its name when it is complete."""
         if snapshot is None:
             await self.snapshot(name, None, user=user)
+        local = Path(local).expanduser()
         partial = Path(f"{local}.partial")
         try:
             target = route("homes", name, "export", snapshot=snapshot, user=user)

@@ -10,7 +10,7 @@ from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Any, Self
 
-from . import _archive, _logs, _ports, _process
+from . import _archive, _files, _logs, _ports, _process
 from ._config import StrPath
 from ._ports import AsyncConnection
 from ._process import AsyncProcess, ExecResult
@@ -261,6 +261,7 @@ class AsyncSession:
         timeout: float | None = None,
     ) -> AsyncGenerator[AsyncProcess, None]:
         """Starts a program, at most once. It ends with the `with` block."""
+        cwd = cwd and await self._expand(cwd)
         words = await self._words(command)
         variables = [f"{name}={value}" for name, value in (env or {}).items()]
         limit = None if timeout is None else f"{math.ceil(timeout * 1000)}ms"
@@ -286,18 +287,11 @@ class AsyncSession:
     async def read_file(self, path: str, *, max_bytes: int = MAX_BUFFERED_BYTES) -> bytes:
         """Returns the content of a file. Follows links inside the session."""
         for _ in range(MAX_LINKS_FOLLOWED):
-            async with await self._transport.download(self._route("files", path=path, result=True)) as response:
-                archive = _archive.Reader(
-                    lambda: read_chunk(response, COPY_SILENCE_TIMEOUT), max_bytes + _archive.CHUNK_BYTES
-                )
-                entry = await archive.next()
-                if entry and entry.issym():
-                    path = posixpath.join(posixpath.dirname(path), entry.linkname)
+            async with self._archive_of(path, max_bytes + _archive.CHUNK_BYTES) as archive:
+                entry = _files.file_or_link(path, await archive.next())
+                if entry.issym():
+                    path = _files.link_target(path, entry)
                     continue
-                if entry and entry.isdir():
-                    raise IsADirectoryError(errno.EISDIR, "is a folder; use download", path)
-                if not entry or not entry.isreg():
-                    raise UnsafeArchive(f"{path!r} is no regular file")
                 if entry.size > max_bytes:
                     raise StreamError(f"{path!r} has more than {max_bytes} bytes: use download or max_bytes")
                 content = b"".join([chunk async for chunk in archive.content(entry)])
@@ -306,21 +300,53 @@ class AsyncSession:
                 return content
         raise OSError(errno.ELOOP, "too many links", path)
 
-    async def write_file(self, path: str, data: str | bytes, *, mode: int = 0o644) -> None:
-        """Creates or replaces a file, and creates missing folders."""
+    async def write_file(self, path: str, data: str | bytes, *, mode: int | None = None) -> None:
+        """Creates or replaces a file, and creates missing folders. Follows links inside the session.
+
+        Without `mode`, an existing file keeps its mode, and a new one gets 0644.
+        """
         content = _process.to_bytes(data)
-        await self._upload(path, lambda name: _archive.pack_bytes(name, content, mode))
+        await self.refresh()  # finds a node that answers, because a copy has a long timeout
+        path, old_mode = await self._destination(await self._expand(path))
+        await self._upload(path, lambda name: _archive.pack_bytes(name, content, old_mode if mode is None else mode))
+
+    async def _destination(self, path: str) -> tuple[str, int]:
+        """Returns the path and mode of the file that a write to `path` reaches."""
+        for _ in range(MAX_LINKS_FOLLOWED):
+            try:
+                async with self._archive_of(path) as archive:
+                    entry = _files.file_or_link(path, await archive.next())
+            except NotFound:
+                return path, 0o644
+            if not entry.issym():
+                return path, entry.mode
+            path = _files.link_target(path, entry)
+        raise OSError(errno.ELOOP, "too many links", path)
 
     async def download(self, path: str, local: StrPath, *, max_bytes: int = 4 << 30, max_files: int = 200_000) -> None:
         """Copies a file or folder so that it has the path `local`. Skips links that lead out of the folder."""
-        async with await self._transport.download(self._route("files", path=path, result=True)) as response:
-            archive = _archive.Reader(lambda: read_chunk(response, COPY_SILENCE_TIMEOUT), max_bytes)
-            await _archive.extract(archive, Path(local), max_files)
+        async with self._archive_of(path, max_bytes) as archive:
+            await _archive.extract(archive, Path(local).expanduser(), max_files)
 
     async def upload(self, local: StrPath, path: str) -> None:
         """Copies a file or folder so that it has this path in the session. Merges with an existing folder."""
-        source = Path(local).resolve(strict=True)
-        await self._upload(path, lambda name: _archive.pack_path(name, source))
+        source = Path(local).expanduser().resolve(strict=True)
+        await self.refresh()  # finds a node that answers, because a copy has a long timeout
+        await self._upload(await self._expand(path), lambda name: _archive.pack_path(name, source))
+
+    async def _expand(self, path: str) -> str:
+        """Replaces a leading `~`. In a container, relative paths do not start in the home."""
+        if path != "~" and not path.startswith("~/"):
+            return path
+        return (await self.run('printf %s "${HOME:?}"', check=True)).stdout + path[1:]
+
+    @contextlib.asynccontextmanager
+    async def _archive_of(
+        self, path: str, max_bytes: int = MAX_BUFFERED_BYTES
+    ) -> AsyncGenerator[_archive.Reader, None]:
+        target = self._route("files", path=await self._expand(path), result=True)
+        async with await self._transport.download(target) as response:
+            yield _archive.Reader(lambda: read_chunk(response, COPY_SILENCE_TIMEOUT), max_bytes)
 
     async def _upload(self, path: str, pack: Callable[[str], AsyncGenerator[bytes, None]]) -> None:
         folder, name = posixpath.split(path)
@@ -353,7 +379,6 @@ class AsyncSession:
                 if local_errors:  # aiohttp reports them as a broken connection
                     raise local_errors[0]
 
-        await self.refresh()  # finds a node that answers, because an upload has a long timeout
         await self._transport.retry(attempt, "write")
 
     async def logs(self, *, tail: int | None = None, since: str | None = None, previous: bool = False) -> bytes:

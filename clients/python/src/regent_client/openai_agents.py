@@ -71,7 +71,7 @@ class RegentSandboxSession(BaseSandboxSession):
 
     async def write(self, path: Path, data: io.IOBase, *, user: str | User | None = None) -> None:
         inside, content = await self._validate_path_access(path, for_write=True), data.read()
-        # Unlike `write_file`, this keeps the mode of an existing file, such as a script that the model edits.
+        # Unlike `write_file`, a command can run as `user`.
         script = 'mkdir -p -- "${1%/*}/" && cat > "$1"'
         command = self._prepare_exec_command("sh", "-c", script, "sh", inside.as_posix(), shell=False, user=user)
         try:
