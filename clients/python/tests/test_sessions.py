@@ -132,6 +132,31 @@ def test_write_keeps_modes_and_links(session: Session) -> None:
     assert session.run("stat -c %a script plain").stdout == "600\n644\n"
 
 
+def test_files_are_listed_described_and_removed(session: Session) -> None:
+    names = ["\n a\n", "*", "-rf", ".hidden", "ü'"]
+    for name in names:
+        session.write_file(f"-/{name}", "ü", mode=0o640)
+    session.run("mkdir empty; ln -s empty link; mkfifo pipe; touch -d @86400 .hidden", cwd="./-", check=True)
+    files = session.list_files("-")
+    kinds = dict.fromkeys(names, "file") | {"empty": "folder", "link": "link", "pipe": "other"}
+    assert [(file.name, file.kind) for file in files] == sorted(kinds.items())
+    assert files == [session.stat(f"~/-/{file.name}") for file in files]
+    hidden = session.stat("-/.hidden")
+    assert (hidden.size, hidden.mode, hidden.modified.timestamp()) == (2, 0o640, 86400)
+    assert session.list_files("-/link") == []
+    session.remove("-/*")
+    session.remove("-/link", recursive=True)
+    with pytest.raises(errors.CommandFailed, match="directory"):
+        session.remove("-")
+    with pytest.raises(ValueError, match="empty"):
+        session.remove("", recursive=True)
+    assert {file.name for file in session.list_files("-")} == kinds.keys() - {"*", "link"}
+    session.remove("-", recursive=True)
+    for call in (session.list_files, session.stat, session.remove):
+        with pytest.raises(errors.NotFound, match="file_not_found"):
+            call("-")
+
+
 def test_file_errors_name_their_cause(session: Session, tmp_path: Path) -> None:
     session.write_file("/tmp/new/a&b #?.txt", b"content")
     assert session.read_file("/tmp/new/a&b #?.txt") == b"content"
@@ -203,7 +228,13 @@ def test_session_is_not_mistaken_for_a_later_one(client: Client) -> None:
     first.wait("terminated")
     with client.sessions.create("workspace", name="reused") as second:
         assert second.id != first.id
-        for call in (first.wait, first.logs, first.restart, lambda: list(first.follow_logs())):
+        for call in (
+            first.wait,
+            first.logs,
+            first.restart,
+            lambda: first.remove("f"),
+            lambda: list(first.follow_logs()),
+        ):
             with pytest.raises(errors.NotFound, match=r"later session|with id"):
                 call()
         first.delete()

@@ -4,6 +4,7 @@ from . import errors
 from ._blocking import Client, Connection, Homes, Leadership, Process, Session, Sessions
 from ._client import AsyncClient
 from ._events import Event
+from ._files import FileInfo
 from ._homes import AsyncHomes
 from ._leadership import AsyncLeadership
 from ._ports import AsyncConnection
@@ -24,6 +25,7 @@ __all__ = [
     "Connection",
     "Event",
     "ExecResult",
+    "FileInfo",
     "Homes",
     "Leadership",
     "Output",

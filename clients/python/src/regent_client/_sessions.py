@@ -5,6 +5,7 @@ import contextlib
 import errno
 import math
 import posixpath
+import shlex
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
@@ -12,6 +13,7 @@ from typing import Any, Self
 
 from . import _archive, _files, _logs, _ports, _process
 from ._config import StrPath
+from ._files import FileInfo
 from ._ports import AsyncConnection
 from ._process import AsyncProcess, ExecResult
 from ._transport import ATTEMPT_TIMEOUT, Transport, backoff, close_websocket, log, new_key, now, read_chunk, route
@@ -322,6 +324,36 @@ class AsyncSession:
                 return path, entry.mode
             path = _files.link_target(path, entry)
         raise OSError(errno.ELOOP, "too many links", path)
+
+    async def read_text(self, path: str, *, max_bytes: int = MAX_BUFFERED_BYTES) -> str:
+        """Returns the content of a file in UTF-8."""
+        return (await self.read_file(path, max_bytes=max_bytes)).decode()
+
+    async def list_files(self, path: str = ".") -> list[FileInfo]:
+        """Returns the entries of a folder, sorted by name."""
+        script = f'cd -P "$1" && find . -mindepth 1 -maxdepth 1 -exec {shlex.join(_files.STAT)} {{}} +'
+        entries = (await self._exec_on(path, ["sh", "-c", script, "sh"])).split(_files.STAT_END)[:-1]
+        return sorted(map(_files.parse_stat, entries), key=lambda file: file.name)
+
+    async def stat(self, path: str) -> FileInfo:
+        """Describes a file, folder or link. Raises `NotFound` if there is none."""
+        return _files.parse_stat((await self._exec_on(path, _files.STAT)).removesuffix(_files.STAT_END))
+
+    async def remove(self, path: str, *, recursive: bool = False) -> None:
+        """Deletes a file or link. With `recursive`, also deletes a folder with its content."""
+        await self.refresh()  # protects the files of a later session with this name
+        await self._exec_on(path, ["rm", "-r"] if recursive else ["rm"])
+
+    async def _exec_on(self, path: str, command: Sequence[str]) -> bytes:
+        if not path:
+            raise ValueError("the path is empty")
+        path = posixpath.join(".", await self._expand(path))  # never looks like an option
+        try:
+            return (await self.exec([*command, path], check=True)).stdout
+        except CommandFailed:
+            async with self._archive_of(path) as archive:  # raises `NotFound` or `Forbidden`, if that is the cause
+                await archive.next()
+            raise
 
     async def download(self, path: str, local: StrPath, *, max_bytes: int = 4 << 30, max_files: int = 200_000) -> None:
         """Copies a file or folder so that it has the path `local`. Skips links that lead out of the folder."""
