@@ -186,7 +186,9 @@ def test_file_errors_name_their_cause(session: Session, tmp_path: Path) -> None:
 def test_ports_carry_both_directions_and_their_ends(session: Session) -> None:
     with pytest.raises(errors.PortUnreachable), session.connect(1):
         pass
-    with session.forward(1) as port, pytest.raises(ConnectionResetError):  # noqa: SIM117
+    with pytest.raises(errors.PortUnreachable), session.forward(1, wait=0.2):
+        pass
+    with session.forward(1, wait=None) as port, pytest.raises(ConnectionResetError):  # noqa: SIM117
         with socket.create_connection(("127.0.0.1", port)) as refused:
             refused.recv(1)
     data = os.urandom(8 << 20)

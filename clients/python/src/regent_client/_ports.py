@@ -9,8 +9,8 @@ from collections.abc import AsyncGenerator
 from aiohttp import ClientError, WSMsgType
 
 from ._process import MESSAGE_BYTES
-from ._transport import Transport, WebSocket, close_websocket, log
-from .errors import RegentError, StreamError
+from ._transport import Transport, WebSocket, backoff, close_websocket, log, now
+from .errors import PortUnreachable, RegentError, StreamError
 
 # Time for the session to read the last bytes: after `write_eof` and the end of its answer, and otherwise.
 FLUSH_TIMEOUT = 600.0
@@ -65,7 +65,9 @@ async def connect(transport: Transport, target: str) -> AsyncGenerator[AsyncConn
 
 
 @contextlib.asynccontextmanager
-async def forward(transport: Transport, target: str, local_port: int) -> AsyncGenerator[int, None]:
+async def forward(transport: Transport, target: str, local_port: int, wait: float | None) -> AsyncGenerator[int, None]:
+    if wait is not None:
+        await _wait_for_listener(transport, target, now() + wait)
     relays: set[asyncio.Task[None]] = set()
 
     def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -80,6 +82,17 @@ async def forward(transport: Transport, target: str, local_port: int) -> AsyncGe
         for relay in relays:
             relay.cancel()
         await asyncio.gather(*relays, return_exceptions=True)
+
+
+async def _wait_for_listener(transport: Transport, target: str, deadline: float) -> None:
+    for delay in backoff(maximum=0.5):
+        try:
+            async with connect(transport, target):
+                return
+        except PortUnreachable:
+            if now() >= deadline:
+                raise
+        await asyncio.sleep(delay)
 
 
 async def _relay(transport: Transport, target: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -437,9 +437,14 @@ class AsyncSession:
         """Connects to a TCP port of the session; 0 is the main port of its template."""
         return _ports.connect(self._transport, self._route("ports", str(port)))
 
-    def forward(self, port: int = 0, *, local_port: int = 0) -> AbstractAsyncContextManager[int]:
-        """Forwards a port of 127.0.0.1 to the session, and yields its number. All local users can connect to it."""
-        return _ports.forward(self._transport, self._route("ports", str(port)), local_port)
+    def forward(
+        self, port: int = 0, *, local_port: int = 0, wait: float | None = 10
+    ) -> AbstractAsyncContextManager[int]:
+        """Forwards a port of 127.0.0.1 to the session, and yields its number. All local users can connect to it.
+
+        Raises `PortUnreachable` unless the port accepts a trial connection within `wait` seconds. `None` omits that.
+        """
+        return _ports.forward(self._transport, self._route("ports", str(port)), local_port, wait)
 
     def _route(self, *segments: str, **query: object) -> str:
         return route("sessions", self.name, *segments, **query)

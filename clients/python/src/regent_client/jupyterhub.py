@@ -81,7 +81,8 @@ class RegentSpawner(Spawner):
         """Opens the forward. The Hub also calls this after its own restart, and then updates its proxy."""
         if self._forward is None:
             stack = contextlib.AsyncExitStack()
-            self._forward = stack, await stack.enter_async_context(self._session().forward())
+            # The Hub checks the server itself, and an exception would end its start.
+            self._forward = stack, await stack.enter_async_context(self._session().forward(wait=None))
         return f"http://127.0.0.1:{self._forward[1]}{self.server.base_url}"
 
     async def poll(self) -> int | None:
