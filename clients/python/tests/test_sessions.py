@@ -4,11 +4,12 @@ import os
 import socket
 import subprocess
 import tarfile
+import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, until
+from cluster import PATIENCE, Cluster, until
 
 import regent_client
 from regent_client import AsyncClient, Client, ExecResult, Session, errors
@@ -202,6 +203,17 @@ def test_ports_carry_both_directions_and_their_ends(session: Session) -> None:
             local.sendall(data)
             local.shutdown(socket.SHUT_WR)
             assert b"".join(iter(lambda: local.recv(1 << 20), b"")) == data
+
+
+def test_link_opens_a_port_without_a_token(session: Session, monkeypatch: pytest.MonkeyPatch) -> None:
+    session.write_file("site/index.html", "page")
+    with session.exec_stream("python3 -m http.server 8081", cwd="site"), session.forward(8081, wait=PATIENCE):
+        link, resolve = session.link(8081), socket.getaddrinfo
+        # Browsers resolve the names below `localhost` themselves.
+        monkeypatch.setattr(socket, "getaddrinfo", lambda _, *others: resolve("127.0.0.1", *others))
+        browser = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPCookieProcessor())
+        with browser.open(link) as page:
+            assert page.read() == b"page"
 
 
 def test_life_cycle(client: Client) -> None:

@@ -206,6 +206,7 @@ class Session(_Wrapper[AsyncSession]):
     remove = _call(AsyncSession.remove)
     logs = _call(AsyncSession.logs)
     follow_logs = _converting(AsyncSession.follow_logs, _iterate)
+    link = _call(AsyncSession.link)
     connect = _context(AsyncSession.connect, Connection)
     forward = _context(AsyncSession.forward, int)
 

@@ -433,6 +433,11 @@ class AsyncSession:
 
         return _logs.follow(self._transport, self.name, has_ended, tail, since)
 
+    async def link(self, port: int = 0) -> str:
+        """Returns a short-lived link that opens a port in a browser, without a login. Treat it like a password."""
+        await self.refresh()  # rejects a later session with this name
+        return str((await self._transport.call("POST", self._route("open"), {"port": port} if port else {}))["url"])
+
     def connect(self, port: int = 0) -> AbstractAsyncContextManager[AsyncConnection]:
         """Connects to a TCP port of the session; 0 is the main port of its template."""
         return _ports.connect(self._transport, self._route("ports", str(port)))
