@@ -25,7 +25,9 @@ while True:
 """
 
 
-@pytest.mark.parametrize("name", ["Client", "Connection", "Homes", "Leadership", "Process", "Session", "Sessions"])
+@pytest.mark.parametrize(
+    "name", ["Client", "Connection", "Homes", "Job", "Leadership", "Process", "Session", "Sessions"]
+)
 def test_blocking_class_has_the_methods_of_the_asyncio_one(name: str) -> None:
     blocking, other = getattr(regent_client, name), getattr(regent_client, f"Async{name}")
     for member, value in vars(other).items():
@@ -79,6 +81,33 @@ def test_streamed_program_takes_signals_and_ends_with_the_block(session: Session
     with session.exec_stream(["sh", "-c", "echo $$; exec sleep 600"]) as process:
         pid = next(iter(process)).data.decode().strip()
     until(lambda: session.exec(["test", "-e", f"/proc/{pid}"]).exit_code)
+
+
+def test_job_runs_while_its_output_is_not_read(session: Session) -> None:
+    job = session.spawn(r"head -c 40M /dev/zero; touch written; printf 'a\303'; cat; exit 3", stdin=True)
+    until(lambda: session.run("test -e written").exit_code == 0)
+    assert job.wait(0) is None
+    text = job.read()
+    assert "were dropped" in text[:50] and len(text) < 5 << 20
+    until(lambda: text.endswith("a") or job.read().endswith("a"))
+    job.write(b"\274")  # completes the character
+    job.write_eof()
+    assert (job.wait(), job.read(), job.read()) == (3, "ü", "")
+    job.kill()
+
+
+def test_job_ends_by_kill_or_with_its_client(cluster: Cluster, session: Session) -> None:
+    with Client(cluster.urls, cluster.token) as client:
+        remote = client.sessions.get(session.name)
+        detached = int(remote.run("nohup sleep 600 > log 2>&1 & echo $!").stdout)
+        killed, left = (remote.spawn("sleep 600 & echo $!; wait") for _ in range(2))
+        children = [int(until(job.read)) for job in (killed, left)]
+        killed.kill()
+        assert killed.wait() == 137
+    with pytest.raises(errors.StreamError):
+        left.wait()
+    until(lambda: all(session.run(f"kill -0 {child}").exit_code for child in children))
+    session.run(f"kill {detached}", check=True)
 
 
 def test_threads_and_forked_children_share_a_client(session: Session) -> None:

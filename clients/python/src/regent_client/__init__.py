@@ -1,11 +1,12 @@
 """Client of Regent: leader election, and sessions with their programs, files, logs and ports."""
 
 from . import errors
-from ._blocking import Client, Connection, Homes, Leadership, Process, Session, Sessions
+from ._blocking import Client, Connection, Homes, Job, Leadership, Process, Session, Sessions
 from ._client import AsyncClient
 from ._events import Event
 from ._files import FileInfo
 from ._homes import AsyncHomes
+from ._jobs import AsyncJob
 from ._leadership import AsyncLeadership
 from ._ports import AsyncConnection
 from ._process import AsyncProcess, ExecResult, Output
@@ -17,6 +18,7 @@ __all__ = [
     "AsyncClient",
     "AsyncConnection",
     "AsyncHomes",
+    "AsyncJob",
     "AsyncLeadership",
     "AsyncProcess",
     "AsyncSession",
@@ -27,6 +29,7 @@ __all__ = [
     "ExecResult",
     "FileInfo",
     "Homes",
+    "Job",
     "Leadership",
     "Output",
     "Process",

@@ -18,6 +18,7 @@ from ._client import AsyncClient
 from ._config import StrPath
 from ._events import Event
 from ._homes import AsyncHomes
+from ._jobs import AsyncJob
 from ._leadership import AsyncLeadership
 from ._ports import AsyncConnection
 from ._process import AsyncProcess, Output
@@ -146,6 +147,21 @@ class Process(_Wrapper[AsyncProcess]):
     resize = _call(AsyncProcess.resize)
 
 
+class Job(_Wrapper[AsyncJob]):
+    """A program in the background. It ends at the latest with the connection of the client."""
+
+    wait = _call(AsyncJob.wait)
+    read = _call(AsyncJob.read)
+    write = _call(AsyncJob.write)
+    write_eof = _call(AsyncJob.write_eof)
+    signal = _call(AsyncJob.signal)
+    kill = _call(AsyncJob.kill)
+
+
+def _job(call: Awaitable[AsyncJob]) -> Job:
+    return Job(_run(call))
+
+
 class Connection(_Wrapper[AsyncConnection]):
     """A TCP connection to a port of a session."""
 
@@ -195,6 +211,7 @@ class Session(_Wrapper[AsyncSession]):
     restart = _call(AsyncSession.restart)
     run = _call(AsyncSession.run)
     exec = _call(AsyncSession.exec)
+    spawn = _converting(AsyncSession.spawn, _job)
     exec_stream = _context(AsyncSession.exec_stream, Process)
     read_file = _call(AsyncSession.read_file)
     write_file = _call(AsyncSession.write_file)

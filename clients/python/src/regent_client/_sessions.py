@@ -14,9 +14,21 @@ from typing import Any, Self
 from . import _archive, _files, _logs, _ports, _process
 from ._config import StrPath
 from ._files import FileInfo
+from ._jobs import AsyncJob
 from ._ports import AsyncConnection
 from ._process import AsyncProcess, ExecResult
-from ._transport import ATTEMPT_TIMEOUT, Transport, backoff, close_websocket, log, new_key, now, read_chunk, route
+from ._transport import (
+    ATTEMPT_TIMEOUT,
+    Transport,
+    WebSocket,
+    backoff,
+    close_websocket,
+    log,
+    new_key,
+    now,
+    read_chunk,
+    route,
+)
 from .errors import (
     ApiError,
     Busy,
@@ -251,6 +263,19 @@ class AsyncSession:
             raise CommandFailed(*_decoded(result))
         return result
 
+    async def spawn(
+        self,
+        command: str | Sequence[str],
+        *,
+        stdin: bool = False,
+        tty: bool = False,
+        cwd: str | None = None,
+        env: Mapping[str, str] | None = None,
+        timeout: float | None = None,
+    ) -> AsyncJob:
+        """Starts a program in the background. It ends at the latest with the connection of the client."""
+        return AsyncJob(await self._start(command, stdin, tty, cwd, env, timeout))
+
     @contextlib.asynccontextmanager
     async def exec_stream(
         self,
@@ -263,6 +288,21 @@ class AsyncSession:
         timeout: float | None = None,
     ) -> AsyncGenerator[AsyncProcess, None]:
         """Starts a program, at most once. It ends with the `with` block."""
+        websocket = await self._start(command, stdin, tty, cwd, env, timeout)
+        try:
+            yield AsyncProcess(websocket)
+        finally:
+            await close_websocket(websocket, _ports.CLOSE_TIMEOUT)
+
+    async def _start(
+        self,
+        command: str | Sequence[str],
+        stdin: bool,
+        tty: bool,
+        cwd: str | None,
+        env: Mapping[str, str] | None,
+        timeout: float | None,
+    ) -> WebSocket:
         cwd = cwd and await self._expand(cwd)
         words = await self._words(command)
         variables = [f"{name}={value}" for name, value in (env or {}).items()]
@@ -270,11 +310,7 @@ class AsyncSession:
         target = self._route("exec", command=words, stdin=stdin, tty=tty, cwd=cwd, env=variables, timeout=limit)
         if len(target) > MAX_TARGET_BYTES:
             raise ValueError("the command and its variables are too long for a URL: pass large data through stdin")
-        websocket = await self._transport.websocket(target, "once", _process.SILENCE_TIMEOUT)
-        try:
-            yield AsyncProcess(websocket)
-        finally:
-            await close_websocket(websocket, _ports.CLOSE_TIMEOUT)
+        return await self._transport.websocket(target, "once", _process.SILENCE_TIMEOUT)
 
     async def _words(self, command: str | Sequence[str]) -> list[str]:
         """Returns the words for the URL. Moves a long script into a file, so that standard input stays free."""
