@@ -3,6 +3,7 @@
 import asyncio
 import io
 import json
+import re
 from collections.abc import Generator
 from pathlib import Path
 from typing import Any
@@ -17,7 +18,7 @@ from agents.sandbox.snapshot import LocalSnapshotSpec, NoopSnapshotSpec
 from agents.testing import ModelCall, ModelStep, ScriptedModel, assistant_message, function_call
 from cluster import Cluster
 
-from regent_client import AsyncClient
+from regent_client import AsyncClient, Client
 from regent_client.openai_agents import RegentSandboxClient
 
 # Yields the calls of tools, and receives their output as a model sees it.
@@ -34,6 +35,20 @@ def agent_of(script: Script) -> SandboxAgent[None]:
         return ModelStep([function_call(tool, arguments, call_id=str(len(call.input)))])
 
     return SandboxAgent(name="worker", model=ScriptedModel([ModelStep.respond(respond)] * MAX_TURNS))
+
+
+def running_id(answer: str) -> int:
+    found = re.search(r"running with session ID (\d+)", answer)
+    assert found, answer
+    return int(found[1])
+
+
+def finish(tool: str, **arguments: Any) -> Generator[tuple[str, dict[str, Any]], str, str]:
+    """Calls a tool, and polls until the command has ended. Returns all answers."""
+    answers = [(yield tool, arguments)]
+    while "Process running" in answers[-1]:
+        answers.append((yield "write_stdin", {"session_id": running_id(answers[-1])}))
+    return "".join(answers)
 
 
 @pytest.fixture
@@ -96,6 +111,49 @@ async def test_resume_finds_the_session_or_restores_its_snapshot(cluster: Cluste
 async def test_model_sends_a_long_command(config: RunConfig, options: dict[str, Any]) -> None:
     def script() -> Script:
         command = "wc -l << 'END'\n" + "print('{}')\n" * 23_456 + "END"
-        assert "Output:\n23456" in (yield "exec_command", {"cmd": command, **options})
+        assert "Output:\n23456" in (yield from finish("exec_command", cmd=command, **options))
 
     await Runner.run(agent_of(script()), "work", run_config=config)
+
+
+async def test_model_returns_to_slow_commands(config: RunConfig) -> None:
+    def script() -> Script:
+        command = "until test -e go; do sleep 0.1; done; echo built; exit 3"
+        slow = running_id((yield "exec_command", {"cmd": command, "yield_time_ms": 250}))
+        assert "tty=true" in (yield "write_stdin", {"session_id": slow, "chars": "y\n"})
+        assert "code 0" in (yield from finish("exec_command", cmd="cat; touch go"))
+        answer = yield from finish("write_stdin", session_id=slow)
+        assert "built" in answer and "code 3" in answer
+        assert "not found" in (yield "write_stdin", {"session_id": slow})
+
+        python = running_id((yield "exec_command", {"cmd": "python3", "tty": True, "yield_time_ms": 0}))
+        assert "ababab" in (yield from finish("write_stdin", session_id=python, chars="'ab' * 3\nexit()\n"))
+        for tty in (False, True):
+            command = f"touch {tty}; exec sleep 600"
+            stuck = running_id((yield "exec_command", {"cmd": command, "tty": tty, "yield_time_ms": 0}))
+            yield from finish("exec_command", cmd=f"until test -e {tty}; do sleep 0.1; done")
+            assert "code 130" in (yield from finish("write_stdin", session_id=stuck, chars="\x03"))
+
+    await Runner.run(agent_of(script()), "work", run_config=config, max_turns=MAX_TURNS)
+
+
+async def test_large_output_is_shortened_for_the_model(config: RunConfig) -> None:
+    def script() -> Script:
+        answer = yield from finish("exec_command", cmd="seq 30000")
+        assert len(answer) < 50_000 and "\n1\n" in answer and "\n30000\n" in answer
+        assert "the end" in (yield from finish("exec_command", cmd="yes | head -c 70M; echo the end"))
+        assert len((yield "exec_command", {"cmd": "yes", "yield_time_ms": 0, "max_output_tokens": 100})) < 1000
+
+    await Runner.run(agent_of(script()), "work", run_config=config, max_turns=MAX_TURNS)
+
+
+async def test_run_survives_invalid_and_interrupted_commands(config: RunConfig, client: Client) -> None:
+    def script() -> Script:
+        assert "NUL" in (yield "exec_command", {"cmd": "echo \0"})
+        session = client.sessions.get((yield from finish("exec_command", cmd="echo $REGENT_SESSION")).split()[-1])
+        slow = running_id((yield "exec_command", {"cmd": "sleep 600", "yield_time_ms": 0}))
+        session.hibernate()
+        assert "code 125" in (yield from finish("write_stdin", session_id=slow))
+        assert "code 0" in (yield from finish("exec_command", cmd="true"))
+
+    await Runner.run(agent_of(script()), "work", run_config=config, max_turns=MAX_TURNS)

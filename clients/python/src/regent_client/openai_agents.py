@@ -1,5 +1,6 @@
 """Sandbox for the OpenAI Agents SDK. Requires the extra `openai-agents`."""
 
+import asyncio
 import contextlib
 import io
 import shlex
@@ -10,19 +11,24 @@ from typing import Any, Literal
 
 from agents.sandbox import ExecResult, Manifest, User
 from agents.sandbox import errors as sdk_errors
-from agents.sandbox.session import BaseSandboxSession, SandboxSession, SandboxSessionState
+from agents.sandbox.session import BaseSandboxSession, SandboxSession, SandboxSessionState, pty_types
+from agents.sandbox.session.pty_types import PtyExecUpdate
 from agents.sandbox.session.sandbox_client import BaseSandboxClient
 from agents.sandbox.session.tar_workspace import shell_tar_exclude_args
 from agents.sandbox.snapshot import SnapshotBase, SnapshotSpec, resolve_snapshot
 
-from . import AsyncClient, AsyncSession, RegentError
+from . import AsyncClient, AsyncJob, AsyncSession, RegentError
 from ._sessions import FINAL_STATES
-from .errors import NotFound
+from .errors import CommandFailed, InvalidRequest, NotFound, OutcomeUnknown, StreamError
 
 # Sessions do not run as root, and cannot create the SDK's default, /workspace.
 DEFAULT_ROOT = "/tmp/workspace"
 MAX_WORKSPACE_BYTES = 1 << 30
-TIMED_OUT = 124
+# Limit of one answer to the model, unless the model sets another one.
+MAX_OUTPUT_TOKENS = 10_000
+# Exit codes, as those of `regent session exec`.
+TIMED_OUT, REGENT_FAILED = 124, 125
+CTRL_C = "\x03"
 
 
 class RegentSandboxState(SandboxSessionState):
@@ -36,6 +42,8 @@ class RegentSandboxSession(BaseSandboxSession):
     def __init__(self, session: AsyncSession, state: RegentSandboxState) -> None:
         self.session = session
         self.state = state
+        # Commands whose end the model has not seen, and whether each has a terminal.
+        self._jobs: dict[int, tuple[AsyncJob, bool]] = {}
 
     async def _prepare_backend_workspace(self) -> None:
         await self._checked(["mkdir", "-p", "--", self.state.manifest.root])
@@ -59,6 +67,64 @@ class RegentSandboxSession(BaseSandboxSession):
         if result.exit_code == TIMED_OUT and timeout and time.monotonic() - started >= timeout:
             raise sdk_errors.ExecTimeoutError(command=command, timeout_s=timeout)
         return ExecResult(stdout=result.stdout, stderr=result.stderr, exit_code=result.exit_code)
+
+    def supports_pty(self) -> bool:
+        """Lets the model return to slow commands. Otherwise the SDK kills them after their yield time."""
+        return True
+
+    async def pty_exec_start(
+        self,
+        *command: str | Path,
+        timeout: float | None = None,
+        shell: bool | list[str] = True,
+        user: str | User | None = None,
+        tty: bool = False,
+        yield_time_s: float | None = None,
+        max_output_tokens: int | None = None,
+    ) -> PtyExecUpdate:
+        if len(self._jobs) >= pty_types.PTY_PROCESSES_MAX:
+            return _failure(f"too many open commands; finish one of {list(self._jobs)} with write_stdin")
+        words, manifest = self._prepare_exec_command(*command, shell=shell, user=user), self.state.manifest
+        env = await manifest.environment.resolve()
+        try:
+            job = await self.session.spawn(words, stdin=tty, tty=tty, cwd=manifest.root, env=env, timeout=timeout)
+        except (ValueError, InvalidRequest, CommandFailed, OutcomeUnknown, StreamError) as error:
+            return _failure(str(error))
+        except RegentError as error:
+            raise sdk_errors.ExecTransportError(command=command, cause=error, message=str(error)) from error
+        number = pty_types.allocate_pty_process_id(set(self._jobs))
+        self._jobs[number] = job, tty
+        wait_ms = pty_types.clamp_pty_yield_time_ms(10_000 if yield_time_s is None else int(yield_time_s * 1000))
+        return await self._update(number, job, wait_ms, max_output_tokens)
+
+    async def pty_write_stdin(
+        self, *, session_id: int, chars: str, yield_time_s: float | None = None, max_output_tokens: int | None = None
+    ) -> PtyExecUpdate:
+        job, tty = self._resolve_pty_session_entry(pty_processes=self._jobs, session_id=session_id)
+        with contextlib.suppress(StreamError):  # the update reports how the command has ended
+            if tty:
+                await job.write(chars)
+            elif chars == CTRL_C:
+                await job.signal("INT")
+            elif chars:
+                raise RuntimeError("stdin is not available for this process")  # the SDK expects this text
+        asked_ms = int((yield_time_s or 0) * 1000)
+        wait_ms = pty_types.resolve_pty_write_yield_time_ms(yield_time_ms=asked_ms, input_empty=not chars)
+        return await self._update(session_id, job, wait_ms, max_output_tokens)
+
+    async def _update(self, number: int, job: AsyncJob, wait_ms: int, max_tokens: int | None) -> PtyExecUpdate:
+        try:
+            exit_code, notice = await job.wait(wait_ms / 1000), ""
+        except StreamError as error:
+            exit_code, notice = REGENT_FAILED, f"\nregent: {error}"
+        if exit_code is not None:
+            self._jobs.pop(number, None)
+        text, tokens = pty_types.truncate_text_by_tokens(await job.read() + notice, max_tokens or MAX_OUTPUT_TOKENS)
+        return PtyExecUpdate(number if exit_code is None else None, text.encode(), exit_code, tokens)
+
+    async def pty_terminate_all(self) -> None:
+        jobs, self._jobs = self._jobs, {}
+        await asyncio.gather(*(job.kill() for job, _ in jobs.values()))
 
     async def read(self, path: Path, *, user: str | User | None = None) -> io.IOBase:
         inside = await (self._check_read_with_exec(path, user=user) if user else self._validate_path_access(path))
@@ -92,6 +158,11 @@ class RegentSandboxSession(BaseSandboxSession):
             failed = ExecResult(stdout=b"", stderr=result.stderr, exit_code=result.exit_code)
             raise sdk_errors.ExecNonZeroError(failed, command=command)
         return result.stdout
+
+
+def _failure(reason: str) -> PtyExecUpdate:
+    """Reports an error that the model can handle. An exception would end the run."""
+    return PtyExecUpdate(None, f"regent: {reason}".encode(), REGENT_FAILED, None)
 
 
 class RegentSandboxClient(BaseSandboxClient[None]):
