@@ -1,10 +1,13 @@
-"""LangChain's own tests of a sandbox."""
+"""LangChain's own tests of a sandbox, and an agent with a scripted model."""
 
+import re
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
+from typing import Any, Self
 
 import pytest
+from deepagents import create_deep_agent
 from deepagents.backends.protocol import (
     ExecuteResponse,
     FileDownloadResponse,
@@ -12,6 +15,9 @@ from deepagents.backends.protocol import (
     SandboxBackendProtocol,
 )
 from deepagents.backends.sandbox import BaseSandbox
+from langchain_core.language_models import GenericFakeChatModel
+from langchain_core.messages import AIMessage, BaseMessage
+from langchain_core.outputs import ChatGeneration, ChatResult
 from langchain_tests.integration_tests import SandboxIntegrationTests
 
 from regent_client import Session
@@ -73,3 +79,41 @@ def test_output_and_time_are_limited(session: Session) -> None:
     result = sandbox.execute("echo out; echo err >&2; seq 100000; exit 3 #" + "x" * 500_000)
     assert (result.output, result.truncated, result.exit_code) == ("out\nerr\n", True, 3)
     assert sandbox.execute("sleep 600", timeout=1).exit_code == 124
+
+
+# Yields the calls of tools, and receives their output as a model sees it.
+Script = Generator[tuple[str, dict[str, Any]], str, None]
+
+
+def agent_of(script: Script, sandbox: RegentSandbox) -> Any:
+    class Model(GenericFakeChatModel):
+        def bind_tools(self, *_: Any, **__: Any) -> Self:
+            return self
+
+        def _generate(self, messages: list[BaseMessage], *_: Any, **__: Any) -> ChatResult:
+            try:
+                tool, arguments = script.send(messages[-1].text) if messages[-1].type == "tool" else next(script)
+                answer = AIMessage("", tool_calls=[{"name": tool, "args": arguments, "id": f"call{len(messages)}"}])
+            except StopIteration:
+                answer = AIMessage("done")
+            return ChatResult(generations=[ChatGeneration(message=answer)])
+
+    return create_deep_agent(model=Model(messages=iter([])), backend=sandbox)
+
+
+async def test_model_works_with_large_input_and_output(session: Session) -> None:
+    def script(path: str) -> Script:
+        answer = yield "execute", {"command": "seq 30000"}
+        assert len(answer) < 5000
+        [stored, *_] = re.findall(r"/\S*large_tool_results/\w+", answer)
+        assert "20001" in (yield "read_file", {"file_path": stored, "offset": 20000, "limit": 5})
+
+        session.write_file(path, b"", mode=0o755)
+        yield "write_file", {"file_path": path, "content": "#!/bin/sh\n" + "# comment\n" * 20_000 + "echo old"}
+        yield "edit_file", {"file_path": path, "old_string": "old", "new_string": "edited"}
+        assert "edited" in (yield "execute", {"command": path})
+        assert "124" in (yield "execute", {"command": "sleep 600", "timeout": 1})
+
+    sandbox = RegentSandbox(session)
+    agent_of(script("/tmp/first.sh"), sandbox).invoke({"messages": "work"})
+    await agent_of(script("/tmp/second.sh"), sandbox).ainvoke({"messages": "work"})

@@ -1,6 +1,12 @@
 """Sandbox for LangChain's Deep Agents. Requires the extra `deepagents`."""
 
-from deepagents.backends.protocol import ExecuteResponse, FileDownloadResponse, FileUploadResponse
+from deepagents.backends import CompositeBackend
+from deepagents.backends.protocol import (
+    ExecuteResponse,
+    FileDownloadResponse,
+    FileUploadResponse,
+    SandboxBackendProtocol,
+)
 from deepagents.backends.sandbox import BaseSandbox
 
 from . import RegentError, Session
@@ -10,10 +16,22 @@ from .errors import Forbidden, InvalidRequest, NotFound
 SHELL = ["sh", "-c", 'eval "$(cat)" 2>&1']
 
 
-class RegentSandbox(BaseSandbox):
+class RegentSandbox(CompositeBackend, SandboxBackendProtocol):
     """Runs the commands of an agent in a session, which needs `sh` and `python3`. The caller deletes the session."""
 
     def __init__(self, session: Session, *, timeout: int = 1800, max_output_bytes: int = 4 << 20) -> None:
+        # Deep Agents moves large results and old messages into files. Only a composite backend can choose their folder,
+        # and sessions cannot write to the default, `/`.
+        self._shell = _Shell(session, timeout, max_output_bytes)
+        super().__init__(self._shell, routes={}, artifacts_root=f"/tmp/deepagents-{session.id}")
+
+    @property
+    def id(self) -> str:
+        return self._shell.id
+
+
+class _Shell(BaseSandbox):
+    def __init__(self, session: Session, timeout: int, max_output_bytes: int) -> None:
         self._session = session
         self._timeout = timeout
         self._max_output_bytes = max_output_bytes
