@@ -3,10 +3,12 @@
 import re
 import subprocess
 from collections.abc import Generator, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Self
 
 import pytest
+from cluster import until
 from deepagents import create_deep_agent
 from deepagents.backends.protocol import (
     ExecuteResponse,
@@ -117,3 +119,15 @@ async def test_model_works_with_large_input_and_output(session: Session) -> None
     sandbox = RegentSandbox(session)
     agent_of(script("/tmp/first.sh"), sandbox).invoke({"messages": "work"})
     await agent_of(script("/tmp/second.sh"), sandbox).ainvoke({"messages": "work"})
+
+
+def test_run_survives_an_interrupted_command(session: Session) -> None:
+    def script() -> Script:
+        assert "code 125" in (yield "execute", {"command": "touch started; sleep 600"})
+        assert "code 0" in (yield "execute", {"command": "true"})
+
+    with ThreadPoolExecutor() as pool:
+        run = pool.submit(agent_of(script(), RegentSandbox(session)).invoke, {"messages": "work"})
+        until(lambda: session.exec(["test", "-e", "started"]).exit_code == 0)
+        session.hibernate()
+        run.result()

@@ -10,7 +10,8 @@ from deepagents.backends.protocol import (
 from deepagents.backends.sandbox import BaseSandbox
 
 from . import RegentError, Session
-from .errors import Forbidden, InvalidRequest, NotFound
+from ._process import REGENT_FAILED
+from .errors import Forbidden, InvalidRequest, NotFound, OutcomeUnknown, StreamError
 
 # The command arrives on standard input, because a URL limits its size.
 SHELL = ["sh", "-c", 'eval "$(cat)" 2>&1']
@@ -43,13 +44,16 @@ class _Shell(BaseSandbox):
     def execute(self, command: str, *, timeout: int | None = None) -> ExecuteResponse:
         limit = self._timeout if timeout is None else timeout
         output, truncated = bytearray(), False
-        with self._session.exec_stream(SHELL, stdin=True, timeout=limit or None) as process:
-            process.write(command.encode())
-            process.write_eof()
-            for _, data in process:
-                room = self._max_output_bytes - len(output)
-                output += data[:room]
-                truncated |= len(data) > room
+        try:
+            with self._session.exec_stream(SHELL, stdin=True, timeout=limit or None) as process:
+                process.write(command.encode())
+                process.write_eof()
+                for _, data in process:
+                    room = self._max_output_bytes - len(output)
+                    output += data[:room]
+                    truncated |= len(data) > room
+        except (OutcomeUnknown, StreamError) as error:  # an exception would end the run
+            return ExecuteResponse(f"{output.decode(errors='replace')}\nregent: {error}", REGENT_FAILED, truncated)
         return ExecuteResponse(output.decode(errors="replace"), process.exit_code, truncated)
 
     def upload_files(self, files: list[tuple[str, bytes]]) -> list[FileUploadResponse]:

@@ -18,6 +18,7 @@ from agents.sandbox.session.tar_workspace import shell_tar_exclude_args
 from agents.sandbox.snapshot import SnapshotBase, SnapshotSpec, resolve_snapshot
 
 from . import AsyncClient, AsyncJob, AsyncSession, RegentError
+from ._process import REGENT_FAILED, TIMED_OUT
 from ._sessions import FINAL_STATES
 from .errors import CommandFailed, InvalidRequest, NotFound, OutcomeUnknown, StreamError
 
@@ -26,8 +27,6 @@ DEFAULT_ROOT = "/tmp/workspace"
 MAX_WORKSPACE_BYTES = 1 << 30
 # Limit of one answer to the model, unless the model sets another one.
 MAX_OUTPUT_TOKENS = 10_000
-# Exit codes, as those of `regent session exec`.
-TIMED_OUT, REGENT_FAILED = 124, 125
 CTRL_C = "\x03"
 
 
