@@ -23,6 +23,9 @@ TOKEN = "token-of-the-test"
 CONFIG = """
 c.RegentSpawner.session_fields = {{"tags": ["hub"]}}
 c.RegentSpawner.as_user = True
+c.Spawner.cmd = ["sh", "-c", "until test -e go; do sleep 0.1; done; exec jupyterhub-singleuser"]
+c.JupyterHub.tornado_settings = {{"slow_spawn_timeout": 0}}
+c.JupyterHub.init_spawners_timeout = 0
 c.Spawner.mem_limit = "1G"
 c.Spawner.start_timeout = c.Spawner.http_timeout = {patience}
 c.JupyterHub.bind_url = "http://127.0.0.1:{0}"
@@ -69,8 +72,19 @@ def test_hub_starts_finds_and_stops_a_server(cluster: Cluster, client: Client, t
     client.request("POST", "/users", {"username": "anna", "password": "password1", "role": "user"})
     with hub():
         assert call("POST", "/hub/api/users/anna/server")
+        [session] = until(lambda: [one for one in client.sessions.list(tag="hub") if one.record["programRuns"]])
+    with hub():  # the first Hub has ended during the spawn
+        assert call("GET", "/hub/api/users/anna")["servers"]
+        session.write_file("go", b"")
+        until(lambda: call("GET", "/user/anna/api/contents"))
+        assert call("DELETE", "/hub/api/users/anna/server")
+        until(lambda: not call("GET", "/hub/api/users/anna")["servers"])
+
+        assert call("POST", "/hub/api/users/anna/server")
+        [session] = until(lambda: [one for one in client.sessions.list(tag="hub") if one.record["programRuns"]])
+        session.write_file("go", b"")
         until(lambda: call("GET", "/hub/api/users/anna")["server"])
-        [session] = client.sessions.list(tag="hub")
+        assert session.name.startswith("hub-anna-")
         assert session.record["user"] == "anna"
         session.write_file("notes.txt", b"in the session")
         assert call("GET", "/user/anna/api/contents/notes.txt")["content"] == "in the session"
@@ -78,4 +92,4 @@ def test_hub_starts_finds_and_stops_a_server(cluster: Cluster, client: Client, t
         assert until(lambda: call("GET", "/user/anna/api/contents/notes.txt"))["content"] == "in the session"
         assert call("DELETE", "/hub/api/users/anna/server")
         until(lambda: not call("GET", "/hub/api/users/anna")["servers"])
-    assert [session.state for session in client.sessions.list(tag="hub")] == ["terminated"]
+    assert [session.state for session in client.sessions.list(tag="hub")] == ["terminated"] * 2

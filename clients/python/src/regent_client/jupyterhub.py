@@ -7,6 +7,7 @@ import contextlib
 import functools
 import hashlib
 import re
+import secrets
 from typing import Any
 
 from jupyterhub.spawner import Spawner
@@ -65,11 +66,19 @@ class RegentSpawner(Spawner):
         if self.name and await self._has_persistent_home(fields):
             fields["home"] = _home_of_named_server(fields.get("home") or self.template, self.name)
         args = [SCRIPT, "sh", *self.cmd, *self.get_args()]
-        session = await self._client.sessions.create(self.template, wait=False, args=args, env=self.get_env(), **fields)
-        # From here on, the Hub can stop the session if the start fails or takes too long.
-        self._session_name, self._session_id = session.name, session.id
+        name = f"{_readable(f'hub-{self.user.name}-{self.name}', 43)}-{secrets.token_hex(6)}"
+        fields |= {"name": name, "args": args, "env": self.get_env()}
+        self._remember(name, None)
+        session = await self._client.sessions.create(self.template, wait=False, **fields)
+        self._remember(name, session.id)
         await session.wait(timeout=self.start_timeout)
         return await self.get_url()
+
+    def _remember(self, name: str, session_id: int | None) -> None:
+        """Stores the state now. The Hub does so only after `start`, and would lose the session if it ended before."""
+        self._session_name, self._session_id = name, session_id
+        self.orm_spawner.state = self.get_state()
+        self.user.db.commit()
 
     async def _has_persistent_home(self, fields: dict[str, Any]) -> bool:
         if fields.get("home") or fields.get("persistent_home") is not None:
@@ -120,5 +129,9 @@ class RegentSpawner(Spawner):
 
 def _home_of_named_server(default_home: str, server: str) -> str:
     """Returns a valid name of at most 63 characters. The hash separates servers whose readable parts are equal."""
-    readable = re.sub("[^a-z0-9]+", "-", f"{default_home}-{server}".lower())[:54].rstrip("-")
+    readable = _readable(f"{default_home}-{server}", 54)
     return f"{readable}-{hashlib.sha256(f'{default_home}/{server}'.encode()).hexdigest()[:8]}"
+
+
+def _readable(text: str, length: int) -> str:
+    return re.sub("[^a-z0-9]+", "-", text.lower())[:length].rstrip("-")
