@@ -157,3 +157,15 @@ async def test_run_survives_invalid_and_interrupted_commands(config: RunConfig, 
         assert "code 0" in (yield from finish("exec_command", cmd="true"))
 
     await Runner.run(agent_of(script()), "work", run_config=config, max_turns=MAX_TURNS)
+
+
+async def test_commands_extend_the_lifetime(config: RunConfig, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    def script() -> Script:
+        name = (yield from finish("exec_command", cmd="echo $REGENT_SESSION")).split()[-1]
+        assert client.sessions.get(name).record["maxSessionDuration"]
+        client.request("PATCH", f"/sessions/{name}", {"maxSessionDuration": "10m"})
+        yield from finish("exec_command", cmd="true")
+        assert re.match(r"1h|6\dm|3\d{3}s", str(client.sessions.get(name).record["maxSessionDuration"]))
+
+    monkeypatch.setattr("regent_client.openai_agents.RENEWALS_PER_LIFETIME", float("inf"))
+    await Runner.run(agent_of(script()), "work", run_config=config)

@@ -265,6 +265,17 @@ def test_life_cycle(client: Client) -> None:
         session.wait()
 
 
+def test_cluster_ends_a_forgotten_session(client: Client) -> None:
+    extended = client.sessions.create("workspace", lifetime=3600)
+    assert extended.record["maxSessionDuration"] == "1h"
+    forgotten = client.sessions.create("workspace", lifetime=3, wait=False)
+    forgotten.wait("terminated")
+    assert "maximum duration" in forgotten.record["reason"]
+    extended.set_lifetime(1)
+    assert extended.record["maxSessionDuration"] not in ("1s", "2s", "3s"), "the limit includes the age"
+    extended.wait("terminated")
+
+
 def test_session_is_not_mistaken_for_a_later_one(client: Client) -> None:
     with client.sessions.create("workspace", name="reused") as first:
         pass

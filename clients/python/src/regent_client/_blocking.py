@@ -206,6 +206,7 @@ class Session(_Wrapper[AsyncSession]):
     wait = _call(AsyncSession.wait)
     delete = _call(AsyncSession.delete)
     stop = _call(AsyncSession.stop)
+    set_lifetime = _call(AsyncSession.set_lifetime)
     hibernate = _call(AsyncSession.hibernate)
     wake = _call(AsyncSession.wake)
     restart = _call(AsyncSession.restart)

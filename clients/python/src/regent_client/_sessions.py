@@ -8,6 +8,7 @@ import posixpath
 import shlex
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
+from datetime import datetime
 from pathlib import Path
 from typing import Any, Self
 
@@ -66,6 +67,7 @@ class AsyncSessions:
         *,
         wait: bool = True,
         timeout: float | None = 300,
+        lifetime: float | None = None,
         name: str | None = None,
         home: str | None = None,
         env: Mapping[str, str] | None = None,
@@ -79,6 +81,7 @@ class AsyncSessions:
         """Creates a session and waits until it runs. Deletes it if that wait fails or is cancelled,
         unless it has taken over the files of an ended session with its name.
 
+        The cluster ends the session after `lifetime` seconds, even if the caller has crashed.
         `home` names a persistent home, which one session uses at a time.
         `fields` are further fields of `POST /sessions`: `idle_timeout="1h"` sets `idleTimeout`.
         """
@@ -86,6 +89,10 @@ class AsyncSessions:
         resources = {kind: amount for kind, amount in amounts.items() if amount is not None}
         fields = {"env": env and dict(env), "args": args, "tags": tags, "resources": resources, **fields}
         fields |= {"name": name, "home": home}
+        if lifetime is not None:
+            if fields.get("max_session_duration"):
+                raise ValueError("lifetime sets max_session_duration: pass only one of them")
+            fields["max_session_duration"] = f"{math.ceil(lifetime)}s"
         body = {_camel_case(field): value for field, value in fields.items() if value is not None}
         body["template"], key = template, new_key()
 
@@ -215,6 +222,15 @@ class AsyncSession:
     async def _act(self, method: str, *action: str, body: Any = None) -> None:
         # The id protects a later session with this name.
         await self._transport.call(method, self._route(*action, id=self.record.get("id")), body)
+
+    async def set_lifetime(self, seconds: float) -> None:
+        """Lets the cluster end the session `seconds` from now, in place of any earlier limit."""
+        await self.refresh()  # protects a later session with this name
+        # The limit counts from the creation. An empty change returns the time of the cluster, which may not be ours.
+        record = await self._transport.call("PATCH", self._route(), {})
+        age = datetime.fromisoformat(record["updatedAt"]) - datetime.fromisoformat(record["createdAt"])
+        limit = f"{math.ceil(age.total_seconds() + seconds)}s"
+        self.record = await self._transport.call("PATCH", self._route(), {"maxSessionDuration": limit})
 
     async def hibernate(self) -> None:
         await self._act("PUT", "hibernate")

@@ -20,6 +20,7 @@ from agents.sandbox.snapshot import SnapshotBase, SnapshotSpec, resolve_snapshot
 from . import AsyncClient, AsyncJob, AsyncSession, RegentError
 from ._process import REGENT_FAILED, TIMED_OUT
 from ._sessions import FINAL_STATES
+from ._transport import log
 from .errors import CommandFailed, InvalidRequest, NotFound, OutcomeUnknown, StreamError
 
 # Sessions do not run as root, and cannot create the SDK's default, /workspace.
@@ -27,6 +28,10 @@ DEFAULT_ROOT = "/tmp/workspace"
 MAX_WORKSPACE_BYTES = 1 << 30
 # Limit of one answer to the model, unless the model sets another one.
 MAX_OUTPUT_TOKENS = 10_000
+# Time without use after which the cluster ends the session of a crashed program.
+LIFETIME = 3600
+# Limits the writes to the cluster.
+RENEWALS_PER_LIFETIME = 60
 CTRL_C = "\x03"
 
 
@@ -38,9 +43,11 @@ class RegentSandboxState(SandboxSessionState):
 
 
 class RegentSandboxSession(BaseSandboxSession):
-    def __init__(self, session: AsyncSession, state: RegentSandboxState) -> None:
+    def __init__(self, session: AsyncSession, state: RegentSandboxState, lifetime: float | None) -> None:
         self.session = session
         self.state = state
+        self._lifetime = lifetime
+        self._renew_at = 0.0
         # Commands whose end the model has not seen, and whether each has a terminal.
         self._jobs: dict[int, tuple[AsyncJob, bool]] = {}
 
@@ -56,7 +63,16 @@ class RegentSandboxSession(BaseSandboxSession):
             return self.session.state not in (*FINAL_STATES, "terminating")
         return False
 
+    async def _renew(self) -> None:
+        if self._lifetime is not None and time.monotonic() >= self._renew_at:
+            try:
+                await self.session.set_lifetime(self._lifetime)
+                self._renew_at = time.monotonic() + self._lifetime / RENEWALS_PER_LIFETIME
+            except RegentError as error:
+                log.warning("failed to extend session %s; retrying at its next use: %s", self.session.name, error)
+
     async def _exec_internal(self, *command: str | Path, timeout: float | None = None) -> ExecResult:
+        await self._renew()
         manifest, started = self.state.manifest, time.monotonic()
         try:
             env = await manifest.environment.resolve()
@@ -112,6 +128,7 @@ class RegentSandboxSession(BaseSandboxSession):
         return await self._update(session_id, job, wait_ms, max_output_tokens)
 
     async def _update(self, number: int, job: AsyncJob, wait_ms: int, max_tokens: int | None) -> PtyExecUpdate:
+        await self._renew()
         try:
             exit_code, notice = await job.wait(wait_ms / 1000), ""
         except StreamError as error:
@@ -126,6 +143,7 @@ class RegentSandboxSession(BaseSandboxSession):
         await asyncio.gather(*(job.kill() for job, _ in jobs.values()))
 
     async def read(self, path: Path, *, user: str | User | None = None) -> io.IOBase:
+        await self._renew()
         inside = await (self._check_read_with_exec(path, user=user) if user else self._validate_path_access(path))
         try:
             return io.BytesIO(await self.session.read_file(inside.as_posix()))
@@ -152,6 +170,7 @@ class RegentSandboxSession(BaseSandboxSession):
         await self._checked(["tar", "-C", self.state.manifest.root, "-xf", "-"], data.read())
 
     async def _checked(self, command: list[str], stdin: str | bytes | None = None) -> bytes:
+        await self._renew()
         result = await self.session.exec(command, stdin=stdin, max_bytes=MAX_WORKSPACE_BYTES)
         if result.exit_code != 0:
             failed = ExecResult(stdout=b"", stderr=result.stderr, exit_code=result.exit_code)
@@ -173,6 +192,7 @@ class RegentSandboxClient(BaseSandboxClient[None]):
     def __init__(self, client: AsyncClient, template: str, **fields: Any) -> None:
         self._client = client
         self._template = template
+        self._lifetime = fields.setdefault("lifetime", None if "max_session_duration" in fields else LIFETIME)
         # Runs must not share the persistent home of a template, unless the caller asks for it.
         self._fields = fields if fields.get("home") else {"persistent_home": False, **fields}
 
@@ -192,7 +212,7 @@ class RegentSandboxClient(BaseSandboxClient[None]):
         state = RegentSandboxState(
             session_id=key, manifest=manifest, snapshot=stored, session_name=session.name, regent_id=session.id
         )
-        return self._wrap_session(RegentSandboxSession(session, state))
+        return self._wrap_session(RegentSandboxSession(session, state, self._lifetime))
 
     async def resume(self, state: SandboxSessionState) -> SandboxSession:
         """Continues in the same session if it still exists. Otherwise the SDK restores its snapshot in a new one."""
@@ -200,13 +220,13 @@ class RegentSandboxClient(BaseSandboxClient[None]):
             raise TypeError(f"cannot resume a sandbox of type {state.type}")
         state.assert_path_grants_rebound()
         session = AsyncSession(self._client._transport, {"name": state.session_name, "id": state.regent_id})
-        sandbox = RegentSandboxSession(session, state)
+        sandbox = RegentSandboxSession(session, state, self._lifetime)
         if await sandbox.running():
             sandbox._set_start_state_preserved(True)
             return self._wrap_session(sandbox)
         session = await self._client.sessions.create(self._template, **self._fields)
         state.session_name, state.regent_id, state.workspace_root_ready = session.name, session.id, False
-        return self._wrap_session(RegentSandboxSession(session, state))
+        return self._wrap_session(RegentSandboxSession(session, state, self._lifetime))
 
     async def delete(self, session: SandboxSession) -> SandboxSession:
         await session._inner.shutdown()
