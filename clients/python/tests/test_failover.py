@@ -115,7 +115,7 @@ async def newer_cluster() -> AsyncIterator[str]:
 
 async def test_new_states_fields_and_codes_are_tolerated(newer_cluster: str) -> None:
     client = AsyncClient(newer_cluster, "token")
-    assert (await client.sessions.create("any")).record == {"name": "s", "state": "running", "new": {}}
+    assert dict((await client.sessions.create("any")).record) == {"name": "s", "state": "running", "new": {}}
     with pytest.raises(errors.Conflict, match="new_code"):
         await client.sessions.get("other")
     for path in ("redirect", "page"):

@@ -4,15 +4,17 @@ import os
 import socket
 import subprocess
 import tarfile
+import typing
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import UnionType
 
 import pytest
 from cluster import PATIENCE, Cluster, until
 
 import regent_client
-from regent_client import AsyncClient, Client, ExecResult, Session, errors
+from regent_client import AsyncClient, Client, ExecResult, Session, errors, records
 from regent_client._logs import Position
 
 ECHO = """
@@ -340,6 +342,28 @@ def test_snapshots_keep_earlier_files(client: Client, tmp_path: Path) -> None:
         session.exec(["chmod", "0", "f"])
         with pytest.raises(errors.SaveFailed, match="~/f"):
             client.homes.snapshot("draft", "broken")
+
+
+def has_type(value: typing.Any, expected: typing.Any) -> bool:
+    origin, arguments = typing.get_origin(expected), typing.get_args(expected)
+    if typing.is_typeddict(expected) and isinstance(value, dict):
+        for field, kind in typing.get_type_hints(expected).items():
+            assert has_type(value[field], kind) if field in value else field in expected.__optional_keys__, field
+        return True
+    if origin in (typing.Union, UnionType):
+        return any(has_type(value, kind) for kind in arguments)
+    if origin is list:
+        return all(has_type(item, arguments[0]) for item in value)
+    return expected is typing.Any or type(value) is (origin or expected)
+
+
+def test_records_have_their_declared_types(client: Client) -> None:
+    with client.sessions.create("workspace", home="typed") as session:
+        assert has_type(session.record, records.SessionRecord)
+        assert has_type(client.homes.snapshot("typed", "first"), records.HomeRecord)
+    ended = client.sessions.create("shell", args=["true"])
+    ended.wait("terminated")
+    assert ended.record["exit"] and has_type(ended.record, records.SessionRecord)
 
 
 def test_restart_can_empty_the_home(client: Client) -> None:

@@ -1,6 +1,6 @@
 """Client of Regent: leader election, and sessions with their programs, files, logs and ports."""
 
-from . import errors
+from . import errors, records
 from ._blocking import Client, Connection, Homes, Job, Leadership, Process, Session, Sessions
 from ._client import AsyncClient
 from ._events import Event
@@ -37,4 +37,5 @@ __all__ = [
     "Session",
     "Sessions",
     "errors",
+    "records",
 ]

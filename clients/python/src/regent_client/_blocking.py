@@ -12,7 +12,7 @@ import os
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
+from typing import Concatenate, Generic, ParamSpec, Self, TypeVar
 
 from ._client import AsyncClient
 from ._config import StrPath
@@ -25,6 +25,7 @@ from ._process import AsyncProcess, Output
 from ._sessions import AsyncSession, AsyncSessions
 from ._transport import close_all_pools
 from .errors import ApiError
+from .records import SessionRecord
 
 # Time at the exit of the interpreter for interrupted calls to delete their sessions.
 EXIT_TIMEOUT = 5.0
@@ -190,7 +191,7 @@ class Session(_Wrapper[AsyncSession]):
         return self._inner.state
 
     @property
-    def record(self) -> dict[str, Any]:
+    def record(self) -> SessionRecord:
         return self._inner.record
 
     def __repr__(self) -> str:

@@ -4,11 +4,12 @@ import asyncio
 import warnings
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import cast
 
 from . import errors
 from ._config import StrPath
 from ._transport import Transport, read_chunk, route
+from .records import HomeRecord
 
 POLL_INTERVAL = 0.1  # Seconds, as all times below.
 # Time without progress after which a call stops waiting.
@@ -22,10 +23,10 @@ class AsyncHomes:
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
 
-    async def get(self, name: str, *, user: str | None = None) -> dict[str, Any]:
-        return dict(await self._transport.call("GET", route("homes", name, user=user)))
+    async def get(self, name: str, *, user: str | None = None) -> HomeRecord:
+        return cast(HomeRecord, await self._transport.call("GET", route("homes", name, user=user)))
 
-    async def list(self, *, user: str | None = None, agent: str | None = None) -> Sequence[dict[str, Any]]:
+    async def list(self, *, user: str | None = None, agent: str | None = None) -> Sequence[HomeRecord]:
         homes, cursor = [], None
         while True:
             page = await self._transport.call("GET", route("homes", user=user, agent=agent, cursor=cursor))
@@ -33,16 +34,16 @@ class AsyncHomes:
             if not (cursor := page.get("nextCursor")):
                 return homes
 
-    async def delete(self, name: str, *, user: str | None = None) -> dict[str, Any]:
+    async def delete(self, name: str, *, user: str | None = None) -> HomeRecord:
         """Deletes a home with its files. Returns before they are gone. Raises `HomeInUse` while a session uses it.
 
         A request that may have been applied is not repeated, because it could hit a new home with this name.
         """
-        return dict(await self._transport.call("DELETE", route("homes", name, user=user), once=True))
+        return cast(HomeRecord, await self._transport.call("DELETE", route("homes", name, user=user), once=True))
 
     async def snapshot(
         self, name: str, snapshot: str | None, *, user: str | None = None, progress: Progress = None
-    ) -> dict[str, Any]:
+    ) -> HomeRecord:
         """Saves a home now, and keeps that save if it has a name. Raises `SaveFailed` if it was not committed.
 
         Warns if files changed during the save, because `copy` and `export` default to the last exact one.
@@ -59,19 +60,17 @@ class AsyncHomes:
 
     async def revert(
         self, name: str, snapshot: str, *, user: str | None = None, progress: Progress = None
-    ) -> dict[str, Any]:
+    ) -> HomeRecord:
         """Restores a snapshot, and restarts the session of the home. The current files become a new snapshot."""
         home = await self._transport.call("POST", route("homes", name, "revert", user=user), {"snapshot": snapshot})
         return await self._finish(home, progress, lambda home: home["transfer"] or home["saveError"])
 
-    async def copy(
-        self, name: str, new: str, *, snapshot: str | None = None, user: str | None = None
-    ) -> dict[str, Any]:
+    async def copy(self, name: str, new: str, *, snapshot: str | None = None, user: str | None = None) -> HomeRecord:
         """Creates the home `new` from a snapshot, or else from a new save."""
         if snapshot is None:
             await self.snapshot(name, None, user=user)
         body = {"name": new, "snapshot": snapshot}
-        return dict(await self._transport.call("POST", route("homes", name, "copy", user=user), body))
+        return cast(HomeRecord, await self._transport.call("POST", route("homes", name, "copy", user=user), body))
 
     async def export(self, name: str, local: StrPath, *, snapshot: str | None = None, user: str | None = None) -> None:
         """Writes a snapshot, or else a new save, to a tar file. The file gets its name when it is complete."""
@@ -93,8 +92,8 @@ class AsyncHomes:
         await self._transport.call("DELETE", route("homes", name, "snapshots", snapshot=snapshot, user=user), once=True)
 
     async def _finish(
-        self, home: dict[str, Any], progress: Progress, is_open: Callable[[dict[str, Any]], object]
-    ) -> dict[str, Any]:
+        self, home: HomeRecord, progress: Progress, is_open: Callable[[HomeRecord], object]
+    ) -> HomeRecord:
         step = None
         async with asyncio.timeout(None) as timeout:
             while is_open(home):
@@ -103,7 +102,7 @@ class AsyncHomes:
                 if step != home["transfer"]:
                     step = home["transfer"]
                     timeout.reschedule(asyncio.get_running_loop().time() + PROGRESS_TIMEOUT)
-                    if progress:
+                    if progress and step:
                         progress(step)
                 await asyncio.sleep(POLL_INTERVAL)
                 home = await self.get(home["name"], user=home["user"])

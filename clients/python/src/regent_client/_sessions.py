@@ -10,7 +10,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Se
 from contextlib import AbstractAsyncContextManager
 from datetime import datetime
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Self, cast
 
 from . import _archive, _files, _logs, _ports, _process
 from ._config import StrPath
@@ -41,6 +41,7 @@ from .errors import (
     Unreachable,
     UnsafeArchive,
 )
+from .records import SessionRecord
 
 FINAL_STATES = ("terminated", "failed", "lost")
 # A node holds a create for this time if the session does not run earlier. Then the client polls.
@@ -148,7 +149,7 @@ class AsyncSession:
 
     def __init__(self, transport: Transport, record: dict[str, Any]) -> None:
         self.name: str = record["name"]
-        self.record = record
+        self.record = cast(SessionRecord, record)
         self._transport = transport
 
     def __repr__(self) -> str:
@@ -157,7 +158,7 @@ class AsyncSession:
     @property
     def id(self) -> int:
         """Number of the session. Unlike the name, it is never reused."""
-        return int(self.record["id"])
+        return self.record["id"]
 
     @property
     def home(self) -> str | None:
@@ -167,7 +168,7 @@ class AsyncSession:
     @property
     def state(self) -> str:
         """State as last read. Newer clusters may have further states."""
-        return str(self.record["state"])
+        return self.record["state"]
 
     async def __aenter__(self) -> Self:
         return self
@@ -201,7 +202,8 @@ class AsyncSession:
     def _has_reached(self, state: str) -> bool:
         if self.state == state:
             return state != "running" or not self.record.get("agentOffline")
-        if state == "running" and self.state == "terminated" and (self.record.get("exit") or {}).get("code") == 0:
+        end = self.record.get("exit")
+        if state == "running" and self.state == "terminated" and end and end["code"] == 0:
             return True
         if self.state in FINAL_STATES:
             raise SessionEnded("\n".join(filter(None, [self._describe(), self.record.get("lastOutput")])))

@@ -108,7 +108,8 @@ class RegentSpawner(Spawner):
             self.log.warning("failed to read session %s; assuming that it runs: %s", session.name, error)
             return None
         await self._close_forward()
-        return int((session.record.get("exit") or {}).get("code") or 0)
+        end = session.record.get("exit")
+        return (end["code"] or 0) if end else 0
 
     async def stop(self, now: bool = False) -> None:
         await self._close_forward()

@@ -1,0 +1,100 @@
+"""Types of the JSON of sessions and homes, for editors and type checkers.
+
+The OpenAPI document explains the fields. Times are RFC 3339. A newer cluster can send further fields and states.
+"""
+
+from typing import Any, NotRequired, TypedDict
+
+
+class Resources(TypedDict):
+    cpu: NotRequired[str | None]
+    memory: NotRequired[str | None]
+    disk: NotRequired[str | None]
+
+
+class SessionStatus(TypedDict):
+    phase: str
+    url: str | None
+    message: str
+    lastActivity: str | None
+
+
+class SessionExit(TypedDict):
+    code: int | None
+    signal: int | None
+    outOfMemory: bool
+    outOfDisk: bool
+    unhealthy: bool
+    fenced: bool
+
+
+class SharedWith(TypedDict):
+    users: list[str]
+    groups: list[str]
+
+
+class SessionRecord(TypedDict):
+    name: str
+    id: int
+    user: str
+    template: str
+    state: str
+    reason: str
+    status: SessionStatus
+    tags: list[str]
+    createdAt: str
+    updatedAt: str
+    deleted: bool
+    agentId: str | None
+    agentOffline: bool
+    isolation: str | None
+    resources: Resources
+    ports: list[dict[str, Any]]
+    sharedWith: SharedWith
+    metadata: Any
+    program: NotRequired[dict[str, Any] | None]
+    programRuns: bool
+    exit: SessionExit | None
+    lastOutput: str | None
+    generation: int
+    restart: str
+    restarts: int
+    onHostLost: str
+    exclusive: bool
+    idleTimeout: str | None
+    maxSessionDuration: str | None
+    drainDeadline: str | None
+    persistentHome: bool
+    home: str | None
+    filesKeptUntil: str | None
+    savedAt: NotRequired[str]
+    saveStatus: NotRequired[str]
+
+
+class Snapshot(TypedDict):
+    name: str
+    createdAt: str
+    bytes: int
+    exact: bool
+    atRisk: bool
+
+
+class HomeRecord(TypedDict):
+    name: str
+    id: int
+    user: str
+    template: str
+    state: str
+    locked: bool
+    createdAt: str
+    keptUntil: str | None
+    agentId: str | None
+    storage: str | None
+    session: str | None
+    bytes: int | None
+    savedAt: str | None
+    snapshots: list[Snapshot]
+    saving: bool
+    saveLost: bool
+    saveError: str | None
+    transfer: str | None
