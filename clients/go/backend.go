@@ -9,8 +9,8 @@ import (
 	"time"
 )
 
-// Interval at which a waiting Renew looks for a confirmed renewal.
-const renewalCheckInterval = 20 * time.Millisecond
+// Interval at which Renew looks for a confirmed renewal, and Release for the end of all actions.
+const pollInterval = 20 * time.Millisecond
 
 // Errors of a [Backend].
 var (
@@ -18,20 +18,22 @@ var (
 	ErrClosed    = errors.New("regent: the backend is closed")
 )
 
-// Backend has the five methods of StreamSpace's election backends. It is safe for concurrent use.
+// Backend has the five methods of StreamSpace's election backends, and two that tie the work to the lease:
+// [Backend.Run] wraps the main loop, and [Backend.Do] each action. It is safe for concurrent use.
 //
-// Its caller knows no deadline: it works from a successful TryAcquire until a Renew fails. So each success is a promise that
-// no other replica leads for the renew interval plus [Election.StopTimeout]. The backend renews in the background. While the
+// The election loop knows no deadline: it leads from a successful TryAcquire until a Renew fails. So each success is a promise
+// that the lease lasts for the renew interval plus [Election.StopTimeout]. The backend renews in the background. While the
 // remaining time does not cover that promise, Renew waits: for a renewal, or for the end of the leadership. The caller works
 // during that wait, which is safe because the leadership ends the stop timeout before the lease can expire.
-//
-// A caller that is frozen, or calls Renew late, may still work while another replica leads. Only [Backend.Leadership] helps
-// against that. A caller that never calls again keeps the lease while its process reaches the cluster.
 type Backend struct {
 	elector       *Elector
 	renewInterval time.Duration
 	// Nil unless the caller believes that it leads. The leadership may have ended since its last call.
 	leadership atomic.Pointer[Leadership]
+	// Number of calls of Do in progress.
+	actions atomic.Int64
+	// Held while Run releases the lease. Renew waits for it, because StreamSpace panics as soon as Renew fails.
+	handover sync.Mutex
 	// Serializes acquiring and releasing, and protects isClosed.
 	mutex    sync.Mutex
 	isClosed bool
@@ -52,12 +54,50 @@ func NewBackend(elector *Elector, renewInterval time.Duration) (*Backend, error)
 	return &Backend{elector: elector, renewInterval: renewInterval}, nil
 }
 
+// Run starts work, the main loop of a replica that has just become the leader. It returns nil when Release or Close ends the
+// leadership.
+//
+// Run returns an error when the leadership is lost, without waiting for work. It also fails when work returns, and then closes
+// the backend, so that an idle replica does not keep the lease. After an error the caller must end the process immediately.
+func (b *Backend) Run(work func() error) error {
+	leadership := b.Leadership()
+	if !leadership.IsValid() {
+		return ErrNotLeader
+	}
+	result := make(chan error, 1)
+	go func() { result <- work() }()
+	select {
+	case <-leadership.ctx.Done():
+	case err := <-result:
+		if leadership.IsValid() {
+			b.handover.Lock()
+			defer b.handover.Unlock()
+			return errors.Join(errors.New("regent: the work of the leader has ended"), err, b.Close())
+		}
+	}
+	if cause := context.Cause(leadership.ctx); cause != ErrResigned {
+		return fmt.Errorf("%w: %w", ErrNotLeader, cause)
+	}
+	return nil
+}
+
+// Do calls action if this replica leads, and skips it otherwise. It reads the clock, so it is correct after a freeze. The lease
+// is not released while an action runs, but it can expire.
+func (b *Backend) Do(action func()) {
+	// Counts first, so that Release sees every action that passes the check.
+	b.actions.Add(1)
+	defer b.actions.Add(-1)
+	if b.Leadership().IsValid() {
+		action()
+	}
+}
+
 // TryAcquire acquires the lease if it is free, and reports whether this replica leads. It does not join the queue, so
 // candidates that use [Elector.Campaign] come first. For a leader it acts as Renew.
 func (b *Backend) TryAcquire(ctx context.Context) (bool, error) {
 	if b.leadership.Load() != nil {
 		// A leader must learn of its end now, and not after an attempt to acquire the lease again.
-		return b.Renew(ctx) == nil, nil
+		return b.renew(ctx) == nil, nil
 	}
 	b.mutex.Lock()
 	defer b.mutex.Unlock()
@@ -65,7 +105,7 @@ func (b *Backend) TryAcquire(ctx context.Context) (bool, error) {
 	case b.isClosed:
 		return false, ErrClosed
 	case b.leadership.Load() != nil: // a concurrent call has just acquired it
-		return b.Renew(ctx) == nil, nil
+		return b.renew(ctx) == nil, nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
@@ -84,8 +124,15 @@ func (b *Backend) TryAcquire(ctx context.Context) (bool, error) {
 // stop timeout before the lease can expire. If ctx ends during that wait, so does the leadership.
 //
 // After an error, which matches [ErrNotLeader], the caller must stop; the lease is left to expire, so that the caller has the
-// time for that.
+// time for that. If the work of [Backend.Run] has already returned, the error waits for the release.
 func (b *Backend) Renew(ctx context.Context) error {
+	err := b.renew(ctx)
+	b.handover.Lock()
+	defer b.handover.Unlock()
+	return err
+}
+
+func (b *Backend) renew(ctx context.Context) error {
 	leadership := b.leadership.Load()
 	if leadership == nil {
 		return ErrNotLeader
@@ -98,15 +145,15 @@ func (b *Backend) Renew(ctx context.Context) error {
 		case <-ctx.Done():
 			leadership.end(context.Cause(ctx))
 		case <-leadership.ctx.Done():
-		case <-time.After(renewalCheckInterval):
+		case <-time.After(pollInterval):
 		}
 	}
 	b.leadership.CompareAndSwap(leadership, nil)
 	return fmt.Errorf("%w: %w", ErrNotLeader, context.Cause(leadership.ctx))
 }
 
-// Release ends the leadership, waits for the stop timeout, and releases the lease. It waits because StreamSpace calls it while
-// the work still stops. If ctx ends first, the lease expires with its TTL.
+// Release ends the leadership, and releases the lease as soon as no action of [Backend.Do] runs. If the stop timeout or ctx
+// ends first, it fails, and the lease expires with its TTL. Stop all work outside of Do first.
 func (b *Backend) Release(ctx context.Context) error {
 	b.mutex.Lock()
 	defer b.mutex.Unlock()
@@ -115,7 +162,14 @@ func (b *Backend) Release(ctx context.Context) error {
 		return nil
 	}
 	leadership.end(ErrResigned)
-	sleep(ctx, b.elector.election.StopTimeout)
+	stopping, cancel := context.WithTimeout(ctx, b.elector.election.StopTimeout)
+	defer cancel()
+	for b.actions.Load() > 0 {
+		if stopping.Err() != nil {
+			return fmt.Errorf("regent: an action still runs; lease %s will expire after its TTL", b.elector.election.Lease)
+		}
+		sleep(stopping, pollInterval)
+	}
 	return leadership.Resign(ctx)
 }
 

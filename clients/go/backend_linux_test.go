@@ -186,10 +186,10 @@ func TestThreeReplicasHaveOneLeaderUnderFaults(t *testing.T) {
 	})
 }
 
-func TestBackendHandsOverAfterTheStopTimeout(t *testing.T) {
+func TestBackendHandsOverAfterTheLastAction(t *testing.T) {
 	ctx := t.Context()
 	backend := func(holder string) *Backend {
-		election := Election{Lease: "handover", Holder: holder, TTL: time.Hour, StopTimeout: replicaStopTimeout}
+		election := Election{Lease: "handover", Holder: holder, TTL: time.Hour}
 		return must(NewBackend(electorAt(cluster.Nodes[0], election), time.Second))
 	}
 	a, b := backend("a"), backend("b")
@@ -200,12 +200,16 @@ func TestBackendHandsOverAfterTheStopTimeout(t *testing.T) {
 	if !must(a.TryAcquire(ctx)) || !must(a.TryAcquire(ctx)) || must(b.TryAcquire(ctx)) || must(b.GetLeader(ctx)) != "a" {
 		t.Fatal("a must be the only leader")
 	}
-	leadership, started, closed := a.Leadership(), time.Now(), make(chan error)
-	go func() { closed <- a.Close() }()
+	leadership, closed := a.Leadership(), make(chan error)
+	a.Do(func() {
+		go func() { closed <- a.Close() }()
+		<-leadership.Context().Done()
+		a.Do(func() { t.Error("an action began after Close") })
+		if a.Renew(ctx) == nil || must(b.TryAcquire(ctx)) {
+			t.Fatal("no replica may lead until the action has ended")
+		}
+	})
 	eventually(t, "the handover", func() bool { return must(b.TryAcquire(ctx)) })
-	if time.Since(started) < replicaStopTimeout || leadership.IsValid() || a.Renew(ctx) == nil {
-		t.Fatal("b leads before a has stopped")
-	}
 	check(<-closed)
 	check(b.Release(ctx))
 	if b.Leadership().IsValid() || b.Leadership().Context().Err() == nil {
@@ -213,5 +217,16 @@ func TestBackendHandsOverAfterTheStopTimeout(t *testing.T) {
 	}
 	if _, err := a.TryAcquire(ctx); err != ErrClosed {
 		t.Fatal("closed backend:", err)
+	}
+}
+
+func TestSlowActionPreventsTheRelease(t *testing.T) {
+	election := Election{Lease: "slow", Holder: "a", TTL: time.Hour, StopTimeout: time.Millisecond}
+	backend := must(NewBackend(electorAt(cluster.Nodes[0], election), time.Second))
+	must(backend.TryAcquire(t.Context()))
+	var err error
+	backend.Do(func() { err = backend.Release(t.Context()) })
+	if err == nil || backend.Close() != nil || must(backend.GetLeader(t.Context())) != "a" {
+		t.Fatal("the lease must be left to expire:", err)
 	}
 }

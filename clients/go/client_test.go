@@ -151,6 +151,56 @@ func TestTryAcquireReportsTheEndWithoutARequest(t *testing.T) {
 	backend.Leadership().end(ErrResigned)
 }
 
+// Regression: a leader that had been frozen executed an old command.
+func TestDoSkipsActionsAfterAFreeze(t *testing.T) {
+	elector, clock := scripted(t, grantsOnly)
+	backend := must(NewBackend(elector, time.Second))
+	must(backend.TryAcquire(t.Context()))
+	clock.Store(88_000)
+	backend.Do(func() { t.Error("the action ran") })
+}
+
+func TestRunEndsWithTheWorkOrTheLeadership(t *testing.T) {
+	for _, want := range []error{io.EOF, ErrLapsed, nil} {
+		elector, clock := scripted(t, func(w http.ResponseWriter, _ *http.Request) { grant(w, 7, false) })
+		backend := must(NewBackend(elector, time.Second))
+		must(backend.TryAcquire(t.Context()))
+		err := backend.Run(func() error {
+			switch want {
+			case ErrLapsed:
+				clock.Store(88_000)
+			case nil:
+				backend.Release(t.Context())
+			default:
+				return want
+			}
+			<-t.Context().Done()
+			return nil
+		})
+		if !errors.Is(err, want) || backend.Run(func() error { panic("the work ran without a lease") }) != ErrNotLeader {
+			t.Errorf("Run returned %v, want %v", err, want)
+		}
+	}
+}
+
+// StreamSpace panics when Renew fails, which would abort a release that needs several attempts.
+func TestRenewFailsOnlyAfterRunHasReleased(t *testing.T) {
+	var requests atomic.Int64
+	elector, _ := scripted(t, func(w http.ResponseWriter, _ *http.Request) {
+		if n := requests.Add(1); n > 1 && n < 5 {
+			w.WriteHeader(http.StatusServiceUnavailable)
+		}
+		grant(w, 7, false)
+	})
+	backend := must(NewBackend(elector, time.Second))
+	must(backend.TryAcquire(t.Context()))
+	ended := backend.Leadership().Context().Done()
+	go backend.Run(func() error { return nil })
+	if <-ended; backend.Renew(t.Context()) == nil || requests.Load() != 5 {
+		t.Fatal("Renew returned after", requests.Load(), "requests")
+	}
+}
+
 // Regressions: each request to a frozen node left a connection open, and the default TLS settings offered HTTP/2.
 func TestHandshakeWithAFrozenNodeEnds(t *testing.T) {
 	listener := must(net.Listen("tcp", "127.0.0.1:0"))
@@ -227,10 +277,13 @@ func TestInvalidSettingsAreRefused(t *testing.T) {
 
 func TestReadmeShowsTheExamples(t *testing.T) {
 	words := func(text string) string { return strings.Join(strings.Fields(text), " ") }
-	examples := words(string(must(os.ReadFile("example_test.go"))))
+	var examples string
+	for _, file := range []string{"example_test.go", "internal/standin/main.go", "internal/standin/leaderelection/regent.go"} {
+		examples += words(string(must(os.ReadFile(file))))
+	}
 	for _, block := range strings.Split(string(must(os.ReadFile("README.md"))), "```go")[1:] {
 		if code, _, _ := strings.Cut(block, "```"); !strings.Contains(examples, words(code)) {
-			t.Error("example_test.go lacks:", code)
+			t.Error("no tested file contains:", code)
 		}
 	}
 }

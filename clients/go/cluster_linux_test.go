@@ -8,7 +8,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"log"
-	"net"
 	"net/http"
 	"os"
 	"os/exec"
@@ -130,18 +129,18 @@ func awaitQueue(t *testing.T, lease string, holders ...string) {
 }
 
 // kill kills a node until the end of the test.
-func (n *node) kill(t *testing.T) {
-	check(syscall.Kill(n.PID, syscall.SIGKILL))
+func (n *node) kill(t *testing.T) { n.end(t, syscall.SIGKILL) }
+
+// stop shuts a node down until the end of the test.
+func (n *node) stop(t *testing.T) { n.end(t, syscall.SIGTERM) }
+
+func (n *node) end(t *testing.T, signal syscall.Signal) {
+	check(syscall.Kill(n.PID, signal))
+	eventually(t, "the end of the node", func() bool { return syscall.Kill(n.PID, 0) != nil })
 	t.Cleanup(func() {
-		eventually(t, "the end of the node", func() bool {
-			connection, err := net.Dial("tcp", strings.TrimPrefix(n.HTTP, "http://"))
-			if err == nil {
-				connection.Close()
-			}
-			return err != nil
-		})
 		process := command(n.Command[0], n.Command[1:]...)
 		check(process.Start())
+		go process.Wait()
 		n.PID = process.Process.Pid
 		n.awaitReady(t)
 	})

@@ -6,7 +6,6 @@ import (
 	"log"
 	"os"
 	"strings"
-	"time"
 
 	"regent.example/regent"
 )
@@ -38,38 +37,4 @@ func work(ctx context.Context, token uint64) {
 	if ctx.Err() == nil && token > 0 {
 		fmt.Println("working")
 	}
-}
-
-func ExampleBackend() {
-	ctx := context.Background()
-	client, err := regent.NewClient(regent.Config{
-		URLs:  strings.Split(os.Getenv("REGENT_URL"), ","),
-		Token: os.Getenv("REGENT_TOKEN"),
-	})
-	if err != nil {
-		log.Fatal(err)
-	}
-
-	elector, err := regent.NewElector(client, regent.Election{
-		Lease:       "streamspace/docker-1", // one lease for all replicas of an agent
-		Holder:      "replica-a",            // InstanceID
-		TTL:         15 * time.Second,       // LeaseDuration
-		StopTimeout: time.Second,            // time that the agent needs to stop its work
-	})
-	if err != nil {
-		log.Fatal(err)
-	}
-	backend, err := regent.NewBackend(elector, 10*time.Second) // RenewDeadline
-	if err != nil {
-		log.Fatal(err)
-	}
-	defer backend.Close()
-
-	fmt.Println(backend.TryAcquire(ctx))
-	fmt.Println(backend.Renew(ctx))
-	fmt.Println(backend.GetLeader(ctx))
-	// Output:
-	// true <nil>
-	// <nil>
-	// replica-a <nil>
 }

@@ -287,7 +287,7 @@ suite_go() {
   export REGENT_TEST_BINARY=${REGENT_TEST_BINARY:-$PWD/target/debug/regent}
   gofmt -d clients/go tests/suites/electors
   # Every command has -race, so that the standard library is compiled once.
-  go -C clients/go vet -race .
+  go -C clients/go vet -race ./...
   go -C clients/go vet -race clock_other.go
   go -C clients/go test -race -count 1 .
 }
