@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Checks the Helm chart without a cluster: lint, the copy in deploy/kubernetes, and the errors for wrong values.
+# Checks the Helm chart without a cluster: lint, the copy in deploy/kubernetes, the effect of values, and errors for wrong ones.
 set -euo pipefail
 values=$(realpath "$(dirname "$0")/own-secrets.yaml")
 cd "$(dirname "$0")/../../../deploy/helm"
@@ -14,6 +14,22 @@ refuses() {
     printf 'expected the error "%s" from: %s\n%s\n' "$1" "${*:2}" "$output" >&2
     exit 1
   fi
+}
+
+# Converts manifests to one JSON object with keys such as "Service/regent".
+objects() {
+  /usr/bin/python3 -c 'import json, sys, yaml; json.dump(list(yaml.safe_load_all(sys.stdin)), sys.stdout)' |
+    jq 'INDEX(.[] | values; "\(.kind)/\(.metadata.name)")'
+}
+
+# holds CONDITION...: checks the manifests on standard input. A filter of jq must have results, and all must be true.
+holds() {
+  local all condition terms='def nodes: .["StatefulSet/regent"]; def agent: .["Deployment/regent-agent"];
+    def pod: .spec.template.spec; def containers: pod | .containers[]?, .initContainers[]?;'
+  all=$(objects)
+  for condition; do
+    jq -e "$terms [$condition] | unique == [true]" <<< "$all" > /dev/null || { echo "expected: $condition" >&2; exit 1; }
+  done
 }
 
 helm lint --quiet --strict --kube-version 1.34.0 --values "$values" regent
@@ -36,3 +52,18 @@ refuses 'ingress.caSecret is missing' own --set ingress.enabled=true,ingress.hos
 refuses replicas own --set nodes.replicas=2
 refuses replicaCount own --set replicaCount=3
 release=1st refuses 'starts with a letter' own
+
+# Regression: YAML read these strings as numbers, booleans and maps.
+ingress=(--set 'ingress.enabled=true,ingress.host=regent.example.org,ingress.caSecret=ca')
+for text in 2026 true; do
+  strings=()
+  for key in existingSecrets.{cluster,nodes.1,nodes.4} nodes.{envSecret,priorityClassName,storage.className} agent.id \
+    ingress.{className,tlsSecret,caSecret} sessions.namespace 'image.pullSecrets[0]'; do
+    strings+=(--set-string "$key=$text")
+  done
+  for secret in "$text" ''; do
+    own "${ingress[@]}" "${strings[@]}" --set-string "existingSecrets.agent=$secret" \
+      --set 'nodes.joined={4},ingress.trustedProxies={fd00::}' |
+      holds '.. | objects | (to_entries[] | select(.key | test("[nN]ame(space)?$")).value), .args[]? | type == "string"'
+  done
+done

@@ -81,7 +81,7 @@ template:
           {{- if $.Values.ingress.enabled }}
           - --console-url=https://{{ $.Values.ingress.host }}
           {{- with $.Values.ingress.trustedProxies }}
-          - --trusted-proxies={{ join "," . }}
+          - {{ join "," . | print "--trusted-proxies=" | quote }}
           {{- end }}
           {{- end }}
           # The node reloads these files when they change.
@@ -130,19 +130,19 @@ template:
           sources:
             {{- if $joined }}
             - secret:
-                name: {{ include "regent.clusterSecret" $ }}
+                name: {{ include "regent.clusterSecret" $ | quote }}
                 items: [{key: ca.pem, path: ca.pem}]
             - secret:
-                name: {{ $joined.secret }}
+                name: {{ quote $joined.secret }}
                 items: [{key: tls.crt, path: node.pem}, {key: tls.key, path: node.key}]
             - secret: {name: {{ $name }}-{{ $joined.id }}-join}
             {{- else }}
-            - secret: {name: {{ include "regent.clusterSecret" $ }}}
+            - secret: {name: {{ include "regent.clusterSecret" $ | quote }}}
             # All pods of a StatefulSet have the same volumes. Each node reads the folder with its pod's name.
             {{- range include "regent.nodes" $ | fromJsonArray }}
             {{- if not .joined }}
             - secret:
-                name: {{ .secret }}
+                name: {{ quote .secret }}
                 items: [{key: tls.crt, path: {{ .pod }}/node.pem}, {key: tls.key, path: {{ .pod }}/node.key}]
             {{- end }}
             {{- end }}
@@ -157,5 +157,5 @@ volumeClaimTemplates:
       {{- end }}
       resources:
         requests:
-          storage: {{ $values.storage.size }}
+          storage: {{ quote $values.storage.size }}
 {{- end }}

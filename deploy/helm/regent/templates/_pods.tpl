@@ -1,5 +1,5 @@
 {{- define "regent.image" -}}
-image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+image: {{ print .Values.image.repository ":" (.Values.image.tag | default .Chart.AppVersion) | toYaml }}
 {{- with .Values.image.pullPolicy }}
 imagePullPolicy: {{ . }}
 {{- end }}

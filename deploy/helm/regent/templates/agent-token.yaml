@@ -56,7 +56,7 @@ spec:
   volumes:
     - name: cluster
       secret:
-        secretName: {{ include "regent.clusterSecret" . }}
+        secretName: {{ include "regent.clusterSecret" . | quote }}
         items: [{key: ca.pem, path: ca.pem}, {key: admin.token, path: admin.token}]
     - name: agent
       secret: {secretName: {{ $name }}}

@@ -185,7 +185,7 @@ spec:
         - name: agent
           {{- with .Values.existingSecrets.agent }}
           secret:
-            secretName: {{ . }}
+            secretName: {{ toYaml . }}
           {{- else }}
           projected:
             sources:
@@ -193,7 +193,7 @@ spec:
                   name: {{ $agent }}-token
                   items: [{key: token, path: token}]
               - secret:
-                  name: {{ include "regent.clusterSecret" . }}
+                  name: {{ include "regent.clusterSecret" . | quote }}
                   items: [{key: ca.pem, path: ca.pem}]
           {{- end }}
             {{- include "regent.secretMode" . | nindent 12 }}
