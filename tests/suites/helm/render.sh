@@ -67,3 +67,14 @@ for text in 2026 true; do
       holds '.. | objects | (to_entries[] | select(.key | test("[nN]ame(space)?$")).value), .args[]? | type == "string"'
   done
 done
+
+# Regression: these values rendered, and then the nodes exited or their API was unreachable.
+for domain in example.org regent regent.svc; do
+  refuses 'host name of a session' own "${ingress[@]}" --set "sessions.domain=$domain"
+done
+refuses 'host name of a session' own --set 'sessions.domain=example.org,certificates.extraNames={api.example.org}'
+for domain in org regent.example.org apps.example.org; do
+  own "${ingress[@]}" --set "sessions.domain=$domain,certificates.extraNames={*.$domain}" > /dev/null
+done
+for domain in .example.org example.org. apps-.example.org; do refuses domain own --set "sessions.domain=$domain"; done
+refuses trustedProxies own "${ingress[@]}" --set 'ingress.trustedProxies={proxy.example.org}'

@@ -40,6 +40,18 @@ their removal, so that the pods of the others do not change.
 {{ toJson $nodes }}
 {{- end }}
 
+{{/* Names and addresses at which clients reach a node, with commas. Takes the root and the node. */}}
+{{- define "regent.hosts" -}}
+{{- $root := first . -}}
+{{- $name := include "regent.name" $root -}}
+{{- $hosts := list "localhost" "127.0.0.1" "::1" -}}
+{{- range list (printf "%s.%s" (last .).pod $name) (printf "%s-api" $name) -}}
+  {{- $long := printf "%s.%s" . $root.Release.Namespace -}}
+  {{- $hosts = concat $hosts (list . $long (print $long ".svc") (print $long ".svc.cluster.local")) -}}
+{{- end -}}
+{{ concat $hosts $root.Values.certificates.extraNames $root.Values.certificates.extraAddresses | join "," }}
+{{- end }}
+
 {{/* Value of `--members`. */}}
 {{- define "regent.members" -}}
 {{- $members := list -}}

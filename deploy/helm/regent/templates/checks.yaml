@@ -23,3 +23,12 @@
     {{- fail (printf "nodes.removed contains %v, which is not one of the first nodes: take it out of nodes.joined instead" .) -}}
   {{- end -}}
 {{- end -}}
+{{- with $domain := .Values.sessions.domain -}}
+  {{- $hosts := include "regent.hosts" (list $ (include "regent.nodes" $ | fromJsonArray | first)) | splitList "," -}}
+  {{- if $.Values.ingress.enabled }}{{ $hosts = append $hosts $.Values.ingress.host }}{{ end -}}
+  {{- range $hosts -}}
+    {{- if regexMatch (printf "^[^.*]+[.]%s$" (regexQuoteMeta $domain)) (lower .) -}}
+      {{- fail (printf "%s must lead to the API, but would be the host name of a session: set sessions.domain to a separate domain, such as apps.%s" . $domain) -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}
