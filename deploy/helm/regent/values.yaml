@@ -41,6 +41,7 @@ nodes:
 
 agent:
   enabled: true
+  # Another id is another agent, which does not take over the sessions and homes of this one.
   id: k8s
   replicas: 3
   # Further flags of `regent agent run`. Set the capacity for sessions here, such as [--cpu=64, --memory=256Gi].

@@ -21,7 +21,7 @@ patience=300
 main() {
   [ $# != 0 ] || set -- upgrade_keeps_writes_and_secrets lost_pod_keeps_writes number_of_nodes_cannot_change \
     revision_renews_certificates second_release_uses_existing_secrets reinstall_keeps_the_cluster \
-    new_node_replaces_a_lost_claim uninstall_keeps_only_data
+    new_agent_id_gets_a_token new_node_replaces_a_lost_claim uninstall_keeps_only_data
   prepare
   local case
   for case in install_leads_to_a_session "$@"; do
@@ -41,7 +41,7 @@ install_leads_to_a_session() {
   [ -n "$session_pod" ] || fail "the session has no pod"
   connect "$name" "$name-cluster"
 
-  REGENT_TOKEN=$(secret "$name-agent-token" token) refuses forbidden regent token create --user admin
+  REGENT_TOKEN=$(secret "$name-agent-token" k8s.token) refuses forbidden regent token create --user admin
   # Sends what an ingress controller would send: the public host name, over TLS that the Secret of the Ingress verifies.
   secret "$name-ingress-ca" ca.crt > ingress-ca.pem
   equal "$(kubectl get ingress "$name" -o jsonpath='{.spec.rules[*].host}')" 'regent.example.org *.apps.example.org'
@@ -102,7 +102,7 @@ second_release_uses_existing_secrets() {
   equal "$(secrets | grep -o '^other[^ ]*')" other-regent-agent-token
   (
     connect other-regent own-cluster
-    eventually agent_is_online
+    eventually agent_is_online k8s
     listed=$(eventually regent session list -o name)
     equal "$listed" ''
   )
@@ -127,6 +127,13 @@ reinstall_keeps_the_cluster() {
   equal "$(secrets | grep -v agent-token)" "$before"
   connect "$name" "$name-cluster"
   no_write_is_lost
+  session_survived
+}
+
+new_agent_id_gets_a_token() {
+  chart upgrade demo --set agent.id=second
+  eventually agent_is_online second
+  chart upgrade demo --set agent.id=k8s
   session_survived
 }
 
@@ -258,7 +265,7 @@ session_survived() {
 
 # An attempt that fails may still have removed the node, so only the result counts.
 remove_node_3() { regent cluster remove 3 > /dev/null || true; voters_are '[1,2,4]'; }
-agent_is_online() { regent agent get k8s -o json | jq -e '.replicas | any(.leader)' > /dev/null; }
+agent_is_online() { regent agent get "$1" -o json | jq -e '.replicas | any(.leader)' > /dev/null; }
 voters_are() { equal "$(regent cluster status -o json | jq -c '[.members[] | select(.voter).id] | sort')" "$1"; }
 is_ready() { equal "$(kubectl get pod "$1" -o jsonpath='{.status.containerStatuses[0].ready}')" true; }
 has_no_pods() { equal "$(uids pods)" ''; }

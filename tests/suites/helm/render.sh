@@ -78,3 +78,7 @@ for domain in org regent.example.org apps.example.org; do
 done
 for domain in .example.org example.org. apps-.example.org; do refuses domain own --set "sessions.domain=$domain"; done
 refuses trustedProxies own "${ingress[@]}" --set 'ingress.trustedProxies={proxy.example.org}'
+
+# Regression: an agent with a new id got the token of the old one.
+own --set existingSecrets.agent=,agent.id=second |
+  holds 'agent | pod | .volumes[0].projected.sources[0].secret.items[0].key == "second.token"'

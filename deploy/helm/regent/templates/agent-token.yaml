@@ -20,7 +20,7 @@ spec:
       # Secrets reach curl through its standard input, because other processes can read arguments.
       args:
         - |
-          if [ -s /agent/token ]; then
+          if [ -s /agent/{{ .Values.agent.id }}.token ]; then
             echo "the agent already has a token"
             exit
           fi
@@ -43,7 +43,7 @@ spec:
             https://kubernetes.default.svc/api/v1/namespaces/{{ .Release.Namespace }}/secrets/{{ $name }} << END
           header = "Authorization: Bearer $(cat $account/token)"
           header = "Content-Type: application/merge-patch+json"
-          data = "{\"stringData\": {\"token\": \"$token\"}}"
+          data = "{\"stringData\": {\"{{ .Values.agent.id }}.token\": \"$token\"}}"
           END
           echo "stored the token of the agent"
       resources:
@@ -65,7 +65,7 @@ spec:
 {{- if and .Values.agent.enabled (not .Values.existingSecrets.agent) -}}
 {{- $name := printf "%s-agent-token" (include "regent.name" .) -}}
 {{- $pod := include "regent.tokenPod" . -}}
-# The Job adds the key `token`. Upgrades keep keys that the chart does not set.
+# The Job adds the key `ID.token`, because a token is valid for one agent id. Upgrades keep keys that the chart does not set.
 apiVersion: v1
 kind: Secret
 metadata:

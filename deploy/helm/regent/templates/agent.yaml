@@ -191,7 +191,7 @@ spec:
             sources:
               - secret:
                   name: {{ $agent }}-token
-                  items: [{key: token, path: token}]
+                  items: [{key: {{ .Values.agent.id }}.token, path: token}]
               - secret:
                   name: {{ include "regent.clusterSecret" . | quote }}
                   items: [{key: ca.pem, path: ca.pem}]
