@@ -34,7 +34,18 @@ nodes:
   resources:
     requests: {cpu: 100m, memory: 128Mi}
     limits: {memory: 1Gi}
+  # Further variables, volumes and mounts, written as in a pod.
+  env: []
+  volumes: []
+  volumeMounts: []
+  # Labels of the StatefulSets, and of their pods.
+  labels: {}
+  podLabels: {}
   podAnnotations: {}
+  # Applies in addition to `antiAffinity`.
+  affinity: {}
+  # A constraint without a labelSelector selects the nodes of this release.
+  topologySpreadConstraints: []
   nodeSelector: {}
   tolerations: []
   priorityClassName: ""
@@ -51,7 +62,16 @@ agent:
   resources:
     requests: {cpu: 50m, memory: 64Mi}
     limits: {memory: 256Mi}
+  # The following values work like those of `nodes`. They do not apply to sessions.
+  env: []
+  volumes: []
+  volumeMounts: []
+  labels: {}
+  podLabels: {}
   podAnnotations: {}
+  affinity: {}
+  # [default: spread over machines if possible]
+  topologySpreadConstraints: []
   nodeSelector: {}
   tolerations: []
   priorityClassName: ""

@@ -20,7 +20,7 @@ patience=300
 
 main() {
   [ $# != 0 ] || set -- upgrade_keeps_writes_and_secrets lost_pod_keeps_writes number_of_nodes_cannot_change \
-    revision_renews_certificates second_release_uses_existing_secrets reinstall_keeps_the_cluster \
+    revision_renews_certificates backups_reach_another_volume second_release_uses_existing_secrets reinstall_keeps_the_cluster \
     new_agent_id_gets_a_token new_node_replaces_a_lost_claim uninstall_keeps_only_data
   prepare
   local case
@@ -91,6 +91,12 @@ revision_renews_certificates() {
     eventually curl -fsS -m 10 --cacert "$REGENT_CA_FILE" --resolve "new.example.org:8000:$pod" -o /dev/null \
       https://new.example.org:8000/readyz
   done
+}
+
+backups_reach_another_volume() {
+  local files
+  files=$(eventually compgen -G 'backups/*.backup')
+  regent cluster restore "$(head -n 1 <<< "$files")" --data unused --dry-run
 }
 
 second_release_uses_existing_secrets() {
@@ -175,7 +181,9 @@ prepare() {
   # The test cluster has no name server, but nodes must find each other again after their addresses change.
   printf '. {\n kubernetes cluster.local {\n  kubeconfig %s regent-test\n }\n}\n' "$KUBECONFIG" > Corefile
   nsenter --target "$INIT" --net coredns -conf Corefile > coredns.log 2>&1 &
-  echo "dnsConfig: {nameservers: [$NODE_ADDRESS], searches: [$namespace.svc.cluster.local, svc.cluster.local, cluster.local]}" > dns.yaml
+  echo "dnsConfig: {nameservers: [$NODE_ADDRESS], searches: [$namespace.svc.cluster.local, svc.cluster.local, cluster.local]}" > machine.yaml
+  install -d -o 65532 backups
+  echo "nodes: {volumes: [{name: backups, hostPath: {path: $PWD/backups}}]}" >> machine.yaml
   : > acknowledged
 }
 
@@ -193,7 +201,7 @@ finish() {
 # chart install|upgrade RELEASE [OPTIONS...]
 chart() {
   local values=(--reuse-values)
-  [ "$1" = upgrade ] || values=(--values "$root/tests/suites/helm/values.yaml" --values dns.yaml)
+  [ "$1" = upgrade ] || values=(--values "$root/tests/suites/helm/values.yaml" --values machine.yaml)
   helm "$1" "$2" "$root/deploy/helm/regent" "${values[@]}" --wait --wait-for-jobs --timeout "${patience}s" "${@:3}" > /dev/null
 }
 

@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # Checks the Helm chart without a cluster: lint, the copy in deploy/kubernetes, the effect of values, and errors for wrong ones.
 set -euo pipefail
-values=$(realpath "$(dirname "$0")/own-secrets.yaml")
-cd "$(dirname "$0")/../../../deploy/helm"
+here=$(realpath "$(dirname "$0")")
+values=$here/own-secrets.yaml
+cd "$here/../../../deploy/helm"
 
 render() { helm template "${release:-regent}" regent --namespace regent --kube-version 1.34.0 "$@"; }
 own() { render --values "$values" "$@"; }
@@ -82,3 +83,16 @@ refuses trustedProxies own "${ingress[@]}" --set 'ingress.trustedProxies={proxy.
 # Regression: an agent with a new id got the token of the old one.
 own --set existingSecrets.agent=,agent.id=second |
   holds 'agent | pod | .volumes[0].projected.sources[0].secret.items[0].key == "second.token"'
+
+# Settings of pods reach first nodes, joined nodes and the agent, and add to those of the chart.
+joined='.["StatefulSet/regent-4"]'
+own --values "$here/company.yaml" --set 'nodes.joined={4},existingSecrets.agent=' | holds \
+  '.[] | select(pod) | .metadata.labels["cost-centre"] == "2026", .spec.template.metadata.labels.team == "platform"' \
+  '.[] | pod | values | .affinity | has("nodeAffinity")' \
+  "nodes, $joined, agent"' |
+    (containers | [.env[].name] == ["POD_NAME", "REGENT_LOG"], .volumeMounts[2].mountPath == "/extra"),
+    (pod | .volumes[-1].name == "extra"),
+    (pod | .topologySpreadConstraints[] | [.topologyKey, .labelSelector.matchLabels[]])
+      == ["zone", .metadata.labels["app.kubernetes.io/name"]]' \
+  "nodes, $joined"' | pod | [.affinity.podAntiAffinity[][].topologyKey] == ["rack", "kubernetes.io/hostname"]'
+refuses 'the chart sets this label' own --set 'nodes.podLabels.app\.kubernetes\.io/name=other'

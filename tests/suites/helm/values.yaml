@@ -5,6 +5,11 @@ nodes:
   storage: {size: 1Gi, className: manual}
   # For busy machines.
   extraArgs: [--election-timeout=3s]
+  # cases.sh adds the volume.
+  volumeMounts: [{name: backups, mountPath: /backups}]
+  env: [{name: REGENT_BACKUP_DIR, value: /backups}]
+  podLabels: {team: platform}
+  topologySpreadConstraints: [{maxSkew: 1, topologyKey: topology.kubernetes.io/zone, whenUnsatisfiable: ScheduleAnyway}]
 agent:
   replicas: 2
   tokenJobImage: regent-test-curl:1

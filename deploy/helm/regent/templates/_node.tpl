@@ -12,8 +12,7 @@ selector:
     {{- end }}
 template:
   metadata:
-    labels:
-      app.kubernetes.io/name: {{ $name }}
+    labels: {{- include "regent.labels" (list $name $values.podLabels) | nindent 6 }}
       {{- with $joined }}
       regent.dev/node: {{ quote .id }}
       {{- end }}
@@ -26,24 +25,10 @@ template:
     {{- include "regent.podSettings" (list $ $values) | nindent 4 }}
     # Longer than the graceful shutdown of a node.
     terminationGracePeriodSeconds: 20
-    # The loss of a machine with two nodes would end the quorum.
-    affinity:
-      podAntiAffinity:
-        {{- if eq $values.antiAffinity "required" }}
-        requiredDuringSchedulingIgnoredDuringExecution:
-          - topologyKey: kubernetes.io/hostname
-            labelSelector:
-              matchLabels:
-                app.kubernetes.io/name: {{ $name }}
-        {{- else }}
-        preferredDuringSchedulingIgnoredDuringExecution:
-          - weight: 100
-            podAffinityTerm:
-              topologyKey: kubernetes.io/hostname
-              labelSelector:
-                matchLabels:
-                  app.kubernetes.io/name: {{ $name }}
-        {{- end }}
+    affinity: {{- include "regent.affinity" $ | nindent 6 }}
+    {{- with $values.topologySpreadConstraints }}
+    {{- include "regent.spread" (list $name .) | nindent 4 }}
+    {{- end }}
     securityContext:
       {{- include "regent.podSecurity" $ | nindent 6 }}
       # Change permissions of new volumes only. A later change would open the data folder to the group, and then the
@@ -102,6 +87,9 @@ template:
             valueFrom:
               fieldRef:
                 fieldPath: metadata.name
+          {{- with $values.env }}
+          {{- toYaml . | nindent 10 }}
+          {{- end }}
         ports:
           - {name: http, containerPort: 8000}
           - {name: peer, containerPort: 7000}
@@ -122,6 +110,9 @@ template:
         volumeMounts:
           - {name: data, mountPath: /data}
           - {name: cluster, mountPath: /etc/regent, readOnly: true}
+          {{- with $values.volumeMounts }}
+          {{- toYaml . | nindent 10 }}
+          {{- end }}
     volumes:
       # Owned by root and readable for the group in `fsGroup`.
       - name: cluster
@@ -147,6 +138,9 @@ template:
             {{- end }}
             {{- end }}
             {{- end }}
+      {{- with $values.volumes }}
+      {{- toYaml . | nindent 6 }}
+      {{- end }}
 volumeClaimTemplates:
   - metadata:
       name: data
@@ -158,4 +152,15 @@ volumeClaimTemplates:
       resources:
         requests:
           storage: {{ quote $values.storage.size }}
+{{- end }}
+
+{{/* Adds a rule to `nodes.affinity` that separates the nodes. The loss of a machine with two nodes would end the quorum. */}}
+{{- define "regent.affinity" -}}
+{{- $selector := dict "matchLabels" (dict "app.kubernetes.io/name" (include "regent.name" .)) -}}
+{{- $rule := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $selector -}}
+{{- if eq .Values.nodes.antiAffinity "preferred" }}{{ $rule = dict "weight" 100 "podAffinityTerm" $rule }}{{ end -}}
+{{- $key := print .Values.nodes.antiAffinity "DuringSchedulingIgnoredDuringExecution" -}}
+{{- $affinity := .Values.nodes.affinity | default dict | deepCopy -}}
+{{- $rules := append (dig "podAntiAffinity" $key list $affinity) $rule -}}
+{{ mergeOverwrite $affinity (dict "podAntiAffinity" (dict $key $rules)) | toYaml }}
 {{- end }}

@@ -24,6 +24,41 @@ imagePullSecrets:
 {{- end }}
 {{- end }}
 
+{{/* Labels of an object. Takes the name by which the chart selects it, and labels from the values. */}}
+{{- define "regent.labels" -}}
+app.kubernetes.io/name: {{ first . }}
+{{- range $key, $value := last . }}
+{{- if or (eq $key "app.kubernetes.io/name") (hasPrefix "regent.dev/" $key) }}
+  {{- fail (printf "remove %s from the values: the chart sets this label or selects by it" $key) }}
+{{- end }}
+{{ quote $key }}: {{ quote $value }}
+{{- end }}
+{{- end }}
+
+{{/* Takes the name of pods and their spread constraints. Adds missing selectors, without which a constraint has no effect. */}}
+{{- define "regent.spread" -}}
+{{- $selector := dict "matchLabels" (dict "app.kubernetes.io/name" (first .)) -}}
+topologySpreadConstraints:
+  {{- range last . }}
+  - {{ set (deepCopy .) "labelSelector" (.labelSelector | default $selector) | toJson }}
+  {{- end }}
+{{- end }}
+
+{{/* Start of a Job's pod template. Takes the root, `.Values.nodes` or `.Values.agent`, and the name of the service account. */}}
+{{- define "regent.jobPod" -}}
+{{- $values := index . 1 -}}
+metadata:
+  labels: {{- include "regent.labels" (list (last .) $values.podLabels) | nindent 4 }}
+spec:
+  serviceAccountName: {{ last . }}
+  restartPolicy: Never
+  {{- include "regent.podSettings" (initial .) | nindent 2 }}
+  {{- with ($values.affinity).nodeAffinity }}
+  affinity: {nodeAffinity: {{ toJson . }}}
+  {{- end }}
+  securityContext: {{- include "regent.podSecurity" (first .) | nindent 4 }}
+{{- end }}
+
 {{- define "regent.podSecurity" -}}
 runAsNonRoot: true
 runAsUser: 65532

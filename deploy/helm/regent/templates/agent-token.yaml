@@ -5,14 +5,7 @@ agent is ready.
 */ -}}
 {{- define "regent.tokenPod" -}}
 {{- $name := printf "%s-agent-token" (include "regent.name" .) -}}
-metadata:
-  labels:
-    app.kubernetes.io/name: {{ $name }}
-spec:
-  serviceAccountName: {{ $name }}
-  restartPolicy: Never
-  {{- include "regent.podSettings" (list . .Values.agent) | nindent 2 }}
-  securityContext: {{- include "regent.podSecurity" . | nindent 4 }}
+{{ include "regent.jobPod" (list . .Values.agent $name) }}
   containers:
     - name: request
       image: {{ quote .Values.agent.tokenJobImage }}
@@ -109,8 +102,7 @@ metadata:
   # A Job cannot change or run again, so each revision gets another one.
   name: {{ $name }}-{{ print $pod .Release.Revision | sha256sum | trunc 8 }}
   namespace: {{ quote .Release.Namespace }}
-  labels:
-    app.kubernetes.io/name: {{ $name }}
+  labels: {{- include "regent.labels" (list $name .Values.agent.labels) | nindent 4 }}
 spec:
   template: {{- $pod | nindent 4 }}
 {{- end }}

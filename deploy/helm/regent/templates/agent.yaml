@@ -124,8 +124,7 @@ kind: Deployment
 metadata:
   name: {{ $agent }}
   namespace: {{ quote .Release.Namespace }}
-  labels:
-    app.kubernetes.io/name: {{ $agent }}
+  labels: {{- include "regent.labels" (list $agent .Values.agent.labels) | nindent 4 }}
 spec:
   replicas: {{ .Values.agent.replicas }}
   selector:
@@ -133,14 +132,19 @@ spec:
       app.kubernetes.io/name: {{ $agent }}
   template:
     metadata:
-      labels:
-        app.kubernetes.io/name: {{ $agent }}
+      labels: {{- include "regent.labels" (list $agent .Values.agent.podLabels) | nindent 8 }}
       {{- with .Values.agent.podAnnotations }}
       annotations: {{- toYaml . | nindent 8 }}
       {{- end }}
     spec:
       serviceAccountName: {{ $agent }}
       {{- include "regent.podSettings" (list . .Values.agent) | nindent 6 }}
+      {{- with .Values.agent.affinity }}
+      affinity: {{- toYaml . | nindent 8 }}
+      {{- end }}
+      {{- with .Values.agent.topologySpreadConstraints }}
+      {{- include "regent.spread" (list $agent .) | nindent 6 }}
+      {{- else }}
       # Spread the replicas, so that the loss of one machine ends only one of them. Sessions run without the agent.
       topologySpreadConstraints:
         - maxSkew: 1
@@ -149,6 +153,7 @@ spec:
           labelSelector:
             matchLabels:
               app.kubernetes.io/name: {{ $agent }}
+      {{- end }}
       securityContext: {{- include "regent.podSecurity" . | nindent 8 }}
       containers:
         - name: agent
@@ -175,11 +180,17 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.name
+            {{- with .Values.agent.env }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
           resources: {{- toYaml .Values.agent.resources | nindent 12 }}
           securityContext: {{- include "regent.containerSecurity" . | nindent 12 }}
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: agent, mountPath: /etc/regent, readOnly: true}
+            {{- with .Values.agent.volumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
         # Owned by root and readable for the group in `fsGroup`. The pod waits until the token exists.
         - name: agent
@@ -200,4 +211,7 @@ spec:
         # Journal of this replica. It can be lost, because the agent finds running sessions by their labels.
         - name: data
           emptyDir: {}
+        {{- with .Values.agent.volumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
 {{- end }}

@@ -9,8 +9,7 @@ kind: StatefulSet
 metadata:
   name: {{ $name }}-{{ .id }}
   namespace: {{ quote $.Release.Namespace }}
-  labels:
-    app.kubernetes.io/name: {{ $name }}
+  labels: {{- include "regent.labels" (list $name $.Values.nodes.labels) | nindent 4 }}
 spec:
   replicas: 1
   serviceName: {{ $name }}

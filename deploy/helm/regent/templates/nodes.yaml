@@ -50,8 +50,7 @@ kind: StatefulSet
 metadata:
   name: {{ $name }}
   namespace: {{ quote .Release.Namespace }}
-  labels:
-    app.kubernetes.io/name: {{ $name }}
+  labels: {{- include "regent.labels" (list $name .Values.nodes.labels) | nindent 4 }}
 spec:
   replicas: {{ len $ordinals }}
   {{- with first $ordinals }}
