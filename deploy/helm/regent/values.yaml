@@ -8,6 +8,9 @@ image:
   # Names of Secrets with registry credentials. Sessions do not use them.
   pullSecrets: []
 
+# Image with curl and BusyBox for the Jobs that store Secrets. They read the key of the CA and the admin token.
+jobImage: quay.io/curl/curl:8.11.1
+
 nodes:
   # Number of nodes at the first start: 1, 3 or 5. It cannot change later; use `joined` and `removed`.
   replicas: 3
@@ -57,8 +60,6 @@ agent:
   replicas: 3
   # Further flags of `regent agent run`. Set the capacity for sessions here, such as [--cpu=64, --memory=256Gi].
   extraArgs: []
-  # Image with sh, sed, base64 and curl for the Job that requests the agent's token. The Job reads the admin token.
-  tokenJobImage: quay.io/curl/curl:8.11.1
   resources:
     requests: {cpu: 50m, memory: 64Mi}
     limits: {memory: 256Mi}
@@ -93,11 +94,11 @@ certificates:
   # Increase it to renew the certificates of all nodes. The CA, which is valid for ten years, stays.
   revision: 1
   days: 1825
-  # Further names and addresses at which clients reach the nodes.
+  # Further names and addresses at which clients reach the nodes, without wildcards.
   extraNames: []
   extraAddresses: []
 
-# Names of your own Secrets, in place of generated ones. `helm template` and Argo CD need `cluster` and `nodes`.
+# Names of your own Secrets, in place of generated ones. `cluster` and `nodes` belong together.
 existingSecrets:
   # Keys: cluster.secret, admin.token, ca.pem
   cluster: ""

@@ -19,8 +19,9 @@ sessions=team-demo-regent-sessions
 patience=300
 
 main() {
-  [ $# != 0 ] || set -- upgrade_keeps_writes_and_secrets lost_pod_keeps_writes number_of_nodes_cannot_change \
-    revision_renews_certificates backups_reach_another_volume second_release_uses_existing_secrets reinstall_keeps_the_cluster \
+  [ $# != 0 ] || set -- records_contain_no_secret upgrade_keeps_writes_and_secrets lost_pod_keeps_writes \
+    number_of_nodes_cannot_change revision_renews_certificates backups_reach_another_volume \
+    second_release_uses_existing_secrets plain_manifests_keep_their_secrets reinstall_keeps_the_cluster \
     new_agent_id_gets_a_token new_node_replaces_a_lost_claim uninstall_keeps_only_data
   prepare
   local case
@@ -40,6 +41,8 @@ install_leads_to_a_session() {
   session_pod=$(uids --namespace "$sessions" pods)
   [ -n "$session_pod" ] || fail "the session has no pod"
   connect "$name" "$name-cluster"
+  # The proxy recognises tokens by this prefix, and removes them from requests to sessions.
+  equal "${REGENT_TOKEN:0:7}" regent_
 
   REGENT_TOKEN=$(secret "$name-agent-token" k8s.token) refuses forbidden regent token create --user admin
   # Sends what an ingress controller would send: the public host name, over TLS that the Secret of the Ingress verifies.
@@ -48,6 +51,12 @@ install_leads_to_a_session() {
   curl -sS -m 60 --cacert ingress-ca.pem --resolve "peer.regent.internal:8000:$address" -D headers -o /dev/null \
     -H 'Host: first.apps.example.org' -H 'Accept: text/html' https://peer.regent.internal:8000/
   grep -i '^location: https://regent.example.org/' headers || fail "no redirect to the console: $(cat headers)"
+}
+
+records_contain_no_secret() {
+  secret sh.helm.release.v1.demo.v1 release | base64 -d | gunzip > record.json
+  secrets | cut -d ' ' -f 2 | jq -r 'del(.revision)[]' > encoded
+  equal "$(grep -cF -f encoded -e 'PRIVATE KEY' -e "$REGENT_TOKEN" record.json)" 0
 }
 
 upgrade_keeps_writes_and_secrets() {
@@ -116,6 +125,43 @@ second_release_uses_existing_secrets() {
   helm uninstall other > /dev/null
   kubectl delete secret own-cluster own-node
   kubectl delete pvc,configmap -l app.kubernetes.io/name=other-regent --timeout "${patience}s"
+}
+
+plain_manifests_keep_their_secrets() {
+  local before
+  apply_plain Complete
+  (
+    connect plain-regent plain-regent-cluster
+    eventually regent token list > /dev/null
+  )
+  before=$(secrets)
+  # Hides the Secrets from the Job, as if a concurrent run had created them after its start.
+  edit='s/secretName: /&absent-/' apply_plain Failed
+  grep 'error: 409' job.log
+  edit='s/secretName: plain-regent-cluster/&-absent/' apply_plain Failed
+  grep 'plain-regent-cluster is missing' job.log
+  equal "$(secrets)" "$before"
+
+  kubectl delete secret plain-regent-ca
+  before=$(secrets)
+  apply_plain Complete
+  apply_plain Failed --set certificates.revision=2
+  grep 'plain-regent-ca is missing' job.log
+  equal "$(secrets)" "$before"
+  kubectl delete -f plain.yaml --ignore-not-found
+  kubectl delete pvc,secret -l app.kubernetes.io/name=plain-regent --timeout "${patience}s"
+}
+
+# apply_plain CONDITION [OPTIONS...]: applies manifests after the sed script `edit`, and waits for the outcome of their Job.
+apply_plain() {
+  local job=(-l app.kubernetes.io/name=plain-regent-secrets)
+  helm template plain "$root/deploy/helm/regent" --kube-version 1.34.0 --values "$root/tests/suites/helm/values.yaml" \
+    --values machine.yaml --set nodes.replicas=1,agent.enabled=false,ingress.enabled=false "${@:2}" |
+    sed "s/backoffLimit: .*/backoffLimit: 0/; ${edit-}" > plain.yaml
+  kubectl apply -f plain.yaml > /dev/null
+  kubectl wait job "${job[@]}" --for "condition=$1" --timeout "${patience}s"
+  kubectl logs "${job[@]}" --all-containers --ignore-errors > job.log
+  kubectl delete job "${job[@]}" --cascade=foreground
 }
 
 reinstall_keeps_the_cluster() {
@@ -192,7 +238,7 @@ finish() {
   if [ "$status" != 0 ]; then
     kubectl get pods --all-namespaces || true
     kubectl get events --field-selector type=Warning | tail -n 10 || true
-    for pod in $(kubectl get pods -o name); do kubectl logs --prefix --tail 5 "$pod" || true; done
+    for pod in $(kubectl get pods -o name); do kubectl logs --all-containers --ignore-errors --prefix --tail 5 "$pod" || true; done
   fi >&2
   jobs -p | xargs -r kill 2> /dev/null || true
   wait

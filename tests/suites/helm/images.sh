@@ -18,7 +18,7 @@ export DOCKER_HOST DOCKER=/usr/bin/docker
 deploy/image/build.sh --tag regent:old --program "$REGENT_TEST_BINARY" > /dev/null
 $DOCKER tag regent:old regent:new
 
-# The test cluster reaches no registry. Debian's busybox and curl stand in for the images of the notes and of the Job.
+# The test cluster reaches no registry. Debian's busybox and curl stand in for the images of the notes and of the Jobs.
 $DOCKER tag regent-test:1 busybox:1.37
 root=$dir/curl
 mapfile -t libraries < <(ldd /usr/bin/curl | grep -o '/[^ ]*')

@@ -1,4 +1,4 @@
-# Values with which the chart renders without a cluster. deploy/kubernetes/agent.yaml has them too.
+# Values for Secrets that the user creates. deploy/kubernetes/agent.yaml has them too.
 existingSecrets:
   cluster: regent-cluster
   nodes: {1: regent-0, 2: regent-1, 3: regent-2, 4: regent-4}

@@ -34,13 +34,14 @@ holds() {
 }
 
 helm lint --quiet --strict --kube-version 1.34.0 --values "$values" regent
+helm lint --quiet --strict --kube-version 1.34.0 regent
 # After a change of the chart, apply the printed difference to the file.
 diff -u <(sed '1,/^$/d' ../kubernetes/agent.yaml) <(own --show-only templates/agent.yaml | sed '1d; /^# Source: /d; /^$/d')
 
-# GitOps tools render the chart again and again.
-first=$(own --set existingSecrets.agent=)
-diff <(echo "$first") <(own --set existingSecrets.agent=)
-refuses 'without access to the cluster' render
+# GitOps tools render the chart again and again, and Helm stores the result. So it must be constant and without secrets.
+diff <(render) <(render)
+render | holds '.[] | select(.kind == "Secret") | (.data // .stringData) == null' \
+  '.[].rules[]? | select(.resources == ["secrets"]) | has("resourceNames")'
 
 own --set 'nodes.removed={1}' | grep -F 'ordinals: {start: 1}' > /dev/null
 refuses 'leaves a gap' own --set 'nodes.removed={2}'
@@ -75,9 +76,10 @@ for domain in example.org regent regent.svc; do
 done
 refuses 'host name of a session' own --set 'sessions.domain=example.org,certificates.extraNames={api.example.org}'
 for domain in org regent.example.org apps.example.org; do
-  own "${ingress[@]}" --set "sessions.domain=$domain,certificates.extraNames={*.$domain}" > /dev/null
+  own "${ingress[@]}" --set "sessions.domain=$domain" > /dev/null
 done
 for domain in .example.org example.org. apps-.example.org; do refuses domain own --set "sessions.domain=$domain"; done
+refuses extraNames render --set 'certificates.extraNames={*.example.org}'
 refuses trustedProxies own "${ingress[@]}" --set 'ingress.trustedProxies={proxy.example.org}'
 
 # Regression: an agent with a new id got the token of the old one.
@@ -86,7 +88,7 @@ own --set existingSecrets.agent=,agent.id=second |
 
 # Settings of pods reach first nodes, joined nodes and the agent, and add to those of the chart.
 joined='.["StatefulSet/regent-4"]'
-own --values "$here/company.yaml" --set 'nodes.joined={4},existingSecrets.agent=' | holds \
+render --values "$here/company.yaml" --set 'nodes.joined={4}' | holds \
   '.[] | select(pod) | .metadata.labels["cost-centre"] == "2026", .spec.template.metadata.labels.team == "platform"' \
   '.[] | pod | values | .affinity | has("nodeAffinity")' \
   "nodes, $joined, agent"' |

@@ -1,5 +1,6 @@
 # Adapts the chart to the test cluster, which has one machine and small volumes, and enables the optional objects.
 image: {tag: old}
+jobImage: regent-test-curl:1
 nodes:
   antiAffinity: preferred
   storage: {size: 1Gi, className: manual}
@@ -12,7 +13,6 @@ nodes:
   topologySpreadConstraints: [{maxSkew: 1, topologyKey: topology.kubernetes.io/zone, whenUnsatisfiable: ScheduleAnyway}]
 agent:
   replicas: 2
-  tokenJobImage: regent-test-curl:1
   extraArgs: [--kubernetes-home-size=1Gi, --lease-ttl=15s]
 sessions: {domain: apps.example.org}
 ingress: {enabled: true, host: regent.example.org, trustedProxies: [192.0.2.0/24]}

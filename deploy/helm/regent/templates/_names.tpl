@@ -44,7 +44,7 @@ their removal, so that the pods of the others do not change.
 {{- define "regent.hosts" -}}
 {{- $root := first . -}}
 {{- $name := include "regent.name" $root -}}
-{{- $hosts := list "localhost" "127.0.0.1" "::1" -}}
+{{- $hosts := list -}}
 {{- range list (printf "%s.%s" (last .).pod $name) (printf "%s-api" $name) -}}
   {{- $long := printf "%s.%s" . $root.Release.Namespace -}}
   {{- $hosts = concat $hosts (list . $long (print $long ".svc") (print $long ".svc.cluster.local")) -}}

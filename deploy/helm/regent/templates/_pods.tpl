@@ -59,6 +59,13 @@ spec:
   securityContext: {{- include "regent.podSecurity" (first .) | nindent 4 }}
 {{- end }}
 
+{{- define "regent.jobContainer" -}}
+resources:
+  requests: {cpu: 10m, memory: 16Mi}
+  limits: {memory: 128Mi}
+securityContext: {{- include "regent.containerSecurity" . | nindent 2 }}
+{{- end }}
+
 {{- define "regent.podSecurity" -}}
 runAsNonRoot: true
 runAsUser: 65532

@@ -8,7 +8,7 @@ agent is ready.
 {{ include "regent.jobPod" (list . .Values.agent $name) }}
   containers:
     - name: request
-      image: {{ quote .Values.agent.tokenJobImage }}
+      image: {{ quote .Values.jobImage }}
       command: [sh, -euc]
       # Secrets reach curl through its standard input, because other processes can read arguments.
       args:
@@ -39,10 +39,7 @@ agent is ready.
           data = "{\"stringData\": {\"{{ .Values.agent.id }}.token\": \"$token\"}}"
           END
           echo "stored the token of the agent"
-      resources:
-        requests: {cpu: 10m, memory: 16Mi}
-        limits: {memory: 64Mi}
-      securityContext: {{- include "regent.containerSecurity" . | nindent 8 }}
+      {{- include "regent.jobContainer" . | nindent 6 }}
       volumeMounts:
         - {name: cluster, mountPath: /cluster, readOnly: true}
         - {name: agent, mountPath: /agent, readOnly: true}

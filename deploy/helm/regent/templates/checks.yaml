@@ -27,7 +27,7 @@
   {{- $hosts := include "regent.hosts" (list $ (include "regent.nodes" $ | fromJsonArray | first)) | splitList "," -}}
   {{- if $.Values.ingress.enabled }}{{ $hosts = append $hosts $.Values.ingress.host }}{{ end -}}
   {{- range $hosts -}}
-    {{- if regexMatch (printf "^[^.*]+[.]%s$" (regexQuoteMeta $domain)) (lower .) -}}
+    {{- if regexMatch (printf "^[^.]+[.]%s$" (regexQuoteMeta $domain)) (lower .) -}}
       {{- fail (printf "%s must lead to the API, but would be the host name of a session: set sessions.domain to a separate domain, such as apps.%s" . $domain) -}}
     {{- end -}}
   {{- end -}}

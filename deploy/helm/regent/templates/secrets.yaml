@@ -1,85 +1,123 @@
 {{- /*
-Generates the Secrets of a new cluster, and repeats those of an existing one. They survive `helm uninstall`, as the
-claims do, because the data is useless without them.
+A Job creates the Secrets of a new cluster and issues certificates, so that no key appears in manifests or in Helm's
+records. The Secrets survive `helm uninstall`, as the claims do. The Job is a hook, so no claim exists before them.
 */ -}}
-{{- define "regent.keptSecret" }}
----
-apiVersion: v1
-kind: Secret
-metadata:
-  name: {{ .name }}
-  namespace: {{ quote .root.Release.Namespace }}
-  labels:
-    app.kubernetes.io/name: {{ include "regent.name" .root }}
-  annotations:
-    helm.sh/resource-policy: keep
-    {{- with .revision }}
-    regent.dev/revision: {{ quote . }}
+{{- define "regent.hookMetadata" -}}
+namespace: {{ quote .Release.Namespace }}
+annotations:
+  helm.sh/hook: pre-install,pre-upgrade
+  helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+{{- end }}
+
+{{- define "regent.generatedSecrets" -}}
+{{- $name := include "regent.name" . -}}
+{{ $name }}-ca,{{ $name }}-cluster{{ range include "regent.nodes" . | fromJsonArray }},{{ .secret }}{{ end }}
+{{- end }}
+
+{{/* Container that runs a step of the script. Takes the root and the step. */}}
+{{- define "regent.secretsStep" -}}
+{{- $root := first . -}}
+name: {{ last . }}
+image: {{ quote $root.Values.jobImage }}
+command:
+  - sh
+  - -c
+  - | {{- $root.Files.Get "files/secrets.sh" | trim | nindent 4 }}
+args: [secrets.sh, {{ last . }}]
+env:
+  - {name: NAME, value: {{ include "regent.name" $root }}}
+  - {name: NODES, value: "{{ range include "regent.nodes" $root | fromJsonArray }} {{ .id }}={{ .secret }}{{ end }}"}
+  - {name: REVISION, value: {{ int $root.Values.certificates.revision | quote }}}
+{{ include "regent.jobContainer" $root }}
+{{- end }}
+
+{{- define "regent.secretsPod" -}}
+{{- $secrets := include "regent.generatedSecrets" . | splitList "," -}}
+{{ include "regent.jobPod" (list . .Values.nodes (printf "%s-secrets" (include "regent.name" .))) }}
+  initContainers:
+    - {{ include "regent.secretsStep" (list . "load") | indent 6 | trim }}
+      volumeMounts:
+        - {name: work, mountPath: /work}
+        {{- range $secrets }}
+        - {name: {{ . }}, mountPath: /secrets/{{ . }}, readOnly: true}
+        {{- end }}
+    - name: issue
+      {{- include "regent.image" . | nindent 6 }}
+      args:
+        - cert
+        - cluster
+        - --out=/work/new
+        - --days={{ .Values.certificates.days }}
+        {{- range include "regent.nodes" . | fromJsonArray }}
+        - {{ include "regent.hosts" (list $ .) | printf "--node=%s=%s" .id | quote }}
+        {{- end }}
+      {{- include "regent.jobContainer" . | nindent 6 }}
+      volumeMounts: [{name: work, mountPath: /work}]
+  containers:
+    - {{ include "regent.secretsStep" (list . "store") | indent 6 | trim }}
+      volumeMounts: [{name: work, mountPath: /work}]
+  volumes:
+    - {name: work, emptyDir: {medium: Memory}}
+    {{- range $secrets }}
+    - {name: {{ . }}, secret: {secretName: {{ . }}, optional: true}}
     {{- end }}
-type: {{ if hasKey .data "tls.key" }}kubernetes.io/tls{{ else }}Opaque{{ end }}
-data: {{- toYaml .data | nindent 2 }}
 {{- end }}
 
 {{- if not .Values.existingSecrets.cluster }}
 {{- $name := include "regent.name" . }}
-{{- $namespace := .Release.Namespace }}
-
-{{- /* With access to a cluster, even an empty list has a kind. */}}
-{{- $claims := lookup "v1" "PersistentVolumeClaim" $namespace "" }}
-{{- if not $claims }}
-  {{- fail "without access to the cluster, every rendering would replace the CA and all secrets: set existingSecrets.cluster and existingSecrets.nodes, or preview with --dry-run=server" }}
-{{- end }}
-
-{{- $cluster := (lookup "v1" "Secret" $namespace (printf "%s-cluster" $name)).data }}
-{{- $ca := (lookup "v1" "Secret" $namespace (printf "%s-ca" $name)).data }}
-{{- $isNew := not $cluster }}
-{{- if $isNew }}
-  {{- range $claims.items }}
+{{- $job := printf "%s-secrets" $name }}
+{{- $pod := include "regent.secretsPod" . }}
+{{- if not (lookup "v1" "Secret" .Release.Namespace (printf "%s-cluster" $name)) }}
+  {{- range (lookup "v1" "PersistentVolumeClaim" .Release.Namespace "").items }}
     {{- if eq (dig "metadata" "labels" "app.kubernetes.io/name" "" .) $name }}
-      {{- fail (printf "the claim %s has data of a cluster, but its Secret %s-cluster is missing: restore the Secret, set existingSecrets, or delete the claims to start a new cluster" .metadata.name $name) }}
+      {{- fail (printf "the claim %s has data of a cluster, but its Secret %s-cluster is missing: restore the Secret, set existingSecrets, or delete the claims and Secrets to start a new cluster" .metadata.name $name) }}
     {{- end }}
   {{- end }}
-  {{- $new := genCA (printf "%s CA" $name) 3650 }}
-  {{- $ca = dict "ca.pem" (b64enc $new.Cert) "ca.key" (b64enc $new.Key) }}
-  {{- $cluster = dict "ca.pem" (b64enc $new.Cert) "cluster.secret" (randAlphaNum 43 | b64enc) "admin.token" (randAlphaNum 43 | b64enc) }}
 {{- end }}
-{{- include "regent.keptSecret" (dict "root" . "name" (printf "%s-cluster" $name) "data" $cluster) }}
-{{- /* Only new certificates need the key of the CA. No pod mounts it. */}}
-{{- if $ca }}
-  {{- include "regent.keptSecret" (dict "root" . "name" (printf "%s-ca" $name) "data" $ca) }}
-{{- end }}
-
-{{- $settings := .Values.certificates }}
-{{- range include "regent.nodes" . | fromJsonArray }}
-  {{- $old := lookup "v1" "Secret" $namespace .secret }}
-  {{- $data := $old.data }}
-  {{- $revision := dig "metadata" "annotations" "regent.dev/revision" 0 $old | int }}
-  {{- if or $isNew (gt (int $settings.revision) $revision) }}
-    {{- $revision = int $settings.revision }}
-    {{- if not $ca }}
-      {{- fail (printf "node %s needs a new certificate, but the Secret %s-ca is missing: restore it" .id $name) }}
-    {{- end }}
-    {{- $names := list "peer.regent.internal" (printf "node-%s.regent.internal" .id) "localhost" }}
-    {{- range list (printf "%s.%s" .pod $name) (printf "%s-api" $name) }}
-      {{- $service := printf "%s.%s.svc" . $namespace }}
-      {{- $names = concat $names (list . (printf "%s.%s" . $namespace) $service (printf "%s.cluster.local" $service)) }}
-    {{- end }}
-    {{- $addresses := concat (list "127.0.0.1" "::1") $settings.extraAddresses }}
-    {{- $issuer := buildCustomCert (get $ca "ca.pem") (get $ca "ca.key") }}
-    {{- $new := genSignedCert (printf "regent node %s" .id) $addresses (concat $names $settings.extraNames) (int $settings.days) $issuer }}
-    {{- $data = dict "tls.crt" (b64enc $new.Cert) "tls.key" (b64enc $new.Key) }}
-  {{- end }}
-  {{- include "regent.keptSecret" (dict "root" $ "name" .secret "data" $data "revision" $revision) }}
-{{- end }}
-
-{{- if and .Values.ingress.enabled (not .Values.ingress.caSecret) }}
----
 apiVersion: v1
-kind: Secret
+kind: ServiceAccount
 metadata:
-  name: {{ $name }}-ingress-ca
-  namespace: {{ quote $namespace }}
-data:
-  ca.crt: {{ get $cluster "ca.pem" }}
-{{- end }}
+  name: {{ $job }}
+  {{- include "regent.hookMetadata" . | nindent 2 }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: {{ $job }}
+  {{- include "regent.hookMetadata" . | nindent 2 }}
+rules:
+  # Names can restrict `create` here, because the Job uses server-side apply.
+  - apiGroups: [""]
+    resources: [secrets]
+    resourceNames: [{{ include "regent.generatedSecrets" . }},{{ $name }}-ingress-ca]
+    verbs: [create, patch]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: {{ $job }}
+  {{- include "regent.hookMetadata" . | nindent 2 }}
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: Role
+  name: {{ $job }}
+subjects:
+  - kind: ServiceAccount
+    name: {{ $job }}
+    namespace: {{ quote .Release.Namespace }}
+---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  # `kubectl apply` cannot change a Job, so other values give it another name.
+  name: {{ $job }}-{{ sha256sum $pod | trunc 8 }}
+  labels: {{- include "regent.labels" (list $job .Values.nodes.labels) | nindent 4 }}
+  {{- include "regent.hookMetadata" . | nindent 2 }}
+    helm.sh/hook-weight: "1"
+spec:
+  backoffLimit: 1
+  # Helm leaves a hook behind if it fails or cannot pull its images.
+  activeDeadlineSeconds: 900
+  ttlSecondsAfterFinished: 3600
+  template: {{- $pod | nindent 4 }}
 {{- end }}
