@@ -35,8 +35,9 @@ nodes:
   # Further flags of `regent server`, such as [--log-format=json].
   extraArgs: []
   resources:
-    requests: {cpu: 100m, memory: 128Mi}
-    limits: {memory: 1Gi}
+    requests: {cpu: 100m, memory: 256Mi, ephemeral-storage: 64Mi}
+    # Clients can fill about 2 GiB of buffers and caches before a node refuses them. A million sessions add 1 GiB.
+    limits: {memory: 4Gi, ephemeral-storage: 1Gi}
   # Further variables, volumes and mounts, written as in a pod.
   env: []
   volumes: []
@@ -61,8 +62,9 @@ agent:
   # Further flags of `regent agent run`. Set the capacity for sessions here, such as [--cpu=64, --memory=256Gi].
   extraArgs: []
   resources:
-    requests: {cpu: 50m, memory: 64Mi}
-    limits: {memory: 256Mi}
+    requests: {cpu: 50m, memory: 64Mi, ephemeral-storage: 64Mi}
+    # The agent keeps up to 1 GiB of logs of deleted sessions on disk.
+    limits: {memory: 256Mi, ephemeral-storage: 2Gi}
   # The following values work like those of `nodes`. They do not apply to sessions.
   env: []
   volumes: []
@@ -88,6 +90,17 @@ sessions:
   podSecurity: restricted
   # Opens sessions in browsers at https://SESSION.DOMAIN, such as apps.example.org. Needs a wildcard DNS record.
   domain: ""
+  # Limits of all sessions together, as under `hard` in a ResourceQuota. `null` disables it.
+  resourceQuota:
+    pods: 500
+    persistentvolumeclaims: 1000
+    services.loadbalancers: 0
+    services.nodeports: 0
+  # Limits of each session's container, as in a LimitRange. `null` disables it.
+  limitRange:
+    # Files outside of the home. Kubernetes evicts a pod that has more, which deletes them.
+    default: {ephemeral-storage: 10Gi}
+    defaultRequest: {ephemeral-storage: 64Mi}
 
 # Certificates that the chart issues. Changes apply when `revision` increases.
 certificates:

@@ -20,7 +20,7 @@ patience=300
 
 main() {
   [ $# != 0 ] || set -- records_contain_no_secret upgrade_keeps_writes_and_secrets lost_pod_keeps_writes \
-    number_of_nodes_cannot_change revision_renews_certificates backups_reach_another_volume \
+    sessions_are_confined number_of_nodes_cannot_change revision_renews_certificates backups_reach_another_volume \
     second_release_uses_existing_secrets plain_manifests_keep_their_secrets reinstall_keeps_the_cluster \
     new_agent_id_gets_a_token new_node_replaces_a_lost_claim uninstall_keeps_only_data
   prepare
@@ -82,6 +82,11 @@ kill_leader() {
   ctr --namespace k8s.io tasks kill --signal KILL "${container#containerd://}"
   kubectl delete pod "$pod"
   eventually is_ready "$pod"
+}
+
+sessions_are_confined() {
+  equal "$(kubectl --namespace "$sessions" get pods -o jsonpath='{..spec.containers[*].resources.limits.ephemeral-storage}')" 10Gi
+  refuses 'exceeded quota' kubectl --namespace "$sessions" create service nodeport open --tcp 80
 }
 
 number_of_nodes_cannot_change() {

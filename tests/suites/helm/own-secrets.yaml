@@ -5,3 +5,6 @@ existingSecrets:
   agent: regent-agent
 # Would add an annotation that only Helm reads.
 sessions: {keepNamespace: false}
+# Only the chart limits ephemeral storage.
+agent:
+  resources: {requests: {ephemeral-storage: null}, limits: {ephemeral-storage: null}}

@@ -98,3 +98,7 @@ render --values "$here/company.yaml" --set 'nodes.joined={4}' | holds \
       == ["zone", .metadata.labels["app.kubernetes.io/name"]]' \
   "nodes, $joined"' | pod | [.affinity.podAntiAffinity[][].topologyKey] == ["rack", "kubernetes.io/hostname"]'
 refuses 'the chart sets this label' own --set 'nodes.podLabels.app\.kubernetes\.io/name=other'
+
+render | holds '.[] | containers | .resources.limits | has("memory") and has("ephemeral-storage")' \
+  '.["ResourceQuota/regent", "LimitRange/regent"].metadata.namespace == "regent-sessions"'
+render --set sessions.resourceQuota=null,sessions.limitRange=null | holds '.["ResourceQuota/regent", "LimitRange/regent"] == null'

@@ -62,7 +62,7 @@ spec:
 {{- define "regent.jobContainer" -}}
 resources:
   requests: {cpu: 10m, memory: 16Mi}
-  limits: {memory: 128Mi}
+  limits: {memory: 128Mi, ephemeral-storage: 16Mi}
 securityContext: {{- include "regent.containerSecurity" . | nindent 2 }}
 {{- end }}
 
