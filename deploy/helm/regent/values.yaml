@@ -143,7 +143,8 @@ ingress:
 # Only nodes can connect to the peer port. The policies of the agent and the sessions always exist.
 networkPolicy:
   enabled: true
-  # Peers of a NetworkPolicy that can connect to the API, besides the pods of this release [default: all]
+  # Peers of a NetworkPolicy that can connect to the API, besides the pods of this release. Clients that are not pods need
+  # an ipBlock here [default: all pods except sessions]
   apiFrom: []
 
 # DNS settings of all pods of the release.

@@ -87,6 +87,8 @@ kill_leader() {
 sessions_are_confined() {
   equal "$(kubectl --namespace "$sessions" get pods -o jsonpath='{..spec.containers[*].resources.limits.ephemeral-storage}')" 10Gi
   refuses 'exceeded quota' kubectl --namespace "$sessions" create service nodeport open --tcp 80
+  # The test cluster enforces no network policies. The default one of the API excludes pods by this label.
+  equal "$(uids --all-namespaces pods -l regent.dev/session)" "$session_pod"
 }
 
 number_of_nodes_cannot_change() {

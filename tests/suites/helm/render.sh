@@ -102,3 +102,11 @@ refuses 'the chart sets this label' own --set 'nodes.podLabels.app\.kubernetes\.
 render | holds '.[] | containers | .resources.limits | has("memory") and has("ephemeral-storage")' \
   '.["ResourceQuota/regent", "LimitRange/regent"].metadata.namespace == "regent-sessions"'
 render --set sessions.resourceQuota=null,sessions.limitRange=null | holds '.["ResourceQuota/regent", "LimitRange/regent"] == null'
+
+# Regression: the API port was open to all pods, including sessions.
+api='.["NetworkPolicy/regent"].spec.ingress[] | select(.ports[].port == 8000)'
+render | holds "$api"' | .from == [{namespaceSelector: {},
+  podSelector: {matchExpressions: [{key: "regent.dev/session", operator: "DoesNotExist"}]}}]'
+refuses 'set networkPolicy.apiFrom' render --set service.type=LoadBalancer
+render --set 'service.type=LoadBalancer,networkPolicy.apiFrom[0].ipBlock.cidr=192.0.2.0/24' |
+  holds "$api"' | .from[1:] == [{ipBlock: {cidr: "192.0.2.0/24"}}]'

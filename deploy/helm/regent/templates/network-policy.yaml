@@ -17,13 +17,21 @@ spec:
             matchLabels:
               app.kubernetes.io/name: {{ $name }}
     - ports: [{port: 8000}]
-      {{- with .Values.networkPolicy.apiFrom }}
       from:
+        {{- with .Values.networkPolicy.apiFrom }}
         - podSelector:
             matchExpressions:
               - key: app.kubernetes.io/name
                 operator: In
                 values: [{{ $name }}, {{ $name }}-agent, {{ $name }}-agent-token]
         {{- toYaml . | nindent 8 }}
-      {{- end }}
+        {{- else }}
+        {{- if ne .Values.service.type "ClusterIP" }}
+          {{- fail "the network policy would block clients outside of Kubernetes: set networkPolicy.apiFrom to their networks" }}
+        {{- end }}
+        # All pods except the sessions of any agent.
+        - namespaceSelector: {}
+          podSelector:
+            matchExpressions: [{key: regent.dev/session, operator: DoesNotExist}]
+        {{- end }}
 {{- end }}
