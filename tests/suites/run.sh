@@ -166,7 +166,7 @@ suite_kubernetes() {
 }
 
 suite_helm() {
-  install_packages binutils docker.io python3-yaml util-linux
+  install_packages binutils docker.io prometheus python3-yaml util-linux
   tests/support/kubernetes/cluster.sh install
   local tools=$PWD/target/helm
   if [ ! -e "$tools/complete" ]; then

@@ -147,5 +147,17 @@ networkPolicy:
   # an ipBlock here [default: all pods except sessions]
   apiFrom: []
 
+# Lets the Prometheus Operator scrape the nodes.
+serviceMonitor:
+  enabled: false
+  interval: 15s
+  # Labels by which your Prometheus selects the object, such as {release: prometheus}.
+  labels: {}
+
+# The alerts of files/regent-rules.yml, as a PrometheusRule. Needs `serviceMonitor`.
+prometheusRules:
+  enabled: false
+  labels: {}
+
 # DNS settings of all pods of the release.
 dnsConfig: {}

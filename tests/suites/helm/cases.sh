@@ -45,6 +45,9 @@ install_leads_to_a_session() {
   equal "${REGENT_TOKEN:0:7}" regent_
 
   REGENT_TOKEN=$(secret "$name-agent-token" k8s.token) refuses forbidden regent token create --user admin
+  # Scrapes with the settings of the ServiceMonitor.
+  curl -fsS -m 60 --cacert "$REGENT_CA_FILE" --resolve "peer.regent.internal:8000:$address" \
+    https://peer.regent.internal:8000/metrics | grep '^regent_ready '
   # Sends what an ingress controller would send: the public host name, over TLS that the Secret of the Ingress verifies.
   secret "$name-ingress-ca" ca.crt > ingress-ca.pem
   equal "$(kubectl get ingress "$name" -o jsonpath='{.spec.rules[*].host}')" 'regent.example.org *.apps.example.org'

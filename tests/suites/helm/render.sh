@@ -110,3 +110,17 @@ render | holds "$api"' | .from == [{namespaceSelector: {},
 refuses 'set networkPolicy.apiFrom' render --set service.type=LoadBalancer
 render --set 'service.type=LoadBalancer,networkPolicy.apiFrom[0].ipBlock.cidr=192.0.2.0/24' |
   holds "$api"' | .from[1:] == [{ipBlock: {cidr: "192.0.2.0/24"}}]'
+
+# Prometheus must scrape each node once, also if it is not ready.
+# shellcheck disable=SC2016 # A variable of jq.
+render --set serviceMonitor.enabled=true | holds '.["ServiceMonitor/regent"].spec.selector.matchLabels as $wanted |
+  [.[] | select(.kind == "Service" and (.metadata.labels | contains($wanted))).spec.publishNotReadyAddresses] == [true]'
+refuses 'set serviceMonitor.enabled' render --set prometheusRules.enabled=true
+work=$(mktemp -d)
+trap 'rm -r "$work"' EXIT
+release=demo render --set serviceMonitor.enabled=true,prometheusRules.enabled=true | objects |
+  jq '.["PrometheusRule/demo-regent"].spec' > "$work/rules.json"
+diff <(sed -n 's/.*- alert: //p' ../prometheus/regent-rules.yml) \
+  <(jq -r '.groups[].rules[] | select(.expr | contains("demo-regent")).alert' "$work/rules.json")
+cp "$here/alerts.yaml" "$work"
+promtool test rules "$work/alerts.yaml"

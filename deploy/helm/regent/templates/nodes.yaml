@@ -15,6 +15,7 @@ metadata:
   namespace: {{ quote .Release.Namespace }}
   labels:
     app.kubernetes.io/name: {{ $name }}
+    regent.dev/metrics: "true"
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
