@@ -69,6 +69,8 @@ for text in 2026 true; do
       holds '.. | objects | (to_entries[] | select(.key | test("[nN]ame(space)?$")).value), .args[]? | type == "string"'
   done
 done
+# A host name cannot end in a number.
+render --namespace 2026 --set 'nodes.joined={4}' | holds '.[] | containers | .args[] | test("[.]2026[,:]") | not'
 
 # Regression: these values rendered, and then the nodes exited or their API was unreachable.
 for domain in example.org regent regent.svc; do

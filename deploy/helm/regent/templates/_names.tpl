@@ -47,7 +47,9 @@ their removal, so that the pods of the others do not change.
 {{- $hosts := list -}}
 {{- range list (printf "%s.%s" (last .).pod $name) (printf "%s-api" $name) -}}
   {{- $long := printf "%s.%s" . $root.Release.Namespace -}}
-  {{- $hosts = concat $hosts (list . $long (print $long ".svc") (print $long ".svc.cluster.local")) -}}
+  {{- $hosts = concat $hosts (list . (print $long ".svc") (print $long ".svc.cluster.local")) -}}
+  {{- /* A host name cannot end in a number. */ -}}
+  {{- if regexMatch "[^0-9]" $root.Release.Namespace }}{{ $hosts = append $hosts $long }}{{ end -}}
 {{- end -}}
 {{ concat $hosts $root.Values.certificates.extraNames $root.Values.certificates.extraAddresses | join "," }}
 {{- end }}

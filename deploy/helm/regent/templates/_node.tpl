@@ -46,7 +46,7 @@ template:
           - --peer=0.0.0.0:7000
           {{- if $joined }}
           # Used by the first start only.
-          - --join=https://{{ $name }}-api.{{ $.Release.Namespace }}:8000
+          - --join=https://{{ $name }}-api:8000
           - --join-token-file=/etc/regent/join
           {{- else }}
           - --members={{ include "regent.members" $ }}
