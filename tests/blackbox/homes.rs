@@ -88,6 +88,8 @@ fn next_session_finds_its_home(dev: &Dev, first: &str, second: &str) {
     run(dev, "session create idle --name load --wait");
     let refusal = dev.cli_error(&["session", "create", "idle", "--name", "load", "--home", "kept"]);
     assert!(refusal.contains("exists with a temporary home"), "{refusal}");
+    let refusal = dev.cli_error(&["session", "create", "idle", "--name", "load", "--env", "A=b"]);
+    assert!(refusal.contains("exists with other variables"), "{refusal}");
     run(dev, &format!("agent uncordon {second}"));
     run(dev, "session create idle --name web --persistent-home --wait");
     run(dev, "session create idle --name web --persistent-home");

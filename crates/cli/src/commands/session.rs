@@ -408,6 +408,16 @@ async fn create_or_find(client: &Client, request: &CreateSession) -> anyhow::Res
                 request.resources.disk.is_none() || request.resources.disk == found.resources.disk,
                 "session {name} already exists with another disk limit; that can change only after it has ended"
             );
+            let is_same_program = found.program.as_ref().is_none_or(|program| {
+                let mut variables = request.env.iter().chain(&request.parameters);
+                variables.all(|(name, value)| program.env.get(name) == Some(value))
+                    && request.image.as_ref().is_none_or(|image| *image == program.image)
+                    && request.args.as_ref().is_none_or(|args| *args == program.args)
+            });
+            anyhow::ensure!(
+                is_same_program,
+                "session {name} already exists with other variables, arguments or another image; choose another name"
+            );
             Ok(found)
         }
         _ => Err(error.into()),
