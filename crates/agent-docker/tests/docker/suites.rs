@@ -68,6 +68,6 @@ async fn abandoned_helpers_are_removed() {
     })
     .await;
     assert!(all().contains(&running));
-    next.clean_up(spec.token).await.unwrap();
+    Box::pin(next.clean_up(spec.token)).await.unwrap();
     assert_eq!(all(), foreign);
 }
