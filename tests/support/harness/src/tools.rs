@@ -23,9 +23,11 @@ pub fn require_programs(programs: &[&str]) {
 #[track_caller]
 pub fn require_sandbox() {
     require_programs(&["bwrap", "slirp4netns"]);
+    // Binding all of `/` fails if another test removes a mount at that moment.
     require_success(
         "user namespaces and /dev/net/tun",
-        "bwrap --unshare-all --cap-add ALL --uid 0 --ro-bind / / --proc /proc --dev /dev --size 4096 --tmpfs /tmp \
+        "bwrap --unshare-all --cap-add ALL --uid 0 --proc /proc --dev /dev --size 4096 --tmpfs /tmp \
+            $(for folder in /usr /bin /lib /lib64 /etc /nix/store; do echo --ro-bind-try $folder $folder; done) \
             sh -ec 'echo 0 >/proc/sys/net/ipv4/ip_unprivileged_port_start; unshare --user true' \
             && exec 3<>/dev/net/tun && { [ $(id -u) != 0 ] || [ -w /run ]; }",
     );
