@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use regent_raft::{CallError, Node, ReadError};
+use regent_state::faults::{self, Fault};
 use regent_state::record::WaiterLocation;
 use regent_types::frame::StreamOpenFrame;
 use regent_types::stream::StreamTarget;
@@ -227,7 +228,9 @@ impl LeaderClient {
     ) -> Result<T, ReadError> {
         let mut last_error = ReadError::Timeout;
         while Instant::now() < deadline {
-            self.node.check_available()?;
+            if !faults::seeded(Fault::KeepaliveUnconfirmed) {
+                self.node.check_available()?;
+            }
             match self.try_call(&request, deadline).await {
                 Ok(response) => {
                     return response.and_then(convert).ok_or_else(|| {

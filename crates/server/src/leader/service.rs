@@ -210,7 +210,10 @@ impl LeaderService {
         let mut state = MutexGuard::map(guard, |state| {
             state.as_mut().expect("every arm above leaves a state")
         });
-        state.observe_quorum(node.leads_with_quorum(), now, millis(node.election_timeout()));
+        // Restarted TTLs would hide both faults from the checkers.
+        if !faults::seeded(Fault::ForeignExpiry) && !faults::seeded(Fault::LeaseClockLivesOn) {
+            state.observe_quorum(node.leads_with_quorum(), now, millis(node.election_timeout()));
+        }
         Ok((state, view))
     }
 
