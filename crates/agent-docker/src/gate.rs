@@ -149,6 +149,7 @@ impl Backend {
         rules.extend(allowed.into_iter().map(Rule::Allow));
         // The engine forwards queries from within the namespace of the container.
         rules.extend(name_servers.into_iter().map(Rule::AllowDns));
+        let recent_starts = self.starts.add(network, Instant::now());
         let network = self.docker.inspect_network(network, None).await?;
         let ranges = network.ipam.and_then(|ipam| ipam.config).unwrap_or_default();
         let mut subnets = ranges
@@ -169,7 +170,11 @@ impl Backend {
         rules.extend(pools.chain(closed).map(Rule::Reject));
         // Containers that start at the same time can get the same slot.
         let slot = network.containers.map_or(0, |running| running.len());
-        Ok(Tool::Filter(rules, Allowance::of(slot).connections, subnet))
+        Ok(Tool::Filter(
+            rules,
+            Allowance::of(slot, recent_starts).connections,
+            subnet,
+        ))
     }
 
     /// Makes a network the only one of a container. Does nothing unless `is_running` describes the container.

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use futures::future::{BoxFuture, FutureExt as _};
 use regent_agent_docker::DockerOptions;
-use regent_harness::connections::{AVOID_ROUTES, OPEN_FAST, OPEN_MANY};
+use regent_harness::connections::{AVOID_ROUTES, MEASURE_BURST, OPEN_FAST, OPEN_MANY};
 use regent_harness::docker::Engine;
 use regent_harness::{eventually, require_programs};
 use regent_runtime::conformance::{self, Address, Surroundings};
@@ -285,20 +285,36 @@ s.send(b'?'); print(s.getsockopt(SOL_SOCKET, SO_ERROR))";
         ("greedy-7", OPEN_MANY, "2048 refused\n"),
         ("greedy-8", OPEN_MANY, "1024 refused\n"),
     ] {
-        let pid = engine.docker(&["inspect", "--format", "{{.State.Pid}}", &agent.container(name)]);
-        let output = Command::new("nsenter")
-            .args([
-                "--net",
-                "--target",
-                &pid,
-                "python3",
-                "-c",
-                script,
-                "192.0.2.2",
-                "80",
-            ])
-            .output()
-            .unwrap();
-        assert_eq!(String::from_utf8_lossy(&output.stdout), expected, "{output:?}");
+        assert_eq!(run_in_network(&agent, name, script), expected);
     }
+}
+
+/// Regression: each start allowed a full burst, so a loop of restarts filled the table of tracked connections.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn restarted_containers_get_small_bursts() {
+    let engine = &Engine::start();
+    let agent = TestAgent::new(engine, "restless");
+    let runtime = agent.open().await;
+    let spec = spec(&agent.id, "restless", SLEEP);
+    for _ in 0..9 {
+        runtime.start(&spec).await.unwrap();
+        stop(&runtime, &spec).await;
+    }
+    runtime.start(&spec).await.unwrap();
+    assert_eq!(run_in_network(&agent, "restless", MEASURE_BURST), "small\n");
+}
+
+/// Returns the output of a Python script of the machine that runs in the network of a session.
+fn run_in_network(agent: &TestAgent<'_>, session: &str, script: &str) -> String {
+    let pid = agent
+        .engine
+        .docker(&["inspect", "--format", "{{.State.Pid}}", &agent.container(session)]);
+    let output = Command::new("nsenter")
+        .args(["--net", "--target", &pid, "python3", "-c", script])
+        .args(["192.0.2.2", "80"])
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8_lossy(&output.stdout).into_owned()
 }

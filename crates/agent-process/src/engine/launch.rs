@@ -11,7 +11,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use regent_runtime::lifeline::ProcessId;
 use regent_runtime::{ObservedState, RuntimeError, StartSpec, files};
@@ -160,7 +160,11 @@ impl Engine {
         self.trash.discard(&folder.process_file())?;
         let sandbox = self.sandboxes.as_ref().zip(user);
         let sandbox = sandbox
-            .map(|(sandboxes, user)| sandboxes.plan(&self.options.regent, home.clone(), user))
+            .map(|(sandboxes, user)| {
+                let mut plan = sandboxes.plan(&self.options.regent, home.clone(), user)?;
+                plan.recent_starts = sandboxes.starts.add(&spec.home_owner(), Instant::now());
+                io::Result::Ok(plan)
+            })
             .transpose()?;
         if sandbox.is_some() {
             self.trash.discard(&folder.tmp())?;

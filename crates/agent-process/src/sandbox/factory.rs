@@ -4,6 +4,7 @@ use std::fs::OpenOptions;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use regent_runtime::allowance::RecentStarts;
 use regent_runtime::deadlines::Deadlines;
 
 use super::plan::View;
@@ -23,6 +24,7 @@ pub(crate) struct Sandboxes {
     quotas: PathBuf,
     view: View,
     pub(crate) deadlines: Deadlines,
+    pub(crate) starts: RecentStarts,
     /// `None` if the agent does not run as root.
     users: Option<UserIds>,
     pids_limit: u64,
@@ -48,6 +50,7 @@ impl Sandboxes {
             quotas: layout.data().join("quotas"),
             view: View::new(&options.shared, &secrets)?,
             deadlines: Deadlines::create(layout.data().join("deadlines"))?,
+            starts: RecentStarts::default(),
             users,
             pids_limit: options.pids_limit,
         })
@@ -77,6 +80,7 @@ impl Sandboxes {
             home,
             deadlines: self.deadlines.folder().to_owned(),
             quotas: self.quotas.clone(),
+            recent_starts: 0,
             machine_name: std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default(),
             closed_networks: regent_runtime::firewall::closed_networks()?,
             view: self.view.current(),

@@ -26,7 +26,7 @@ use crate::parent::Parent;
 
 /// Main function of `regent internal init SLOT`.
 pub(crate) fn main(slot: u16) -> ExitCode {
-    let Err(failure) = run(Allowance::of(slot.into())) else {
+    let Err(failure) = run(slot) else {
         return ExitCode::SUCCESS;
     };
     // Fails if the shim has ended.
@@ -34,10 +34,11 @@ pub(crate) fn main(slot: u16) -> ExitCode {
     ExitCode::FAILURE
 }
 
-fn run(allowance: Allowance) -> Result<(), Failure> {
+fn run(slot: u16) -> Result<(), Failure> {
     let shim = io::stdin();
     let (launch, plan, listener, names) =
         receive_launch().map_err(failed("cannot read the launch record"))?;
+    let allowance = Allowance::of(slot.into(), plan.recent_starts);
     // The shim now connects the network. That needs the namespaces that this process is in at the moment.
     let sockets = dns::listen().map_err(failed("cannot open the sockets for DNS"))?;
     let settings = File::open("/proc/sys").map_err(failed("cannot open the kernel's settings"))?;

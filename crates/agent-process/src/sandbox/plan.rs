@@ -20,6 +20,9 @@ pub(crate) struct Plan {
     /// Folder in which the shims of each user find each other, and lock their slots.
     #[serde(default)]
     pub(crate) quotas: PathBuf,
+    /// Number of the user's recent starts, which decides the burst of connections.
+    #[serde(default)]
+    pub(crate) recent_starts: usize,
     /// Host name of the machine.
     #[serde(default)]
     pub(crate) machine_name: String,

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt as _, ready};
 use regent_agent_process::{ProcessRuntime, SandboxOptions};
-use regent_harness::connections::{AVOID_ROUTES, OPEN_FAST, OPEN_MANY};
+use regent_harness::connections::{AVOID_ROUTES, MEASURE_BURST, OPEN_FAST, OPEN_MANY};
 use regent_harness::{require_namespaces, require_programs, require_sandbox};
 use regent_runtime::conformance::{self, Address, Surroundings};
 use regent_runtime::{PortSpec, Runtime as _, RuntimeError, StartSpec};
@@ -215,6 +215,29 @@ fn sandbox_opens_a_limited_number_of_connections() {
             .args(["-Htn", "state", "time-wait", "dport", "53"])
             .output();
         assert_eq!(String::from_utf8_lossy(&closed.unwrap().stdout), "");
+    });
+}
+
+/// Regression: each start allowed a full burst, so a loop of restarts filled the table of tracked connections.
+#[test]
+#[ignore = "needs root and the sandbox"]
+fn restart_loop_gets_small_bursts_of_connections() {
+    on_test_machine(4245, async || {
+        let data = data();
+        let runtime = data.open();
+        let script = format!("python3 -c '{MEASURE_BURST}' 198.51.100.1");
+        for restart in 0..10 {
+            let spec = StartSpec {
+                network: Network::Public,
+                ..spec("restless", SLEEP)
+            };
+            runtime.start(&spec).await.unwrap();
+            if restart >= 8 {
+                let expected = if restart == 8 { "full\n" } else { "small\n" };
+                assert_eq!(run(&runtime, &spec, &script).await, expected);
+            }
+            stop(&runtime, &spec).await;
+        }
     });
 }
 

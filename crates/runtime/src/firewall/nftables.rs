@@ -182,7 +182,7 @@ fn encode(chain: Chain, step: Step) -> Vec<u8> {
             let data = [
                 attribute(1, &rate.to_be_bytes()),
                 attribute(2, &seconds.to_be_bytes()),
-                attribute(3, &limit.open.to_be_bytes()),
+                attribute(3, &limit.burst.to_be_bytes()),
                 attribute(5, &OVER.to_be_bytes()),
             ];
             expression("limit", &data)
