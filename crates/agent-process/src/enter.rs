@@ -141,7 +141,7 @@ fn prepare(has_terminal: bool) -> io::Result<()> {
     // Fails if the agent has a higher score and may not lower it.
     let _ = std::fs::write("/proc/self/oom_score_adj", OOM_SCORE);
     // The kernel counts descriptors in transit per Unix user, and compares them with the sender's limit. With half of the
-    // agent's limit, programs cannot keep the agent, a shim or a parent from passing descriptors.
+    // agent's limit, programs leave some to the agent, a shim or a parent. A hostile one can trace this process and skip the call.
     let inherited = rustix::process::getrlimit(Resource::Nofile).maximum;
     let limit = Some(MAX_OPEN_FILES.min(inherited.unwrap_or(u64::MAX) / 2));
     Ok(rustix::process::setrlimit(

@@ -56,8 +56,14 @@ pub(crate) async fn start(folder: &Path, request: &ExecRequest) -> io::Result<St
             Some(terminal),
         )
     } else {
-        let stdout = output_of(Some(pipe::Receiver::from_owned_fd(next()?)?), Channel::Stdout);
-        let stderr = output_of(Some(pipe::Receiver::from_owned_fd(next()?)?), Channel::Stderr);
+        let stdout = output_of(
+            Some(pipe::Receiver::from_owned_fd_unchecked(next()?)?),
+            Channel::Stdout,
+        );
+        let stderr = output_of(
+            Some(pipe::Receiver::from_owned_fd_unchecked(next()?)?),
+            Channel::Stderr,
+        );
         (next().ok(), stream::select(stdout, stderr).boxed(), None)
     };
     let stdin = stdin.map(pipe::Sender::from_owned_fd_unchecked).transpose()?;

@@ -59,6 +59,7 @@ mod memory;
 mod options;
 mod parent;
 mod probe;
+mod relay;
 mod sandbox;
 mod saves;
 mod shim;

@@ -8,6 +8,7 @@ use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::{ExitStatus, Stdio};
+use std::sync::Weak;
 use std::time::{Duration, Instant};
 
 use regent_runtime::lifeline::poll_for;
@@ -24,11 +25,15 @@ use rustix::termios::Winsize;
 use crate::channel::{self, Failure, Reply, Request, failed};
 use crate::enter::Program;
 use crate::enter::{self, Mode};
+use crate::relay::{ExitReport, Relay};
 
 /// Time between SIGHUP and SIGKILL for a program after its agent has ended.
 const HANGUP_GRACE: Duration = Duration::from_secs(2);
 /// Timeout for the main program to be executed.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time for the last output of programs to reach the agent at the end of the session.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+const REPORT_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Children of this process, and the connections of the agent.
 pub(crate) struct Parent<'a> {
@@ -39,6 +44,8 @@ pub(crate) struct Parent<'a> {
     clients: Vec<Client>,
     /// Programs without a client, and the times at which they are killed.
     hung_up: Vec<(Pid, Instant)>,
+    /// Exits that may still wait for the output of their program.
+    reports: Vec<Weak<ExitReport>>,
     main: Option<Pid>,
     /// Exit status of the main program, after it has ended.
     pub(crate) status: Option<ExitStatus>,
@@ -49,7 +56,7 @@ pub(crate) struct Parent<'a> {
 /// Connection of the agent, and the program that it started.
 struct Client {
     socket: OwnedFd,
-    program: Option<Pid>,
+    program: Option<(Pid, Relay)>,
 }
 
 impl<'a> Parent<'a> {
@@ -64,6 +71,7 @@ impl<'a> Parent<'a> {
             listener,
             clients: Vec::new(),
             hung_up: Vec::new(),
+            reports: Vec::new(),
             main: None,
             status: None,
             has_children: true,
@@ -128,7 +136,7 @@ impl<'a> Parent<'a> {
         for (mut client, is_ready) in std::mem::take(&mut self.clients).into_iter().zip(&ready[N + 2..]) {
             if !is_ready || self.serve(&mut client).is_ok() {
                 self.clients.push(client);
-            } else if let Some(pid) = client.program {
+            } else if let Some((pid, _)) = client.program {
                 signal(pid, Signal::HUP);
                 signal(pid, Signal::CONT);
                 self.hung_up.push((pid, Instant::now() + HANGUP_GRACE));
@@ -164,10 +172,10 @@ impl<'a> Parent<'a> {
                 self.clients.retain(|client| client.program.is_some());
             }
             self.hung_up.retain(|(other, _)| *other != pid);
+            self.reports.retain(|report| report.strong_count() > 0);
             for client in &mut self.clients {
-                if client.program.take_if(|program| *program == pid).is_some() {
-                    // Fails if the agent has ended.
-                    let _ = channel::send(&client.socket, &Reply::Exited(status.as_raw()), &[]);
+                if let Some((_, relay)) = client.program.take_if(|(program, _)| *program == pid) {
+                    self.reports.push(relay.finish(status.as_raw()));
                 }
             }
         }
@@ -177,8 +185,8 @@ impl<'a> Parent<'a> {
     fn serve(&self, client: &mut Client) -> io::Result<()> {
         let result = match channel::receive(&client.socket)?.value {
             Request::Signal(number) => {
-                if let (Some(pid), Some(number)) = (client.program, Signal::from_named_raw(number)) {
-                    signal(pid, number);
+                if let (Some((pid, _)), Some(number)) = (&client.program, Signal::from_named_raw(number)) {
+                    signal(*pid, number);
                 }
                 return Ok(());
             }
@@ -192,10 +200,7 @@ impl<'a> Parent<'a> {
                 let socket = rustix::net::socket_with(family, SocketType::STREAM, flags, None);
                 socket.map(|socket| vec![socket]).map_err(io::Error::from)
             }
-            Request::Exec(request) => self.exec(&request).map(|(pid, streams)| {
-                client.program = Some(pid);
-                streams
-            }),
+            Request::Exec(request) => self.exec(&request, client),
         };
         match result.map_err(failed("the session cannot serve the request")) {
             Ok(results) => {
@@ -206,8 +211,9 @@ impl<'a> Parent<'a> {
         }
     }
 
-    /// Starts a program. Also returns the agent's ends of its streams: a terminal, or output, errors and optionally input.
-    fn exec(&self, request: &ExecRequest) -> io::Result<(Pid, Vec<OwnedFd>)> {
+    /// Starts a program. Returns the agent's ends of its streams: a terminal, or output, errors and optionally input.
+    fn exec(&self, request: &ExecRequest, client: &mut Client) -> io::Result<Vec<OwnedFd>> {
+        let relay = Relay::new(&client.socket)?;
         let mode = if request.tty { Mode::Terminal } else { Mode::Pipes };
         let mut command = enter::command(self.program, mode, request);
         let streams = if request.tty {
@@ -224,14 +230,23 @@ impl<'a> Parent<'a> {
                 .stderr(terminal);
             vec![controller]
         } else {
-            let (output, errors) = (io::pipe()?, io::pipe()?);
-            let (reader, writer) = request.stdin.then(io::pipe).transpose()?.unzip();
+            let (output, errors) = (relay.output()?, relay.output()?);
+            let (reader, writer) = request.stdin.then(Relay::input).transpose()?.unzip();
             command.stdin(reader.map_or_else(Stdio::null, Stdio::from));
-            command.stdout(output.1).stderr(errors.1);
-            let outputs = [output.0, errors.0].map(OwnedFd::from);
-            outputs.into_iter().chain(writer.map(OwnedFd::from)).collect()
+            command.stdout(output.0).stderr(errors.0);
+            [output.1, errors.1].into_iter().chain(writer).collect()
         };
-        Ok((Pid::from_child(&command.spawn()?), streams))
+        client.program = Some((Pid::from_child(&command.spawn()?), relay));
+        Ok(streams)
+    }
+}
+
+impl Drop for Parent<'_> {
+    fn drop(&mut self) {
+        let deadline = Instant::now() + REPORT_TIMEOUT;
+        while self.reports.iter().any(|report| report.strong_count() > 0) && Instant::now() < deadline {
+            std::thread::sleep(REPORT_INTERVAL);
+        }
     }
 }
 

@@ -30,6 +30,7 @@ use crate::layout::{ExitRecord, LaunchRecord, ProcessRecord, SessionFolder};
 use crate::log::BoundedLog;
 use crate::memory;
 use crate::parent::Parent;
+use crate::relay::MAX_PIPE_BYTES;
 use crate::sandbox::Sandbox;
 use crate::signals::{self, RESCAN_INTERVAL};
 
@@ -37,8 +38,6 @@ use crate::signals::{self, RESCAN_INTERVAL};
 const LEFTOVER_GRACE: Duration = Duration::from_secs(2);
 /// Size of the read buffer.
 const READ_BUFFER_BYTES: usize = 16 * 1024;
-/// Maximum capacity of a pipe, unless root raises it.
-const MAX_PIPE_BYTES: usize = 1 << 20;
 
 /// Main function of `regent internal shim FOLDER`. Standard input is a channel to the agent, which first confirms that the
 /// launch record is durable and then receives the result of the start.

@@ -170,6 +170,8 @@ except OSError: print(terminals, len(ports))'"#;
     let runtime = data.open();
     let mut specs: Vec<_> = (0..11).map(|n| spec(&format!("s{n}"), SLEEP)).collect();
     specs[9].user = "bob".parse().unwrap();
+    // After so many starts, its burst of connections would end before its ports.
+    specs[10].network = Network::Outbound;
     for spec in &specs[..10] {
         runtime.start(spec).await.unwrap();
     }
@@ -249,6 +251,7 @@ async fn check_all() {
     programs::check(&data).await;
     escapes_fail(&data).await;
     usual_tools_work(&data).await;
+    locked_pipe_does_not_block_the_agent(&data).await;
     exhausted_process_limit_harms_no_other_user(&data).await;
     packets_for_loopback_stay_inside(&data).await;
     only_answers_reach_a_udp_socket(&data).await;
@@ -256,6 +259,22 @@ async fn check_all() {
     exhausted_quotas_harm_no_other_user(&data).await;
     sessions_of_one_user_share_their_limits(&data).await;
     sessions_without_a_sandbox_prevent_the_start().await;
+}
+
+/// Regression: `sendfile` keeps a pipe locked while it waits, so a thread of the agent hung in its `read` or `close`.
+async fn locked_pipe_does_not_block_the_agent(data: &Data) {
+    let (runtime, spec) = (data.open(), spec("locking", SLEEP));
+    runtime.start(&spec).await.unwrap();
+    let script = r#"setsid python3 -c 'import os, socket
+a, b = socket.socketpair(); print(os.getpid(), file=open("locker", "w"), flush=True); os.sendfile(1, a.fileno(), None, 1)' &
+        until [ -s locker ] && grep -q "(python3) S" /proc/$(cat locker)/stat; do sleep 0.05; done"#;
+    let program = programs::start(&runtime, &spec, script, false).await;
+    assert_eq!(program.exit.clone().await, Ok(0));
+    let closed = tokio::task::spawn_blocking(|| drop(program));
+    let closed = tokio::time::timeout(TIMEOUT, closed).await;
+    assert_eq!(run(&runtime, &spec, "echo served").await, "served\n");
+    stop(&runtime, &spec).await;
+    closed.unwrap().unwrap();
 }
 
 /// Runs a test on the test machine, as a Unix user.
