@@ -29,7 +29,7 @@ use regent_runtime::watchdog::{
     START_ERROR,
 };
 use regent_types::FencingToken;
-use rustix::process::{DumpableBehavior, geteuid, set_dumpable_behavior, set_parent_process_death_signal};
+use rustix::process::{DumpableBehavior, set_dumpable_behavior, set_parent_process_death_signal};
 
 use crate::family::Family;
 use crate::signals::send_term;
@@ -62,10 +62,10 @@ pub(crate) fn main(
     let mut command = Command::new(program);
     // In its own group, so that `kill 0` in the program does not reach this process.
     command.args(arguments).process_group(0);
-    let spawned = if !watchdog.is_in_container && geteuid().is_root() {
-        spawn_as_init(command)
-    } else {
+    let spawned = if watchdog.is_in_container {
         command.spawn()
+    } else {
+        spawn_as_init(command)
     };
     let mut child = match spawned {
         Ok(child) => child,
@@ -86,7 +86,7 @@ pub(crate) fn main(
 
 /// Starts bwrap as process 1 of a new PID namespace, so that its end kills the sandbox.
 ///
-/// With root, the sandbox has another user than bwrap. bwrap drops its capabilities, so the kernel denies its parent-death signal.
+/// The end of the sandbox's own process 1 would do that too, but a session can delay it: by a lock on its pipe, or by its priority.
 fn spawn_as_init(mut command: Command) -> io::Result<Child> {
     let (sender, spawned) = mpsc::sync_channel(1);
     // A thread of its own, because it can create no others after `unshare`.

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! An exclusive session has its watchdog (`guard`) between the shim and bwrap, where its programs cannot see it. When the
-//! watchdog ends, parent-death signals kill bwrap and process 1, even if they are frozen.
+//! watchdog ends, a parent-death signal kills bwrap, which is process 1 of a PID namespace around the sandbox.
 //!
 //! This module is the shim's side. Invariant: the program starts only after every step has succeeded, and the sandbox ends
 //! with its shim.
@@ -226,16 +226,19 @@ fn bwrap_command(launch: &LaunchRecord, plan: &Plan) -> Command {
     let Some(exclusive) = launch.spec.exclusive else {
         return Command::new(&plan.bwrap);
     };
-    let mut command = Command::new(&plan.regent);
+    // The watchdog needs root to create a PID namespace. `unshare` keeps the pid.
+    let mut command = Command::new("unshare");
+    if let User::Mapped(_) = plan.user {
+        command.args(["--user", "--map-root-user"]);
+    }
     command
+        .arg(&plan.regent)
         .args(["internal", "guard", ABOVE_SANDBOX])
         .arg(&plan.deadlines);
     let permit = Permits::next_to(&plan.deadlines).path(&launch.spec.session, launch.spec.start_id);
     command.arg(exclusive.host_token.to_string()).arg(permit);
-    if let User::Assigned(_) = plan.user {
-        // The watchdog gives bwrap a PID namespace, and bwrap looks up its child in `/proc`.
-        command.args(["unshare", "--mount-proc", "--propagation=slave"]);
-    }
+    // bwrap looks up its child in `/proc`.
+    command.args(["unshare", "--mount-proc", "--propagation=slave"]);
     command.arg(&plan.bwrap);
     command
 }

@@ -26,6 +26,11 @@ const INTERVAL: Duration = Duration::from_millis(50);
 /// Script that survives SIGTERM, as does its child in another kernel session.
 const STUBBORN: &str = "trap 'echo terminated' TERM; setsid sh -c 'trap \"\" TERM; echo ready; sleep 1000' & \
      while :; do wait; done";
+/// Script that locks the pipe of its output at SIGTERM, so that process 1 of a sandbox cannot close it and exit.
+const LOCKING: &str = "exec python3 -c 'import os, signal, socket
+pipe = os.open(\"/dev/stdout\", os.O_WRONLY); a, b = socket.socketpair()
+signal.signal(signal.SIGTERM, lambda *_: os.sendfile(pipe, a.fileno(), None, 1))
+print(\"ready\", flush=True); os.close(1); os.close(2); signal.pause()'";
 
 /// Runs the tests of exclusive sessions. [`Target::sleeper`] must run `sh -c SCRIPT`.
 pub async fn check_exclusive(target: &dyn Target) -> Result<(), Violation> {
@@ -134,26 +139,29 @@ async fn deadlines(target: &dyn Target) -> Result<(), Violation> {
     rule.ok(runtime.wake(&woken.session_ref()).await)?;
 
     let [expiring, frozen] = ["expiring", "frozen"].map(|what| script(target, what, 5, STUBBORN));
-    for spec in [&expiring, &frozen] {
+    let is_sandbox = runtime.isolation() == Isolation::Sandbox;
+    let locking = is_sandbox.then(|| script(target, "locking", 5, LOCKING));
+    let fenced: Vec<_> = [&expiring, &frozen].into_iter().chain(&locking).collect();
+    for spec in &fenced {
         rule.ok(start(&*runtime, spec).await)?;
         prints(rule, &*runtime, spec, "ready").await?;
     }
     let _program = programs::start(rule, &*runtime, &frozen, &["sleep", "1000"], false).await?;
     let (between, watchdog, parent) = ancestors(rule, &frozen)?;
     // A container depends on its init. A sandbox depends on no process.
-    let others = (runtime.isolation() == Isolation::Sandbox).then(|| [between, vec![parent]].concat());
+    let others = is_sandbox.then(|| [between, vec![parent]].concat());
     for process in others.into_iter().flatten().chain([watchdog]) {
         signal(process, Signal::STOP);
     }
     let deadline = ending.end();
-    let is_gone = async || processes(&expiring).is_empty() && processes(&frozen).is_empty();
+    let is_gone = async || fenced.iter().all(|spec| processes(spec).is_empty());
     let gone = until(rule, "the end of all processes", is_gone).await;
     let gone_at = now();
     signal(parent, Signal::CONT);
     gone?;
     rule.that("the processes ended before the deadline", gone_at < deadline)?;
     prints(rule, &*runtime, &expiring, "terminated").await?;
-    for spec in [&expiring, &frozen] {
+    for spec in fenced {
         ends_with(rule, &*target.open(), spec, Exit::Fenced).await?;
     }
 
