@@ -272,12 +272,16 @@ fn archive(files: &Files) -> std::io::Result<std::fs::File> {
     Ok(file)
 }
 
+/// Owner of the files. A session with this user id could block all others that open them, by a file lease.
+const OWNER: u64 = 65_432;
+
 fn header(kind: tar::EntryType, mode: u32) -> tar::Header {
     let mut header = tar::Header::new_gnu();
     header.set_entry_type(kind);
     header.set_mode(mode);
     header.set_size(0);
     header.set_mtime(0);
+    header.set_uid(OWNER);
     header
 }
 

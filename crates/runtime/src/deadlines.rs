@@ -4,11 +4,15 @@
 //! there which grant to renew. Invariant: a deadline counts only in the boot that wrote it, so the files need no sync.
 //!
 //! A renewal overwrites its file in place, so it needs no space on a disk that sessions have filled.
+//!
+//! A container can have the user id that owns a file. It could then take a file lease (`F_SETLEASE`), which blocks each `open`
+//! by others. The kernel refuses that while they have the file open, so readers and the writer keep their last one open.
 
 use std::fs::{self, File, Permissions};
 use std::io;
-use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use regent_types::FencingToken;
 
@@ -55,6 +59,17 @@ pub struct Deadlines {
     folder: PathBuf,
     boot_id: String,
     permits: Permits,
+    last_read: KeptFile,
+    last_written: KeptFile,
+}
+
+#[derive(Debug, Clone, Default)]
+struct KeptFile(Arc<Mutex<Option<File>>>);
+
+impl KeptFile {
+    fn replace(&self, file: File) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(file);
+    }
 }
 
 impl Deadlines {
@@ -77,6 +92,8 @@ impl Deadlines {
             permits: Permits::next_to(&folder),
             folder,
             boot_id,
+            last_read: KeptFile::default(),
+            last_written: KeptFile::default(),
         })
     }
 
@@ -99,10 +116,12 @@ impl Deadlines {
     /// Returns the deadline of a grant, or `None` if this boot has none.
     pub fn read(&self, token: FencingToken) -> io::Result<Option<Deadline>> {
         for _ in 0..READ_ATTEMPTS {
-            let text = match fs::read_to_string(self.file(token)) {
+            let file = match File::open(self.file(token)) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-                text => text?,
+                file => file?,
             };
+            let text = io::read_to_string(&file)?;
+            self.last_read.replace(file);
             if let Some(deadline) = Deadline::decode(&text) {
                 return Ok(Some(deadline));
             }
@@ -115,13 +134,23 @@ impl Deadlines {
     /// Replaces the deadline of a grant. Fails if the data folder was replaced, so that the programs of the earlier one end.
     pub fn write(&self, token: FencingToken, deadline: Deadline) -> io::Result<()> {
         self.permits.require_same_folder()?;
-        let file = File::options()
+        let mut options = File::options();
+        options
             .write(true)
             .create(true)
-            .truncate(false)
-            .open(self.file(token))?;
+            .custom_flags(nix::libc::O_NONBLOCK);
+        let file = match options.open(self.file(token)) {
+            // A container has taken a file lease while no agent ran.
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                self.remove(token)?;
+                options.open(self.file(token))?
+            }
+            file => file?,
+        };
         file.set_permissions(Permissions::from_mode(0o644))?;
-        file.write_all_at(deadline.encode().as_bytes(), 0)
+        file.write_all_at(deadline.encode().as_bytes(), 0)?;
+        self.last_written.replace(file);
+        Ok(())
     }
 
     /// Removes the deadline of a grant that has ended. Watchdogs keep the last one that they have read.
@@ -169,6 +198,47 @@ mod tests {
                 "{mixed}"
             );
         }
+    }
+
+    /// Regression: a file lease of one container blocked all renewals, and so ended the exclusive sessions of other users.
+    #[test]
+    #[ignore = "needs Python"]
+    fn file_lease_does_not_block_a_renewal() {
+        use std::io::BufRead as _;
+        use std::process::{Command, Stdio};
+
+        const LEASE: &str = "import fcntl, signal, sys
+signal.signal(signal.SIGIO, signal.SIG_IGN); file = open(sys.argv[1])
+try: fcntl.fcntl(file, fcntl.F_SETLEASE, getattr(fcntl, sys.argv[2])); print('held', flush=True); sys.stdin.read()
+except BlockingIOError: print('refused')";
+        let (folder, token) = (tempfile::tempdir().unwrap(), FencingToken(7));
+        let open = || Deadlines::create(folder.path().join("host")).unwrap();
+        let lease = |kind| {
+            let mut python = Command::new("python3");
+            python.args(["-c", LEASE]).arg(open().file(token)).arg(kind);
+            let mut python = python
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped())
+                .spawn()
+                .unwrap();
+            let answer = io::BufReader::new(python.stdout.take().unwrap()).lines().next();
+            (answer.unwrap().unwrap(), python)
+        };
+        let (agent, watchdog) = (open(), open());
+        agent.write(token, Deadline::default()).unwrap();
+        watchdog.read(token).unwrap();
+        assert_eq!(lease("F_RDLCK").0, "refused");
+        drop(agent);
+        assert_eq!(lease("F_WRLCK").0, "refused");
+        let (answer, mut holder) = lease("F_RDLCK");
+        assert_eq!(answer, "held");
+        let renewed = Deadline {
+            valid_until: 9_000,
+            validity_ms: 4_900,
+        };
+        open().write(token, renewed).unwrap();
+        assert_eq!(watchdog.read(token).unwrap(), Some(renewed));
+        holder.wait().unwrap();
     }
 
     #[test]
