@@ -13,11 +13,13 @@ use bollard::query_parameters::{ListContainersOptionsBuilder, ListNetworksOption
 use ipnet::Ipv4Net;
 use regent_runtime::{RuntimeError, StartSpec};
 use regent_types::FencingToken;
+use regent_types::cidr::Cidr;
 
 use crate::backend::{Backend, POLL_INTERVAL};
 use crate::error::{engine_error, is_missing, message};
 use crate::names::Scope;
 use crate::options::DockerOptions;
+use crate::tools::Tool;
 
 /// Attempts to create a network. Other clients of the engine can take the chosen subnet first.
 const CREATE_ATTEMPTS: usize = 16;
@@ -66,6 +68,14 @@ impl Backend {
                 failed("all subnets are in use or routed; extend docker-subnet-pool".to_owned())
             })?;
             taken.push(subnet);
+            // The machine would still pass packets for the subnet's previous user to these addresses.
+            let forget = Tool::Forget(Cidr(subnet.into()));
+            self.run_tool::<()>(&forget, "host").await.map_err(|error| {
+                failed(format!(
+                    "cannot delete old tracked connections: {}; load the kernel module nf_conntrack_netlink",
+                    message(&error)
+                ))
+            })?;
             match self
                 .docker
                 .create_network(request(scope, spec, subnet, mtu.clone()))

@@ -2,6 +2,7 @@
 //!
 //! A tool gets its task as an argument, prints one line of JSON, and exits when its input ends. The engine then removes it.
 
+use std::fs;
 use std::io::{self, Write as _};
 use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream};
 use std::time::Duration;
@@ -10,9 +11,10 @@ use bollard::errors::Error;
 use bollard::models::{ContainerCreateBody, HostConfig};
 use regent_runtime::allowance::ConnectionLimit;
 use regent_runtime::firewall::{self, Rule, Uplink};
+use regent_runtime::lifeline::ProcessId;
 use regent_stream::BoxedDuplex;
 use regent_types::cidr::Cidr;
-use rustix::process::{Resource, getrlimit};
+use rustix::process::{Resource, Signal, getrlimit};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -34,10 +36,14 @@ pub(crate) enum Tool {
     Limits,
     /// Installs a packet filter in a container of this network.
     Filter(Vec<Rule>, ConnectionLimit, Cidr),
+    /// Deletes the tracked connections of this subnet.
+    Forget(Cidr),
     /// Accepts connections.
     Listen,
     /// Returns whether it can connect to [`Tool::Listen`] at this address.
     Connect(IpAddr),
+    /// Kills each process of the container with this id. Runs in the machine's PID namespace, where they cannot kill it first.
+    Kill(String),
 }
 
 /// A tool that has answered. It ends when this is dropped.
@@ -54,6 +60,11 @@ impl Backend {
         tool: &Tool,
         network: &str,
     ) -> Result<Answer<T>, Error> {
+        let capability = match tool {
+            Tool::Filter(..) | Tool::Forget(_) => Some("NET_ADMIN"),
+            Tool::Kill(_) => Some("KILL"),
+            Tool::Addresses | Tool::Limits | Tool::Listen | Tool::Connect(_) => None,
+        };
         let body = ContainerCreateBody {
             image: Some(self.ensure_own_image().await?.to_string()),
             cmd: Some(
@@ -73,7 +84,8 @@ impl Backend {
                 runtime: Some("runc".to_owned()),
                 auto_remove: Some(true),
                 cap_drop: Some(vec!["ALL".to_owned()]),
-                cap_add: matches!(tool, Tool::Filter(..)).then(|| vec!["NET_ADMIN".to_owned()]),
+                cap_add: capability.map(|name| vec![name.to_owned()]),
+                pid_mode: matches!(tool, Tool::Kill(_)).then(|| "host".to_owned()),
                 readonly_rootfs: Some(true),
                 ..HostConfig::default()
             }),
@@ -115,9 +127,29 @@ fn answer(tool: Tool) -> io::Result<Value> {
         Tool::Filter(rules, limit, subnet) => {
             json!(firewall::install(&rules, Some(limit), Uplink::Bridge(subnet)).map(std::mem::forget)?)
         }
+        Tool::Forget(subnet) => json!(firewall::forget_connections(subnet)?),
         Tool::Listen => json!(TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)).map(std::mem::forget)?),
         Tool::Connect(address) => {
             json!(TcpStream::connect_timeout(&(address, PORT).into(), CONNECT_TIMEOUT).is_ok())
         }
+        Tool::Kill(container) => json!(kill_processes(&container)?),
     })
+}
+
+fn kill_processes(container: &str) -> io::Result<()> {
+    let kill = |pid: u32| {
+        // Opened first, because the pid may be reused.
+        let process = ProcessId::of(pid)?.open()?;
+        let is_inside = fs::read_to_string(format!("/proc/{pid}/cgroup"))?.contains(container);
+        process
+            .filter(|_| is_inside)
+            .map_or(Ok(()), |process| process.signal(Signal::KILL))
+    };
+    for entry in fs::read_dir("/proc")? {
+        if let Ok(pid) = entry?.file_name().to_string_lossy().parse() {
+            // Fails if the process has ended.
+            let _ = kill(pid);
+        }
+    }
+    Ok(())
 }

@@ -3,6 +3,7 @@
 //! Routes would not do: the kernel ignores them for multicast, and for a socket that is bound to an interface.
 //! Invariant: the filter is installed completely or not at all, and never in the namespace of the machine.
 
+mod conntrack;
 mod nftables;
 
 use std::io;
@@ -14,6 +15,7 @@ use nix::sys::socket::SockaddrStorage;
 use regent_types::cidr::Cidr;
 use serde::{Deserialize, Serialize};
 
+pub use self::conntrack::forget_connections;
 use self::nftables::{Chain, Step};
 use crate::allowance::ConnectionLimit;
 
@@ -44,7 +46,7 @@ const PRIVATE: [&str; 15] = [
 /// Rule for the destination of new connections. The first rule that matches applies. Without one, the connection is allowed.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub enum Rule {
-    /// Allows all ports.
+    /// Allows all ports. On a bridge, this network can also connect to the session.
     Allow(Cidr),
     /// Allows [`DNS_PORT`].
     AllowDns(Cidr),
@@ -55,7 +57,7 @@ pub enum Rule {
 /// Connection of a network namespace to its machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Uplink {
-    /// Neighbours in this network can connect to the session.
+    /// Bridge with the neighbours in this network.
     Bridge(Cidr),
     /// slirp4netns, which opens a port of the machine for each UDP source port, and accepts any sender there.
     Slirp {
@@ -75,6 +77,7 @@ pub fn install(rules: &[Rule], limit: Option<ConnectionLimit>, uplink: Uplink) -
     all.push(accept(Chain::Output, Step::IsLoopback));
     // slirp4netns delivers these to the machine.
     all.extend(LOOPBACK.map(|network| (Chain::Output, vec![Step::IsTo(parse(network)), Step::Reject])));
+    all.extend(limit.into_iter().flat_map(|limit| limit_queries(rules, limit)));
     all.extend(limit.into_iter().flat_map(limit_connections));
     all.extend(matches!(uplink, Uplink::Bridge(_)).then(|| accept(Chain::Output, Step::IsReply)));
     all.extend(rules.iter().map(|rule| {
@@ -85,11 +88,19 @@ pub fn install(rules: &[Rule], limit: Option<ConnectionLimit>, uplink: Uplink) -
         };
         (Chain::Output, steps)
     }));
+    all.extend([Step::IsLoopback, Step::IsEstablished].map(|step| accept(Chain::Input, step)));
+    if matches!(uplink, Uplink::Bridge(_)) {
+        // The machine still translates the connections of an earlier container with this address.
+        let allowed = rules.iter().filter_map(|rule| match *rule {
+            Rule::Allow(network) => Some(accept(Chain::Input, Step::IsFrom(network))),
+            Rule::AllowDns(_) | Rule::Reject(_) => None,
+        });
+        all.extend(allowed);
+    }
+    all.push((Chain::Input, vec![Step::Drop]));
     if let Uplink::Slirp { udp_ports, .. } = uplink {
-        all.extend([Step::IsLoopback, Step::IsEstablished].map(|step| accept(Chain::Input, step)));
         let ports = [u16::MAX - (udp_ports - 1), u16::MAX];
         all.extend([
-            (Chain::Input, vec![Step::Drop]),
             // The entries would take memory outside of the session's limit. Docker needs them for its DNS.
             (Chain::Untracked, vec![Step::IsLoopback, Step::NoTrack]),
             (Chain::Translate, vec![Step::IsUdp, Step::Masquerade(ports)]),
@@ -118,6 +129,26 @@ fn check_routes(uplink: Uplink) -> Vec<(Chain, Vec<Step>)> {
         vec![Step::IsNotLoopback, Step::IsTo(parse("::/0")), verdict],
     ];
     rules.map(|steps| (Chain::Untracked, steps)).into()
+}
+
+/// Returns the rules that give each name server a rate of its own, with a full burst. A lost query fails the lookup.
+fn limit_queries(rules: &[Rule], limit: ConnectionLimit) -> Vec<(Chain, Vec<Step>)> {
+    let limit = ConnectionLimit {
+        burst: limit.open,
+        ..limit
+    };
+    let mut all = Vec::new();
+    for rule in rules {
+        if let Rule::AllowDns(server) = *rule {
+            let query = [Step::IsTo(server), Step::IsUdp, Step::HasPort(DNS_PORT)];
+            let ends = [
+                &[Step::IsFirstPacket, Step::ExceedsRate(limit), Step::Drop][..],
+                &[Step::Accept],
+            ];
+            all.extend(ends.map(|end| (Chain::Output, [&query, end].concat())));
+        }
+    }
+    all
 }
 
 /// Returns the rules that delay connections beyond the rate, and reject those beyond the number.

@@ -19,6 +19,28 @@ pub(crate) fn of_user(agent: &TestAgent<'_>, user: u64, script: &str) -> StartSp
     }
 }
 
+/// Regression: a server outside reached the next user of a subnet through the connections of the previous one.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn new_network_inherits_no_tracked_connections() {
+    let engine = &Engine::start();
+    let agent = TestAgent::new(engine, "tracked");
+    let runtime = agent.open().await;
+    let script = format!("nc 192.0.2.2 80 -e sleep 1000 & {SLEEP}");
+    let tracked = || {
+        let table = std::fs::read_to_string("/proc/thread-self/net/nf_conntrack").unwrap();
+        table.matches("dport=80 ").count()
+    };
+    let [other, previous] = [1, 2].map(|user| of_user(&agent, user, &script));
+    for spec in [&other, &previous] {
+        runtime.start(spec).await.unwrap();
+    }
+    eventually("both connections", || async { (tracked() == 2).then_some(()) }).await;
+    stop(&runtime, &previous).await;
+    runtime.start(&of_user(&agent, 3, SLEEP)).await.unwrap();
+    assert_eq!(tracked(), 1);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and Docker"]
 async fn subnets_avoid_networks_and_routes_until_none_is_left() {

@@ -15,7 +15,7 @@ use crate::allowance::ConnectionLimit;
 
 const TABLE: &[u8] = b"regent\0";
 /// Size of `struct nlmsghdr`.
-const HEADER_BYTES: usize = 16;
+pub(super) const HEADER_BYTES: usize = 16;
 // Types of messages.
 const BATCH_BEGIN: u16 = 16;
 const BATCH_END: u16 = 17;
@@ -80,6 +80,7 @@ pub(super) enum Step {
     /// Counts the connections that reach this step, until they end.
     ExceedsCount(u32),
     IsTo(Cidr),
+    IsFrom(Cidr),
     /// The destination is neither an address of this namespace, nor a broadcast or multicast address.
     IsToOtherHost,
     /// Matches only IPv4.
@@ -130,12 +131,7 @@ pub(super) fn append(rules: &[(Chain, Vec<Step>)]) -> io::Result<OwnedFd> {
     }
     // The kernel reports errors first. So this acknowledgement is the first reply only after a success.
     batch.extend([message(NEW_TABLE, ACK, &[table()]), message(BATCH_END, 0, &[])].concat());
-    let socket = rustix::net::socket_with(
-        AddressFamily::NETLINK,
-        SocketType::RAW,
-        SocketFlags::CLOEXEC,
-        Some(netlink::NETFILTER),
-    )?;
+    let socket = socket()?;
     rustix::net::send(&socket, &batch, SendFlags::empty())?;
     let mut reply = [0; HEADER_BYTES + 4];
     rustix::net::recv(&socket, &mut reply, RecvFlags::DONTWAIT)?;
@@ -144,6 +140,15 @@ pub(super) fn append(rules: &[(Chain, Vec<Step>)]) -> io::Result<OwnedFd> {
         0 => Ok(socket),
         errno => Err(io::Error::from_raw_os_error(-errno)),
     }
+}
+
+pub(super) fn socket() -> io::Result<OwnedFd> {
+    Ok(rustix::net::socket_with(
+        AddressFamily::NETLINK,
+        SocketType::RAW,
+        SocketFlags::CLOEXEC,
+        Some(netlink::NETFILTER),
+    )?)
 }
 
 fn encode(chain: Chain, step: Step) -> Vec<u8> {
@@ -188,12 +193,13 @@ fn encode(chain: Chain, step: Step) -> Vec<u8> {
             expression("limit", &data)
         }
         Step::ExceedsCount(count) => expression("connlimit", &[numbers(&[count, OVER])]),
-        Step::IsTo(Cidr(network)) => {
-            let (family, offset, size) = if network.addr().is_ipv4() {
-                (2, 16, 4)
+        Step::IsTo(Cidr(network)) | Step::IsFrom(Cidr(network)) => {
+            let (family, source, size) = if network.addr().is_ipv4() {
+                (2, 12, 4)
             } else {
-                (10, 24, 16)
+                (10, 8, 16)
             };
+            let offset = source + if matches!(step, Step::IsTo(_)) { size } else { 0 };
             let range = [network.network(), network.broadcast()].map(octets);
             [
                 compare("meta", &[FAMILY], [[family]; 2]),
@@ -280,14 +286,18 @@ fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
 
 fn message(kind: u16, flags: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
     // `struct nfgenmsg`: the family `inet`, version 0, and the subsystem nftables.
-    let body = [vec![1, 0, 0, 10], attributes.concat()].concat();
+    frame(kind, flags, &[vec![1, 0, 0, 10], attributes.concat()].concat())
+}
+
+/// Returns a request of netlink.
+pub(super) fn frame(kind: u16, flags: u16, body: &[u8]) -> Vec<u8> {
     let size = u32::try_from(HEADER_BYTES + body.len()).expect("a message has few attributes");
     [
         &size.to_ne_bytes()[..],
         &kind.to_ne_bytes(),
         &(flags | REQUEST).to_ne_bytes(),
         &[0; 8],
-        &body,
+        body,
     ]
     .concat()
 }
