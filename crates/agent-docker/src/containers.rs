@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::pin::pin;
 use std::time::Duration;
 
 use bollard::models::{
@@ -22,7 +23,10 @@ use crate::backend::{Backend, CALL_TIMEOUT, POLL_INTERVAL};
 use crate::error::{engine_error, is_conflict, is_missing, is_unchanged, message};
 use crate::exit_tracker::RunId;
 use crate::names::{self, ContainerIdentity, Scope, VolumePurpose};
+use crate::tools::Tool;
 
+/// Time for a container to end after the engine has killed its init.
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for the removal of a container by another client.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of inspecting a listed container that runs or is paused. Its summary is used afterwards.
@@ -416,7 +420,19 @@ impl Backend {
         let seconds = i32::try_from(grace.as_millis().div_ceil(1000)).unwrap_or(i32::MAX);
         let options = StopContainerOptionsBuilder::new().t(seconds).build();
         let docker = self.docker.clone().with_timeout(grace + CALL_TIMEOUT);
-        match docker.stop_container(&container.id, Some(options)).await {
+        let mut stop = pin!(docker.stop_container(&container.id, Some(options)));
+        let stopped = match tokio::time::timeout(grace + KILL_TIMEOUT, &mut stop).await {
+            Ok(stopped) => stopped,
+            // The engine kills only the init. Other processes can keep that from ending, by tracing it or locking its pipe.
+            Err(_) => {
+                let kill = Tool::Kill(container.id.clone());
+                if let Err(error) = self.run_tool::<()>(&kill, "host").await {
+                    tracing::warn!(id = container.id, %error, "failed to kill the processes of a container; waiting for the engine");
+                }
+                stop.await
+            }
+        };
+        match stopped {
             Err(error) if !is_unchanged(&error) => Err(error),
             _ => Ok(()),
         }

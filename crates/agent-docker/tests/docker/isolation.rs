@@ -3,6 +3,7 @@
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::PathBuf;
 use std::process::Command;
+use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt as _};
 use regent_agent_docker::DockerOptions;
@@ -303,6 +304,56 @@ async fn restarted_containers_get_small_bursts() {
     }
     runtime.start(&spec).await.unwrap();
     assert_eq!(run_in_network(&agent, "restless", MEASURE_BURST), "small\n");
+    let ask_name_server = "from socket import *
+for port in range(20000, 21000):
+    s = socket(AF_INET, SOCK_DGRAM); s.bind(('', port)); s.sendto(b'?', ('10.9.0.1', 53))";
+    run_in_network(&agent, "restless", ask_name_server);
+}
+
+/// Regression: a server outside reached a container through connections that an earlier one with its address had opened.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn container_accepts_connections_only_from_its_network() {
+    let engine = &Engine::start();
+    let agent = TestAgent::new(engine, "inbound");
+    let runtime = agent.open().await;
+    let spec = with_port(spec(&agent.id, "inbound", PAGE), 8080);
+    runtime.start(&spec).await.unwrap();
+    let format = "{{range .NetworkSettings.Networks}}{{.IPAddress}} {{.Gateway}}{{end}}";
+    let addresses = engine.docker(&["inspect", "--format", format, &agent.container("inbound")]);
+    let (own, gateway) = addresses.split_once(' ').unwrap();
+    let connects = |source| {
+        let script = "import socket, sys; socket.create_connection((sys.argv[1], 8080), 2, (sys.argv[2], 0))";
+        let mut python = Command::new("python3");
+        python.args(["-c", script, own, source]);
+        python.output().unwrap().status.success()
+    };
+    eventually("a connection from the gateway", || async {
+        connects(gateway).then_some(())
+    })
+    .await;
+    assert!(!connects("192.0.2.1"));
+}
+
+/// Regression: the init could not close its output while another process kept that pipe locked, so the container never ended.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Docker"]
+async fn container_with_a_locked_pipe_is_stopped() {
+    let engine = &Engine::start();
+    let agent = TestAgent::new(engine, "locking");
+    let runtime = agent.open().await;
+    // The `cat` of busybox waits in `sendfile`.
+    let script = "trap '' TERM; exec 3>/proc/self/fd/1 >/dev/null 2>&1; nc -l -p 9 -e sleep 1000 &
+        until nc 127.0.0.1 9 -e sh -c 'exec cat >&3'; do sleep 0.1; done";
+    let spec = spec(&agent.id, "locking", script);
+    runtime.start(&spec).await.unwrap();
+    let id = agent.container("locking");
+    eventually("a locked pipe", || async {
+        let pids = engine.docker_output(&["exec", &id, "sh", "-c", "grep -qx cat /proc/*/cmdline"]);
+        pids.status.success().then_some(())
+    })
+    .await;
+    runtime.stop(&spec.session_ref(), Duration::ZERO).await.unwrap();
 }
 
 /// Returns the output of a Python script of the machine that runs in the network of a session.
