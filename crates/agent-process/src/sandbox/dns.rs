@@ -35,6 +35,10 @@ const MAX_IN_FLIGHT: usize = 256;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum interval between queries, on average. The session's CPU limit does not cover the shim.
 const QUERY_INTERVAL: Duration = Duration::from_micros(500);
+/// The same for connections. The machine tracks each of them for 10 s after its end.
+const CONNECTION_INTERVAL: Duration = Duration::from_millis(10);
+/// Minimum lifetime of a port. The machine tracks each one for 30 s.
+const PORT_INTERVAL: Duration = Duration::from_millis(100);
 /// Queries between two pauses.
 const MAX_BURST: u32 = 16;
 
@@ -99,7 +103,7 @@ async fn relay_datagrams(socket: UdpSocket, number: usize) {
             biased;
             answered = upstream.answer(&socket) => answered,
             received = socket.recv_buf_from(&mut query) => {
-                pace.wait().await;
+                pace.wait(QUERY_INTERVAL).await;
                 let Ok((_, client)) = received else { continue };
                 upstream.ask(server(number), query, client).await
             }
@@ -117,6 +121,7 @@ async fn relay_datagrams(socket: UdpSocket, number: usize) {
 #[derive(Default)]
 struct Upstream {
     socket: Option<UdpSocket>,
+    opened_at: Option<Instant>,
     open: VecDeque<Query>,
 }
 
@@ -148,8 +153,9 @@ impl Upstream {
             client,
             sent_at: Instant::now(),
         });
+        let keeps_port = !taken.is_empty() || self.opened_at.is_some_and(|at| at.elapsed() < PORT_INTERVAL);
         let socket = match self.socket.take() {
-            Some(socket) if !taken.is_empty() && socket.peer_addr()? == server => socket,
+            Some(socket) if keeps_port && socket.peer_addr()? == server => socket,
             _ => {
                 let any: IpAddr = if server.is_ipv4() {
                     Ipv4Addr::UNSPECIFIED.into()
@@ -158,6 +164,7 @@ impl Upstream {
                 };
                 let socket = UdpSocket::bind((any, 0)).await?;
                 socket.connect(server).await?;
+                self.opened_at = Some(Instant::now());
                 socket
             }
         };
@@ -205,7 +212,7 @@ async fn relay_connections(listener: TcpListener, number: usize) {
         }
         // After a failure, the resolver asks again.
         in_flight.push_back(tokio::spawn(timeout(QUERY_TIMEOUT, relay)));
-        pace.wait().await;
+        pace.wait(CONNECTION_INTERVAL).await;
     }
 }
 
@@ -235,10 +242,10 @@ struct Pace {
 }
 
 impl Pace {
-    async fn wait(&mut self) {
+    async fn wait(&mut self, interval: Duration) {
         self.burst = (self.burst + 1) % MAX_BURST;
         if self.burst == 0 {
-            tokio::time::sleep(QUERY_INTERVAL * MAX_BURST).await;
+            tokio::time::sleep(interval * MAX_BURST).await;
         }
     }
 }
