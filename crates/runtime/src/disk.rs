@@ -11,6 +11,7 @@ use futures::StreamExt as _;
 use regent_types::exec::Channel;
 use regent_types::stream::ExecRequest;
 use regent_types::{HomeId, SessionName, StartId};
+use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde::{Deserialize, Serialize};
 
 use crate::{Runtime, RuntimeError};
@@ -19,6 +20,8 @@ use crate::{Runtime, RuntimeError};
 const UNITS: [&str; 2] = ["-k", "--inodes"];
 /// Size after which the output of a session is ignored.
 const MAX_OUTPUT_BYTES: usize = 64 << 10;
+/// Memory of `du`. It keeps up to 100,000 names for each level, so a small home with hard links could take gigabytes.
+const MAX_DU_BYTES: u64 = 256 << 20;
 /// The default reserve is this fraction of a file system, up to [`MAX_RESERVE`].
 const RESERVE_SHARE: u64 = 20;
 const MAX_RESERVE: Amount = Amount {
@@ -113,10 +116,23 @@ pub async fn measure(folders: &[PathBuf]) -> Result<DiskUsage, RuntimeError> {
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
             .spawn();
-        let output = child.map_err(failed)?.wait_with_output().await.map_err(failed)?;
+        let child = child.map_err(failed)?;
+        limit_memory(&child);
+        let output = child.wait_with_output().await.map_err(failed)?;
         outputs.push(String::from_utf8_lossy(&output.stdout).into_owned());
     }
     parse(folders, &outputs[0], &outputs[1])
+}
+
+fn limit_memory(du: &tokio::process::Child) {
+    let limit = Rlimit {
+        current: Some(MAX_DU_BYTES),
+        maximum: Some(MAX_DU_BYTES),
+    };
+    if let Some(pid) = du.id().and_then(|pid| Pid::from_raw(pid.cast_signed())) {
+        // Fails if it has ended, or has a lower limit.
+        let _ = prlimit(Some(pid), Resource::Data, limit);
+    }
 }
 
 /// Like [`measure`], with the `du` of a running container. The session can falsify the result.

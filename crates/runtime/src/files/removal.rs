@@ -1,8 +1,9 @@
 //! Deletes the content of a folder that a session has written. `remove_dir_all` fails on deep and on read-only trees.
 
 use std::fs::{self, Permissions};
+use std::hash::{BuildHasher as _, RandomState};
 use std::io;
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 /// Deletes everything in a folder, whatever its depth and permissions. No other process may change it at the same time.
@@ -22,7 +23,9 @@ pub fn empty_folder(top: &Path) -> io::Result<()> {
                 let inner = inner?;
                 if !delete_leaf(&inner)? {
                     open_up(&inner.path())?;
-                    let names = (inner.metadata()?.ino()..).map(|number| top.join(number.to_string()));
+                    // From a random start, because a session could fill a known range with files.
+                    let names =
+                        (RandomState::new().hash_one(()) / 2..).map(|number| top.join(number.to_string()));
                     let mut free = names.filter(|name| fs::symlink_metadata(name).is_err());
                     fs::rename(inner.path(), free.next().ok_or(io::ErrorKind::AlreadyExists)?)?;
                 }
