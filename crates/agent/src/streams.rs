@@ -219,7 +219,7 @@ async fn serve(mut stream: NodeStream, opened: Result<OpenTarget, (Code, String)
             (Ok(()), OpenTarget::Port(port)) => regent_stream::copy_to_program(stream, port).await,
             (Ok(()), OpenTarget::Usage(usage)) => send_usage(stream, usage).await,
             (Ok(()), OpenTarget::Export(saves, job)) => match saves.export(&job, &mut stream).await {
-                Ok(()) => stream.shutdown().await,
+                Ok(()) => end_export(stream).await,
                 Err(error) => {
                     return tracing::warn!(home = %job.home.home_id, error, "export failed; breaking its stream");
                 }
@@ -244,6 +244,17 @@ async fn serve(mut stream: NodeStream, opened: Result<OpenTarget, (Code, String)
     if let Err(error) = result {
         tracing::debug!(%error, "stream broke");
     }
+}
+
+/// Closing a connection with an unread heartbeat resets it, which discards output that is not sent yet.
+async fn end_export(mut stream: NodeStream) -> io::Result<()> {
+    stream.shutdown().await?;
+    let _ = tokio::time::timeout(
+        programs::CLOSE_TIMEOUT,
+        tokio::io::copy(&mut stream, &mut tokio::io::sink()),
+    )
+    .await;
+    Ok(())
 }
 
 async fn send_usage(mut stream: NodeStream, usage: SessionUsage) -> io::Result<()> {

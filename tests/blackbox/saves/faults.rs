@@ -1,5 +1,8 @@
 //! Saves with failing homes and stores, a hostile agent, and a restored cluster.
 
+use std::io::Read as _;
+use std::process::Stdio;
+
 use regent_harness::{Dev, eventually, eventually_matches, send};
 use reqwest::Method;
 use rustix::process::Signal;
@@ -88,6 +91,24 @@ async fn export_works_after_damage_and_during_a_stuck_move() {
     .await;
     shell(&dev, "s", "echo two > other");
     assert_eq!(exported(&dev, "work", "cat file other"), "one\ntwo\n");
+}
+
+/// Regression: an export went on after the revocation of its token.
+#[tokio::test(flavor = "multi_thread")]
+async fn export_ends_with_its_token() {
+    let dev = start(json!({})).await;
+    create(&dev);
+    // More than the buffers between the node and this test hold.
+    shell(&dev, "s", "head -c 40000000 /dev/zero > large");
+    run(&dev, "home snapshot work first");
+    let made = dev.json(&["token", "create", "--expires-in", "1h"]);
+    let mut export = dev.command_at(0, &["home", "export", "work"]);
+    export.env("REGENT_TOKEN", made["token"].as_str().unwrap());
+    let mut export = export.stdout(Stdio::piped()).spawn().unwrap();
+    export.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+    let revoke = ["token", "revoke", made["id"].as_str().unwrap()];
+    assert!(dev.command_at(0, &revoke).status().unwrap().success());
+    assert!(!export.wait_with_output().unwrap().status.success());
 }
 
 #[tokio::test(flavor = "multi_thread")]

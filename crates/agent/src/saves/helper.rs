@@ -155,7 +155,8 @@ impl<'a> Helper<'a> {
                 (Request::Get { .. } | Request::Put(_), _) => false,
                 (Request::Output, _) => {
                     if let Some(output) = &mut self.output {
-                        output.write_all(&body).await?;
+                        let written = timeout(SILENCE_TIMEOUT, output.write_all(&body)).await;
+                        written.map_err(|_| Failure::new("the client does not read the export"))??;
                     }
                     true
                 }

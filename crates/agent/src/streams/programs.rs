@@ -32,7 +32,7 @@ const HANGUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// that it is broken.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for the node to read the remaining output after the end of the program.
-const CLOSE_TIMEOUT: Duration = Duration::from_mins(10);
+pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// Connects a program to its stream until it ends. Kills it after the time `limit`.
 pub(crate) async fn connect(

@@ -2,6 +2,9 @@
 //!
 //! The first three return before agents have done the work. Clients then follow `saving` or `transfer` of the home.
 
+use std::io;
+use std::sync::Arc;
+
 use axum::Extension;
 use axum::body::Body;
 use axum::http::{StatusCode, header};
@@ -9,7 +12,7 @@ use axum::response::{IntoResponse as _, Response};
 use futures::StreamExt as _;
 use regent_state::operation::SaveRequest;
 use regent_state::record::{self, Save};
-use regent_state::{Operation, SavedHome};
+use regent_state::{Operation, Permission, SavedHome};
 use regent_types::save::Duty;
 use regent_types::{Code, HomeName, SnapshotName, UserName, home as api};
 use serde::Deserialize;
@@ -23,6 +26,7 @@ use crate::api::openapi::{Binary, ReadProblems, WriteProblems};
 use crate::api::query::{Name, Query};
 use crate::api::response;
 use crate::api::slow_reader::SlowReader;
+use crate::auth::caller::AuthenticatedCaller;
 use crate::request::WriteRequest;
 
 static EXPORTS: Streams = Streams::new("exports").with_limit_each(4);
@@ -161,6 +165,18 @@ pub(super) async fn export_home(
         return Err(ApiError::new(Code::WrongState, detail));
     };
     reader.inspect(|reader| reader.allow());
+    let (app, caller, id) = (request.app.clone(), request.caller.clone(), home.saves.id);
+    let pieces = pieces.map(move |piece| {
+        let state = &app.node().view().state;
+        let caller = caller.revalidate(state, app.node().cluster_now()).ok();
+        let is_allowed =
+            |(caller, home): (AuthenticatedCaller, &Arc<_>)| caller.may(state, Permission::ExportHome(home));
+        if caller.zip(state.home(&id)).is_some_and(is_allowed) {
+            piece
+        } else {
+            Err(io::Error::other("the access to the home was revoked"))
+        }
+    });
     let body = Body::from_stream(futures::stream::iter([Ok(first)]).chain(pieces));
     Ok(([(header::CONTENT_TYPE, "application/octet-stream")], body).into_response())
 }
