@@ -3,6 +3,7 @@
 use std::fs::{self, Permissions};
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
@@ -10,30 +11,41 @@ use std::path::Path;
 ///
 /// Moves nested folders up instead of descending into them, so paths stay short and memory use is constant.
 pub fn empty_folder(top: &Path) -> io::Result<()> {
-    let mut is_empty = false;
+    // Numbers of the moved folders, which are their names. From a random start, so that a session cannot take them.
+    let start = RandomState::new().hash_one(()) / 2;
+    let (mut moved, mut is_empty) = (start..start, false);
     while !std::mem::replace(&mut is_empty, true) {
         for entry in fs::read_dir(top)? {
             is_empty = false;
             let entry = entry?;
-            if delete_leaf(&entry)? {
-                continue;
+            if !delete_leaf(&entry)? {
+                dissolve(&entry.path(), top, &mut moved)?;
             }
-            open_up(&entry.path())?;
-            for inner in fs::read_dir(entry.path())? {
-                let inner = inner?;
-                if !delete_leaf(&inner)? {
-                    open_up(&inner.path())?;
-                    // From a random start, because a session could fill a known range with files.
-                    let names =
-                        (RandomState::new().hash_one(()) / 2..).map(|number| top.join(number.to_string()));
-                    let mut free = names.filter(|name| fs::symlink_metadata(name).is_err());
-                    fs::rename(inner.path(), free.next().ok_or(io::ErrorKind::AlreadyExists)?)?;
-                }
+        }
+        // Without a new scan for each level, because a folder that was once large stays slow to read.
+        while let Some(number) = moved.next() {
+            let folder = top.join(number.to_string());
+            // The scan may have found it already.
+            if fs::symlink_metadata(&folder).is_ok_and(|found| found.is_dir()) {
+                dissolve(&folder, top, &mut moved)?;
             }
-            fs::remove_dir(entry.path())?;
         }
     }
     Ok(())
+}
+
+/// Deletes a folder and its files. Moves its other folders to `top`, and adds their numbers to `moved`.
+fn dissolve(folder: &Path, top: &Path, moved: &mut Range<u64>) -> io::Result<()> {
+    open_up(folder)?;
+    for inner in fs::read_dir(folder)? {
+        let inner = inner?;
+        if !delete_leaf(&inner)? {
+            open_up(&inner.path())?;
+            fs::rename(inner.path(), top.join(moved.end.to_string()))?;
+            moved.end += 1;
+        }
+    }
+    fs::remove_dir(folder)
 }
 
 /// Deletes a file or an empty folder. Returns false for any other folder.
