@@ -109,7 +109,7 @@ async fn relay_datagrams(socket: UdpSocket, number: usize) {
             }
         };
         if relayed.is_err() {
-            for query in std::mem::take(&mut upstream).open {
+            for query in upstream.open.drain(..) {
                 // The resolver asks again.
                 let _ = socket.try_send_to(&refusal(query.message), query.client);
             }
