@@ -421,16 +421,15 @@ impl Backend {
         let options = StopContainerOptionsBuilder::new().t(seconds).build();
         let docker = self.docker.clone().with_timeout(grace + CALL_TIMEOUT);
         let mut stop = pin!(docker.stop_container(&container.id, Some(options)));
-        let stopped = match tokio::time::timeout(grace + KILL_TIMEOUT, &mut stop).await {
-            Ok(stopped) => stopped,
+        let stopped = if let Ok(stopped) = tokio::time::timeout(grace + KILL_TIMEOUT, &mut stop).await {
+            stopped
+        } else {
             // The engine kills only the init. Other processes can keep that from ending, by tracing it or locking its pipe.
-            Err(_) => {
-                let kill = Tool::Kill(container.id.clone());
-                if let Err(error) = self.run_tool::<()>(&kill, "host").await {
-                    tracing::warn!(id = container.id, %error, "failed to kill the processes of a container; waiting for the engine");
-                }
-                stop.await
+            let kill = Tool::Kill(container.id.clone());
+            if let Err(error) = Box::pin(self.run_tool::<()>(&kill, "host")).await {
+                tracing::warn!(id = container.id, %error, "failed to kill the processes of a container; waiting for the engine");
             }
+            stop.await
         };
         match stopped {
             Err(error) if !is_unchanged(&error) => Err(error),
