@@ -11,11 +11,13 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use regent_runtime::firewall::{DNS_PORT, name_servers, resolver_settings};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
@@ -31,6 +33,8 @@ const MAX_DATAGRAM_BYTES: usize = 4096;
 const MAX_STREAM_BYTES: u64 = 66 << 10;
 /// Queries or connections in flight for each socket. A further one evicts the oldest.
 const MAX_IN_FLIGHT: usize = 256;
+/// Unanswered attempts to connect to one server. A further one fails, because the machine tracks each for two minutes.
+const MAX_CONNECTING: usize = 32;
 /// Lifetime of a query or connection. The C library waits for 5 s.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum interval between queries, on average. The session's CPU limit does not cover the shim.
@@ -201,9 +205,16 @@ fn refusal(mut query: Vec<u8>) -> Vec<u8> {
 
 async fn relay_connections(listener: TcpListener, number: usize) {
     let (mut in_flight, mut pace) = (VecDeque::<JoinHandle<_>>::new(), Pace::default());
+    let connecting = Arc::new(Semaphore::new(MAX_CONNECTING));
     loop {
         let accepted = listener.accept().await;
-        let relay = async move { relay_connection(accepted?.0, server(number)).await };
+        let attempt = connecting.clone().try_acquire_owned();
+        let relay = async move {
+            let (client, attempt) = (accepted?.0, attempt.map_err(io::Error::other)?);
+            let server = TcpStream::connect(server(number)).await?;
+            drop(attempt);
+            relay_connection(client, server).await
+        };
         in_flight.retain(|task| !task.is_finished());
         if in_flight.len() == MAX_IN_FLIGHT
             && let Some(oldest) = in_flight.pop_front()
@@ -217,8 +228,7 @@ async fn relay_connections(listener: TcpListener, number: usize) {
 }
 
 /// Relays until one side closes. Resets the connection to the server, because a close would keep a port of the machine for a minute.
-async fn relay_connection(mut client: TcpStream, server: SocketAddr) -> io::Result<u64> {
-    let mut server = TcpStream::connect(server).await?;
+async fn relay_connection(mut client: TcpStream, mut server: TcpStream) -> io::Result<u64> {
     server.set_zero_linger()?;
     let ((queries, mut to_client), (answers, mut to_server)) = (client.split(), server.split());
     let (mut queries, mut answers) = (queries.take(MAX_STREAM_BYTES), answers.take(MAX_STREAM_BYTES));
