@@ -171,10 +171,10 @@ pub(super) async fn export_home(
         let caller = caller.revalidate(state, app.node().cluster_now()).ok();
         let is_allowed =
             |(caller, home): (AuthenticatedCaller, &Arc<_>)| caller.may(state, Permission::ExportHome(home));
-        if caller.zip(state.home(&id)).is_some_and(is_allowed) {
+        if caller.zip(state.home(&id)).is_some_and(is_allowed) && !app.stream_clients().is_cut_off() {
             piece
         } else {
-            Err(io::Error::other("the access to the home was revoked"))
+            Err(io::Error::other("the access to the home may have been revoked"))
         }
     });
     let body = Body::from_stream(futures::stream::iter([Ok(first)]).chain(pieces));
