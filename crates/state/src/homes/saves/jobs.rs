@@ -306,6 +306,11 @@ pub(crate) fn report(txn: &mut Txn<'_>, op: &ReportJob) -> Applied {
             {
                 return;
             }
+            // The error would look like the answer to a later request.
+            (Role::Writer, JobResult::Failed { .. }, _) if op.ticket < old.revisions.requested => {
+                fail_save(txn.state(), saves, op.ticket, has_all_files);
+                return;
+            }
             (_, JobResult::Failed { error: text, .. }, _) => error = Some(text.as_str()),
             (Role::Writer, JobResult::Saved { last, .. }, Some(save)) => {
                 commit(

@@ -88,6 +88,23 @@ fn failure_of_a_revert_does_not_count_for_the_next_one() {
 }
 
 #[test]
+fn failed_save_does_not_answer_a_later_request() {
+    let mut world = start();
+    let Operation::ReportJob(mut delayed) = save_now(&world, false) else {
+        unreachable!()
+    };
+    delayed.result = JobResult::Failed {
+        error: "full".to_owned(),
+        damaged: false,
+    };
+    run(&mut world, "save-home demo snapshot=second");
+    world.apply(Operation::ReportJob(delayed));
+    assert!(saves(&world).errors.is_empty());
+    run(&mut world, "work a error=full");
+    assert!(!saves(&world).errors.is_empty());
+}
+
+#[test]
 fn revert_during_a_drain_is_not_undone() {
     let mut world = start();
     run(
