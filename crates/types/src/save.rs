@@ -148,7 +148,7 @@ pub struct JobReport {
     pub ticket: Revision,
     /// Repository of the job.
     pub repository: Option<RepositoryId>,
-    /// Bytes that the job has added to the repository; 0 with `progress`.
+    /// Bytes that the job has added to the repository since its last report.
     pub stored_bytes: u64,
     /// Result so far.
     // openapi-python-client cannot refer to a union of nested objects.

@@ -111,6 +111,38 @@ async fn export_ends_with_its_token() {
     assert!(!export.wait_with_output().unwrap().status.success());
 }
 
+/// Regression: a home of 4 MiB, with many names for a file that kept changing, stored 1.7 GB in a minute.
+#[tokio::test(flavor = "multi_thread")]
+async fn saves_stop_at_the_quota_of_the_store() {
+    let dev = start(json!({})).await;
+    run(&dev, "user quota admin --disk 1Gi");
+    create(&dev);
+    run(&dev, "home snapshot work first");
+    let agent = dev.api(0).with_token(run(&dev, "agent token dev").trim());
+    let home = dev.json(&["home", "describe", "work"])["id"].clone();
+    let ask = json!({ "homeId": home, "sessionId": "s", "periodic": true });
+    let job = agent.post("agents/dev/homes/jobs", ask).await.ok(200);
+    let report = json!({
+        "homeId": home, "ticket": job["ticket"], "repository": job["repository"]["id"], "storedBytes": (25_u64 << 30) - (1 << 20),
+        "result": { "progress": 1 },
+    });
+    agent.post("agents/dev/homes/reports", report).await.is(204);
+
+    // The save begins below the limit, so it fails only if its bytes count before its end.
+    shell(
+        &dev,
+        "s",
+        "echo two > file; head -c 45000000 /dev/urandom > large",
+    );
+    let error = dev.cli_error(&["home", "snapshot", "work", "second"]);
+    assert!(error.contains("quota in the store"), "{error}");
+    assert_eq!(exported(&dev, "work@first", "cat file"), "one\n");
+    shell(&dev, "s", "rm large");
+    run(&dev, "user quota admin --disk 2Gi");
+    run(&dev, "home snapshot work second");
+    assert_eq!(exported(&dev, "work@second", "cat file"), "two\n");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn restart_restores_a_deleted_or_partial_folder() {
     let dev = start(json!({ "command": ["sleep", "1000"] })).await;

@@ -18,6 +18,8 @@ use crate::error_chain::error_chain;
 const SILENCE_TIMEOUT: Duration = Duration::from_mins(5);
 /// Interval at which an urgent job reports its progress. Each report is an entry in the log.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
+/// Stored bytes after which any job reports them. They then count against the quota, also for parallel jobs and if this one is lost.
+const MAX_UNREPORTED_BYTES: u64 = 32 << 20;
 
 /// Reason why a job has failed, as in [`JobResult::Failed`].
 pub(super) struct Failure {
@@ -52,6 +54,8 @@ pub(super) struct Helper<'a> {
     /// Receives the archive of an export. Without it, the export only shows that the save can be read.
     pub(super) output: Option<&'a mut (dyn AsyncWrite + Send + Unpin)>,
     stored_bytes: u64,
+    /// Part of `stored_bytes` that the log has.
+    reported_bytes: u64,
 }
 
 impl<'a> Helper<'a> {
@@ -64,6 +68,7 @@ impl<'a> Helper<'a> {
             is_background: false,
             output: None,
             stored_bytes: 0,
+            reported_bytes: 0,
         }
     }
 
@@ -88,7 +93,7 @@ impl<'a> Helper<'a> {
             .as_ref()
             .map(|key| key.password.clone())
             .unwrap_or_default();
-        let (mut message, mut reported_at) = (Vec::new(), Instant::now());
+        let (mut message, mut progress, mut reported_at) = (Vec::new(), 0, Instant::now());
         protocol::write(
             &mut message,
             &Job {
@@ -150,6 +155,10 @@ impl<'a> Helper<'a> {
                         .await;
                     added.map_err(|error| store_failure(&error))?;
                     self.stored_bytes += bytes;
+                    if self.stored_bytes - self.reported_bytes >= MAX_UNREPORTED_BYTES {
+                        let reported = self.report(JobResult::Progress(progress)).await;
+                        reported.map_err(|error| store_failure(&error))?;
+                    }
                     true
                 }
                 (Request::Get { .. } | Request::Put(_), _) => false,
@@ -168,6 +177,7 @@ impl<'a> Helper<'a> {
                 }
                 (Request::Thaw, _) => futures::future::OptionFuture::from(thaw.take()).await == Some(true),
                 (Request::Progress(bytes), _) => {
+                    progress = bytes;
                     if job.urgent
                         && self.token.is_some()
                         && thaw.is_none()
@@ -217,17 +227,15 @@ impl<'a> Helper<'a> {
             home_id: self.job.home.home_id,
             ticket: self.job.ticket,
             repository: self.job.repository.as_ref().map(|key| key.id.clone()),
-            stored_bytes: if matches!(result, JobResult::Progress(_)) {
-                0
-            } else {
-                self.stored_bytes
-            },
+            stored_bytes: self.stored_bytes - self.reported_bytes,
             result,
         };
         self.saves
             .client
             .report_home_job(&self.saves.agent, &report)
-            .await
+            .await?;
+        self.reported_bytes = self.stored_bytes;
+        Ok(())
     }
 }
 

@@ -197,5 +197,6 @@ impl Audience {
 }
 
 impl Correct for Audience {}
+impl Correct for UserId {}
 impl Correct for Quota {}
 impl Correct for Role {}

@@ -216,23 +216,20 @@ pub(crate) fn prepare(
     password: &Password,
 ) -> Applied {
     txn.authorize(Permission::ConnectAgent(agent))?;
-    let old = txn
-        .state()
-        .saved_home(id, Some(session))
-        .ok_or_else(outdated)?
-        .saves;
+    let home = txn.state().saved_home(id, Some(session)).ok_or_else(outdated)?;
+    let old = &home.saves;
     let role = old.role_of(agent).ok_or_else(outdated)?;
     let is_save = matches!(role, Role::Writer | Role::Old(_, OldCopy::Unsaved(_)));
     if !is_save
         || old
             .repository_of(role)
-            .is_some_and(|id| txn.state().takes_saves(id, &old))
+            .is_some_and(|id| txn.state().takes_saves(id, old))
     {
         return Ok(Outcome::Stale);
     }
-    let is_changed = change(txn, &old, |txn, saves| {
+    let is_changed = change(txn, old, |txn, saves| {
         match (
-            stores::create(txn, &old, agent, password),
+            stores::create(txn, &home, agent, password),
             saves.old_copies.get_mut(agent),
         ) {
             (None, _) => {}

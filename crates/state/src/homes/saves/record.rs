@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use regent_types::{AgentId, HomeId, RepositoryId, Revision, SaveId, SessionName, SnapshotName, StoreId};
+use regent_types::{
+    AgentId, HomeId, RepositoryId, Revision, SaveId, SessionName, SnapshotName, StoreId, UserId,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::level::FIRST_LEVEL;
@@ -301,6 +303,8 @@ optional_fields! {
     RepositoryFields {
         /// Set if later repositories must not get its password, because a former owner or a rescuing agent knows that.
         is_exposed: bool = FIRST_LEVEL,
+        /// User against whose quota it counts until it is deleted.
+        payer: UserId = FIRST_LEVEL,
     }
 }
 

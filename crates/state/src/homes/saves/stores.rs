@@ -8,8 +8,12 @@ use std::sync::Arc;
 
 use regent_types::{AgentId, HomeId, NodeId, RepositoryId, StoreId};
 
+use super::SavedHome;
 use super::record::{Password, Repository, RepositoryFields, Saves, Store};
-use crate::limits::{MAX_REPOSITORY_GROWTH, MAX_REPOSITORY_SAVES, MIN_REPOSITORY_BYTES};
+use crate::limits::{
+    MAX_REPOSITORY_GROWTH, MAX_REPOSITORY_SAVES, MIN_REPOSITORY_BYTES, STORE_QUOTA_FACTOR,
+    STORE_RESERVE_FACTOR,
+};
 use crate::outcome::{Applied, Outcome};
 use crate::policy::Permission;
 use crate::record::Member;
@@ -55,6 +59,28 @@ impl State {
                 .is_some_and(|repository| !repository.is_damaged)
     }
 
+    /// Returns true if a repository takes no more files, because its payer has a disk quota and has stored too much.
+    pub fn exceeds_store_quota(&self, repository: &Repository) -> bool {
+        let payer = repository.optional.payer;
+        let user = self.users().values().find(|user| Some(user.id) == payer);
+        let Some((user, quota)) = user.and_then(|user| Some((user, user.quota.optional.disk?))) else {
+            return false;
+        };
+        // Files from before a lower quota are still saved.
+        let disk = quota.max(self.disk_of(user)).max(MIN_REPOSITORY_BYTES);
+        let reserve = if repository.saves == 0 {
+            STORE_RESERVE_FACTOR
+        } else {
+            0
+        };
+        let paid = self
+            .repositories()
+            .values()
+            .filter(|other| other.optional.payer == payer);
+        paid.map(|other| other.bytes).fold(0, u64::saturating_add)
+            >= disk.saturating_mul(STORE_QUOTA_FACTOR + reserve)
+    }
+
     /// Returns true if the next save of a home should go to this repository.
     pub(super) fn takes_saves(&self, id: &RepositoryId, saves: &Saves) -> bool {
         let (Some(repository), Some(store)) = (self.repository(id), self.store_of(id)) else {
@@ -86,11 +112,11 @@ pub(crate) fn set(txn: &mut Txn<'_>, id: NodeId, store: Option<&Store>) -> Appli
 /// had the home.
 pub(super) fn create(
     txn: &mut Txn<'_>,
-    saves: &Saves,
+    home: &SavedHome,
     agent: &AgentId,
     password: &Password,
 ) -> Option<RepositoryId> {
-    let state = txn.state();
+    let (state, saves) = (txn.state(), &home.saves);
     let machine = state.agent(agent)?.optional.machine.as_ref();
     let rank = |store: &&Store| (store.is_full, Some(&store.machine) == machine);
     let best = state.online_stores().map(|store| rank(&store)).min()?;
@@ -115,6 +141,7 @@ pub(super) fn create(
         delete_at: None,
         optional: RepositoryFields {
             is_exposed: is_rescue.then_some(true),
+            payer: home.user_id,
         },
     };
     Some(txn.put_without_event(repository).id.clone())

@@ -414,6 +414,9 @@ fn work(world: &mut World, step: &Step<'_>) -> String {
         }));
     }
     for repository in world.state.repositories().values() {
+        if world.state.exceeds_store_quota(repository) {
+            text += "over quota: ";
+        }
         let end = repository
             .delete_at
             .map(|at| format!(", deleted at {}", show::time(at.0)));
