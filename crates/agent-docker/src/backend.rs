@@ -14,7 +14,6 @@ use bytes::Bytes;
 use http_body_util::Empty;
 use hyper::client::conn::http2;
 use parking_lot::Mutex;
-use regent_runtime::allowance::RecentStarts;
 use regent_runtime::deadlines::Deadlines;
 use regent_runtime::fence::{Fence, FenceError};
 use regent_runtime::{RuntimeError, RuntimeEvent};
@@ -50,8 +49,8 @@ pub(crate) struct Backend {
     pub(crate) own_image: tokio::sync::Mutex<Option<ImageReference>>,
     /// Last result of `Tool::Addresses`, and its time.
     pub(crate) addresses: tokio::sync::Mutex<Option<([Vec<Cidr>; 2], Instant)>>,
-    /// Filtered starts, by the name of the user's network.
-    pub(crate) starts: RecentStarts,
+    /// Networks of the containers that are being filtered and connected.
+    pub(crate) connecting: Mutex<Vec<Weak<str>>>,
     /// The test of isolation was requested, and has not passed yet. Locked during the test.
     pub(crate) is_probe_due: tokio::sync::Mutex<bool>,
     /// Result of `Tool::Limits`.
@@ -79,7 +78,7 @@ impl Backend {
             regent_image: tokio::sync::Mutex::default(),
             own_image: tokio::sync::Mutex::default(),
             addresses: tokio::sync::Mutex::default(),
-            starts: RecentStarts::default(),
+            connecting: Mutex::default(),
             is_probe_due: tokio::sync::Mutex::default(),
             default_limits: tokio::sync::OnceCell::new(),
             is_closed: Arc::default(),

@@ -7,6 +7,9 @@
 //! 3. The agent moves the container to the network of its user.
 //! 4. The gate notices both, and becomes the program.
 //!
+//! The machine tracks the open connections of an ended container for days. So another tool lists the connections of the network
+//! before step 3, and afterwards deletes those that belong to no other container.
+//!
 //! Invariant: safety rests on this order and not on the gate. A health check or `LD_PRELOAD` runs code before the gate opens.
 //! Each step follows from the engine's state, so another replica can repeat or complete a start.
 
@@ -16,11 +19,12 @@ use std::io::{self, Write as _};
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, ExitCode};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bollard::errors::Error;
 use bollard::models::{EndpointSettings, NetworkConnectRequest, NetworkDisconnectRequest};
+use ipnet::IpNet;
 use regent_runtime::RuntimeError;
 use regent_runtime::allowance::Allowance;
 use regent_runtime::exec::{CANNOT_EXECUTE, NOT_FOUND};
@@ -53,10 +57,9 @@ impl Backend {
         if container.state.and_then(|state| state.running) != Some(true) {
             self.check_user_files(id).await?;
         }
-        let network = container
-            .host_config
-            .and_then(|host| host.network_mode)
-            .filter(|_| !is_filtered);
+        let host = container.host_config.unwrap_or_default();
+        self.start_holder(&host).await?;
+        let network = host.network_mode.filter(|_| !is_filtered);
         self.move_to(id, network.as_deref().unwrap_or(NONE), false)
             .await?;
         self.start_container(id).await?;
@@ -104,12 +107,13 @@ impl Backend {
         else {
             return Ok(());
         };
-        let tool = self
-            .run_tool::<()>(
-                &self.filter_tool(&network, allowed).await?,
-                &format!("container:{id}"),
-            )
-            .await;
+        let network: Arc<str> = network.into();
+        let (filter, subnet) = self.filter_tool(&network, allowed).await?;
+        let (inside, forget) = (format!("container:{id}"), Tool::Forget(subnet));
+        let (tool, tracked) = tokio::join!(
+            self.run_tool::<()>(&filter, &inside),
+            self.run_tool::<()>(&forget, "host")
+        );
         if tool.is_err()
             && self
                 .docker
@@ -122,17 +126,34 @@ impl Backend {
             // The exit is reported, with the log.
             return Ok(());
         }
-        // Its removal would compete with the next calls.
-        let _tool = tool.map_err(|error| {
+        // The removal of a tool would compete with the next calls.
+        let (_tool, tracked) = tool.and_then(|tool| Ok((tool, tracked?))).map_err(|error| {
             io::Error::other(format!(
                 "cannot enforce `network: public`: {}; `network: outbound` in the template needs no filter",
                 message(&error)
             ))
         })?;
-        self.move_to(id, &network, true).await
+        self.move_to(id, &network, true).await?;
+        let forget = async {
+            let members = self.docker.inspect_network(&network, None).await?.containers;
+            // After a foreign start, the list can already have connections of this container.
+            let kept = members
+                .into_iter()
+                .flatten()
+                .filter(|(member, _)| member != id || is_connected);
+            let kept = kept.filter_map(|(_, member)| member.ipv4_address?.parse::<IpNet>().ok());
+            tracked
+                .forget(&kept.map(|address| address.addr()).collect::<Vec<_>>())
+                .await
+        };
+        if let Err(error) = forget.await {
+            tracing::warn!(id, %error, "failed to delete old tracked connections; retrying at the next start");
+        }
+        Ok(())
     }
 
-    async fn filter_tool(&self, network: &str, allowed: Vec<Cidr>) -> Result<Tool, Error> {
+    /// Returns the filter for a container, and its subnet. The container has a slot for as long as `network` exists.
+    async fn filter_tool(&self, network: &Arc<str>, allowed: Vec<Cidr>) -> Result<(Tool, Cidr), Error> {
         let mut cached = self.addresses.lock().await;
         let ([closed, name_servers], _) =
             match cached.clone().filter(|(_, at)| at.elapsed() < ADDRESSES_INTERVAL) {
@@ -149,7 +170,8 @@ impl Backend {
         rules.extend(allowed.into_iter().map(Rule::Allow));
         // The engine forwards queries from within the namespace of the container.
         rules.extend(name_servers.into_iter().map(Rule::AllowDns));
-        let recent_starts = self.starts.add(network, Instant::now());
+        // Counted before the connected ones, so that a container which connects meanwhile is not missed.
+        let earlier = self.count_connecting(network);
         let network = self.docker.inspect_network(network, None).await?;
         let ranges = network.ipam.and_then(|ipam| ipam.config).unwrap_or_default();
         let mut subnets = ranges
@@ -168,13 +190,20 @@ impl Backend {
         rules.push(Rule::Allow(subnet));
         let pools = self.options.subnet_pools.iter().map(|pool| Cidr((*pool).into()));
         rules.extend(pools.chain(closed).map(Rule::Reject));
-        // Containers that start at the same time can get the same slot.
-        let slot = network.containers.map_or(0, |running| running.len());
-        Ok(Tool::Filter(
-            rules,
-            Allowance::of(slot, recent_starts).connections,
-            subnet,
-        ))
+        let slot = earlier + network.containers.map_or(0, |running| running.len());
+        // Earlier starts do not count, because their connections are deleted.
+        let limit = Allowance::of(slot, 0).connections;
+        Ok((Tool::Filter(rules, limit, subnet), subnet))
+    }
+
+    /// Records that a container is about to join a network, and returns the number of others that are.
+    fn count_connecting(&self, network: &Arc<str>) -> usize {
+        let mut connecting = self.connecting.lock();
+        connecting.retain(|other| other.strong_count() > 0);
+        let others = connecting.iter().filter_map(Weak::upgrade);
+        let count = others.filter(|other| other == network).count();
+        connecting.push(Arc::downgrade(network));
+        count
     }
 
     /// Makes a network the only one of a container. Does nothing unless `is_running` describes the container.

@@ -69,8 +69,9 @@ impl Backend {
             })?;
             taken.push(subnet);
             // The machine would still pass packets for the subnet's previous user to these addresses.
-            let forget = Tool::Forget(Cidr(subnet.into()));
-            self.run_tool::<()>(&forget, "host").await.map_err(|error| {
+            let tool = Tool::Forget(Cidr(subnet.into()));
+            let forget = async { self.run_tool::<()>(&tool, "host").await?.forget(&[]).await };
+            forget.await.map_err(|error| {
                 failed(format!(
                     "cannot delete old tracked connections: {}; load the kernel module nf_conntrack_netlink",
                     message(&error)

@@ -2,8 +2,8 @@
 //!
 //! - Templates that have the command `regent` and no image, such as the demo, use an image of these files.
 //! - Every container mounts a volume with these files read-only, to run the [`relay`](crate::relay). The volume belongs to a
-//!   container that never runs, the holder. The engine fills the volume before it lists the holder, so no replica can use a
-//!   partial volume. It removes the volume together with the last container that mounts it.
+//!   container of its own, the holder, which runs [`Tool::Hold`]. The engine fills the volume before it lists the holder, so no
+//!   replica can use a partial volume. It removes the volume together with the last container that mounts it.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use bollard::Docker;
 use bollard::errors::Error;
-use bollard::models::ContainerCreateBody;
+use bollard::models::{ContainerCreateBody, HostConfig};
 use bollard::query_parameters::{
     CreateContainerOptionsBuilder, CreateImageOptionsBuilder, ListContainersOptionsBuilder,
     ListImagesOptionsBuilder, RemoveImageOptionsBuilder,
@@ -31,6 +31,7 @@ use crate::error::{is_conflict, is_missing, message};
 use crate::images::exists;
 use crate::names::RELAY_FOLDER;
 use crate::names::Scope;
+use crate::tools::Tool;
 
 /// Path of the executable in the image.
 pub(crate) const REGENT_PATH: &str = "/usr/local/bin/regent";
@@ -68,10 +69,18 @@ impl Backend {
             self.ensure_own_image().await?;
             let holder = ContainerCreateBody {
                 image: Some(image.name.to_string()),
-                cmd: Some(vec![REGENT_PATH.to_owned()]),
+                cmd: Some(Tool::Hold.command()),
+                open_stdin: Some(true),
+                stop_signal: Some("SIGKILL".to_owned()),
                 volumes: Some(vec![RELAY_FOLDER.to_owned()]),
-                network_disabled: Some(true),
                 labels: Some([scope.relay_label()].into()),
+                host_config: Some(HostConfig {
+                    network_mode: Some("none".to_owned()),
+                    runtime: Some("runc".to_owned()),
+                    cap_drop: Some(vec!["ALL".to_owned()]),
+                    readonly_rootfs: Some(true),
+                    ..HostConfig::default()
+                }),
                 ..ContainerCreateBody::default()
             };
             let options = CreateContainerOptionsBuilder::new().name(&image.holder).build();
@@ -126,7 +135,18 @@ impl Backend {
         Ok(name.clone())
     }
 
-    /// Removes the agent's holders, except the one with the id `keep`. Sessions keep the volume that they have mounted.
+    /// Starts the holder of a container's files, unless it is removed or paused.
+    pub(crate) async fn start_holder(&self, host: &HostConfig) -> Result<(), Error> {
+        for source in host.volumes_from.iter().flatten() {
+            match self.start_container(source.trim_end_matches(":ro")).await {
+                Err(error) if !is_missing(&error) && !is_conflict(&error) => return Err(error),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the agent's holders. With the id of one to `keep`, those also stay whose volume another container has mounted.
     pub(crate) async fn remove_holders(&self, scope: &Scope, keep: Option<&str>) -> Result<(), Error> {
         let (label, value) = scope.relay_label();
         let filters = HashMap::from([
@@ -136,9 +156,13 @@ impl Backend {
         ]);
         let options = ListContainersOptionsBuilder::new().all(true).filters(&filters);
         let holders = self.docker.list_containers(Some(options.build())).await?;
-        let ids = holders.into_iter().filter_map(|holder| holder.id);
-        for id in ids.filter(|id| Some(id.as_str()) != keep) {
-            self.remove_by_force(&id).await?;
+        for holder in holders.into_iter().filter(|holder| holder.id.as_deref() != keep) {
+            let volumes = holder.mounts.into_iter().flatten().filter_map(|mount| mount.name);
+            let filters = HashMap::from([("volume", volumes.collect::<Vec<_>>())]);
+            let options = ListContainersOptionsBuilder::new().all(true).filters(&filters);
+            if keep.is_none() || self.docker.list_containers(Some(options.build())).await?.len() <= 1 {
+                self.remove_by_force(&holder.id.unwrap_or_default()).await?;
+            }
         }
         Ok(())
     }
@@ -272,7 +296,7 @@ fn archive(files: &Files) -> std::io::Result<std::fs::File> {
     Ok(file)
 }
 
-/// Owner of the files. A session with this user id could block all others that open them, by a file lease.
+/// Owner of the files. While the holder is stopped, a session with this user id can take a lease on them.
 const OWNER: u64 = 65_432;
 
 fn header(kind: tar::EntryType, mode: u32) -> tar::Header {

@@ -1,6 +1,7 @@
 //! Small programs that the agent runs in containers of their own, because it may not be on the engine's machine.
 //!
 //! A tool gets its task as an argument, prints one line of JSON, and exits when its input ends. The engine then removes it.
+//! Only [`Tool::Forget`] has a second step.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -10,7 +11,7 @@ use std::time::Duration;
 use bollard::errors::Error;
 use bollard::models::{ContainerCreateBody, HostConfig};
 use regent_runtime::allowance::ConnectionLimit;
-use regent_runtime::firewall::{self, Rule, Uplink};
+use regent_runtime::firewall::{self, Rule, TrackedConnections, Uplink};
 use regent_runtime::lifeline::ProcessId;
 use regent_stream::BoxedDuplex;
 use regent_types::cidr::Cidr;
@@ -18,9 +19,10 @@ use rustix::process::{Resource, Signal, getrlimit};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tokio::io::{AsyncBufReadExt as _, BufReader};
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 
 use crate::backend::{Backend, CALL_TIMEOUT};
+use crate::names::RELAY_FOLDER;
 use crate::regent_image::REGENT_PATH;
 
 /// Port of [`Tool::Listen`].
@@ -36,8 +38,10 @@ pub(crate) enum Tool {
     Limits,
     /// Installs a packet filter in a container of this network.
     Filter(Vec<Rule>, ConnectionLimit, Cidr),
-    /// Deletes the tracked connections of this subnet.
+    /// Lists the tracked connections of this subnet. [`Answer::forget`] then deletes them.
     Forget(Cidr),
+    /// Keeps the files that all sessions mount open. The kernel then grants no lease on them, which would block the next open.
+    Hold,
     /// Accepts connections.
     Listen,
     /// Returns whether it can connect to [`Tool::Listen`] at this address.
@@ -46,11 +50,31 @@ pub(crate) enum Tool {
     Kill(String),
 }
 
+impl Tool {
+    /// Returns the command of its container.
+    pub(crate) fn command(&self) -> Vec<String> {
+        [REGENT_PATH, "internal", "docker-tool", &json!(self).to_string()]
+            .map(str::to_owned)
+            .into()
+    }
+}
+
 /// A tool that has answered. It ends when this is dropped.
 pub(crate) struct Answer<T> {
     pub(crate) value: T,
     pub(crate) container: String,
-    _pipe: BoxedDuplex,
+    pipe: BoxedDuplex,
+}
+
+impl Answer<()> {
+    /// Deletes the connections that [`Tool::Forget`] has listed, except those of the `kept` addresses.
+    pub(crate) async fn forget(mut self, kept: &[IpAddr]) -> Result<(), Error> {
+        self.pipe
+            .write_all(format!("{}\n", json!(kept)).as_bytes())
+            .await?;
+        self.pipe.flush().await?;
+        read_answer(&mut self.pipe).await
+    }
 }
 
 impl Backend {
@@ -63,15 +87,11 @@ impl Backend {
         let capability = match tool {
             Tool::Filter(..) | Tool::Forget(_) => Some("NET_ADMIN"),
             Tool::Kill(_) => Some("KILL"),
-            Tool::Addresses | Tool::Limits | Tool::Listen | Tool::Connect(_) => None,
+            Tool::Addresses | Tool::Limits | Tool::Hold | Tool::Listen | Tool::Connect(_) => None,
         };
         let body = ContainerCreateBody {
             image: Some(self.ensure_own_image().await?.to_string()),
-            cmd: Some(
-                [REGENT_PATH, "internal", "docker-tool", &json!(tool).to_string()]
-                    .map(str::to_owned)
-                    .into(),
-            ),
+            cmd: Some(tool.command()),
             labels: Some(self.transient_labels()),
             user: Some("0".to_owned()),
             open_stdin: Some(true),
@@ -92,26 +112,38 @@ impl Backend {
             ..ContainerCreateBody::default()
         };
         let container = self.create(&self.docker, None, body).await?.id;
-        let (mut pipe, mut line) = (self.start_attached(&container).await?, String::new());
-        tokio::time::timeout(CALL_TIMEOUT, BufReader::new(&mut pipe).read_line(&mut line))
-            .await
-            .map_err(io::Error::other)??;
-        let value = serde_json::from_str(&line).unwrap_or(Err(
-            "a container with the agent's executable has ended early".to_owned(),
-        ));
+        let mut pipe = self.start_attached(&container).await?;
         Ok(Answer {
-            value: value.map_err(io::Error::other)?,
+            value: read_answer(&mut pipe).await?,
             container,
-            _pipe: pipe,
+            pipe,
         })
     }
 }
 
+async fn read_answer<T: DeserializeOwned>(pipe: &mut BoxedDuplex) -> Result<T, Error> {
+    let mut line = String::new();
+    tokio::time::timeout(CALL_TIMEOUT, BufReader::new(pipe).read_line(&mut line))
+        .await
+        .map_err(io::Error::other)??;
+    let value = serde_json::from_str(&line).unwrap_or(Err(
+        "a container with the agent's executable has ended early".to_owned(),
+    ));
+    Ok(value.map_err(io::Error::other)?)
+}
+
 /// Main function of `regent internal docker-tool`.
 pub(crate) fn main(tool: &str) -> io::Result<()> {
-    let answer = answer(serde_json::from_str(tool)?).map_err(|error| error.to_string());
-    writeln!(io::stdout(), "{}", json!(answer))?;
+    print(answer(serde_json::from_str(tool)?))?;
     io::read_to_string(io::stdin()).map(drop)
+}
+
+fn print(answer: io::Result<Value>) -> io::Result<()> {
+    writeln!(
+        io::stdout(),
+        "{}",
+        json!(answer.map_err(|error| error.to_string()))
+    )
 }
 
 fn answer(tool: Tool) -> io::Result<Value> {
@@ -127,7 +159,16 @@ fn answer(tool: Tool) -> io::Result<Value> {
         Tool::Filter(rules, limit, subnet) => {
             json!(firewall::install(&rules, Some(limit), Uplink::Bridge(subnet)).map(std::mem::forget)?)
         }
-        Tool::Forget(subnet) => json!(firewall::forget_connections(subnet)?),
+        Tool::Forget(subnet) => {
+            let (connections, mut kept) = (TrackedConnections::of(subnet)?, String::new());
+            print(Ok(Value::Null))?;
+            io::stdin().read_line(&mut kept)?;
+            json!(connections.forget(&serde_json::from_str::<Vec<_>>(&kept)?)?)
+        }
+        Tool::Hold => {
+            let files = fs::read_dir(RELAY_FOLDER)?.map(|entry| fs::File::open(entry?.path()));
+            json!(files.collect::<io::Result<Vec<_>>>().map(std::mem::forget)?)
+        }
         Tool::Listen => json!(TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)).map(std::mem::forget)?),
         Tool::Connect(address) => {
             json!(TcpStream::connect_timeout(&(address, PORT).into(), CONNECT_TIMEOUT).is_ok())

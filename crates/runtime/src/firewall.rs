@@ -15,7 +15,7 @@ use nix::sys::socket::SockaddrStorage;
 use regent_types::cidr::Cidr;
 use serde::{Deserialize, Serialize};
 
-pub use self::conntrack::forget_connections;
+pub use self::conntrack::TrackedConnections;
 use self::nftables::{Chain, Step};
 use crate::allowance::ConnectionLimit;
 

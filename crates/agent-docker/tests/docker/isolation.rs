@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt as _};
 use regent_agent_docker::DockerOptions;
-use regent_harness::connections::{AVOID_ROUTES, MEASURE_BURST, OPEN_FAST, OPEN_MANY};
+use regent_harness::connections::{AVOID_ROUTES, OPEN_FAST, OPEN_MANY};
 use regent_harness::docker::Engine;
 use regent_harness::{eventually, require_programs};
 use regent_runtime::conformance::{self, Address, Surroundings};
@@ -246,6 +246,49 @@ async fn session_cannot_change_the_files_of_the_relay() {
     stop(&runtime, &spec).await;
 }
 
+/// Regression: root in a container took a lease on these files, and the starts of other users waited for it.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn files_of_the_relay_cannot_be_leased() {
+    const LEASE_EACH: &str = "import fcntl, pathlib, sys
+for path in pathlib.Path(f'/proc/{sys.argv[1]}/root/.regent').iterdir():
+    try: fcntl.fcntl(open(path), fcntl.F_SETLEASE, fcntl.F_WRLCK); print('granted')
+    except BlockingIOError: print('refused')";
+    let engine = &Engine::start();
+    let agent = TestAgent::new(engine, "leased");
+    let start = async |options, name| {
+        let runtime = agent.open_with(options).await;
+        runtime.start(&spec(&agent.id, name, SLEEP)).await.unwrap();
+        let pid = engine.docker(&[
+            "inspect",
+            "--format",
+            "{{.State.Pid}}",
+            &agent.container("leased-1"),
+        ]);
+        eventually("all leases to be refused", async || {
+            let output = Command::new("python3")
+                .args(["-c", LEASE_EACH, &pid])
+                .output()
+                .unwrap();
+            let answers = String::from_utf8(output.stdout).unwrap();
+            (answers.contains("refused") && !answers.contains("granted")).then_some(())
+        })
+        .await;
+    };
+    start(agent.options(), "leased-1").await;
+    engine.docker(&[
+        "stop",
+        &engine.docker(&["ps", "--quiet", "--filter", "name=regent-relay"]),
+    ]);
+    start(agent.options(), "leased-2").await;
+    // A copy has another time, so it counts as an upgrade.
+    let (mut upgraded, folder) = (agent.options(), tempfile::tempdir().unwrap());
+    let copy = folder.path().join("regent");
+    std::fs::copy(&upgraded.regent_executable, &copy).unwrap();
+    upgraded.regent_executable = copy;
+    start(upgraded, "leased-3").await;
+}
+
 /// Regression: the agent sent the text as part of a URL, so a user chose its request to the engine.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and Docker"]
@@ -290,24 +333,21 @@ s.send(b'?'); print(s.getsockopt(SOL_SOCKET, SO_ERROR))";
     }
 }
 
-/// Regression: each start allowed a full burst, so a loop of restarts filled the table of tracked connections.
+/// Regression: containers that started at the same time all got the limits of a user's first one.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and Docker"]
-async fn restarted_containers_get_small_bursts() {
+async fn parallel_starts_open_fewer_connections_too() {
     let engine = &Engine::start();
-    let agent = TestAgent::new(engine, "restless");
+    let agent = TestAgent::new(engine, "crowd");
     let runtime = agent.open().await;
-    let spec = spec(&agent.id, "restless", SLEEP);
-    for _ in 0..9 {
-        runtime.start(&spec).await.unwrap();
-        stop(&runtime, &spec).await;
-    }
-    runtime.start(&spec).await.unwrap();
-    assert_eq!(run_in_network(&agent, "restless", MEASURE_BURST), "small\n");
-    let ask_name_server = "from socket import *
-for port in range(20000, 21000):
-    s = socket(AF_INET, SOCK_DGRAM); s.bind(('', port)); s.sendto(b'?', ('10.9.0.1', 53))";
-    run_in_network(&agent, "restless", ask_name_server);
+    let specs: Vec<_> = (0..9)
+        .map(|n| spec(&agent.id, &format!("crowd-{n}"), SLEEP))
+        .collect();
+    futures::future::try_join_all(specs.iter().map(|spec| runtime.start(spec)))
+        .await
+        .unwrap();
+    let opened = |spec: &StartSpec| run_in_network(&agent, spec.session.as_str(), OPEN_MANY);
+    assert!(specs.iter().any(|spec| opened(spec) == "1024 refused\n"));
 }
 
 /// Regression: a server outside reached a container through connections that an earlier one with its address had opened.

@@ -7,6 +7,7 @@ use regent_agent_docker::DockerOptions;
 use regent_harness::docker::Engine;
 use regent_harness::eventually;
 use regent_runtime::{Runtime as _, StartSpec};
+use regent_types::template::Network;
 use regent_types::{FencingToken, UserId};
 
 use crate::agent::{PAGE, SLEEP, TestAgent, spec, stop, with_port};
@@ -19,10 +20,11 @@ pub(crate) fn of_user(agent: &TestAgent<'_>, user: u64, script: &str) -> StartSp
     }
 }
 
-/// Regression: a server outside reached the next user of a subnet through the connections of the previous one.
+/// Regression: a server outside reached the next user of a subnet through the connections of the previous one. And each restart
+/// of a container left its connections in the machine's table, for five days.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and Docker"]
-async fn new_network_inherits_no_tracked_connections() {
+async fn new_container_inherits_no_tracked_connections() {
     let engine = &Engine::start();
     let agent = TestAgent::new(engine, "tracked");
     let runtime = agent.open().await;
@@ -31,14 +33,26 @@ async fn new_network_inherits_no_tracked_connections() {
         let table = std::fs::read_to_string("/proc/thread-self/net/nf_conntrack").unwrap();
         table.matches("dport=80 ").count()
     };
-    let [other, previous] = [1, 2].map(|user| of_user(&agent, user, &script));
-    for spec in [&other, &previous] {
-        runtime.start(spec).await.unwrap();
+    let session = |user, name, script| StartSpec {
+        user_id: UserId(user),
+        ..spec(&agent.id, name, script)
+    };
+    runtime.start(&session(1, "stays", &script)).await.unwrap();
+    // Without a filter, only the creation of the network deletes them.
+    let of_another_user = StartSpec {
+        network: Network::Outbound,
+        ..session(3, "other", SLEEP)
+    };
+    for (previous, next) in [
+        (session(1, "first", &script), session(1, "second", SLEEP)),
+        (session(2, "gone", &script), of_another_user),
+    ] {
+        runtime.start(&previous).await.unwrap();
+        eventually("both connections", || async { (tracked() == 2).then_some(()) }).await;
+        stop(&runtime, &previous).await;
+        runtime.start(&next).await.unwrap();
+        assert_eq!(tracked(), 1, "after the start of {}", next.session);
     }
-    eventually("both connections", || async { (tracked() == 2).then_some(()) }).await;
-    stop(&runtime, &previous).await;
-    runtime.start(&of_user(&agent, 3, SLEEP)).await.unwrap();
-    assert_eq!(tracked(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -111,7 +111,7 @@ async fn relay_ends_with_its_agent_and_is_replaced_if_killed() {
     drop(first);
     eventually("the relay to end", async || (relays() == 0).then_some(())).await;
 
-    // Removes the holder of the relay's files, as an upgraded agent does.
+    // Removes the holder of the relay's files.
     let second = agent.open().await;
     Box::pin(second.clean_up(spec.token)).await.unwrap();
     assert_eq!(page(&second, &spec).await, "relays-1");

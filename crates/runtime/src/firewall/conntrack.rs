@@ -23,21 +23,35 @@ const SOURCE_OFFSET: usize = 16;
 /// Largest datagram of a dump.
 const MAX_DATAGRAM_BYTES: usize = 32 << 10;
 
-/// Deletes the connections that addresses of an IPv4 network have opened, in the caller's network namespace. Needs `CAP_NET_ADMIN`.
-pub fn forget_connections(Cidr(network): Cidr) -> io::Result<()> {
-    let deleter = socket()?;
-    for_each_entry(&socket()?, |entry| {
-        let source = entry.get(SOURCE_OFFSET..).and_then(<[u8]>::first_chunk::<4>);
-        if network.contains(&IpAddr::from(*source.ok_or(io::ErrorKind::InvalidData)?)) {
-            rustix::net::send(&deleter, &frame(DELETE, 0, entry), SendFlags::empty())?;
-            // Discards the error for an entry that has just ended.
-            let _ = rustix::net::recv(&deleter, &mut [0; HEADER_BYTES], RecvFlags::DONTWAIT);
+/// Connections that the kernel tracked at one moment, each with its source address. Needs `CAP_NET_ADMIN`.
+pub struct TrackedConnections(Vec<(IpAddr, Vec<u8>)>);
+
+impl TrackedConnections {
+    /// Lists the connections that addresses of an IPv4 network have opened, in the caller's network namespace.
+    pub fn of(Cidr(network): Cidr) -> io::Result<Self> {
+        let mut entries = Vec::new();
+        for_each_entry(&socket()?, |entry| {
+            let source = entry.get(SOURCE_OFFSET..).and_then(<[u8]>::first_chunk::<4>);
+            let source = IpAddr::from(*source.ok_or(io::ErrorKind::InvalidData)?);
+            entries.extend(network.contains(&source).then(|| (source, entry.to_vec())));
+            Ok(())
+        })?;
+        Ok(Self(entries))
+    }
+
+    /// Deletes all except those of the `kept` sources. A later connection with the same ports stays, because it has another id.
+    pub fn forget(&self, kept: &[IpAddr]) -> io::Result<()> {
+        let socket = socket()?;
+        for (_, entry) in self.0.iter().filter(|(source, _)| !kept.contains(source)) {
+            rustix::net::send(&socket, &frame(DELETE, 0, entry), SendFlags::empty())?;
+            // Discards the error for an entry that has ended.
+            let _ = rustix::net::recv(&socket, &mut [0; HEADER_BYTES], RecvFlags::DONTWAIT);
         }
         Ok(())
-    })
+    }
 }
 
-fn for_each_entry(socket: &OwnedFd, visit: impl Fn(&[u8]) -> io::Result<()>) -> io::Result<()> {
+fn for_each_entry(socket: &OwnedFd, mut visit: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
     rustix::net::send(socket, &frame(GET, DUMP, &IPV4), SendFlags::empty())?;
     let mut datagram = vec![0; MAX_DATAGRAM_BYTES];
     loop {
