@@ -92,7 +92,7 @@ impl EngineState {
 
 /// Runs until all senders are dropped and all queued writes are done.
 pub(super) fn run(core: &Arc<LogCore>, mut queue: mpsc::Receiver<WriteRequest>, mut state: EngineState) {
-    let mut purging = false;
+    let (mut purging, mut batches) = (false, 0_u64);
     loop {
         let first = if purging {
             match queue.try_recv() {
@@ -111,10 +111,11 @@ pub(super) fn run(core: &Arc<LogCore>, mut queue: mpsc::Receiver<WriteRequest>, 
             .iter()
             .any(|request| matches!(request, WriteRequest::Purge(_)));
         if !batch.is_empty() {
-            let written = write_batch(core, &mut state, batch);
+            let mut written = write_batch(core, &mut state, batch);
             if faults::seeded(Fault::AcknowledgedBeforeSynced) {
-                // On a fast disk, hardly any crash would fall between confirmation and sync.
-                std::thread::sleep(std::time::Duration::from_millis(20));
+                // Hardly any crash would fall between the response to a client and the sync of the same batch.
+                batches += 1;
+                written.must_sync &= batches % 64 == 0;
             }
             sync_batch(core, &mut state, written);
         }
