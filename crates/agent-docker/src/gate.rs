@@ -111,8 +111,8 @@ impl Backend {
         let (filter, subnet) = self.filter_tool(&network, allowed).await?;
         let (inside, forget) = (format!("container:{id}"), Tool::Forget(subnet));
         let (tool, tracked) = tokio::join!(
-            self.run_tool::<()>(&filter, &inside),
-            self.run_tool::<()>(&forget, "host")
+            Box::pin(self.run_tool::<()>(&filter, &inside)),
+            Box::pin(self.run_tool::<()>(&forget, "host"))
         );
         if tool.is_err()
             && self
