@@ -53,12 +53,18 @@ async fn step(context: &NodeContext, raft: &Raft, backoff: Duration) -> Duration
             sleep(HEARTBEAT_INTERVAL).await;
         }
         LeaderState::Following(leader) => {
+            if context.peers.is_silent(leader, context.timing.max_round_trip()) {
+                context.peers.dial_spares();
+            } else {
+                context.peers.close_spares();
+            }
             let _ = tokio::time::timeout(HEARTBEAT_INTERVAL, connection_changed(context, leader)).await;
         }
         LeaderState::Missing if may_campaign(context) => {
             if backoff == MIN_PRE_VOTE_BACKOFF && context.voters().contains(&context.node) {
                 tracing::info!(node = %context.node, "no working leader; requesting pre-votes");
             }
+            context.peers.dial_spares();
             request_pre_votes(context, raft).await;
             sleep(backoff).await;
             return (backoff * 2).min(context.timing.max_round_trip());

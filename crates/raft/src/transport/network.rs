@@ -42,14 +42,14 @@ impl NetworkFactory {
     fn client(&self, target: u64, node: &Member, heartbeat: bool) -> Network {
         let target = NodeId(target);
         let peers = self.peers.clone();
-        let addrs = peers.ensure(target, &node.peer).addrs.clone();
+        let peer = peers.ensure(target, &node.peer);
         Network {
             identity: self.identity.clone(),
             peers,
             target,
             addr: node.peer.clone(),
             log: (!heartbeat)
-                .then(|| ReplicationClient::new(self.identity.clone(), target, addrs, self.timeout)),
+                .then(|| ReplicationClient::new(self.identity.clone(), target, peer, self.timeout)),
         }
     }
 }

@@ -10,9 +10,12 @@ use parking_lot::Mutex;
 use regent_types::NodeId;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::addresses::Addresses;
 use super::channel::{Channel, ConnectionState};
+use super::connection::Connection;
+use super::handshake::dial;
 use super::speed::PeerSpeed;
 use super::wire::Purpose;
 use crate::membership::identity::NodeIdentity;
@@ -28,8 +31,24 @@ pub(crate) struct Peer {
     pub(crate) removed: CancellationToken,
     pub(crate) control: Channel,
     pub(crate) work: Channel,
+    spare: Mutex<Option<Spare>>,
     /// Each connection that this node has accepted from the peer holds a clone.
     accepted: Arc<()>,
+}
+
+/// Age from which a [`Spare`] is not used. Nothing notices if it breaks, and replication would wait for its timeout.
+const SPARE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Connection for log entries, which is dialed while this node may be about to lead.
+struct Spare {
+    dialed_at: Instant,
+    connection: AbortOnDropHandle<Option<Connection>>,
+}
+
+impl Spare {
+    fn is_recent(&self) -> bool {
+        self.dialed_at.elapsed() < SPARE_TIMEOUT
+    }
 }
 
 /// Counts a connection of a peer until it is dropped.
@@ -98,6 +117,12 @@ impl Peer {
             ConnectionState::Refused(refusal) => Some(refusal.to_string()),
             ConnectionState::Up => None,
         }
+    }
+
+    /// Returns the connection of [`Peers::dial_spares`] after its handshake, or `None` if there is none.
+    pub(crate) async fn take_spare(&self) -> Option<Connection> {
+        let spare = self.spare.lock().take().filter(Spare::is_recent)?;
+        spare.connection.await.ok()?
     }
 
     /// Returns the time since the last contact, or `None` if there was none.
@@ -209,12 +234,36 @@ impl Peers {
             ),
             work: open(Purpose::Work, vec![last_contact.clone()]),
             last_response,
+            spare: Mutex::default(),
             speed: Mutex::default(),
             addrs,
             last_contact,
             removed,
             accepted: Arc::default(),
         }
+    }
+
+    /// Dials a connection for log entries to each peer that has none. Its round trips then overlap with those of an election.
+    pub(crate) fn dial_spares(&self) {
+        for (&id, peer) in &**self.map.load() {
+            let mut spare = peer.spare.lock();
+            if !spare.as_ref().is_some_and(Spare::is_recent) {
+                let (identity, addr) = (self.identity.clone(), peer.addrs.current());
+                let dialing = async move { dial(&identity, id, &addr, Purpose::Log).await.ok() };
+                *spare = Some(Spare {
+                    dialed_at: Instant::now(),
+                    connection: AbortOnDropHandle::new(tokio::spawn(dialing)),
+                });
+            }
+        }
+    }
+
+    /// Closes the connections of [`Peers::dial_spares`].
+    pub(crate) fn close_spares(&self) {
+        self.map
+            .load()
+            .values()
+            .for_each(|peer| *peer.spare.lock() = None);
     }
 
     pub(crate) fn get(&self, id: NodeId) -> Option<Arc<Peer>> {

@@ -16,10 +16,10 @@ use regent_types::NodeId;
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::addresses::Addresses;
 use super::channel::write_frames;
 use super::connection::{Connection, ConnectionError};
 use super::handshake::dial;
+use super::peers::Peer;
 use super::wire::{LogAck, LogFrame, Purpose, decode, encode};
 use crate::config::TypeConfig;
 use crate::machine::Raft;
@@ -41,7 +41,7 @@ const MAX_IN_FLIGHT: usize = 32;
 pub(crate) struct ReplicationClient {
     identity: Arc<NodeIdentity>,
     target: NodeId,
-    addrs: Arc<Addresses>,
+    peer: Arc<Peer>,
     timeout: Duration,
     /// Idle connection, kept for the next stream.
     idle: Arc<Mutex<Option<Connection>>>,
@@ -52,13 +52,13 @@ impl ReplicationClient {
     pub(crate) fn new(
         identity: Arc<NodeIdentity>,
         target: NodeId,
-        addrs: Arc<Addresses>,
+        peer: Arc<Peer>,
         timeout: Duration,
     ) -> Self {
         Self {
             identity,
             target,
-            addrs,
+            peer,
             timeout,
             idle: Arc::default(),
             session: 0,
@@ -75,7 +75,7 @@ impl ReplicationClient {
         let session = ReplicationSession {
             identity: self.identity.clone(),
             target: self.target,
-            addrs: self.addrs.clone(),
+            peer: self.peer.clone(),
             number: self.session,
             connection,
             input,
@@ -109,7 +109,7 @@ impl ReplicationClient {
 struct ReplicationSession<S> {
     identity: Arc<NodeIdentity>,
     target: NodeId,
-    addrs: Arc<Addresses>,
+    peer: Arc<Peer>,
     number: u64,
     /// Opened with the first request. openraft applies its backoff when it is polled for the next request;
     /// dialing earlier would retry an unreachable peer on every write.
@@ -183,10 +183,18 @@ where
     ) -> Result<(), ConnectionError> {
         let connection = match &mut self.connection {
             Some(connection) => connection,
-            none => {
-                let addr = self.addrs.current();
-                none.insert(dial(&self.identity, self.target, &addr, Purpose::Log).await?)
-            }
+            none => none.insert(match self.peer.take_spare().await {
+                Some(spare) => spare,
+                None => {
+                    dial(
+                        &self.identity,
+                        self.target,
+                        &self.peer.addrs.current(),
+                        Purpose::Log,
+                    )
+                    .await?
+                }
+            }),
         };
         let frame = encode(&LogFrame {
             session: self.number,
