@@ -2,6 +2,7 @@
 //!
 //! Renewals are not written to the log: ten thousand agents would write ten thousand entries per heartbeat. Instead, the
 //! node that receives a renewal adds it to the next batch, and the leader confirms a whole batch with one quorum round.
+//! A batch forms while the previous one is in flight, so a node that is not busy adds no delay.
 //!
 //! A renewal may be retried with the next leader. This is safe because its TTL counts from when the holder sent it, so a
 //! late acknowledgement only shortens the time that the holder has left.
@@ -21,9 +22,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::leader::client::LeaderClient;
 
-/// Minimum interval between batches. Limits the quorum rounds of a node to 100 per second, and is far below the shortest
-/// renewal interval, which is a fifth of the shortest TTL.
-const BATCH_INTERVAL: Duration = Duration::from_millis(10);
+/// Longest time for which a batch waits for the previous one. Far below the shortest renewal interval, which is a fifth of the
+/// shortest TTL.
+const PREVIOUS_BATCH_TIMEOUT: Duration = Duration::from_millis(10);
 /// Renewals per batch. Keeps a batch far below the maximum size of a peer message.
 const MAX_BATCH: usize = 2_048;
 /// Batches in flight, so that one slow round does not delay the others.
@@ -101,18 +102,14 @@ async fn send_batches(
     stop: CancellationToken,
 ) {
     let slots = Arc::new(Semaphore::new(MAX_BATCHES_IN_FLIGHT));
-    let mut next_batch_at = Instant::now();
     loop {
         let first = tokio::select! {
             () = stop.cancelled() => return,
             first = queued.recv() => match first { Some(first) => first, None => return },
         };
-        // Sends the first renewal after a pause immediately.
-        tokio::time::sleep_until(next_batch_at).await;
         let Ok(slot) = slots.clone().acquire_owned().await else {
             return;
         };
-        next_batch_at = Instant::now() + BATCH_INTERVAL;
         let mut batch = vec![first];
         while batch.len() < MAX_BATCH
             && let Ok(renewal) = queued.try_recv()
@@ -120,10 +117,12 @@ async fn send_batches(
             batch.push(renewal);
         }
         let rounds = rounds.clone();
-        tokio::spawn(async move {
+        let sending = tokio::spawn(async move {
             send_batch(&rounds, batch).await;
             drop(slot);
         });
+        // The batch continues after the timeout.
+        let _ = tokio::time::timeout(PREVIOUS_BATCH_TIMEOUT, sending).await;
     }
 }
 
