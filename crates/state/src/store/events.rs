@@ -27,6 +27,8 @@ const MIN_CHARGED_BYTES: u64 = MAX_EVENT_BYTES.div_ceil(MAX_EVENTS as u64);
 const MAX_ACCOUNT_BYTES: u64 = MIN_CHARGED_BYTES * MAX_EVENTS as u64;
 /// Maximum size of the archive: one full account, and as much for all others.
 const MAX_ARCHIVE_BYTES: u64 = 2 * MAX_ACCOUNT_BYTES;
+/// Number of events that a search tries one by one, from the end. Each step of a binary search descends the whole tree.
+const NEAR_END: usize = 64;
 
 /// Events in the order of their ids. Cheap to clone.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -88,13 +90,11 @@ impl Events {
 
     /// Returns the events with this id or a higher one.
     pub fn from(&self, id: EventId) -> impl Iterator<Item = &(EventId, Arc<Event>)> {
-        let start = match self.recent.back() {
-            // Fast path: most watchers ask for events that do not exist yet.
-            Some((last, _)) if *last < id => self.recent.len(),
-            _ => self
-                .recent
-                .binary_search_by(|(found, _)| found.cmp(&id))
-                .unwrap_or_else(|start| start),
+        // Most callers have seen all events but the last few.
+        let mut newest = self.recent.iter().rev().take(NEAR_END);
+        let start = match newest.position(|(found, _)| *found < id) {
+            Some(unseen) => self.recent.len() - unseen,
+            None => (self.recent.binary_search_by(|(found, _)| found.cmp(&id))).unwrap_or_else(|start| start),
         };
         let archived = (!self.archive.ends_before(id)).then(|| self.archive.events.range(id..));
         let archived = archived.into_iter().flatten().map(|(_, event)| event);
