@@ -95,6 +95,11 @@ bench-queue:
     cargo build --release --locked
     benches/fair_queue.py --regent target/release/regent
 
+# Count instructions, allocations and wake-ups for each request, and compare them with their limits; needs valgrind and strace.
+bench-counts:
+    cargo build --release --locked
+    benches/counts.py --regent target/release/regent
+
 # Measure the memory that a node needs for each session.
 bench-memory:
     cargo run --release --locked -p regent-memory --features jemalloc

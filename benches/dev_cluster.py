@@ -28,8 +28,8 @@ class DevCluster:
 
     @classmethod
     @contextlib.contextmanager
-    def start(cls, regent, folder):
-        command = [regent, "dev", "--http-port", "0", "--data", folder]
+    def start(cls, regent, folder, *arguments):
+        command = [regent, "dev", "--http-port", "0", "--data", folder, *arguments]
         with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as dev:
             try:
                 assert dev.stdout.readline().startswith(b"ready "), "regent dev did not start"
