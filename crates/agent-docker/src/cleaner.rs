@@ -10,8 +10,7 @@ use futures::StreamExt as _;
 
 use crate::backend::Backend;
 use crate::error::{is_conflict, status};
-use crate::names::Scope;
-use crate::regent_image::REGENT_PATH;
+use crate::names::{REGENT_PATH, Scope};
 use crate::volumes::NO_FORCE;
 
 /// Mount path of the volume in the cleaner.

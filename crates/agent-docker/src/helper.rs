@@ -13,8 +13,7 @@ use tokio_util::io::StreamReader;
 use crate::backend::Backend;
 use crate::cleaner::VOLUME_PATH;
 use crate::error::engine_error;
-use crate::names::Scope;
-use crate::regent_image::REGENT_PATH;
+use crate::names::{REGENT_PATH, Scope};
 
 /// Weight of a background helper. A session has 1024.
 const BACKGROUND_SHARES: i64 = 335;

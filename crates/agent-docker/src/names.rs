@@ -283,6 +283,8 @@ pub(crate) fn record(container: &ContainerInspectResponse) -> Option<ContainerRe
 
 /// Folder with the executable and its libraries in every container.
 pub(crate) const RELAY_FOLDER: &str = "/.regent";
+/// Path of the executable in the agent's own image.
+pub(crate) const REGENT_PATH: &str = "/usr/local/bin/regent";
 
 #[cfg(test)]
 mod tests {

@@ -29,12 +29,9 @@ use crate::backend::RegentImage;
 use crate::backend::{Backend, CALL_TIMEOUT, POLL_INTERVAL};
 use crate::error::{is_conflict, is_missing, message};
 use crate::images::exists;
-use crate::names::RELAY_FOLDER;
-use crate::names::Scope;
+use crate::names::{REGENT_PATH, RELAY_FOLDER, Scope};
 use crate::tools::Tool;
 
-/// Path of the executable in the image.
-pub(crate) const REGENT_PATH: &str = "/usr/local/bin/regent";
 const REPOSITORY: &str = "regent-own";
 /// Start of an ELF file that contains its build id, which is a hash of the whole file.
 const HEADER_BYTES: u64 = 4096;

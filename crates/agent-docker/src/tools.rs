@@ -22,8 +22,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 
 use crate::backend::{Backend, CALL_TIMEOUT};
-use crate::names::RELAY_FOLDER;
-use crate::regent_image::REGENT_PATH;
+use crate::names::{REGENT_PATH, RELAY_FOLDER};
 
 /// Port of [`Tool::Listen`].
 const PORT: u16 = 8080;
