@@ -20,6 +20,7 @@ use regent_types::{HomeId, Revision};
 use self::command_indexes::CommandIndexBuilder;
 use super::codec::{self, CodecError, FORMAT, MAX_ENCODED};
 use super::idempotency::RecordedResult;
+use super::recent::RecentValues;
 use super::tables::{AnyRecord, Writable as _};
 use crate::event::{Event, EventId};
 use crate::faults::{self, Fault};
@@ -208,6 +209,9 @@ pub struct RecordReader {
     begun: bool,
     /// Digest of the records so far; `None` before the header.
     content: Option<ContentDigest>,
+    recent: RecentValues,
+    /// All manifests so far. Sessions of one template share its manifest in memory.
+    manifests: BTreeSet<ArcStr>,
 }
 
 /// Decoded records, for a [`StateBuilder`].
@@ -245,7 +249,7 @@ impl RecordReader {
                 break;
             }
             let encoded = &self.pending[from..to];
-            let item = codec::read(encoded)?;
+            let mut item = codec::read(encoded)?;
             match (&item, &mut self.content) {
                 (Item::Header(header), content @ None) => *content = Some(ContentDigest::new(header)),
                 (Item::Header(_), Some(_)) | (_, None) => {
@@ -256,11 +260,31 @@ impl RecordReader {
                 (Item::Trailer { .. }, Some(_)) => {}
                 (_, Some(content)) => content.item(encoded),
             }
+            if let Item::Record(record) = &mut item {
+                self.share_fields(record);
+            }
             records.push(item);
             at = to;
         }
         self.pending.drain(..at);
         Ok(Records(records))
+    }
+
+    /// Replaces fields by equal ones of earlier records. The next record then reuses the freed memory, which costs much less
+    /// than freeing it in the builder's thread.
+    fn share_fields(&mut self, record: &mut AnyRecord) {
+        match record {
+            AnyRecord::Session(session) => {
+                let session = Arc::make_mut(session);
+                deduplicate(&mut self.manifests, &mut session.manifest.text);
+                self.recent.share_fields(session);
+            }
+            AnyRecord::Template(template) => {
+                deduplicate(&mut self.manifests, &mut Arc::make_mut(template).manifest.text);
+            }
+            AnyRecord::Command(command) => self.recent.share_agent(&mut Arc::make_mut(command).agent),
+            _ => {}
+        }
     }
 
     /// Returns the number of records so far and their digest.
@@ -274,8 +298,6 @@ impl RecordReader {
 pub struct StateBuilder {
     state: State,
     trailer: Option<(u64, u64)>,
-    /// All manifests so far. Sessions of one template share its manifest in memory.
-    manifests: BTreeSet<ArcStr>,
     commands: CommandIndexBuilder,
 }
 
@@ -329,21 +351,11 @@ impl StateBuilder {
             }
             Item::Record(AnyRecord::Command(mut r)) => {
                 let command = Arc::make_mut(&mut r);
-                state.recent.share_agent(&mut command.agent);
                 self.commands
                     .add(command, state.tables.sessions().keys(), &mut state.index);
                 Command::table_mut(&mut state.tables).insert(r.id.clone(), r);
             }
-            Item::Record(mut record) => {
-                if let AnyRecord::Session(session) = &mut record {
-                    let session = Arc::make_mut(session);
-                    deduplicate(&mut self.manifests, &mut session.manifest.text);
-                    state.recent.share_fields(session);
-                } else if let AnyRecord::Template(template) = &mut record {
-                    deduplicate(&mut self.manifests, &mut Arc::make_mut(template).manifest.text);
-                }
-                state.tables.insert_any(record, &mut state.index);
-            }
+            Item::Record(record) => state.tables.insert_any(record, &mut state.index),
             Item::RecordedResult(r) => state.recorded.insert(&r),
             Item::Event(id, mut r) => {
                 share_record(state, &mut Arc::make_mut(&mut r).record);
