@@ -161,7 +161,8 @@ impl Watch<'_> {
 
     /// Deletes the retired repositories of this store, early if it is full. Those of lost stores only lose their records.
     async fn delete_retired(&self, state: &State, store: &HomeStore, own: &Store) {
-        let now = self.cluster.node().cluster_now();
+        // The time of this state: a later correction moves both the clock and the deadlines.
+        let now = state.cluster_time(self.cluster.node().log_now());
         let due = state.retired_repositories().filter(|repository| {
             let is_due = repository.delete_at.is_some_and(|at| at.0 <= now);
             if repository.store == own.id {
