@@ -159,6 +159,27 @@ async fn agent_and_template_each_allow_a_network() {
     );
 }
 
+#[tokio::test]
+#[ignore = "needs root and Docker"]
+async fn deleted_agent_leaves_no_container_running() {
+    let (engine, mut dev) = (regent_harness::docker::Engine::start(), Dev::single());
+    let flags = ["--runtime", "docker", "--docker-host", &engine.host];
+    let agent = dev.add_agent("docker", &flags).await;
+    dev.agent_online(&AgentId::new("docker").unwrap()).await;
+    let spec = json!({ "baseImage": "regent-test:1", "args": ["sleep", "1000"], "stopTimeout": "1s" });
+    let template = json!({ "metadata": { "name": "some" }, "spec": spec });
+    dev.api(0).post("templates", template).await.ok(201);
+    crate::homes::run(&dev, "session create some --name s --wait");
+    crate::homes::run(&dev, "agent delete --force docker");
+    eventually("the end of the agent", async || {
+        dev.agent_log(agent)
+            .contains("was deleted from the cluster")
+            .then_some(())
+    })
+    .await;
+    assert_eq!(engine.docker(&["ps", "--format", "{{.Names}}"]), "");
+}
+
 /// Panics unless sandboxes work and can run the binary under test.
 pub(crate) fn require_sandbox_for_regent() {
     require_sandbox();

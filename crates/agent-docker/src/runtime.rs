@@ -132,36 +132,6 @@ impl DockerRuntime {
             }
         })
     }
-
-    /// Removes the agent's helpers, its unused networks and the files of its relay. Call this after the last stop of an agent
-    /// that does not return.
-    pub async fn clean_up(&self, token: FencingToken) -> Result<(), RuntimeError> {
-        // `list` omits unfinished starts.
-        for container in self
-            .backend
-            .list_containers(&self.backend.require_scope()?, None)
-            .await?
-        {
-            if container.phase() == ContainerPhase::Created {
-                self.backend
-                    .stop(&container.session_ref(token), Duration::ZERO)
-                    .await?;
-            }
-        }
-        self.backend.try_remove_unused_networks(token).await?;
-        let helpers = self.backend.transient_containers(None).await;
-        for id in helpers.map_err(engine_error("cannot list the helpers"))? {
-            self.backend
-                .remove_by_force(&id)
-                .await
-                .map_err(engine_error("cannot remove a helper"))?;
-        }
-        let removed = self
-            .backend
-            .remove_holders(&self.backend.require_scope()?, None)
-            .await;
-        removed.map_err(engine_error("cannot remove the files of the relay"))
-    }
 }
 
 fn dial(host: &str) -> Result<Docker, bollard::errors::Error> {
@@ -238,6 +208,37 @@ impl Runtime for DockerRuntime {
                 tracing::warn!(%error, "failed to find interrupted starts; they will time out");
             }
         });
+    }
+
+    /// Removes the agent's helpers, its unused networks and the files of its relay.
+    fn clean_up(&self, token: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>> {
+        Box::pin(async move {
+            // `list` omits unfinished starts.
+            for container in self
+                .backend
+                .list_containers(&self.backend.require_scope()?, None)
+                .await?
+            {
+                if container.phase() == ContainerPhase::Created {
+                    self.backend
+                        .stop(&container.session_ref(token), Duration::ZERO)
+                        .await?;
+                }
+            }
+            self.backend.try_remove_unused_networks(token).await?;
+            let helpers = self.backend.transient_containers(None).await;
+            for id in helpers.map_err(engine_error("cannot list the helpers"))? {
+                self.backend
+                    .remove_by_force(&id)
+                    .await
+                    .map_err(engine_error("cannot remove a helper"))?;
+            }
+            let removed = self
+                .backend
+                .remove_holders(&self.backend.require_scope()?, None)
+                .await;
+            removed.map_err(engine_error("cannot remove the files of the relay"))
+        })
     }
 
     fn close(&self) -> BoxFuture<'_, ()> {

@@ -95,7 +95,11 @@ pub async fn run(
     service.end(with_sessions).await;
     if matches!(ended, Err(Error::Deleted)) {
         // Their replacements may run elsewhere.
-        shutdown::end_programs(&*service.runtime, service.session.highest_token(), Remains::Keep).await;
+        let token = service.session.highest_token();
+        shutdown::end_programs(&*service.runtime, token, Remains::Keep).await;
+        if let Err(error) = service.runtime.clean_up(token).await {
+            tracing::warn!(%error, "failed to remove the helpers of the runtime");
+        }
     }
     ended
 }

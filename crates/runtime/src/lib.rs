@@ -276,6 +276,11 @@ pub trait Runtime: Send + Sync + 'static {
         Box::pin(std::future::ready(()))
     }
 
+    /// Removes what the runtime has created for itself. Call this after the last stop of an agent that does not return.
+    fn clean_up(&self, _: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
     /// Starts a session. Returns the existing session if this start was already started. Returns the session as exited
     /// if its program exits before its port accepts connections.
     fn start<'a>(&'a self, spec: &'a StartSpec) -> BoxFuture<'a, Result<Observed, RuntimeError>>;

@@ -134,7 +134,7 @@ async fn close_waits_for_a_cancelled_creation() {
         () = delayed.notified() => runtime.close().await,
     }
     assert!(!agent.container("closing-1").is_empty());
-    Box::pin(agent.open().await.clean_up(spec.token)).await.unwrap();
+    agent.open().await.clean_up(spec.token).await.unwrap();
     assert_eq!(engine.docker(&["ps", "--all", "--quiet"]), "");
 }
 

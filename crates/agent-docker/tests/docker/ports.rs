@@ -113,7 +113,7 @@ async fn relay_ends_with_its_agent_and_is_replaced_if_killed() {
 
     // Removes the holder of the relay's files.
     let second = agent.open().await;
-    Box::pin(second.clean_up(spec.token)).await.unwrap();
+    second.clean_up(spec.token).await.unwrap();
     assert_eq!(page(&second, &spec).await, "relays-1");
     engine.docker(&["exec", "--user", "65534", &id, "sh", "-c", "kill -KILL -1"]);
     eventually("another relay", async || {

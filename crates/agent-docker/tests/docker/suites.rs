@@ -68,6 +68,6 @@ async fn abandoned_helpers_are_removed() {
     })
     .await;
     assert!(all().contains(&running));
-    Box::pin(next.clean_up(spec.token)).await.unwrap();
+    next.clean_up(spec.token).await.unwrap();
     assert_eq!(all(), foreign);
 }

@@ -240,7 +240,7 @@ pub(crate) mod docker {
             for home in runtime.homes().await?.iter().filter(|_| with_homes) {
                 runtime.remove_home(home.home_id, token).await?;
             }
-            Box::pin(runtime.clean_up(token)).await?;
+            runtime.clean_up(token).await?;
             anyhow::Ok(())
         };
         tokio::time::timeout(END_SESSIONS_TIMEOUT, end(cluster))
