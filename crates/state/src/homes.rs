@@ -199,10 +199,11 @@ pub(crate) fn assign(
         },
         ..home
     };
+    let home = txn.put(EventKind::HomeUpdated, home);
     if has_new_owner || has_new_lock {
         saves::change_password(txn, home.id);
     }
-    Ok(txn.put(EventKind::HomeUpdated, home).into())
+    Ok(home.into())
 }
 
 fn find_unused(

@@ -12,6 +12,8 @@ use crate::{HomeId, RepositoryId, Revision, SaveId, SessionName, StartId, UserId
 
 /// Maximum size of a file of a repository. Most have 4 MiB, but the list of a folder is never split.
 pub const MAX_FILE_BYTES: u32 = 64 << 20;
+/// Stored bytes after which any job reports them. They then count against the quota, also for parallel jobs and if this one is lost.
+pub const MAX_UNREPORTED_BYTES: u64 = 32 << 20;
 /// Seconds for which a node waits for a change of a [`HomeWorkList`].
 pub const POLL_SECONDS: u64 = 25;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use regent_runtime::saves::{Access, HelperSpec, Thaw};
 use regent_saves::protocol::{self, Job, Mark, Outcome, Reply, Request, Task};
-use regent_types::save::{Duty, HomeJob, JobReport, JobResult};
+use regent_types::save::{Duty, HomeJob, JobReport, JobResult, MAX_UNREPORTED_BYTES};
 use regent_types::{FencingToken, SaveId, StartId};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::time::{Instant, timeout};
@@ -18,8 +18,6 @@ use crate::error_chain::error_chain;
 const SILENCE_TIMEOUT: Duration = Duration::from_mins(5);
 /// Interval at which an urgent job reports its progress. Each report is an entry in the log.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
-/// Stored bytes after which any job reports them. They then count against the quota, also for parallel jobs and if this one is lost.
-const MAX_UNREPORTED_BYTES: u64 = 32 << 20;
 
 /// Reason why a job has failed, as in [`JobResult::Failed`].
 pub(super) struct Failure {

@@ -15,6 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use regent_types::save::MAX_UNREPORTED_BYTES;
 use regent_types::{AgentId, HomeId, Revision, SessionName, TemplateName, Time, UserId, UserName};
 
 use self::record::{Folder, OldCopy, SaveFields, SaveRevisions, Saves, SnapshotKind, Target};
@@ -456,7 +457,7 @@ pub(super) fn found(txn: &mut Txn<'_>, saves: &Saves, agent: &AgentId) {
     });
 }
 
-/// Gives the later saves of a home another password.
+/// Gives the later saves of a home another password, and charges its repositories to its owner.
 pub(super) fn change_password(txn: &mut Txn<'_>, id: HomeId) {
     let Some(saves) = txn.state().saves(&id).cloned() else {
         return;
@@ -476,6 +477,12 @@ pub(super) fn forget(txn: &mut Txn<'_>, id: HomeId) -> Vec<AgentId> {
     let Some(saves) = txn.state().saves(&id).cloned() else {
         return Vec::new();
     };
+    if let Some(current) = &saves.repository {
+        // A running save ends without a report, and a copy of the home may keep the repository.
+        stores::update(txn, current, |repository| {
+            repository.bytes = repository.bytes.saturating_add(MAX_UNREPORTED_BYTES);
+        });
+    }
     stores::track(txn, id, &saves.repositories(), &BTreeSet::new(), 0);
     txn.remove::<Saves>(EventKind::HomeSavesDeleted, &id, "");
     saves

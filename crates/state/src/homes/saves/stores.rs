@@ -10,10 +10,7 @@ use regent_types::{AgentId, HomeId, NodeId, RepositoryId, StoreId};
 
 use super::SavedHome;
 use super::record::{Password, Repository, RepositoryFields, Saves, Store};
-use crate::limits::{
-    MAX_REPOSITORY_GROWTH, MAX_REPOSITORY_SAVES, MIN_REPOSITORY_BYTES, STORE_QUOTA_FACTOR,
-    STORE_RESERVE_FACTOR,
-};
+use crate::limits::{MAX_REPOSITORY_GROWTH, MAX_REPOSITORY_SAVES, MIN_REPOSITORY_BYTES, STORE_QUOTA_FACTOR};
 use crate::outcome::{Applied, Outcome};
 use crate::policy::Permission;
 use crate::record::Member;
@@ -61,24 +58,37 @@ impl State {
 
     /// Returns true if a repository takes no more files, because its payer has a disk quota and has stored too much.
     pub fn exceeds_store_quota(&self, repository: &Repository) -> bool {
+        let home = repository.homes.first().filter(|_| repository.saves == 0);
+        !self.fits_store_quota(
+            repository,
+            home.and_then(|home| self.saves(home)).map(Arc::as_ref),
+            0,
+        )
+    }
+
+    /// Returns true if the payer of a repository has room for a home of this size. No honest home exceeds the disk quota.
+    ///
+    /// The repositories that the next save of `replaced` frees do not count. Otherwise a home could never leave one that has used up
+    /// the quota. They are at most two, so the sum stays bounded.
+    fn fits_store_quota(&self, repository: &Repository, replaced: Option<&Saves>, size: u64) -> bool {
         let payer = repository.optional.payer;
         let user = self.users().values().find(|user| Some(user.id) == payer);
-        let Some((user, quota)) = user.and_then(|user| Some((user, user.quota.optional.disk?))) else {
-            return false;
+        let Some(quota) = user.and_then(|user| user.quota.optional.disk) else {
+            return true;
         };
-        // Files from before a lower quota are still saved.
-        let disk = quota.max(self.disk_of(user)).max(MIN_REPOSITORY_BYTES);
-        let reserve = if repository.saves == 0 {
-            STORE_RESERVE_FACTOR
-        } else {
-            0
+        let is_freed = |id: &RepositoryId| {
+            let saves = replaced
+                .into_iter()
+                .flat_map(|saves| [&saves.latest, &saves.exact]);
+            saves.flatten().any(|save| save.repository == *id)
         };
         let paid = self
             .repositories()
             .values()
-            .filter(|other| other.optional.payer == payer);
-        paid.map(|other| other.bytes).fold(0, u64::saturating_add)
-            >= disk.saturating_mul(STORE_QUOTA_FACTOR + reserve)
+            .filter(|other| other.optional.payer == payer && !is_freed(&other.id));
+        paid.map(|other| other.bytes)
+            .fold(size.min(quota), u64::saturating_add)
+            < quota.max(MIN_REPOSITORY_BYTES).saturating_mul(STORE_QUOTA_FACTOR)
     }
 
     /// Returns true if the next save of a home should go to this repository.
@@ -86,15 +96,13 @@ impl State {
         let (Some(repository), Some(store)) = (self.repository(id), self.store_of(id)) else {
             return false;
         };
-        let size = saves
-            .latest
-            .as_ref()
-            .map_or(0, |save| save.bytes)
-            .max(MIN_REPOSITORY_BYTES);
-        let is_large =
-            repository.saves >= MAX_REPOSITORY_SAVES || repository.bytes / MAX_REPOSITORY_GROWTH > size;
+        let size = saves.latest.as_ref().map_or(0, |save| save.bytes);
+        let is_large = repository.saves >= MAX_REPOSITORY_SAVES
+            || repository.bytes / MAX_REPOSITORY_GROWTH > size.max(MIN_REPOSITORY_BYTES);
+        let is_in_the_way =
+            self.exceeds_store_quota(repository) && self.fits_store_quota(repository, Some(saves), size);
         // A move must not wait for a complete upload.
-        let is_replaced = store.is_full || (is_large && saves.target.is_none());
+        let is_replaced = store.is_full || is_in_the_way || (is_large && saves.target.is_none());
         !(repository.is_damaged || is_replaced && self.online_stores().any(|store| !store.is_full))
     }
 }
@@ -168,12 +176,16 @@ pub(super) fn track(
 }
 
 /// Changes a repository. Returns false if it stays the same.
+///
+/// The owner of its oldest home becomes the payer, so that nobody pays for what only others can delete.
 pub(super) fn update(txn: &mut Txn<'_>, id: &RepositoryId, edit: impl FnOnce(&mut Repository)) -> bool {
     let Some(old) = txn.state().repository(id) else {
         return false;
     };
     let mut new = Repository::clone(old);
     edit(&mut new);
+    let owner = new.homes.first().and_then(|home| txn.state().home(home)?.user_id);
+    new.optional.payer = owner.or(new.optional.payer);
     (new != **old).then(|| txn.put_without_event(new)).is_some()
 }
 

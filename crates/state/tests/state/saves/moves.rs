@@ -6,6 +6,7 @@ use regent_state::Operation;
 use regent_state::limits::MAX_RESCUED_SNAPSHOTS;
 use regent_state::operation::{JobResult, ReportJob};
 use regent_state::record::Saves;
+use regent_types::save::MAX_UNREPORTED_BYTES;
 
 use crate::harness::world::World;
 
@@ -189,6 +190,65 @@ fn no_snapshot_crosses_the_lock_of_a_template() {
     );
     let output = world.step("assign-home demo to=admin");
     assert!(output.contains("rejected WrongState: the snapshots"), "{output}");
+}
+
+/// The large repository refused the only save that could have freed it.
+#[test]
+fn home_leaves_a_repository_that_exceeds_the_quota() {
+    let mut world = start();
+    run(
+        &mut world,
+        "work a periodic stored=3Gi bytes=3Gi; quota admin disk=64Mi",
+    );
+    let prepare = format!("prepare-save a {} s", saves(&world).id);
+    let large = saves(&world).repository.clone();
+    assert!(is_over_quota(&world));
+    run(&mut world, &prepare);
+    assert_ne!(saves(&world).repository, large);
+    assert!(!is_over_quota(&world));
+
+    // The large one counts again after that save, so another new repository would not help.
+    run(&mut world, "work a periodic stored=1Mi");
+    let small = saves(&world).repository.clone();
+    run(&mut world, &prepare);
+    assert_eq!(saves(&world).repository, small);
+    assert!(is_over_quota(&world));
+}
+
+#[test]
+fn large_home_does_not_raise_the_quota_of_the_store() {
+    let mut world = start();
+    let id = saves(&world).id;
+    run(
+        &mut world,
+        &format!("work a periodic stored=2Gi; stop s command=c2; obey a; home-size a {id} 8589934592"),
+    );
+    run(&mut world, "quota admin disk=64Mi");
+    assert!(is_over_quota(&world));
+}
+
+/// A copy keeps the repository, with the files of a save that the deletion has aborted.
+#[test]
+fn repository_of_a_deleted_home_counts_for_the_owner_of_its_copy() {
+    let mut world = start();
+    let (id, original) = (saves(&world).repository.clone().unwrap(), saves(&world).id);
+    run(
+        &mut world,
+        "stop s command=c2; obey a; work a; user bob; copy-home demo copy; assign-home copy to=bob",
+    );
+    let payer = |world: &World| world.state.repository(&id).unwrap().optional.payer;
+    let owner = world.state.home(&original).unwrap().user_id;
+    assert_eq!(payer(&world), owner);
+    run(&mut world, "delete-home demo; obey a");
+    assert_ne!(payer(&world), owner);
+    assert_eq!(world.state.repository(&id).unwrap().bytes, MAX_UNREPORTED_BYTES);
+    run(&mut world, "assign-home copy user=bob to=admin");
+    assert_eq!(payer(&world), owner);
+}
+
+fn is_over_quota(world: &World) -> bool {
+    let current = world.state.repository(saves(world).repository.as_ref().unwrap());
+    world.state.exceeds_store_quota(current.unwrap())
 }
 
 /// Runs the session `s` on the first of three agents. Its home `demo` has the snapshot `first`.
