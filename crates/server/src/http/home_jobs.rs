@@ -284,7 +284,7 @@ async fn grant(
     let granted = granted
         .ok_or_else(|| ApiError::forbidden(format!("agent {agent} has no job that needs this repository")))?;
     if action == FileAction::Put && view.state().exceeds_store_quota(granted) {
-        let detail = "the saves of its owner have reached their quota in the store; delete files and snapshots and wait for a day, \
+        let detail = "the saves of its owner have reached their quota in the store; delete files, snapshots or homes and wait for a day, \
                       or let an admin raise the disk quota";
         return Err(ApiError::new(Code::QuotaExceeded, detail));
     }

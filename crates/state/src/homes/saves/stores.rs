@@ -177,7 +177,7 @@ pub(super) fn track(
 
 /// Changes a repository. Returns false if it stays the same.
 ///
-/// The owner of its oldest home becomes the payer, so that nobody pays for what only others can delete.
+/// The owner of its oldest home becomes the payer, because a former owner cannot delete it.
 pub(super) fn update(txn: &mut Txn<'_>, id: &RepositoryId, edit: impl FnOnce(&mut Repository)) -> bool {
     let Some(old) = txn.state().repository(id) else {
         return false;
