@@ -16,16 +16,20 @@ use crate::tools::Tool;
 
 /// Number of subnets for tests. They are in `192.0.0.128/26`, which no site uses, so they do not depend on a free pool.
 const SUBNETS: u8 = 16;
+/// Number of failed tests that show the fault. One does not: while Docker 20.10 creates any network, its firewall is briefly open.
+const ATTEMPTS: u8 = 3;
 
 impl Backend {
     /// Runs the test if it is due. The error is retryable unless the test has shown the fault.
     pub(crate) async fn require_isolation(&self) -> Result<(), RuntimeError> {
         let mut is_due = self.is_probe_due.lock().await;
-        if *is_due
-            && Box::pin(self.probe())
-                .await
-                .map_err(engine_error("cannot test the isolation of the Docker engine"))?
-        {
+        for _ in 0..ATTEMPTS {
+            *is_due = *is_due
+                && Box::pin(self.probe())
+                    .await
+                    .map_err(engine_error("cannot test the isolation of the Docker engine"))?;
+        }
+        if *is_due {
             return Err(RuntimeError::Engine {
                 what: "the Docker engine does not separate networks, so users would reach each other"
                     .to_owned(),
@@ -33,7 +37,6 @@ impl Backend {
                 source: "restart the engine with its firewall, that is without --iptables=false".into(),
             });
         }
-        *is_due = false;
         Ok(())
     }
 
