@@ -270,9 +270,10 @@ a, b = socket.socketpair(); print(os.getpid(), file=open("locker", "w"), flush=T
         until [ -s locker ] && grep -q "(python3) S" /proc/$(cat locker)/stat; do sleep 0.05; done"#;
     let program = programs::start(&runtime, &spec, script, false).await;
     assert_eq!(program.exit.clone().await, Ok(0));
+    // Before the pipe is closed: a program that is forked at that moment can get its last descriptor, and then waits for the lock.
+    assert_eq!(run(&runtime, &spec, "echo served").await, "served\n");
     let closed = tokio::task::spawn_blocking(|| drop(program));
     let closed = tokio::time::timeout(TIMEOUT, closed).await;
-    assert_eq!(run(&runtime, &spec, "echo served").await, "served\n");
     stop(&runtime, &spec).await;
     closed.unwrap().unwrap();
 }
