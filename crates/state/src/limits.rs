@@ -214,6 +214,8 @@ pub const MIN_REPOSITORY_BYTES: u64 = 64 << 20;
 /// Multiple of a user's disk quota that all saves can take in the stores. Homes that fill the quota need up to five for their
 /// current repositories. The rest is for the repositories of snapshots, and for replaced ones.
 pub const STORE_QUOTA_FACTOR: u64 = 20;
+/// Multiple of the disk quota below which a repository is small. Any home within the quota fits into a small one.
+pub const SMALL_REPOSITORY_FACTOR: u64 = 2;
 /// Retention of a replaced repository. A backup of the cluster may still refer to it.
 pub const REPOSITORY_RETENTION_MS: u64 = DAY_MS;
 /// Maximum number of named snapshots per home. Each event of its saves lists them all.

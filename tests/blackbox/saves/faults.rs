@@ -121,15 +121,16 @@ async fn saves_stop_at_the_quota_of_the_store() {
     let agent = dev.api(0).with_token(run(&dev, "agent token dev").trim());
     let home = dev.json(&["home", "describe", "work"])["id"].clone();
     let ask = json!({ "homeId": home, "sessionId": "s", "periodic": true });
-    let job = agent.post("agents/dev/homes/jobs", ask).await.ok(200);
-    let report = json!({
-        "homeId": home, "ticket": job["ticket"], "repository": job["repository"]["id"], "storedBytes": (20_u64 << 30) - (1 << 20),
-        "result": { "progress": 1 },
-    });
-    agent.post("agents/dev/homes/reports", report).await.is(204);
-
-    // The home begins a new repository, and the first snapshot keeps the old one.
-    run(&dev, "home snapshot work unchanged");
+    for round in 0..10 {
+        let job = agent.post("agents/dev/homes/jobs", ask.clone()).await.ok(200);
+        let report = json!({
+            "homeId": home, "ticket": job["ticket"], "repository": job["repository"]["id"], "storedBytes": (2_u64 << 30) - (1 << 20),
+            "result": { "progress": 1 },
+        });
+        agent.post("agents/dev/homes/reports", report).await.is(204);
+        // The home begins a new repository, and a snapshot keeps the old one.
+        run(&dev, &format!("home snapshot work unchanged-{round}"));
+    }
 
     // The save begins below the limit, so it fails only if its bytes count before its end.
     shell(

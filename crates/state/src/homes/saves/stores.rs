@@ -6,11 +6,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use regent_types::{AgentId, HomeId, NodeId, RepositoryId, StoreId};
+use regent_types::{AgentId, HomeId, NodeId, RepositoryId, StoreId, UserId};
 
 use super::SavedHome;
 use super::record::{Password, Repository, RepositoryFields, Saves, Store};
-use crate::limits::{MAX_REPOSITORY_GROWTH, MAX_REPOSITORY_SAVES, MIN_REPOSITORY_BYTES, STORE_QUOTA_FACTOR};
+use crate::limits::{
+    MAX_REPOSITORY_GROWTH, MAX_REPOSITORY_SAVES, MIN_REPOSITORY_BYTES, SMALL_REPOSITORY_FACTOR,
+    STORE_QUOTA_FACTOR,
+};
 use crate::outcome::{Applied, Outcome};
 use crate::policy::Permission;
 use crate::record::Member;
@@ -59,19 +62,23 @@ impl State {
     /// Returns true if a repository takes no more files, because its payer has a disk quota and has stored too much.
     pub fn exceeds_store_quota(&self, repository: &Repository) -> bool {
         let home = repository.homes.first().filter(|_| repository.saves == 0);
-        !self.fits_store_quota(
-            repository,
-            home.and_then(|home| self.saves(home)).map(Arc::as_ref),
-            0,
-        )
+        let replaced = home.and_then(|home| self.saves(home)).map(Arc::as_ref);
+        !self.fits_store_quota(repository.optional.payer, repository.bytes, replaced, 0)
     }
 
-    /// Returns true if the payer of a repository has room for a home of this size. No honest home exceeds the disk quota.
+    /// Returns true if a repository with `stored` bytes has room for a home of this size. No honest home exceeds the disk quota.
     ///
-    /// The repositories that the next save of `replaced` frees do not count. Otherwise a home could never leave one that has used up
-    /// the quota. They are at most two, so the sum stays bounded.
-    fn fits_store_quota(&self, repository: &Repository, replaced: Option<&Saves>, size: u64) -> bool {
-        let payer = repository.optional.payer;
+    /// Two exceptions let homes leave repositories that have used up the quota. The sum stays bounded with both:
+    ///
+    /// - The repositories that the next save of `replaced` frees do not count. They are at most two.
+    /// - For a small repository, each large one counts as a small one. Otherwise large homes would wait for each other.
+    fn fits_store_quota(
+        &self,
+        payer: Option<UserId>,
+        stored: u64,
+        replaced: Option<&Saves>,
+        size: u64,
+    ) -> bool {
         let user = self.users().values().find(|user| Some(user.id) == payer);
         let Some(quota) = user.and_then(|user| user.quota.optional.disk) else {
             return true;
@@ -86,9 +93,12 @@ impl State {
             .repositories()
             .values()
             .filter(|other| other.optional.payer == payer && !is_freed(&other.id));
-        paid.map(|other| other.bytes)
+        let [small, limit] = [SMALL_REPOSITORY_FACTOR, STORE_QUOTA_FACTOR]
+            .map(|factor| quota.max(MIN_REPOSITORY_BYTES).saturating_mul(factor));
+        let most = if stored < small { small } else { u64::MAX };
+        paid.map(|other| other.bytes.min(most))
             .fold(size.min(quota), u64::saturating_add)
-            < quota.max(MIN_REPOSITORY_BYTES).saturating_mul(STORE_QUOTA_FACTOR)
+            < limit
     }
 
     /// Returns true if the next save of a home should go to this repository.
@@ -99,8 +109,8 @@ impl State {
         let size = saves.latest.as_ref().map_or(0, |save| save.bytes);
         let is_large = repository.saves >= MAX_REPOSITORY_SAVES
             || repository.bytes / MAX_REPOSITORY_GROWTH > size.max(MIN_REPOSITORY_BYTES);
-        let is_in_the_way =
-            self.exceeds_store_quota(repository) && self.fits_store_quota(repository, Some(saves), size);
+        let is_in_the_way = self.exceeds_store_quota(repository)
+            && self.fits_store_quota(repository.optional.payer, 0, Some(saves), size);
         // A move must not wait for a complete upload.
         let is_replaced = store.is_full || is_in_the_way || (is_large && saves.target.is_none());
         !(repository.is_damaged || is_replaced && self.online_stores().any(|store| !store.is_full))

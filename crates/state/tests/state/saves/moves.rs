@@ -207,12 +207,26 @@ fn home_leaves_a_repository_that_exceeds_the_quota() {
     assert_ne!(saves(&world).repository, large);
     assert!(!is_over_quota(&world));
 
-    // The large one counts again after that save, so another new repository would not help.
+    // A snapshot keeps the large one, as another home would. That does not stop a small repository.
     run(&mut world, "work a periodic stored=1Mi");
     let small = saves(&world).repository.clone();
     run(&mut world, &prepare);
     assert_eq!(saves(&world).repository, small);
-    assert!(is_over_quota(&world));
+    assert!(!is_over_quota(&world));
+}
+
+/// Each save reports more than a small repository may have, as after a late report of its progress.
+#[test]
+fn new_repositories_do_not_avoid_the_quota_of_the_store() {
+    let mut world = start();
+    run(&mut world, "quota admin disk=64Mi");
+    let prepare = format!("prepare-save a {} s", saves(&world).id);
+    let has_room = |_: &u32| {
+        run(&mut world, "work a periodic stored=2Gi");
+        run(&mut world, &prepare);
+        !is_over_quota(&world)
+    };
+    assert_eq!((0..20).take_while(has_room).count(), 10);
 }
 
 #[test]
