@@ -29,6 +29,8 @@ const HOME: &str = "regent.home";
 const SPEC: &str = "regent.spec";
 /// Label of the container that holds the files of the relay, with cluster and agent.
 const RELAY: &str = "regent.relay";
+/// Prefix of the interfaces of the users' networks. Firewalls and network managers recognize the engine's bridges by `br-`.
+pub(crate) const BRIDGE_PREFIX: &str = "br-rg";
 
 /// Start parameters of a session that later actions need, stored as JSON in a container label.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -132,13 +134,13 @@ impl Scope {
         format!("regent-{owner}{}-{}", template.unwrap_or_default(), self.tag())
     }
 
-    /// Returns the name of the network's interface on the engine's machine, in the form that the engine itself uses.
+    /// Returns the name of the network's interface on the engine's machine.
     pub(crate) fn bridge(&self, spec: &StartSpec) -> String {
         let hash = Sha256::digest(self.network(spec));
-        let number = hash[..6]
+        let number = hash[..5]
             .iter()
             .fold(0, |number, byte| number << 8 | u64::from(*byte));
-        format!("br-{number:012x}")
+        format!("{BRIDGE_PREFIX}{number:010x}")
     }
 
     /// Returns the name of the container that holds the files of the relay, for one version of the executable.

@@ -1,5 +1,8 @@
 //! Tests that the engine's firewall separates networks, with two tools in networks of their own.
 //!
+//! While Docker 20.10 creates any network, its firewall is briefly open. So the agent also adds a rule of its own for the networks
+//! of users. That rule does not apply to the networks of the test.
+//!
 //! An engine with a full disk cannot run the test, but its agent must still delete sessions. So the agent then starts, and
 //! repeats the test. Invariant: once the test was requested, no session starts or wakes until it has passed.
 
@@ -16,7 +19,7 @@ use crate::tools::Tool;
 
 /// Number of subnets for tests. They are in `192.0.0.128/26`, which no site uses, so they do not depend on a free pool.
 const SUBNETS: u8 = 16;
-/// Number of failed tests that show the fault. One does not: while Docker 20.10 creates any network, its firewall is briefly open.
+/// Number of failed tests that show the fault. A single one may have met the creation of a network.
 const ATTEMPTS: u8 = 3;
 
 impl Backend {
@@ -49,6 +52,17 @@ impl Backend {
             run_blocking(move || File::create(path).and_then(|file| file.lock().map(|()| file))).await?;
         let names = ["server", "client"].map(|side| format!("regent-probe.{id}.{side}"));
         let test = async {
+            if let Some(error) = self
+                .run_tool::<Option<String>>(&Tool::Separate, "host")
+                .await?
+                .value
+            {
+                // Not fatal, because `network: outbound` must work without nftables.
+                tracing::warn!(
+                    error,
+                    "failed to add a rule between the networks of users; only the engine separates them"
+                );
+            }
             for name in &names {
                 self.remove_probe_network(name).await?;
                 self.create_probe_network(name).await?;

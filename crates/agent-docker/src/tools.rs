@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 
 use crate::backend::{Backend, CALL_TIMEOUT};
-use crate::names::{REGENT_PATH, RELAY_FOLDER};
+use crate::names::{BRIDGE_PREFIX, REGENT_PATH, RELAY_FOLDER};
 
 /// Port of [`Tool::Listen`].
 const PORT: u16 = 8080;
@@ -39,6 +39,8 @@ pub(crate) enum Tool {
     Filter(Vec<Rule>, ConnectionLimit, Cidr),
     /// Lists the tracked connections of this subnet. [`Answer::forget`] then deletes them.
     Forget(Cidr),
+    /// Adds the rule that separates the networks of users to the machine. Returns the error if that fails.
+    Separate,
     /// Keeps the files that all sessions mount open. The kernel then grants no lease on them, which would block the next open.
     Hold,
     /// Accepts connections.
@@ -84,7 +86,7 @@ impl Backend {
         network: &str,
     ) -> Result<Answer<T>, Error> {
         let capability = match tool {
-            Tool::Filter(..) | Tool::Forget(_) => Some("NET_ADMIN"),
+            Tool::Filter(..) | Tool::Forget(_) | Tool::Separate => Some("NET_ADMIN"),
             Tool::Kill(_) => Some("KILL"),
             Tool::Addresses | Tool::Limits | Tool::Hold | Tool::Listen | Tool::Connect(_) => None,
         };
@@ -164,6 +166,11 @@ fn answer(tool: Tool) -> io::Result<Value> {
             io::stdin().read_line(&mut kept)?;
             json!(connections.forget(&serde_json::from_str::<Vec<_>>(&kept)?)?)
         }
+        Tool::Separate => json!(
+            firewall::separate_bridges(BRIDGE_PREFIX)
+                .err()
+                .map(|error| error.to_string())
+        ),
         Tool::Hold => {
             let files = fs::read_dir(RELAY_FOLDER)?.map(|entry| fs::File::open(entry?.path()));
             json!(files.collect::<io::Result<Vec<_>>>().map(std::mem::forget)?)

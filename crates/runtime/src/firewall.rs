@@ -1,7 +1,7 @@
 //! Packet filter in the network namespace of a session, and the addresses that `network: public` closes.
 //!
 //! Routes would not do: the kernel ignores them for multicast, and for a socket that is bound to an interface.
-//! Invariant: the filter is installed completely or not at all, and never in the namespace of the machine.
+//! Invariant: the filter is installed completely or not at all. The namespace of the machine gets only [`separate_bridges`].
 
 mod conntrack;
 mod nftables;
@@ -106,7 +106,16 @@ pub fn install(rules: &[Rule], limit: Option<ConnectionLimit>, uplink: Uplink) -
             (Chain::Translate, vec![Step::IsUdp, Step::Masquerade(ports)]),
         ]);
     }
-    nftables::append(&all).map_err(|error| {
+    commit(&all)
+}
+
+/// Drops packets between the bridges of the caller's network namespace whose names have this prefix. Needs `CAP_NET_ADMIN`.
+pub fn separate_bridges(prefix: &'static str) -> io::Result<()> {
+    commit(&[(Chain::Arriving, vec![Step::IsBetween(prefix), Step::Drop])]).map(drop)
+}
+
+fn commit(rules: &[(Chain, Vec<Step>)]) -> io::Result<OwnedFd> {
+    nftables::replace(rules).map_err(|error| {
         io::Error::other(format!(
             "nftables: {error}; load the kernel modules nf_tables, nft_chain_nat, nft_connlimit, nft_ct, nft_fib_inet, nft_limit, nft_masq and nft_reject_inet"
         ))

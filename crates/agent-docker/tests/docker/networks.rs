@@ -55,6 +55,58 @@ async fn new_container_inherits_no_tracked_connections() {
     }
 }
 
+/// Regression: Docker 20.10 opens its firewall while it creates any network. The agent then refused the engine, and users without a
+/// filter reached each other.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn users_stay_apart_while_the_firewall_of_the_engine_is_open() {
+    let engine = &Engine::start();
+    let iptables = |arguments: &str| {
+        let output = Command::new("iptables")
+            .args(arguments.split(' '))
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    iptables("-I DOCKER-USER -m conntrack --ctstate ESTABLISHED -j ACCEPT");
+    iptables("-I DOCKER-USER -p tcp --syn -m limit --limit 1/day --limit-burst 1 -j ACCEPT");
+    let agent = TestAgent::new(engine, "apart");
+    let runtime = agent.open().await;
+    runtime.test_isolation().await.unwrap();
+    let first_connection = iptables("-v -S DOCKER-USER 1");
+    assert!(first_connection.contains("-c 1 "), "{first_connection}");
+
+    let outbound = |user, name, script| StartSpec {
+        user_id: UserId(user),
+        network: Network::Outbound,
+        ..spec(&agent.id, name, script)
+    };
+    runtime
+        .start(&with_port(outbound(1, "server", PAGE), 8080))
+        .await
+        .unwrap();
+    runtime.start(&outbound(1, "own", SLEEP)).await.unwrap();
+    runtime.start(&outbound(2, "other", SLEEP)).await.unwrap();
+    engine.docker(&["network", "create", "site"]);
+    let of_site = engine.docker(&["run", "-d", "--network", "site", "regent-test:1", "sleep", "1000"]);
+    iptables("-I FORWARD -j ACCEPT");
+
+    let reaches = |container: &str, host: &str, port| {
+        let connect = ["exec", container, "nc", "-w", "2", host, port, "-e", "true"];
+        engine.docker_output(&connect).status.success()
+    };
+    let address = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
+    let server = engine.docker(&["inspect", "--format", address, &agent.container("server")]);
+    let [own, other] = ["own", "other"].map(|name| agent.container(name));
+    let clients = [&of_site, &own, &other];
+    assert_eq!(
+        clients.map(|client| reaches(client, &server, "8080")),
+        [true, true, false]
+    );
+    assert!(reaches(&other, "outside.test", "80"));
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and Docker"]
 async fn subnets_avoid_networks_and_routes_until_none_is_left() {

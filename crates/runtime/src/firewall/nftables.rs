@@ -22,6 +22,7 @@ const BATCH_END: u16 = 17;
 const NEW_TABLE: u16 = 0xa00;
 const NEW_CHAIN: u16 = 0xa03;
 const NEW_RULE: u16 = 0xa06;
+const DELETE_RULES: u16 = 0xa08;
 // Flags of messages and attributes.
 const REQUEST: u16 = 1;
 const ACK: u16 = 4;
@@ -38,6 +39,9 @@ const LOOPBACK: u32 = 1;
 /// Arguments of the expression `fib`, and its result for an address of another host.
 const TYPE_OF_DESTINATION: [u32; 2] = [3, 2];
 const UNICAST: u32 = 1;
+/// Its arguments for the name of the route's interface, and for its index if that is the input interface, or else 0.
+const NAME_OF_ROUTE: [u32; 2] = [2, 2];
+const ROUTE_BY_INPUT: [u32; 2] = [1, 2 | 8];
 const TCP_SYN: u8 = 0x02;
 const TCP_ACK: u8 = 0x10;
 /// Register that holds the value to compare.
@@ -45,6 +49,7 @@ const REGISTER: u32 = 1;
 // Keys of the expressions `meta`, `ct` and `rt`, and bases of `payload`.
 const INPUT_INTERFACE: u32 = 4;
 const OUTPUT_INTERFACE: u32 = 5;
+const INPUT_NAME: u32 = 6;
 const FAMILY: u32 = 15;
 const PROTOCOL: u32 = 16;
 const STATE: u32 = 0;
@@ -56,6 +61,8 @@ const TRANSPORT_HEADER: u32 = 2;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Chain {
+    /// Sees all incoming packets, also those to other hosts, after their destination was translated.
+    Arriving,
     Input,
     /// Sees outgoing packets before the tracking of connections does.
     Untracked,
@@ -83,6 +90,8 @@ pub(super) enum Step {
     IsFrom(Cidr),
     /// The destination is neither an address of this namespace, nor a broadcast or multicast address.
     IsToOtherHost,
+    /// The packet would go from one interface to another, and both names have this prefix.
+    IsBetween(&'static str),
     /// Matches only IPv4.
     NextHopIsOutside(Cidr),
     /// TCP with SYN and without ACK.
@@ -98,13 +107,19 @@ pub(super) enum Step {
     Reject,
 }
 
-/// Appends rules in one transaction, and returns its socket.
-pub(super) fn append(rules: &[(Chain, Vec<Step>)]) -> io::Result<OwnedFd> {
+/// Replaces the rules of Regent's table in one transaction, and returns its socket.
+pub(super) fn replace(rules: &[(Chain, Vec<Step>)]) -> io::Result<OwnedFd> {
     let table = || attribute(1, TABLE);
     let name = |kind, chain: Chain| attribute(kind, format!("{chain:?}\0").as_bytes());
-    let mut batch = [message(BATCH_BEGIN, 0, &[]), message(NEW_TABLE, 0, &[table()])].concat();
+    let mut batch = [
+        message(BATCH_BEGIN, 0, &[]),
+        message(NEW_TABLE, 0, &[table()]),
+        message(DELETE_RULES, 0, &[table()]),
+    ]
+    .concat();
     for chain in rules.iter().map(|(chain, _)| *chain).collect::<BTreeSet<_>>() {
         let (kind, hook, priority) = match chain {
+            Chain::Arriving => (c"filter", 0, 0),
             Chain::Input => (c"filter", 1, 0),
             Chain::Untracked => (c"filter", 3, (-300_i32).cast_unsigned()),
             Chain::Output => (c"filter", 3, 0),
@@ -161,7 +176,7 @@ fn encode(chain: Chain, step: Step) -> Vec<u8> {
     };
     let verdict = |code| load(0, attribute(NESTED | 2, &numbers(&[code])));
     let interface = match chain {
-        Chain::Input => read("meta", &[INPUT_INTERFACE]),
+        Chain::Arriving | Chain::Input => read("meta", &[INPUT_INTERFACE]),
         Chain::Untracked | Chain::Output | Chain::Translate => read("meta", &[OUTPUT_INTERFACE]),
     };
     match step {
@@ -177,6 +192,12 @@ fn encode(chain: Chain, step: Step) -> Vec<u8> {
         ]
         .concat(),
         Step::IsToOtherHost => compare("fib", &TYPE_OF_DESTINATION, [UNICAST.to_ne_bytes(); 2]),
+        Step::IsBetween(prefix) => [
+            compare("meta", &[INPUT_NAME], [prefix; 2]),
+            compare("fib", &NAME_OF_ROUTE, [prefix; 2]),
+            compare("fib", &ROUTE_BY_INPUT, [[0; 4]; 2]),
+        ]
+        .concat(),
         Step::NextHopIsOutside(Cidr(network)) => [
             read("rt", &[NEXT_HOP]),
             outside([network.network(), network.broadcast()].map(octets)),
