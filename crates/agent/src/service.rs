@@ -96,9 +96,12 @@ pub async fn run(
     if matches!(ended, Err(Error::Deleted)) {
         // Their replacements may run elsewhere.
         let token = service.session.highest_token();
-        shutdown::end_programs(&*service.runtime, token, Remains::Keep).await;
-        if let Err(error) = service.runtime.clean_up(token).await {
-            tracing::warn!(%error, "failed to remove the helpers of the runtime");
+        // Twice, because an engine completes the last call of a cancelled start.
+        for _ in 0..2 {
+            shutdown::end_programs(&*service.runtime, token, Remains::Keep).await;
+            if let Err(error) = service.runtime.clean_up(token).await {
+                tracing::warn!(%error, "failed to remove the helpers of the runtime");
+            }
         }
     }
     ended
@@ -146,6 +149,8 @@ struct AgentService {
     result_sender: mpsc::Sender<TaskResult>,
     results: mpsc::Receiver<TaskResult>,
     tasks: TaskTracker,
+    /// Cancels the running commands, so that none starts a program after the agent has ended the others.
+    cancel_commands: CancellationToken,
 }
 
 impl AgentService {
@@ -274,6 +279,7 @@ impl AgentService {
             result_sender,
             results,
             tasks: TaskTracker::new(),
+            cancel_commands: CancellationToken::new(),
             options,
         })
     }
@@ -354,6 +360,7 @@ impl AgentService {
                 left = self.tasks.len(),
                 "exiting while commands are running; the next start determines their outcomes"
             );
+            self.cancel_commands.cancel();
         }
         if with_sessions
             && tokio::time::timeout(
@@ -835,7 +842,9 @@ impl AgentService {
             // Fails only while the agent is exiting.
             let _ = result_sender.send(TaskResult::Finished(command, outcome)).await;
         };
-        self.tasks.spawn(work.instrument(span));
+        let cancelled = self.cancel_commands.clone();
+        self.tasks
+            .spawn(cancelled.run_until_cancelled_owned(work.instrument(span)));
     }
 
     fn list_homes(&self) {

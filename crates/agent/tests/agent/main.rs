@@ -131,6 +131,23 @@ async fn slow_start_blocks_no_heartbeats_or_other_commands_fault_15() {
     );
 }
 
+/// Regression: a start that was pulling its image went on after a deleted agent had ended its programs.
+#[tokio::test]
+async fn exit_cancels_a_slow_start() {
+    let mut node = Gateway::start().await;
+    let agent = start(&[&node.url]);
+    let (mut link, _) = node.welcomed(0).await;
+    link.command("slow", "start_session", "slow-1", 5);
+    assert_eq!(describe(&link.answer().await), "ack slow");
+    let runtime = agent.runtime.clone();
+    agent.shutdown.cancel();
+    agent.ended().await.unwrap();
+    tokio::task::yield_now().await;
+    // A start that still waits would take it.
+    runtime.permits.add_permits(1);
+    assert_eq!(runtime.permits.available_permits(), 1);
+}
+
 #[tokio::test]
 async fn reconnects_to_next_node_without_repeating_commands() {
     let (mut one, mut two) = (Gateway::start().await, Gateway::start().await);
