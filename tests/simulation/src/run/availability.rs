@@ -40,6 +40,8 @@ const AVAILABILITY: &str = "tolerable faults cost nothing";
 const ADAPT_MS: u64 = 4_500;
 /// Time after the end of a fault until the next one. Connections that hung need some seconds to recover.
 const CALM_MS: u64 = 8_000;
+/// Time for which a sync still hangs after the cluster has adapted, so that it outlasts the checks.
+const EXTRA_HANG_MS: u64 = 10_000;
 /// Timeout of a request that the cluster must serve.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of a request that a node must refuse, in addition to the round trip.
@@ -208,7 +210,15 @@ impl Simulation {
             self.require(is_replaced == (victim == leader), "the wrong node leads")?;
             let leaderships = self.observer.leaderships.len();
             self.heal(environment);
-            self.run_for(CALM_MS)?;
+            // Healing does not end a running sync. Until its end, the node may still send its agents elsewhere.
+            self.run_for(
+                CALM_MS
+                    + if fault == Fault::DiskHung {
+                        EXTRA_HANG_MS
+                    } else {
+                        0
+                    },
+            )?;
             self.run_until_all_serve(&what, START_TIMEOUT_MS)?;
             self.require(
                 self.observer.leaderships.len() == leaderships,
@@ -247,8 +257,8 @@ impl Simulation {
             Fault::LinkCut => cut(leader),
             Fault::PeerPortBlocked => self.network.block(victim, PEER),
             Fault::DiskHung => {
-                // The sync that this write starts outlasts the checks.
-                let hang = Duration::from_millis(adapt_ms) + 2 * REQUEST_TIMEOUT;
+                // The write below starts the sync.
+                let hang = Duration::from_millis(adapt_ms + EXTRA_HANG_MS);
                 self.cluster.members[victim].disk.set_sync_takes(hang);
                 self.require_service(&[leader])?;
             }
