@@ -97,7 +97,6 @@ impl Monitor {
             // The leader stamps the entries, so this node's log time must not be behind it.
             self.clock.follow(report.log_now);
         }
-        self.clock.record_wall_clock(from, report.wall_ms);
         if let Some(peer) = self.context.peers.get(from) {
             peer.speed.lock().syncs = report.syncs;
         }
@@ -300,7 +299,9 @@ pub(crate) async fn exchange_reports(monitor: Arc<Monitor>, id: NodeId) {
             // Long, so that a round trip far above the limit is still measured.
             let deadline = sent_at + monitor.context.timing.vote_timeout();
             if let Ok(Response::Status(report)) = peer.control.call(request, deadline).await {
-                peer.speed.lock().record_round_trip(sent_at.elapsed());
+                let round_trip = sent_at.elapsed();
+                peer.speed.lock().record_round_trip(round_trip);
+                monitor.clock.record_wall_clock(id, report.wall_ms, round_trip);
                 monitor.receive_report(id, report);
             }
         }

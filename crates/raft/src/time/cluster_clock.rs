@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use regent_types::NodeId;
 use tokio::time::Instant;
 
-use super::log_clock::{ClockMajority, LogClock, WrongClock};
+use super::log_clock::{ClockMajority, LogClock, STEP_MS, WrongClock};
 use super::system;
 use super::system::{millis, signed};
 use crate::context::NodeContext;
@@ -101,10 +101,14 @@ impl ClusterClock {
             .then_some(wanted)
     }
 
-    /// Records the wall clock from a member's report.
-    pub(crate) fn record_wall_clock(&self, from: NodeId, wall_ms: u64) {
-        let value = signed(wall_ms) - self.since_start();
-        self.wall_clocks.lock().others.insert(from, value);
+    /// Records the wall clock from a member's response, unless its delay alone could cause a correction.
+    ///
+    /// The age of a request is unknown: it can arrive after a partition has ended.
+    pub(crate) fn record_wall_clock(&self, from: NodeId, wall_ms: u64, round_trip: Duration) {
+        if millis(round_trip) < STEP_MS {
+            let value = signed(wall_ms) - self.since_start();
+            self.wall_clocks.lock().others.insert(from, value);
+        }
     }
 
     /// Removes the wall clocks of nodes that are no longer members.

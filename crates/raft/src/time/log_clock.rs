@@ -27,7 +27,7 @@ const AGREEMENT_MS: u64 = 5_000;
 
 /// Minimum difference between cluster time and the wall clocks that is corrected in one step, in
 /// milliseconds. Slewing removes smaller differences in less than two minutes.
-const STEP_MS: u64 = 1_000;
+pub(crate) const STEP_MS: u64 = 1_000;
 
 /// Wall clocks of a majority of voters that agree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
