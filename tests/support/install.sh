@@ -26,7 +26,7 @@ if [ $# != 0 ]; then
   exit
 fi
 
-install_packages bsdutils bubblewrap busybox-static docker.io gcc iproute2 iptables libc6-dev libfaketime openssh-client \
+install_packages bsdutils bubblewrap busybox-static docker.io gcc iproute2 iptables libc6-dev libfaketime nftables openssh-client \
   procps prometheus python3 python3-venv restic runsc slirp4netns strace systemd util-linux
 command -v npm > /dev/null || install_packages nodejs npm
 cargo nextest --version > /dev/null 2>&1 || cargo install cargo-nextest --locked

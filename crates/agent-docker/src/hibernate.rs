@@ -78,7 +78,6 @@ impl Backend {
         let scope = self.require_scope()?;
         self.wait_for_engine().await?;
         self.check_fence(session.token).await?;
-        self.require_isolation().await?;
         let found = self.container(&session.session, session.start_id).await;
         let needs_start = match &found {
             // An interrupted wake may have created the container again.
@@ -93,6 +92,10 @@ impl Backend {
             return Ok(started);
         }
         let container = found?;
+        let host = container.inspected.host_config.as_ref();
+        if host.and_then(|host| host.network_mode.as_deref()) != Some("none") {
+            self.require_isolation().await?;
+        }
         let spec = self.hibernated_spec(&scope, session).await?;
         if let Some(spec) = spec.filter(|spec| spec.network != Network::None) {
             // `docker network prune` removes the networks of stopped and waiting containers.

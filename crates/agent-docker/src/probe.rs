@@ -4,7 +4,9 @@
 //! of users. That rule does not apply to the networks of the test.
 //!
 //! An engine with a full disk cannot run the test, but its agent must still delete sessions. So the agent then starts, and
-//! repeats the test. Invariant: once the test was requested, no session starts or wakes until it has passed.
+//! repeats the test. The same applies if it cannot add the rule.
+//!
+//! Invariant: once the test was requested, no session with a network starts or wakes until it has passed and the rule exists.
 
 use std::fs::File;
 use std::io;
@@ -28,9 +30,9 @@ impl Backend {
         let mut is_due = self.is_probe_due.lock().await;
         for _ in 0..ATTEMPTS {
             *is_due = *is_due
-                && Box::pin(self.probe())
-                    .await
-                    .map_err(engine_error("cannot test the isolation of the Docker engine"))?;
+                && Box::pin(self.probe()).await.map_err(engine_error(
+                    "cannot ensure that the networks of users are separate, so only `network: none` works",
+                ))?;
         }
         if *is_due {
             return Err(RuntimeError::Engine {
@@ -52,17 +54,7 @@ impl Backend {
             run_blocking(move || File::create(path).and_then(|file| file.lock().map(|()| file))).await?;
         let names = ["server", "client"].map(|side| format!("regent-probe.{id}.{side}"));
         let test = async {
-            if let Some(error) = self
-                .run_tool::<Option<String>>(&Tool::Separate, "host")
-                .await?
-                .value
-            {
-                // Not fatal, because `network: outbound` must work without nftables.
-                tracing::warn!(
-                    error,
-                    "failed to add a rule between the networks of users; only the engine separates them"
-                );
-            }
+            self.run_tool::<()>(&Tool::Separate, "host").await?;
             for name in &names {
                 self.remove_probe_network(name).await?;
                 self.create_probe_network(name).await?;

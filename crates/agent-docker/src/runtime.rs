@@ -125,7 +125,7 @@ impl DockerRuntime {
                     source,
                     ..
                 }) => {
-                    tracing::warn!(error = %source, "failed to test the isolation; retrying before the first start");
+                    tracing::warn!(error = %source, "failed to ensure that networks are separate; retrying before each session with a network");
                     Ok(())
                 }
                 tested => tested,

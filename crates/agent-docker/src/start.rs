@@ -36,7 +36,9 @@ impl Backend {
         let scope = self.require_scope()?;
         self.wait_for_engine().await?;
         self.check_fence(spec.token).await?;
-        self.require_isolation().await?;
+        if spec.network != Network::None {
+            self.require_isolation().await?;
+        }
         let mut deadline = None;
         loop {
             let mut containers = self.list_containers(&scope, Some(&spec.session)).await?;

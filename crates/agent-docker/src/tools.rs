@@ -39,7 +39,7 @@ pub(crate) enum Tool {
     Filter(Vec<Rule>, ConnectionLimit, Cidr),
     /// Lists the tracked connections of this subnet. [`Answer::forget`] then deletes them.
     Forget(Cidr),
-    /// Adds the rule that separates the networks of users to the machine. Returns the error if that fails.
+    /// Adds the rule that separates the networks of users to the machine.
     Separate,
     /// Keeps the files that all sessions mount open. The kernel then grants no lease on them, which would block the next open.
     Hold,
@@ -166,11 +166,7 @@ fn answer(tool: Tool) -> io::Result<Value> {
             io::stdin().read_line(&mut kept)?;
             json!(connections.forget(&serde_json::from_str::<Vec<_>>(&kept)?)?)
         }
-        Tool::Separate => json!(
-            firewall::separate_bridges(BRIDGE_PREFIX)
-                .err()
-                .map(|error| error.to_string())
-        ),
+        Tool::Separate => json!(firewall::separate_bridges(BRIDGE_PREFIX)?),
         Tool::Hold => {
             let files = fs::read_dir(RELAY_FOLDER)?.map(|entry| fs::File::open(entry?.path()));
             json!(files.collect::<io::Result<Vec<_>>>().map(std::mem::forget)?)

@@ -1,12 +1,13 @@
 //! Networks of users: their number, their subnets and their removal.
 
-use std::process::Command;
+use std::io::Write as _;
+use std::process::{Command, Stdio};
 
 use futures::{StreamExt as _, stream};
 use regent_agent_docker::DockerOptions;
 use regent_harness::docker::Engine;
 use regent_harness::eventually;
-use regent_runtime::{Runtime as _, StartSpec};
+use regent_runtime::{HibernateMode, Runtime as _, StartSpec};
 use regent_types::template::Network;
 use regent_types::{FencingToken, UserId};
 
@@ -105,6 +106,62 @@ async fn users_stay_apart_while_the_firewall_of_the_engine_is_open() {
         [true, true, false]
     );
     assert!(reaches(&other, "outside.test", "80"));
+}
+
+/// Regression: without its rule, the agent only logged a warning.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn no_session_gets_a_network_without_the_agents_rule() {
+    let engine = &Engine::start();
+    let agent = TestAgent::new(engine, "ruleless");
+    let runtime = agent.open().await;
+    let session = |name, network| StartSpec {
+        network,
+        hibernate: Some(HibernateMode::Pause),
+        ..spec(&agent.id, name, SLEEP)
+    };
+    let (asleep, outbound) = (
+        session("asleep", Network::Outbound),
+        session("new", Network::Outbound),
+    );
+    runtime.start(&asleep).await.unwrap();
+    runtime.hibernate(&asleep.session_ref()).await.unwrap();
+
+    // Only its owner can change this table, which ends with that process.
+    let mut owner = Command::new("nft");
+    owner.arg("-i").stdin(Stdio::piped()).stdout(Stdio::null());
+    let mut owner = owner.spawn().unwrap();
+    writeln!(
+        owner.stdin.as_ref().unwrap(),
+        "add table inet regent {{ flags owner; }}"
+    )
+    .unwrap();
+    eventually("the table", async || {
+        let list = Command::new("nft")
+            .args(["list", "table", "inet", "regent"])
+            .output();
+        list.unwrap().status.success().then_some(())
+    })
+    .await;
+    runtime.test_isolation().await.unwrap();
+    for refused in [
+        runtime.start(&outbound).await,
+        runtime.wake(&asleep.session_ref()).await,
+    ] {
+        let text = format!("{refused:?}");
+        assert!(
+            text.contains("nftables") && text.contains("network: none"),
+            "{text}"
+        );
+    }
+    let alone = session("alone", Network::None);
+    runtime.start(&alone).await.unwrap();
+    runtime.hibernate(&alone.session_ref()).await.unwrap();
+    runtime.wake(&alone.session_ref()).await.unwrap();
+
+    // Closes its input.
+    owner.wait().unwrap();
+    runtime.start(&outbound).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
