@@ -13,6 +13,7 @@ use regent_runtime::{Observed, RuntimeError, RuntimeEvent, SessionRef, StartId};
 use regent_types::{FencingToken, SessionName};
 use serde_json::json;
 use tokio::sync::broadcast;
+use tokio_util::task::TaskTracker;
 
 use crate::api::{NamespaceClient, ResourceClient};
 use crate::fence::ConfigMapFence;
@@ -47,6 +48,8 @@ pub(crate) struct Backend {
     /// Sessions that this process started or woke. Their exits are reported even if they happen before the monitor's
     /// first review of all sessions.
     started_here: Mutex<BTreeMap<SessionName, StartId>>,
+    /// Requests that create a Deployment. The API server may complete one even if its caller is cancelled.
+    pub(crate) creations: TaskTracker,
     pub(crate) events: broadcast::Sender<RuntimeEvent>,
     changes: broadcast::Sender<SessionName>,
 }
@@ -61,6 +64,7 @@ impl Backend {
             scope: OnceLock::new(),
             highest_used_token: AtomicU64::new(0),
             started_here: Mutex::default(),
+            creations: TaskTracker::new(),
             events: broadcast::channel(EVENT_BUFFER).0,
             changes: broadcast::channel(CHANGE_BUFFER).0,
         }

@@ -104,6 +104,10 @@ impl Runtime for KubernetesRuntime {
         Box::pin(self.backend.stop(session, grace))
     }
 
+    fn clean_up(&self, token: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>> {
+        Box::pin(self.backend.remove_unfinished_starts(token))
+    }
+
     fn homes(&self) -> BoxFuture<'_, Result<Vec<HomeReport>, RuntimeError>> {
         Box::pin(self.backend.homes())
     }

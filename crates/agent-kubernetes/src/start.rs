@@ -136,7 +136,15 @@ impl Backend {
     ) -> Result<Option<SessionRecord>, RuntimeError> {
         self.ensure_shared_policies().await?;
         let deployments = self.client.deployments();
-        match deployments.create(&manifests.deployment).await {
+        let (client, manifest) = (deployments.clone(), manifests.deployment.clone());
+        let creation = self
+            .creations
+            .spawn(async move { client.create(&manifest).await });
+        let created = creation.await.map_err(|error| RuntimeError::Io {
+            what: "cannot create the Deployment".to_owned(),
+            source: error.into(),
+        })?;
+        match created {
             Ok(created) => {
                 tracing::info!(
                     start = %session.start_id,

@@ -5,9 +5,11 @@
 
 use std::time::Duration;
 
+use futures::future::join_all;
 use kube::ResourceExt;
 use kube::api::{DeleteParams, DynamicObject, Preconditions};
 use regent_runtime::{Exit, FULL_GRACE, RuntimeError, SessionRef};
+use regent_types::FencingToken;
 use tokio::time::Instant;
 
 use crate::backend::{Backend, ChangeWaiter};
@@ -61,6 +63,26 @@ impl Backend {
         self.remove_session(session, grace).await?;
         self.unmark_started_here(&session.session);
         Ok(())
+    }
+
+    /// Removes the sessions whose start is unfinished. `list` omits them, but Kubernetes would still run them.
+    pub(crate) async fn remove_unfinished_starts(&self, token: FencingToken) -> Result<(), RuntimeError> {
+        self.creations.close();
+        self.creations.wait().await;
+        let deployments = self.client.deployments().list(&self.scope()?.selector()).await?;
+        let records = deployments
+            .iter()
+            .filter_map(|found| SessionRecord::parse(found).ok());
+        let unfinished = records.filter(|record| record.phase == SessionPhase::Starting);
+        let stops = unfinished.map(async |record| {
+            let session = SessionRef {
+                session: record.session,
+                start_id: record.start_id,
+                token,
+            };
+            self.stop(&session, Duration::ZERO).await
+        });
+        join_all(stops).await.into_iter().collect()
     }
 
     /// Removes a session at this start or an older one.

@@ -96,11 +96,11 @@ pub async fn run(
     if matches!(ended, Err(Error::Deleted)) {
         // Their replacements may run elsewhere.
         let token = service.session.highest_token();
-        // Twice, because an engine completes the last call of a cancelled start.
+        // Twice, because a cancelled start may be listed only after the first clean-up.
         for _ in 0..2 {
             shutdown::end_programs(&*service.runtime, token, Remains::Keep).await;
             if let Err(error) = service.runtime.clean_up(token).await {
-                tracing::warn!(%error, "failed to remove the helpers of the runtime");
+                tracing::warn!(%error, "failed to clean up; helpers or unfinished starts may be left");
             }
         }
     }

@@ -277,6 +277,8 @@ pub trait Runtime: Send + Sync + 'static {
     }
 
     /// Removes what the runtime has created for itself. Call this after the last stop of an agent that does not return.
+    ///
+    /// Also settles cancelled starts: afterwards, each of them is either removed or part of [`Runtime::list`].
     fn clean_up(&self, _: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>> {
         Box::pin(std::future::ready(Ok(())))
     }

@@ -123,6 +123,27 @@ async fn failed_pull_names_the_image() {
     assert_eq!(namespace.leftovers(&spec.session).await, Vec::<String>::new());
 }
 
+/// Regression: a pod that was waiting for a node or an image ran after its agent had been deleted.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
+async fn clean_up_removes_only_cancelled_starts() {
+    let namespace = TestNamespace::new("cancelled").await;
+    let runtime = namespace.open().await;
+    let started = runtime.start(&shell(session("runs"), SLEEP)).await.unwrap();
+    let mut spec = shell(session("waits"), SLEEP);
+    spec.container
+        .node_selector
+        .insert("regent.dev/nowhere".to_owned(), "yes".to_owned());
+    let has_pod = async || (namespace.all::<Pod>().await.len() == 2).then_some(());
+    tokio::select! {
+        ended = runtime.start(&spec) => panic!("{ended:?}"),
+        () = eventually("the waiting pod", has_pod) => {}
+    }
+    runtime.clean_up(spec.token).await.unwrap();
+    assert_eq!(namespace.leftovers(&spec.session).await, Vec::<String>::new());
+    assert_eq!(runtime.list().await.unwrap(), [started]);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
 async fn unschedulable_session_reports_why_and_leaves_nothing() {

@@ -882,3 +882,17 @@ async fn wait_for_sleep(pid: u32) {
     })
     .await;
 }
+
+/// Regression: the thread of a cancelled start ran its program after a deleted agent had ended the others.
+#[tokio::test]
+async fn clean_up_waits_for_a_cancelled_start() {
+    let data = Data::new();
+    let (runtime, spec) = (data.open(), spec("late", SLEEP));
+    let lock = fs::File::create(data.path().join("locks/late.lock")).unwrap();
+    lock.lock().unwrap();
+    assert!(runtime.start(&spec).now_or_never().is_none());
+    assert!(runtime.clean_up(spec.token).now_or_never().is_none());
+    lock.unlock().unwrap();
+    runtime.clean_up(spec.token).await.unwrap();
+    assert_eq!(runtime.list().await.unwrap()[0].state, ObservedState::Running);
+}

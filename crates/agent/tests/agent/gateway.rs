@@ -42,6 +42,8 @@ pub(crate) const TOKEN: &str = "regent_secret";
 pub(crate) struct Gateway {
     pub(crate) url: String,
     pub(crate) registrations: Arc<AtomicUsize>,
+    /// Refuses further connections, as for a deleted agent.
+    pub(crate) is_deleted: Arc<AtomicBool>,
     links: mpsc::UnboundedReceiver<Link>,
 }
 
@@ -49,6 +51,7 @@ pub(crate) struct Gateway {
 struct GatewayState {
     links: mpsc::UnboundedSender<Link>,
     registrations: Arc<AtomicUsize>,
+    is_deleted: Arc<AtomicBool>,
 }
 
 /// Gateway's end of a connection.
@@ -62,9 +65,11 @@ impl Gateway {
     pub(crate) async fn start() -> Self {
         let (links, accepted) = mpsc::unbounded_channel();
         let registrations = Arc::new(AtomicUsize::new(0));
+        let is_deleted = Arc::new(AtomicBool::new(false));
         let state = GatewayState {
             links,
             registrations: registrations.clone(),
+            is_deleted: is_deleted.clone(),
         };
         let app = Router::new()
             .route("/api/v1/agents/register", post(register))
@@ -76,6 +81,7 @@ impl Gateway {
         Self {
             url,
             registrations,
+            is_deleted,
             links: accepted,
         }
     }
@@ -135,6 +141,10 @@ async fn connect(
 ) -> Response {
     if headers.get("authorization").and_then(|v| v.to_str().ok()) != Some(&format!("Bearer {TOKEN}")) {
         return refused();
+    }
+    if state.is_deleted.load(Ordering::SeqCst) {
+        let problem = regent_types::Problem::new(regent_types::Code::Gone, "deleted");
+        return (StatusCode::GONE, axum::Json(problem)).into_response();
     }
     upgrade.on_upgrade(move |socket| forward_messages(socket, state, query.unwrap_or_default()))
 }
@@ -295,6 +305,8 @@ pub(crate) struct FakeRuntime {
     pub(crate) probes: AtomicUsize,
     /// Number of programs that received SIGHUP.
     pub(crate) hangups: Arc<AtomicUsize>,
+    /// Session of a cancelled start, which runs after the next `clean_up`.
+    pub(crate) late_start: Mutex<Option<&'static str>>,
 }
 
 /// Program that exits with its name as the code. If that is no number, it runs until SIGHUP.
@@ -325,6 +337,7 @@ impl FakeRuntime {
             engine_down: AtomicBool::new(false),
             probes: AtomicUsize::new(0),
             hangups: Arc::default(),
+            late_start: Mutex::default(),
         })
     }
 
@@ -422,6 +435,13 @@ impl Runtime for FakeRuntime {
             self.sessions.lock().unwrap().remove(&session.session);
             Ok(())
         })
+    }
+
+    fn clean_up(&self, _: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>> {
+        if let Some(session) = self.late_start.lock().unwrap().take() {
+            self.put(session, ObservedState::Running);
+        }
+        Box::pin(std::future::ready(Ok(())))
     }
 
     fn homes(&self) -> BoxFuture<'_, Result<Vec<regent_runtime::HomeReport>, RuntimeError>> {

@@ -149,6 +149,22 @@ async fn exit_cancels_a_slow_start() {
 }
 
 #[tokio::test]
+async fn deleted_agent_also_ends_the_program_of_a_late_start() {
+    let mut node = Gateway::start().await;
+    let agent = start(&[&node.url]);
+    let (link, _) = node.welcomed(0).await;
+    let runtime = agent.runtime.clone();
+    runtime.put("early", ObservedState::Running);
+    *runtime.late_start.lock().unwrap() = Some("late");
+    node.is_deleted.store(true, Ordering::SeqCst);
+    drop(link);
+    assert!(matches!(agent.ended().await, Err(Error::Deleted)));
+    let sessions = runtime.sessions.lock().unwrap();
+    let states: Vec<_> = sessions.values().map(|session| session.state).collect();
+    assert_eq!(states, [ObservedState::Exited(Exit::Code(0)); 2]);
+}
+
+#[tokio::test]
 async fn reconnects_to_next_node_without_repeating_commands() {
     let (mut one, mut two) = (Gateway::start().await, Gateway::start().await);
     let agent = start(&[&one.url, &two.url]);
