@@ -7,3 +7,4 @@ mod leader_failure;
 mod replication;
 mod snapshots;
 mod support;
+mod time;

@@ -60,10 +60,20 @@ pub(crate) struct Cluster {
     pub(crate) members: BTreeMap<NodeId, String>,
     pub(crate) disks: BTreeMap<u64, MemoryDisk>,
     pub(crate) snapshots: SnapshotPolicy,
+    pub(crate) timing: Timing,
     folders: TempDir,
     /// Actual listen address of each running node.
     behind: watch::Sender<BTreeMap<u64, SocketAddr>>,
-    cut: watch::Sender<BTreeSet<u64>>,
+    cut: watch::Sender<Cut>,
+}
+
+/// Connections whose traffic the proxies hold back.
+#[derive(Default)]
+struct Cut {
+    /// Nodes at either end.
+    nodes: BTreeSet<u64>,
+    /// Node that has accepted the connection.
+    listener: Option<u64>,
 }
 
 impl Cluster {
@@ -75,12 +85,13 @@ impl Cluster {
             .with_env_filter(filter)
             .with_test_writer()
             .try_init();
-        let (cut, _) = watch::channel(BTreeSet::new());
+        let (cut, _) = watch::channel(Cut::default());
         let mut cluster = Self {
             nodes: BTreeMap::new(),
             members: BTreeMap::new(),
             disks: BTreeMap::new(),
             snapshots: SnapshotPolicy::default(),
+            timing: Timing::default(),
             folders: tempfile::tempdir().unwrap(),
             behind: watch::Sender::default(),
             cut,
@@ -109,12 +120,18 @@ impl Cluster {
     pub(crate) async fn start_with(snapshots: SnapshotPolicy) -> Self {
         let mut cluster = Self::plan().await;
         cluster.snapshots = snapshots;
+        cluster.launch().await;
+        cluster
+    }
+
+    /// Does the same as [`Cluster::start`] for a planned cluster.
+    pub(crate) async fn launch(&mut self) {
         for id in 1..=3 {
-            cluster.start_node(id).await;
+            self.start_node(id).await;
         }
-        let leader = cluster.leader().await;
+        let leader = self.leader().await;
         let init = InitCluster {
-            cluster_id: cluster.nodes[&leader].cluster_id().unwrap(),
+            cluster_id: self.nodes[&leader].cluster_id().unwrap(),
             admin: UserName::new("admin").unwrap(),
             password_hash: None,
             token: Some((TokenId::new("root").unwrap(), [7; 32])),
@@ -124,9 +141,8 @@ impl Cluster {
             idempotency: None,
             operation: Operation::InitCluster(init),
         };
-        let done = cluster.nodes[&leader].propose(&request, soon()).await.unwrap();
+        let done = self.nodes[&leader].propose(&request, soon()).await.unwrap();
         done.applied.unwrap();
-        cluster
     }
 
     /// Returns the options of node `id` with a new port, and points the proxy to it.
@@ -146,7 +162,7 @@ impl Cluster {
             advertise_http: format!("http://node-{id}"),
             members: self.members.clone(),
             secret: ClusterSecret::new(SECRET).unwrap(),
-            timing: Timing::default(),
+            timing: self.timing.clone(),
             snapshots: self.snapshots.clone(),
             listener: Some(listener),
             sockets: Arc::new(Tcp),
@@ -171,11 +187,16 @@ impl Cluster {
 
     /// Silently drops all traffic of these nodes until [`Cluster::heal`].
     pub(crate) fn isolate(&self, ids: impl IntoIterator<Item = u64>) {
-        self.cut.send_replace(ids.into_iter().collect());
+        self.cut.send_modify(|cut| cut.nodes = ids.into_iter().collect());
+    }
+
+    /// Delays all requests to this node until [`Cluster::heal`]. Its own requests still get responses.
+    pub(crate) fn delay_requests_to(&self, id: u64) {
+        self.cut.send_modify(|cut| cut.listener = Some(id));
     }
 
     pub(crate) fn heal(&self) {
-        self.cut.send_replace(BTreeSet::new());
+        self.cut.send_replace(Cut::default());
     }
 
     /// Waits until a node that is not isolated leads, and returns it.
@@ -184,7 +205,7 @@ impl Cluster {
             let cut = self.cut.borrow();
             self.nodes
                 .iter()
-                .find(|(id, n)| !cut.contains(id) && n.leadership().borrow().own.is_some())
+                .find(|(id, n)| !cut.nodes.contains(id) && n.leadership().borrow().own.is_some())
                 .map(|(id, _)| *id)
         })
         .await
@@ -304,7 +325,7 @@ async fn proxy(
     front: TcpListener,
     to: u64,
     behind: watch::Receiver<BTreeMap<u64, SocketAddr>>,
-    cut: watch::Receiver<BTreeSet<u64>>,
+    cut: watch::Receiver<Cut>,
 ) {
     while let Ok((client, _)) = front.accept().await {
         let behind = behind.borrow().get(&to).copied();
@@ -315,7 +336,7 @@ async fn proxy(
 }
 
 /// Forwards data in both directions while neither end is isolated.
-async fn relay(mut client: TcpStream, to: u64, behind: SocketAddr, cut: watch::Receiver<BTreeSet<u64>>) {
+async fn relay(mut client: TcpStream, to: u64, behind: SocketAddr, cut: watch::Receiver<Cut>) {
     let mut length = [0; 4];
     if client.read_exact(&mut length).await.is_err() {
         return;
@@ -345,16 +366,16 @@ async fn relay(mut client: TcpStream, to: u64, behind: SocketAddr, cut: watch::R
     }
 }
 
-async fn open(cut: &mut watch::Receiver<BTreeSet<u64>>, ends: [u64; 2]) {
+async fn open(cut: &mut watch::Receiver<Cut>, ends: [u64; 2]) {
     let _ = cut
-        .wait_for(|cut| !ends.iter().any(|end| cut.contains(end)))
+        .wait_for(|cut| cut.listener != Some(ends[1]) && !ends.iter().any(|end| cut.nodes.contains(end)))
         .await;
 }
 
 async fn pump(
     from: &mut (impl AsyncReadExt + Unpin),
     to: &mut (impl AsyncWriteExt + Unpin),
-    mut cut: watch::Receiver<BTreeSet<u64>>,
+    mut cut: watch::Receiver<Cut>,
     ends: [u64; 2],
 ) {
     let mut buffer = vec![0; 64 * 1024];
