@@ -31,7 +31,7 @@ impl Backend {
         for _ in 0..ATTEMPTS {
             *is_due = *is_due
                 && Box::pin(self.probe()).await.map_err(engine_error(
-                    "cannot ensure that the networks of users are separate, so only `network: none` works",
+                    "the agent cannot separate the networks of users, so only `network: none` works until its operator repairs that",
                 ))?;
         }
         if *is_due {

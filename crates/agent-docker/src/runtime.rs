@@ -205,7 +205,7 @@ impl Runtime for DockerRuntime {
         let backend = Arc::clone(&self.backend);
         tokio::spawn(async move {
             if let Err(error) = backend.open_gates().await {
-                tracing::warn!(%error, "failed to find interrupted starts; they will time out");
+                tracing::warn!(%error, "failed to complete interrupted starts; they will time out");
             }
         });
     }

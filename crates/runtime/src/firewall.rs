@@ -116,9 +116,12 @@ pub fn separate_bridges(prefix: &'static str) -> io::Result<()> {
 
 fn commit(rules: &[(Chain, Vec<Step>)]) -> io::Result<OwnedFd> {
     nftables::replace(rules).map_err(|error| {
-        io::Error::other(format!(
-            "nftables: {error}; load the kernel modules nf_tables, nft_chain_nat, nft_connlimit, nft_ct, nft_fib_inet, nft_limit, nft_masq and nft_reject_inet"
-        ))
+        let advice = if error.kind() == io::ErrorKind::PermissionDenied {
+            "allow the capability NET_ADMIN, and end any program that owns the table `inet regent`"
+        } else {
+            "load the kernel modules nf_tables, nft_chain_nat, nft_connlimit, nft_ct, nft_fib_inet, nft_limit, nft_masq and nft_reject_inet"
+        };
+        io::Error::other(format!("nftables: {error}; {advice}"))
     })
 }
 
