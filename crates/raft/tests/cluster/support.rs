@@ -67,7 +67,7 @@ pub(crate) struct Cluster {
     cut: watch::Sender<Cut>,
 }
 
-/// Connections whose traffic the proxies hold back.
+/// Connections on which the proxies delay all traffic.
 #[derive(Default)]
 struct Cut {
     /// Nodes at either end.
