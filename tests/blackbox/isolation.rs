@@ -173,7 +173,7 @@ async fn deleted_agent_leaves_no_container_running() {
     crate::homes::run(&dev, "agent delete --force docker");
     eventually("the end of the agent", async || {
         dev.agent_log(agent)
-            .contains("was deleted from the cluster")
+            .contains("has ended its programs")
             .then_some(())
     })
     .await;

@@ -1,9 +1,10 @@
 //! Programs crash and machines are lost: their sessions come back.
 
-use regent_harness::{Dev, eventually, session_state};
+use regent_harness::{Dev, eventually, send, session_state};
 use regent_types::SessionName;
 use regent_types::agent::AgentStatus;
 use regent_types::session::{Session, SessionState};
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::session_programs::create;
@@ -199,9 +200,52 @@ async fn deleted_agent_ends_its_programs() {
             dev.restart_agent(agent);
         }
         eventually("the end of the program and of its agent", async || {
-            (!program.is_alive() && dev.agent_log(agent).contains("was deleted from the cluster"))
-                .then_some(())
+            (!program.is_alive() && dev.agent_log(agent).contains("has ended its programs")).then_some(())
         })
         .await;
     }
+}
+
+/// Regression: only the last leader could end the programs, and only until the id was registered again.
+#[tokio::test]
+async fn standby_or_replaced_agent_ends_its_programs() {
+    let mut dev = Dev::single();
+    apply_template(&dev, &json!({ "command": ["sh", "-c", WORK] }));
+    dev.cli_output(&["agent", "cordon", dev.agent_id().as_str()]);
+    let names = ["a", "b", "c"];
+    let replicas = dev.add_replicas("three", &names, &[]).await;
+    let leader = async |dev: &Dev, except: Option<usize>| {
+        eventually("a leader and all standbys", async || {
+            let agent = dev.client().agent(&"three".parse().unwrap()).await.ok()?;
+            let leader = agent.replicas.iter().find(|replica| replica.leader)?;
+            let index = names.iter().position(|name| *name == leader.name.as_str())?;
+            (Some(index) != except && (except.is_some() || agent.replicas.len() == 3)).then_some(index)
+        })
+        .await
+    };
+    let first = leader(&dev, None).await;
+    create(&dev, &["work", "--name", "shared"]);
+    let program = process_of(&running_in(&dev, "shared", 1).await);
+    dev.kill_agent(replicas[first]);
+    let second = leader(&dev, Some(first)).await;
+    dev.kill_agent(replicas[second]);
+    dev.cli_output(&["agent", "delete", "--force", "three"]);
+    eventually("the end of the program", async || {
+        (!program.is_alive()).then_some(())
+    })
+    .await;
+
+    let agent = dev.add_agent("replaced", &[]).await;
+    dev.agent_online(&"replaced".parse().unwrap()).await;
+    create(&dev, &["work", "--name", "old"]);
+    let program = process_of(&running_in(&dev, "old", 1).await);
+    let pid = dev.file.agents[agent].pid;
+    send(pid, Signal::STOP);
+    dev.cli_output(&["agent", "delete", "--force", "replaced"]);
+    dev.cli_output(&["agent", "register", "replaced"]);
+    send(pid, Signal::CONT);
+    eventually("the end of the program", async || {
+        (!program.is_alive()).then_some(())
+    })
+    .await;
 }

@@ -65,7 +65,7 @@ impl Backend {
         Ok(())
     }
 
-    /// Removes the sessions whose start is unfinished. `list` omits them, but Kubernetes would still run them.
+    /// Removes unfinished starts. `list` omits them, but Kubernetes would still run them.
     pub(crate) async fn remove_unfinished_starts(&self, token: FencingToken) -> Result<(), RuntimeError> {
         self.creations.close();
         self.creations.wait().await;

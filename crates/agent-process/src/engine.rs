@@ -28,6 +28,7 @@ use regent_runtime::{
 use regent_types::stream::{LogRequest, PortTarget};
 use regent_types::{ClusterId, FencingToken, SessionName};
 use rustix::process::Signal;
+use tokio_util::task::TaskTracker;
 
 use self::inspect::Inspection;
 use self::launch::LAUNCH_TIMEOUT;
@@ -91,6 +92,8 @@ pub(crate) struct Engine {
     /// Ports assigned by this process. The kernel may offer a port again before the session has bound it.
     pub(crate) ports: Mutex<BTreeMap<SessionName, u16>>,
     listeners: KnownListeners,
+    /// Threads that start a session. They continue if their caller is cancelled, but launch nothing once this is closed.
+    pub(crate) starts: TaskTracker,
 }
 
 impl Engine {
@@ -113,6 +116,7 @@ impl Engine {
             boot: boot_id(),
             ports: Mutex::default(),
             listeners: KnownListeners::default(),
+            starts: TaskTracker::new(),
             layout,
             options,
         };
@@ -163,6 +167,12 @@ impl Engine {
         // Removes an older start, or the remains of a start during which the agent was killed.
         let clean_up = |grace| self.remove(&folder, grace);
         clean_up(FULL_GRACE).map_err(stop_incomplete(session))?;
+        if self.starts.is_closed() {
+            lock.remove();
+            return Err(io_error("the agent is exiting")(
+                io::ErrorKind::Interrupted.into(),
+            ));
+        }
         self.launch(spec, &folder)
             .inspect_err(|_| match clean_up(Duration::ZERO) {
                 Ok(()) => lock.remove(),

@@ -32,7 +32,6 @@ use regent_types::{ClusterId, FencingToken, HomeId, SessionName};
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, broadcast};
 use tokio_util::sync::{CancellationToken, DropGuard};
-use tokio_util::task::TaskTracker;
 
 use regent_runtime::deadlines::Deadlines;
 use regent_runtime::disk::{self, DiskSpace, DiskTarget, DiskUsage};
@@ -104,8 +103,6 @@ struct ProcessRuntimeState {
     stopped: CancellationToken,
     searches: Semaphore,
     readings: Semaphore,
-    /// Threads that start a session. They continue if their caller is cancelled.
-    starts: TaskTracker,
 }
 
 impl ProcessRuntime {
@@ -121,7 +118,6 @@ impl ProcessRuntime {
             stopped: stopped.clone(),
             searches: Semaphore::new(MAX_SEARCHES),
             readings: Semaphore::new(usage::MAX_READINGS),
-            starts: TaskTracker::new(),
         };
         Ok(Self {
             state: Arc::new(state),
@@ -220,7 +216,7 @@ impl Runtime for ProcessRuntime {
 
     fn start<'a>(&'a self, spec: &'a StartSpec) -> BoxFuture<'a, Result<Observed, RuntimeError>> {
         Box::pin(async move {
-            let (spec, in_flight) = (spec.clone(), self.state.starts.token());
+            let (spec, in_flight) = (spec.clone(), self.state.engine.starts.token());
             let launched = self.state.blocking(move |engine| {
                 let _in_flight = in_flight;
                 engine.start(&spec)
@@ -231,8 +227,8 @@ impl Runtime for ProcessRuntime {
 
     fn clean_up(&self, _: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>> {
         Box::pin(async {
-            self.state.starts.close();
-            self.state.starts.wait().await;
+            self.state.engine.starts.close();
+            self.state.engine.starts.wait().await;
             Ok(())
         })
     }

@@ -2,7 +2,7 @@
 
 use futures::future::BoxFuture;
 use regent_client::{Error as ClientError, WebSocketError};
-use regent_types::{ClusterId, Code, Problem};
+use regent_types::{ClusterId, Code, FencingToken, Problem};
 
 use crate::connection::Connection;
 use regent_runtime::{Observed, RuntimeError};
@@ -42,10 +42,14 @@ impl ConnectError {
         matches!(self, Self::Dial(WebSocketError::Refused { status, .. }) if status.as_u16() == 404)
     }
 
-    /// Returns whether the agent's cluster has deleted it.
-    pub(crate) fn is_deleted(&self) -> bool {
-        matches!(self, Self::Dial(WebSocketError::Refused { status, body }) if status.as_u16() == 410
-            && serde_json::from_str::<Problem>(body).is_ok_and(|problem| problem.code == Code::Gone))
+    /// If the agent's cluster has deleted it, returns an upper bound of the tokens of its leaders, or 0 without one.
+    pub(crate) fn deletion(&self) -> Option<FencingToken> {
+        let Self::Dial(WebSocketError::Refused { status, body }) = self else {
+            return None;
+        };
+        let problem: Problem = serde_json::from_str(body).ok()?;
+        let last_token = problem.extra.get("lastToken").and_then(serde_json::Value::as_u64);
+        (status.as_u16() == 410 && problem.code == Code::Gone).then(|| FencingToken(last_token.unwrap_or(0)))
     }
 
     /// Returns whether the control plane rejected the agent's token.

@@ -39,6 +39,8 @@ pub(crate) struct NodeAddress {
     pub(crate) replica: Option<ReplicaName>,
     /// Cluster that has welcomed the agent before.
     pub(crate) cluster: Option<ClusterId>,
+    /// Runtime id, once this process has led the agent.
+    pub(crate) led: Option<String>,
 }
 
 /// Event of a connection.
@@ -86,8 +88,12 @@ impl Connection {
             .as_ref()
             .map(|id| format!("&cluster={id}"))
             .unwrap_or_default();
+        let led = address.led.as_ref().map_or_else(String::new, |id| {
+            id.bytes()
+                .fold("&led=".to_owned(), |text, byte| format!("{text}%{byte:02x}"))
+        });
         let path = format!(
-            "/api/v1/agents/connect?agent_id={}{replica}{cluster}&protocol={PROTOCOL}",
+            "/api/v1/agents/connect?agent_id={}{replica}{cluster}{led}&protocol={PROTOCOL}",
             address.agent
         );
         let config = WebSocketConfig::default()

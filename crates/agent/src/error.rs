@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use regent_client::Error as ClientError;
+use regent_types::FencingToken;
 
 use crate::control::effect::Fatal;
 use crate::execute::ExecutorError;
@@ -21,7 +22,15 @@ pub enum Error {
     #[error(
         "the agent was deleted from the cluster, so it has ended its programs and kept their files; to use this machine again, create a new token"
     )]
-    Deleted,
+    Deleted {
+        /// No leader of the deleted agent had a higher fencing token. 0 if unknown.
+        last_token: FencingToken,
+    },
+    /// The cluster has deleted the agent, and its runtime has failed.
+    #[error(
+        "the agent was deleted from the cluster, but its programs may still run; start it again, or end them by hand"
+    )]
+    ProgramsLeft(#[source] RuntimeError),
     /// The server URLs or the token are invalid.
     #[error(transparent)]
     Configuration(#[from] ClientError),

@@ -43,7 +43,7 @@ use crate::host_lease::HostLease;
 use crate::options::Options;
 use crate::saves::Saves;
 use crate::self_check::{self, Checked};
-use crate::shutdown::{self, Remains};
+use crate::shutdown;
 use crate::streams::SessionStreams;
 use regent_runtime::deadlines::Deadlines;
 use regent_runtime::files;
@@ -93,16 +93,10 @@ pub async fn run(
         service.release().await;
     }
     service.end(with_sessions).await;
-    if matches!(ended, Err(Error::Deleted)) {
-        // Their replacements may run elsewhere.
+    if let Err(Error::Deleted { last_token }) = ended {
         let token = service.session.highest_token();
-        // Twice, because a cancelled start may be listed only after the first clean-up.
-        for _ in 0..2 {
-            shutdown::end_programs(&*service.runtime, token, Remains::Keep).await;
-            if let Err(error) = service.runtime.clean_up(token).await {
-                tracing::warn!(%error, "failed to clean up; helpers or unfinished starts may be left");
-            }
-        }
+        let ending = shutdown::after_deletion(&*service.runtime, token, last_token, &shutdown);
+        ending.await.map_err(Error::ProgramsLeft)?;
     }
     ended
 }
@@ -140,6 +134,7 @@ struct AgentService {
     registered: bool,
     /// Cluster id that the runtime uses to find its sessions, once it is known.
     cluster: Option<ClusterId>,
+    has_led: bool,
     auth_failures: u32,
     backoff: FullJitter,
     attempt: Option<ConnectAttempt>,
@@ -271,6 +266,7 @@ impl AgentService {
             server: rand::random_range(0..options.servers.len().max(1)),
             registered: false,
             cluster,
+            has_led: false,
             auth_failures: 0,
             backoff: FullJitter::new(INITIAL_BACKOFF, MAX_BACKOFF),
             attempt: None,
@@ -402,7 +398,7 @@ impl AgentService {
                 if error.is_refusal()
                     && address.cluster.is_some()
                     && let Err(deleted) = Connection::dial(&address).await.map_err(ConnectError::Dial)
-                    && deleted.is_deleted()
+                    && deleted.deletion().is_some()
                 {
                     return Err(deleted);
                 }
@@ -439,6 +435,7 @@ impl AgentService {
             agent: self.options.agent_id.clone(),
             replica: self.options.replica.clone(),
             cluster: self.session.cluster().cloned(),
+            led: self.has_led.then(|| self.runtime.runtime_id().to_owned()),
         }
     }
 
@@ -488,8 +485,10 @@ impl AgentService {
                 }
                 self.session.connected(boot_ms(), &found);
             }
-            Err(error) if error.is_deleted() => return Err(Error::Deleted),
             Err(error) => {
+                if let Some(last_token) = error.deletion() {
+                    return Err(Error::Deleted { last_token });
+                }
                 if matches!(error, ConnectError::Dial(_)) {
                     self.registered = !error.is_unknown_agent();
                 }
@@ -515,6 +514,7 @@ impl AgentService {
                     lease.observe(command);
                 }
                 self.session.frame(now, frame);
+                self.has_led |= self.session.leads();
             }
             ConnectionEvent::Traffic => self.session.record_traffic(now),
             ConnectionEvent::Closed { superseded, reason } => {

@@ -26,7 +26,7 @@ use axum::response::{IntoResponse, Response};
 use regent_panics::contain;
 use regent_state::Permission;
 use regent_types::frame::{MAX_FRAME, PROTOCOL};
-use regent_types::{AgentId, Code, ReplicaName, Revision, TokenId};
+use regent_types::{AgentId, Code, Problem, ReplicaName, Revision, TokenId};
 use serde::Deserialize;
 use tracing::Instrument as _;
 use tracing::field::Empty;
@@ -52,6 +52,9 @@ pub(crate) struct ConnectQuery {
     /// Cluster that has welcomed the agent before.
     #[serde(default)]
     cluster: String,
+    /// Runtime id with which the calling process has led the agent.
+    #[serde(default)]
+    led: Option<String>,
 }
 
 /// Connect an agent
@@ -63,6 +66,7 @@ pub(crate) struct ConnectQuery {
     params(("agent_id" = String, Query, description = "Agent id"),
         ("replica" = Option<String>, Query, description = "Replica name; empty for an agent without replicas"),
         ("cluster" = Option<String>, Query, description = "Id of the cluster that has welcomed the agent before. That cluster answers 410 instead of 401 if it has deleted the agent"),
+        ("led" = Option<String>, Query, description = "Runtime id with which this process has led the agent. The answer is also 410 instead of 401 if the agent now has another one"),
         ("protocol" = Option<u32>, Query, description = "Protocol version, currently 3. Without it, an agent that does not send `hello` within 2 s is treated as a StreamSpace v2 agent")),
     responses((status = 101, description = "Switched to WebSocket"), ReadProblems))]
 pub(crate) async fn connect(
@@ -87,11 +91,8 @@ pub(crate) async fn connect(
         }
     };
     let (token, opened_at) = match authenticate(&app, &agent, &headers).await {
-        Err(error)
-            if error.code() == Code::Unauthenticated && was_deleted(&app, &agent, &query.cluster).await =>
-        {
-            let detail = format!("agent {agent} was deleted; end its programs");
-            return Err(ApiError::new(Code::Gone, detail));
+        Err(error) if error.code() == Code::Unauthenticated => {
+            return Err(deletion(&app, &agent, &query).await.unwrap_or(error));
         }
         authenticated => authenticated?,
     };
@@ -153,10 +154,18 @@ async fn authenticate(
     Ok((caller.0.token, view.state.revision()))
 }
 
-/// Returns true if this is the cluster that the agent knows, and it no longer has the agent. A restored cluster has another id.
-async fn was_deleted(app: &AppState, agent: &AgentId, cluster: &str) -> bool {
-    let is_missing = |state: &regent_state::State| {
-        state.cluster_id().is_some_and(|id| id.as_str() == cluster) && state.agent(agent).is_none()
+/// Returns the error for a deleted agent if this is the cluster that it knows, and the agent is missing or was replaced by
+/// another runtime. A restored cluster has another id.
+async fn deletion(app: &AppState, agent: &AgentId, query: &ConnectQuery) -> Option<ApiError> {
+    let gone = |state: &regent_state::State| {
+        state.cluster_id().filter(|id| id.as_str() == query.cluster)?;
+        let problem = Problem::new(Code::Gone, format!("agent {agent} was deleted; end its programs"));
+        match state.agent(agent) {
+            // Fencing tokens are revisions, so a later agent with this id gets higher ones.
+            None => Some(problem.with("lastToken", state.revision().0)),
+            Some(current) => (*query.led.as_ref()? != current.runtime_id).then_some(problem),
+        }
     };
-    is_missing(&app.node().view().state) && app.read().await.is_ok_and(|view| is_missing(&view.state))
+    gone(&app.node().view().state)?;
+    gone(&app.read().await.ok()?.state).map(ApiError::from)
 }

@@ -885,7 +885,7 @@ async fn wait_for_sleep(pid: u32) {
 
 /// Regression: the thread of a cancelled start ran its program after a deleted agent had ended the others.
 #[tokio::test]
-async fn clean_up_waits_for_a_cancelled_start() {
+async fn cancelled_start_launches_nothing_after_a_clean_up() {
     let data = Data::new();
     let (runtime, spec) = (data.open(), spec("late", SLEEP));
     let lock = fs::File::create(data.path().join("locks/late.lock")).unwrap();
@@ -894,5 +894,5 @@ async fn clean_up_waits_for_a_cancelled_start() {
     assert!(runtime.clean_up(spec.token).now_or_never().is_none());
     lock.unlock().unwrap();
     runtime.clean_up(spec.token).await.unwrap();
-    assert_eq!(runtime.list().await.unwrap()[0].state, ObservedState::Running);
+    assert_eq!(data.processes(), [0; 0]);
 }

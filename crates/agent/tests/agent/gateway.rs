@@ -14,6 +14,7 @@ use axum::routing::{get, post};
 use futures::future::{BoxFuture, FutureExt as _};
 use futures::stream::{self, BoxStream, StreamExt};
 use regent_runtime::exec::{LogStream, ProgramControl, StartedProgram};
+use regent_runtime::fence::FenceError;
 use regent_runtime::{
     Exit, Observed, ObservedState, Runtime, RuntimeError, RuntimeEvent, RuntimeKind, SessionRef, StartId,
     StartSpec, TemplateKind,
@@ -35,6 +36,9 @@ const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Longer than any test, so that no lease expires.
 const LEASE_TTL_MS: u64 = 600_000;
+
+/// Upper bound of the fencing tokens of a deleted agent.
+pub(crate) const LAST_TOKEN: u64 = 20;
 
 pub(crate) const TOKEN: &str = "regent_secret";
 
@@ -143,7 +147,8 @@ async fn connect(
         return refused();
     }
     if state.is_deleted.load(Ordering::SeqCst) {
-        let problem = regent_types::Problem::new(regent_types::Code::Gone, "deleted");
+        let problem =
+            regent_types::Problem::new(regent_types::Code::Gone, "deleted").with("lastToken", LAST_TOKEN);
         return (StatusCode::GONE, axum::Json(problem)).into_response();
     }
     upgrade.on_upgrade(move |socket| forward_messages(socket, state, query.unwrap_or_default()))
@@ -307,6 +312,10 @@ pub(crate) struct FakeRuntime {
     pub(crate) hangups: Arc<AtomicUsize>,
     /// Session of a cancelled start, which runs after the next `clean_up`.
     pub(crate) late_start: Mutex<Option<&'static str>>,
+    /// Errors of the next calls of `halt`.
+    pub(crate) halt_errors: Mutex<Vec<RuntimeError>>,
+    /// Token below which `halt` is rejected.
+    pub(crate) fence: Mutex<FencingToken>,
 }
 
 /// Program that exits with its name as the code. If that is no number, it runs until SIGHUP.
@@ -338,6 +347,8 @@ impl FakeRuntime {
             probes: AtomicUsize::new(0),
             hangups: Arc::default(),
             late_start: Mutex::default(),
+            halt_errors: Mutex::default(),
+            fence: Mutex::default(),
         })
     }
 
@@ -458,6 +469,13 @@ impl Runtime for FakeRuntime {
 
     fn halt<'a>(&'a self, session: &'a SessionRef, _: Duration) -> BoxFuture<'a, Result<(), RuntimeError>> {
         Box::pin(async move {
+            let (requested, highest) = (session.token, *self.fence.lock().unwrap());
+            if requested < highest {
+                return Err(FenceError::Fenced { requested, highest }.into());
+            }
+            if let Some(error) = self.halt_errors.lock().unwrap().pop() {
+                return Err(error);
+            }
             self.change(session, ObservedState::Exited(Exit::Code(0)))
                 .map(drop)
         })

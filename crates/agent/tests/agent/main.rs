@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use axum::extract::ws::Message;
-use gateway::{FakeRuntime, Gateway, TOKEN, with_timeout};
+use gateway::{FakeRuntime, Gateway, LAST_TOKEN, TOKEN, with_timeout};
 use regent_agent::control::{Fatal, key_of};
 use regent_agent::execute::Executor;
 use regent_agent::execute::journal::{Intent, Journal, Outcome, RunKey};
@@ -21,7 +21,7 @@ use regent_agent::{Error, Options, run};
 use regent_client::clock::boot_ms;
 use regent_runtime::fence::Fence;
 use regent_runtime::files;
-use regent_runtime::{Exit, ObservedState, RuntimeEvent};
+use regent_runtime::{Exit, ObservedState, RuntimeError, RuntimeEvent};
 use regent_types::frame::{AgentFrame, CommandFrame};
 use regent_types::{AgentId, CommandId, FencingToken, ReplicaName, SessionName, StartId};
 use serde_json::json;
@@ -148,20 +148,52 @@ async fn exit_cancels_a_slow_start() {
     assert_eq!(runtime.permits.available_permits(), 1);
 }
 
-#[tokio::test]
-async fn deleted_agent_also_ends_the_program_of_a_late_start() {
+/// Deletes an agent with one running session. Returns its error, and whether each of its sessions still runs.
+async fn delete_after(prepare: impl FnOnce(&FakeRuntime)) -> (Error, Vec<bool>) {
     let mut node = Gateway::start().await;
     let agent = start(&[&node.url]);
     let (link, _) = node.welcomed(0).await;
     let runtime = agent.runtime.clone();
     runtime.put("early", ObservedState::Running);
-    *runtime.late_start.lock().unwrap() = Some("late");
+    prepare(&runtime);
     node.is_deleted.store(true, Ordering::SeqCst);
     drop(link);
-    assert!(matches!(agent.ended().await, Err(Error::Deleted)));
+    let error = agent.ended().await.unwrap_err();
     let sessions = runtime.sessions.lock().unwrap();
-    let states: Vec<_> = sessions.values().map(|session| session.state).collect();
-    assert_eq!(states, [ObservedState::Exited(Exit::Code(0)); 2]);
+    let runs = sessions
+        .values()
+        .map(|found| found.state == ObservedState::Running);
+    (error, runs.collect())
+}
+
+#[tokio::test]
+async fn deleted_agent_also_ends_the_program_of_a_late_start() {
+    let (error, runs) = delete_after(|runtime| *runtime.late_start.lock().unwrap() = Some("late")).await;
+    assert!(matches!(error, Error::Deleted { .. }), "{error:?}");
+    assert_eq!(runs, [false, false]);
+}
+
+/// Regression: the agent gave up after two quick failures, and reported success.
+#[tokio::test]
+async fn deleted_agent_retries_to_end_a_program() {
+    let failure = || RuntimeError::StopIncomplete {
+        session: SessionName::new("early").unwrap(),
+        left: "requested by the test".to_owned(),
+    };
+    let (error, runs) =
+        delete_after(|runtime| *runtime.halt_errors.lock().unwrap() = vec![failure(), failure()]).await;
+    assert!(matches!(error, Error::Deleted { .. }), "{error:?}");
+    assert_eq!(runs, [false]);
+}
+
+/// Regression: a standby did not know the token of the last leader, so the fence rejected it.
+#[tokio::test]
+async fn deleted_agent_passes_the_fence_of_its_leaders_only() {
+    let behind = |fence| delete_after(move |runtime| *runtime.fence.lock().unwrap() = FencingToken(fence));
+    assert_eq!(behind(LAST_TOKEN).await.1, [false]);
+    let (error, runs) = behind(LAST_TOKEN + 1).await;
+    assert!(matches!(error, Error::ProgramsLeft(_)), "{error:?}");
+    assert_eq!(runs, [true]);
 }
 
 #[tokio::test]
