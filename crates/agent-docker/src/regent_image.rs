@@ -132,6 +132,14 @@ impl Backend {
         Ok(name.clone())
     }
 
+    /// Returns whether the engine confirms that the current holder exists.
+    pub(crate) async fn has_holder(&self) -> bool {
+        let Some(image) = self.regent_image.lock().await.clone() else {
+            return false;
+        };
+        self.docker.inspect_container(&image.holder, None).await.is_ok()
+    }
+
     /// Starts the holder of a container's files, unless it is removed or paused.
     pub(crate) async fn start_holder(&self, host: &HostConfig) -> Result<(), Error> {
         for source in host.volumes_from.iter().flatten() {

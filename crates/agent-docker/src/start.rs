@@ -202,10 +202,13 @@ impl Backend {
                 tracing::info!(%name, error = message(&error), "another start already created the container");
                 Ok(None)
             }
-            Err(error) if status(&error) == Some(400) => Err(RuntimeError::InvalidSpec {
-                session: spec.session.clone(),
-                reason: message(&error),
-            }),
+            // The holder can be removed during a pull. A retry creates it again.
+            Err(error) if status(&error) == Some(400) && self.has_holder().await => {
+                Err(RuntimeError::InvalidSpec {
+                    session: spec.session.clone(),
+                    reason: message(&error),
+                })
+            }
             Err(error) => Err(start_failed(spec, message(&error))),
         }
     }

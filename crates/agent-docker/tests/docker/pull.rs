@@ -165,3 +165,29 @@ async fn missing_image_is_rejected_if_pulls_are_disabled() {
     );
     assert_eq!(agent.leftovers("never-1"), Vec::<String>::new());
 }
+
+/// Regression: the start failed permanently if the holder of the agent's files was removed during the pull.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn prune_during_a_pull_only_costs_a_retry() {
+    let engine = &Engine::start();
+    let registry = Registry::start(None).await;
+    let agent = TestAgent::new(engine, "pulls-pruned");
+    let runtime = agent.open().await;
+    let spec = StartSpec {
+        image: Some(registry.image()),
+        ..spec(&agent.id, "pulls-pruned-1", SLEEP)
+    };
+    registry.state.failures.store(1000, Ordering::SeqCst);
+    let mut events = runtime.watch();
+    let prune = async {
+        while !matches!(events.next().await, Some(RuntimeEvent::Progress { message, .. }) if message.contains("retrying"))
+        {
+        }
+        engine.docker(&["container", "prune", "--force"]);
+        registry.state.failures.store(0, Ordering::SeqCst);
+    };
+    let error = tokio::join!(runtime.start(&spec), prune).0.unwrap_err();
+    assert!(error.is_retryable(), "{error:?}");
+    runtime.start(&spec).await.unwrap();
+}
