@@ -10,7 +10,7 @@ use futures::stream::BoxStream;
 use regent_runtime::deadlines::Deadlines;
 use regent_runtime::disk::{DiskSpace, DiskTarget, DiskUsage};
 use regent_runtime::exec::{LogStream, StartedProgram};
-use regent_runtime::fence::Fence;
+use regent_runtime::fence::{Fence, FenceError};
 use regent_runtime::saves::{HelperSpec, HomeAccess, Thaw};
 use regent_runtime::{
     HomeReport, Observed, Runtime, RuntimeError, RuntimeEvent, RuntimeKind, SessionRef, StartId, StartSpec,
@@ -213,12 +213,15 @@ impl Runtime for DockerRuntime {
     /// Removes the agent's helpers, its unused networks and the files of its relay.
     fn clean_up(&self, token: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>> {
         Box::pin(async move {
-            // `list` omits unfinished starts.
-            for container in self
+            self.backend.check_fence(token).await?;
+            let containers = self
                 .backend
                 .list_containers(&self.backend.require_scope()?, None)
-                .await?
-            {
+                .await?;
+            // A new agent with this id needs the same helpers, and may have another fence.
+            FenceError::check(token, containers.iter().map(|container| container.identity.token))?;
+            // `list` omits unfinished starts.
+            for container in containers {
                 if container.phase() == ContainerPhase::Created {
                     self.backend
                         .stop(&container.session_ref(token), Duration::ZERO)

@@ -26,6 +26,11 @@ pub enum Error {
         /// No leader of the deleted agent had a higher fencing token. 0 if unknown.
         last_token: FencingToken,
     },
+    /// The cluster has deleted the agent, and the programs may belong to a new one.
+    #[error(
+        "the agent was deleted from the cluster; it leaves the programs running, because a newer leader has used its runtime"
+    )]
+    DeletedAndFenced,
     /// The cluster has deleted the agent, and its runtime has failed.
     #[error(
         "the agent was deleted from the cluster, but its programs may still run; start it again, or end them by hand"

@@ -95,8 +95,7 @@ pub async fn run(
     service.end(with_sessions).await;
     if let Err(Error::Deleted { last_token }) = ended {
         let token = service.session.highest_token();
-        let ending = shutdown::after_deletion(&*service.runtime, token, last_token, &shutdown);
-        ending.await.map_err(Error::ProgramsLeft)?;
+        shutdown::after_deletion(&*service.runtime, token, last_token, &shutdown).await?;
     }
     ended
 }

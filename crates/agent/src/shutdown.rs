@@ -8,6 +8,7 @@ use regent_runtime::{Observed, Runtime, RuntimeError, SessionRef};
 use regent_types::FencingToken;
 use tokio_util::sync::CancellationToken;
 
+use crate::error::Error;
 use crate::error_chain::error_chain;
 
 /// Grace period of each session before it is killed.
@@ -24,10 +25,14 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Stops all sessions of a runtime. Their homes stay.
 pub async fn stop_sessions(runtime: &dyn Runtime, token: FencingToken) {
-    let stopped = for_each_session(runtime, |found| async move {
-        let session = reference(&found, token.max(found.token));
-        runtime.stop(&session, STOP_GRACE).await
-    });
+    let stopped = async {
+        let stop = |found: Observed| async move {
+            runtime
+                .stop(&reference(&found, token.max(found.token)), STOP_GRACE)
+                .await
+        };
+        for_each(runtime.list().await?, stop).await
+    };
     if let Err(error) = stopped.await {
         tracing::error!(
             error = error_chain(&error),
@@ -45,23 +50,18 @@ pub(crate) async fn after_deletion(
     mut token: FencingToken,
     last_token: FencingToken,
     shutdown: &CancellationToken,
-) -> Result<(), RuntimeError> {
+) -> Result<(), Error> {
     let ending = async {
         let (mut passes, mut failures) = (0, 0);
         // Twice, because a cancelled start may be listed only after the first clean-up.
         while passes < 2 {
-            let halts = for_each_session(runtime, move |found| async move {
-                runtime.halt(&reference(&found, token), STOP_GRACE).await
-            });
-            // Concurrently, so that no start completes during a slow halt.
-            let (cleaned, halted) = tokio::join!(runtime.clean_up(token), halts);
-            match halted.and(cleaned) {
+            match sweep(runtime, token).await {
                 Ok(()) => passes += 1,
                 Err(RuntimeError::Fence(FenceError::Fenced { highest, .. })) if highest <= last_token => {
                     token = highest;
                 }
-                Err(error @ RuntimeError::Fence(FenceError::Fenced { .. })) => return Err(error),
-                Err(error) if failures == MAX_FAILURES => return Err(error),
+                Err(RuntimeError::Fence(FenceError::Fenced { .. })) => return Err(Error::DeletedAndFenced),
+                Err(error) if failures == MAX_FAILURES => return Err(Error::ProgramsLeft(error)),
                 Err(error) => {
                     tracing::warn!(
                         error = error_chain(&error),
@@ -76,19 +76,29 @@ pub(crate) async fn after_deletion(
     };
     tokio::select! {
         ended = ending => ended,
-        () = shutdown.cancelled().then(|()| tokio::time::sleep(STOP_SESSIONS_TIMEOUT)) => Err(RuntimeError::Io {
+        () = shutdown.cancelled().then(|()| tokio::time::sleep(STOP_SESSIONS_TIMEOUT)) => Err(Error::ProgramsLeft(RuntimeError::Io {
             what: "the agent was asked to exit".to_owned(),
             source: std::io::ErrorKind::Interrupted.into(),
-        }),
+        })),
     }
 }
 
+async fn sweep(runtime: &dyn Runtime, token: FencingToken) -> Result<(), RuntimeError> {
+    let found = runtime.list().await?;
+    // On Docker, an agent with another data folder shares the sessions, but not the fence.
+    FenceError::check(token, found.iter().map(|session| session.token))?;
+    let halt = |found| async move { runtime.halt(&reference(&found, token), STOP_GRACE).await };
+    // Concurrently, so that no start completes during a slow halt.
+    let (cleaned, halted) = tokio::join!(runtime.clean_up(token), for_each(found, halt));
+    halted.and(cleaned)
+}
+
 /// Runs an action for all sessions, also if it fails for some. Returns the first error.
-async fn for_each_session<F: Future<Output = Result<(), RuntimeError>>>(
-    runtime: &dyn Runtime,
+async fn for_each<F: Future<Output = Result<(), RuntimeError>>>(
+    sessions: Vec<Observed>,
     action: impl FnMut(Observed) -> F,
 ) -> Result<(), RuntimeError> {
-    let actions = futures::stream::iter(runtime.list().await?).map(action);
+    let actions = futures::stream::iter(sessions).map(action);
     let results: Vec<_> = actions.buffer_unordered(MAX_PARALLEL_STOPS).collect().await;
     results.into_iter().collect()
 }

@@ -50,6 +50,12 @@ pub enum FenceError {
 }
 
 impl FenceError {
+    /// Rejects a token that is older than any of the tokens `seen`.
+    pub fn check(requested: FencingToken, seen: impl IntoIterator<Item = FencingToken>) -> Result<(), Self> {
+        let newer = seen.into_iter().max().filter(|highest| *highest > requested);
+        newer.map_or(Ok(()), |highest| Err(Self::Fenced { requested, highest }))
+    }
+
     /// Returns whether the same call may succeed later.
     pub fn is_retryable(&self) -> bool {
         match self {

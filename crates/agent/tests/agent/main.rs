@@ -192,7 +192,20 @@ async fn deleted_agent_passes_the_fence_of_its_leaders_only() {
     let behind = |fence| delete_after(move |runtime| *runtime.fence.lock().unwrap() = FencingToken(fence));
     assert_eq!(behind(LAST_TOKEN).await.1, [false]);
     let (error, runs) = behind(LAST_TOKEN + 1).await;
-    assert!(matches!(error, Error::ProgramsLeft(_)), "{error:?}");
+    assert!(matches!(error, Error::DeletedAndFenced), "{error:?}");
+    assert_eq!(runs, [true]);
+}
+
+/// Regression: on Docker, it ended the programs of a new agent with the same id and another data folder.
+#[tokio::test]
+async fn deleted_agent_spares_the_sessions_of_a_new_one() {
+    let (error, runs) = delete_after(|runtime| {
+        for session in runtime.sessions.lock().unwrap().values_mut() {
+            session.token = FencingToken(LAST_TOKEN + 1);
+        }
+    })
+    .await;
+    assert!(matches!(error, Error::DeletedAndFenced), "{error:?}");
     assert_eq!(runs, [true]);
 }
 
