@@ -21,7 +21,6 @@ openraft::declare_raft_types!(
         R = Reply,
         NodeId = u64,
         Node = Member,
-        AsyncRuntime = openraft_rt_tokio::TokioRuntime,
 );
 
 /// Term and node of a leader. Part of every log id, because Regent uses openraft's `leader_id_adv`.
@@ -33,11 +32,13 @@ pub(crate) type Vote = openraft::Vote<LeaderId>;
 /// One entry of the replicated log.
 pub(crate) type Entry = openraft::Entry<LeaderId, Payload>;
 /// Content of an entry: blank, a proposal, or a membership change.
-pub(crate) type Payload = openraft::EntryPayload<Proposal, u64, Member>;
+pub(crate) type Payload = openraft::EntryPayload<Proposal, Membership>;
+/// Voters and learners, with their addresses.
+pub(crate) type Membership = openraft::Membership<u64, Member>;
 /// A Raft membership and the log id of the entry that set it.
-pub(crate) type StoredMembership = openraft::StoredMembership<LeaderId, u64, Member>;
+pub(crate) type StoredMembership = openraft::StoredMembership<LeaderId, Membership>;
 /// Last log id and last membership contained in a snapshot.
-pub(crate) type SnapshotMeta = openraft::SnapshotMeta<LeaderId, u64, Member>;
+pub(crate) type SnapshotMeta = openraft::SnapshotMeta<LeaderId, Membership>;
 
 /// Returns the leadership under which an entry was appended.
 pub(crate) fn leadership_of(log_id: &LogId) -> Leadership {
@@ -145,6 +146,7 @@ pub(crate) fn raft_config(
         // `elections` sends heartbeats and starts elections. openraft's timers could not do that both quickly and on
         // slow disks, because their intervals are also the timeouts of requests. Only that meaning remains.
         enable_tick: false,
+        enable_elect: false,
         heartbeat_interval: millis(timing.election_timeout),
         election_timeout_min: millis(timing.vote_timeout()),
         election_timeout_max: millis(timing.vote_timeout()) + 1,
@@ -152,16 +154,9 @@ pub(crate) fn raft_config(
         max_payload_entries: MAX_PAYLOAD_ENTRIES,
         snapshot_policy: openraft::SnapshotPolicy::LogsSinceLast(snapshots.every.max(1)),
         max_in_snapshot_log_to_keep: snapshots.keep,
-        // Maximum lag of a learner that counts as caught up. Must exceed the snapshot interval; otherwise
-        // installing a snapshot could not bring a learner within this distance.
-        replication_lag_threshold: snapshots.every.saturating_mul(2),
         // Purges in batches, because each purge is one item in the log's write queue.
         purge_batch_size: (snapshots.keep / 10).clamp(1, 1_000),
-        // No artificial delay: batches form while a sync is in flight.
-        api_batch_linger_ms: 0,
-        // A restored leader would reuse its old first log id instead of appending a new blank entry. The
-        // state is rebuilt in memory after a restart, so a read index could then return stale data. The lease
-        // clock of the previous process is lost as well.
+        // A restarted leader would start an election without a pre-vote, which can depose its successor.
         enable_leader_restore: Some(false),
         ..openraft::Config::default()
     }
@@ -176,6 +171,7 @@ mod tests {
     fn defaults_are_accepted_by_openraft() {
         let config = raft_config("regent", &Timing::default(), &SnapshotPolicy::default()).unwrap();
         assert_eq!(config.enable_leader_restore, Some(false));
+        assert!(!config.enable_tick && !config.enable_elect);
         assert!(config.install_snapshot_timeout > 60_000);
     }
 

@@ -100,7 +100,7 @@ pub fn peer_frames() -> Vec<Vec<u8>> {
     [
         (0, encode(&(1_u64, Request::Ping))),
         (0, encode(&(2_u64, Request::StoreManifest(manifest)))),
-        (0, encode(&(3_u64, Request::Append(append())))),
+        (0, encode(&(3_u64, Request::Append(append().into())))),
         (0, encode(&(4_u64, propose))),
         (0, encode(&(5_u64, Request::ReadIndex { timeout_ms: 9 }))),
         (0, encode(&(6_u64, Request::Call(vec![0; 9].into())))),
@@ -111,26 +111,33 @@ pub fn peer_frames() -> Vec<Vec<u8>> {
         ),
         (
             1,
-            encode(&(3_u64, Response::ReadIndex(ReadIndexReply::At(log_id(8))))),
+            encode(&(3_u64, Response::ReadIndex(ReadIndexReply::At(log_id(8).into())))),
         ),
         (1, encode(&(4_u64, Response::Call(Err("no".to_owned()))))),
         (
             2,
             encode(&LogFrame {
                 session: 1,
-                request: append(),
+                request: append().into(),
             }),
         ),
         (
             3,
             encode(&LogAck {
                 session: 1,
-                result: Ok(Some(log_id(2))),
+                response: Ok(Some(log_id(2))).into(),
             }),
         ),
-        (4, encode(&SnapshotFrame::Begin { vote, meta, size: 9 })),
+        (
+            4,
+            encode(&SnapshotFrame::Begin {
+                vote: vote.into(),
+                meta: meta.into(),
+                size: 9,
+            }),
+        ),
         (4, encode(&SnapshotFrame::Chunk(vec![1; 9].into()))),
-        (5, encode(&SnapshotAck::Done(vote))),
+        (5, encode(&SnapshotAck::Done(vote.into()))),
         (6, encode(&hello(ClusterName::Formed("c".to_owned())))),
         (6, encode(&hello(ClusterName::Forming([1; 32])))),
         (7, encode(&Err::<(), _>(refusal))),

@@ -9,7 +9,7 @@
 //! - `membership` forms the cluster, decides which peers may connect, and changes the Raft membership.
 //! - `time` keeps the time that entries are stamped with.
 //! - `machine` applies entries; `log` and `snapshot` store them.
-//! - `transport` connects the nodes.
+//! - `transport` connects the nodes; `formats` keeps openraft's types off the wire and the disk.
 //! - `backup` writes backups; `offline` restores them, and recovers a cluster that lost its quorum.
 //!
 //! Invariants:
@@ -27,6 +27,7 @@ mod context;
 mod descriptors;
 mod error;
 mod folder;
+mod formats;
 #[cfg(feature = "testing")]
 #[doc(hidden)]
 pub mod fuzzing;

@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use futures::{FutureExt, Stream, StreamExt};
+use futures::{Stream, StreamExt};
 use openraft::OptionalSend;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot};
 use parking_lot::Mutex;
@@ -28,7 +28,7 @@ use tokio::sync::watch;
 use tracing::{debug, info};
 
 use crate::config::{
-    Entry, LeaderId, LogId, Member, Payload, Reply, SnapshotMeta, StoredMembership, TypeConfig,
+    Entry, LeaderId, LogId, Membership, Payload, Reply, SnapshotMeta, StoredMembership, TypeConfig,
 };
 use crate::health::digest::Checkpoint;
 use crate::log::Log;
@@ -278,17 +278,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let mut responses = Vec::new();
         let mut unpublished = 0;
         let outcome = loop {
-            let ready = entries.next().now_or_never();
-            if ready.is_none() && unpublished > 0 {
-                // The next entry is not available yet, so publish now instead of delaying these responses.
-                self.publish(&mut responses);
-                unpublished = 0;
-            }
-            let next = match ready {
-                Some(next) => next,
-                None => entries.next().await,
-            };
-            let (entry, responder) = match next {
+            let (entry, responder) = match entries.next().await {
                 None => break Ok(()),
                 Some(Err(error)) => break Err(error),
                 Some(Ok(item)) => item,
@@ -353,7 +343,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn get_current_snapshot(
         &mut self,
-    ) -> Result<Option<Snapshot<LeaderId, u64, Member, SnapshotFile>>, io::Error> {
+    ) -> Result<Option<Snapshot<LeaderId, Membership, SnapshotFile>>, io::Error> {
         let snapshots = self.snapshots.clone();
         if self.offload.run(move || snapshots.set_damaged_aside()).await?? {
             // A follower is waiting for a snapshot and retries until it gets one.
@@ -377,7 +367,7 @@ pub(crate) struct SnapshotWriter {
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotWriter {
     type SnapshotData = SnapshotFile;
 
-    async fn build_snapshot(&mut self) -> Result<Snapshot<LeaderId, u64, Member, SnapshotFile>, io::Error> {
+    async fn build_snapshot(&mut self) -> Result<Snapshot<LeaderId, Membership, SnapshotFile>, io::Error> {
         let (state, meta, snapshots) = (self.state.clone(), self.meta.clone(), self.snapshots.clone());
         let started = std::time::Instant::now();
         let snapshot = self.offload.run(move || snapshots.write(&state, &meta)).await??;

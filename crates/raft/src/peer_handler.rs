@@ -82,22 +82,25 @@ impl NodePeerHandler {
                 let timeout = clamp_timeout(timeout_ms);
                 Response::ReadIndex(self.reads.read_index_for_peer(timeout).await)
             }
-            (Request::Vote(request), Some(raft)) => match elections::answer_vote(raft, request).await {
-                Ok(response) => Response::Vote(response),
-                Err(error) => Response::Failed(error.to_string()),
-            },
+            (Request::Vote(request), Some(raft)) => {
+                match elections::answer_vote(&self.context, raft, request.into()).await {
+                    Ok(response) => Response::Vote(response.into()),
+                    Err(error) => Response::Failed(error.to_string()),
+                }
+            }
             (Request::PreVote(request), Some(_)) => {
-                Response::Vote(elections::answer_pre_vote(&self.context, &request))
+                Response::Vote(elections::answer_pre_vote(&self.context, &request.into()).into())
             }
             (Request::Append(request), Some(raft)) => {
-                match elections::answer_heartbeat(&self.context, raft, request).await {
-                    Ok(response) => Response::Append(response),
+                match elections::answer_heartbeat(&self.context, raft, request.into()).await {
+                    Ok(response) => Response::Append(response.into()),
                     Err(error) => Response::Failed(error.to_string()),
                 }
             }
             (Request::TransferLeader(request), Some(raft)) => {
-                match raft.handle_transfer_leader(request).await {
-                    Ok(response) => Response::TransferLeader(response),
+                match raft.handle_transfer_leader(request.into()).await {
+                    Ok(Ok(())) => Response::Done,
+                    Ok(Err(refusal)) => Response::Failed(refusal.to_string()),
                     Err(error) => Response::Failed(error.to_string()),
                 }
             }

@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use openraft::error::ClientWriteError;
-use openraft::raft::WriteResponse;
+use openraft::raft::{WriteOption, WriteResponse};
 use regent_state::{Applied, Request, decode_applied};
 use regent_types::{NodeId, Revision};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -293,7 +293,7 @@ async fn run_local(proposals: &Proposals, mut queue: mpsc::Receiver<PendingPropo
             .drain(..)
             .map(|p| (Proposal { at, body: p.body }, (p.reply, p.permit)))
             .unzip();
-        match raft.client_write_many(bodies).await {
+        match raft.client_write_many(bodies, WriteOption::default()).await {
             Ok(results) => drop(tokio::spawn(send_replies(results, waiting))),
             // openraft has shut down; no proposal was accepted.
             Err(_) => {

@@ -23,6 +23,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::config::{LogId, leadership_of};
 use crate::context::NodeContext;
 use crate::error::ReadError;
+use crate::formats;
 use crate::machine::View;
 use crate::propose::RETRY_BACKOFF;
 use crate::time::system::millis;
@@ -66,7 +67,7 @@ impl Reads {
         };
         let own = self.context.leadership.borrow().own.ok_or_else(not_leading)?;
         let confirmed = match self.join_round(deadline).await? {
-            ReadIndexReply::At(log_id) => log_id,
+            ReadIndexReply::At(log_id) => LogId::from(log_id),
             ReadIndexReply::NotLeader => return Err(not_leading()),
             ReadIndexReply::NoQuorum => {
                 return Err(ReadError::NoQuorum {
@@ -130,7 +131,7 @@ impl Reads {
             context.check_available()?;
             leadership.borrow_and_update();
             let rejected_without_quorum = match self.join_round(deadline).await? {
-                ReadIndexReply::At(log_id) => return Ok(log_id),
+                ReadIndexReply::At(log_id) => return Ok(log_id.into()),
                 ReadIndexReply::NotLeader => false,
                 ReadIndexReply::NoQuorum => true,
                 ReadIndexReply::Busy => return Err(ReadError::Busy),
@@ -224,7 +225,7 @@ async fn leader_round(context: &NodeContext, deadline: Instant) -> ReadIndexRepl
     let timeout = deadline.saturating_duration_since(Instant::now());
     let option = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(timeout);
     match timeout_at(deadline, raft.get_read_log_id(option)).await {
-        Ok(Ok((read, _))) => ReadIndexReply::At(*read.log_id()),
+        Ok(Ok((read, _))) => ReadIndexReply::At(formats::LogId::from(*read.log_id())),
         Ok(Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)))) | Err(_) => {
             ReadIndexReply::NoQuorum
         }

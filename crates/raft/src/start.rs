@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use openraft::error::{InitializeError, RaftError};
 use parking_lot::Mutex;
@@ -117,15 +118,16 @@ async fn start(options: Options, service: Arc<dyn PeerService>) -> Result<Node, 
 
     let (context, clock) = (&parts.context, &parts.clock);
     let tasks = context.tasks.clone();
-    tasks.spawn(listener::run(listener, identity, handler, tasks.clone(), stop));
-    tasks.spawn(propose::run(parts.proposals.clone(), proposal_queues));
-    tasks.spawn(read::run(context.clone(), read_queue));
-    tasks.spawn(watchers::watch_quorum(context.clone(), clock.clone()));
-    tasks.spawn(slowness::run(context.clone()));
-    tasks.spawn(watchers::stop_on_failure(context.clone()));
-    tasks.spawn(watchers::watch_store(context.clone(), log.failed()));
+    // Boxed, so that tokio's code for a task is compiled once and not for each of these futures.
+    tasks.spawn(listener::run(listener, identity, handler, tasks.clone(), stop).boxed());
+    tasks.spawn(propose::run(parts.proposals.clone(), proposal_queues).boxed());
+    tasks.spawn(read::run(context.clone(), read_queue).boxed());
+    tasks.spawn(watchers::watch_quorum(context.clone(), clock.clone()).boxed());
+    tasks.spawn(slowness::run(context.clone()).boxed());
+    tasks.spawn(watchers::stop_on_failure(context.clone()).boxed());
+    tasks.spawn(watchers::watch_store(context.clone(), log.failed()).boxed());
     context.peers.set(&context.known_members());
-    tasks.spawn(changes::follow_members(context.clone(), parts.monitor.clone()));
+    tasks.spawn(changes::follow_members(context.clone(), parts.monitor.clone()).boxed());
     let snapshots = options.snapshots;
     tasks.spawn({
         let parts = parts.clone();
@@ -194,23 +196,22 @@ async fn start_raft(
         identity: context.identity.clone(),
         peers: context.peers.clone(),
         timeout: context.timing.replication_timeout(),
+        stop: context.stop.clone(),
     };
     let raft = Raft::new(context.node.0, Arc::new(config), network, log, machine)
         .await
         .map_err(|error| error.to_string())?;
-    context.tasks.spawn(watchers::follow_raft(
-        context.clone(),
-        parts.clock.clone(),
-        raft.clone(),
-    ));
+    context
+        .tasks
+        .spawn(watchers::follow_raft(context.clone(), parts.clock.clone(), raft.clone()).boxed());
     if context.raft.set(raft.clone()).is_err() {
         unreachable!("openraft is started once per node");
     }
 
     let initialized = raft.is_initialized().await.map_err(|error| error.to_string())?;
     let tasks = &context.tasks;
-    tasks.spawn(elections::run(context.clone(), raft.clone()));
-    tasks.spawn(schedule::run(context.clone(), raft.clone()));
+    tasks.spawn(elections::run(context.clone(), raft.clone()).boxed());
+    tasks.spawn(schedule::run(context.clone(), raft.clone()).boxed());
     if context.identity.is_bootstrap_node() && !initialized {
         bootstrap::distribute_manifest(context, &manifest).await;
         bootstrap::wait_for_connections(context).await;

@@ -14,6 +14,7 @@ pub(crate) mod channel;
 pub(crate) mod connection;
 pub(crate) mod handshake;
 pub(crate) mod listener;
+pub(crate) mod messages;
 pub(crate) mod network;
 pub(crate) mod peers;
 pub(crate) mod replicate;

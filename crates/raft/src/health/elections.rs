@@ -11,9 +11,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use openraft::error::RaftError;
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
-};
+use openraft::raft::{AppendEntriesRequest, AppendResult, TransferLeaderRequest, VoteRequest, VoteResponse};
 use regent_types::NodeId;
 use tokio::time::sleep;
 
@@ -131,15 +129,20 @@ pub(crate) fn answer_pre_vote(
 
 /// Answers a vote request, regardless of openraft's leader lease: a quorum has granted the candidate's pre-vote, or the
 /// leader has chosen it.
+///
+/// That is safe because no read or renewal relies on the leader lease. openraft still compares the votes and the logs.
 pub(crate) async fn answer_vote(
+    context: &NodeContext,
     raft: &Raft,
     mut request: VoteRequest<TypeConfig>,
 ) -> Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> {
-    request.leadership_transfer = true;
+    // openraft ignores the lease only if the request names the leader that this node follows. The candidate may have missed
+    // that leader, so this node names it. If it follows a newer one when openraft handles the request, the lease applies.
+    request.leadership_transfer_from = context.log.position().vote;
     raft.vote(request).await
 }
 
-/// Answers a heartbeat. If its leader is known, this does not wait for running syncs as openraft would.
+/// Answers a heartbeat. If its leader is known, this does not wait for openraft, which a slow disk can block.
 ///
 /// That is safe: the answer only confirms that this node has not voted for a later candidate. The leader commits no entry
 /// because of it.
@@ -147,14 +150,15 @@ pub(crate) async fn answer_heartbeat(
     context: &NodeContext,
     raft: &Raft,
     request: AppendEntriesRequest<TypeConfig>,
-) -> Result<AppendEntriesResponse<TypeConfig>, RaftError<TypeConfig>> {
+) -> Result<AppendResult<TypeConfig>, RaftError<TypeConfig>> {
     context.heartbeats.record(request.vote);
     if !request.entries.is_empty() || context.log.position().vote != Some(request.vote) {
         return raft.append_entries(request).await;
     }
+    let previous = request.prev_log_id;
     // Passes the commit index on. With a hung disk, the unanswered requests would pile up in openraft.
     if !context.is_disk_hung() {
         let _ = raft.append_entries(request).now_or_never();
     }
-    Ok(AppendEntriesResponse::Success)
+    Ok(Ok(previous))
 }

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::error::LogError;
 use crate::config::{LogId, Vote};
+use crate::formats;
 
 /// Maximum size of a metadata value in bytes. Larger values could leave sled's synced file.
 pub(crate) const MAX_METADATA: usize = 4 * 1024;
@@ -54,9 +55,34 @@ pub(crate) type Visit<'a> = dyn FnMut(u64, &[u8]) -> Result<bool, LogError> + 'a
 
 /// Last entry and vote that are known to be durable. Other nodes may rely on them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(into = "StoredWatermark", from = "StoredWatermark")]
 pub(crate) struct Watermark {
     /// The last durable entry.
     pub(crate) last: Option<LogId>,
     /// The last durable vote.
     pub(crate) vote: Option<Vote>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct StoredWatermark {
+    last: Option<formats::LogId>,
+    vote: Option<formats::Vote>,
+}
+
+impl From<Watermark> for StoredWatermark {
+    fn from(watermark: Watermark) -> Self {
+        Self {
+            last: watermark.last.map(Into::into),
+            vote: watermark.vote.map(Into::into),
+        }
+    }
+}
+
+impl From<StoredWatermark> for Watermark {
+    fn from(stored: StoredWatermark) -> Self {
+        Self {
+            last: stored.last.map(Into::into),
+            vote: stored.vote.map(Into::into),
+        }
+    }
 }

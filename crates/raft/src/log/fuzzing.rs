@@ -10,6 +10,7 @@ use super::engine::Watermark;
 use super::record::{self, BODY, CHECKSUM};
 use super::watermark::{SLOT_BYTES, WatermarkFile};
 use crate::config::{Entry, LeaderId, LogId, Payload, Proposal, Vote};
+use crate::formats;
 
 /// Decodes the record of an entry.
 pub fn log_record(bytes: &[u8]) {
@@ -33,10 +34,10 @@ pub fn log_record(bytes: &[u8]) {
 /// Decodes a stored value: a vote, a log id or a watermark.
 pub fn log_value(bytes: &[u8]) {
     for bytes in [bytes.to_vec(), with_checksum(bytes)] {
-        if let Ok(vote) = record::decode_value::<Vote>(&bytes) {
+        if let Ok(vote) = record::decode_value::<formats::Vote>(&bytes) {
             assert_eq!(record::decode_value(&record::encode_value(&vote)), Ok(vote));
         }
-        if let Ok(id) = record::decode_value::<Option<LogId>>(&bytes) {
+        if let Ok(id) = record::decode_value::<Option<formats::LogId>>(&bytes) {
             assert_eq!(record::decode_value(&record::encode_value(&id)), Ok(id));
         }
         if let Ok(watermark) = record::decode_value::<(u64, Watermark)>(&bytes) {
@@ -130,8 +131,8 @@ fn with_slots(bytes: &[u8]) -> Vec<u8> {
 #[must_use]
 pub fn log_records() -> Vec<Vec<u8>> {
     let values = [
-        record::encode_value(&Vote::new(3, 1)),
-        record::encode_value(&Some(id(4))),
+        record::encode_value(&formats::Vote::from(Vote::new(3, 1))),
+        record::encode_value(&Some(formats::LogId::from(id(4)))),
         record::encode_value(&(
             4_u64,
             Watermark {

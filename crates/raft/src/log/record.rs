@@ -10,6 +10,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::codec;
 use crate::config::{Entry, LeaderId, LogId, Payload, Proposal};
+use crate::formats::Membership;
 
 /// Version of the entry format. A new format gets the next number, and old versions stay readable.
 const ENTRY_VERSION: u8 = 1;
@@ -63,7 +64,7 @@ pub(crate) fn encode_entry(entry: &Entry) -> Vec<u8> {
         }
         Payload::Membership(membership) => {
             bytes.push(MEMBERSHIP);
-            codec::encode_into(&mut bytes, membership);
+            codec::encode_into(&mut bytes, &Membership(membership.clone()));
         }
     }
     let checksum = crc32fast::hash(&bytes[BODY..]);
@@ -85,7 +86,10 @@ pub(crate) fn decode_entry(index: u64, bytes: &[u8]) -> Result<Entry, RecordErro
                 body: Bytes::copy_from_slice(body),
             })
         }
-        MEMBERSHIP => Payload::Membership(codec::decode_body(payload).map_err(|_| RecordError::Payload)?),
+        MEMBERSHIP => {
+            let Membership(membership) = codec::decode_body(payload).map_err(|_| RecordError::Payload)?;
+            Payload::Membership(membership)
+        }
         kind => return Err(RecordError::Kind(kind)),
     };
     Ok(Entry { log_id, payload })

@@ -10,7 +10,8 @@ use super::engine::Engine;
 use super::error::LogError;
 use super::record;
 use super::state::QueuedState;
-use crate::config::{Entry, LogId};
+use crate::config::Entry;
+use crate::formats;
 
 /// Names of the values that the log stores in its engine.
 pub(super) const VOTE: &str = "vote";
@@ -23,10 +24,13 @@ pub(super) fn recover(engine: &dyn Engine) -> Result<QueuedState, LogError> {
         place: engine.place(),
         what,
     };
+    let purged: Option<formats::LogId> = value(engine, PURGED)?;
+    let vote: Option<formats::Vote> = value(engine, VOTE)?;
+    let committed: Option<formats::LogId> = value(engine, COMMITTED)?.flatten();
     let mut queued = QueuedState {
-        purged: value(engine, PURGED)?,
-        vote: value(engine, VOTE)?,
-        committed: value::<Option<LogId>>(engine, COMMITTED)?.flatten(),
+        purged: purged.map(Into::into),
+        vote: vote.map(Into::into),
+        committed: committed.map(Into::into),
         ..QueuedState::default()
     };
     queued.last = queued.purged;

@@ -325,7 +325,7 @@ impl RaftLogReader<TypeConfig> for Log {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        // Read in batches: after a long downtime, the entries to apply may not fit into memory.
+        // Read in batches: the recovery of a cluster reads the whole log, which may not fit into memory.
         let (start, end) = bounds(&range);
         let batches = (self.clone(), start, VecDeque::new());
         futures::stream::try_unfold(batches, move |(log, next, mut batch)| async move {

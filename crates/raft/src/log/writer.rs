@@ -22,6 +22,7 @@ use super::record;
 use super::recovery::{COMMITTED, PURGED, VOTE};
 use super::state::LogCore;
 use crate::config::{Entry, LogId, TypeConfig, Vote};
+use crate::formats;
 
 /// Maximum writes per sync. Their bytes are limited by the size of the queue. This limit bounds the time
 /// until the first write of a batch is confirmed.
@@ -248,7 +249,8 @@ fn note_committed(core: &LogCore, state: &mut EngineState) -> Result<(), LogErro
     if committed == state.committed || committed > state.last {
         return Ok(());
     }
-    core.engine.put(COMMITTED, &record::encode_value(&committed))?;
+    let value = record::encode_value(&committed.map(formats::LogId::from));
+    core.engine.put(COMMITTED, &value)?;
     state.committed = committed;
     Ok(())
 }
@@ -303,7 +305,7 @@ fn write_one(
             if faults::seeded(Fault::VoteNotPersisted) {
                 return Ok(());
             }
-            engine.put(VOTE, &record::encode_value(vote))?;
+            engine.put(VOTE, &record::encode_value(&formats::Vote::from(*vote)))?;
             state.vote = Some(*vote);
             Ok(())
         }
@@ -321,7 +323,7 @@ fn write_one(
             Ok(())
         }
         WriteRequest::Purge(upto) => {
-            engine.put(PURGED, &record::encode_value(upto))?;
+            engine.put(PURGED, &record::encode_value(&formats::LogId::from(*upto)))?;
             state.purged = Some(*upto);
             state.last = state.last.max(Some(*upto));
             Ok(())

@@ -10,7 +10,7 @@ use openraft::StorageError;
 use openraft::error::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse, WriteOption,
 };
 use openraft::storage::RaftLogStorage;
 use openraft::testing::log::{StoreBuilder, Suite};
@@ -21,7 +21,7 @@ use regent_types::{ClusterId, TemplateName, UserName};
 use tempfile::TempDir;
 
 use super::*;
-use crate::config::{Proposal, SnapshotPolicy, Vote, raft_config};
+use crate::config::{Member, Proposal, SnapshotPolicy, Vote, raft_config};
 use crate::log::MemoryDisk;
 use crate::timing::Timing;
 
@@ -253,7 +253,7 @@ impl RaftNetworkV2<TypeConfig> for NoNetwork {
         &mut self,
         _: AppendEntriesRequest<TypeConfig>,
         _: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         Err(unreachable().into())
     }
 
@@ -268,7 +268,7 @@ impl RaftNetworkV2<TypeConfig> for NoNetwork {
     async fn full_snapshot(
         &mut self,
         _: Vote,
-        _: Snapshot<LeaderId, u64, Member, SnapshotFile>,
+        _: Snapshot<LeaderId, Membership, SnapshotFile>,
         _: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
@@ -314,7 +314,10 @@ async fn single_node_restores_its_state_after_restart() {
                 body,
             }
         });
-        let mut results = raft.client_write_many(proposals).await.unwrap();
+        let mut results = raft
+            .client_write_many(proposals, WriteOption::default())
+            .await
+            .unwrap();
         while let Some(result) = results.next().await {
             let reply = result.unwrap().unwrap().response;
             assert!(

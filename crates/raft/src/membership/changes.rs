@@ -32,7 +32,7 @@ pub struct RaftMembership {
     pub voters: BTreeSet<NodeId>,
     /// Members that receive the log, but do not vote.
     pub learners: BTreeSet<NodeId>,
-    /// True while a change of the voters is in progress.
+    /// True during a joint consensus, which a further change must complete.
     pub changing: bool,
     /// Replication lag of each member in log entries. Members with unknown progress are missing.
     pub behind: BTreeMap<NodeId, u64>,
@@ -56,7 +56,7 @@ impl Node {
         let membership = metrics.membership_config.membership();
         Some(RaftMembership {
             voters: membership.voter_ids().map(NodeId).collect(),
-            learners: membership.learner_ids().map(NodeId).collect(),
+            learners: membership.non_write_voter_ids().map(NodeId).collect(),
             changing: membership.get_joint_config().len() > 1,
             behind: behind.collect(),
         })
@@ -139,7 +139,9 @@ impl Node {
             Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => Err(ChangeError::Unknown),
             Err(RaftError::APIError(
                 ClientWriteError::PreconditionFailed(_)
-                | ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_)),
+                | ClientWriteError::ChangeMembershipError(
+                    ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),
+                ),
             )) => Err(ChangeError::Concurrent),
             Err(error) => Err(ChangeError::Refused(error.to_string())),
         }

@@ -30,7 +30,8 @@ use serde::{Deserialize, Serialize};
 
 use super::error::SnapshotError;
 use crate::codec;
-use crate::config::{LogId, SnapshotMeta, StoredMembership};
+use crate::config::SnapshotMeta;
+use crate::formats;
 
 /// Version of this format. A new format gets the next number, and old versions stay readable. The first four fields
 /// never change, so that every program can tell another version from damage.
@@ -58,19 +59,14 @@ pub(crate) struct Header {
     pub(super) feature_level: u32,
     /// Difference between revisions and log indexes in the state.
     pub(super) revision_base: u64,
-    /// Last log entry contained in the state.
-    pub(super) last: Option<LogId>,
-    /// Last Raft membership contained in the state.
-    pub(super) membership: StoredMembership,
+    /// Last log entry and Raft membership contained in the state.
+    meta: formats::SnapshotMeta,
 }
 
 impl Header {
     /// Returns the metadata in openraft's form.
     pub(crate) fn meta(&self) -> SnapshotMeta {
-        SnapshotMeta {
-            last_log_id: self.last,
-            last_membership: self.membership.clone(),
-        }
+        self.meta.clone().into()
     }
 }
 
@@ -78,8 +74,7 @@ impl Header {
 pub(crate) fn write(output: impl Write, state: &State, meta: &SnapshotMeta) -> io::Result<()> {
     let header = Header {
         revision_base: state.revision_base(),
-        last: meta.last_log_id,
-        membership: meta.last_membership.clone(),
+        meta: meta.clone().into(),
         feature_level: state.feature_level(),
     };
     let mut output = ChecksumWriter {

@@ -71,8 +71,9 @@ impl SnapshotStore {
         for path in store.list(SNAPSHOT_EXTENSION)?.into_iter().rev() {
             match read_file(&path) {
                 Ok((header, state)) => {
-                    if header.last < purged {
-                        let index = header.last.map_or(0, |last| last.index);
+                    let last = header.meta().last_log_id;
+                    if last < purged {
+                        let index = last.map_or(0, |last| last.index);
                         unusable.push(format!("the snapshot {} ends at index {index}", path.display()));
                         break; // older snapshots end even earlier
                     }

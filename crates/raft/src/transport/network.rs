@@ -8,18 +8,19 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::error::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout};
 use openraft::network::{Backoff, RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, Snapshot};
 use regent_types::NodeId;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use super::channel::RequestError;
 use super::peers::{Peer, Peers};
 use super::replicate::{ReplicationClient, unreachable};
 use super::wire::{Request, Response};
-use crate::config::{LeaderId, Member, TypeConfig, Vote};
+use crate::config::{LeaderId, Member, Membership, TypeConfig, Vote};
 use crate::membership::identity::NodeIdentity;
 use crate::snapshot::SnapshotFile;
 
@@ -36,6 +37,7 @@ pub(crate) struct NetworkFactory {
     pub(crate) peers: Arc<Peers>,
     /// Timeout of one replication request. The connection is then closed.
     pub(crate) timeout: Duration,
+    pub(crate) stop: CancellationToken,
 }
 
 impl NetworkFactory {
@@ -48,8 +50,15 @@ impl NetworkFactory {
             peers,
             target,
             addr: node.peer.clone(),
-            log: (!heartbeat)
-                .then(|| ReplicationClient::new(self.identity.clone(), target, peer, self.timeout)),
+            log: (!heartbeat).then(|| {
+                ReplicationClient::new(
+                    self.identity.clone(),
+                    target,
+                    peer,
+                    self.timeout,
+                    self.stop.clone(),
+                )
+            }),
         }
     }
 }
@@ -120,12 +129,12 @@ impl RaftNetworkV2<TypeConfig> for Network {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
+    ) -> Result<AppendResult<TypeConfig>, RpcError> {
         match self
-            .control(Request::Append(rpc), RPCTypes::AppendEntries, &option)
+            .control(Request::Append(rpc.into()), RPCTypes::AppendEntries, &option)
             .await?
         {
-            Response::Append(response) => Ok(response),
+            Response::Append(response) => Ok(response.into()),
             _ => Err(unexpected_response()),
         }
     }
@@ -134,7 +143,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
         &mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'_, Result<BoxStream<'_, Result<StreamAppendResult<TypeConfig>, RpcError>>, RpcError>>
+    ) -> BoxFuture<'_, Result<BoxStream<'_, Result<AppendResult<TypeConfig>, RpcError>>, RpcError>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
@@ -151,8 +160,11 @@ impl RaftNetworkV2<TypeConfig> for Network {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        match self.control(Request::Vote(rpc), RPCTypes::Vote, &option).await? {
-            Response::Vote(response) => Ok(response),
+        match self
+            .control(Request::Vote(rpc.into()), RPCTypes::Vote, &option)
+            .await?
+        {
+            Response::Vote(response) => Ok(response.into()),
             _ => Err(unexpected_response()),
         }
     }
@@ -163,10 +175,10 @@ impl RaftNetworkV2<TypeConfig> for Network {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         match self
-            .control(Request::PreVote(rpc), RPCTypes::Vote, &option)
+            .control(Request::PreVote(rpc.into()), RPCTypes::Vote, &option)
             .await?
         {
-            Response::Vote(response) => Ok(response),
+            Response::Vote(response) => Ok(response.into()),
             _ => Err(unexpected_response()),
         }
     }
@@ -174,7 +186,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: Snapshot<LeaderId, u64, Member, SnapshotFile>,
+        snapshot: Snapshot<LeaderId, Membership, SnapshotFile>,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
@@ -198,10 +210,14 @@ impl RaftNetworkV2<TypeConfig> for Network {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RpcError> {
         match self
-            .control(Request::TransferLeader(req), RPCTypes::TransferLeader, &option)
+            .control(
+                Request::TransferLeader(req.into()),
+                RPCTypes::TransferLeader,
+                &option,
+            )
             .await?
         {
-            Response::TransferLeader(response) => Ok(response),
+            Response::Done => Ok(Ok(())),
             _ => Err(unexpected_response()),
         }
     }

@@ -11,10 +11,11 @@ use std::time::Duration;
 use futures::{SinkExt, Stream, StreamExt};
 use openraft::base::BoxStream;
 use openraft::error::Unreachable;
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use regent_types::NodeId;
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::{Instant, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
 
 use super::channel::write_frames;
 use super::connection::{Connection, ConnectionError};
@@ -26,7 +27,7 @@ use crate::machine::Raft;
 use crate::membership::identity::NodeIdentity;
 
 type RpcError = openraft::error::RPCError<TypeConfig>;
-type AppendResult = Result<StreamAppendResult<TypeConfig>, RpcError>;
+type RpcResult = Result<AppendResult<TypeConfig>, RpcError>;
 
 /// Returns the error that makes openraft apply its backoff.
 pub(crate) fn unreachable(why: impl ToString) -> RpcError {
@@ -43,6 +44,9 @@ pub(crate) struct ReplicationClient {
     target: NodeId,
     peer: Arc<Peer>,
     timeout: Duration,
+    /// Cancelled when the node stops. openraft keeps the log open until all requests in flight have ended, which a frozen
+    /// follower would delay until their timeout.
+    stop: CancellationToken,
     /// Idle connection, kept for the next stream.
     idle: Arc<Mutex<Option<Connection>>>,
     session: u64,
@@ -54,19 +58,21 @@ impl ReplicationClient {
         target: NodeId,
         peer: Arc<Peer>,
         timeout: Duration,
+        stop: CancellationToken,
     ) -> Self {
         Self {
             identity,
             target,
             peer,
             timeout,
+            stop,
             idle: Arc::default(),
             session: 0,
         }
     }
 
     /// Sends the requests in `input` and returns a stream of their responses.
-    pub(crate) async fn stream<S>(&mut self, input: S) -> BoxStream<'_, AppendResult>
+    pub(crate) async fn stream<S>(&mut self, input: S) -> BoxStream<'_, RpcResult>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
@@ -84,11 +90,15 @@ impl ReplicationClient {
             timeout: self.timeout,
         };
         let idle = self.idle.clone();
+        let stop = &self.stop;
         Box::pin(futures::stream::unfold(Some(session), move |session| {
             let idle = idle.clone();
             async move {
                 let mut session = session?;
-                match session.next().await {
+                let Some(response) = stop.run_until_cancelled(session.next()).await else {
+                    return Some((Err(unreachable("this node is stopping")), None));
+                };
+                match response {
                     // The connection may be in the middle of a frame, so drop it with the session.
                     Some(Err(error)) => Some((Err(unreachable(error)), None)),
                     Some(Ok(Ok(matched))) => Some((Ok(Ok(matched)), Some(session))),
@@ -111,8 +121,7 @@ struct ReplicationSession<S> {
     target: NodeId,
     peer: Arc<Peer>,
     number: u64,
-    /// Opened with the first request. openraft applies its backoff when it is polled for the next request;
-    /// dialing earlier would retry an unreachable peer on every write.
+    /// Opened with the first request. A stream may stay without any.
     connection: Option<Connection>,
     input: S,
     input_done: bool,
@@ -126,7 +135,7 @@ where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
 {
     /// Returns the next response, or `None` once all requests are answered and no more will follow.
-    async fn next(&mut self) -> Option<Result<StreamAppendResult<TypeConfig>, ConnectionError>> {
+    async fn next(&mut self) -> Option<Result<AppendResult<TypeConfig>, ConnectionError>> {
         loop {
             if self.input_done && self.sent.is_empty() {
                 return None;
@@ -161,7 +170,7 @@ where
                         continue;
                     }
                     self.sent.pop_front();
-                    return Some(Ok(ack.result));
+                    return Some(Ok(ack.response.into()));
                 }
                 request = self.input.next(), if !self.input_done && self.sent.len() < MAX_IN_FLIGHT => {
                     let Some(request) = request else {
@@ -198,7 +207,7 @@ where
         };
         let frame = encode(&LogFrame {
             session: self.number,
-            request,
+            request: request.into(),
         });
         timeout(self.timeout, connection.writer.send(frame))
             .await
@@ -244,7 +253,8 @@ pub(crate) async fn serve(
                 // Ends after the first rejection or when openraft stops. The leader then opens a new stream
                 // or closes the connection.
                 while let Some(Ok(result)) = answers.next().await {
-                    if acks.send(encode(&LogAck { session, result })).await.is_err() {
+                    let response = result.into();
+                    if acks.send(encode(&LogAck { session, response })).await.is_err() {
                         return;
                     }
                 }
@@ -254,7 +264,7 @@ pub(crate) async fn serve(
         if let Some((_, feed)) = &current {
             // Fails after a rejection. openraft expects no response for the remaining requests of that
             // stream.
-            let _ = feed.send(request).await;
+            let _ = feed.send(request.into()).await;
         }
     };
     writing.abort();

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use super::connection::{Connection, ConnectionError};
 use super::handshake::dial;
 use super::wire::{Purpose, SnapshotAck, SnapshotFrame};
-use crate::config::{LeaderId, Member, TypeConfig, Vote};
+use crate::config::{LeaderId, Membership, SnapshotMeta, TypeConfig, Vote};
 use crate::machine::Raft;
 use crate::membership::identity::NodeIdentity;
 use crate::offload::Offload;
@@ -35,7 +35,7 @@ pub(crate) async fn send(
     to: NodeId,
     addr: &str,
     vote: Vote,
-    snapshot: Snapshot<LeaderId, u64, Member, SnapshotFile>,
+    snapshot: Snapshot<LeaderId, Membership, SnapshotFile>,
     option: RPCOption,
 ) -> Result<SnapshotResponse<TypeConfig>, Error> {
     let network = |error: ConnectionError| Error::Network(NetworkError::from_string(error));
@@ -54,8 +54,8 @@ pub(crate) async fn send(
     send_frame(
         &mut connection,
         &SnapshotFrame::Begin {
-            vote,
-            meta: snapshot.meta,
+            vote: vote.into(),
+            meta: snapshot.meta.into(),
             size,
         },
     )
@@ -79,7 +79,7 @@ pub(crate) async fn send(
 
     // Installing a large state takes time, so use the timeout of the whole transfer.
     match timeout(option.soft_ttl(), connection.receive::<SnapshotAck>()).await {
-        Ok(Ok(SnapshotAck::Done(vote))) => Ok(SnapshotResponse::new(vote)),
+        Ok(Ok(SnapshotAck::Done(vote))) => Ok(SnapshotResponse::new(vote.into())),
         Ok(Ok(SnapshotAck::Failed(why))) => Err(Error::Network(NetworkError::from_string(why))),
         Ok(Err(error)) => Err(network(error)),
         Err(_) => Err(network(ConnectionError::Silent)),
@@ -100,7 +100,7 @@ pub(crate) async fn receive(
     offload: Offload,
 ) -> ConnectionError {
     let ack = match receive_file(&mut connection, raft, folder, offload).await {
-        Ok(vote) => SnapshotAck::Done(vote),
+        Ok(vote) => SnapshotAck::Done(vote.into()),
         Err(ReceiveError::Connection(error)) => return error,
         Err(ReceiveError::Local(why)) => {
             tracing::warn!(peer = %connection.peer, %why, "failed to install snapshot; the leader will retry");
@@ -141,6 +141,7 @@ async fn receive_file(
             "the transfer does not start with the snapshot's metadata".to_owned(),
         ));
     };
+    let meta = SnapshotMeta::from(meta);
     tracing::info!(peer = %connection.peer, size, last = ?meta.last_log_id, "receiving snapshot");
     let mut incoming = IncomingSnapshot::create(folder, offload).await?;
     let mut crc = crc32fast::Hasher::new();
@@ -168,7 +169,7 @@ async fn receive_file(
     let file = incoming.finish().await?;
     let snapshot = Snapshot { meta, snapshot: file };
     let response = raft
-        .install_full_snapshot(vote, snapshot)
+        .install_full_snapshot(vote.into(), snapshot)
         .await
         .map_err(|error| ReceiveError::Local(error.to_string()))?;
     Ok(response.vote)

@@ -4,19 +4,17 @@
 //! bincode is positional: never reorder fields, and only append enum variants.
 
 use bytes::Bytes;
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
-    VoteResponse,
-};
 use serde::{Deserialize, Serialize};
 
+use super::messages::{AppendRequest, AppendResponse, TransferRequest, VoteRequest, VoteResponse};
 use crate::codec::{self, CodecError};
-use crate::config::{LogId, Reply, SnapshotMeta, TypeConfig, Vote};
+use crate::config::Reply;
+use crate::formats::{LogId, SnapshotMeta, Vote};
 use crate::membership::manifest::{ClusterManifest, IdentityReply, Incarnation};
 use crate::status::Report;
 
 /// Version of the peer protocol; the first byte of every frame.
-pub(crate) const PROTOCOL: u8 = 3;
+pub(crate) const PROTOCOL: u8 = 4;
 
 /// Purpose of a connection. Each purpose has its own connection, so that a snapshot never delays a heartbeat
 /// and a burst of proposals never delays replication.
@@ -118,13 +116,13 @@ pub(crate) enum Request {
     /// Asks the node to store the cluster manifest, which the bootstrap node created.
     StoreManifest(ClusterManifest),
     /// Requests a vote.
-    Vote(VoteRequest<TypeConfig>),
+    Vote(VoteRequest),
     /// Asks whether a vote would be granted, without changing the term.
-    PreVote(VoteRequest<TypeConfig>),
+    PreVote(VoteRequest),
     /// Sends a heartbeat.
-    Append(AppendEntriesRequest<TypeConfig>),
+    Append(AppendRequest),
     /// Asks the node to become leader.
-    TransferLeader(TransferLeaderRequest<TypeConfig>),
+    TransferLeader(TransferRequest),
     /// Sends this node's status and asks for the other node's.
     Status(Report),
     /// Forwards encoded operations to the leader, in this order.
@@ -146,16 +144,14 @@ pub(crate) enum Request {
 /// Response to a [`Request`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Response {
-    /// Response to `Ping`, and to `StoreManifest` once the manifest is durable.
+    /// Response to `Ping` and `TransferLeader`, and to `StoreManifest` once the manifest is durable.
     Done,
     /// Response to `Identify`.
     Identity(IdentityReply),
     /// Response to `Vote` and `PreVote`.
-    Vote(VoteResponse<TypeConfig>),
+    Vote(VoteResponse),
     /// Response to `Append`.
-    Append(AppendEntriesResponse<TypeConfig>),
-    /// Response to `TransferLeader`.
-    TransferLeader(TransferLeaderResponse<TypeConfig>),
+    Append(AppendResponse),
     /// Response to `Status`.
     Status(Report),
     /// Response to `Propose`, with one result per operation.
@@ -204,7 +200,7 @@ pub(crate) struct LogFrame {
     /// Number of the replication stream on this connection. A new stream replaces the previous one.
     pub(crate) session: u64,
     /// The log entries.
-    pub(crate) request: AppendEntriesRequest<TypeConfig>,
+    pub(crate) request: AppendRequest,
 }
 
 /// Response to one [`LogFrame`], in the same order.
@@ -212,8 +208,7 @@ pub(crate) struct LogFrame {
 pub(crate) struct LogAck {
     /// Number of the stream that the request belongs to.
     pub(crate) session: u64,
-    /// openraft's response.
-    pub(crate) result: Result<Option<LogId>, openraft::raft::StreamAppendError<TypeConfig>>,
+    pub(crate) response: AppendResponse,
 }
 
 /// A frame sent by the sender of a snapshot.
