@@ -20,6 +20,9 @@ use crate::{Client, Consistency, Error};
 
 /// Timeout of an attempt on one server. Short enough that a frozen server leaves time for the next one.
 pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(6);
+/// No retry starts in the last part (1/20) of a call's timeout. It would probably time out, and replace the cluster's answer
+/// by an unknown outcome.
+const MIN_ATTEMPT_PART: u32 = 20;
 /// Gives up after this number of consecutive rounds in which no server accepted a connection.
 pub(crate) const MAX_ROUNDS_WITHOUT_CONNECTION: usize = 4;
 /// Maximum delay after the first round over all servers. Doubles with each round.
@@ -123,7 +126,8 @@ impl Client {
             } else {
                 Duration::ZERO
             };
-            let timed_out = started.elapsed() + delay >= self.timeout();
+            let min_attempt = self.timeout() / MIN_ATTEMPT_PART;
+            let timed_out = started.elapsed() + delay + min_attempt >= self.timeout();
             let must_not_repeat = maybe_applied && request.retry_policy == RetryPolicy::OnlyIfNotApplied;
             if !failure.is_retryable || no_server_runs || timed_out || must_not_repeat {
                 let of_this_round = last_informative.filter(|(at, _)| at + count > attempt);
