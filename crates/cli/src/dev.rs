@@ -20,9 +20,11 @@ use std::time::Duration;
 use anyhow::Context as _;
 use regent_client::Client;
 use regent_types::agent::{AgentStatus, Capacity, RegisterAgent};
+use regent_types::duration::HumanDuration;
 use regent_types::{AgentId, NodeId};
 use tokio::time::Instant;
 
+use crate::agent::MIN_HOST_TIMEOUT;
 use crate::agent::config::{Isolation, RuntimeKind};
 #[cfg(feature = "docker")]
 use crate::agent::runtimes;
@@ -59,7 +61,7 @@ pub(crate) struct DevArgs {
     /// Number of nodes, 1 to 7.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=7))]
     nodes: u64,
-    /// Number of agents, 1 to 16. Their host timeout is 5s.
+    /// Number of agents, 1 to 16.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=16))]
     agents: u64,
     /// Data directory, reused by later starts [default: a temporary directory].
@@ -80,6 +82,20 @@ pub(crate) struct DevArgs {
     /// Export traces to this OpenTelemetry collector (OTLP over HTTP) [default: disabled].
     #[arg(long, value_name = "URL", env = "REGENT_OTLP_ENDPOINT", hide_env = true)]
     otlp_endpoint: Option<OtlpEndpoint>,
+    /// Elect another leader after this time without its heartbeat, 300ms to 10s [default: 750ms].
+    #[arg(long, value_name = "DURATION", help_heading = "Timeouts")]
+    election_timeout: Option<HumanDuration>,
+    /// Mark an agent offline after this time without its heartbeat; more than 2s.
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "4s",
+        help_heading = "Timeouts"
+    )]
+    stale_after: HumanDuration,
+    /// Time offline after which the machine of an agent counts as lost, 5s to 1h.
+    #[arg(long, value_name = "DURATION", default_value_t = MIN_HOST_TIMEOUT, help_heading = "Timeouts")]
+    host_timeout: HumanDuration,
 }
 
 /// Runs the cluster until Ctrl-C or SIGTERM.
@@ -183,7 +199,7 @@ async fn start(
 ) -> anyhow::Result<(DevFile, Option<NodeId>)> {
     let deadline = Instant::now() + READY_TIMEOUT;
     let lifeline = children.lifeline().to_string();
-    let mut file = folder.plan(args.nodes, args.http_port, args.otlp_endpoint.as_ref(), &lifeline)?;
+    let mut file = folder.plan(args, &lifeline)?;
     for node in &mut file.nodes {
         node.pid = children.spawn(
             &format!("node {}", node.id),
@@ -232,9 +248,7 @@ async fn start(
             let token = token.token.context("the response contains no token")?;
             secrets::write(&token_file, &token)?;
         }
-        let otlp = args.otlp_endpoint.as_ref();
-        let mut command =
-            folder.agent_command(&agent, &servers, &token_file, args.runtime, otlp, &lifeline)?;
+        let mut command = folder.agent_command(&agent, &servers, &token_file, args, &lifeline)?;
         if args.runtime == RuntimeKind::Process {
             let mode = match args.isolation {
                 Isolation::None => "none",

@@ -8,9 +8,8 @@ use anyhow::Context as _;
 use regent_types::{AgentId, NodeId};
 use serde::{Deserialize, Serialize};
 
+use super::DevArgs;
 use super::ports::{self, ReservedPorts};
-use crate::agent::MIN_HOST_TIMEOUT;
-use crate::agent::config::RuntimeKind;
 use crate::otlp_endpoint::OtlpEndpoint;
 use crate::secrets;
 
@@ -84,17 +83,11 @@ impl DataFolder {
     }
 
     /// Chooses ports and creates the commands of all nodes. Reuses the ports and secrets of the last start.
-    pub(super) fn plan(
-        &mut self,
-        nodes: u64,
-        http_port: Option<u16>,
-        otlp: Option<&OtlpEndpoint>,
-        lifeline: &str,
-    ) -> anyhow::Result<DevFile> {
+    pub(super) fn plan(&mut self, args: &DevArgs, lifeline: &str) -> anyhow::Result<DevFile> {
         let mut file = if let Some(file) = self.read()? {
-            self.resume(file, nodes, http_port)?
+            self.resume(file, args.nodes, args.http_port)?
         } else {
-            let http = self.http_ports(http_port.unwrap_or(DEFAULT_HTTP_PORT), nodes)?;
+            let http = self.http_ports(args.http_port.unwrap_or(DEFAULT_HTTP_PORT), args.nodes)?;
             let peer = self.reserve_ports(http.len(), &http)?;
             let nodes = http
                 .iter()
@@ -134,7 +127,7 @@ impl DataFolder {
             .map(|n| format!("{}={}", n.id, n.peer))
             .collect();
         for node in &mut file.nodes {
-            node.command = self.node_command(node, &members.join(","), otlp, lifeline)?;
+            node.command = self.node_command(node, &members.join(","), args, lifeline)?;
         }
         Ok(file)
     }
@@ -180,7 +173,7 @@ impl DataFolder {
         &self,
         node: &NodeProcess,
         members: &str,
-        otlp: Option<&OtlpEndpoint>,
+        args: &DevArgs,
         lifeline: &str,
     ) -> anyhow::Result<Vec<String>> {
         let http = node.http.trim_start_matches("http://");
@@ -213,14 +206,17 @@ impl DataFolder {
             "--heartbeat",
             "1s",
             "--stale-after",
-            "4s",
+            &args.stale_after.to_string(),
             "--dev",
             "--lifeline",
             lifeline,
         ]
         .map(str::to_owned)
         .to_vec();
-        command.extend(otlp_flag(otlp));
+        if let Some(timeout) = args.election_timeout {
+            command.extend(["--election-timeout".to_owned(), timeout.to_string()]);
+        }
+        command.extend(otlp_flag(args.otlp_endpoint.as_ref()));
         Ok(command)
     }
 
@@ -230,8 +226,7 @@ impl DataFolder {
         id: &AgentId,
         servers: &[String],
         token_file: &Path,
-        runtime: RuntimeKind,
-        otlp: Option<&OtlpEndpoint>,
+        args: &DevArgs,
         lifeline: &str,
     ) -> anyhow::Result<Vec<String>> {
         let mut command = [
@@ -245,17 +240,17 @@ impl DataFolder {
             "--token-file",
             &token_file.display().to_string(),
             "--runtime",
-            runtime.as_str(),
+            args.runtime.as_str(),
             "--data",
             &self.agent_data(id).display().to_string(),
             "--host-timeout",
-            &MIN_HOST_TIMEOUT.to_string(),
+            &args.host_timeout.to_string(),
             "--lifeline",
             lifeline,
         ]
         .map(str::to_owned)
         .to_vec();
-        command.extend(otlp_flag(otlp));
+        command.extend(otlp_flag(args.otlp_endpoint.as_ref()));
         Ok(command)
     }
 
