@@ -616,7 +616,7 @@ impl AgentService {
             }
             RuntimeEvent::Lagged => {
                 let (runtime, result_sender) = (self.runtime.clone(), self.result_sender.clone());
-                self.tasks.spawn(async move {
+                self.spawn(async move {
                     match runtime.list().await {
                         // Fails only while the agent is exiting.
                         Ok(found) => drop(result_sender.send(TaskResult::Listed(found)).await),
@@ -641,7 +641,7 @@ impl AgentService {
             return self.record_exit(&session, start_id, exit, None);
         }
         let (executor, result_sender) = (self.executor.clone(), self.result_sender.clone());
-        self.tasks.spawn(async move {
+        self.spawn(async move {
             let (output, exit) = executor.examine(&session, start_id, exit).await;
             let result = TaskResult::Exited(session, start_id, exit, output);
             // Fails only while the agent is exiting.
@@ -714,7 +714,7 @@ impl AgentService {
         };
         tracing::warn!(session = %target.session, start = %start_id, why, "session {exit}; halting it");
         let (executor, result_sender) = (self.executor.clone(), self.result_sender.clone());
-        self.tasks.spawn(async move {
+        self.spawn(async move {
             // A panic in a runtime must not block later commands for the same session.
             let result = match contain(executor.halt(&target, grace)).await {
                 Ok(Ok(())) => Ok(executor.logs().last_output(&target.session, start_id).await),
@@ -768,7 +768,7 @@ impl AgentService {
                 Effect::Forget(key) => self.executor.forget(key),
                 Effect::Remove(session) => {
                     let executor = self.executor.clone();
-                    self.tasks.spawn(async move { executor.remove(&session).await });
+                    self.spawn(async move { executor.remove(&session).await });
                 }
                 Effect::ListHomes => self.list_homes(),
                 Effect::OpenStream(request) => self.streams.open(*request, self.server_address()),
@@ -846,9 +846,14 @@ impl AgentService {
             .spawn(cancelled.run_until_cancelled_owned(work.instrument(span)));
     }
 
+    /// Runs a background task. Boxes it, so that tokio's code for a task is compiled only once.
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.tasks.spawn(task.boxed());
+    }
+
     fn list_homes(&self) {
         let (runtime, result_sender) = (self.runtime.clone(), self.result_sender.clone());
-        self.tasks.spawn(async move {
+        self.spawn(async move {
             match runtime.homes().await {
                 // Fails only while the agent is exiting.
                 Ok(homes) => drop(result_sender.send(TaskResult::Homes(homes)).await),
@@ -861,7 +866,7 @@ impl AgentService {
 
     fn take_over(&mut self, token: FencingToken) {
         let (executor, result_sender) = (self.executor.clone(), self.result_sender.clone());
-        self.tasks.spawn(async move {
+        self.spawn(async move {
             let taken = tokio::time::timeout(TAKEOVER_TIMEOUT, executor.take_over(token)).await;
             let taken = match taken {
                 Ok(taken) => taken.map_err(|error| error_chain(&error)),

@@ -4,6 +4,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use regent_raft::{ClusterSecret, Node, SecretTooShort, Sockets, StartError, Storage, Tcp, Timing, Tls};
 use tokio::task::JoinHandle;
@@ -158,44 +159,35 @@ impl Server {
 
         let tasks = TaskTracker::new();
         let members = MembershipReconciler::new(cluster.clone(), node_info.clone(), options.clone());
-        tasks.spawn(members.run(stop.clone()));
-        tasks.spawn(node_info_cache::run(
-            node_info,
-            node.clone(),
-            leader,
-            stop.clone(),
-        ));
-        tasks.spawn(http::metrics::run_upkeep(stop.clone()));
-        tasks.spawn(history::run(history, node.clone(), stop.clone()));
-        tasks.spawn(bootstrap::run(cluster.clone(), options.clone(), stop.clone()));
-        tasks.spawn(service::run(leader_service.clone(), node.clone(), stop.clone()));
-        tasks.spawn(dispatcher::run(
-            node,
-            registry,
-            waiters.clone(),
-            work_watch,
-            stop.clone(),
-        ));
-        tasks.spawn(waiters::run(waiters, stop.clone()));
-        tasks.spawn(client_checks::run(app.clone(), stop.clone()));
-        tasks.spawn(gateway::quorum_watch::run(app.clone(), stop.clone()));
-        tasks.spawn(gateway::orphaned_connections::run(app.clone(), stop.clone()));
-        tasks.spawn(timers::run(cluster.clone(), leader_service, stop.clone()));
-        tasks.spawn(timers::time::run(cluster.clone(), stop.clone()));
+        // Boxed, so that tokio's code for a task is compiled once and not for each of these futures.
+        tasks.spawn(members.run(stop.clone()).boxed());
+        tasks.spawn(node_info_cache::run(node_info, node.clone(), leader, stop.clone()).boxed());
+        tasks.spawn(http::metrics::run_upkeep(stop.clone()).boxed());
+        tasks.spawn(history::run(history, node.clone(), stop.clone()).boxed());
+        tasks.spawn(bootstrap::run(cluster.clone(), options.clone(), stop.clone()).boxed());
+        tasks.spawn(service::run(leader_service.clone(), node.clone(), stop.clone()).boxed());
+        tasks.spawn(dispatcher::run(node, registry, waiters.clone(), work_watch, stop.clone()).boxed());
+        tasks.spawn(waiters::run(waiters, stop.clone()).boxed());
+        tasks.spawn(client_checks::run(app.clone(), stop.clone()).boxed());
+        tasks.spawn(gateway::quorum_watch::run(app.clone(), stop.clone()).boxed());
+        tasks.spawn(gateway::orphaned_connections::run(app.clone(), stop.clone()).boxed());
+        tasks.spawn(timers::run(cluster.clone(), leader_service, stop.clone()).boxed());
+        tasks.spawn(timers::time::run(cluster.clone(), stop.clone()).boxed());
         tasks.spawn(
             stop.clone()
-                .run_until_cancelled_owned(timers::stores::run(cluster.clone(), home_store)),
+                .run_until_cancelled_owned(timers::stores::run(cluster.clone(), home_store))
+                .boxed(),
         );
         if let Some(schedule) = options.backups.clone() {
-            tasks.spawn(backups::run(cluster.clone(), readiness, schedule, stop.clone()));
+            tasks.spawn(backups::run(cluster.clone(), readiness, schedule, stop.clone()).boxed());
         }
         if let Some(log) = audit_log {
-            tasks.spawn(log.run(app.node().clone(), stop.clone()));
+            tasks.spawn(log.run(app.node().clone(), stop.clone()).boxed());
         }
         if let Some(credentials) = options.tls.clone() {
-            tasks.spawn(credentials.follow(stop.clone()));
+            tasks.spawn(credentials.follow(stop.clone()).boxed());
         }
-        tasks.spawn(cluster.confirm_first_read(stop.clone()));
+        tasks.spawn(cluster.confirm_first_read(stop.clone()).boxed());
         tasks.close();
 
         let service = Arc::new(http::HttpService::new(app.clone()));
