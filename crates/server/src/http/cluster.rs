@@ -22,12 +22,10 @@ use crate::api::openapi::{ReadProblems, WriteProblems};
 use crate::api::query::{Consistency, NoQuery, Query, Read};
 use crate::api::response;
 use crate::app::AppState;
+use crate::cluster::REQUEST_DEADLINE;
 use crate::leader::client::LeaderChangeError;
 use crate::request::{ReadRequest, WriteRequest};
 
-/// Timeout of a leadership transfer. The new leader may first have to catch up, and then wins one election
-/// round.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time that this node waits to learn the new leader after a successful transfer.
 const NEW_LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of agents that one finding names.
@@ -81,7 +79,7 @@ pub(super) async fn transfer(Query(NoQuery {}): Query<NoQuery>, request: WriteRe
     if to != Some(leader) {
         request.audit(AuditedRequest::Transfer(to)).await?;
         app.leader()
-            .transfer(leader, to, Instant::now() + TRANSFER_TIMEOUT)
+            .transfer(leader, to, Instant::now() + REQUEST_DEADLINE)
             .await
             .map_err(|error| ApiError::from(error).at(view.revision))?;
         let mut leadership = node.leadership();

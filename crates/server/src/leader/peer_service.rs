@@ -22,6 +22,9 @@ use crate::stores::{HomeStore, remote};
 
 /// Timeout for handling one request of another node. The caller retries after that.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout of a leadership transfer or a promotion. Both need several syncs, and the caller does not retry them. Clients wait
+/// 6 s for a node.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time that an agent has to answer a ping. A restarted agent waits this long if its host crashed without closing the
 /// previous connection.
 pub(super) const AGENT_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -111,7 +114,13 @@ impl PeerService for RequestHandler {
         async move {
             let request = decode(&body)
                 .ok_or_else(|| format!("cannot read the request of node {from}: its version may differ"))?;
-            let response = self.handle(request, Instant::now() + REQUEST_TIMEOUT).await;
+            let is_change = matches!(request, NodeRequest::Transfer(_) | NodeRequest::Promote(_));
+            let timeout = if is_change {
+                CHANGE_TIMEOUT
+            } else {
+                REQUEST_TIMEOUT
+            };
+            let response = self.handle(request, Instant::now() + timeout).await;
             response
                 .map(|response| encode(&response))
                 .map_err(|error| error.to_string())
