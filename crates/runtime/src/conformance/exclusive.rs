@@ -113,7 +113,8 @@ async fn exits(target: &dyn Target) -> Result<(), Violation> {
     ends_with(rule, &*runtime, &spec, Exit::Code(code)).await?;
     for (text, grace, exit) in [
         (
-            "trap 'sleep 0.2; exit 3' TERM; echo ready; sleep 1000 & wait",
+            // The child reports, because it would miss a SIGTERM that arrives while it still has the handler of its parent.
+            "trap 'sleep 0.2; exit 3' TERM; sh -c 'echo ready; exec sleep 1000' & wait",
             GRACE,
             Exit::Code(3),
         ),
