@@ -4,17 +4,16 @@
 //! and a NULL error message made all pending commands unreadable.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use futures::StreamExt as _;
 use regent_client::CommandFilter;
 use regent_client::EventFilter;
-use regent_harness::{Dev, WAIT_TIMEOUT, eventually, new_session, session_state};
+use regent_harness::{Dev, WAIT_TIMEOUT, eventually, session_state, timeouts};
 use regent_types::agent::{AgentStatus, DrainAgent};
 use regent_types::command::{Command, CommandStatus, CreateCommand};
 use regent_types::duration::HumanDuration;
 use regent_types::session::{Session, SessionState};
-use regent_types::{Code, CommandId, Revision};
+use regent_types::{CommandId, Revision};
 use serde_json::json;
 
 use crate::process::{Frozen, Process};
@@ -34,7 +33,6 @@ async fn sessions_and_commands_survive_an_agent_outage() {
         .into_iter()
         .map(|one| (one.clone(), process_of(&one)))
         .collect();
-    freeze_agent(&dev).await;
     kill_agent(&mut dev).await;
     for (session, process) in &kept {
         let now = client.session(&session.name).await.unwrap();
@@ -44,13 +42,21 @@ async fn sessions_and_commands_survive_an_agent_outage() {
     drain_agent(&dev, &kept[0].0).await;
 }
 
-async fn freeze_agent(dev: &Dev) {
+#[tokio::test]
+#[ignore = "has short timeouts"]
+async fn frozen_agent_is_offline_and_keeps_its_sessions() {
+    let dev = Dev::start_with(timeouts::SHORT);
+    let kept = running_sessions(&dev.client(), "sleep", 1).await.remove(0);
+    let process = process_of(&kept);
     let frozen = Frozen::new(dev.file.agents[0].pid);
     dev.agent_status(&dev.agent_id(), AgentStatus::Offline).await;
-    assert!(placement_error(dev).await.contains("offline"));
+    assert!(placement_error(&dev).await.contains("offline"));
     drop(frozen);
     dev.agent_online(&dev.agent_id()).await;
     running_sessions(&dev.client(), "sleep", 1).await;
+    let now = dev.client().session(&kept.name).await.unwrap();
+    assert_eq!(now.state, SessionState::Running, "{}", now.reason);
+    assert_eq!((process_of(&now), now.generation), (process, kept.generation));
 }
 
 async fn drain_agent(dev: &Dev, session: &Session) {
@@ -73,10 +79,10 @@ async fn drain_agent(dev: &Dev, session: &Session) {
 
 /// Creates a session, which must fail. Returns the reason for each agent.
 async fn placement_error(dev: &Dev) -> String {
-    let client = dev.client().with_timeout(Duration::from_millis(500));
-    let refused = client.create_session(&new_session("sleep")).await.unwrap_err();
-    assert_eq!(refused.code(), Some(Code::NoAgentsAvailable), "{refused}");
-    refused.problem().unwrap().extra["agents"].to_string()
+    // Without the client, which would retry until its timeout.
+    let refused = dev.api(0).post("sessions", json!({ "template": "sleep" })).await;
+    refused.problem(503, "no_agents_available");
+    refused.body["agents"].to_string()
 }
 
 async fn kill_agent(dev: &mut Dev) {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use regent_client::EventFilter;
 use regent_harness::wire::{Api, Socket};
-use regent_harness::{Dev, eventually, new_session, session_state};
+use regent_harness::{Dev, eventually, new_session, session_state, timeouts};
 use regent_types::AgentId;
 use regent_types::agent::AgentStatus;
 use regent_types::session::SessionState;
@@ -22,7 +22,6 @@ const AGENT: &str = "twice";
 async fn newest_connection_supersedes_older_ones() {
     let dev = Dev::start();
     older_connection_is_notified_and_closed(&dev).await;
-    agent_leaves_a_frozen_node(&dev).await;
 }
 
 /// Connects an agent and sends `hello`. Returns the socket and its epoch.
@@ -73,7 +72,10 @@ async fn older_connection_is_notified_and_closed(dev: &Dev) {
 }
 
 /// When the frozen node continues, it closes the agent's old connection. This must not affect the new one.
-async fn agent_leaves_a_frozen_node(dev: &Dev) {
+#[tokio::test]
+#[ignore = "has short timeouts"]
+async fn agent_leaves_a_frozen_node() {
+    let dev = Dev::start_with(timeouts::SHORT);
     let before = dev.agent_online(&dev.agent_id()).await;
     let is_connected_to = |node: &regent_harness::NodeEntry| Some(node.id) == before.node;
     let node = dev.file.nodes.iter().position(is_connected_to).unwrap();

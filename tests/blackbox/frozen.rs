@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use regent_client::Client;
-use regent_harness::{eventually_or, free_address, lifeline, regent_command, restrict, unpack};
+use regent_harness::{eventually_or, free_address, lifeline, regent_command, restrict, timeouts, unpack};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -83,6 +83,7 @@ impl Node {
         let process = regent_command()
             .current_dir(self.folder.path())
             .args(["server", "--node-id", "1", "--data", "data"])
+            .args(timeouts::LONG_ELECTION)
             .args(["--http", &self.http, "--peer", &self.peer])
             .args(["--members", &format!("1={}", self.peer)])
             .args(["--cluster-secret-file", "secret", "--lifeline", &lifeline()])

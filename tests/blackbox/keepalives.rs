@@ -86,6 +86,7 @@ pub(crate) async fn applied_index(dev: &Dev) -> u64 {
 }
 
 #[tokio::test]
+#[ignore = "has short timeouts"]
 async fn heartbeats_and_keepalives_do_not_write_to_the_log() {
     let dev = Dev::start();
     dev.wait_for_member_table().await;

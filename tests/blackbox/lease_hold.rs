@@ -12,7 +12,7 @@ use std::time::Duration;
 use regent_client::clock::boot_ms;
 use regent_client::guard::validity_ms;
 use regent_client::{LeaderElector, LeadershipStatus};
-use regent_harness::{Dev, eventually, regent, require_namespaces, require_programs, send};
+use regent_harness::{Dev, eventually, regent, require_namespaces, require_programs, send, timeouts};
 use regent_types::LeaseName;
 use rustix::process::Signal;
 
@@ -21,6 +21,8 @@ use crate::process::{Frozen, Process};
 
 /// Default of `--ttl` in milliseconds.
 const TTL: u64 = 5_000;
+/// Flags of the cases in which no lease may expire.
+const LONG_TTL: &[&str] = &["--ttl", "20s"];
 /// Writes the time once.
 const WRITE_TIME: &str = r#"read up rest < /proc/uptime; echo "$up" > "$OUT""#;
 /// Number of leases that are held while the Raft leader changes.
@@ -52,9 +54,7 @@ async fn wait_for_end_of_all(what: &str, processes: &BTreeSet<Process>) {
 #[tokio::test]
 async fn program_runs_only_while_its_lease_is_held() {
     let dev = Dev::single();
-    let second = Dev::single();
     tokio::join!(
-        stops_program_without_renewals(second),
         returns_exit_code_of_program(&dev),
         passes_lease_name_and_token(&dev),
         forwards_signals(&dev),
@@ -62,14 +62,24 @@ async fn program_runs_only_while_its_lease_is_held() {
         runs_one_program_at_a_time(&dev),
         waits_for_manually_acquired_lease(&dev),
         survives_upgrade_while_waiting(&dev),
+        stops_program_if_watchdog_is_killed(&dev),
+        keeps_lease_for_at_least_the_given_time(&dev),
+        survives_logout_without_temporary_directory(&dev),
+    );
+}
+
+#[tokio::test]
+#[ignore = "has short timeouts"]
+async fn program_ends_before_its_lease_expires() {
+    let dev = Dev::single();
+    let second = Dev::single();
+    tokio::join!(
+        stops_program_without_renewals(second),
         stops_program_after_losing_the_lease(&dev),
         stops_program_if_hold_is_killed(&dev),
         stops_program_if_hold_is_frozen(&dev),
-        stops_program_if_watchdog_is_killed(&dev),
         stops_program_without_hold_and_watchdog(&dev, "both-killed", Signal::KILL),
         stops_program_without_hold_and_watchdog(&dev, "both-frozen", Signal::STOP),
-        keeps_lease_for_at_least_the_given_time(&dev),
-        survives_logout_without_temporary_directory(&dev),
     );
 }
 
@@ -86,7 +96,7 @@ async fn keeps_lease_for_at_least_the_given_time(dev: &Dev) {
     let mut hold = Hold::start(
         dev,
         "cron",
-        &["--at-least", "1h"],
+        &["--at-least", "1h", "--ttl", "20s"],
         &["sh", "-c", r#"echo $$ > "$OUT""#],
     );
     let program: u32 = hold.wait_for_output().await.trim().parse().unwrap();
@@ -104,9 +114,9 @@ async fn keeps_lease_for_at_least_the_given_time(dev: &Dev) {
 }
 
 async fn survives_logout_without_temporary_directory(dev: &Dev) {
-    let script = r#"trap '' HUP; TMPDIR=/nowhere "$0" lease hold logout -- sh -c '
+    let script = r#"trap '' HUP; TMPDIR=/nowhere "$0" lease hold logout --ttl 20s -- sh -c '
         echo $PPID > "$OUT"; while [ ! -e "$OUT.go" ]; do sleep 0.02; done; exit 7'"#;
-    let mut hold = Hold::start(dev, "logout-outer", &[], &["sh", "-c", script, regent()]);
+    let mut hold = Hold::start(dev, "logout-outer", LONG_TTL, &["sh", "-c", script, regent()]);
     hold.wait_for_output().await;
     for process in hold.descendants() {
         send(process.pid, Signal::HUP);
@@ -127,7 +137,7 @@ async fn returns_exit_code_of_program(dev: &Dev) {
         (&["/"], 126),
         (&["/etc/passwd"], 126),
     ] {
-        let mut hold = Hold::start(dev, "codes", &[], program);
+        let mut hold = Hold::start(dev, "codes", LONG_TTL, program);
         assert_eq!(hold.exit_code().await, code, "{program:?}: {}", hold.errors());
         let held = client.lease(&lease("codes")).await;
         assert!(
@@ -139,14 +149,19 @@ async fn returns_exit_code_of_program(dev: &Dev) {
 
 async fn passes_lease_name_and_token(dev: &Dev) {
     let script = r#"echo "$REGENT_LEASE_NAME $REGENT_LEASE_TOKEN $$ $(cut -d ' ' -f 5 /proc/$$/stat)" > "$OUT"; sleep 600"#;
-    let mut hold = Hold::start(dev, "jobs/nightly", &["--holder", "me"], &["sh", "-c", script]);
+    let mut hold = Hold::start(
+        dev,
+        "jobs/nightly",
+        &["--holder", "me", "--ttl", "20s"],
+        &["sh", "-c", script],
+    );
     let written = hold.wait_for_output().await;
     let held = dev.client().lease(&lease("jobs/nightly")).await.unwrap();
     let [name, token, pid, group] = written.split_whitespace().collect::<Vec<_>>()[..] else {
         panic!("{written}");
     };
     assert_eq!((name, token), ("jobs/nightly", held.token.to_string().as_str()));
-    assert_eq!((held.holder.as_str(), held.ttl_ms), ("me", TTL));
+    assert_eq!((held.holder.as_str(), held.ttl_ms), ("me", 20_000));
     assert_eq!(pid, group, "the program leads its process group");
     let processes = hold.descendants();
     send(hold.pid(), Signal::TERM);
@@ -157,7 +172,7 @@ async fn passes_lease_name_and_token(dev: &Dev) {
 async fn forwards_signals(dev: &Dev) {
     let script = r#"trap 'echo got >> "$OUT"; exit 3' USR1; trap 'echo once >> "$OUT"' USR2; echo ready >> "$OUT"
         while :; do sleep 0.05; done"#;
-    let mut hold = Hold::start(dev, "signals", &[], &["sh", "-c", script]);
+    let mut hold = Hold::start(dev, "signals", LONG_TTL, &["sh", "-c", script]);
     hold.wait_for_output().await;
     send(hold.pid(), Signal::USR2);
     eventually("the first signal", || async {
@@ -169,7 +184,7 @@ async fn forwards_signals(dev: &Dev) {
     assert_eq!(hold.output(), "ready\nonce\ngot\n");
     // A service manager sends a signal to all processes. The exit code must still be that of the program.
     let polite = r#"trap 'sleep 0.2; exit 9' TERM; echo ready >> "$OUT"; while :; do sleep 0.05; done"#;
-    let mut hold = Hold::start(dev, "signals", &[], &["sh", "-c", polite]);
+    let mut hold = Hold::start(dev, "signals", LONG_TTL, &["sh", "-c", polite]);
     hold.wait_for_output().await;
     for process in hold.descendants() {
         send(process.pid, Signal::TERM);
@@ -187,7 +202,7 @@ async fn ends_whole_process_group(dev: &Dev) {
         ( trap '' TERM; while :; do sleep 0.05; done ) &
         sleep 600 & kill -STOP $!
         echo ready > "$OUT"; while [ ! -e "$OUT.go" ]; do sleep 0.05; done; exit 5"#;
-    let mut hold = Hold::start(dev, "group", &[], &["sh", "-c", script]);
+    let mut hold = Hold::start(dev, "group", LONG_TTL, &["sh", "-c", script]);
     hold.wait_for_output().await;
     let processes = hold.descendants();
     assert!(processes.len() >= 4, "{processes:?}");
@@ -217,7 +232,7 @@ async fn reaps_orphans_as_process_1(dev: &Dev) {
 }
 
 async fn runs_one_program_at_a_time(dev: &Dev) {
-    let mut first = Hold::start(dev, "queue", &[], &["sh", "-c", UNTIL_FINISHED]);
+    let mut first = Hold::start(dev, "queue", LONG_TTL, &["sh", "-c", UNTIL_FINISHED]);
     first.wait_for_output().await;
     // A candidate that stops waiting does not run its program and leaves the queue.
     for wait in ["0", "100ms"] {
@@ -226,13 +241,13 @@ async fn runs_one_program_at_a_time(dev: &Dev) {
         assert!(second.errors().contains("lease_held"), "{}", second.errors());
         assert!(!second.out.exists());
     }
-    let mut second = Hold::start(dev, "queue", &[], &["true"]);
+    let mut second = Hold::start(dev, "queue", LONG_TTL, &["true"]);
     wait_for_candidates(dev, "queue", 1).await;
     send(second.pid(), Signal::TERM);
     assert_eq!(second.exit_code().await, 128 + 15);
     wait_for_candidates(dev, "queue", 0).await;
 
-    let mut second = Hold::start(dev, "queue", &[], &["sh", "-c", UNTIL_FINISHED]);
+    let mut second = Hold::start(dev, "queue", LONG_TTL, &["sh", "-c", UNTIL_FINISHED]);
     wait_for_candidates(dev, "queue", 1).await;
     assert!(!second.out.exists());
     first.finish_program();
@@ -289,7 +304,14 @@ async fn survives_upgrade_while_waiting(dev: &Dev) {
         .arg(&executable)
         .status();
     assert!(copied.unwrap().success());
-    let mut hold = Hold::start_executable(&executable, dev, &[0], "upgrade", &[], &["sh", "-c", "exit 7"]);
+    let mut hold = Hold::start_executable(
+        &executable,
+        dev,
+        &[0],
+        "upgrade",
+        LONG_TTL,
+        &["sh", "-c", "exit 7"],
+    );
     wait_for_candidates(dev, "upgrade", 1).await;
     // The new version may not understand the arguments of the old one.
     let new_version = executable.with_extension("new");
@@ -310,6 +332,7 @@ async fn stops_program_after_losing_the_lease(dev: &Dev) {
     let reason = Some("maintenance");
     let revoked = client.force_release_lease(&lease("lost"), reason).await.unwrap();
     assert!(revoked.revoked);
+    assert_eq!(revoked.ttl_ms, TTL);
     assert!(client.verify_lease(&revoked.name, revoked.token).await.is_err());
     // The last renewal was sent earlier than this.
     let valid_until = boot_ms() + validity_ms(TTL);
@@ -363,7 +386,7 @@ async fn stops_program_if_hold_is_frozen(dev: &Dev) {
 }
 
 async fn stops_program_if_watchdog_is_killed(dev: &Dev) {
-    let mut hold = Hold::start(dev, "watchdog", &[], &["sh", "-c", STUBBORN]);
+    let mut hold = Hold::start(dev, "watchdog", LONG_TTL, &["sh", "-c", STUBBORN]);
     hold.wait_for_output().await;
     let processes = hold.descendants();
     send(watchdog(&processes).pid, Signal::KILL);
@@ -474,8 +497,9 @@ async fn stops_program_without_renewals(mut dev: Dev) {
 /// A failure of the Raft leader must not end leases or change the order of candidates. Many leases are held, because
 /// unanswered renewals to a frozen leader must not delay renewals at the next one.
 #[tokio::test]
+#[ignore = "has short timeouts"]
 async fn leases_and_candidates_survive_a_leader_failure() {
-    let mut dev = Dev::start();
+    let mut dev = Dev::start_with(timeouts::SHORT);
     let client = dev.client();
     let electors = (0..HOLDERS).map(|number| {
         let elector = LeaderElector::new(client.clone(), lease(&format!("held-{number}")), "me");

@@ -5,7 +5,7 @@
 use std::path::PathBuf;
 
 use regent_client::{Client, Error};
-use regent_harness::{Dev, NodeEntry, eventually, free_address, regent};
+use regent_harness::{Dev, NodeEntry, eventually, free_address, regent, timeouts};
 use regent_types::auth::CreateToken;
 use regent_types::cluster::{Cluster, Join};
 use regent_types::duration::HumanDuration;
@@ -199,6 +199,7 @@ fn add_node(dev: &mut Dev, id: u64, token: Option<&str>, folder: &std::path::Pat
 fn join_command(dev: &Dev, id: u64, token: Option<&str>, folder: &std::path::Path) -> Vec<String> {
     let servers: Vec<&str> = dev.file.nodes.iter().map(|node| node.http.as_str()).collect();
     let mut command = vec![regent().to_owned(), "server".to_owned()];
+    command.extend(timeouts::LONG_ELECTION.map(str::to_owned));
     let mut flag = |name: &str, value: String| command.extend([name.to_owned(), value]);
     flag("--node-id", id.to_string());
     flag("--data", folder.display().to_string());

@@ -378,7 +378,7 @@ async fn cluster_recovers_from_the_data_of_one_node() {
     .await;
     past.dev.kill_node(1);
     past.dev.kill_node(2);
-    check_stale_backup(&past);
+    check_stale_backup(&past).await;
     past.dev.kill_node(0);
     // The data of node 2 is lost. Node 3 returns later with its old data.
     fs::remove_dir_all(&past.dev.file.nodes[1].data).unwrap();
@@ -552,13 +552,18 @@ async fn check_scheduled_backups(past: &mut OldCluster) {
 }
 
 /// Checks that a node without a quorum creates a backup only with `--stale`.
-fn check_stale_backup(past: &OldCluster) {
+async fn check_stale_backup(past: &OldCluster) {
     // Directly after the loss, the node still tries to write the event.
     let early = past.path("early.backup");
     succeed(
         &past.dev,
         &["cluster", "backup", early.to_str().unwrap(), "--stale"],
     );
+    eventually("the node to report the lost quorum", async || {
+        let readiness = past.dev.api(0).get("/readyz").await;
+        readiness.text.contains("cannot reach a quorum").then_some(())
+    })
+    .await;
     let file = past.path("alone.backup");
     let path = file.to_str().unwrap();
     fail(&past.dev, &["cluster", "backup", path], &["quorum"]);

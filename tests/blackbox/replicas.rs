@@ -69,6 +69,7 @@ fn leaders(agent: &Agent) -> Vec<String> {
 }
 
 #[tokio::test]
+#[ignore = "has short timeouts"]
 async fn next_leader_takes_over_all_sessions() {
     let mut trio = Trio::start().await;
     let first = trio.settled(3).await;

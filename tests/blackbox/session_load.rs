@@ -46,10 +46,9 @@ async fn many_streams_do_not_disturb_their_agent() {
         client.cluster().await.unwrap().term,
         dev.agent_online(&dev.agent_id()).await.epoch,
     );
-    // On an overloaded machine the cluster may elect another leader, and agents leave nodes without a quorum.
-    assert!(
-        after == before || after.0 != before.0,
-        "the agent lost its connection"
+    assert_eq!(
+        after, before,
+        "the leader changed, or the agent lost its connection"
     );
     for stream in busy {
         assert!(!stream.is_finished(), "a busy stream ended");

@@ -5,7 +5,7 @@ use std::process::Stdio;
 
 use regent_client::Client;
 use regent_harness::sessions::Scenarios;
-use regent_harness::{Dev, regent_command};
+use regent_harness::{Dev, regent_command, timeouts};
 use regent_types::{Code, SessionName};
 use serde_json::{Value, json};
 
@@ -98,7 +98,8 @@ async fn dev_prints_the_leader_last() {
     let folder = tempfile::tempdir().unwrap();
     let mut dev = regent_command();
     dev.args(["dev", "--http-port", "0", "--data"])
-        .arg(folder.path().join("dev"));
+        .arg(folder.path().join("dev"))
+        .args(timeouts::LONG.as_flattened());
     let mut dev = dev.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
     let lines = BufReader::new(dev.stdout.take().unwrap()).lines().take(4);
     let lines: Vec<String> = lines.map(Result::unwrap).collect();
@@ -115,14 +116,10 @@ async fn dev_prints_the_leader_last() {
         lines[0].ends_with(urls[0]) && lines[3].contains(urls[0]),
         "{urls:?}"
     );
-    // A busy machine may have caused another election.
     let cluster = cluster.unwrap();
     let leader = cluster
         .members
         .iter()
         .find(|member| Some(member.id) == cluster.leader);
-    assert!(
-        cluster.term > 1 || leader.is_none_or(|leader| leader.http == urls[2]),
-        "{urls:?}"
-    );
+    assert_eq!(leader.unwrap().http, urls[2], "{urls:?}");
 }

@@ -213,7 +213,7 @@ async fn standby_or_replaced_agent_ends_its_programs() {
     apply_template(&dev, &json!({ "command": ["sh", "-c", WORK] }));
     dev.cli_output(&["agent", "cordon", dev.agent_id().as_str()]);
     let names = ["a", "b", "c"];
-    let replicas = dev.add_replicas("three", &names, &[]).await;
+    let replicas = dev.add_replicas("three", &names, &["--lease-ttl", "10s"]).await;
     let leader = async |dev: &Dev, except: Option<usize>| {
         eventually("a leader and all standbys", async || {
             let agent = dev.client().agent(&"three".parse().unwrap()).await.ok()?;

@@ -32,14 +32,9 @@ async fn leadership_transfer_does_not_fail_writes() {
             while !stop.load(Ordering::Relaxed) {
                 count += 1;
                 let at = Instant::now();
-                loop {
-                    let answer = api.patch(&path, json!({ "tags": [count.to_string()] })).await;
-                    // On an overloaded machine, the nodes can lose contact for longer than the timeout of a write.
-                    if answer.body["code"] != "no_quorum" {
-                        answer.ok(200);
-                        break;
-                    }
-                }
+                api.patch(&path, json!({ "tags": [count.to_string()] }))
+                    .await
+                    .ok(200);
                 longest = longest.max(at.elapsed());
                 written.fetch_add(1, Ordering::Relaxed);
             }

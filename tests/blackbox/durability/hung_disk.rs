@@ -3,7 +3,7 @@
 //! Only completed syncs were measured, so a hung disk was invisible, and its node remained the leader.
 
 use regent_harness::strace::{self, Tracer};
-use regent_harness::{Dev, eventually};
+use regent_harness::{Dev, eventually, timeouts};
 
 use crate::durability::ledger::{Ledger, serves};
 
@@ -11,7 +11,7 @@ use crate::durability::ledger::{Ledger, serves};
 #[ignore = "needs strace"]
 async fn hung_disk_is_reported_and_its_node_hands_over() {
     strace::require();
-    let dev = Dev::start();
+    let dev = Dev::start_with(timeouts::SHORT);
     let ledger = Ledger::new(&dev);
     let victim = dev.leader().await;
     let node = &dev.file.nodes[victim];

@@ -11,7 +11,7 @@ use regent_client::Client;
 use regent_harness::copies::Copies;
 use regent_harness::network::{Cut, Network};
 use regent_harness::{
-    Dev, WAIT_TIMEOUT, eventually, eventually_or, lifeline, processes_mentioning, regent, send,
+    Dev, WAIT_TIMEOUT, eventually, eventually_or, lifeline, processes_mentioning, regent, send, timeouts,
 };
 use regent_types::agent::AgentStatus;
 use regent_types::session::{CreateSession, Session, SessionState};
@@ -52,7 +52,7 @@ impl Fleet {
         let network = Network::new(agents + 1);
         network.inside(CONTROL_HOST).enter();
         let count = if nodes == Nodes::Three { 3 } else { 1 };
-        let mut dev = Dev::start_with(&["--nodes", &count.to_string()]);
+        let mut dev = Dev::start_with(&[&["--nodes", &count.to_string()], timeouts::SHORT].concat());
         dev.kill_agent(0);
         for index in 0..count {
             dev.kill_node(index);

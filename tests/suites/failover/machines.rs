@@ -7,7 +7,7 @@ use regent_harness::copies::{Copies, uptime};
 use regent_harness::disk::FreezableDisk;
 use regent_harness::docker::Engine;
 use regent_harness::network::Cut;
-use regent_harness::{Dev, send};
+use regent_harness::{Dev, send, timeouts};
 use rustix::process::Signal;
 use serde_json::json;
 
@@ -60,7 +60,7 @@ async fn session_leaves_a_hung_disk() {
 #[ignore = "minutes: tests/suites/run.sh failover"]
 async fn container_moves_only_after_it_has_ended() {
     let engine = Engine::start();
-    let mut dev = Dev::start_with(&["--nodes", "1"]);
+    let mut dev = Dev::start_with(&[&["--nodes", "1"], timeouts::SHORT].concat());
     let (client, copies) = (dev.client(), Copies::record(&dev.path().join("copies")));
     let mount = json!({ "name": "copies", "hostPath": copies.folder(), "mountPath": copies.folder() });
     let spec =

@@ -89,8 +89,9 @@ async fn wrong_suspicion_does_not_replace_the_leader() -> Test {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "has short timeouts"]
 async fn too_slow_disk_raises_an_alarm_that_names_the_flag() -> Test {
-    let cluster = Cluster::start().await;
+    let cluster = Cluster::with_short_timeouts().await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     cluster.disks[&follower].set_sync_takes(DEFAULT_ELECTION_TIMEOUT * 3);
     cluster.write(leader, "slow").await?;

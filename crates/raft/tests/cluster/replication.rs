@@ -4,14 +4,16 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use regent_harness::until;
-use regent_raft::{Alarm, CallError, Health, ProposeError, ReadError, Role, SnapshotPolicy};
+use regent_raft::{
+    Alarm, CallError, Health, Options, ProposeError, ReadError, Role, SnapshotPolicy, Storage,
+};
 use regent_state::operation::PutTemplate;
 use regent_state::record::{Manifest, Needs, TemplateFields};
 use regent_state::{Operation, Request};
 use regent_types::{NodeId, TemplateName};
 use tokio::time::{Instant, sleep};
 
-use crate::support::{Cluster, Test, failure, make_user, soon, within};
+use crate::support::{Cluster, Test, failure, make_user, soon, start, within};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_node_takes_writes_and_linearizable_reads() -> Test {
@@ -83,8 +85,9 @@ async fn isolated_leader_confirms_nothing() -> Test {
 
 /// Without a quorum, reads and writes fail before their deadline, and a rejected write is never applied.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "has short timeouts"]
 async fn without_quorum_requests_fail_before_deadline() -> Test {
-    let mut cluster = Cluster::start().await;
+    let mut cluster = Cluster::with_short_timeouts().await;
     let leader = cluster.leader().await;
     for id in [1, 2, 3].into_iter().filter(|id| *id != leader) {
         cluster.stop_node(id).await;
@@ -126,6 +129,29 @@ async fn stopping_leader_transfers_leadership_and_rejoins() -> Test {
     cluster.write(next, "meanwhile").await?.applied.unwrap();
     cluster.start_node(leader).await;
     assert_eq!(cluster.converge().await.len(), 1);
+    Ok(())
+}
+
+/// Regression: unanswered replication requests kept the data folder of a stopped leader locked.
+#[tokio::test(flavor = "multi_thread")]
+async fn silent_follower_does_not_keep_the_leaders_log_open() -> Test {
+    let mut cluster = Cluster::plan().await;
+    let on_disk = |options| Options {
+        storage: Storage::Disk,
+        ..options
+    };
+    // Only one node per process can use sled. The first node initializes the cluster, and so leads it.
+    let leader = 1;
+    let node = start(on_disk(cluster.options(leader))).await?;
+    cluster.nodes.insert(leader, node);
+    cluster.start_node(2).await;
+    cluster.start_node(3).await;
+    assert_eq!(cluster.leader().await, leader);
+    cluster.converge().await;
+    cluster.isolate([cluster.follower().await]);
+    cluster.write(leader, "unanswered").await?;
+    cluster.stop_node(leader).await;
+    start(on_disk(cluster.options(leader))).await?;
     Ok(())
 }
 
@@ -196,21 +222,11 @@ async fn leadership_can_be_transferred() -> Test {
     let cluster = Cluster::start().await;
     cluster.connected().await;
     let to = cluster.follower().await;
-    let deadline = soon();
-    let mut leader = cluster.leader().await;
-    while leader != to {
-        assert!(Instant::now() < deadline, "{leader} leads instead of {to}");
-        let before = cluster.nodes[&leader].status().term;
-        // On a busy machine, another election may happen before or after the transfer.
-        let handed_over = cluster.nodes[&leader].transfer(Some(NodeId(to)), deadline).await;
-        leader = cluster.leader().await;
-        let after = cluster.nodes[&leader].status().term;
-        assert!(
-            leader == to || after > before + 1 || handed_over.is_err(),
-            "{leader} was elected in its place"
-        );
-    }
-    let leader = *cluster.nodes.keys().find(|id| **id != to).unwrap();
+    let leader = cluster.leader().await;
+    let term = cluster.nodes[&leader].status().term;
+    cluster.nodes[&leader].transfer(Some(NodeId(to)), soon()).await?;
+    assert_eq!(cluster.leader().await, to);
+    assert_eq!(cluster.nodes[&to].status().term, term + 1);
     cluster
         .write(leader, "through-the-old-one")
         .await?
@@ -225,8 +241,9 @@ async fn leadership_can_be_transferred() -> Test {
 
 /// A proposal sent to a failed leader has an unknown outcome, so it is kept while the leader is silent.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "has short timeouts"]
 async fn proposal_waits_while_leader_is_silent() -> Test {
-    let cluster = Cluster::start().await;
+    let cluster = Cluster::with_short_timeouts().await;
     cluster.connected().await;
     cluster.converge().await;
     let leader = cluster.leader().await;

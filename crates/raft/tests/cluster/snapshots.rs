@@ -36,10 +36,7 @@ async fn few_large_entries_cause_a_snapshot() {
     if let Operation::CreateUser(user) = &mut request.operation {
         user.password_hash = Some("x".repeat(600_000));
     }
-    let deadline = soon();
-    while let Err(error) = cluster.nodes[&leader].propose(&request, deadline).await {
-        assert!(error.is_unknown() && deadline.elapsed().is_zero(), "{error}");
-    }
+    cluster.nodes[&leader].propose(&request, soon()).await.unwrap();
     until("a snapshot", || cluster.snapshots(leader).pop()).await;
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use regent_harness::until;
+use regent_harness::{timeouts, until};
 use regent_raft::{
     ClusterSecret, MemoryDisk, Node, Options, PeerService, ProposeError, Proposed, SnapshotPolicy,
     StartError, Storage, Tcp, Timing,
@@ -91,7 +91,10 @@ impl Cluster {
             members: BTreeMap::new(),
             disks: BTreeMap::new(),
             snapshots: SnapshotPolicy::default(),
-            timing: Timing::default(),
+            timing: Timing {
+                election_timeout: timeouts::ELECTION_TIMEOUT,
+                ..Timing::default()
+            },
             folders: tempfile::tempdir().unwrap(),
             behind: watch::Sender::default(),
             cut,
@@ -115,6 +118,14 @@ impl Cluster {
     /// Starts three nodes, waits for a leader and initializes the cluster.
     pub(crate) async fn start() -> Self {
         Self::start_with(SnapshotPolicy::default()).await
+    }
+
+    /// Starts a cluster with the default election timeout, for tests that wait for it.
+    pub(crate) async fn with_short_timeouts() -> Self {
+        let mut cluster = Self::plan().await;
+        cluster.timing = Timing::default();
+        cluster.launch().await;
+        cluster
     }
 
     pub(crate) async fn start_with(snapshots: SnapshotPolicy) -> Self {

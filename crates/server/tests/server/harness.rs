@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures::{SinkExt, StreamExt};
 use regent_harness::wire::Api;
-use regent_harness::{WAIT_TIMEOUT, eventually, eventually_matches};
+use regent_harness::{WAIT_TIMEOUT, eventually, eventually_matches, timeouts};
 use regent_server::{Options, Server};
 use regent_types::NodeId;
 use serde_json::{Value, json};
@@ -41,6 +41,7 @@ impl Deref for Node {
 /// Settings of the nodes in a test.
 #[derive(Clone, Copy)]
 pub(crate) struct NodeSettings {
+    pub(crate) election_timeout: Duration,
     pub(crate) heartbeat: Duration,
     pub(crate) stale_after: Duration,
 }
@@ -48,6 +49,7 @@ pub(crate) struct NodeSettings {
 impl Default for NodeSettings {
     fn default() -> Self {
         Self {
+            election_timeout: timeouts::ELECTION_TIMEOUT,
             heartbeat: Duration::from_secs(1),
             stale_after: Duration::from_secs(20),
         }
@@ -86,6 +88,7 @@ impl Node {
             let node = Self::launch(|options| {
                 options.node = NodeId(id);
                 options.members = members.clone();
+                options.election_timeout = settings.election_timeout;
                 options.heartbeat = settings.heartbeat;
                 options.stale_after = settings.stale_after;
                 options.session_domain = Some("apps.test".parse().unwrap());
@@ -105,6 +108,7 @@ impl Node {
         let mut options = Options::single(data.path().to_owned(), b"a secret of sixteen bytes".to_vec());
         options.memory = Some(regent_server::MemoryDisk::default());
         options.dev = true;
+        options.election_timeout = timeouts::ELECTION_TIMEOUT;
         options.bootstrap_token = Some(TOKEN.to_owned());
         change(&mut options);
         let server = Server::start(options).await.unwrap();

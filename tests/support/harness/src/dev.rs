@@ -19,7 +19,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::process::{end_processes_mentioning, kill_and_wait};
-use crate::{eventually, eventually_or, is_alive, regent, regent_command, send};
+use crate::{eventually, eventually_or, is_alive, regent, regent_command, send, timeouts};
 
 /// Contents of `dev.json`.
 #[derive(Debug, Clone, Deserialize)]
@@ -68,7 +68,7 @@ impl Dev {
         Self::start_with(&[])
     }
 
-    /// Starts `regent dev` with these additional flags.
+    /// Starts `regent dev` with these additional flags. Timeouts that they do not set are [long](timeouts).
     pub fn start_with(flags: &[&str]) -> Self {
         let folder = tempfile::Builder::new().prefix("regent-test-").tempdir().unwrap();
         Self::start_in(folder, flags)
@@ -88,10 +88,12 @@ impl Dev {
     fn launch(folder: tempfile::TempDir, flags: &[&str], env: &[(&str, &str)]) -> Self {
         // For requests that a test sends without the client.
         regent_tls::install_provider();
+        let unset_timeouts = timeouts::LONG.iter().filter(|[flag, _]| !flags.contains(flag));
         let mut dev = Command::new(regent())
             .args(["dev", "--http-port", "0", "--data"])
             .arg(folder.path())
             .args(flags)
+            .args(unset_timeouts.flatten())
             .envs(env.iter().copied())
             .stdin(Stdio::null())
             .stdout(Stdio::piped())

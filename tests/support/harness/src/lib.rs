@@ -7,7 +7,7 @@
 //! - [`disk`] makes writes hang, and [`copies`] records when each copy of a session runs.
 //! - [`content`] is for large transfers, and [`sessions`] has scenarios for all runtimes.
 //! - A test that needs a tool calls [`require_programs`] or a similar function first.
-//! - Tests wait for a condition with [`eventually`].
+//! - Tests wait for a condition with [`eventually`]. Clusters have long [`timeouts`].
 //!
 //! Dropping a value ends all processes that it started. Functions panic on errors, as tests do.
 
@@ -28,6 +28,7 @@ pub mod network;
 mod process;
 pub mod sessions;
 pub mod strace;
+pub mod timeouts;
 pub mod tls;
 mod tools;
 mod wait;

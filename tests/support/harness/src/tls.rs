@@ -11,7 +11,7 @@ use regent_client::{Client, Trust};
 use regent_types::AgentId;
 use rustix::process::Signal;
 
-use crate::{eventually, lifeline, regent, regent_command, restrict, send};
+use crate::{eventually, lifeline, regent, regent_command, restrict, send, timeouts};
 
 /// Range of ports, the same as in `regent dev`.
 const PORTS: std::ops::Range<u16> = 10_000..32_768;
@@ -138,6 +138,7 @@ impl Cluster {
             .args(["--peer", &format!("127.0.0.1:{}", self.nodes[node].peer)])
             .args(["--lifeline", &lifeline(), "--data"])
             .arg(self.file(&format!("data-{}", node + 1)))
+            .args(timeouts::LONG_ELECTION)
             .args(tls)
             .stdin(Stdio::null());
         if node < self.founders {

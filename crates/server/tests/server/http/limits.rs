@@ -131,6 +131,7 @@ async fn large_buffers_are_limited_per_address() {
 
 /// Idle connections are closed in every phase of a request, without affecting other clients.
 #[tokio::test]
+#[ignore = "has short timeouts"]
 async fn silent_connections_are_closed() {
     let node = Node::start_with(|options| options.limits.request_head_timeout = Duration::from_secs(2)).await;
     let http2 = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";

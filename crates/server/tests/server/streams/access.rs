@@ -122,8 +122,10 @@ async fn pages_close_when_role_share_or_group_ends() {
 }
 
 #[tokio::test]
+#[ignore = "has short timeouts"]
 async fn node_without_a_leader_ends_and_refuses_streams() {
     let settings = NodeSettings {
+        election_timeout: regent_server::DEFAULT_ELECTION_TIMEOUT,
         stale_after: Duration::from_mins(10),
         ..NodeSettings::default()
     };
