@@ -31,6 +31,12 @@ jobs:
     # actionlint does not know the syntax that zizmor suggests.
     uses: ./.github/workflows/suites.yml # zizmor: ignore[self-repository]
 
+  advisories:
+    name: Advisories
+    permissions:
+      contents: read
+    uses: ./.github/workflows/advisories.yml # zizmor: ignore[self-repository]
+
   build:
     name: Build and test the files
     runs-on: ubuntu-24.04
@@ -63,7 +69,7 @@ jobs:
 
   github:
     name: Publish the image, the chart and the files
-    needs: [ci, suites, build]
+    needs: [ci, suites, advisories, build]
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     environment: release
