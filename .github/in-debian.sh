@@ -16,13 +16,14 @@ tools=$RUNNER_TEMP/tools
 # Sandboxes need user namespaces, which Ubuntu restricts.
 sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
 
-# The cache of the suites contains these downloads. The runner's user saves it, and must be able to read all files.
-mkdir -p target/registry
+# The workflows cache Cargo's downloads and the folder of .ci/cache. The runner's user saves them, and must be able to read all
+# files.
+mkdir -p target/{registry,ci-cache}
 trap 'sudo chmod -R a+rX target' EXIT
 
 # /tmp is a volume, because container engines cannot keep their files on an overlay.
 docker run --rm --init --privileged --cgroupns host --volume /tmp --volume "$tools:$tools:ro" \
-  --volume "$PWD/target/registry:/usr/local/cargo/registry" \
+  --volume "$PWD/target/registry:/usr/local/cargo/registry" --volume "$PWD/target/ci-cache:/root/.cache/regent-ci" \
   --volume "$PWD:/src" --workdir /src --env CI --env "TOOLS=$tools" "rust:$rust-bookworm" bash -euc '
     git config --global safe.directory /src
     rustup component add clippy rustfmt

@@ -49,7 +49,7 @@ case_lint() {
   cd "$source"
   actionlint
   zizmor --quiet --offline --strict-collection .github/workflows
-  shellcheck .github/in-debian.sh deploy/image/build.sh deploy/release/{*.sh,deb/p*} \
+  shellcheck .ci/* .github/in-debian.sh deploy/image/build.sh deploy/release/{*.sh,deb/p*} \
     tests/{run.sh,suites/{release,run}.sh,support/*.sh}
 }
 
