@@ -16,5 +16,4 @@ if [ "${1-}" = --second-tier ]; then
   ignored=only
   shift
 fi
-export PATH="$PWD/target/tools/bin:$PATH"
 exec cargo nextest run --locked --workspace --features regent/kubernetes,regent/otlp,regent/s3 --run-ignored "$ignored" "$@"

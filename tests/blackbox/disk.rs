@@ -1,6 +1,5 @@
 //! Limits of disk space, with real agents. `exclusive::records` has the full disk.
 
-use regent_harness::docker::Engine;
 use regent_harness::{Dev, eventually, session_state};
 use regent_types::session::SessionState;
 use serde_json::{Value, json};
@@ -10,18 +9,6 @@ use crate::homes::run;
 #[tokio::test(flavor = "multi_thread")]
 async fn disk_limit_halts_a_process() {
     limit_halts_and_keeps_files(&Dev::single(), json!({}), "$HOME/big").await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs root and Docker"]
-async fn disk_limit_halts_a_container() {
-    let engine = Engine::start();
-    let dev = Dev::start_with_env(
-        &["--nodes", "1", "--runtime", "docker"],
-        &[("DOCKER_HOST", &engine.host)],
-    );
-    // The last file is in the writable layer.
-    limit_halts_and_keeps_files(&dev, json!({ "baseImage": "regent-test:1" }), "/big").await;
 }
 
 /// Regression: a program that exited before each measurement grew with each restart.
@@ -37,7 +24,7 @@ async fn automatic_restart_is_refused_above_the_limit() {
     assert!(failed.reason.contains("Mi of 1Mi"), "{failed:?}");
 }
 
-async fn limit_halts_and_keeps_files(dev: &Dev, mut spec: Value, last_file: &str) {
+pub(crate) async fn limit_halts_and_keeps_files(dev: &Dev, mut spec: Value, last_file: &str) {
     let (client, name) = (dev.client(), "s".parse().unwrap());
     spec["command"] = json!(["sh", "-c", "trap exit TERM; sleep 1000 & wait"]);
     spec["defaultResources"] = json!({ "disk": "2Mi" });

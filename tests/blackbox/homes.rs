@@ -1,6 +1,5 @@
 //! Ways in which files were lost or reached the wrong session, with real agents.
 
-use regent_harness::docker::Engine;
 use regent_harness::{Dev, eventually, session_state};
 use regent_types::agent::AgentStatus;
 use regent_types::session::SessionState;
@@ -13,22 +12,6 @@ use crate::recovery::{flag, set};
 async fn files_survive_on_processes() {
     let dev = Dev::start_with(&["--nodes", "1", "--agents", "2"]);
     files_survive(dev, json!({})).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs root and Docker"]
-async fn files_survive_on_docker() {
-    let engine = Engine::start();
-    let flags = ["--nodes", "1", "--agents", "2", "--runtime", "docker"];
-    let dev = Dev::start_with_env(&flags, &[("DOCKER_HOST", &engine.host)]);
-    let spec = json!({ "baseImage": "regent-test:1" });
-    let errors = files_survive(dev, spec).await;
-    let format = "{{.Names}} {{.Status}} {{.Command}}";
-    assert_eq!(
-        engine.docker(&["ps", "--all", "--no-trunc", "--format", format]),
-        "",
-        "{errors}"
-    );
 }
 
 /// The entries are the creation, and the sending, acknowledgement and completion of the command. Saves would add their own later.
@@ -59,7 +42,7 @@ async fn start_costs_four_log_entries_with_any_home() {
 }
 
 /// Returns the standard error of `regent dev`.
-async fn files_survive(mut dev: Dev, spec: Value) -> String {
+pub(crate) async fn files_survive(mut dev: Dev, spec: Value) -> String {
     for (name, script, allow_exec) in [
         ("idle", "trap exit TERM; sleep 1000 & wait", true),
         ("locked", "echo hunter2 | tee $HOME/secret", false),

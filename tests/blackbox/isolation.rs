@@ -123,63 +123,6 @@ async fn sandboxed_sessions_have_programs_files_and_terminals() {
     scenarios.shell_works_in_a_terminal().await;
 }
 
-#[tokio::test]
-#[ignore = "needs root and Docker"]
-async fn agent_and_template_each_allow_a_network() {
-    let (engine, mut dev) = (regent_harness::docker::Engine::start(), Dev::single());
-    dev.add_agent(
-        "docker",
-        &[
-            "--runtime",
-            "docker",
-            "--docker-host",
-            &engine.host,
-            "--allow-network",
-            "10.9.0.0/24",
-        ],
-    )
-    .await;
-    dev.agent_online(&AgentId::new("docker").unwrap()).await;
-    let spec =
-        json!({ "baseImage": "regent-test:1", "args": ["sleep", "1000"], "allowedNetworks": ["172.16.0.1"] });
-    dev.api(0)
-        .post(
-            "templates",
-            json!({ "metadata": { "name": "some" }, "spec": spec }),
-        )
-        .await
-        .ok(201);
-    crate::homes::run(&dev, "session create some --name s --wait");
-    let script =
-        "for host in 169.254.169.254 10.9.0.1 172.16.0.1; do nc $host 80 -e true 2>/dev/null; echo $?; done";
-    assert_eq!(crate::homes::shell(&dev, "s", script), "1\n0\n0\n");
-    assert_eq!(
-        crate::homes::shell(&dev, "s", "ulimit -Hc; cat /proc/self/oom_score_adj"),
-        "0\n500\n"
-    );
-}
-
-#[tokio::test]
-#[ignore = "needs root and Docker"]
-async fn deleted_agent_leaves_no_container_running() {
-    let (engine, mut dev) = (regent_harness::docker::Engine::start(), Dev::single());
-    let flags = ["--runtime", "docker", "--docker-host", &engine.host];
-    let agent = dev.add_agent("docker", &flags).await;
-    dev.agent_online(&AgentId::new("docker").unwrap()).await;
-    let spec = json!({ "baseImage": "regent-test:1", "args": ["sleep", "1000"], "stopTimeout": "1s" });
-    let template = json!({ "metadata": { "name": "some" }, "spec": spec });
-    dev.api(0).post("templates", template).await.ok(201);
-    crate::homes::run(&dev, "session create some --name s --wait");
-    crate::homes::run(&dev, "agent delete --force docker");
-    eventually("the end of the agent", async || {
-        dev.agent_log(agent)
-            .contains("has ended its programs")
-            .then_some(())
-    })
-    .await;
-    assert_eq!(engine.docker(&["ps", "--format", "{{.Names}}"]), "");
-}
-
 /// Panics unless sandboxes work and can run the binary under test.
 pub(crate) fn require_sandbox_for_regent() {
     require_sandbox();

@@ -4,7 +4,6 @@ mod faults;
 
 use std::path::PathBuf;
 
-use regent_harness::docker::Engine;
 use regent_harness::{Dev, eventually, eventually_matches, require_programs, require_sandbox};
 use serde_json::{Value, json};
 
@@ -32,19 +31,6 @@ async fn files_follow_a_sandbox() {
         dev.agent_online(&id.parse().unwrap()).await;
     }
     files_follow(&mut dev, [1, 2]).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs root and Docker"]
-async fn files_follow_a_container() {
-    let engine = Engine::start();
-    let flags = ["--nodes", "1", "--agents", "2", "--runtime", "docker"];
-    let mut dev = Dev::start_with_env(&flags, &[("DOCKER_HOST", &engine.host)]);
-    apply(&dev, json!({ "baseImage": "regent-test:1" })).await;
-    files_follow(&mut dev, [0, 1]).await;
-    let volumes =
-        async || engine.docker(&["volume", "ls", "--quiet", "--filter", "label=regent.volume=home"]);
-    eventually_matches("the deletion of all volumes", volumes, String::is_empty).await;
 }
 
 /// F8: the deadline ended sessions, and left all files on the machine.
@@ -167,9 +153,9 @@ pub(crate) async fn files_follow(dev: &mut Dev, agents: [usize; 2]) {
     .await;
 }
 
-/// Starts one node and two agents, with the template `idle`.
+/// Starts one node and two agents, with the template `idle`. The machine of a killed agent is lost after 5 s.
 pub(crate) async fn start(spec: Value) -> Dev {
-    let dev = Dev::start_with(&["--nodes", "1", "--agents", "2"]);
+    let dev = Dev::start_with(&["--nodes", "1", "--agents", "2", "--host-timeout", "5s"]);
     apply(&dev, spec).await;
     dev
 }

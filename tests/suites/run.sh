@@ -8,7 +8,9 @@
 #
 # Suites:
 #   bench        the load generator, briefly
+#   consensus    simulated clusters on slow disks and networks, and broken rules that the simulation must detect
 #   console      the web console in a real browser; makes the screenshots in docs/images
+#   docker       the agent's runtime on a real engine; homes, saves and limits of containers
 #   electors     candidates in Rust, Go and Python compete for one lease under faults
 #   engines      the agent on Docker; compose, Swarm and systemd as deploy/ ships them
 #   failover     exclusive sessions under faults of machines, networks and nodes
@@ -16,9 +18,10 @@
 #   go           the Go client against a real cluster; REGENT_TEST_BINARY selects another build of regent
 #   helm         the Helm chart on a real cluster; takes REGENT_TEST_BINARY
 #   kubernetes   the agent's runtime on a real cluster
-#   openapi      validates the OpenAPI document, and uses generated clients in Python and TypeScript; takes REGENT_TEST_BINARY
+#   openapi      validates the OpenAPI document; generated requests, and generated clients in Python and TypeScript
+#   pauses       the first tier beside two busy loops, while its processes are stopped again and again; only nightly
 #   python       the Python client and its adapters against a real cluster; takes REGENT_TEST_BINARY too
-#   readme       the two commands of the README, with the default features; CI has all features
+#   readme       the two commands of the README, with the default features; only nightly
 #   release      packages the program, then installs and starts each file; lints the workflows. Takes REGENT_TEST_BINARY, or
 #                a folder with finished files as REGENT_TEST_PACKAGES
 #   sandbox      git, pip, npm and Java in a sandbox, with and without root
@@ -65,7 +68,16 @@ select_covered() {
   covers=() packages=
   case $1 in
     bench) covers=(benches/load) ;;
+    consensus)
+      covers=(crates/{raft/src,server/src/{leader,leases},client/src/guard,agent/src/control} tests/{simulation,support/history})
+      packages='openraft'
+      ;;
     console) covers=(console crates/server/src/{sign_in,http/{console,sign_in},streams/browser} tests/suites/console) ;;
+    docker)
+      covers=(crates/agent-docker crates/runtime/src crates/agent/src/{disk,saves} tests/suites/docker
+        tests/support/{docker,harness/src/docker})
+      packages='bollard|bollard-stubs'
+      ;;
     electors)
       covers=(clients/go/{go.mod,client.go,clock_linux.go,elector.go,guard.go,leadership.go}
         clients/python/src/regent_client/_{blocking,guard,leadership,transport}.py
@@ -95,10 +107,6 @@ select_covered() {
     python)
       covers=(clients/{python,vectors} crates/server/src/streams/{exec,files,log,port}
         crates/types/src/{event,exec,lease,problem,session})
-      ;;
-    readme)
-      covers=(.cargo Cargo.{lock,toml} crates/*/Cargo.toml crates/cli/src/{agent/runtimes,no_traces,otlp_endpoint}
-        tests/support/bare.sh)
       ;;
     release)
       covers=(.github Cargo.lock console/package-lock.json deploy/{image,release,systemd} docs/operations/install-systemd.md
@@ -191,6 +199,12 @@ suite_helm() {
   rm -r "$work"
 }
 
+suite_docker() {
+  install_packages busybox-static docker.io gcc iproute2 iptables libc6-dev nftables procps python3 runsc util-linux
+  # The longest tests of the runtime are in the suite `engines`.
+  run_tests 4 'test(/^suites::docker::/) or (binary(docker) and not test(/^suites::/))'
+}
+
 suite_engines() {
   install_packages bsdutils bubblewrap busybox-static docker-compose docker.io iproute2 iptables procps python3 slirp4netns \
     systemd util-linux
@@ -236,9 +250,20 @@ suite_readme() {
   cargo clippy --workspace --all-targets --locked -- -D warnings
 }
 
+suite_pauses() {
+  install_packages python3
+  unset REGENT_FULL_TRANSFERS
+  cargo test --workspace --locked --no-run
+  tests/support/pauses.py cargo test --workspace --locked --no-fail-fast
+}
+
 suite_faults() {
   install_packages iproute2 iptables libfaketime strace
   run_tests 1 'test(/^suites::faults::/)'
+}
+
+suite_consensus() {
+  run_tests 2 'binary(simulation) and test(/^(availability|faults)::/)'
 }
 
 suite_simulation() {
@@ -319,16 +344,18 @@ suite_python() {
 suite_openapi() {
   install_packages python3-venv
   command -v npm > /dev/null || install_packages nodejs npm
-  [ -n "${REGENT_TEST_BINARY-}" ] || build
+  build
   local tools=$PWD/target/openapi
   if [ ! -e "$tools/complete" ]; then
     /usr/bin/python3 -m venv "$tools"
-    "$tools/bin/pip" install -q --disable-pip-version-check 'openapi-python-client==0.29.*' 'openapi-spec-validator==0.9.*'
+    "$tools/bin/pip" install -q --disable-pip-version-check 'openapi-python-client==0.29.*' 'openapi-spec-validator==0.9.*' \
+      'schemathesis==4.*'
     npm install --prefix "$tools" --ignore-scripts --no-audit --no-fund @types/node@20 openapi-fetch@0.17 openapi-typescript@7 typescript@5
     touch "$tools/complete"
   fi
-  REGENT_TEST_BINARY=$(realpath "${REGENT_TEST_BINARY:-target/debug/regent}") PATH=$tools/bin:$tools/node_modules/.bin:$PATH \
-    tests/suites/openapi/run.sh "$tools"
+  export PATH=$tools/bin:$tools/node_modules/.bin:$PATH
+  REGENT_TEST_BINARY=$PWD/target/debug/regent tests/suites/openapi/run.sh "$tools"
+  run_tests 1 'test(/^suites::openapi::/)'
 }
 
 suite_electors() {

@@ -3,10 +3,12 @@
 //! They are part of the program `blackbox`, so that they share its scenarios and need no build of their own.
 
 mod console;
+mod docker;
 mod electors;
 mod engines;
 mod failover;
 mod faults;
 mod kubernetes;
+mod openapi;
 mod saves;
 mod streams;

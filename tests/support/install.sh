@@ -27,10 +27,6 @@ if [ $# != 0 ]; then
 fi
 
 install_packages bsdutils bubblewrap busybox-static docker.io gcc iproute2 iptables libc6-dev libfaketime nftables openssh-client \
-  procps prometheus python3 python3-venv restic runsc slirp4netns strace systemd util-linux
+  procps prometheus python3 restic slirp4netns strace systemd util-linux
 command -v npm > /dev/null || install_packages nodejs npm
 cargo nextest --version > /dev/null 2>&1 || cargo install cargo-nextest --locked
-if [ ! -x target/tools/bin/schemathesis ]; then
-  python3 -m venv target/tools
-  target/tools/bin/pip install -q --disable-pip-version-check 'schemathesis==4.*'
-fi

@@ -11,7 +11,7 @@ openapi-python-client generate --path openapi.json --meta none --output-path gen
 openapi-typescript openapi.json --output schema.ts
 tsc --strict --module nodenext --target es2022 --types node life.mts
 
-exec {output}< <(exec "$REGENT_TEST_BINARY" dev --nodes 1 --http-port 0)
+exec {output}< <(exec "$REGENT_TEST_BINARY" dev --nodes 1 --http-port 0 --stale-after 30s)
 pid=$!
 trap 'kill "$pid"; wait "$pid"' EXIT
 eval "$(grep --max-count 2 '^export ' <&"$output")"

@@ -48,7 +48,7 @@ pub(crate) fn assert_detected_with(flags: &[&str], fault: &str, seeds: u64, seco
 }
 
 #[test]
-#[ignore = "takes minutes, together with the other long simulations"]
+#[ignore = "minutes: tests/suites/run.sh consensus"]
 fn unpersisted_vote_is_detected() {
     // After a restart the term of the node is lower. If this is not visible immediately, the node refuses to start
     // because its log contradicts its vote, or openraft finds two leaders in one term.
@@ -61,25 +61,25 @@ fn unpersisted_vote_is_detected() {
 }
 
 #[test]
-#[ignore = "takes minutes, together with the other long simulations"]
+#[ignore = "minutes: tests/suites/run.sh consensus"]
 fn snapshot_without_a_table_is_detected() {
     assert_detected("snapshot-drops-table", 60, 20, &[digest::CHECKER]);
 }
 
 #[test]
-#[ignore = "takes minutes, together with the other long simulations"]
+#[ignore = "minutes: tests/suites/run.sh consensus"]
 fn stale_read_is_detected() {
     assert_detected("stale-read", 100, 25, &[register::CHECKER]);
 }
 
 #[test]
-#[ignore = "takes minutes, together with the other long simulations"]
+#[ignore = "minutes: tests/suites/run.sh consensus"]
 fn retry_that_is_applied_twice_is_detected() {
     assert_detected("retry-applied-twice", 60, 20, &[ONE_EFFECT]);
 }
 
 #[test]
-#[ignore = "takes minutes, together with the other long simulations"]
+#[ignore = "minutes: tests/suites/run.sh consensus"]
 fn second_copy_of_an_exclusive_session_is_detected() {
     assert_detected_with(
         &["--exclusive"],

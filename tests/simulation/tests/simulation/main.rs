@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)] // all code in this program is test code
 
+mod availability;
 mod faults;
 mod homes;
 mod seeds;

@@ -1,8 +1,8 @@
-//! Runs a few short seeds and the checks of availability. `just simulate` runs thousands.
+//! Runs a few short seeds. `just simulate` runs thousands.
 
 use std::process::{Command, Output};
 
-fn simulate(args: &[&str]) -> Output {
+pub(crate) fn simulate(args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_simulate"))
         .args(args)
         .env("RUST_LOG", "off")
@@ -10,7 +10,7 @@ fn simulate(args: &[&str]) -> Output {
         .unwrap()
 }
 
-fn text(output: &Output) -> String {
+pub(crate) fn text(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
@@ -56,26 +56,4 @@ fn same_seed_gives_the_same_run() {
     assert_eq!(first, trace());
     let other = text(&simulate(&["--seed", "78", "--seconds", "3"]));
     assert!(!other.contains(&first), "another seed gives another run: {other}");
-}
-
-/// Syncs of 150 ms or a round trip of 60 ms left the cluster without a leader, and a frozen node cost an agent its lease.
-#[test]
-#[ignore = "takes minutes, together with the other long simulations"]
-fn slow_disks_and_default_ttls_tolerate_any_one_fault() {
-    let run = simulate(&["--availability", "300:0"]);
-    assert!(run.status.success(), "{}", text(&run));
-}
-
-#[test]
-#[ignore = "takes minutes, together with the other long simulations"]
-fn slow_disks_in_distant_zones_tolerate_any_one_fault() {
-    let run = simulate(&["--availability", "1000:200"]);
-    assert!(run.status.success(), "{}", text(&run));
-}
-
-#[test]
-fn too_slow_network_is_reported_with_the_flag() {
-    let output = text(&simulate(&["--availability", "0:600"]));
-    assert!(output.contains("the round trip to node 2 takes"), "{output}");
-    assert!(output.contains("raise --election-timeout"), "{output}");
 }

@@ -1,0 +1,119 @@
+//! Features of a cluster with an agent on Docker. The same scenarios run on processes in the first tier.
+
+use regent_harness::docker::Engine;
+use regent_harness::{Dev, eventually, eventually_matches};
+use regent_types::AgentId;
+use serde_json::json;
+
+use crate::disk::limit_halts_and_keeps_files;
+use crate::homes::{files_survive, run, shell};
+use crate::saves::{apply, files_follow};
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker: tests/suites/run.sh docker"]
+async fn disk_limit_halts_a_container() {
+    let engine = Engine::start();
+    let dev = Dev::start_with_env(
+        &["--nodes", "1", "--runtime", "docker"],
+        &[("DOCKER_HOST", &engine.host)],
+    );
+    // The last file is in the writable layer.
+    limit_halts_and_keeps_files(&dev, json!({ "baseImage": "regent-test:1" }), "/big").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker: tests/suites/run.sh docker"]
+async fn files_survive_on_docker() {
+    let engine = Engine::start();
+    let flags = ["--nodes", "1", "--agents", "2", "--runtime", "docker"];
+    let dev = Dev::start_with_env(&flags, &[("DOCKER_HOST", &engine.host)]);
+    let spec = json!({ "baseImage": "regent-test:1" });
+    let errors = files_survive(dev, spec).await;
+    let format = "{{.Names}} {{.Status}} {{.Command}}";
+    assert_eq!(
+        engine.docker(&["ps", "--all", "--no-trunc", "--format", format]),
+        "",
+        "{errors}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker: tests/suites/run.sh docker"]
+async fn files_follow_a_container() {
+    let engine = Engine::start();
+    let flags = [
+        "--nodes",
+        "1",
+        "--agents",
+        "2",
+        "--host-timeout",
+        "5s",
+        "--runtime",
+        "docker",
+    ];
+    let mut dev = Dev::start_with_env(&flags, &[("DOCKER_HOST", &engine.host)]);
+    apply(&dev, json!({ "baseImage": "regent-test:1" })).await;
+    files_follow(&mut dev, [0, 1]).await;
+    let volumes =
+        async || engine.docker(&["volume", "ls", "--quiet", "--filter", "label=regent.volume=home"]);
+    eventually_matches("the deletion of all volumes", volumes, String::is_empty).await;
+}
+
+#[tokio::test]
+#[ignore = "needs root and Docker: tests/suites/run.sh docker"]
+async fn agent_and_template_each_allow_a_network() {
+    let engine = Engine::start();
+    let mut dev = Dev::single();
+    dev.add_agent(
+        "docker",
+        &[
+            "--runtime",
+            "docker",
+            "--docker-host",
+            &engine.host,
+            "--allow-network",
+            "10.9.0.0/24",
+        ],
+    )
+    .await;
+    dev.agent_online(&AgentId::new("docker").unwrap()).await;
+    let spec =
+        json!({ "baseImage": "regent-test:1", "args": ["sleep", "1000"], "allowedNetworks": ["172.16.0.1"] });
+    dev.api(0)
+        .post(
+            "templates",
+            json!({ "metadata": { "name": "some" }, "spec": spec }),
+        )
+        .await
+        .ok(201);
+    run(&dev, "session create some --name s --wait");
+    let script =
+        "for host in 169.254.169.254 10.9.0.1 172.16.0.1; do nc $host 80 -e true 2>/dev/null; echo $?; done";
+    assert_eq!(shell(&dev, "s", script), "1\n0\n0\n");
+    assert_eq!(
+        shell(&dev, "s", "ulimit -Hc; cat /proc/self/oom_score_adj"),
+        "0\n500\n"
+    );
+}
+
+#[tokio::test]
+#[ignore = "needs root and Docker: tests/suites/run.sh docker"]
+async fn deleted_agent_leaves_no_container_running() {
+    let engine = Engine::start();
+    let mut dev = Dev::single();
+    let flags = ["--runtime", "docker", "--docker-host", &engine.host];
+    let agent = dev.add_agent("docker", &flags).await;
+    dev.agent_online(&AgentId::new("docker").unwrap()).await;
+    let spec = json!({ "baseImage": "regent-test:1", "args": ["sleep", "1000"], "stopTimeout": "1s" });
+    let template = json!({ "metadata": { "name": "some" }, "spec": spec });
+    dev.api(0).post("templates", template).await.ok(201);
+    run(&dev, "session create some --name s --wait");
+    run(&dev, "agent delete --force docker");
+    eventually("the end of the agent", async || {
+        dev.agent_log(agent)
+            .contains("has ended its programs")
+            .then_some(())
+    })
+    .await;
+    assert_eq!(engine.docker(&["ps", "--format", "{{.Names}}"]), "");
+}
