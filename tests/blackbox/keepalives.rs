@@ -88,7 +88,7 @@ pub(crate) async fn applied_index(dev: &Dev) -> u64 {
 #[tokio::test]
 #[ignore = "has short timeouts"]
 async fn heartbeats_and_keepalives_do_not_write_to_the_log() {
-    let dev = Dev::start();
+    let dev = Dev::start_with(&["--stale-after", "4s"]);
     dev.wait_for_member_table().await;
     // Start them concurrently: a node closes connections that send no heartbeat for some seconds.
     let starts = (0..SOCKETS).map(|number| {

@@ -113,7 +113,11 @@ async fn without_quorum_requests_fail_before_deadline() -> Test {
 
     let back = if leader == 1 { 2 } else { 1 };
     cluster.start_node(back).await;
-    cluster.write(back, "later").await?.applied.unwrap();
+    cluster
+        .write_across_election(back, "later")
+        .await?
+        .applied
+        .unwrap();
     let seen = cluster.nodes[&leader].read(soon()).await?;
     let names: Vec<String> = seen.state.users().keys().map(ToString::to_string).collect();
     assert_eq!(names, ["admin", "later"]);
@@ -255,10 +259,7 @@ async fn proposal_waits_while_leader_is_silent() -> Test {
         member.lag_ms.filter(|lag| *lag > 160)
     })
     .await;
-    // Use `propose`, because `write` would retry a lost proposal.
-    let kept = cluster.nodes[&follower]
-        .propose(&make_user("kept"), soon())
-        .await?;
+    let kept = cluster.write(follower, "kept").await?;
     kept.applied.unwrap();
     Ok(())
 }
@@ -374,7 +375,7 @@ async fn diverged_node_stops_serving() -> Test {
         .applied
         .unwrap();
     for n in 0..130 {
-        let _ = cluster.write(other, &format!("user-{n}")).await?;
+        let _ = cluster.write_across_election(other, &format!("user-{n}")).await?;
     }
     until("the node detects that it has diverged", || {
         (cluster.nodes[&odd].status().health == Health::Diverged).then_some(())
@@ -410,7 +411,11 @@ async fn diverged_node_stops_serving() -> Test {
             .then_some(())
     })
     .await;
-    cluster.write(other, "after").await?.applied.unwrap();
+    cluster
+        .write_across_election(other, "after")
+        .await?
+        .applied
+        .unwrap();
     assert_eq!(cluster.nodes[&other].status().health, Health::Serving);
     Ok(())
 }
@@ -432,7 +437,11 @@ async fn failing_disk_stops_only_its_own_node() -> Test {
         cluster.write(broken, "never").await,
         Err(ProposeError::Stopped(_))
     ));
-    cluster.write(other, "after").await?.applied.unwrap();
+    cluster
+        .write_across_election(other, "after")
+        .await?
+        .applied
+        .unwrap();
     Ok(())
 }
 

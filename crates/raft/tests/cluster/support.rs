@@ -236,9 +236,13 @@ impl Cluster {
         *self.nodes.keys().find(|id| **id != leader).unwrap()
     }
 
-    /// Creates a user through node `id`. If the outcome is unknown, for example after an election, retries
-    /// with the same idempotency key.
+    /// Creates a user through node `id`.
     pub(crate) async fn write(&self, id: u64, name: &str) -> Result<Proposed, ProposeError> {
+        self.nodes[&id].propose(&make_user(name), soon()).await
+    }
+
+    /// Creates a user while the leader may change. If the outcome is unknown, retries with the same idempotency key.
+    pub(crate) async fn write_across_election(&self, id: u64, name: &str) -> Result<Proposed, ProposeError> {
         let mut request = make_user(name);
         request.idempotency = Some(Idempotency {
             key: rand::random(),

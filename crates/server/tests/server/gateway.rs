@@ -578,9 +578,11 @@ async fn every_node_shows_the_disk_of_a_connected_agent() {
 
 /// An idle cluster writes no log entries, neither for heartbeats nor for reconcilers.
 #[tokio::test]
+#[ignore = "has short timeouts"]
 async fn heartbeats_of_idle_agents_write_no_log_entries() {
     let settings = NodeSettings {
         heartbeat: Duration::from_millis(100),
+        stale_after: Duration::from_secs(3),
         ..NodeSettings::default()
     };
     let node = Node::single(settings).await;

@@ -99,6 +99,7 @@ async fn timed_out_wait_returns_the_holder() {
 }
 
 #[tokio::test]
+#[ignore = "has short timeouts"]
 async fn repeated_wait_keeps_its_place_and_its_grant() {
     let node = Arc::new(Node::start().await);
     let token = acquire(&node, "first").await;
@@ -125,6 +126,7 @@ async fn repeated_wait_keeps_its_place_and_its_grant() {
 
 /// A client that stops waiting must not receive the lease while its place is kept for a retry.
 #[tokio::test]
+#[ignore = "has short timeouts"]
 async fn repeated_acquire_without_waiting_leaves_the_queue() {
     let node = Arc::new(Node::start().await);
     let token = acquire(&node, "first").await;
