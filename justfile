@@ -50,7 +50,7 @@ simulate-availability *ARGS="--seeds 10":
         cargo run --release --locked -p regent-simulation --bin simulate -- --availability $environment {{ARGS}} || exit; \
     done
 
-# Prove that the simulation detects the broken rules that need many seeds; some minutes. CI checks the others.
+# Prove that the simulation detects the broken rules that need many seeds; some minutes. The suite `consensus` has the others.
 simulate-faults:
     tests/suites/run.sh simulation
 

@@ -28,5 +28,4 @@ jobs:
             target/ci-cache
             target/registry
           key: ci-${{ hashFiles('Cargo.lock', 'Cargo.toml', '.ci/run') }}
-          restore-keys: ci-
       - run: .github/in-debian.sh .ci/run

@@ -69,13 +69,14 @@ select_covered() {
   case $1 in
     bench) covers=(benches/load) ;;
     consensus)
-      covers=(crates/{raft/src,server/src/{leader,leases},client/src/guard,agent/src/control} tests/{simulation,support/history})
+      covers=(crates/{raft/src,server/src/{leader,leases},client/src/guard,agent/src/control}
+        crates/state/src/{apply,faults,sessions/{exclusive,hosts},store/snapshot} tests/{simulation,support/history})
       packages='openraft'
       ;;
     console) covers=(console crates/server/src/{sign_in,http/{console,sign_in},streams/browser} tests/suites/console) ;;
     docker)
       covers=(crates/agent-docker crates/runtime/src crates/agent/src/{disk,saves} tests/suites/docker
-        tests/support/{docker,harness/src/docker})
+        tests/blackbox/{disk,homes,saves}.rs tests/support/{docker,harness/src/docker})
       packages='bollard|bollard-stubs'
       ;;
     electors)
@@ -346,7 +347,7 @@ suite_openapi() {
   command -v npm > /dev/null || install_packages nodejs npm
   build
   local tools=$PWD/target/openapi
-  if [ ! -e "$tools/complete" ]; then
+  if [ ! -e "$tools/complete" ] || [ ! -x "$tools/bin/schemathesis" ]; then
     /usr/bin/python3 -m venv "$tools"
     "$tools/bin/pip" install -q --disable-pip-version-check 'openapi-python-client==0.29.*' 'openapi-spec-validator==0.9.*' \
       'schemathesis==4.*'
