@@ -125,8 +125,7 @@ impl Backend {
             .id;
         let options = StartExecOptions {
             detach: false,
-            // Requests frames for a terminal, too. bollard takes raw output that begins with a byte below 3 for a header.
-            tty: false,
+            tty: request.tty,
             output_capacity: Some(READ_BYTES),
         };
         let started = self

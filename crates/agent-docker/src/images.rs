@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use bollard::Docker;
 use bollard::auth::DockerCredentials;
 use bollard::errors::Error;
-use bollard::query_parameters::CreateImageOptionsBuilder;
+use bollard::query_parameters::{CreateImageOptionsBuilder, InspectImageOptions};
 use futures::StreamExt as _;
 use regent_client::backoff::FullJitter;
 use regent_types::image::ImageReference;
@@ -108,7 +108,10 @@ fn use_existing_or(exists: bool, image: &ImageReference, error: ImageError) -> R
 
 /// Returns whether the engine has the image.
 pub(crate) async fn exists(docker: &Docker, image: &ImageReference) -> Result<bool, Error> {
-    match docker.inspect_image(image.as_str()).await {
+    match docker
+        .inspect_image(image.as_str(), None::<InspectImageOptions>)
+        .await
+    {
         Ok(_) => Ok(true),
         Err(error) if is_missing(&error) => Ok(false),
         Err(error) => Err(error),

@@ -6,7 +6,7 @@
 
 use bollard::errors::Error;
 use bollard::models::ContainerCreateBody;
-use bollard::query_parameters::{ContainerArchiveInfoOptions, LogsOptionsBuilder};
+use bollard::query_parameters::{ContainerArchiveInfoOptions, InspectImageOptions, LogsOptionsBuilder};
 use futures::StreamExt as _;
 use regent_runtime::watchdog::START_ERROR;
 use tokio::time::{Duration, Instant};
@@ -53,7 +53,10 @@ impl Backend {
         let mut program = container.entrypoint.clone();
         if program.is_none()
             && let Some(image) = &container.image
-            && let Ok(image) = self.docker.inspect_image(image).await
+            && let Ok(image) = self
+                .docker
+                .inspect_image(image, None::<InspectImageOptions>)
+                .await
         {
             let config = image.config.unwrap_or_default();
             program = config.entrypoint.filter(|words| !words.is_empty()).or(config.cmd);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bollard::container::LogOutput;
-use bollard::exec::{CreateExecOptions, StartExecResults};
+use bollard::exec::{CreateExecOptions, StartExecOptions, StartExecResults};
 use bollard::models::ContainerInspectResponse;
 use futures::StreamExt as _;
 use http::Request;
@@ -114,7 +114,10 @@ impl Backend {
         let started = async {
             let _thawed = self.thawed(id).await;
             let exec = self.docker.create_exec(id, options).await?;
-            self.docker.start_exec(&exec.id, None).await
+            // Without options, bollard would first ask the engine whether the program has a terminal.
+            self.docker
+                .start_exec(&exec.id, Some(StartExecOptions::default()))
+                .await
         };
         let StartExecResults::Attached { output, input } = started.await.map_err(|error| message(&error))?
         else {

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use bollard::query_parameters::CreateContainerOptionsBuilder;
+use bollard::query_parameters::{CreateContainerOptionsBuilder, InspectImageOptions};
 use regent_runtime::{
     FULL_GRACE, HibernateMode, Observed, RuntimeError, RuntimeEvent, SessionRef, StartSpec,
 };
@@ -136,7 +136,10 @@ impl Backend {
             host.ulimits = Some(spec::ulimits(spec, *limits));
             host.init = Some(init);
         }
-        let inspected = self.docker.inspect_image(image.as_str()).await;
+        let inspected = self
+            .docker
+            .inspect_image(image.as_str(), None::<InspectImageOptions>)
+            .await;
         let inspected = inspected.map_err(|error| start_failed(spec, message(&error)))?;
         let defaults = inspected.config.unwrap_or_default();
         if let Some(exclusive) = spec.exclusive {
