@@ -482,9 +482,11 @@ async fn stops_program_without_renewals(mut dev: Dev) {
     plain.wait_for_output().await;
     alone.wait_for_output().await;
     let (processes, program) = (plain.descendants(), without_watchdog(alone.descendants()));
-    let frozen = Frozen::new(watchdog(&alone.descendants()).pid);
     dev.kill_node(0);
     let valid_until = boot_ms() + validity_ms(TTL);
+    // Only after the last renewal. A watchdog that misses one ends while the lease is valid, which has another exit code.
+    alone.wait_for_more_output().await;
+    let frozen = Frozen::new(watchdog(&alone.descendants()).pid);
     wait_for_end_of_all("the program to end", &processes).await;
     let last = plain.last_write();
     assert!(last < valid_until, "{last} {valid_until}");
