@@ -37,7 +37,7 @@ async fn bucket_is_a_store() {
         ("AWS_ACCESS_KEY_ID", &key),
         ("AWS_SECRET_ACCESS_KEY", &secret),
     ];
-    let mut dev = Dev::start_with_env(&["--nodes", "1", "--agents", "2"], &env);
+    let mut dev = Dev::start_with_env(&["--nodes", "1", "--agents", "2", "--host-timeout", "5s"], &env);
     let (folder, rpc) = (dev.path().display().to_string(), free_address());
     let config = format!(
         "metadata_dir = '{folder}/meta'\ndata_dir = '{folder}/blocks'\ndb_engine = 'sqlite'\nreplication_factor = 1\n\
@@ -121,7 +121,7 @@ async fn database_survives_twenty_lost_machines() {
 #[ignore = "needs the sandbox"]
 async fn files_follow_a_sandbox_without_root() {
     require_sandbox();
-    let mut dev = Dev::single();
+    let mut dev = Dev::start_with(&["--nodes", "1", "--host-timeout", "5s"]);
     apply(&dev, json!({})).await;
     run(&dev, "agent cordon dev");
     let unshare = "unshare --user --map-user 1000 --map-group 1000";
@@ -255,7 +255,7 @@ async fn small_agent_without_reserve_takes_one_of_two_homes() {
 
 async fn take_one_of_two_homes(flags: &[&str]) {
     require_namespaces();
-    let mut dev = Dev::single();
+    let mut dev = Dev::start_with(&["--nodes", "1", "--host-timeout", "5s"]);
     apply(&dev, json!({})).await;
     for (name, script) in [
         ("a", "yes | head -c 35M > big"),

@@ -56,7 +56,8 @@ async fn drain_survives_a_killed_node() {
 async fn drain_survives_a_partition() {
     let network = Network::new(1);
     network.inside(0).enter();
-    let (mut dev, proxy) = (Dev::single(), "127.0.0.1:80");
+    let mut dev = Dev::start_with(&["--nodes", "1", "--stale-after", "4s"]);
+    let proxy = "127.0.0.1:80";
     let node = dev.file.nodes[0]
         .http
         .trim_start_matches("http://")
