@@ -99,6 +99,11 @@ impl Node {
         let client = Client::new([self.url()], Some(TOKEN.to_owned())).unwrap();
         let responses: Value = serde_json::from_slice(&fs::read(file).unwrap()).unwrap();
         let log = || fs::read_to_string(self.folder.path().join("log")).unwrap();
+        // Until openraft has started, the node reports term 0, and the voters of its command line.
+        eventually_or("the start of openraft", &log, || async {
+            (client.cluster().await.ok()?.term > 0).then_some(())
+        })
+        .await;
         for (path, expected) in responses.as_object().unwrap() {
             let url = format!("/api/v1/{path}");
             let actual: Value = eventually_or(&url, &log, || async {
