@@ -161,7 +161,7 @@ fn open_silent_connections(node: &Node) -> JoinHandle<()> {
         for mut stream in silent {
             stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
             assert_eq!(
-                stream.read(&mut [0]).unwrap(),
+                stream.read_to_end(&mut Vec::new()).unwrap(),
                 0,
                 "expected the end of the stream"
             );

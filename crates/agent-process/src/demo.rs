@@ -81,7 +81,11 @@ fn serve_connection(mut client: TcpStream, response: &str) -> io::Result<()> {
     let mut head = Vec::new();
     let mut chunk = [0; 1024];
     while !head.windows(4).any(|end| end == b"\r\n\r\n") {
-        let n = client.read(&mut chunk)?;
+        let n = match client.read(&mut chunk) {
+            // Hibernation interrupts a read that has a timeout; see signal(7).
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+            result => result?,
+        };
         if n == 0 || head.len() + n > MAX_HEAD {
             return Ok(());
         }

@@ -216,13 +216,25 @@ pub(crate) fn freeze_main(data: &Path, session: &SessionName, start_id: StartId)
             .collect();
         let deadline = Instant::now() + FREEZE_TIMEOUT;
         let held = signals::freeze(&running, FREEZE_TIMEOUT).and_then(|()| {
-            agent.set_read_timeout(Some(deadline.saturating_duration_since(Instant::now())))?;
             agent.write_all(&[1])?;
-            agent.read(&mut [0])
+            wait_for_end_of_input(&mut agent, deadline)
         });
         signals::thaw(&running, &stopped).and(held)
     };
-    run().map_or(ExitCode::FAILURE, |_| ExitCode::SUCCESS)
+    run().map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+}
+
+/// Waits until the agent closes its end of the stream. Fails at the deadline.
+fn wait_for_end_of_input(agent: &mut UnixStream, deadline: Instant) -> io::Result<()> {
+    loop {
+        // Fails if no time is left.
+        agent.set_read_timeout(Some(deadline.saturating_duration_since(Instant::now())))?;
+        match agent.read(&mut [0]) {
+            // A pause of this process interrupts a read that has a timeout; see signal(7).
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            result => return result.map(drop),
+        }
+    }
 }
 
 /// Locks a session against all other actions. Fails unless this start runs and is not hibernated.
