@@ -18,7 +18,7 @@ use crate::membership::manifest::IdentityReply;
 use crate::offload::Offload;
 use crate::propose::Proposals;
 use crate::read::Reads;
-use crate::transport::listener::PeerHandler;
+use crate::transport::listener::{PeerHandler, wait_for_raft};
 use crate::transport::peers::AcceptedConnection;
 use crate::transport::tunnel::StreamHandler;
 use crate::transport::wire::{MAX_CALL, Request, Response};
@@ -52,6 +52,11 @@ pub(crate) struct NodePeerHandler {
 
 impl NodePeerHandler {
     async fn respond(&self, from: NodeId, request: Request) -> Response {
+        if matches!(request, Request::Vote(_)) {
+            // The first election of a cluster has no pre-vote, so it can begin before openraft runs here. After a refusal,
+            // the candidate would wait for a whole election timeout.
+            wait_for_raft(&self.context.raft).await;
+        }
         let raft = self.context.raft.get();
         match (request, raft) {
             (Request::Ping, _) => Response::Done,

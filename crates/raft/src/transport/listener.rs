@@ -41,7 +41,7 @@ const MAX_CONCURRENT_REQUESTS: usize = 512;
 /// Interval of checking that a connected peer is still a member.
 const MEMBERSHIP_CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(500);
 
-/// Maximum time that a connection for entries or a snapshot waits for openraft to start. Below the shortest replication
+/// Maximum time that a vote request, entries or a snapshot wait for openraft to start. Below the shortest replication
 /// timeout, so that the leader has not given up on the connection.
 const RAFT_START_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
@@ -209,7 +209,7 @@ async fn serve_purpose(
 
 /// Waits until openraft has applied the stored log. The leader connects as soon as it hears from a restarted node, which is
 /// earlier. After a refusal, the node would get its missing entries only at the end of the leader's backoff.
-async fn wait_for_raft(raft: &SetOnce<Raft>) -> Option<Raft> {
+pub(crate) async fn wait_for_raft(raft: &SetOnce<Raft>) -> Option<Raft> {
     let started = tokio::time::timeout(RAFT_START_TIMEOUT, raft.wait()).await;
     started.ok().cloned()
 }
