@@ -114,6 +114,7 @@ pub(crate) fn answer_pre_vote(
     context: &NodeContext,
     request: &VoteRequest<TypeConfig>,
 ) -> VoteResponse<TypeConfig> {
+    context.heartbeats.record_pre_vote(request.vote);
     let needs_leader = match context.leader_state() {
         LeaderState::Missing | LeaderState::LeadingWithoutQuorum => true,
         LeaderState::Leading | LeaderState::Following(_) | LeaderState::Electing => false,

@@ -49,6 +49,7 @@ impl NodeContext {
         let is_connecting = received.first_at.elapsed() <= self.timing.peer_timeout();
         let works = received.last_at.elapsed() <= self.timing.election_timeout
             && (is_connecting || self.peers.responds(leader))
+            && !received.has_stepped_down
             && !self.has_ended(leader);
         if works {
             LeaderState::Following(leader)

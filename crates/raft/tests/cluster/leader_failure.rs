@@ -7,7 +7,7 @@ use regent_harness::until;
 use regent_raft::{Alarm, DEFAULT_ELECTION_TIMEOUT, Options, Timing};
 use regent_types::NodeId;
 
-use crate::support::{CONDITION_TIMEOUT, Cluster, Test, failure, make_user, start, within};
+use crate::support::{CONDITION_TIMEOUT, Cluster, Test, failure, make_user, soon, start, within};
 
 fn endless_lease() -> Timing {
     Timing {
@@ -55,6 +55,31 @@ async fn ended_leader_is_replaced_before_its_lease_expires() -> Test {
     failure(&old).await;
     let new = cluster.leader().await;
     all_follow(&cluster, new).await;
+    Ok(())
+}
+
+/// Regression: followers that never saw the leader's port closed denied all pre-votes, even those of that leader.
+#[tokio::test(flavor = "multi_thread")]
+async fn quickly_restarted_leader_causes_an_election() -> Test {
+    let mut cluster = Cluster::plan().await;
+    cluster.timing = endless_lease();
+    cluster.launch().await;
+    let leader = cluster.leader().await;
+    cluster.connected().await;
+    // After a read, a quorum has received a heartbeat.
+    cluster.nodes[&leader].read(soon()).await?;
+
+    // The leader ends without a transfer, and its proxy keeps accepting connections.
+    cluster.disks[&leader].set_failing(true);
+    let _ = cluster.nodes[&leader]
+        .propose(&make_user("maybe"), within(2_000))
+        .await;
+    failure(&cluster.nodes[&leader]).await;
+    cluster.stop_node(leader).await;
+    cluster.disks[&leader].set_failing(false);
+    cluster.start_node(leader).await;
+
+    cluster.write_across_election(leader, "after").await?;
     Ok(())
 }
 
