@@ -142,7 +142,10 @@ impl ClusterClock {
             .collect();
         known.majority = ClockMajority::of(clocks.iter().map(|(_, clock)| *clock).collect(), voters.len());
         let correct = known.majority.map_or(cluster_now, |majority| majority.middle_ms);
-        let wrong = if leads {
+        // After an outage, cluster time is behind until a majority has reported its clocks. Until then, every clock would
+        // look wrong.
+        let majority_has_reported = clocks.len() > voters.len() / 2;
+        let wrong = if leads && majority_has_reported {
             WrongClock::find(&clocks, correct)
         } else {
             Vec::new()
