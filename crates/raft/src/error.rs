@@ -146,8 +146,8 @@ pub enum TransferError {
     /// Only the leader can transfer the leadership.
     #[error("this node is not the leader")]
     NotLeader,
-    /// No other reachable voter has all log entries, so a transfer would leave the cluster without a leader.
-    #[error("no other reachable voter has all log entries")]
+    /// The target is unreachable or lacks log entries; without a target, that holds for all other voters.
+    #[error("the new leader must be a reachable voter with all log entries")]
     NoCandidate,
     /// The target did not become leader before the deadline.
     #[error("the leadership transfer timed out")]
