@@ -85,7 +85,7 @@ pub(crate) struct DevArgs {
     /// Elect another leader after this time without its heartbeat, 300ms to 10s [default: 750ms].
     #[arg(long, value_name = "DURATION", help_heading = "Timeouts")]
     election_timeout: Option<HumanDuration>,
-    /// Mark an agent offline after this time without its heartbeat; more than 2s.
+    /// Mark an agent offline after this time without its heartbeat, 3s to 1h.
     #[arg(
         long,
         value_name = "DURATION",
