@@ -116,8 +116,8 @@ struct Attempts<'a> {
     finished: usize,
     started: Instant,
     backoff: FullJitter,
-    /// Whether a server of this round had no leader.
-    lacks_leader: bool,
+    /// Error of a server that had no leader in this round. It explains more than those of unreachable servers.
+    no_leader: Option<Problem>,
     /// Whether a request starts a program. After a lost response, another attempt could start it twice.
     starts_program: bool,
 }
@@ -130,7 +130,7 @@ impl<'a> Attempts<'a> {
             finished: 0,
             started: Instant::now(),
             backoff: FullJitter::new(INITIAL_BACKOFF, MAX_BACKOFF),
-            lacks_leader: false,
+            no_leader: None,
             starts_program: false,
         }
     }
@@ -181,13 +181,16 @@ impl<'a> Attempts<'a> {
         if !error.is_retryable() || may_have_started {
             return Err(error);
         }
-        self.lacks_leader |= matches!(error.code(), Some(Code::NoLeader | Code::NoQuorum));
+        if matches!(error.code(), Some(Code::NoLeader | Code::NoQuorum)) {
+            self.no_leader = error.problem().cloned();
+        }
         if self.finished.is_multiple_of(self.client.server_count()) {
-            let delay = self.backoff.next_delay();
-            if !std::mem::take(&mut self.lacks_leader)
-                || self.started.elapsed() + delay >= self.client.timeout()
-            {
+            let Some(no_leader) = self.no_leader.take() else {
                 return Err(error);
+            };
+            let delay = self.backoff.next_delay();
+            if self.started.elapsed() + delay >= self.client.timeout() {
+                return Err(Error::Problem(Box::new(no_leader)));
             }
             tokio::time::sleep(delay).await;
         }

@@ -114,7 +114,8 @@ impl Client {
                     body: b"null".to_vec(),
                 });
             }
-            maybe_applied |= failure.maybe_applied;
+            // A read changes nothing, so its outcome is never unknown.
+            maybe_applied |= failure.maybe_applied && request.method != Method::GET;
             attempts_without_connection = if failure.connected {
                 0
             } else {
@@ -212,14 +213,12 @@ impl Client {
         server: usize,
         timeout: Duration,
     ) -> Result<reqwest::Response, Error> {
-        match tokio::time::timeout(timeout, self.successful_response(builder, server)).await {
-            Ok(result) => result.map_err(|failure| failure.error),
-            Err(_) => Err(Error::UnexpectedResponse {
-                server: self.server_name(server).to_owned(),
-                status: 504,
-                body: "the response timed out".to_owned(),
-            }),
-        }
+        let Ok(result) = tokio::time::timeout(timeout, self.successful_response(builder, server)).await
+        else {
+            let detail = format!("{} did not answer within {timeout:?}", self.server_name(server));
+            return Err(Error::Problem(Box::new(Problem::new(Code::NotServing, detail))));
+        };
+        result.map_err(|failure| failure.error)
     }
 
     /// Sends a request once to one server. Indexes beyond the last server start over with the first.

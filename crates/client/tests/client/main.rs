@@ -216,6 +216,29 @@ async fn error_responses_take_precedence_over_refused_connections() {
     assert_eq!(client.cluster().await.unwrap_err().code(), Some(Code::NoQuorum));
     let refused = client.backup().await.err().expect("a backup needs a quorum");
     assert_eq!(refused.code(), Some(Code::NoQuorum));
+    let program = ExecRequest {
+        command: vec!["true".to_owned()],
+        ..ExecRequest::default()
+    };
+    let refused = client.exec(&name(), &program).await.err().unwrap();
+    assert_eq!(refused.code(), Some(Code::NoQuorum));
+}
+
+/// Regression: the error told the user to check the URL.
+#[tokio::test]
+async fn download_from_a_frozen_node_times_out() {
+    let frozen = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", frozen.local_addr().unwrap());
+    let error = client(&[&url]).backup().await.err().unwrap();
+    assert_eq!(error.code(), Some(Code::NotServing), "{error}");
+}
+
+#[tokio::test]
+async fn outcome_of_a_read_is_never_unknown() {
+    // The second error is not retried, and has the status 503.
+    let node = ScriptedNode::start([Code::OutcomeUnknown, Code::AgentUnreachable].map(problem)).await;
+    let error = client(&[&node.url]).session(&name()).await.unwrap_err();
+    assert_eq!(error.code(), Some(Code::AgentUnreachable));
 }
 
 #[tokio::test]
