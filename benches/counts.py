@@ -125,7 +125,9 @@ def count_instructions(regent, folder):
                 control("--dump")
                 profile = (folder / f"profile.{number}").read_text()
                 yield f"{name}: instructions", int(re.search(r"\ntotals: (\d+)", profile)[1])
-                yield f"{name}: allocations", sum(map(int, re.findall(r"\ncfn=(?:m|c|re)alloc\ncalls=(\d+)", profile)))
+                allocations = re.findall(r"\ncfn=(?:m|c|re)alloc\ncalls=(\d+)", profile)
+                assert allocations, "the node never called malloc; build it without the feature jemalloc"
+                yield f"{name}: allocations", sum(map(int, allocations))
         finally:
             server.kill()
 
