@@ -204,7 +204,7 @@ impl DataFolder {
             "--session-domain",
             "localhost",
             "--heartbeat",
-            "1s",
+            &format!("{}s", heartbeat_seconds(args)),
             "--stale-after",
             &args.stale_after.to_string(),
             "--dev",
@@ -290,6 +290,13 @@ impl DataFolder {
     pub(super) fn write(&self, file: &DevFile) -> anyhow::Result<()> {
         secrets::write(&self.path.join("dev.json"), &serde_json::to_string_pretty(file)?)
     }
+}
+
+/// Returns the heartbeat interval of agents: a quarter of `--stale-after`, and at least a second.
+///
+/// An agent drops a connection that is silent for about one interval, so a fixed interval would be a timeout of its own.
+fn heartbeat_seconds(args: &DevArgs) -> u64 {
+    (args.stale_after.duration().as_secs() / 4).max(1)
 }
 
 fn otlp_flag(endpoint: Option<&OtlpEndpoint>) -> Vec<String> {
