@@ -29,7 +29,7 @@ use crate::{
 
 pub use crate::agents::{AgentConnected, RegisterAgent};
 pub use crate::cluster::{AuditedRequest, InitCluster};
-pub use crate::commands::CreateCommand;
+pub use crate::commands::requests::CreateCommand;
 pub use crate::commands::delivery::{CommandReport, OutcomeFields};
 pub use crate::homes::saves::jobs::{JobResult, ReportJob};
 pub use crate::homes::saves::snapshots::SaveRequest;
@@ -484,7 +484,7 @@ impl Operation {
             Self::ReviewHome(id) => sessions::transfers::review(txn, *id),
             Self::RequestSave(path, request) => homes::saves::snapshots::request(txn, path, request),
             Self::RepositoryDeleted(id) => homes::saves::stores::deleted(txn, id),
-            Self::CreateCommand(op) => commands::create(txn, op),
+            Self::CreateCommand(op) => commands::requests::create(txn, op),
             Self::CommandSent {
                 id,
                 run,
@@ -513,8 +513,8 @@ impl Operation {
                 optional,
             } => commands::delivery::failed(txn, report, error, *retryable, optional),
             Self::CommandOverdue { id, changed } => commands::delivery::overdue(txn, id, *changed),
-            Self::CancelCommand { id } => commands::cancel(txn, id),
-            Self::RetryCommand { id } => commands::retry(txn, id),
+            Self::CancelCommand { id } => commands::requests::cancel(txn, id),
+            Self::RetryCommand { id } => commands::requests::retry(txn, id),
             Self::AcquireLease { name, holder, ttl_ms } => leases::acquire(txn, name, holder, *ttl_ms),
             Self::ReleaseLease { name, token } => leases::release(txn, name, *token),
             Self::RevokeLease { name, reason } => leases::revoke(txn, name, reason),
