@@ -21,11 +21,7 @@ fn only_the_domain_has_import_cycles() {
             cycles.extend((!cycle.is_empty()).then(|| format!("{}: {cycle}", folder.file_name().display())));
         }
     }
-    let expected = [
-        "state: agents leases leases::queue tokens",
-        "state: commands homes homes::saves homes::saves::snapshots sessions::commands sessions::lifecycle \
-         sessions::placement sessions::requests sessions::transfers",
-    ];
+    let expected = ["state: agents leases leases::queue tokens"];
     assert_eq!(Vec::from_iter(cycles), expected);
 }
 

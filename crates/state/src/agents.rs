@@ -348,7 +348,7 @@ pub(crate) fn connected(txn: &mut Txn<'_>, op: &AgentConnected) -> Applied {
         queue::connection_replaced(txn, &lease_name, &op.replica, epoch, op.at);
     }
     if token.is_some() {
-        homes::saves::agent_returned(txn, &op.agent);
+        homes::saves::moves::agent_returned(txn, &op.agent);
     }
     if is_other_boot && !faults::seeded(Fault::NotFoundTrusted) {
         // A restarted machine cannot be told from a copy of one that still runs. A new data folder knows no earlier program.

@@ -181,4 +181,3 @@ fn next_run(command: &Command, not_before: Deadline) -> Command {
         ..command.clone()
     }
 }
-

@@ -10,6 +10,8 @@
 //! `claim` gives homes to sessions and takes them back, and `saves` keeps a second copy of each.
 //! This file has the requests about a home, and the deletion: the record
 //! stays in the state `Deleting` until its agent has confirmed that the files are gone.
+//!
+//! Nothing here stores a session. Functions return what has happened, and `sessions::homes` reacts.
 
 use std::sync::Arc;
 
@@ -25,7 +27,6 @@ use crate::limits::{
 use crate::outcome::{Applied, Outcome, Rejection, check_limit};
 use crate::policy::{Permission, has_limits, may_run_on};
 use crate::record::{Action, Agent, Payload, Saves, Session, Template, Timestamp, User};
-use crate::sessions::lifecycle::update;
 use crate::state::State;
 use crate::store::tables::{EventKind, RecordKind};
 use crate::store::txn::Txn;
@@ -74,7 +75,7 @@ impl State {
         let by_name = || self.home_named(self.user(user)?.id, name);
         let found = name.id().map_or_else(by_name, |id| self.home(&id));
         found
-            .filter(|home| home.name == *name)
+            .filter(|home| home.name == *name && !home.is_temporary())
             .ok_or_else(|| Rejection::NotFound {
                 noun: RecordKind::Home,
                 name: name.to_string(),
@@ -85,7 +86,7 @@ impl State {
         self.home(self.index.homes_of_user.get(&user)?.get(name)?)
     }
 
-    /// Returns the homes of a user.
+    /// Returns the homes of a user, except temporary ones.
     pub fn homes_of_user(&self, user: UserId) -> impl Iterator<Item = &Arc<Home>> {
         let named = self.index.homes_of_user.get(&user).into_iter().flatten();
         named.filter_map(|(_, id)| self.home(id))
@@ -99,10 +100,14 @@ impl State {
 
     /// Returns the session that uses a home: it has not ended, or its program may still run.
     pub fn session_in(&self, home: &Home) -> Option<&Arc<Session>> {
-        self.session(&home.session).filter(|session| {
-            let may_run = !session.state.is_final() || self.lease_of_copy(session).is_some();
-            may_run && session.home == SessionHome::Persistent(home.id)
-        })
+        self.last_session_of(home)
+            .filter(|session| !session.state.is_final() || self.lease_of_copy(session).is_some())
+    }
+
+    /// Returns the last session that got a home, unless that was deleted or has another home by now.
+    pub(crate) fn last_session_of(&self, home: &Home) -> Option<&Arc<Session>> {
+        self.session(&home.session)
+            .filter(|session| session.home == SessionHome::Recorded(home.id))
     }
 
     /// Returns the time at which the record of an ended session is deleted, and with it a temporary home. A restore begins
@@ -115,9 +120,9 @@ impl State {
 
     /// Returns true if a reported home needs a record. Ids that were never issued get none.
     pub fn is_unknown_home(&self, home: &ReportedHome) -> bool {
-        let is_temporary = self.session(&home.session).is_some_and(|session| {
-            session.home.id() == Some(home.id) && session.home.temporary_on().is_some()
-        });
+        let is_temporary = self
+            .session(&home.session)
+            .is_some_and(|session| session.home.id() == Some(home.id) && session.has_temporary_files());
         let was_issued = home.id <= self.last_home || self.predates_restore(home.id);
         was_issued && !is_temporary && self.home(&home.id).is_none()
     }
@@ -128,8 +133,9 @@ impl State {
         let record = self
             .agent(agent)
             .filter(|agent| self.predates_restore(home.id) && agent.can_save(home.is_persistent))?;
-        let saves::SavedHome { saves, user, .. } = self.saved_home(home.id, Some(&home.session))?;
-        self.user(&user).filter(|owner| may_run_on(owner, record))?;
+        let home = self.home(&home.id)?;
+        self.user(&home.user).filter(|owner| may_run_on(owner, record))?;
+        let saves = self.saves_of(home)?;
         let is_unknown = saves.agents().all(|known| known != agent);
         is_unknown.then_some(saves)
     }
@@ -178,7 +184,7 @@ pub(crate) fn assign(
     if has_new_lock
         && state
             .saves(&home.id)
-            .is_some_and(|saves| !saves.snapshots.is_empty())
+            .is_some_and(|saves| !saves.history.snapshots.is_empty())
     {
         return Err(Rejection::WrongState(format!(
             "the snapshots of home {} are from before `allowExec` of its template changed, so they could reveal its secrets; \
@@ -269,7 +275,7 @@ pub(crate) fn measured(txn: &mut Txn<'_>, agent: &AgentId, epoch: Epoch, id: Hom
     let Some(home) = txn
         .state()
         .home(&id)
-        .filter(|home| home.files.agent() == Some(agent))
+        .filter(|home| home.files.agent() == Some(agent) && !home.is_temporary())
     else {
         return Ok(Outcome::Stale);
     };
@@ -393,45 +399,37 @@ fn queue_removal(txn: &mut Txn<'_>, agent: &AgentId, home: &Home) {
     }
 }
 
-/// Keeps all homes of a user who is being deleted for [`ORPHAN_RETENTION_MS`].
+/// Keeps all homes of a user who is being deleted for [`ORPHAN_RETENTION_MS`], including the temporary ones.
 pub(crate) fn orphan(txn: &mut Txn<'_>, user: &User) {
-    let sessions: Vec<_> = txn.state().sessions_of_user(&user.name).cloned().collect();
-    for session in sessions {
-        if let Some(home) = claim::record_of_temporary(txn, &session) {
-            txn.put_without_event(home);
-        }
-        if session.home.temporary_on().is_some() {
-            update(txn, &session, |session| session.home = SessionHome::Released);
-        }
-    }
-    let homes: Vec<_> = txn.state().homes_of_user(user.id).cloned().collect();
-    for home in homes.iter().filter(|home| home.state != HomeState::Deleting) {
-        let home = Home {
-            user_id: None,
-            ..Home::clone(home)
-        };
+    let sessions = txn.state().sessions_of_user(&user.name);
+    let mut homes: Vec<_> = sessions
+        .filter_map(|session| claim::record_of_temporary(txn, session))
+        .collect();
+    homes.extend(txn.state().homes_of_user(user.id).map(|home| Home::clone(home)));
+    homes.retain(|home| home.state != HomeState::Deleting);
+    for mut home in homes {
+        home.user_id = None;
         let state = expiring(txn, ORPHAN_RETENTION_MS);
         retire(txn, home, state);
     }
 }
 
-/// Adapts the homes to a restore. The former cluster may have used any of them since the backup.
-pub(crate) fn restore(txn: &mut Txn<'_>) {
+/// Adapts the homes to a restore. The former cluster may have used any of them since the backup. Returns the sessions whose homes
+/// got a new id.
+pub(crate) fn restore(txn: &mut Txn<'_>) -> Vec<(Arc<Session>, HomeId)> {
+    let mut renumbered = Vec::new();
     for home in txn.state().homes().clone().values() {
         let mut home = Home::clone(home);
         if home.files == Files::None {
             // Its id may be that of files which the log does not know.
-            let holder = txn.state().session(&home.session).cloned();
-            let holder = holder.filter(|session| session.home == SessionHome::Persistent(home.id));
+            let holder = txn.state().last_session_of(&home).cloned();
             txn.remove_without_event::<Home>(&home.id);
             home.id = txn.next_home_id();
             if home.name.id().is_some() {
                 home.name = HomeName::generated(home.name.as_str(), home.id);
             }
             if let Some(session) = holder {
-                update(txn, &session, |session| {
-                    session.home = SessionHome::Persistent(home.id);
-                });
+                renumbered.push((session, home.id));
             }
         }
         if let Files::Requested(agent) = &home.files {
@@ -443,6 +441,7 @@ pub(crate) fn restore(txn: &mut Txn<'_>) {
         txn.put_without_event(home);
     }
     saves::restore(txn);
+    renumbered
 }
 
 fn expiring(txn: &Txn<'_>, for_ms: u64) -> HomeState {
@@ -459,8 +458,9 @@ fn retire(txn: &mut Txn<'_>, home: Home, state: HomeState) -> Arc<Home> {
 fn put(txn: &mut Txn<'_>, home: Home) -> Arc<Home> {
     match txn.state().home(&home.id) {
         Some(old) if **old == home => old.clone(),
-        Some(_) => txn.put(EventKind::HomeUpdated, home),
-        None => txn.put(EventKind::HomeCreated, home),
+        _ if home.is_temporary() => txn.put_without_event(home),
+        Some(old) if !old.is_temporary() => txn.put(EventKind::HomeUpdated, home),
+        Some(_) | None => txn.put(EventKind::HomeCreated, home),
     }
 }
 

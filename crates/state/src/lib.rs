@@ -55,7 +55,9 @@ pub mod record {
     pub use crate::cluster::record::*;
     pub use crate::commands::record::*;
     pub use crate::homes::record::*;
+    pub use crate::homes::saves::moves::record::*;
     pub use crate::homes::saves::record::*;
+    pub use crate::homes::saves::stores::record::*;
     pub use crate::leases::record::*;
     pub use crate::members::record::*;
     pub use crate::providers::record::*;

@@ -29,10 +29,10 @@ use crate::{
 
 pub use crate::agents::{AgentConnected, RegisterAgent};
 pub use crate::cluster::{AuditedRequest, InitCluster};
-pub use crate::commands::requests::CreateCommand;
 pub use crate::commands::delivery::{CommandReport, OutcomeFields};
-pub use crate::homes::saves::jobs::{JobResult, ReportJob};
-pub use crate::homes::saves::snapshots::SaveRequest;
+pub use crate::commands::requests::CreateCommand;
+pub use crate::homes::saves::reports::{JobResult, ReportJob};
+pub use crate::homes::saves::requests::SaveRequest;
 pub use crate::homes::{HomePath, ReportedHome};
 pub use crate::leases::queue::Campaign;
 pub use crate::members::AdmitMember;
@@ -372,7 +372,6 @@ pub enum Operation {
     PrepareSave {
         agent: AgentId,
         home: HomeId,
-        session: SessionName,
         /// Used if the home has none yet.
         password: Password,
     },
@@ -477,12 +476,11 @@ impl Operation {
             Self::PrepareSave {
                 agent,
                 home,
-                session,
                 password,
-            } => homes::saves::jobs::prepare(txn, agent, *home, session, password),
-            Self::ReportJob(op) => homes::saves::jobs::report(txn, op),
+            } => homes::saves::jobs::prepare(txn, agent, *home, password),
+            Self::ReportJob(op) => sessions::homes::report_job(txn, op),
             Self::ReviewHome(id) => sessions::transfers::review(txn, *id),
-            Self::RequestSave(path, request) => homes::saves::snapshots::request(txn, path, request),
+            Self::RequestSave(path, request) => sessions::homes::request_save(txn, path, request),
             Self::RepositoryDeleted(id) => homes::saves::stores::deleted(txn, id),
             Self::CreateCommand(op) => commands::requests::create(txn, op),
             Self::CommandSent {

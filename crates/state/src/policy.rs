@@ -244,12 +244,7 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
                 AnyRecord::Home(home) => same_as(P::ReadHome(home)),
                 AnyRecord::Saves(saves) => match state.home(&saves.id) {
                     Some(home) => same_as(P::ReadHome(home)),
-                    None => operator(
-                        state
-                            .session(&saves.session)
-                            .is_some_and(|session| session.home.id() == Some(saves.id) && owns(session)),
-                        "watch saves of other users",
-                    ),
+                    None => operator(false, "watch saves of other users"),
                 },
                 AnyRecord::Repository(_) => same_as(P::ActAsCluster),
                 AnyRecord::Agent(agent) => same_as(P::ReadAgent(&agent.id)),

@@ -34,7 +34,7 @@ use crate::sessions::{exclusive, hosts};
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
-use crate::{agents, commands, homes, sessions, tokens};
+use crate::{agents, commands, sessions, tokens};
 
 /// Start of [`revision_at`]: 2025-01-01 in milliseconds since the Unix epoch.
 const REVISION_EPOCH_MS: u64 = 1_735_689_600_000;
@@ -138,7 +138,7 @@ impl State {
         let mut txn = Txn::new(&mut state, &meta, Actor::Node(plan.node));
         set_identity(&mut txn, identity, plan, self.revision);
         sessions::commands::assume_started(&mut txn);
-        homes::restore(&mut txn);
+        sessions::homes::restore(&mut txn);
         end_leases(&mut txn);
         end_connections(&mut txn);
         revoke_host_leases(&mut txn);

@@ -13,6 +13,7 @@ pub(crate) mod create;
 mod eviction;
 pub(crate) mod exclusive;
 pub(crate) mod find;
+pub(crate) mod homes;
 pub(crate) mod hosts;
 pub(crate) mod lifecycle;
 pub(crate) mod overdue;

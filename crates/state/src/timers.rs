@@ -113,7 +113,7 @@ impl Search<'_> {
                 }
             }
             Timer::Transfer(id) => {
-                if let Some(home) = state.saved_home(*id, None) {
+                if let Some(home) = state.saved_home(*id) {
                     self.review(&home);
                 }
             }
@@ -138,7 +138,7 @@ impl Search<'_> {
         let (mut prefetches, mut sessions) = (0, state.sessions_of_agent(id));
         let mut is_moving = sessions.any(|session| matches!(session.state, SessionState::Moving { .. }));
         for home in state.saved_homes_on(id).filter(|home| home.saves.writer == *id) {
-            match (&home.session, &home.saves.target) {
+            match (&home.session, home.saves.target()) {
                 (None, None) => self.review(&home),
                 (Some(_), Some(_)) if home.saves.obstacle().is_none() => prefetches += 1,
                 _ => {}

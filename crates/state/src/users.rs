@@ -15,7 +15,7 @@ use crate::sessions::requests::{Ending, stop_live};
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
-use crate::{commands, homes, leases, tokens};
+use crate::{commands, leases, sessions, tokens};
 
 mod audience;
 pub(crate) mod record;
@@ -80,7 +80,7 @@ pub(crate) fn delete(txn: &mut Txn<'_>, name: &UserName) -> Applied {
         stop_live(txn, &session, &command, Ending::Keep, why);
     }
     audience::bind(txn, &user);
-    homes::orphan(txn, &user);
+    sessions::homes::orphan(txn, &user);
     leases::remove_owner(txn, &Principal::User(name.clone()), why);
     tokens::revoke_all(txn, &Subject::User(name.clone()), |_| true);
     txn.remove::<User>(EventKind::UserDeleted, name, "");

@@ -58,8 +58,6 @@ pub struct HomeWork {
 pub struct JobRequest {
     /// Id of the home.
     pub home_id: HomeId,
-    /// Session as in the list of work.
-    pub session_id: SessionName,
     /// Asks for a save although none is due.
     pub periodic: bool,
 }

@@ -120,7 +120,7 @@ async fn saves_stop_at_the_quota_of_the_store() {
     run(&dev, "home snapshot work first");
     let agent = dev.api(0).with_token(run(&dev, "agent token dev").trim());
     let home = dev.json(&["home", "describe", "work"])["id"].clone();
-    let ask = json!({ "homeId": home, "sessionId": "s", "periodic": true });
+    let ask = json!({ "homeId": home, "periodic": true });
     for round in 0..10 {
         let job = agent.post("agents/dev/homes/jobs", ask.clone()).await.ok(200);
         let report = json!({
@@ -245,7 +245,7 @@ async fn agent_reaches_only_its_own_repositories() {
     };
     let (own, other) = (as_agent("dev"), as_agent("dev-2"));
     let home = dev.json(&["home", "describe", "work"])["id"].clone();
-    let ask = json!({ "homeId": home, "sessionId": "s", "periodic": true });
+    let ask = json!({ "homeId": home, "periodic": true });
     let job = own.post("agents/dev/homes/jobs", ask.clone()).await.ok(200);
     let repository = job["repository"]["id"].as_str().unwrap();
     let file = |agent, name| format!("agents/{agent}/homes/files?repository={repository}&name={name}");

@@ -35,7 +35,6 @@ impl Saves {
         };
         let request = JobRequest {
             home_id: work.home_id,
-            session_id: work.session_id.clone(),
             periodic: work.due.is_none(),
         };
         let job = self.client.home_job(&self.agent, &request).await;

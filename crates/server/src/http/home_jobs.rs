@@ -118,12 +118,9 @@ pub(super) async fn begin_job(Name(agent): Name<AgentId>, request: WriteRequest)
     request.authorize(Permission::ConnectAgent(&agent))?;
     let JobRequest {
         home_id: home,
-        session_id: session,
         periodic,
     } = request.json()?;
-    let job_in = |state: &regent_state::State| {
-        state.home_job(&state.saved_home(home, Some(&session))?, &agent, periodic)
-    };
+    let job_in = |state: &regent_state::State| state.home_job(&state.saved_home(home)?, &agent, periodic);
     let mut view = request.app.read().await?;
     if job_in(&view.state).is_some() {
         let password = Password(
@@ -134,7 +131,6 @@ pub(super) async fn begin_job(Name(agent): Name<AgentId>, request: WriteRequest)
         let prepare = Operation::PrepareSave {
             agent: agent.clone(),
             home,
-            session: session.clone(),
             password,
         };
         if propose_if_needed(&request, &view.state, prepare).await? > view.revision {

@@ -87,7 +87,8 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListHomes>) -
         _ => state.homes().values().collect(),
     };
     homes.retain(|home| {
-        owner.is_none_or(|name| home.user == *name)
+        !home.is_temporary()
+            && owner.is_none_or(|name| home.user == *name)
             && query
                 .agent
                 .as_ref()
@@ -192,7 +193,7 @@ pub(super) fn view_in(state: &State, home: &record::Home) -> api::Home {
         bytes: home
             .optional
             .bytes
-            .or_else(|| Some(saves?.latest.as_ref()?.bytes)),
+            .or_else(|| Some(saves?.history.latest.as_ref()?.bytes)),
         session: state.session_in(home).map(|session| session.name.clone()),
         ..view(home)
     }
@@ -207,7 +208,7 @@ pub(super) fn view(home: &record::Home) -> api::Home {
         locked: home.is_locked,
         state: match home.state {
             HomeState::Persistent => api::HomeState::Persistent,
-            HomeState::Expiring { .. } => api::HomeState::Expiring,
+            HomeState::Expiring { .. } | HomeState::Temporary => api::HomeState::Expiring,
             HomeState::Unknown => api::HomeState::Unknown,
             HomeState::Deleting => api::HomeState::Deleting,
         },

@@ -1,6 +1,6 @@
 //! Describes saves, moves and stores: for the owners of homes, for drains, for `GET /cluster` and for metrics.
 
-use regent_state::record::{Agent, Folder, Saves};
+use regent_state::record::{Agent, Folder, Home, MovePhase, Saves};
 use regent_state::{SavedHome, State};
 use regent_types::agent::DrainStatus;
 use regent_types::home::{HomeSaves, Snapshot};
@@ -13,7 +13,7 @@ const LONG_INEXACT_MS: u64 = 3_600_000;
 
 /// Events pass no state, because they must be equal on every node.
 pub(super) fn view(saves: &Saves, state: Option<&State>) -> HomeSaves {
-    let snapshots = saves.snapshots.iter().map(|snapshot| Snapshot {
+    let snapshots = saves.history.snapshots.iter().map(|snapshot| Snapshot {
         name: snapshot.name.clone(),
         created_at: snapshot.save.at.into(),
         bytes: snapshot.save.bytes,
@@ -25,9 +25,9 @@ pub(super) fn view(saves: &Saves, state: Option<&State>) -> HomeSaves {
         snapshots: snapshots.collect(),
         transfer: transfer(saves),
         saving: saves.is_requested(),
-        save_lost: saves.optional.is_request_lost.is_some(),
+        save_lost: saves.requests.is_lost,
         save_error: if saves.is_requested() {
-            saves.errors.get(&saves.writer)
+            saves.jobs.errors.get(&saves.writer)
         } else {
             saves.obstacle()
         }
@@ -37,21 +37,21 @@ pub(super) fn view(saves: &Saves, state: Option<&State>) -> HomeSaves {
 
 /// Returns the current step of a requested save, a revert or a move.
 fn transfer(saves: &Saves) -> Option<String> {
-    let restores = saves
-        .target
-        .as_ref()
-        .filter(|target| !target.is_done() && !saves.is_requested() && saves.revert_to.is_none());
+    let is_saving = saves.is_requested() || saves.requests.revert_to.is_some();
+    let restores = match &saves.transfer.phase {
+        MovePhase::Restoring { target, .. } if !is_saving => Some(target),
+        MovePhase::Idle | MovePhase::Restoring { .. } | MovePhase::Restored(_) => None,
+    };
     let (verb, agent) = match restores {
         Some(target) => ("restoring", &target.agent),
-        None if saves.is_requested() || saves.revert_to.is_some() || saves.target.is_some() => {
-            ("saving", &saves.writer)
-        }
+        None if is_saving || saves.target().is_some() => ("saving", &saves.writer),
         None => return None,
     };
     let total = restores
-        .and(saves.latest.as_ref())
+        .and(saves.history.latest.as_ref())
         .map(|save| format!(" of {}", Memory::rounded(save.bytes)));
     let progress = saves
+        .jobs
         .progress
         .as_ref()
         .filter(|(reporter, bytes)| reporter == agent && *bytes > 0);
@@ -83,7 +83,10 @@ pub(super) fn note(state: &State, saves: &Saves) -> Option<String> {
 }
 
 fn inexact(saves: &Saves) -> Option<String> {
-    let (latest, exact) = (saves.latest.as_ref()?.at, saves.exact.as_ref()?.at);
+    let (latest, exact) = (
+        saves.history.latest.as_ref()?.at,
+        saves.history.exact.as_ref()?.at,
+    );
     (latest > exact.plus(LONG_INEXACT_MS)).then(|| {
         format!(
             "its files have changed during each save since {}",
@@ -97,11 +100,12 @@ pub(super) fn drain(state: &State, agent: &Agent) -> DrainStatus {
     let describe = |home: &SavedHome| {
         let why = home
             .saves
+            .jobs
             .errors
             .get(&agent.id)
             .cloned()
             .or_else(|| note(state, &home.saves))?;
-        Some(format!("{}: {why}", name(home)))
+        Some(format!("{}: {why}", name(&home.record)))
     };
     DrainStatus {
         complete: agent.allocated.sessions == 0 && homes.is_empty(),
@@ -144,7 +148,7 @@ pub(super) fn findings(state: &State) -> Vec<String> {
     let describe = |(saves, why): (&Saves, _)| {
         Some(format!(
             "{} is not protected: {why}",
-            name(&state.saved_home(saves.id, None)?)
+            name(state.home(&saves.id)?)
         ))
     };
     found.extend(homes.by_ref().take(MAX_NAMED).filter_map(describe));
@@ -156,10 +160,7 @@ pub(super) fn findings(state: &State) -> Vec<String> {
 
 /// Returns the homes for which one more failure can cost more than the changes of one interval, with the reason.
 fn unprotected(state: &State) -> impl Iterator<Item = (&Saves, String)> {
-    let all = state
-        .all_saves()
-        .values()
-        .filter(|saves| !saves.rules.is_disabled);
+    let all = state.all_saves().values().filter(|saves| saves.is_enabled());
     all.filter_map(|saves| {
         Some((
             &**saves,
@@ -182,7 +183,7 @@ pub(super) fn gauges(state: &State, now: u64) -> [(&'static str, u64); 6] {
             state
                 .all_saves()
                 .values()
-                .filter(|saves| saves.latest.is_some())
+                .filter(|saves| saves.history.latest.is_some())
                 .count() as u64,
         ),
         ("regent_homes_unprotected", unprotected(state).count() as u64),
@@ -209,9 +210,10 @@ pub(super) fn gauges(state: &State, now: u64) -> [(&'static str, u64); 6] {
     ]
 }
 
-fn name(home: &SavedHome) -> String {
-    match &home.record {
-        Some(record) => format!("home {} of {}", record.name, home.user),
-        None => format!("the home of session {}", home.last_session),
+fn name(home: &Home) -> String {
+    if home.is_temporary() {
+        format!("the home of session {}", home.session)
+    } else {
+        format!("home {} of {}", home.name, home.user)
     }
 }

@@ -585,10 +585,7 @@ pub(super) fn session_reply(app: &AppState, status: StatusCode, done: &Committed
 pub(super) fn view(record: &record::Session, last_activity: Option<u64>) -> api::Session {
     let (state, history) = (record.state.kind(), record.history());
     let (users, groups) = names(record.options.optional.shared_with.as_ref());
-    let files_left_at = record
-        .state
-        .ended_at()
-        .filter(|_| record.home.temporary_on().is_some());
+    let files_left_at = record.state.ended_at().filter(|_| record.has_temporary_files());
     api::Session {
         name: record.name.clone(),
         id: record.id,
@@ -703,9 +700,7 @@ fn view_in(state: &State, record: &record::Session, last_activity: Option<u64>) 
     }
     let deadline = agent.and_then(|agent| agent.drain_deadline());
     shown.drain_deadline = deadline.filter(|_| !record.state.is_ending()).map(Time::from);
-    let saves = state
-        .saves_of_session(record)
-        .filter(|saves| !saves.rules.is_disabled);
+    let saves = state.saves_of_session(record).filter(|saves| saves.is_enabled());
     shown.saved_at = saves
         .as_ref()
         .and_then(|saves| Some(saves.restore_point()?.at.into()));

@@ -24,7 +24,7 @@ use crate::store::txn::Txn;
 pub(crate) enum Claim {
     /// A new home, which is persistent if the session names one.
     New,
-    /// The temporary home of the session itself, or of an ended one with the same name.
+    /// A home without a record: that of the session itself, or of an ended one with the same name.
     Temporary(HomeId, Files),
     Recorded(Home),
 }
@@ -54,7 +54,7 @@ impl Claim {
     pub(crate) fn of(state: &State, session: &Session) -> Self {
         match &session.home {
             SessionHome::Temporary(id, files) => Self::Temporary(*id, files.clone()),
-            SessionHome::Persistent(id) => state
+            SessionHome::Recorded(id) => state
                 .home(id)
                 .filter(|home| home.user_id == Some(session.user_id) && home.state != HomeState::Deleting)
                 .map_or(Self::New, |home| Self::Recorded(Home::clone(home))),
@@ -78,13 +78,11 @@ impl Claim {
     }
 
     /// Returns the saves of the home if it can move with them.
-    pub(crate) fn saves(&self, state: &State, session: &Session) -> Option<Arc<Saves>> {
-        let saves = match self {
-            Self::New => None,
-            Self::Temporary(id, files) => state.saves_of_temporary(*id, files, session),
-            Self::Recorded(home) => state.saves_of_record(home),
-        };
-        saves.filter(|saves| !saves.rules.is_disabled)
+    pub(crate) fn saves(&self, state: &State) -> Option<Arc<Saves>> {
+        match self {
+            Self::New | Self::Temporary(..) => None,
+            Self::Recorded(home) => state.saves_of(home).filter(|saves| saves.is_enabled()),
+        }
     }
 
     /// Returns the id of a home that has a record.
@@ -103,7 +101,7 @@ pub(crate) fn select(
     owner: &User,
     replaced: Option<&Session>,
 ) -> Result<Claim, Rejection> {
-    if let Some(ended) = replaced.filter(|ended| ended.home.temporary_on().is_some()) {
+    if let Some(ended) = replaced.filter(|ended| ended.has_temporary_files()) {
         let is_same = ended.template == session.template
             && ended.options.optional.lock_id == session.options.optional.lock_id;
         let why = if !is_same && !faults::breaks(HomeFault::TakenOverByName) {
@@ -135,6 +133,7 @@ pub(crate) fn select(
 pub(crate) fn select_again(state: &State, session: &Session, is_empty: bool) -> Result<Claim, Rejection> {
     let (claim, owner) = (Claim::of(state, session), state.owner_of(session));
     if let Claim::Recorded(home) = &claim
+        && !home.is_temporary()
         && state.session_in(home).is_none_or(|user| user.id != session.id)
     {
         check_usable(state, home, session)?;
@@ -192,8 +191,11 @@ pub(crate) fn take(txn: &mut Txn<'_>, session: &mut Session, claim: Claim) {
     session.home = match claim {
         Claim::Temporary(id, files) => SessionHome::Temporary(id, files),
         Claim::Recorded(mut home) => {
-            (home.session, home.state) = (session.name.clone(), HomeState::Persistent);
-            SessionHome::Persistent(put(txn, home).id)
+            home.session = session.name.clone();
+            if !home.is_temporary() {
+                home.state = HomeState::Persistent;
+            }
+            SessionHome::Recorded(put(txn, home).id)
         }
         Claim::New => {
             leave(txn, session);
@@ -207,7 +209,7 @@ pub(crate) fn take(txn: &mut Txn<'_>, session: &mut Session, claim: Claim) {
                     } else {
                         HomeName::generated(name.as_str(), id)
                     };
-                    SessionHome::Persistent(put(txn, record(txn, session, id, name, Files::None)).id)
+                    SessionHome::Recorded(put(txn, record(txn, session, id, name, Files::None)).id)
                 }
                 None => SessionHome::Temporary(id, Files::None),
             }
@@ -300,6 +302,20 @@ pub(crate) fn advance(txn: &mut Txn<'_>, session: &mut Session, files: Files) {
         }
         Claim::New | Claim::Temporary(..) | Claim::Recorded(_) => {}
     }
+    record_if_saved(txn, session);
+}
+
+/// Gives a temporary home a record if it may be saved: its session is movable, or its agent is being drained.
+pub(crate) fn record_if_saved(txn: &mut Txn<'_>, session: &mut Session) {
+    let SessionHome::Temporary(_, Files::Created(agent)) = &session.home else {
+        return;
+    };
+    let is_drained = txn.state().agent(agent).is_some_and(|agent| agent.is_draining());
+    if (is_drained || session.options.is_movable())
+        && let Some(home) = record_of_temporary(txn, session)
+    {
+        session.home = SessionHome::Recorded(put(txn, home).id);
+    }
 }
 
 /// Returns the payload of the stop command that deletes a session.
@@ -309,11 +325,15 @@ pub(crate) fn for_deletion(state: &State, session: &Session) -> Payload {
     {
         return Payload::RemoveHome(home.id);
     }
-    match &session.home {
-        SessionHome::Temporary(id, files) if files.agent() == session.agent.as_ref() => {
-            Payload::RemoveHome(*id)
-        }
-        SessionHome::Temporary(..) | SessionHome::Persistent(_) | SessionHome::Released => Payload::None,
+    let (id, files) = match Claim::of(state, session) {
+        Claim::Temporary(id, files) => (id, files),
+        Claim::Recorded(home) if home.is_temporary() => (home.id, home.files),
+        Claim::New | Claim::Recorded(_) => return Payload::None,
+    };
+    if files.agent() == session.agent.as_ref() {
+        Payload::RemoveHome(id)
+    } else {
+        Payload::None
     }
 }
 
@@ -321,13 +341,15 @@ pub(crate) fn for_deletion(state: &State, session: &Session) -> Payload {
 /// stop command that its agent has completed.
 pub(crate) fn release(txn: &mut Txn<'_>, session: &mut Session, done: &Payload) {
     match record_of_temporary(txn, session) {
-        Some(home) if *done == Payload::RemoveHome(home.id) => remove_saves(txn, &home),
+        Some(home) if *done == Payload::RemoveHome(home.id) => {
+            remove_saves(txn, &home);
+            txn.remove_without_event::<Home>(&home.id);
+        }
         Some(home) => drop(remove(txn, home)),
         None => {}
     }
     // An exclusive program that may still run keeps other sessions from its persistent home.
-    let is_guarding =
-        matches!(session.home, SessionHome::Persistent(_)) && txn.state().lease_of_copy(session).is_some();
+    let is_guarding = session.options.has_persistent_home() && txn.state().lease_of_copy(session).is_some();
     if !is_guarding {
         session.home = SessionHome::Released;
     }
@@ -335,12 +357,17 @@ pub(crate) fn release(txn: &mut Txn<'_>, session: &mut Session, done: &Payload) 
 
 /// Returns a record for the temporary home of a session, if an agent may have files of it.
 pub(super) fn record_of_temporary(txn: &Txn<'_>, session: &Session) -> Option<Home> {
-    let SessionHome::Temporary(id, files) = &session.home else {
-        return None;
-    };
-    files.agent()?;
-    let name = HomeName::generated(session.name.as_str(), *id);
-    Some(record(txn, session, *id, name, files.clone()))
+    match Claim::of(txn.state(), session) {
+        Claim::New | Claim::Temporary(_, Files::None) => None,
+        Claim::Recorded(home) => home.is_temporary().then_some(home),
+        Claim::Temporary(id, files) => {
+            let name = HomeName::generated(session.name.as_str(), id);
+            Some(Home {
+                state: HomeState::Temporary,
+                ..record(txn, session, id, name, files)
+            })
+        }
+    }
 }
 
 fn record(txn: &Txn<'_>, session: &Session, id: HomeId, name: HomeName, files: Files) -> Home {

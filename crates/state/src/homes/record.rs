@@ -1,6 +1,7 @@
 //! Homes, and how sessions refer to them.
 //!
-//! The temporary home of a session is a few fields of that session, which saves memory. Every other home has a record.
+//! A temporary home is a few fields of its session, which saves memory. It gets a record as soon as it may be saved, so the code
+//! of saves knows only records.
 
 use regent_types::{AgentId, HomeId, HomeName, Revision, SessionName, TemplateName, UserId, UserName};
 use serde::{Deserialize, Serialize};
@@ -10,7 +11,7 @@ use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Timestamp};
 
-/// A home that does not end with a session.
+/// A home that outlives its session, or that may be saved.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Home {
     /// Unique id.
@@ -56,8 +57,13 @@ impl Home {
     pub fn kept_until(&self) -> Option<Timestamp> {
         match self.state {
             HomeState::Expiring { since, for_ms } => Some(since.plus(for_ms)),
-            HomeState::Persistent | HomeState::Unknown | HomeState::Deleting => None,
+            HomeState::Persistent | HomeState::Temporary | HomeState::Unknown | HomeState::Deleting => None,
         }
+    }
+
+    /// Returns true if the home ends with its session.
+    pub fn is_temporary(&self) -> bool {
+        self.state == HomeState::Temporary
     }
 }
 
@@ -103,6 +109,8 @@ pub enum HomeState {
     Unknown,
     /// Waiting for its agent to delete it. Final.
     Deleting,
+    /// Ends with its session. Users see it only as a part of that: it has no events, and no request can name it.
+    Temporary,
 }
 
 /// Place of a home's files.
@@ -129,10 +137,10 @@ impl Files {
 /// Home of a session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SessionHome {
-    /// A home that ends with the session.
+    /// A temporary home that is not saved.
     Temporary(HomeId, Files),
     /// A home with a record. That may have been deleted since the session ended.
-    Persistent(HomeId),
+    Recorded(HomeId),
     /// The session was deleted, and cannot start again.
     Released,
 }
@@ -141,16 +149,16 @@ impl SessionHome {
     /// Returns the id of the home.
     pub fn id(&self) -> Option<HomeId> {
         match self {
-            Self::Temporary(id, _) | Self::Persistent(id) => Some(*id),
+            Self::Temporary(id, _) | Self::Recorded(id) => Some(*id),
             Self::Released => None,
         }
     }
 
-    /// Returns the agent that may have the files of a temporary home.
-    pub fn temporary_on(&self) -> Option<&AgentId> {
+    /// Returns the agent that may have the files of a home without a record.
+    pub(crate) fn unrecorded_on(&self) -> Option<&AgentId> {
         match self {
             Self::Temporary(_, files) => files.agent(),
-            Self::Persistent(_) | Self::Released => None,
+            Self::Recorded(_) | Self::Released => None,
         }
     }
 }

@@ -1,143 +1,117 @@
 //! Decides which homes are saved, and which copy of a home is the current one (decision 0046).
 //!
-//! A home is on one agent, its *writer*, and in a store. Nothing here is a command: each agent derives its `jobs` from the
-//! record [`Saves`], and reports their results. A move has these steps:
+//! A home is on one agent, its *writer*, and its saves are in stores. Nothing here is a command: each agent derives its jobs from
+//! the record [`Saves`], and reports their results.
 //!
-//! 1. The home gets a *target*, which restores each save of the writer.
-//! 2. After the program has ended, the writer's last save makes the folder `Saved`. If the machine is lost instead, the home
-//!    is *abandoned*.
-//! 3. When the target has the final save, [`hand_over`] makes it the writer, in one entry.
-//! 4. The former writer deletes its copy if that equals its last save. Otherwise the copy first becomes a snapshot.
+//! | module | task |
+//! | --- | --- |
+//! | `jobs`, `reports` | derive the jobs of agents, and apply their results |
+//! | `moves` | give a home to another agent |
+//! | `requests`, `snapshots` | requests of users; saves with a name |
+//! | `stores` | repositories, and the stores that have them |
 //!
-//! `sessions::transfers` chooses targets and starts the sessions. `snapshots` has the requests of users, and `stores` the
-//! repositories. Invariant: until step 3, the writer's files are untouched, so each failure can return to them.
+//! Invariant: only [`change`] stores the record, so each repository knows the homes that need it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use regent_types::save::MAX_UNREPORTED_BYTES;
-use regent_types::{AgentId, HomeId, Revision, SessionName, TemplateName, Time, UserId, UserName};
+use regent_types::{AgentId, HomeId, Revision, TemplateName, Time};
 
-use self::record::{Folder, OldCopy, SaveFields, SaveRevisions, Saves, SnapshotKind, Target};
+use self::record::{Folder, OldCopy, SaveFields, SaveHistory, SaveJobs, SaveProfile, SaveRequests, Saves};
 use super::record::{Files, Home, HomeState, SessionHome};
 use crate::limits::{MAX_OLD_COPIES, REPOSITORY_RETENTION_MS};
-use crate::record::{Agent, Isolation, Placement, SaveRules, Session};
-use crate::sessions::lifecycle::update;
+use crate::record::{Agent, Isolation, Move, MovePhase, Placement, SaveRules, Session};
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
 
 pub(crate) mod jobs;
+pub(crate) mod moves;
 pub(crate) mod record;
+pub(crate) mod reports;
+pub(crate) mod requests;
 pub(crate) mod snapshots;
 pub(crate) mod stores;
 
-/// A home that is saved, whether it has a record or is part of a session.
+/// A home that is saved.
 #[derive(Debug, Clone)]
-#[allow(missing_docs, reason = "the names and types of most fields say everything")]
 pub struct SavedHome {
-    /// Not stored until the first job or move.
+    /// The home.
+    pub record: Arc<Home>,
+    /// Its saves. They are not stored until the first job or move.
     pub saves: Arc<Saves>,
-    pub user: UserName,
-    pub user_id: Option<UserId>,
-    pub template: TemplateName,
-    /// Name of the last session that got the home.
-    pub last_session: SessionName,
     /// Session that uses the home.
     pub session: Option<Arc<Session>>,
-    /// `None` for a temporary home.
-    pub record: Option<Arc<Home>>,
 }
 
 impl State {
-    /// Returns a home if it is saved, or has saves. `session` is needed only for a temporary one without saves.
-    pub fn saved_home(&self, id: HomeId, session: Option<&SessionName>) -> Option<SavedHome> {
-        if let Some(home) = self.home(&id) {
-            return Some(SavedHome {
-                saves: self.saves_of_record(home)?,
-                user: home.user.clone(),
-                user_id: home.user_id,
-                template: home.template.clone(),
-                last_session: home.session.clone(),
-                session: self.session_in(home).cloned(),
-                record: Some(home.clone()),
-            });
-        }
-        let session = self.session(self.saves(&id).map(|saves| &saves.session).or(session)?)?;
-        let may_run = !session.state.is_final() || self.lease_of_copy(session).is_some();
+    /// Returns a home if it is saved, or has saves.
+    pub fn saved_home(&self, id: HomeId) -> Option<SavedHome> {
+        let home = self.home(&id)?;
         Some(SavedHome {
-            saves: self.saves_of_session(session).filter(|saves| saves.id == id)?,
-            user: session.user.clone(),
-            user_id: Some(session.user_id),
-            template: session.template.clone(),
-            last_session: session.name.clone(),
-            session: may_run.then(|| session.clone()),
-            record: None,
+            saves: self.saves_of(home)?,
+            session: self.session_in(home).cloned(),
+            record: home.clone(),
         })
     }
 
     /// Returns the saved homes of which an agent has a copy, or is getting one.
     pub fn saved_homes_on(&self, agent: &AgentId) -> impl Iterator<Item = SavedHome> {
-        let recorded = self.index.saves_of_agent.get(agent).into_iter().flatten();
-        let mut homes: BTreeMap<_, _> = recorded.map(|id| (*id, None)).collect();
+        let with_saves = self.index.saves_of_agent.get(agent).into_iter().flatten();
+        let mut homes: BTreeSet<_> = with_saves.copied().collect();
         if self.stores().next().is_some() {
-            homes.extend(self.homes_of_agent(agent).map(|home| (home.id, None)));
-            let sessions = self
-                .sessions_of_agent(agent)
-                .filter(|session| session.home.temporary_on() == Some(agent));
-            homes.extend(sessions.filter_map(|session| Some((session.home.id()?, Some(&session.name)))));
+            homes.extend(self.homes_of_agent(agent).map(|home| home.id));
         }
-        homes
-            .into_iter()
-            .filter_map(|(id, session)| self.saved_home(id, session))
+        homes.into_iter().filter_map(|id| self.saved_home(id))
     }
 
     /// Returns the saves of a session's home, if that is saved.
     pub fn saves_of_session(&self, session: &Session) -> Option<Arc<Saves>> {
-        match &session.home {
-            SessionHome::Temporary(id, files) => self.saves_of_temporary(*id, files, session),
-            SessionHome::Persistent(id) => self.saves_of_record(
-                self.home(id)
-                    .filter(|home| home.user_id == Some(session.user_id))?,
-            ),
-            SessionHome::Released => None,
+        let SessionHome::Recorded(id) = &session.home else {
+            return None;
+        };
+        let home = self
+            .home(id)
+            .filter(|home| home.user_id == Some(session.user_id))?;
+        self.saves_of(home)
+    }
+
+    /// Returns the saves of a home, if that is saved.
+    pub fn saves_of(&self, home: &Home) -> Option<Arc<Saves>> {
+        self.saves(&home.id).cloned().or_else(|| self.first_saves(home))
+    }
+
+    /// Returns the record with which the saves of a home begin, or `None` if it needs none.
+    fn first_saves(&self, home: &Home) -> Option<Arc<Saves>> {
+        let Files::Created(agent) = &home.files else {
+            return None;
+        };
+        // Two agents would take one shared folder for two copies, and delete one of them.
+        if home.storage.is_some() {
+            return None;
         }
-    }
-
-    pub(crate) fn saves_of_temporary(
-        &self,
-        id: HomeId,
-        files: &Files,
-        session: &Session,
-    ) -> Option<Arc<Saves>> {
-        self.saves(&id).cloned().or_else(|| {
-            let agent = self.saving_agent(files, session.options.is_movable())?;
-            self.new_saves(id, agent, &session.template, &session.name, false)
-        })
-    }
-
-    /// Returns the saves of a home with a record, if that is saved.
-    pub fn saves_of_record(&self, home: &Home) -> Option<Arc<Saves>> {
-        self.saves(&home.id).cloned().or_else(|| {
-            let agent = match home.state {
-                HomeState::Persistent => self.saving_agent(&home.files, true),
-                HomeState::Expiring { .. } => self.saving_agent(&home.files, false),
-                HomeState::Unknown | HomeState::Deleting => None,
-            };
-            self.new_saves(
-                home.id,
-                agent.filter(|_| home.storage.is_none())?,
-                &home.template,
-                &home.session,
-                true,
-            )
-        })
-    }
-
-    /// A drain saves all homes, because its machine is about to be switched off.
-    fn saving_agent(&self, files: &Files, is_wanted: bool) -> Option<&Arc<Agent>> {
-        let Files::Created(agent) = files else { return None };
-        self.agent(agent).filter(|agent| is_wanted || agent.is_draining())
+        let agent = self.agent(agent)?;
+        let session = self
+            .session(&home.session)
+            .filter(|session| session.template == home.template);
+        let is_wanted = match home.state {
+            HomeState::Persistent => true,
+            HomeState::Temporary if session.is_some_and(|session| session.options.is_movable()) => true,
+            // A drain saves all homes, because its machine is about to be switched off.
+            HomeState::Temporary | HomeState::Expiring { .. } => agent.is_draining(),
+            HomeState::Unknown | HomeState::Deleting => false,
+        };
+        if !is_wanted || !self.would_save(agent, &home.template, !home.is_temporary()) {
+            return None;
+        }
+        let profile = SaveProfile {
+            is_container: agent.optional.isolation == Some(Isolation::Container),
+            placement: session.map_or_else(Placement::default, |session| session.options.placement.clone()),
+            needs: self.template(&home.template)?.manifest.needs,
+            rules: self.save_rules(&home.template)?,
+        };
+        Some(Arc::new(Saves::new(home.id, agent.id.clone(), profile)))
     }
 
     /// Returns true if the agent would save a new home of this template.
@@ -158,42 +132,19 @@ impl State {
         )
     }
 
-    fn new_saves(
-        &self,
-        id: HomeId,
-        agent: &Agent,
-        template: &TemplateName,
-        name: &SessionName,
-        is_persistent: bool,
-    ) -> Option<Arc<Saves>> {
-        let template = self
-            .template(template)
-            .filter(|_| self.would_save(agent, template, is_persistent))?;
-        let session = self
-            .session(name)
-            .filter(|session| session.template == template.name);
-        let placement = session.map_or_else(Placement::default, |session| session.options.placement.clone());
-        Some(Arc::new(Saves {
-            is_container: agent.optional.isolation == Some(Isolation::Container),
-            demands: (placement, template.manifest.needs),
-            rules: self.save_rules(&template.name)?,
-            ..Saves::new(id, name.clone(), agent.id.clone())
-        }))
-    }
-
     /// Returns true if the log lets no program use the home on its writer.
     fn is_quiet(&self, home: &SavedHome) -> bool {
         let waits = |session: &Arc<Session>| session.is_queued() || session.state.is_restoring();
         home.session.as_ref().is_none_or(waits)
             && self
-                .head_of_line(&home.saves.writer, Some(&home.last_session))
+                .head_of_line(&home.saves.writer, Some(&home.record.session))
                 .is_none()
     }
 
     /// Returns why the loss of one more machine could cost more than the changes of one interval.
     pub fn lack_of_protection(&self, saves: &Saves) -> Option<String> {
         let writer = &saves.writer;
-        Some(match (saves.obstacle(), &saves.latest) {
+        Some(match (saves.obstacle(), &saves.history.latest) {
             (Some(error), _) => error.clone(),
             (None, Some(save)) if !self.is_intact(&save.repository) => {
                 "its last save is damaged, or in a store that is offline".to_owned()
@@ -213,36 +164,24 @@ impl State {
         saves.old_copies.iter().find_map(|(id, (_, copy))| {
             self.agent(id)
                 .filter(|agent| !agent.is_lost && !matches!(copy, OldCopy::Partial(_)))?;
-            saves.errors.get(id).cloned()
+            saves.jobs.errors.get(id).cloned()
         })
     }
 }
 
 impl Saves {
-    fn new(id: HomeId, session: SessionName, writer: AgentId) -> Self {
+    fn new(id: HomeId, writer: AgentId, profile: SaveProfile) -> Self {
         Self {
             id,
-            session,
             writer,
             folder: Folder::Changed,
             is_abandoned: false,
-            is_container: false,
-            demands: Default::default(),
-            rules: SaveRules::default(),
-            repository: None,
-            latest: None,
-            exact: None,
-            held: None,
-            snapshots: Vec::new(),
-            pending: Vec::new(),
-            revert_to: None,
-            fell_back_to: None,
-            target: None,
+            profile,
+            history: SaveHistory::default(),
+            requests: SaveRequests::default(),
+            transfer: Move::default(),
             old_copies: BTreeMap::new(),
-            errors: BTreeMap::new(),
-            progress: None,
-            retry_at: None,
-            revisions: SaveRevisions::default(),
+            jobs: SaveJobs::default(),
             changed: Revision(0),
             optional: SaveFields::default(),
         }
@@ -257,21 +196,21 @@ impl Saves {
         }
     }
 
+    /// Begins a move, and asks for a save. Cancels the move to any other agent.
     fn set_target(&mut self, agent: Option<&AgentId>, revision: Revision) {
-        if let Some(old) = self.target.take_if(|target| Some(&target.agent) != agent)
+        if self.target().map(|target| &target.agent) == agent {
+            return;
+        }
+        if let Some(old) = self.target().cloned()
             && old.agent != self.writer
         {
-            self.errors.remove(&old.agent);
+            self.jobs.errors.remove(&old.agent);
             self.leave(old.agent, OldCopy::Partial(old.since), revision);
         }
-        if let Some(agent) = agent.filter(|_| self.target.is_none()) {
-            (self.revisions.requested, self.optional.target_deadline) = (revision, None);
-            self.target = Some(Target {
-                agent: agent.clone(),
-                since: revision,
-                needed: revision,
-                restored: Revision(0),
-            });
+        self.transfer.phase = MovePhase::Idle;
+        if let Some(agent) = agent {
+            self.requests.requested = revision;
+            self.transfer.begin(agent.clone(), revision);
         }
     }
 }
@@ -280,20 +219,20 @@ impl Saves {
 fn change(txn: &mut Txn<'_>, old: &Saves, edit: impl FnOnce(&mut Txn<'_>, &mut Saves)) -> bool {
     let mut new = old.clone();
     edit(txn, &mut new);
-    let is_other_save = new.to_transfer().map(|save| &save.id) != old.to_transfer().map(|save| &save.id);
-    if let Some(target) = new.target.as_mut().filter(|_| is_other_save) {
-        target.needed = txn.revision();
+    if new.to_transfer().map(|save| &save.id) != old.to_transfer().map(|save| &save.id) {
+        new.transfer.save_changed(txn.revision());
     }
+    // No further save can come, so an open request ends here.
     if new.is_final() && new.is_requested() {
-        new.revisions.answered = txn.revision();
-        new.pending.clear();
+        new.requests.answered = txn.revision();
+        new.requests.names.clear();
         if old.is_requested() {
-            new.optional.is_request_lost = Some(true);
+            new.requests.is_lost = true;
         }
     }
     let agents: BTreeSet<_> = new.agents().cloned().collect();
-    new.errors.retain(|agent, _| agents.contains(agent));
-    new.progress.take_if(|(agent, _)| !agents.contains(agent));
+    new.jobs.errors.retain(|agent, _| agents.contains(agent));
+    new.jobs.progress.take_if(|(agent, _)| !agents.contains(agent));
     if txn.state().saves(&new.id).is_some_and(|stored| **stored == new) {
         return false;
     }
@@ -308,46 +247,21 @@ fn change(txn: &mut Txn<'_>, old: &Saves, edit: impl FnOnce(&mut Txn<'_>, &mut S
     true
 }
 
-/// Chooses the agent that gets a home, and asks for a save. `None` cancels the move.
-pub(crate) fn aim(txn: &mut Txn<'_>, saves: &Saves, agent: Option<&AgentId>) {
-    change(txn, saves, |txn, saves| saves.set_target(agent, txn.revision()));
-}
-
-/// Lets the home of a session move to the agent on which that was placed. Returns false if the session need not wait.
-pub(crate) fn fetch(txn: &mut Txn<'_>, session: &Session, agent: &AgentId) -> bool {
-    let Some(saves) = txn.state().saves_of_session(session) else {
-        return false;
-    };
-    // Placement has decided that an offline writer need not be awaited.
-    let is_abandoned = saves.is_abandoned
-        || !txn
-            .state()
-            .agent(&saves.writer)
-            .is_some_and(|writer| writer.is_online());
-    let can_arrive =
-        !saves.rules.is_disabled && (saves.latest.is_some() || !(is_abandoned || saves.is_final()));
-    let waits = can_arrive && !saves.is_ready_on(agent);
-    if waits {
-        change(txn, &saves, |txn, saves| {
-            saves.is_abandoned = is_abandoned;
-            saves.set_target(Some(agent), txn.revision());
-        });
-    }
-    waits
-}
-
 /// Records that a program is about to change a home. Returns a note for its owner if changes were lost before.
 pub(crate) fn started(txn: &mut Txn<'_>, session: &Session) -> Option<String> {
     let saves = txn.state().saves(&session.home.id()?)?.clone();
     change(txn, &saves, |txn, saves| {
-        (saves.folder, saves.fell_back_to, saves.revisions.started) = (Folder::Changed, None, txn.revision());
-        saves.demands = (session.options.placement.clone(), session.manifest.needs);
+        saves.folder = Folder::Changed;
+        saves.history.fell_back_to = None;
+        saves.jobs.started = txn.revision();
+        saves.profile.placement = session.options.placement.clone();
+        saves.profile.needs = session.manifest.needs;
         if let Some(rules) = txn.state().save_rules(&session.template) {
-            saves.rules = rules;
+            saves.profile.rules = rules;
         }
     });
-    let at = Time::from(saves.fell_back_to?);
-    let warning = if saves.exact.is_some() {
+    let at = Time::from(saves.history.fell_back_to?);
+    let warning = if saves.history.exact.is_some() {
         ""
     } else {
         ", which is not exact"
@@ -357,103 +271,14 @@ pub(crate) fn started(txn: &mut Txn<'_>, session: &Session) -> Option<String> {
     ))
 }
 
-/// Keeps a drain from stopping the program again for some time.
-pub(crate) fn postpone(txn: &mut Txn<'_>, saves: &Saves, ms: u64) {
-    change(txn, saves, |txn, saves| {
-        saves.retry_at = Some(txn.now().after(ms));
-    });
-}
-
-/// Makes the target the writer. It must have the final save.
-pub(crate) fn hand_over(txn: &mut Txn<'_>, home: &SavedHome, agent: &AgentId) {
-    change(txn, &home.saves, |txn, saves| {
-        fall_back(txn, home, saves);
-        let former = std::mem::replace(&mut saves.writer, agent.clone());
-        if former != *agent {
-            saves.errors.remove(&former);
-            saves.leave(former, OldCopy::Former(saves.held.clone()), txn.revision());
-        }
-        saves.held = saves.latest.as_ref().map(|save| save.id.clone());
-        (saves.folder, saves.is_abandoned, saves.target, saves.progress) = (Folder::Saved, false, None, None);
-        (saves.revisions.based, saves.optional.failed_targets) = (txn.revision(), None);
-    });
-    let files = Files::Created(agent.clone());
-    if let Some(record) = &home.record {
-        txn.put(
-            EventKind::HomeUpdated,
-            Home {
-                files,
-                ..Home::clone(record)
-            },
-        );
-    } else if let Some(session) = txn.state().session(&home.last_session).cloned() {
-        update(txn, &session, |session| {
-            session.home = SessionHome::Temporary(home.saves.id, files);
-        });
-    }
-}
-
-/// Gives up the changes since the restore point. A newer, inexact save becomes a snapshot.
-fn fall_back(txn: &mut Txn<'_>, home: &SavedHome, saves: &mut Saves) {
-    if saves.folder == Folder::Changed {
-        let point = saves.restore_point().cloned();
-        saves.fell_back_to = point.as_ref().map(|save| save.at);
-        if let Some(newer) =
-            std::mem::replace(&mut saves.latest, point).filter(|save| Some(save) != saves.latest.as_ref())
-        {
-            snapshots::offer(txn, home, saves, (SnapshotKind::Undo, "inexact"), newer);
-        }
-    }
-}
-
-/// Records that the writer does not find its files.
-pub(crate) fn lose_files(txn: &mut Txn<'_>, home: &SavedHome) {
-    change(txn, &home.saves, |txn, saves| {
-        fall_back(txn, home, saves);
-        saves.errors.remove(&saves.writer);
-        (saves.folder, saves.revisions.based) = (Folder::Missing, txn.revision());
-    });
-}
-
-/// Lets the selected homes of an agent move without its last changes.
-pub(crate) fn abandon(txn: &mut Txn<'_>, agent: &AgentId, is_selected: fn(&SavedHome) -> bool) {
-    let homes = txn.state().saved_homes_on(agent);
-    for home in homes
-        .filter(|home| home.saves.writer == *agent && is_selected(home))
-        .collect::<Vec<_>>()
-    {
-        change(txn, &home.saves, |_, saves| {
-            saves.errors.remove(agent);
-            (saves.is_abandoned, saves.progress) = (true, None);
-        });
-    }
-}
-
-/// Waits for the last changes of an agent again, because it has returned before its homes were handed over.
-pub(crate) fn agent_returned(txn: &mut Txn<'_>, agent: &AgentId) {
-    for id in txn
-        .state()
-        .index
-        .saves_of_agent
-        .get(agent)
-        .cloned()
-        .unwrap_or_default()
-    {
-        if let Some(saves) = txn
-            .state()
-            .saves(&id)
-            .filter(|saves| saves.is_abandoned && saves.writer == *agent)
-            .cloned()
-        {
-            change(txn, &saves, |_, saves| saves.is_abandoned = false);
-        }
-    }
-}
-
 /// Lets an agent rescue a copy that the log did not know.
 pub(super) fn found(txn: &mut Txn<'_>, saves: &Saves, agent: &AgentId) {
     change(txn, saves, |txn, saves| {
-        saves.leave(agent.clone(), OldCopy::Former(saves.held.clone()), txn.revision());
+        saves.leave(
+            agent.clone(),
+            OldCopy::Former(saves.history.held.clone()),
+            txn.revision(),
+        );
     });
 }
 
@@ -469,7 +294,7 @@ pub(super) fn change_password(txn: &mut Txn<'_>, id: HomeId) {
             }
         });
     }
-    change(txn, &saves, |_, saves| saves.repository = None);
+    change(txn, &saves, |_, saves| saves.history.repository = None);
 }
 
 /// Deletes the saves of a home. Returns the agents besides its writer that may have a copy.
@@ -477,7 +302,7 @@ pub(super) fn forget(txn: &mut Txn<'_>, id: HomeId) -> Vec<AgentId> {
     let Some(saves) = txn.state().saves(&id).cloned() else {
         return Vec::new();
     };
-    if let Some(current) = &saves.repository {
+    if let Some(current) = &saves.history.repository {
         // A running save ends without a report, and a copy of the home may keep the repository.
         stores::update(txn, current, |repository| {
             repository.bytes = repository.bytes.saturating_add(MAX_UNREPORTED_BYTES);
@@ -498,15 +323,18 @@ pub(super) fn restore(txn: &mut Txn<'_>) {
         change(txn, saves, |txn, saves| {
             saves.set_target(None, txn.revision());
             for (_, copy) in saves.old_copies.values_mut() {
-                *copy = OldCopy::Former(saves.held.clone());
+                *copy = OldCopy::Former(saves.history.held.clone());
             }
             saves.folder = if saves.writer_has_files() {
                 Folder::Changed
             } else {
                 Folder::Missing
             };
-            (saves.repository, saves.revert_to, saves.is_abandoned) = (None, None, false);
-            (saves.revisions.based, saves.revisions.requested) = (txn.revision(), txn.revision());
+            saves.is_abandoned = false;
+            saves.history.repository = None;
+            saves.requests.revert_to = None;
+            saves.requests.requested = txn.revision();
+            saves.jobs.based = txn.revision();
         });
     }
 }

@@ -137,9 +137,12 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
     if replaced.is_some() {
         evict(txn, &session.name);
     }
-    let note = match home {
-        Claim::Temporary(..) => "took over the files of the previous session of this name",
-        Claim::New | Claim::Recorded(_) => "",
+    let note = match &home {
+        Claim::New => "",
+        Claim::Recorded(home) if !home.is_temporary() => "",
+        Claim::Temporary(..) | Claim::Recorded(_) => {
+            "took over the files of the previous session of this name"
+        }
     };
     claim::take(txn, &mut session, home);
     let session = match agent {

@@ -26,7 +26,7 @@ pub(super) fn select(state: &State, session: &Session) -> Result<Vec<SessionName
         let ended = ended.into_iter().flatten().take(MAX_EVICTED);
         let ended = ended.filter(|(_, name)| !state.copy_may_run(name));
         let ended = ended.filter_map(|(_, name)| state.session(name));
-        let mut ended = ended.filter(|ended| ended.home.temporary_on().is_none());
+        let mut ended = ended.filter(|ended| !ended.has_temporary_files());
         while freed < bytes || (is_full && old.is_none() && names.is_empty()) {
             let Some(next) = ended.find(|next| next.name != session.name && !names.contains(&next.name))
             else {

@@ -14,7 +14,7 @@ use super::placement::{self, Demand};
 use super::requests::{SessionOperation, wrong_state};
 use crate::commands::{self, NewCommand};
 use crate::homes::claim::{self, Claim};
-use crate::homes::saves;
+use crate::homes::saves::{SavedHome, moves};
 use crate::outcome::{Applied, Outcome, Rejection, check_revision};
 use crate::policy::Permission;
 use crate::record::{Action, Agent, Command, CommandState, Lease, Payload, Saves, Session};
@@ -48,7 +48,7 @@ pub(crate) fn timed_out(txn: &mut Txn<'_>, id: &AgentId, changed: Revision) -> A
         return Ok(Outcome::Stale);
     }
     let reason = format!("agent {id} has been offline for its host timeout");
-    saves::abandon(txn, id, |home| {
+    moves::abandon(txn, id, |home| {
         (home.session.as_ref())
             .is_some_and(|session| session.options.is_movable() && !session.state.is_ending())
     });
@@ -148,7 +148,7 @@ pub(crate) fn give_up(txn: &mut Txn<'_>, id: &AgentId, why: &str) {
     let open = txn.state().queue(id).cloned().collect();
     fail_commands(txn, open, &format!("the agent {why}"));
     let reason = format!("agent {id} {why}");
-    saves::abandon(txn, id, |_| true);
+    moves::abandon(txn, id, |_| true);
     revoke_lease(txn, id, &reason);
     for session in sessions_in(txn, id, |state| !state.is_final()) {
         if moves_unconfirmed(txn.state(), &session) {
@@ -171,8 +171,11 @@ fn moves_unconfirmed(state: &State, session: &Session) -> bool {
     session.state.is_restoring() || (options.is_movable() && is_safe && !session.state.is_ending())
 }
 
-/// Sets or clears the drain deadline of the live sessions of an agent.
+/// Sets or clears the drain deadline of the live sessions of an agent, and prepares their homes for the drain.
 pub(crate) fn announce_drain(txn: &mut Txn<'_>, agent: &Agent) {
+    if agent.is_draining() {
+        super::homes::record_for_drain(txn, &agent.id);
+    }
     let deadline = agent.drain_deadline();
     for session in sessions_in(txn, &agent.id, |state| !state.is_final()) {
         if session.optional.drain_deadline != deadline {
@@ -198,7 +201,7 @@ pub(crate) fn begin_move(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
     let step = agent.and_then(|agent| Some((drain_step(txn.state(), &session, &agent, txn.now().0)?, agent)));
     match step {
         Some((DrainStep::Prefetch(saves, target), _)) => {
-            saves::aim(txn, &saves, Some(&target));
+            moves::aim(txn, &saves, Some(&target));
             Ok(session.into())
         }
         Some((DrainStep::Move, agent)) => {
@@ -225,21 +228,21 @@ pub(crate) fn drain_step(state: &State, session: &Session, agent: &Agent, now: u
         return None;
     }
     let home = Claim::of(state, session);
-    let saves = home.saves(state, session);
+    let saves = home.saves(state);
     let target = placement::choose(state, &Demand::moving(session, &home)).ok();
     match (saves, target) {
         (None, _) if !is_movable => Some(DrainStep::End),
         _ if !session.state.is_settled() => None,
-        (Some(saves), _) if !agent.is_online() || saves.revert_to.is_some() => None,
+        (Some(saves), _) if !agent.is_online() || saves.requests.revert_to.is_some() => None,
         (_, None) => is_late.then_some(if is_movable {
             DrainStep::Move
         } else {
             DrainStep::End
         }),
-        (Some(saves), Some(target)) if saves.target.is_none() => Some(DrainStep::Prefetch(saves, target)),
-        (Some(saves), Some(_)) if !session.state.is_restoring() => {
-            (saves.is_prefetched() && saves.retry_at.is_none_or(|at| at.0 <= now)).then_some(DrainStep::Move)
-        }
+        (Some(saves), Some(target)) if saves.target().is_none() => Some(DrainStep::Prefetch(saves, target)),
+        (Some(saves), Some(_)) if !session.state.is_restoring() => (saves.is_prefetched()
+            && saves.transfer.retry_at.is_none_or(|at| at.0 <= now))
+        .then_some(DrainStep::Move),
         (_, Some(_)) => Some(DrainStep::Move),
     }
 }
@@ -279,9 +282,9 @@ pub(crate) fn may_replace_home(state: &State, command: &Command) -> Option<Arc<S
     (can_go_on && matches!(command.payload, Payload::UseHome(_))).then_some(session)
 }
 
-fn restorable_home(state: &State, session: &Session) -> Option<saves::SavedHome> {
-    let home = state.saved_home(session.home.id()?, None)?;
-    (home.saves.latest.is_some() && !home.saves.rules.is_disabled).then_some(home)
+fn restorable_home(state: &State, session: &Session) -> Option<SavedHome> {
+    let home = state.saved_home(session.home.id()?)?;
+    (home.saves.history.latest.is_some() && home.saves.is_enabled()).then_some(home)
 }
 
 /// Starts a session after its agent has not found its home: from the last save, or else with a new home. The previous one is then
@@ -289,7 +292,7 @@ fn restorable_home(state: &State, session: &Session) -> Option<saves::SavedHome>
 pub(crate) fn replace_home(txn: &mut Txn<'_>, session: &Session, agent: &AgentId) {
     let (mut session, id) = (session.clone(), commands::derived_id(txn));
     if let Some(home) = restorable_home(txn.state(), &session) {
-        saves::lose_files(txn, &home);
+        moves::lose_files(txn, &home);
         let reason = format!("restored, because agent {agent} no longer had its files");
         lifecycle::start_generation(txn, session, agent.clone(), id, StartCause::Restarted(&reason));
         return;

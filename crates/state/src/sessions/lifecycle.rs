@@ -65,7 +65,7 @@ pub(super) fn start_generation(
     if let Some(why) = exclusion(txn.state(), &session, Some(&agent)) {
         return end(txn, session, EndCause::Exited { failed: true }, &why);
     }
-    if saves::fetch(txn, &session, &agent) {
+    if saves::moves::fetch(txn, &session, &agent) {
         return restoring(txn, session, agent, cause);
     }
     let pending = SessionState::Pending {
@@ -281,7 +281,7 @@ pub(super) fn stopped_for_move(txn: &mut Txn<'_>, session: &Session) {
     let is_revert = txn
         .state()
         .saves_of_session(session)
-        .is_some_and(|saves| saves.revert_to.is_some());
+        .is_some_and(|saves| saves.requests.revert_to.is_some());
     match session.agent.clone().filter(|_| is_revert) {
         Some(agent) => {
             let command = commands::derived_id(txn);

@@ -16,8 +16,8 @@ use crate::homes::saves::SavedHome;
 use crate::limits::{MAX_PLACEMENT_REASONS, MAX_PROMISED, MAX_PROMISED_EACH, cut};
 use crate::policy::may_run_on;
 use crate::record::{
-    Agent, Capacity, Files, Isolation, Needs, Placement, Saves, Scheduling, Session, SessionHome,
-    SessionOptions, TemplateKind, Usage,
+    Agent, Capacity, Files, Isolation, Needs, Placement, SaveProfile, Saves, Scheduling, Session,
+    SessionHome, SessionOptions, TemplateKind, Usage,
 };
 use crate::state::State;
 
@@ -70,8 +70,8 @@ pub(super) fn choose(state: &State, demand: &Demand<'_>) -> Result<AgentId, Vec<
     };
     let last = state.agent(place.agent).filter(|agent| place.includes(agent));
     let why = last.map(|agent| obstacle(state, agent, demand));
-    let saves = demand.home.saves(state, demand.session);
-    let has_failed = |saves: &Arc<Saves>| saves.failed_targets().contains(place.agent);
+    let saves = demand.home.saves(state);
+    let has_failed = |saves: &Arc<Saves>| saves.transfer.failed_targets.contains(place.agent);
     if matches!(why, Some(None)) && !saves.as_ref().is_some_and(has_failed) {
         return Ok(place.agent.clone());
     }
@@ -80,7 +80,7 @@ pub(super) fn choose(state: &State, demand: &Demand<'_>) -> Result<AgentId, Vec<
     if let Some(saves) = saves {
         let is_final = saves.is_final() || last.is_none_or(|writer| is_given_up(writer, demand));
         let can_follow = if is_final {
-            saves.latest.is_some()
+            saves.history.latest.is_some()
         } else {
             last.is_some_and(|writer| writer.is_online())
         };
@@ -102,15 +102,13 @@ fn choose_target(
     demand: &Demand<'_>,
     saves: &Saves,
 ) -> Result<AgentId, Vec<(AgentId, String)>> {
-    let target = saves
-        .target
-        .as_ref()
-        .and_then(|target| state.agent(&target.agent));
+    let target = saves.target().and_then(|target| state.agent(&target.agent));
     let target = target.filter(|agent| obstacle(state, agent, demand).is_none());
-    let mut avoided = saves.failed_targets();
+    let mut avoided = saves.transfer.failed_targets.as_slice();
     loop {
         let is_able = |agent: &Agent| {
-            can_restore(agent, saves, demand.home.recorded_id().is_some()) && !avoided.contains(&agent.id)
+            can_restore(agent, saves, demand.session.options.has_persistent_home())
+                && !avoided.contains(&agent.id)
         };
         let kept = target
             .filter(|agent| is_able(agent))
@@ -137,27 +135,35 @@ fn is_given_up(writer: &Agent, demand: &Demand<'_>) -> bool {
 }
 
 fn can_restore(agent: &Agent, saves: &Saves, is_persistent: bool) -> bool {
-    let has_stuck_copy = saves.old_copies.contains_key(&agent.id) && saves.errors.contains_key(&agent.id);
+    let has_stuck_copy =
+        saves.old_copies.contains_key(&agent.id) && saves.jobs.errors.contains_key(&agent.id);
     agent.can_save(is_persistent)
         && !has_stuck_copy
-        && saves.is_container == (agent.optional.isolation == Some(Isolation::Container))
+        && saves.profile.is_container == (agent.optional.isolation == Some(Isolation::Container))
 }
 
 /// Returns an agent for a home without a session: one that could run its last session, whatever its load is.
 pub(super) fn choose_for_home(state: &State, home: &SavedHome) -> Option<AgentId> {
-    let (saves, (placement, needs)) = (&home.saves, &home.saves.demands);
+    let saves = &home.saves;
+    let SaveProfile { placement, needs, .. } = &saves.profile;
     let owner = state
-        .user(&home.user)
-        .filter(|user| Some(user.id) == home.user_id);
+        .user(&home.record.user)
+        .filter(|user| Some(user.id) == home.record.user_id);
     let is_able = |agent: &&Arc<Agent>| {
         let why = unsuitability(state, agent, placement).or_else(|| incompatibility(agent, *needs));
         let is_open = why.is_none() && agent.problem().is_none();
-        can_restore(agent, saves, home.record.is_some())
+        can_restore(agent, saves, !home.record.is_temporary())
             && owner.map_or(agent.allowed.is_none(), |owner| may_run_on(owner, agent))
             && (is_open || (agent.id == saves.writer && matches!(why, None | Some(Obstacle::Cordoned))))
     };
-    let target = saves.target.as_ref().map(|target| &target.agent);
-    let failure = |id: &AgentId| saves.failed_targets().iter().position(|failed| failed == id);
+    let target = saves.target().map(|target| &target.agent);
+    let failure = |id: &AgentId| {
+        saves
+            .transfer
+            .failed_targets
+            .iter()
+            .position(|failed| failed == id)
+    };
     // Spares the leader's timer a search through all agents.
     let kept = target
         .filter(|id| failure(id).is_none())
@@ -280,8 +286,8 @@ fn choose_for_waiting(
         ..demand
     };
     if let Some(previous) = session.host_grant().and_then(|grant| state.agent(&grant.agent)) {
-        let has_files = home.saves(state, session).is_none_or(|saves| {
-            saves.writer == previous.id && !saves.failed_targets().contains(&previous.id)
+        let has_files = home.saves(state).is_none_or(|saves| {
+            saves.writer == previous.id && !saves.transfer.failed_targets.contains(&previous.id)
         });
         if has_files && obstacle(state, previous, &demand).is_none() {
             return Ok(previous.id.clone());
@@ -381,8 +387,7 @@ fn missing_storage(
     Demand { session, home, .. }: &Demand<'_>,
 ) -> Option<Obstacle<'static>> {
     let needs_it = session.options.is_movable() && session.options.has_persistent_home();
-    let is_saved =
-        || state.would_save(agent, &session.template, true) || home.saves(state, session).is_some();
+    let is_saved = || state.would_save(agent, &session.template, true) || home.saves(state).is_some();
     (needs_it && agent.optional.home_storage.is_none() && !is_saved()).then_some(Obstacle::HomeStorage)
 }
 

@@ -57,7 +57,7 @@ impl State {
 
 /// A session counts with its limit for as long as it can have files.
 fn disk_of_session(session: &Session) -> u64 {
-    let counts = !session.state.is_final() || session.home.temporary_on().is_some();
+    let counts = !session.state.is_final() || session.has_temporary_files();
     session
         .options
         .optional
@@ -88,10 +88,10 @@ pub(crate) fn check_disk(
     };
     let held = match home {
         Claim::New => 0,
-        Claim::Temporary(..) => state
+        Claim::Recorded(home) if !home.is_temporary() => disk_of_home(state, home),
+        Claim::Temporary(..) | Claim::Recorded(_) => state
             .session(&session.name)
             .map_or(0, |ended| disk_of_session(ended)),
-        Claim::Recorded(home) => disk_of_home(state, home),
     };
     let others = state.disk_of(user).saturating_sub(held);
     let free = max.saturating_sub(others);

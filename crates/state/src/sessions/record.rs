@@ -84,6 +84,15 @@ pub struct Session {
 const _: () = assert!(size_of::<Session>() <= 304);
 
 impl Session {
+    /// Returns true if an agent may have files that end with this session.
+    pub fn has_temporary_files(&self) -> bool {
+        match &self.home {
+            SessionHome::Temporary(_, files) => files.agent().is_some(),
+            SessionHome::Recorded(_) => !self.options.has_persistent_home(),
+            SessionHome::Released => false,
+        }
+    }
+
     /// Returns the reason with its note, as shown to users.
     pub fn message(&self) -> Cow<'_, str> {
         match &self.note {

@@ -7,18 +7,17 @@
 
 use std::sync::Arc;
 
-use regent_types::{AgentId, HomeId, SnapshotName};
+use regent_types::{AgentId, HomeId};
 
 use super::lifecycle::{self, StartCause};
 use super::placement::{self, Demand};
-use super::requests::wrong_state;
 use crate::commands;
 use crate::homes::claim::Claim;
-use crate::homes::saves::{self, SavedHome, snapshots};
+use crate::homes::saves::{SavedHome, moves, snapshots};
 use crate::limits::MOVE_BACKOFF_MS;
-use crate::outcome::{Applied, Outcome, Rejection};
+use crate::outcome::{Applied, Outcome};
 use crate::policy::Permission;
-use crate::record::{Session, SessionState};
+use crate::record::{HomeState, MovePhase, Session, SessionState};
 use crate::state::State;
 use crate::store::txn::Txn;
 
@@ -45,19 +44,19 @@ pub(crate) fn review(txn: &mut Txn<'_>, id: HomeId) -> Applied {
 
 pub(crate) fn settle(txn: &mut Txn<'_>, id: HomeId) {
     for _ in 0..MAX_STEPS {
-        let Some(home) = txn.state().saved_home(id, None) else {
+        let Some(home) = txn.state().saved_home(id) else {
             return;
         };
         match next_step(txn.state(), &home) {
             None => return,
             Some(Step::Revert) => snapshots::revert(txn, &home.saves),
-            Some(Step::Aim(agent)) => saves::aim(txn, &home.saves, agent.as_ref()),
-            Some(Step::HandOver(agent)) => saves::hand_over(txn, &home, &agent),
+            Some(Step::Aim(agent)) => moves::aim(txn, &home.saves, agent.as_ref()),
+            Some(Step::HandOver(agent)) => moves::hand_over(txn, &home, &agent),
             Some(Step::Place(session, reason)) => lifecycle::move_away(txn, &session, &reason),
             Some(Step::Start(session, error)) => {
                 let (writer, command) = (home.saves.writer.clone(), commands::derived_id(txn));
                 let reason = error.map_or(session.reason.to_string(), |error| {
-                    saves::postpone(txn, &home.saves, MOVE_BACKOFF_MS);
+                    moves::postpone(txn, &home.saves, MOVE_BACKOFF_MS);
                     format!("started with its unchanged files on agent {writer}, because {error}")
                 });
                 lifecycle::start_generation(
@@ -80,7 +79,7 @@ pub(crate) fn next_step(state: &State, home: &SavedHome) -> Option<Step> {
         _ => None,
     });
     let is_free = waiting.is_some() || home.session.is_none();
-    if saves.revert_to.is_some() && saves.is_final() && is_free {
+    if saves.requests.revert_to.is_some() && saves.is_final() && is_free {
         return Some(Step::Revert);
     }
     if let Some((session, is_move)) = waiting {
@@ -97,46 +96,48 @@ pub(crate) fn next_step(state: &State, home: &SavedHome) -> Option<Step> {
         {
             return Some(Step::Start(session.clone(), error));
         }
-        if saves.latest.is_none() && saves.is_final() {
+        if saves.history.latest.is_none() && saves.is_final() {
             return Some(Step::Place(
                 session.clone(),
                 "its files were lost before their first save".to_owned(),
             ));
         }
         if let Some(error) = error
-            && saves.failed_targets().last() == session.agent.as_ref()
+            && saves.transfer.failed_targets.last() == session.agent.as_ref()
             && next_agent(state, session).is_some_and(|next| session.agent != Some(next))
         {
             return Some(Step::Place(session.clone(), error));
         }
     }
-    let (wanted, target) = (wanted_target(state, home), saves.target.as_ref());
-    if wanted.as_ref() != target.map(|target| &target.agent) {
+    let wanted = wanted_target(state, home);
+    if wanted.as_ref() != saves.target().map(|target| &target.agent) {
         return Some(Step::Aim(wanted));
     }
-    let arrived = target.filter(|target| is_free && target.is_done() && saves.is_final())?;
-    Some(Step::HandOver(arrived.agent.clone()))
+    match &saves.transfer.phase {
+        MovePhase::Restored(target) if is_free && saves.is_final() => {
+            Some(Step::HandOver(target.agent.clone()))
+        }
+        MovePhase::Idle | MovePhase::Restoring { .. } | MovePhase::Restored(_) => None,
+    }
 }
 
 fn wanted_target(state: &State, home: &SavedHome) -> Option<AgentId> {
     let saves = &home.saves;
     let drained = state.agent(&saves.writer).filter(|agent| agent.is_draining());
     match &home.session {
-        _ if saves.rules.is_disabled => None,
+        _ if !saves.is_enabled() => None,
         Some(session) if session.state.is_restoring() => session.agent.clone(),
         // The drain chooses the first target, so that it moves only a few sessions at a time.
         Some(session) => {
-            let moves = session.options.is_movable() || drained?.drain_deadline().is_some();
-            saves
-                .target
-                .as_ref()
-                .and(drained)
-                .filter(|_| moves && !session.state.is_ending())?;
+            let must_move = drained?.drain_deadline().is_some() || session.options.is_movable();
+            if !must_move || saves.target().is_none() || session.state.is_ending() {
+                return None;
+            }
             next_agent(state, session)
         }
         None => {
             let must_move = drained.is_some() || saves.is_abandoned || !saves.writer_has_files();
-            (must_move && saves.is_final() && saves.latest.is_some())
+            (must_move && saves.is_final() && saves.history.latest.is_some())
                 .then(|| placement::choose_for_home(state, home))?
         }
     }
@@ -146,37 +147,13 @@ fn next_agent(state: &State, session: &Session) -> Option<AgentId> {
     placement::choose(state, &Demand::moving(session, &Claim::of(state, session))).ok()
 }
 
-/// Ends the program of a session before a revert of its home. The session then waits for its files.
-pub(crate) fn stop_for_revert(
-    txn: &mut Txn<'_>,
-    session: &Session,
-    snapshot: &SnapshotName,
-) -> Result<(), Rejection> {
-    match session.agent.clone() {
-        Some(_) if session.state.is_restoring() => {}
-        Some(agent) if session.state.is_settled() => {
-            let command = commands::derived_id(txn);
-            lifecycle::moving(
-                txn,
-                session,
-                agent,
-                command,
-                &format!("restarted for the revert to snapshot {snapshot}"),
-            );
-        }
-        _ => return Err(wrong_state(session, "wait until that has finished")),
-    }
-    Ok(())
-}
-
 impl State {
     /// Returns the saved homes that still need an agent which is being drained. A home that no other agent can take only
     /// needs its last save.
     pub fn homes_to_drain(&self, agent: &AgentId) -> impl Iterator<Item = SavedHome> {
         self.saved_homes_on(agent).filter(move |home| {
             let saves = &home.saves;
-            let stays =
-                || !saves.rules.is_disabled && (!saves.is_final() || wanted_target(self, home).is_some());
+            let stays = || saves.is_enabled() && (!saves.is_final() || wanted_target(self, home).is_some());
             saves.writer != *agent || self.is_job_due(home, agent) || stays()
         })
     }
@@ -185,15 +162,11 @@ impl State {
     pub fn unsaved_homes(&self, agent: &AgentId) -> usize {
         let recorded = self
             .homes_of_agent(agent)
-            .filter(|home| home.storage.is_none() && home.state != crate::record::HomeState::Deleting);
-        let sessions = self
+            .filter(|home| home.storage.is_none() && home.state != HomeState::Deleting)
+            .filter(|home| self.saves_of(home).is_none_or(|saves| !saves.is_enabled()));
+        let unrecorded = self
             .sessions_of_agent(agent)
-            .filter(|session| session.home.temporary_on() == Some(agent));
-        let saves = recorded
-            .map(|home| self.saves_of_record(home))
-            .chain(sessions.map(|session| self.saves_of_session(session)));
-        saves
-            .filter(|saves| saves.as_ref().is_none_or(|saves| saves.rules.is_disabled))
-            .count()
+            .filter(|session| session.home.unrecorded_on() == Some(agent));
+        recorded.count() + unrecorded.count()
     }
 }

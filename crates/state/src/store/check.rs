@@ -121,15 +121,14 @@ impl State {
     }
 
     fn check_saves(&self) -> Result<(), String> {
+        for home in self.homes().values().filter(|home| home.is_temporary()) {
+            if self.last_session_of(home).is_none() {
+                return Err(format!("the temporary home {} has no session", home.id));
+            }
+        }
         for saves in self.all_saves().values() {
-            let (id, session) = (saves.id, self.session(&saves.session));
-            let temporary = || {
-                session
-                    .filter(|session| session.home.id() == Some(id))?
-                    .home
-                    .temporary_on()
-            };
-            if self.home(&id).map_or_else(temporary, |home| home.files.agent()) != Some(&saves.writer) {
+            let id = saves.id;
+            if self.home(&id).and_then(|home| home.files.agent()) != Some(&saves.writer) {
                 return Err(format!("home {id} is not on its writer {}", saves.writer));
             }
             let is_kept = |name| {

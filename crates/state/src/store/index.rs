@@ -150,7 +150,9 @@ impl Indexes {
         if let Some((old, user)) = old.and_then(|old| Some((old, old.user_id?))) {
             drop_from_map(&mut self.homes_of_user, &user, &old.name);
         }
-        if let Some((new, user)) = new.and_then(|new| Some((new, new.user_id?))) {
+        if let Some((new, user)) = new.and_then(|new| Some((new, new.user_id?)))
+            && !new.is_temporary()
+        {
             let homes = self.homes_of_user.entry(user).or_default();
             homes.insert(new.name.clone(), new.id);
         }
@@ -179,7 +181,7 @@ impl Indexes {
             self.saves_of_agent.entry(agent.clone()).or_default().insert(*id);
         }
         let timer = |saves: &Saves| {
-            let is_open = saves.target.is_some() || saves.is_abandoned || !saves.is_ready_on(&saves.writer);
+            let is_open = saves.target().is_some() || saves.is_abandoned || !saves.is_ready_on(&saves.writer);
             is_open.then_some((0, Timer::Transfer(*id)))
         };
         change_in_set(&mut self.timers, old.and_then(timer), new.and_then(timer));
@@ -419,7 +421,7 @@ impl<'a> SessionKeys<'a> {
             evictable_since: session
                 .state
                 .ended_at()
-                .filter(|_| session.home.temporary_on().is_none()),
+                .filter(|_| !session.has_temporary_files()),
             bytes: session.bytes(),
         }
     }

@@ -94,7 +94,7 @@ delete-provider corp
 unfreeze
 prune
 store 4 machine=m full
-prepare-save dev2 7 old
+prepare-save dev2 7
 report-job dev2 7
 review-home 7
 save-home mine snapshot=one

@@ -182,12 +182,14 @@ impl Model {
             .machines
             .iter()
             .flat_map(|machine| machine.copies.values().map(|(files, _)| files));
-        let saves = self
-            .world
-            .state
-            .all_saves()
-            .values()
-            .flat_map(|saves| saves.snapshots.iter().map(|one| &one.save).chain(&saves.latest));
+        let saves = self.world.state.all_saves().values().flat_map(|saves| {
+            saves
+                .history
+                .snapshots
+                .iter()
+                .map(|one| &one.save)
+                .chain(&saves.history.latest)
+        });
         let kept: Files = copies
             .chain(saves.map(|save| &self.saves[&save.id]))
             .flatten()
@@ -280,14 +282,10 @@ impl Model {
             let Some(work) = list.find(|work| work.due.is_some() || is_periodic) else {
                 return;
             };
-            self.step(&format!("prepare-save {agent} {} s", work.home_id));
+            self.step(&format!("prepare-save {agent} {}", work.home_id));
             let (state, machine) = (&self.world.state, &mut self.machines[n]);
             let job = state
-                .home_job(
-                    &state.saved_home(work.home_id, None).unwrap(),
-                    &agent,
-                    is_periodic,
-                )
+                .home_job(&state.saved_home(work.home_id).unwrap(), &agent, is_periodic)
                 .unwrap();
             let is_used = machine.program.is_some_and(|(_, home)| home == work.home_id);
             if is_used && !matches!(job.duty, Duty::Save { last: false, .. }) {

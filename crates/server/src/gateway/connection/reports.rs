@@ -58,7 +58,7 @@ impl Connection {
             AgentFrame::HomeSize(HomeSize { home_id: home, bytes }) => {
                 if state
                     .home(&home)
-                    .is_some_and(|home| home.optional.bytes != Some(bytes))
+                    .is_some_and(|home| !home.is_temporary() && home.optional.bytes != Some(bytes))
                 {
                     let agent = self.params.agent.clone();
                     self.report(

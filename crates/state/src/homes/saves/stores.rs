@@ -8,8 +8,9 @@ use std::sync::Arc;
 
 use regent_types::{AgentId, HomeId, NodeId, RepositoryId, StoreId, UserId};
 
+use self::record::{Password, Repository, RepositoryFields, Store};
 use super::SavedHome;
-use super::record::{Password, Repository, RepositoryFields, Saves, Store};
+use super::record::Saves;
 use crate::limits::{
     MAX_REPOSITORY_GROWTH, MAX_REPOSITORY_SAVES, MIN_REPOSITORY_BYTES, SMALL_REPOSITORY_FACTOR,
     STORE_QUOTA_FACTOR,
@@ -20,6 +21,8 @@ use crate::record::Member;
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
+
+pub(crate) mod record;
 
 impl State {
     /// Returns the members that have a store.
@@ -86,7 +89,7 @@ impl State {
         let is_freed = |id: &RepositoryId| {
             let saves = replaced
                 .into_iter()
-                .flat_map(|saves| [&saves.latest, &saves.exact]);
+                .flat_map(|saves| [&saves.history.latest, &saves.history.exact]);
             saves.flatten().any(|save| save.repository == *id)
         };
         let paid = self
@@ -106,13 +109,13 @@ impl State {
         let (Some(repository), Some(store)) = (self.repository(id), self.store_of(id)) else {
             return false;
         };
-        let size = saves.latest.as_ref().map_or(0, |save| save.bytes);
+        let size = saves.history.latest.as_ref().map_or(0, |save| save.bytes);
         let is_large = repository.saves >= MAX_REPOSITORY_SAVES
             || repository.bytes / MAX_REPOSITORY_GROWTH > size.max(MIN_REPOSITORY_BYTES);
         let is_in_the_way = self.exceeds_store_quota(repository)
             && self.fits_store_quota(repository.optional.payer, 0, Some(saves), size);
         // A move must not wait for a complete upload.
-        let is_replaced = store.is_full || is_in_the_way || (is_large && saves.target.is_none());
+        let is_replaced = store.is_full || is_in_the_way || (is_large && saves.target().is_none());
         !(repository.is_damaged || is_replaced && self.online_stores().any(|store| !store.is_full))
     }
 }
@@ -159,7 +162,7 @@ pub(super) fn create(
         delete_at: None,
         optional: RepositoryFields {
             is_exposed: is_rescue.then_some(true),
-            payer: home.user_id,
+            payer: home.record.user_id,
         },
     };
     Some(txn.put_without_event(repository).id.clone())

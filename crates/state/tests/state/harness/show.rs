@@ -60,8 +60,13 @@ fn record(record: &AnyRecord) -> String {
         AnyRecord::Session(r) => session(r),
         AnyRecord::Home(r) => home(r),
         AnyRecord::Saves(r) => {
-            let names: Vec<_> = r.snapshots.iter().map(|snapshot| &snapshot.name).collect();
-            let (agents, errors): (Vec<_>, Vec<_>) = (r.agents().collect(), r.errors.values().collect());
+            let names: Vec<_> = r
+                .history
+                .snapshots
+                .iter()
+                .map(|snapshot| &snapshot.name)
+                .collect();
+            let (agents, errors): (Vec<_>, Vec<_>) = (r.agents().collect(), r.jobs.errors.values().collect());
             format!(
                 "home {} {:?} on {agents:?}, snapshots {names:?}, errors {errors:?}",
                 r.id, r.folder

@@ -377,13 +377,10 @@ fn work(world: &mut World, step: &Step<'_>) -> String {
         .iter()
         .filter(|work| work.due.is_some() || step.flag("periodic"))
     {
-        run(
-            world,
-            &format!("prepare-save {id} {} {}", work.home_id, work.session_id),
-        );
+        run(world, &format!("prepare-save {id} {}", work.home_id));
         let job = world
             .state
-            .home_job(&world.state.saved_home(work.home_id, None).unwrap(), &id, true)
+            .home_job(&world.state.saved_home(work.home_id).unwrap(), &id, true)
             .unwrap();
         let (save, bytes) = (
             format!("{:064x}", job.ticket.0).parse().unwrap(),
@@ -856,22 +853,14 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 true,
             )
         }
-        "prepare-save" => {
-            let (agent, home, session) = (
-                agent(step.arg(0)),
-                number(step.arg(1)).into(),
-                session(step.arg(2)),
-            );
-            (
-                Operation::PrepareSave {
-                    agent,
-                    home,
-                    session,
-                    password: Password(format!("secret-{}", state.revision())),
-                },
-                true,
-            )
-        }
+        "prepare-save" => (
+            Operation::PrepareSave {
+                agent: agent(step.arg(0)),
+                home: number(step.arg(1)).into(),
+                password: Password(format!("secret-{}", state.revision())),
+            },
+            true,
+        ),
         "report-job" => {
             let (agent, home, result) = (
                 agent(step.arg(0)),

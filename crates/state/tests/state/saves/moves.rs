@@ -85,7 +85,7 @@ fn failure_of_a_revert_does_not_count_for_the_next_one() {
     };
     run(&mut world, "revert-home demo second");
     world.apply(Operation::ReportJob(delayed));
-    assert!(saves(&world).errors.is_empty());
+    assert!(saves(&world).jobs.errors.is_empty());
 }
 
 #[test]
@@ -100,9 +100,9 @@ fn failed_save_does_not_answer_a_later_request() {
     };
     run(&mut world, "save-home demo snapshot=second");
     world.apply(Operation::ReportJob(delayed));
-    assert!(saves(&world).errors.is_empty());
+    assert!(saves(&world).jobs.errors.is_empty());
     run(&mut world, "work a error=full");
-    assert!(!saves(&world).errors.is_empty());
+    assert!(!saves(&world).jobs.errors.is_empty());
 }
 
 #[test]
@@ -114,8 +114,11 @@ fn revert_during_a_drain_is_not_undone() {
     );
     settle(&mut world);
     let saves = saves(&world);
-    assert_eq!(saves.latest.as_ref(), Some(&saves.snapshots[0].save));
-    assert_eq!((saves.writer.as_str(), saves.snapshots.len()), ("b", 2));
+    assert_eq!(
+        saves.history.latest.as_ref(),
+        Some(&saves.history.snapshots[0].save)
+    );
+    assert_eq!((saves.writer.as_str(), saves.history.snapshots.len()), ("b", 2));
 }
 
 #[test]
@@ -146,7 +149,7 @@ fn copy_beyond_the_limit_of_rescues_stays_and_is_reported() {
     (0..=MAX_RESCUED_SNAPSHOTS).for_each(|_| lose_and_rescue(&mut world));
     let saves = saves(&world);
     assert_eq!(
-        (saves.snapshots.len(), saves.old_copies.len()),
+        (saves.history.snapshots.len(), saves.old_copies.len()),
         (MAX_RESCUED_SNAPSHOTS + 1, 1)
     );
     assert!(
@@ -200,18 +203,18 @@ fn home_leaves_a_repository_that_exceeds_the_quota() {
         &mut world,
         "work a periodic stored=3Gi bytes=3Gi; quota admin disk=64Mi",
     );
-    let prepare = format!("prepare-save a {} s", saves(&world).id);
-    let large = saves(&world).repository.clone();
+    let prepare = format!("prepare-save a {}", saves(&world).id);
+    let large = saves(&world).history.repository.clone();
     assert!(is_over_quota(&world));
     run(&mut world, &prepare);
-    assert_ne!(saves(&world).repository, large);
+    assert_ne!(saves(&world).history.repository, large);
     assert!(!is_over_quota(&world));
 
     // A snapshot keeps the large one, as another home would. That does not stop a small repository.
     run(&mut world, "work a periodic stored=1Mi");
-    let small = saves(&world).repository.clone();
+    let small = saves(&world).history.repository.clone();
     run(&mut world, &prepare);
-    assert_eq!(saves(&world).repository, small);
+    assert_eq!(saves(&world).history.repository, small);
     assert!(!is_over_quota(&world));
 }
 
@@ -220,7 +223,7 @@ fn home_leaves_a_repository_that_exceeds_the_quota() {
 fn new_repositories_do_not_avoid_the_quota_of_the_store() {
     let mut world = start();
     run(&mut world, "quota admin disk=64Mi");
-    let prepare = format!("prepare-save a {} s", saves(&world).id);
+    let prepare = format!("prepare-save a {}", saves(&world).id);
     let has_room = |_: &u32| {
         run(&mut world, "work a periodic stored=2Gi");
         run(&mut world, &prepare);
@@ -245,7 +248,10 @@ fn large_home_does_not_raise_the_quota_of_the_store() {
 #[test]
 fn repository_of_a_deleted_home_counts_for_the_owner_of_its_copy() {
     let mut world = start();
-    let (id, original) = (saves(&world).repository.clone().unwrap(), saves(&world).id);
+    let (id, original) = (
+        saves(&world).history.repository.clone().unwrap(),
+        saves(&world).id,
+    );
     run(
         &mut world,
         "stop s command=c2; obey a; work a; user bob; copy-home demo copy; assign-home copy to=bob",
@@ -261,7 +267,9 @@ fn repository_of_a_deleted_home_counts_for_the_owner_of_its_copy() {
 }
 
 fn is_over_quota(world: &World) -> bool {
-    let current = world.state.repository(saves(world).repository.as_ref().unwrap());
+    let current = world
+        .state
+        .repository(saves(world).history.repository.as_ref().unwrap());
     world.state.exceeds_store_quota(current.unwrap())
 }
 
@@ -295,7 +303,7 @@ fn save_now(world: &World, last: bool) -> Operation {
         agent: saves.writer.clone(),
         home: saves.id,
         ticket: world.state.revision(),
-        repository: saves.repository.clone(),
+        repository: saves.history.repository.clone(),
         stored_bytes: 0,
         result: JobResult::Saved {
             save,
@@ -337,8 +345,5 @@ fn saves(world: &World) -> &Saves {
 }
 
 fn target(world: &World) -> &str {
-    saves(world)
-        .target
-        .as_ref()
-        .map_or("", |target| target.agent.as_str())
+    saves(world).target().map_or("", |target| target.agent.as_str())
 }

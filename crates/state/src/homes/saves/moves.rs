@@ -1,0 +1,130 @@
+//! Gives a home to another agent. A move has these steps:
+//!
+//! 1. The home gets a *target*, which restores each save of the writer.
+//! 2. After the program has ended, the writer's last save makes the folder `Saved`. If the machine is lost instead, the home
+//!    is *abandoned*.
+//! 3. When the target has the final save, [`hand_over`] makes it the writer, in one entry.
+//! 4. The former writer deletes its copy if that equals its last save. Otherwise the copy first becomes a snapshot.
+//!
+//! `sessions::transfers` chooses targets and starts the sessions. Invariant: until step 3, the writer's files are untouched, so
+//! each failure can return to them.
+
+use regent_types::AgentId;
+
+use super::record::{Folder, OldCopy, Saves, SnapshotKind};
+use super::{SavedHome, change, snapshots};
+use crate::homes::put;
+use crate::record::{Files, Home, Session};
+use crate::store::txn::Txn;
+
+pub(crate) mod record;
+
+/// Chooses the agent that gets a home, and asks for a save. `None` cancels the move.
+pub(crate) fn aim(txn: &mut Txn<'_>, saves: &Saves, agent: Option<&AgentId>) {
+    change(txn, saves, |txn, saves| saves.set_target(agent, txn.revision()));
+}
+
+/// Lets the home of a session move to the agent on which that was placed. Returns false if the session need not wait.
+pub(crate) fn fetch(txn: &mut Txn<'_>, session: &Session, agent: &AgentId) -> bool {
+    let Some(saves) = txn.state().saves_of_session(session) else {
+        return false;
+    };
+    if !saves.is_enabled() || saves.is_ready_on(agent) {
+        return false;
+    }
+    // Placement has decided that an offline writer need not be awaited.
+    let writer = txn.state().agent(&saves.writer);
+    let is_abandoned = saves.is_abandoned || writer.is_none_or(|writer| !writer.is_online());
+    let can_be_saved = !is_abandoned && !saves.is_final();
+    if saves.history.latest.is_none() && !can_be_saved {
+        return false;
+    }
+    change(txn, &saves, |txn, saves| {
+        saves.is_abandoned = is_abandoned;
+        saves.set_target(Some(agent), txn.revision());
+    });
+    true
+}
+
+/// Keeps a drain from stopping the program again for some time.
+pub(crate) fn postpone(txn: &mut Txn<'_>, saves: &Saves, ms: u64) {
+    change(txn, saves, |txn, saves| {
+        saves.transfer.retry_at = Some(txn.now().after(ms));
+    });
+}
+
+/// Makes the target the writer. It must have the final save.
+pub(crate) fn hand_over(txn: &mut Txn<'_>, home: &SavedHome, agent: &AgentId) {
+    change(txn, &home.saves, |txn, saves| {
+        fall_back(txn, &home.record, saves);
+        let former = std::mem::replace(&mut saves.writer, agent.clone());
+        if former != *agent {
+            saves.jobs.errors.remove(&former);
+            saves.leave(
+                former,
+                OldCopy::Former(saves.history.held.clone()),
+                txn.revision(),
+            );
+        }
+        saves.folder = Folder::Saved;
+        saves.is_abandoned = false;
+        saves.history.held = saves.history.latest.as_ref().map(|save| save.id.clone());
+        saves.jobs.based = txn.revision();
+        saves.jobs.progress = None;
+        saves.transfer.finish();
+    });
+    let mut record = Home::clone(&home.record);
+    record.files = Files::Created(agent.clone());
+    put(txn, record);
+}
+
+/// Records that the writer does not find its files.
+pub(crate) fn lose_files(txn: &mut Txn<'_>, home: &SavedHome) {
+    change(txn, &home.saves, |txn, saves| {
+        fall_back(txn, &home.record, saves);
+        saves.folder = Folder::Missing;
+        saves.jobs.errors.remove(&saves.writer);
+        saves.jobs.based = txn.revision();
+    });
+}
+
+/// Gives up the changes since the restore point. A newer, inexact save becomes a snapshot.
+fn fall_back(txn: &mut Txn<'_>, home: &Home, saves: &mut Saves) {
+    if saves.folder != Folder::Changed {
+        return;
+    }
+    let Some(point) = saves.restore_point().cloned() else {
+        return;
+    };
+    saves.history.fell_back_to = Some(point.at);
+    if let Some(latest) = saves.history.latest.replace(point.clone())
+        && latest != point
+    {
+        snapshots::offer(txn, home, saves, (SnapshotKind::Undo, "inexact"), latest);
+    }
+}
+
+/// Lets the selected homes of an agent move without its last changes.
+pub(crate) fn abandon(txn: &mut Txn<'_>, agent: &AgentId, is_selected: fn(&SavedHome) -> bool) {
+    for home in written_by(txn, agent).into_iter().filter(is_selected) {
+        change(txn, &home.saves, |_, saves| {
+            saves.is_abandoned = true;
+            saves.jobs.errors.remove(agent);
+            saves.jobs.progress = None;
+        });
+    }
+}
+
+/// Waits for the last changes of an agent again, because it has returned before its homes were handed over.
+pub(crate) fn agent_returned(txn: &mut Txn<'_>, agent: &AgentId) {
+    for home in written_by(txn, agent) {
+        if home.saves.is_abandoned {
+            change(txn, &home.saves, |_, saves| saves.is_abandoned = false);
+        }
+    }
+}
+
+fn written_by(txn: &Txn<'_>, agent: &AgentId) -> Vec<SavedHome> {
+    let homes = txn.state().saved_homes_on(agent);
+    homes.filter(|home| home.saves.writer == *agent).collect()
+}

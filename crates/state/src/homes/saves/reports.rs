@@ -1,0 +1,322 @@
+//! Applies the results of agents' jobs, with one function for each role.
+//!
+//! Invariant: a save counts only if it comes from the writer, and its job began after the last save, move and revert. That is the
+//! whole fencing.
+
+use regent_types::{AgentId, HomeId, RepositoryId, Revision, SaveId};
+use serde::{Deserialize, Serialize};
+
+use super::jobs::{Role, outdated};
+use super::record::{Folder, OldCopy, Save, Saves, SnapshotKind};
+use super::{SavedHome, change, moves, snapshots, stores};
+use crate::limits::cut;
+use crate::outcome::Rejection;
+use crate::policy::Permission;
+use crate::state::State;
+use crate::store::txn::Txn;
+
+/// Arguments of [`Operation::ReportJob`](crate::Operation::ReportJob), as in [`regent_types::save::JobReport`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the type of the API explains them")]
+pub struct ReportJob {
+    pub agent: AgentId,
+    pub home: HomeId,
+    pub ticket: Revision,
+    pub repository: Option<RepositoryId>,
+    pub stored_bytes: u64,
+    pub result: JobResult,
+}
+
+/// Result of a job, as in [`regent_types::save::JobResult`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the type of the API explains them")]
+pub enum JobResult {
+    Progress(u64),
+    Saved {
+        save: SaveId,
+        bytes: u64,
+        exact: bool,
+        last: bool,
+    },
+    Restored,
+    Missing,
+    Found,
+    Failed {
+        error: String,
+        damaged: bool,
+    },
+}
+
+impl JobResult {
+    /// Returns the reason why a job has failed that did not expect this result.
+    fn as_error(&self) -> &str {
+        match self {
+            Self::Failed { error, .. } => error,
+            // It may be the writer's own folder.
+            Self::Found => "it already has files of this home; if agents share a storage, set --home-storage",
+            Self::Missing => "it does not find the files; `regent session restart` restores the last save",
+            Self::Progress(_) | Self::Saved { .. } | Self::Restored => {
+                "it has sent the result of another job"
+            }
+        }
+    }
+}
+
+/// Effect of a report.
+pub(crate) enum Reported {
+    /// For example the save of an idle home.
+    Unchanged,
+    Changed,
+    /// An old copy was saved. Contains the place where the owner finds it.
+    Rescued(String),
+}
+
+/// A report that is not outdated.
+struct Report<'a> {
+    op: &'a ReportJob,
+    home: &'a SavedHome,
+    role: Role<'a>,
+    /// Repository of the job, unless the role has another one by now.
+    repository: Option<&'a RepositoryId>,
+    /// Save that the job has made.
+    save: Option<Save>,
+    /// True if no program has used the home since the job began.
+    has_all_files: bool,
+}
+
+/// Applies the result of a job.
+pub(crate) fn apply(txn: &mut Txn<'_>, op: &ReportJob) -> Result<Reported, Rejection> {
+    txn.authorize(Permission::ConnectAgent(&op.agent))?;
+    let home = txn.state().saved_home(op.home).ok_or_else(outdated)?;
+    let report = Report::check(txn, op, &home).ok_or_else(outdated)?;
+    let is_repository_changed = report.update_repository(txn);
+
+    if matches!((report.role, &op.result), (Role::Writer, JobResult::Missing)) && report.has_all_files {
+        moves::lose_files(txn, &home);
+        return Ok(Reported::Changed);
+    }
+
+    let mut rescued_as = None;
+    let is_changed = change(txn, &home.saves, |txn, saves| {
+        if let JobResult::Progress(bytes) = op.result {
+            saves.jobs.progress = Some((op.agent.clone(), bytes));
+            return;
+        }
+        saves.jobs.progress.take_if(|(agent, _)| *agent == op.agent);
+        match report.role {
+            Role::Writer => report.of_writer(txn, saves),
+            Role::Target(_) => report.of_target(txn, saves),
+            Role::Old(_, copy) => rescued_as = report.of_old_copy(txn, saves, copy),
+        }
+    });
+    Ok(match rescued_as {
+        Some(place) => Reported::Rescued(place),
+        None if is_changed || is_repository_changed => Reported::Changed,
+        None => Reported::Unchanged,
+    })
+}
+
+impl<'a> Report<'a> {
+    /// Returns `None` if the job is outdated.
+    fn check(txn: &Txn<'_>, op: &'a ReportJob, home: &'a SavedHome) -> Option<Self> {
+        let saves = &home.saves;
+        let role = saves.role_of(&op.agent)?;
+        let since = match role {
+            Role::Old(since, _) => since,
+            Role::Writer => saves.jobs.based,
+            Role::Target(target) => target.since,
+        };
+        if op.ticket < since || op.ticket >= txn.revision() {
+            return None;
+        }
+        let repository = saves
+            .repository_of(role)
+            .filter(|id| op.repository.as_ref() == Some(id));
+        if repository.is_none() && matches!(op.result, JobResult::Failed { damaged: true, .. }) {
+            return None;
+        }
+        let mut report = Self {
+            op,
+            home,
+            role,
+            repository,
+            save: None,
+            has_all_files: op.ticket >= saves.jobs.started && txn.state().is_quiet(home),
+        };
+        if let JobResult::Saved {
+            save, bytes, exact, ..
+        } = &op.result
+        {
+            report.save = Some(Save {
+                repository: repository?.clone(),
+                id: save.clone(),
+                at: txn.now(),
+                bytes: *bytes,
+                is_exact: *exact,
+            });
+        }
+        Some(report)
+    }
+
+    /// Returns false if the repository stays the same.
+    fn update_repository(&self, txn: &mut Txn<'_>) -> bool {
+        let Some(id) = self.repository else {
+            return false;
+        };
+        stores::update(txn, id, |repository| {
+            let held = self.home.saves.history.held.as_ref();
+            let is_new = self.save.as_ref().is_some_and(|save| Some(&save.id) != held);
+            repository.saves = repository.saves.saturating_add(is_new.into());
+            repository.bytes = repository.bytes.saturating_add(self.op.stored_bytes);
+            repository.is_damaged |= matches!(self.op.result, JobResult::Failed { damaged: true, .. });
+        })
+    }
+
+    fn of_writer(&self, txn: &Txn<'_>, saves: &mut Saves) {
+        if let Some(save) = &self.save {
+            saves.jobs.errors.remove(&self.op.agent);
+            self.commit(txn, saves, save);
+            return;
+        }
+        drop_failed_upload(txn.state(), saves);
+        // The error would look like the answer to the later request.
+        if self.op.ticket < saves.requests.requested {
+            return;
+        }
+        self.set_error(saves, self.op.result.as_error());
+        saves.requests.names.clear();
+        if self.has_all_files {
+            saves.requests.revert_to = None;
+        }
+    }
+
+    /// Makes a save of the writer the latest one.
+    fn commit(&self, txn: &Txn<'_>, saves: &mut Saves, save: &Save) {
+        let is_last = self.has_all_files
+            && save.is_exact
+            && matches!(self.op.result, JobResult::Saved { last: true, .. });
+        if is_last {
+            saves.folder = Folder::Saved;
+        }
+        if saves.is_requested() && (is_last || self.op.ticket >= saves.requests.requested) {
+            saves.requests.answered = txn.revision();
+            snapshots::complete(saves, save);
+        } else if saves
+            .history
+            .latest
+            .as_ref()
+            .is_some_and(|latest| latest.id == save.id)
+        {
+            // An unchanged home needs no entry in the log.
+            return;
+        }
+
+        if !self.home.record.is_temporary() {
+            snapshots::keep_daily(saves, save);
+        }
+        if save.is_exact {
+            saves.history.exact = Some(save.clone());
+        } else {
+            // An inexact save is a better restore point than one that cannot be read.
+            saves
+                .history
+                .exact
+                .take_if(|exact| !txn.state().is_intact(&exact.repository));
+        }
+        saves.history.latest = Some(save.clone());
+        saves.history.held = Some(save.id.clone());
+        saves.jobs.based = txn.revision();
+    }
+
+    fn of_target(&self, txn: &Txn<'_>, saves: &mut Saves) {
+        let ReportJob {
+            agent,
+            ticket,
+            result,
+            ..
+        } = self.op;
+        let is_writer = *agent == saves.writer;
+        match result {
+            JobResult::Restored => {
+                saves.jobs.errors.remove(agent);
+                saves.transfer.restore_succeeded(*ticket);
+            }
+            JobResult::Found if is_writer || txn.state().predates_restore(saves.id) => {
+                saves.jobs.errors.remove(agent);
+                self.set_old_copy(txn, saves, OldCopy::Former(saves.history.held.clone()));
+            }
+            // A later revert has chosen another save.
+            JobResult::Failed { .. } if is_writer && !saves.transfer.waits_for(*ticket) => {}
+            JobResult::Failed { .. }
+            | JobResult::Found
+            | JobResult::Missing
+            | JobResult::Progress(_)
+            | JobResult::Saved { .. } => {
+                self.set_error(saves, result.as_error());
+                // Another target helps only if the save can be read.
+                if self.repository.is_some_and(|id| txn.state().is_intact(id)) {
+                    saves.transfer.restore_failed(txn.now());
+                }
+            }
+        }
+    }
+
+    /// Returns the place of the files if they were rescued.
+    fn of_old_copy(&self, txn: &mut Txn<'_>, saves: &mut Saves, copy: &OldCopy) -> Option<String> {
+        saves.jobs.errors.remove(&self.op.agent);
+        let has_room = snapshots::has_room_for_rescue(saves);
+        if let Some(save) = &self.save
+            && has_room
+        {
+            self.set_old_copy(txn, saves, OldCopy::Former(Some(save.id.clone())));
+            let label = (SnapshotKind::Rescued, "rescued");
+            return Some(snapshots::offer(
+                txn,
+                &self.home.record,
+                saves,
+                label,
+                save.clone(),
+            ));
+        }
+        match (&self.op.result, copy) {
+            (JobResult::Missing, _) => {
+                saves.old_copies.remove(&self.op.agent);
+            }
+            (JobResult::Found, OldCopy::Former(_)) => {
+                self.set_old_copy(txn, saves, OldCopy::Unsaved(None));
+                if !has_room {
+                    self.set_error(saves, "the home has too many rescued snapshots; delete one");
+                }
+            }
+            (result, _) => self.set_error(saves, result.as_error()),
+        }
+        None
+    }
+
+    fn set_old_copy(&self, txn: &Txn<'_>, saves: &mut Saves, copy: OldCopy) {
+        saves
+            .old_copies
+            .insert(self.op.agent.clone(), (txn.revision(), copy));
+    }
+
+    fn set_error(&self, saves: &mut Saves, error: &str) {
+        let verb = match self.role {
+            Role::Old(..) => "rescue or remove its old copy of",
+            Role::Writer => "save",
+            Role::Target(_) => "restore",
+        };
+        let agent = &self.op.agent;
+        let error = error.replace(char::is_control, " ");
+        let text = format!("agent {agent} cannot {verb} the home: {error}");
+        saves.jobs.errors.insert(agent.clone(), cut(text));
+    }
+}
+
+/// Frees the room of a repository whose first save has failed.
+fn drop_failed_upload(state: &State, saves: &mut Saves) {
+    saves.history.repository.take_if(|id| {
+        state
+            .repository(id)
+            .is_some_and(|repository| repository.saves == 0 && repository.bytes > 0)
+    });
+}

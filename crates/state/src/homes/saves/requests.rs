@@ -1,0 +1,264 @@
+//! Requests of users about the saves of a home.
+//!
+//! A request only changes the record, and agents do the work afterwards. Invariant: each one begins with [`authorize`].
+
+use std::sync::Arc;
+
+use regent_types::{HomeName, Memory, Revision, SnapshotName};
+use serde::{Deserialize, Serialize};
+
+use super::record::{Folder, Save, Saves, SnapshotKind};
+use super::snapshots::{self, find, of_kind};
+use super::{SavedHome, change};
+use crate::homes::record::{Files, Home, HomeState};
+use crate::homes::{HomePath, check_limits, require_chosen};
+use crate::limits::{MAX_SNAPSHOTS, MAX_SNAPSHOTS_EACH};
+use crate::outcome::Rejection;
+use crate::policy::{Permission, has_limits};
+use crate::record::User;
+use crate::state::State;
+use crate::store::tables::{AnyRecord, EventKind, RecordKind};
+use crate::store::txn::Txn;
+
+/// Request of a user about the saves of a home.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SaveRequest {
+    /// Saves the home now, and gives that save a name.
+    Save(Option<SnapshotName>),
+    /// Deletes a snapshot.
+    DeleteSnapshot(SnapshotName),
+    /// Replaces the files by those of a snapshot, and restarts the session.
+    Revert(SnapshotName),
+    /// Creates a home of this name from a snapshot or the restore point.
+    Copy(Option<SnapshotName>, HomeName),
+    /// Records that the caller reads the saved files or their key, for this purpose.
+    Read(String),
+}
+
+impl State {
+    /// Returns a home with its saves, or the reason why it has none.
+    pub fn require_saved(&self, home: &Home) -> Result<SavedHome, Rejection> {
+        self.saved_home(home.id).ok_or_else(|| {
+            let why = if self.stores().next().is_none() {
+                "the cluster has no store; an operator can start the nodes with --home-store"
+            } else if home.state != HomeState::Persistent || !matches!(home.files, Files::Created(_)) {
+                "run a session in it first"
+            } else if self
+                .save_rules(&home.template)
+                .is_none_or(|rules| rules.is_disabled)
+            {
+                "its template has `save: false`, or was deleted"
+            } else {
+                "that needs an agent for processes or Docker without --home-storage"
+            };
+            Rejection::WrongState(format!("home {} is not saved: {why}", home.name))
+        })
+    }
+
+    /// Returns a snapshot or the restore point, if its store is online.
+    fn require_save(&self, saves: &Saves, name: Option<&SnapshotName>) -> Result<Save, Rejection> {
+        let save = saves.select(name)?;
+        let offline =
+            "the store of this save is offline or lost; operators see the cause in `regent cluster status`";
+        self.store_of(&save.repository)
+            .map(|_| save.clone())
+            .ok_or_else(|| Rejection::WrongState(offline.to_owned()))
+    }
+}
+
+/// Returns the home of a request, if the caller may use its saves.
+pub(crate) fn authorize(txn: &Txn<'_>, path: &HomePath) -> Result<SavedHome, Rejection> {
+    txn.authorize(Permission::ListHomes(Some(&path.user)))?;
+    let record = txn.state().find_home(path)?;
+    txn.authorize(Permission::ChangeSaves(record))?;
+    txn.state().require_saved(record)
+}
+
+/// Asks for a save, unless the last one has all files. With a name, that save becomes a snapshot.
+pub(crate) fn save(
+    txn: &mut Txn<'_>,
+    home: &SavedHome,
+    name: Option<&SnapshotName>,
+) -> Result<(), Rejection> {
+    let (state, saves) = (txn.state(), &home.saves);
+    require_savable(saves)?;
+    if saves.folder == Folder::Changed {
+        require_online(state, saves)?;
+    }
+    if let Some(name) = name {
+        check_new(state, require_owner(state, &home.record)?, saves, name)?;
+    }
+    let current = if saves.is_final() {
+        Some(state.require_save(saves, None)?)
+    } else {
+        None
+    };
+    change(txn, saves, |txn, saves| {
+        saves.requests.names.extend(name.cloned());
+        saves.requests.is_lost = false;
+        match current {
+            Some(save) => snapshots::complete(saves, &save),
+            None => ask_for_save(saves, txn.revision()),
+        }
+    });
+    Ok(())
+}
+
+pub(crate) fn delete_snapshot(
+    txn: &mut Txn<'_>,
+    saves: &Saves,
+    name: &SnapshotName,
+) -> Result<(), Rejection> {
+    find(saves, name)?;
+    change(txn, saves, |_, saves| {
+        saves.history.snapshots.retain(|snapshot| snapshot.name != *name);
+    });
+    Ok(())
+}
+
+/// Returns the save for [`begin_revert`], if the home can be reverted now.
+pub(crate) fn check_revert(state: &State, saves: &Saves, name: &SnapshotName) -> Result<Save, Rejection> {
+    let save = state.require_save(saves, Some(name))?;
+    require_savable(saves)?;
+    if revert_overwrites_files(saves) {
+        require_online(state, saves)?;
+    }
+    Ok(save)
+}
+
+/// Asks for a save of the current files, after which `save` replaces them. The caller ends the program.
+pub(crate) fn begin_revert(txn: &mut Txn<'_>, saves: &Saves, save: Save) {
+    change(txn, saves, |txn, saves| {
+        // Only a save that was read back after this request allows overwriting the files.
+        if revert_overwrites_files(saves) {
+            saves.folder = Folder::Changed;
+            saves.jobs.started = txn.revision();
+        }
+        saves.requests.revert_to = Some(save);
+        ask_for_save(saves, txn.revision());
+    });
+}
+
+fn revert_overwrites_files(saves: &Saves) -> bool {
+    saves.writer_has_files() && !saves.is_abandoned
+}
+
+/// Creates a home from a snapshot or the restore point.
+pub(crate) fn copy(
+    txn: &mut Txn<'_>,
+    home: &SavedHome,
+    snapshot: Option<&SnapshotName>,
+    name: &HomeName,
+) -> Result<Arc<Home>, Rejection> {
+    let state = txn.state();
+    let save = state.require_save(&home.saves, snapshot)?;
+    let owner = require_owner(state, &home.record)?;
+    require_chosen(name, "name")?;
+    if state.home_named(owner.id, name).is_some() {
+        return Err(Rejection::AlreadyExists {
+            noun: RecordKind::Home,
+            name: name.to_string(),
+        });
+    }
+    check_limits(state, owner, true)?;
+    check_bytes(
+        owner,
+        "sessions and homes",
+        state.disk_of(owner).saturating_add(save.bytes),
+    )?;
+    let new = Home {
+        id: txn.next_home_id(),
+        name: name.clone(),
+        state: HomeState::Persistent,
+        ..Home::clone(&home.record)
+    };
+    Ok(snapshots::copy(txn, &home.saves, new, save, None))
+}
+
+/// Records that the caller reads the saved files or their key.
+pub(crate) fn read(txn: &mut Txn<'_>, home: &Arc<Home>, purpose: &str) -> Result<(), Rejection> {
+    txn.authorize(Permission::ExportHome(home))?;
+    txn.emit(EventKind::HomeAccessed, AnyRecord::Home(home.clone()), purpose);
+    Ok(())
+}
+
+/// Clears the last error, so that the next one is the answer.
+fn ask_for_save(saves: &mut Saves, revision: Revision) {
+    saves.requests.requested = revision;
+    saves.jobs.errors.remove(&saves.writer);
+}
+
+fn require_owner<'a>(state: &'a State, home: &Home) -> Result<&'a Arc<User>, Rejection> {
+    let owner = state
+        .user(&home.user)
+        .filter(|user| Some(user.id) == home.user_id);
+    owner.ok_or_else(|| Rejection::WrongState(format!("home {} has no owner; assign it first", home.name)))
+}
+
+fn require_savable(saves: &Saves) -> Result<(), Rejection> {
+    if !saves.is_enabled() {
+        let why = "the home is no longer saved, because its template had `save: false` at its last start";
+        return Err(Rejection::WrongState(why.to_owned()));
+    }
+    if saves.requests.revert_to.is_some() {
+        let why = "the home is being reverted; try again when that has finished";
+        return Err(Rejection::WrongState(why.to_owned()));
+    }
+    Ok(())
+}
+
+fn require_online(state: &State, Saves { writer, .. }: &Saves) -> Result<(), Rejection> {
+    if state.agent(writer).is_some_and(|agent| agent.is_online()) {
+        return Ok(());
+    }
+    Err(Rejection::WrongState(format!(
+        "agent {writer} has the current files, and is offline; try again when it is back, or when the home has moved"
+    )))
+}
+
+/// Rejects a new snapshot if its name is taken, or if it exceeds a limit.
+fn check_new(state: &State, owner: &User, saves: &Saves, name: &SnapshotName) -> Result<(), Rejection> {
+    if find(saves, name).is_ok() || saves.requests.names.contains(name) {
+        return Err(Rejection::AlreadyExists {
+            noun: RecordKind::Saves,
+            name: name.to_string(),
+        });
+    }
+    let size = |saves: &Saves| saves.history.latest.as_ref().map_or(0, |save| save.bytes);
+    let sizes = |saves: &Saves| -> Vec<u64> {
+        let named = of_kind(saves, SnapshotKind::Named).map(|snapshot| snapshot.save.bytes);
+        named
+            .chain(saves.requests.names.iter().map(|_| size(saves)))
+            .collect()
+    };
+    let homes = state
+        .homes_of_user(owner.id)
+        .filter_map(|home| state.saves(&home.id));
+    let all: Vec<_> = homes.flat_map(|saves| sizes(saves)).collect();
+    if sizes(saves).len() >= MAX_SNAPSHOTS || (has_limits(owner.role) && all.len() >= MAX_SNAPSHOTS_EACH) {
+        return Err(Rejection::QuotaExceeded(format!(
+            "a home can have {MAX_SNAPSHOTS} snapshots, and a user {MAX_SNAPSHOTS_EACH}; `regent home delete NAME@SNAPSHOT` deletes one"
+        )));
+    }
+    check_bytes(
+        owner,
+        "snapshots",
+        all.into_iter().fold(size(saves), u64::saturating_add),
+    )
+}
+
+fn check_bytes(owner: &User, what: &str, bytes: u64) -> Result<(), Rejection> {
+    owner
+        .quota
+        .optional
+        .disk
+        .filter(|max| bytes > *max)
+        .map_or(Ok(()), |max| {
+            Err(Rejection::QuotaExceeded(format!(
+                "the {what} of {} would take {} of {} disk space; delete some first",
+                owner.name,
+                Memory::rounded(bytes),
+                Memory(max)
+            )))
+        })
+}

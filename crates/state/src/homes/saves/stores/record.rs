@@ -1,0 +1,103 @@
+//! Repositories, and the stores that have them. The log has only these pointers; the files are in the stores.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use regent_types::{HomeId, RepositoryId, StoreId, UserId};
+use serde::{Deserialize, Serialize};
+
+use crate::level::FIRST_LEVEL;
+use crate::store::optional::optional_fields;
+use crate::store::record::Record;
+use crate::time::{Correct, Correction, Deadline};
+
+/// A repository in restic's format. It has no events, because it contains a password.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the names and types of most fields say everything")]
+pub struct Repository {
+    /// Also the name of its folder in the store.
+    pub id: RepositoryId,
+    pub store: StoreId,
+    pub password: Password,
+    /// Homes that need it: the one that wrote it, and copies of that.
+    pub homes: BTreeSet<HomeId>,
+    /// Number of committed saves.
+    pub saves: u32,
+    /// Size, as agents have reported it.
+    pub bytes: u64,
+    pub is_damaged: bool,
+    /// Time from which nodes delete it. Set when the last home leaves; no home can return then.
+    pub delete_at: Option<Deadline>,
+    pub optional: RepositoryFields,
+}
+
+optional_fields! {
+    /// Optional fields of a repository.
+    RepositoryFields {
+        /// Set if later repositories must not get its password, because a former owner or a rescuing agent knows that.
+        is_exposed: bool = FIRST_LEVEL,
+        /// User against whose quota it counts until it is deleted.
+        payer: UserId = FIRST_LEVEL,
+    }
+}
+
+impl Repository {
+    /// Returns true if this home has written it. A copy only borrows a save, and may get another owner.
+    pub fn is_of(&self, home: HomeId) -> bool {
+        self.id.as_str().starts_with(&format!("{home}-"))
+    }
+}
+
+impl Record for Repository {
+    type Key = RepositoryId;
+
+    fn key(&self) -> RepositoryId {
+        self.id.clone()
+    }
+
+    fn subject(&self) -> String {
+        self.id.to_string()
+    }
+}
+
+impl Correct for Repository {
+    fn correct(&mut self, correction: Correction) {
+        self.delete_at.correct(correction);
+    }
+}
+
+/// Password of a repository, which `Debug` hides.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Password(pub String);
+
+impl fmt::Debug for Password {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("...")
+    }
+}
+
+/// Store of a member. Members that share one have the same id.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Store {
+    /// Random id in the root of the store. An emptied store gets a new one.
+    pub id: StoreId,
+    /// Folder or bucket, as `restic` writes it.
+    pub location: String,
+    /// Boot id of the machine with the folder; empty for a bucket.
+    pub machine: String,
+    /// True if it takes no more files.
+    pub is_full: bool,
+    /// Reason why the member has not been able to serve it for some time.
+    pub problem: Option<String>,
+    /// Some of its repositories that the log does not know.
+    pub unknown: Vec<RepositoryId>,
+    /// Optional fields.
+    pub optional: StoreFields,
+}
+
+optional_fields! {
+    /// Optional fields of a store.
+    StoreFields {}
+}
+
+impl Correct for Store {}

@@ -1,0 +1,122 @@
+//! Operations on homes that also affect their sessions.
+//!
+//! `homes` changes the home and returns what has happened. The functions here then stop, start or inform the session.
+
+use regent_types::{AgentId, HomeId, SnapshotName};
+
+use super::requests::wrong_state;
+use super::{lifecycle, transfers};
+use crate::commands;
+use crate::homes::saves::SavedHome;
+use crate::homes::saves::reports::{self, ReportJob, Reported};
+use crate::homes::saves::requests::{self, SaveRequest};
+use crate::homes::{self, HomePath, claim};
+use crate::limits::cut;
+use crate::outcome::{Applied, Outcome, Rejection};
+use crate::record::{Session, SessionHome, User};
+use crate::store::txn::Txn;
+
+/// Applies the request of a user about saves. Returns the home, or the new one of a copy.
+pub(crate) fn request_save(txn: &mut Txn<'_>, path: &HomePath, request: &SaveRequest) -> Applied {
+    let home = requests::authorize(txn, path)?;
+    match request {
+        SaveRequest::Save(name) => requests::save(txn, &home, name.as_ref())?,
+        SaveRequest::DeleteSnapshot(name) => requests::delete_snapshot(txn, &home.saves, name)?,
+        SaveRequest::Revert(name) => revert(txn, &home, name)?,
+        SaveRequest::Read(purpose) => requests::read(txn, &home.record, purpose)?,
+        SaveRequest::Copy(snapshot, name) => {
+            return Ok(requests::copy(txn, &home, snapshot.as_ref(), name)?.into());
+        }
+    }
+    Ok(home.record.into())
+}
+
+fn revert(txn: &mut Txn<'_>, home: &SavedHome, snapshot: &SnapshotName) -> Result<(), Rejection> {
+    let save = requests::check_revert(txn.state(), &home.saves, snapshot)?;
+    if let Some(session) = &home.session {
+        stop_for_revert(txn, session, snapshot)?;
+    }
+    requests::begin_revert(txn, &home.saves, save);
+    transfers::settle(txn, home.record.id);
+    Ok(())
+}
+
+/// Ends the program of a session before a revert of its home. The session then waits for its files.
+fn stop_for_revert(txn: &mut Txn<'_>, session: &Session, snapshot: &SnapshotName) -> Result<(), Rejection> {
+    match session.agent.clone() {
+        Some(_) if session.state.is_restoring() => {}
+        Some(agent) if session.state.is_settled() => {
+            let command = commands::derived_id(txn);
+            lifecycle::moving(
+                txn,
+                session,
+                agent,
+                command,
+                &format!("restarted for the revert to snapshot {snapshot}"),
+            );
+        }
+        _ => return Err(wrong_state(session, "wait until that has finished")),
+    }
+    Ok(())
+}
+
+/// Applies the result of a job, and continues the move that has waited for it. Stale if it changes nothing.
+pub(crate) fn report_job(txn: &mut Txn<'_>, op: &ReportJob) -> Applied {
+    let outcome = match reports::apply(txn, op)? {
+        Reported::Unchanged => Outcome::Stale,
+        Reported::Changed => Outcome::Done,
+        Reported::Rescued(place) => {
+            announce_rescue(txn, op.home, &place);
+            Outcome::Done
+        }
+    };
+    transfers::settle(txn, op.home);
+    Ok(outcome)
+}
+
+fn announce_rescue(txn: &mut Txn<'_>, home: HomeId, place: &str) {
+    let session = txn.state().saved_home(home).and_then(|home| home.session);
+    let Some(session) = session.filter(|session| session.state.has_program()) else {
+        return;
+    };
+    let mut reason = format!("the files of its former machine were rescued as {place}");
+    if !session.reason.is_empty() {
+        reason = format!("{reason}; before that: {}", session.reason);
+    }
+    lifecycle::update(txn, &session, |session| session.reason = cut(reason).into());
+}
+
+/// Gives records to the temporary homes on an agent, so that its drain can save them.
+pub(super) fn record_for_drain(txn: &mut Txn<'_>, agent: &AgentId) {
+    let state = txn.state();
+    let sessions = state.sessions_of_agent(agent).chain(state.waiting_sessions());
+    let unrecorded: Vec<_> = sessions
+        .filter(|session| session.home.unrecorded_on() == Some(agent))
+        .cloned()
+        .collect();
+    for old in unrecorded {
+        let mut session = Session::clone(&old);
+        claim::record_if_saved(txn, &mut session);
+        if session.home != old.home {
+            lifecycle::update(txn, &old, |old| old.home = session.home);
+        }
+    }
+}
+
+/// Takes the homes from a user who is being deleted. The end of her sessions then deletes no files.
+pub(crate) fn orphan(txn: &mut Txn<'_>, user: &User) {
+    homes::orphan(txn, user);
+    let sessions: Vec<_> = txn.state().sessions_of_user(&user.name).cloned().collect();
+    for session in sessions.iter().filter(|session| session.has_temporary_files()) {
+        lifecycle::update(txn, session, |session| session.home = SessionHome::Released);
+    }
+}
+
+/// Adapts the homes to a restore from a backup.
+pub(crate) fn restore(txn: &mut Txn<'_>) {
+    for (session, home) in homes::restore(txn) {
+        lifecycle::update(txn, &session, |session| {
+            session.home = SessionHome::Recorded(home)
+        });
+    }
+}
