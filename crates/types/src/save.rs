@@ -10,6 +10,8 @@ use serde::{Deserialize, Serialize};
 use crate::frame::HomeReport;
 use crate::{HomeId, RepositoryId, Revision, SaveId, SessionName, StartId, UserId, UserName};
 
+pub mod plan;
+
 /// Maximum size of a file of a repository. Most have 4 MiB, but the list of a folder is never split.
 pub const MAX_FILE_BYTES: u32 = 64 << 20;
 /// Stored bytes after which any job reports them. They then count against the quota, also for parallel jobs and if this one is lost.

@@ -1,13 +1,13 @@
 //! Runs one job on a home, and reports its result.
 //!
-//! The cluster decides what happens to a copy, but it can lag behind this machine, for example after a restore from a backup.
-//! Invariant: a job overwrites or deletes a copy only if no program uses it, and only if that copy is incomplete, was written by
-//! the same move, or is known to be saved.
+//! [`Duty::plan`] decides what happens to the copy, and [`Execution`] does it. Invariant: a job overwrites or deletes a copy only
+//! if no program uses it.
 
 use regent_runtime::{ObservedState, RuntimeKind, run_blocking};
 use regent_saves::protocol::{Mark, Task};
+use regent_types::save::plan::{LocalCopy, Plan};
 use regent_types::save::{Duty, HomeJob, HomeWork, JobRequest, JobResult};
-use regent_types::{FencingToken, SaveId};
+use regent_types::{FencingToken, HomeId, RepositoryId, Revision, SaveId};
 use tokio::io::AsyncWrite;
 
 use super::helper::{Failure, Helper};
@@ -43,8 +43,9 @@ impl Saves {
             return Ran::Nothing;
         };
         let mut helper = Helper::new(self, &job);
-        (helper.token, helper.start_id, helper.is_background) =
-            (Some(token), work.start_id, !job.urgent && !needs_priority);
+        helper.token = Some(token);
+        helper.start_id = work.start_id;
+        helper.is_background = !job.urgent && !needs_priority;
         let (ran, result) = match self.perform(&job, token, &mut helper).await {
             Ok(None) => return Ran::Nothing,
             Err(_) if !(self.is_permitted)(token) || *self.leading.borrow() > Some(token) => {
@@ -75,153 +76,42 @@ impl Saves {
         helper: &mut Helper<'_>,
     ) -> Result<Option<JobResult>, Failure> {
         let home = job.home.home_id;
-        if !matches!(job.duty, Duty::Save { last: false, .. }) {
-            let fence = self.fence.clone();
-            let is_leading = run_blocking(move || fence.admit(token)).await.is_ok();
-            let mut programs = self.runtime.list().await?.into_iter();
-            if !is_leading
-                || programs
-                    .any(|one| one.notes.home == home && !matches!(one.state, ObservedState::Exited(_)))
-            {
-                return Ok(None);
-            }
+        if job.duty.needs_unused_home() && !self.is_unused(home, token).await? {
+            return Ok(None);
         }
-        let (exists, note) = (
-            self.homes().has_home(home).await?,
-            self.notes.read(home).await?.unwrap_or_default(),
-        );
-        let is_complete = exists && !note.is_partial;
-        let repository = || {
-            job.repository
-                .as_ref()
-                .map(|key| key.id.clone())
-                .ok_or(Failure::new("no store is online"))
+        let mut execution = Execution {
+            saves: self,
+            job,
+            token,
+            helper,
+            exists: self.homes().has_home(home).await?,
+            note: self.notes.read(home).await?.unwrap_or_default(),
         };
-        let mark_of = |save: &SaveId| {
-            note.base
-                .as_ref()
-                .map(|(_, mark)| *mark)
-                .filter(|mark| mark.id() == *save)
+        let result = match job.duty.plan(execution.copy().as_ref()) {
+            Plan::Report(result) => result,
+            Plan::Save { base, last, verify } => {
+                let result = execution.save(base, last).await?;
+                if verify {
+                    execution.read_back().await?;
+                }
+                result
+            }
+            Plan::Restore { save, transfer } => return execution.restore(save, transfer).await,
+            Plan::DeleteIfUnchanged if !execution.is_unchanged().await? => JobResult::Found,
+            Plan::DeleteIfUnchanged | Plan::Delete => execution.delete().await?,
         };
-        let is_disposable = match &job.duty {
-            Duty::Save { .. } if !is_complete => return Ok(Some(JobResult::Missing)),
-            Duty::Save { base, last, verify } => {
-                if let Some(base) = base {
-                    helper.require_save(base).await?;
-                }
-                let (repository, base) = (
-                    repository()?,
-                    base.as_ref()
-                        .map(|save| mark_of(save).unwrap_or_else(|| save.into())),
-                );
-                let saved = helper
-                    .run(
-                        Task::Save {
-                            max_copy_bytes: MAX_COPY_BYTES,
-                            is_last: *last,
-                        },
-                        base,
-                    )
-                    .await?;
-                if *last && !saved.is_exact {
-                    return Err(Failure::new(
-                        "a program outside the session keeps changing the files",
-                    ));
-                }
-                if *verify {
-                    helper.run(Task::Export(saved.mark.save), None).await?;
-                }
-                let next = Note {
-                    base: Some((repository, saved.mark)),
-                    ..note.clone()
-                };
-                if next != note
-                    && let Err(error) = self.notes.write(home, next).await
-                {
-                    tracing::warn!(%error, "failed to write note; keeping it in memory");
-                }
-                return Ok(Some(JobResult::Saved {
-                    save: saved.mark.id(),
-                    bytes: saved.bytes,
-                    exact: saved.is_exact,
-                    last: *last,
-                }));
-            }
-            Duty::Restore {
-                transfer,
-                overwrite: false,
-                ..
-            } if is_complete && note.transfer != Some(*transfer) => false,
-            // The first report may be on its way, and the session may start at any moment.
-            Duty::Restore { save, transfer, .. }
-                if is_complete && note.transfer == Some(*transfer) && mark_of(save).is_some() =>
-            {
-                return Ok(Some(JobResult::Restored));
-            }
-            Duty::Restore { save, transfer, .. } => {
-                let (repository, transfer) = (repository()?, Some(*transfer));
-                let base = note
-                    .base
-                    .filter(|(id, _)| *id == repository)
-                    .map(|(_, mark)| mark);
-                // Not again, because only the restore may be able to free the room for that.
-                if !note.is_partial {
-                    let partial = Note {
-                        transfer,
-                        is_partial: true,
-                        base: None,
-                    };
-                    self.notes.write(home, partial).await?;
-                }
-                // Waiting here would keep a slot from the jobs of other users.
-                let Ok(_turn) = (note.is_partial && !exists)
-                    .then(|| self.cramped.try_lock())
-                    .transpose()
-                else {
-                    return Ok(None);
-                };
-                let keeps_owners = self.runtime.kind() == RuntimeKind::Docker;
-                let restored = helper
-                    .run(
-                        Task::Restore {
-                            save: Mark::from(save).save,
-                            keeps_owners,
-                        },
-                        base,
-                    )
-                    .await?;
-                self.notes
-                    .write(
-                        home,
-                        Note {
-                            transfer,
-                            is_partial: false,
-                            base: Some((repository, restored.mark)),
-                        },
-                    )
-                    .await?;
-                return Ok(Some(JobResult::Restored));
-            }
-            // This move has not touched the files that are here.
-            Duty::Cancel(transfer) if is_complete && note.transfer != Some(*transfer) => {
-                return Ok(Some(JobResult::Missing));
-            }
-            Duty::Discard(save) if is_complete => match save.as_ref().and_then(mark_of) {
-                Some(mark) => helper.run(Task::Compare, Some(mark)).await?.is_exact,
-                None => false,
-            },
-            Duty::Cancel(_) | Duty::Discard(_) => true,
-            Duty::Export(_) => return Err(Failure::new("an export needs a stream")),
-        };
-        if !is_disposable {
-            return Ok(Some(JobResult::Found));
+        Ok(Some(result))
+    }
+
+    /// Returns true if no program uses a home, and no former leader of the agent can start one.
+    async fn is_unused(&self, home: HomeId, token: FencingToken) -> Result<bool, Failure> {
+        let fence = self.fence.clone();
+        if run_blocking(move || fence.admit(token)).await.is_err() {
+            return Ok(false);
         }
-        if exists {
-            helper.check_permit()?;
-            self.runtime.remove_home(home, token).await?;
-        }
-        self.notes.remove(home).await?;
-        Ok(Some(JobResult::Missing))
+        let programs = self.runtime.list().await?;
+        let mut in_home = programs.iter().filter(|program| program.notes.home == home);
+        Ok(in_home.all(|program| matches!(program.state, ObservedState::Exited(_))))
     }
 
     /// Writes a save as a tar archive.
@@ -252,5 +142,129 @@ impl Saves {
             );
         }
         Err(error)
+    }
+}
+
+/// A job, with the copy that it has found.
+struct Execution<'a, 'b> {
+    saves: &'a Saves,
+    job: &'a HomeJob,
+    token: FencingToken,
+    helper: &'a mut Helper<'b>,
+    /// True if the runtime has a folder or volume for the home.
+    exists: bool,
+    note: Note,
+}
+
+impl Execution<'_, '_> {
+    fn copy(&self) -> Option<LocalCopy> {
+        if !self.exists || self.note.is_partial {
+            return None;
+        }
+        Some(LocalCopy {
+            transfer: self.note.transfer,
+            base: self.mark().map(|mark| mark.id()),
+        })
+    }
+
+    async fn save(&mut self, base: Option<&SaveId>, is_last: bool) -> Result<JobResult, Failure> {
+        let repository = self.repository()?;
+        if let Some(base) = base {
+            self.helper.require_save(base).await?;
+        }
+        // The mark of the note has a fingerprint, with which an unchanged home needs no request.
+        let base = base.map(|save| match self.mark() {
+            Some(mark) if mark.id() == *save => mark,
+            _ => Mark::from(save),
+        });
+        let task = Task::Save {
+            max_copy_bytes: MAX_COPY_BYTES,
+            is_last,
+        };
+        let saved = self.helper.run(task, base).await?;
+        if is_last && !saved.is_exact {
+            return Err(Failure::new(
+                "a program outside the session keeps changing the files",
+            ));
+        }
+
+        let base = Some((repository, saved.mark));
+        if self.note.base != base {
+            self.note.base = base;
+            if let Err(error) = self.saves.notes.write(self.home(), self.note.clone()).await {
+                tracing::warn!(%error, "failed to write note; keeping it in memory");
+            }
+        }
+        Ok(JobResult::Saved {
+            save: saved.mark.id(),
+            bytes: saved.bytes,
+            exact: saved.is_exact,
+            last: is_last,
+        })
+    }
+
+    /// Fails unless all files of the last save can be read from the store.
+    async fn read_back(&mut self) -> Result<(), Failure> {
+        let save = self.mark().unwrap_or_default().save;
+        self.helper.run(Task::Export(save), None).await.map(drop)
+    }
+
+    /// Returns `None` if the restore has to wait for another one.
+    async fn restore(&mut self, save: &SaveId, transfer: Revision) -> Result<Option<JobResult>, Failure> {
+        let repository = self.repository()?;
+        let mut note = Note {
+            transfer: Some(transfer),
+            is_partial: true,
+            base: None,
+        };
+        // Mark the copy as partial before changing it. Skip this on a retry: the failed restore may have filled the disk, and
+        // the write would fail too.
+        if !self.note.is_partial {
+            self.saves.notes.write(self.home(), note.clone()).await?;
+        }
+        // Restores that have lacked room take turns. Waiting for the lock would keep a slot from the jobs of other users.
+        let has_lacked_room = self.note.is_partial && !self.exists;
+        let Ok(_turn) = has_lacked_room.then(|| self.saves.cramped.try_lock()).transpose() else {
+            return Ok(None);
+        };
+
+        let task = Task::Restore {
+            save: Mark::from(save).save,
+            keeps_owners: self.saves.runtime.kind() == RuntimeKind::Docker,
+        };
+        let base = self.note.base.take_if(|(id, _)| *id == repository);
+        let restored = self.helper.run(task, base.map(|(_, mark)| mark)).await?;
+
+        note.is_partial = false;
+        note.base = Some((repository, restored.mark));
+        self.saves.notes.write(self.home(), note).await?;
+        Ok(Some(JobResult::Restored))
+    }
+
+    async fn is_unchanged(&mut self) -> Result<bool, Failure> {
+        Ok(self.helper.run(Task::Compare, self.mark()).await?.is_exact)
+    }
+
+    async fn delete(&mut self) -> Result<JobResult, Failure> {
+        if self.exists {
+            self.helper.check_permit()?;
+            self.saves.runtime.remove_home(self.home(), self.token).await?;
+        }
+        self.saves.notes.remove(self.home()).await?;
+        Ok(JobResult::Missing)
+    }
+
+    fn home(&self) -> HomeId {
+        self.job.home.home_id
+    }
+
+    fn mark(&self) -> Option<Mark> {
+        self.note.base.as_ref().map(|(_, mark)| *mark)
+    }
+
+    fn repository(&self) -> Result<RepositoryId, Failure> {
+        let key = self.job.repository.as_ref();
+        key.map(|key| key.id.clone())
+            .ok_or_else(|| Failure::new("no store is online"))
     }
 }

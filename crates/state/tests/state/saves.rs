@@ -10,8 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use regent_state::operation::{JobResult, ReportJob};
 use regent_state::record::{Action, Payload};
 use regent_state::{Caller, Operation};
-use regent_types::save::{Duty, HomeJob};
-use regent_types::{AgentId, HomeId, NodeId, Revision, SaveId, StartId};
+use regent_types::save::plan::{LocalCopy, Plan};
+use regent_types::save::{self as api, HomeJob};
+use regent_types::{AgentId, HomeId, NodeId, SaveId, StartId};
 
 use crate::harness::world::World;
 
@@ -46,8 +47,8 @@ type Files = BTreeSet<usize>;
 
 #[derive(Default)]
 struct Machine {
-    /// Complete copies, with the move that wrote them.
-    copies: BTreeMap<HomeId, (Files, Option<Revision>)>,
+    /// Complete copies, with their notes.
+    copies: BTreeMap<HomeId, (Files, LocalCopy)>,
     program: Option<(StartId, HomeId)>,
     job: Option<HomeJob>,
     reports: Vec<ReportJob>,
@@ -288,57 +289,50 @@ impl Model {
                 .home_job(&state.saved_home(work.home_id).unwrap(), &agent, is_periodic)
                 .unwrap();
             let is_used = machine.program.is_some_and(|(_, home)| home == work.home_id);
-            if is_used && !matches!(job.duty, Duty::Save { last: false, .. }) {
+            if is_used && job.duty.needs_unused_home() {
                 return;
             }
             // A restore leaves the copy incomplete until it has ended.
-            if let (
-                Duty::Restore {
-                    save,
-                    transfer,
-                    overwrite,
-                },
-                Some((files, by)),
-            ) = (&job.duty, machine.copies.get(&work.home_id))
-            {
-                let is_own = *by == Some(*transfer);
-                if (is_own && *files != self.saves[save]) || (!is_own && *overwrite) {
-                    machine.copies.remove(&work.home_id);
-                }
+            let note = machine.copies.get(&work.home_id).map(|(_, note)| note);
+            if matches!(job.duty.plan(note), Plan::Restore { .. }) {
+                machine.copies.remove(&work.home_id);
             }
             machine.job = Some(job);
         }
     }
 
-    /// Follows the rules of the agent's `saves::jobs`.
+    /// Executes the agent's plan.
     fn perform(&mut self, n: usize, job: &HomeJob) -> Option<JobResult> {
         let (home, copies) = (job.home.home_id, &mut self.machines[n].copies);
-        Some(match (&job.duty, copies.get(&home)) {
-            (Duty::Save { last, .. }, Some((files, _))) => {
+        let is_changed =
+            |(files, note): &(Files, LocalCopy)| self.saves[note.base.as_ref().unwrap()] != *files;
+        Some(match job.duty.plan(copies.get(&home).map(|(_, note)| note)) {
+            Plan::Report(api::JobResult::Restored) => JobResult::Restored,
+            Plan::Report(api::JobResult::Missing) => JobResult::Missing,
+            Plan::Report(_) => JobResult::Found,
+            Plan::Save { last, .. } => {
                 let save: SaveId = format!("{:064x}", self.saves.len()).parse().unwrap();
+                let (files, note) = copies.get_mut(&home).unwrap();
+                note.base = Some(save.clone());
                 self.saves.insert(save.clone(), files.clone());
                 self.rescues += usize::from(self.world.state.saves(&home)?.old_copies.contains_key(&id(n)));
                 JobResult::Saved {
                     save,
                     bytes: 1,
-                    exact: *last || self.below(4) > 0,
-                    last: *last,
+                    exact: last || self.below(4) > 0,
+                    last,
                 }
             }
-            (Duty::Restore { transfer, .. }, Some((_, by))) if *by != Some(*transfer) => JobResult::Found,
-            (Duty::Restore { save, transfer, .. }, _) => {
-                copies
-                    .entry(home)
-                    .or_insert((self.saves[save].clone(), Some(*transfer)));
+            Plan::Restore { save, transfer } => {
+                let note = LocalCopy {
+                    transfer: Some(transfer),
+                    base: Some(save.clone()),
+                };
+                copies.insert(home, (self.saves[save].clone(), note));
                 JobResult::Restored
             }
-            (Duty::Discard(save), Some((files, _)))
-                if save.as_ref().is_none_or(|save| self.saves[save] != *files) =>
-            {
-                JobResult::Found
-            }
-            (Duty::Cancel(transfer), Some((_, by))) if *by != Some(*transfer) => JobResult::Missing,
-            _ => {
+            Plan::DeleteIfUnchanged if is_changed(&copies[&home]) => JobResult::Found,
+            Plan::DeleteIfUnchanged | Plan::Delete => {
                 copies.remove(&home);
                 JobResult::Missing
             }
