@@ -18,6 +18,7 @@
 #   go           the Go client against a real cluster; REGENT_TEST_BINARY selects another build of regent
 #   helm         the Helm chart on a real cluster; takes REGENT_TEST_BINARY
 #   kubernetes   the agent's runtime on a real cluster
+#   machines     homes on three separate machines, which are drained, rebooted, damaged, destroyed and replaced
 #   openapi      validates the OpenAPI document; generated requests, and generated clients in Python and TypeScript
 #   pauses       the first tier beside two busy loops, while its processes are stopped again and again; only nightly
 #   python       the Python client and its adapters against a real cluster; takes REGENT_TEST_BINARY too
@@ -100,6 +101,10 @@ select_covered() {
       covers=(crates/agent-kubernetes crates/runtime/src/{conformance,exec,lib,spec} deploy/kubernetes tests/suites/kubernetes
         tests/blackbox/engines/{cluster,scenarios} tests/support/{docker/add-root-init.sh,harness/src/sessions,kubernetes})
       packages='kube|kube-client|kube-core|kube-runtime|k8s-openapi'
+      ;;
+    machines)
+      covers=(crates/server/src/{http/tolerance,stores,timers/{mirrors,stores}} crates/state/src/homes/saves/stores
+        tests/suites/machines tests/support/harness/src/{machine,team})
       ;;
     openapi)
       covers=(crates/server/src/{api/openapi,http,streams} crates/types/src tests/suites/openapi)
@@ -233,6 +238,11 @@ suite_saves() {
     rm -rf "$garage.downloads"
   fi
   PATH=$garage/bin:$PATH run_tests 3 'test(/^suites::saves::/)'
+}
+
+suite_machines() {
+  install_packages bubblewrap e2fsprogs iproute2 iptables procps restic slirp4netns util-linux
+  run_tests 3 'test(/^suites::machines::/)'
 }
 
 suite_readme() {

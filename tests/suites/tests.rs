@@ -9,6 +9,7 @@ mod engines;
 mod failover;
 mod faults;
 mod kubernetes;
+mod machines;
 mod openapi;
 mod saves;
 mod streams;

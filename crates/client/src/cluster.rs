@@ -69,17 +69,28 @@ impl Client {
     }
 
     /// Removes a member permanently. Its id cannot be used again. The member leaves the Raft group shortly after the
-    /// response.
+    /// response. If that still lists it in `home_stores`, other stores are taking over its saves; repeat the call then.
     ///
     /// # Errors
     /// [`Code::Forbidden`] for callers other than admins; [`Code::MemberNotFound`]; [`Code::WrongState`] if the others
-    /// would have no quorum.
+    /// would have no quorum, or if it has the last copy of a save.
     pub async fn remove_member(&self, id: NodeId) -> Result<Cluster, Error> {
         self.fetch(
             ApiRequest::delete(["cluster", "members", &id.to_string()])
                 .retry_policy(RetryPolicy::OnlyIfNotApplied),
         )
         .await
+    }
+
+    /// Removes a member at once, even if its store has the last copy of a save.
+    ///
+    /// # Errors
+    /// As [`Client::remove_member`].
+    pub async fn force_remove_member(&self, id: NodeId) -> Result<Cluster, Error> {
+        let request =
+            ApiRequest::delete(["cluster", "members", &id.to_string()]).query([("force", "true".to_owned())]);
+        self.fetch(request.retry_policy(RetryPolicy::OnlyIfNotApplied))
+            .await
     }
 
     /// Makes a member a voter immediately. Fails if the member is not up to date.

@@ -8,10 +8,12 @@
 use std::io::{self, Read, Write};
 
 use regent_types::SaveId;
+use regent_types::id::FileHash;
 use regent_types::save::MAX_FILE_BYTES;
 use rustic_core::Id;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 /// Work of one helper. Without `Debug`, because it contains the password.
@@ -134,6 +136,11 @@ pub struct Outcome {
     pub is_exact: bool,
     /// Summed lengths of all files.
     pub bytes: u64,
+}
+
+/// Returns the hash of a file of a repository.
+pub fn file_hash(content: &[u8]) -> FileHash {
+    <[u8; 32]>::from(Sha256::digest(content)).into()
 }
 
 /// Writes a message with its body.

@@ -52,16 +52,21 @@ impl Repository {
         (key.encrypt, key.mac.k, key.mac.r) =
             (bytes[..32].to_vec(), bytes[32..48].to_vec(), bytes[48..].to_vec());
         let (key, config) = (Credentials::Masterkey(key), new_config());
-        let open = if may_create && backend.find(FileType::Config, &Id::default())?.is_none() {
-            let open = closed
+        let is_new = may_create && backend.find(FileType::Config, &Id::default())?.is_none();
+        let open = if is_new {
+            closed
                 .clone()
-                .init_with_config(&key, &KeyOptions::default(), config.clone())?;
-            open.add_key(password, &KeyOptions::default())?;
-            backend.publish()?;
-            open
+                .init_with_config(&key, &KeyOptions::default(), config.clone())?
         } else {
             closed.clone().open(&key)?
         };
+        // Also if an interrupted job has left a key: no save lists that one, so nodes do not copy it.
+        if may_create {
+            open.add_key(password, &KeyOptions::default())?;
+        }
+        if is_new {
+            backend.publish()?;
+        }
         if !open.config().has_same_chunker(&config) {
             return Err(Error::Damaged("its chunks have another size".to_owned()));
         }

@@ -43,6 +43,7 @@ mod stored_json;
 mod template_ports;
 mod templates;
 mod tokens;
+mod tolerance;
 mod users;
 
 use regent_state::{AnyRecord, State};

@@ -1,30 +1,43 @@
 //! This node's store of homes: a folder or an S3 bucket, with one folder for each repository.
 //!
-//! Nodes never parse these files. `remote` reaches the stores of other nodes. Invariant: a file is complete and durable before
-//! its write succeeds, and is never replaced.
+//! Nodes have no use for the key of a repository: they know its files only by their lists and hashes. `remote` reaches the stores
+//! of other nodes, and `mirrored` all stores of one repository.
+//!
+//! Invariant: a file is complete and durable before its write succeeds. Only a repair replaces it, by one with the listed hash.
 
+pub(crate) mod mirrored;
 pub(crate) mod remote;
 
+use std::collections::{BTreeSet, VecDeque};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::{GetOptions, ObjectStore, ObjectStoreExt as _, PutMode};
+use object_store::{GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt as _, PutMode};
 use parking_lot::Mutex;
-use regent_types::id::FileName;
+use regent_types::id::{FileHash, FileName};
+use regent_types::save::list::FileList;
 use regent_types::{RepositoryId, StoreId};
 use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
 
 use crate::ids;
 
 /// File with the id of the store.
 const ID_FILE: &str = "regent-store-id";
+/// File with which a store that has failed shows that it takes writes again.
+const PROBE_FILE: &str = "regent-store-probe";
+/// Number of files whose hashes are remembered as checked. Helpers read a pack in several parts.
+const MAX_VERIFIED: usize = 64;
+/// Number of files from which one list of a repository is faster than a request for each.
+const MAX_LOOKUPS: usize = 100;
 const CLUSTER_ID_CHARS: usize = 16;
 /// Free space that saves leave on a disk, because the log may be on it: a tenth, and at most this many bytes.
 const MAX_RESERVE_BYTES: u64 = 4 << 30;
@@ -41,6 +54,11 @@ pub(crate) struct HomeStore {
     id: Mutex<Option<StoreId>>,
     /// Earliest time of the next write to the folder. Locked during a write.
     next_write: tokio::sync::Mutex<Instant>,
+    /// Id that the store had when this process last saw that it lacks no file.
+    pub(crate) complete_as: Mutex<Option<StoreId>>,
+    /// Files that had the right hash at a recent read, with their times.
+    verified: Mutex<VecDeque<ObjectMeta>>,
+    has_failed_write: AtomicBool,
 }
 
 /// A read or write of one file.
@@ -52,12 +70,20 @@ pub(crate) struct FileRequest {
     pub(crate) action: FileAction,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum FileAction {
-    /// Contains the offset and the maximum length of a part.
-    Get(Option<(u32, u32)>),
+    Get {
+        range: Option<Range>,
+        /// Makes a file that is missing or has another hash an error.
+        hash: Option<FileHash>,
+    },
     Put,
+    /// Checks that the file is a list, that it continues this one, and that the store has all of its files.
+    Confirm(Option<FileName>),
 }
+
+/// Offset and maximum length of a part of a file, in bytes.
+pub(crate) type Range = (u32, u32);
 
 /// Reason why a request has failed. Owners of homes see it, so the details are only in the log of the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -68,6 +94,29 @@ pub(crate) enum StoreError {
     Failed,
     #[error("no node with the store can be reached")]
     Unreachable,
+    #[error("a file in the store is missing or damaged")]
+    Damaged,
+}
+
+impl From<object_store::Error> for StoreError {
+    fn from(error: object_store::Error) -> Self {
+        if matches!(error, object_store::Error::NotFound { .. }) {
+            return Self::Damaged;
+        }
+        tracing::warn!(%error, "failed to use the store of homes; the request will be repeated");
+        Self::Failed
+    }
+}
+
+/// Returns the hash of a file, without blocking other tasks.
+pub(crate) async fn hash_of(content: &Bytes) -> FileHash {
+    let content = content.clone();
+    let digest = tokio::task::spawn_blocking(move || <[u8; 32]>::from(Sha256::digest(content)));
+    match digest.await {
+        Ok(digest) => digest.into(),
+        // The runtime is shutting down.
+        Err(_) => std::future::pending().await,
+    }
 }
 
 impl HomeStore {
@@ -125,6 +174,9 @@ impl HomeStore {
             location,
             id: Mutex::default(),
             next_write: Instant::now().into(),
+            complete_as: Mutex::default(),
+            verified: Mutex::default(),
+            has_failed_write: AtomicBool::new(false),
         })
     }
 
@@ -150,6 +202,12 @@ impl HomeStore {
         let id = StoreId::new(String::from_utf8_lossy(&text).trim())
             .map_err(|error| format!("{ID_FILE}: {error}"))?;
         *self.id.lock() = Some(id.clone());
+        // A disk that has become read-only needs a successor, too.
+        if self.has_failed_write.load(Ordering::Relaxed) && !self.is_full(0).await {
+            let written = self.objects.put(&PROBE_FILE.into(), "\n".into()).await;
+            written.map_err(|error| error.to_string())?;
+            self.has_failed_write.store(false, Ordering::Relaxed);
+        }
         Ok(id)
     }
 
@@ -167,29 +225,146 @@ impl HomeStore {
 
     /// Reads or adds a file. The result is empty for a write, and for a file that does not exist.
     pub(crate) async fn serve(&self, request: &FileRequest, content: Bytes) -> Result<Bytes, StoreError> {
-        if self.id.lock().as_ref() != Some(&request.store) {
+        let FileRequest {
+            store,
+            repository,
+            name,
+            action,
+        } = request;
+        if !self.has_id(store) {
             return Err(StoreError::Unreachable);
         }
-        let path = Path::from(format!("{}/{}", request.repository, request.name));
-        let served = match request.action {
-            FileAction::Get(range) => self.get(&path, range).await,
-            FileAction::Put if self.folder.is_none() => self.add(&path, content).await,
-            // One write at a time, and for half of the time. The syncs of the log then wait for at most one file.
-            FileAction::Put => {
-                let mut next_write = self.next_write.lock().await;
-                tokio::time::sleep_until(*next_write).await;
-                if self.is_full(content.len() as u64).await {
-                    return Err(StoreError::Full);
+        let path = path_of(repository, name);
+        match action {
+            FileAction::Get { range, hash: None } => return Ok(self.get(&path, *range).await?),
+            FileAction::Get {
+                range,
+                hash: Some(hash),
+            } => return self.read_part(request, *range, hash).await,
+            FileAction::Put => self.write(content.len(), self.add(&path, content)).await?,
+            FileAction::Confirm(previous) => {
+                let list = self.list(repository, name).await?;
+                if list.previous() != previous.as_ref() {
+                    return Err(StoreError::Damaged);
                 }
-                let (began, added) = (Instant::now(), self.add(&path, content).await);
-                *next_write = Instant::now() + began.elapsed();
-                added
+                self.require_files(repository, &list).await?;
             }
+        }
+        Ok(Bytes::new())
+    }
+
+    pub(crate) fn has_id(&self, id: &StoreId) -> bool {
+        self.id.lock().as_ref() == Some(id)
+    }
+
+    /// Reads a whole file, and checks its hash.
+    pub(crate) async fn read(
+        &self,
+        repository: &RepositoryId,
+        name: &FileName,
+        hash: &FileHash,
+    ) -> Result<Bytes, StoreError> {
+        let file = self.objects.get(&path_of(repository, name)).await?;
+        match file.bytes().await {
+            Ok(content) if hash_of(&content).await == *hash => Ok(content),
+            Err(error) if self.folder.is_none() => Err(error.into()),
+            // A disk reports a bad sector as an error. The repair writes a new file.
+            Ok(_) | Err(_) => Err(StoreError::Damaged),
+        }
+    }
+
+    /// Reads a file or a part of it, and checks the hash of the whole file.
+    async fn read_part(
+        &self,
+        file: &FileRequest,
+        range: Option<Range>,
+        hash: &FileHash,
+    ) -> Result<Bytes, StoreError> {
+        if range.is_none() {
+            return self.read(&file.repository, &file.name, hash).await;
+        }
+        let path = path_of(&file.repository, &file.name);
+        let version = self.objects.head(&path).await?;
+        if !self.verified.lock().contains(&version) {
+            self.read(&file.repository, &file.name, hash).await?;
+            let mut verified = self.verified.lock();
+            verified.push_front(version);
+            verified.truncate(MAX_VERIFIED);
+        }
+        Ok(self.get(&path, range).await?)
+    }
+
+    /// Reads the list of a save.
+    pub(crate) async fn list(
+        &self,
+        repository: &RepositoryId,
+        name: &FileName,
+    ) -> Result<FileList, StoreError> {
+        let hash = name.content_hash().ok_or(StoreError::Damaged)?;
+        FileList::parse(&self.read(repository, name, &hash).await?).ok_or(StoreError::Damaged)
+    }
+
+    /// Fails unless all files of a list exist. Reads only the configuration, because its name does not tell its content.
+    pub(crate) async fn require_files(
+        &self,
+        repository: &RepositoryId,
+        FileList(files): &FileList,
+    ) -> Result<(), StoreError> {
+        let config = FileName::config();
+        self.read(
+            repository,
+            &config,
+            files.get(&config).ok_or(StoreError::Damaged)?,
+        )
+        .await?;
+
+        let mut missing: BTreeSet<_> = files.keys().map(|name| path_of(repository, name)).collect();
+        if missing.len() > MAX_LOOKUPS {
+            let mut existing = self.objects.list(Some(&repository.as_str().into()));
+            while let Some(file) = existing.try_next().await? {
+                missing.remove(&file.location);
+            }
+        }
+        for path in missing {
+            self.objects.head(&path).await?;
+        }
+        Ok(())
+    }
+
+    /// Writes a file that is missing or damaged. The caller has checked the hash of the content.
+    pub(crate) async fn repair(
+        &self,
+        repository: &RepositoryId,
+        name: &FileName,
+        content: Bytes,
+    ) -> Result<(), StoreError> {
+        let path = path_of(repository, name);
+        self.write(content.len(), self.objects.put(&path, content.into()))
+            .await
+    }
+
+    /// Runs a write of this size. A folder gets one at a time, and for half of the time. The syncs of the log then wait for at most
+    /// one file.
+    async fn write<T>(
+        &self,
+        bytes: usize,
+        write: impl Future<Output = object_store::Result<T>>,
+    ) -> Result<(), StoreError> {
+        let written = if self.folder.is_some() {
+            let mut next_write = self.next_write.lock().await;
+            tokio::time::sleep_until(*next_write).await;
+            if self.is_full(bytes as u64).await {
+                return Err(StoreError::Full);
+            }
+            let began = Instant::now();
+            let written = write.await;
+            *next_write = Instant::now() + began.elapsed();
+            written
+        } else {
+            write.await
         };
-        served.map_err(|error| {
-            tracing::warn!(%error, "failed to use the store of homes; the agent will retry");
-            StoreError::Failed
-        })
+        self.has_failed_write.store(written.is_err(), Ordering::Relaxed);
+        Ok(written.map(drop)?)
     }
 
     /// Returns the folders that are named `HOME-REVISION-CLUSTER`. The status must not advise deleting others, such as `log`.
@@ -226,7 +401,7 @@ impl HomeStore {
         }
     }
 
-    async fn get(&self, path: &Path, range: Option<(u32, u32)>) -> object_store::Result<Bytes> {
+    async fn get(&self, path: &Path, range: Option<Range>) -> object_store::Result<Bytes> {
         let range = range.map(|(offset, length)| u64::from(offset)..u64::from(offset) + u64::from(length));
         let options = GetOptions::new().with_range(range.clone());
         match (self.objects.get_opts(path, options).await, range) {
@@ -241,7 +416,7 @@ impl HomeStore {
         }
     }
 
-    async fn add(&self, path: &Path, content: Bytes) -> object_store::Result<Bytes> {
+    async fn add(&self, path: &Path, content: Bytes) -> object_store::Result<()> {
         // Some S3 servers ignore the condition of a write, and others refuse it.
         let mode = if self.folder.is_some() {
             PutMode::Create
@@ -257,10 +432,14 @@ impl HomeStore {
             found => found.map(drop),
         };
         match added {
-            Ok(()) | Err(object_store::Error::AlreadyExists { .. }) => Ok(Bytes::new()),
+            Ok(()) | Err(object_store::Error::AlreadyExists { .. }) => Ok(()),
             Err(error) => Err(error),
         }
     }
+}
+
+fn path_of(repository: &RepositoryId, name: &FileName) -> Path {
+    Path::from(format!("{repository}/{name}"))
 }
 
 #[cfg(test)]

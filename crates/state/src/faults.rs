@@ -37,7 +37,7 @@ pub enum Fault {
     NotFoundTrusted,
 }
 
-/// A promise about files that can be broken. Only the model test of homes sets these faults, each for one thread.
+/// A promise about files that can be broken. Only the model tests of homes set these faults, each for one thread.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HomeFault {
     /// A session is placed without regard to its persistent home.
@@ -46,6 +46,8 @@ pub enum HomeFault {
     DeletedByName,
     /// A session takes over the home of an ended one with another template.
     TakenOverByName,
+    /// Two stores count as two copies although they are on one machine.
+    MachinesIgnored,
 }
 
 impl Fault {

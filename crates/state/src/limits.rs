@@ -216,6 +216,14 @@ pub const MIN_REPOSITORY_BYTES: u64 = 64 << 20;
 pub const STORE_QUOTA_FACTOR: u64 = 20;
 /// Multiple of the disk quota below which a repository is small. Any home within the quota fits into a small one.
 pub const SMALL_REPOSITORY_FACTOR: u64 = 2;
+/// Number of folder stores that have each repository.
+pub const MIRRORS: usize = 2;
+/// Time after which the repositories of an offline store get another one. A reboot must be shorter.
+pub const STORE_REPLACE_TIMEOUT_MS: u64 = 600_000;
+/// Time between the checks of all files of a mirror.
+pub const MIRROR_CHECK_INTERVAL_MS: u64 = 7 * DAY_MS;
+/// Time for which a store is emptied after a request to remove its node. Clients repeat that request until it has finished.
+pub const STORE_LEAVE_TIMEOUT_MS: u64 = 60_000;
 /// Retention of a replaced repository. A backup of the cluster may still refer to it.
 pub const REPOSITORY_RETENTION_MS: u64 = DAY_MS;
 /// Maximum number of named snapshots per home. Each event of its saves lists them all.

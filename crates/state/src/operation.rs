@@ -33,6 +33,7 @@ pub use crate::commands::delivery::{CommandReport, OutcomeFields};
 pub use crate::commands::requests::CreateCommand;
 pub use crate::homes::saves::reports::{JobResult, ReportJob};
 pub use crate::homes::saves::requests::SaveRequest;
+pub use crate::homes::saves::stores::mirrors::{MirrorResult, ReportMirror, Upload};
 pub use crate::homes::{HomePath, ReportedHome};
 pub use crate::leases::queue::Campaign;
 pub use crate::members::AdmitMember;
@@ -381,12 +382,20 @@ pub enum Operation {
     ReviewHome(HomeId),
     /// Applies the request of a user about the saves of a home.
     RequestSave(HomePath, SaveRequest),
-    /// Removes the record of a retired repository.
-    RepositoryDeleted(RepositoryId),
+    /// Applies the result of a node's work on its copy of a repository.
+    ReportMirror(ReportMirror),
     /// Links users to accounts at a provider, and revokes their tokens.
     LinkAccounts(LinkAccounts),
     /// Ends the access of an account that no rule of its provider admits any more.
     SignOut(SignOut),
+    /// Adds and drops mirrors of these repositories.
+    ReviewRepositories(Vec<RepositoryId>),
+    /// Removes a member after other stores have taken over its repositories.
+    RetireMember {
+        id: NodeId,
+        /// Members that the proposing node cannot reach.
+        unreachable: Vec<NodeId>,
+    },
 }
 
 impl Operation {
@@ -481,7 +490,11 @@ impl Operation {
             Self::ReportJob(op) => sessions::homes::report_job(txn, op),
             Self::ReviewHome(id) => sessions::transfers::review(txn, *id),
             Self::RequestSave(path, request) => sessions::homes::request_save(txn, path, request),
-            Self::RepositoryDeleted(id) => homes::saves::stores::deleted(txn, id),
+            Self::ReportMirror(op) => homes::saves::stores::mirrors::report(txn, op),
+            Self::ReviewRepositories(ids) => homes::saves::stores::mirrors::review(txn, ids),
+            Self::RetireMember { id, unreachable } => {
+                homes::saves::stores::removal::retire_member(txn, *id, unreachable)
+            }
             Self::CreateCommand(op) => commands::requests::create(txn, op),
             Self::CommandSent {
                 id,
@@ -613,7 +626,9 @@ impl Operation {
             | Self::ReportJob(_)
             | Self::ReviewHome(_)
             | Self::RequestSave(..)
-            | Self::RepositoryDeleted(_)
+            | Self::ReportMirror(_)
+            | Self::ReviewRepositories(_)
+            | Self::RetireMember { .. }
             | Self::SetRole { .. }
             | Self::SetGroups { .. }
             | Self::ShareSession { .. }

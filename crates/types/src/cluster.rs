@@ -33,6 +33,13 @@ pub struct Cluster {
     /// Problems of the cluster with instructions to solve them, as text; empty if there are none.
     #[serde(default)]
     pub findings: Vec<String>,
+    /// Number of machines that can be destroyed now, without the loss of the quorum or of a save. Does not cover the homes that
+    /// are not saved, or that a finding names.
+    #[serde(default)]
+    pub failure_tolerance: usize,
+    /// Number of persistent homes that are neither saved nor on shared storage.
+    #[serde(default)]
+    pub unsaved_homes: usize,
     /// Members that have a store for homes; absent if there is none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub home_stores: Vec<NodeId>,

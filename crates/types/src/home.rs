@@ -78,7 +78,7 @@ pub struct Snapshot {
     pub bytes: u64,
     /// `false` if the files are from different moments, which can break a database.
     pub exact: bool,
-    /// `true` if its store is offline or lost, or its repository is known to be damaged. Always `false` in events.
+    /// `true` if no store that is online has it without damage. Always `false` in events.
     #[serde(default)]
     pub at_risk: bool,
 }

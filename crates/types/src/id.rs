@@ -268,13 +268,20 @@ text_id!(
     |t| is_word(t, 64)
 );
 text_id!(
+    /// SHA-256 of a file in a repository.
+    FileHash, "hash of a repository file",
+    "64 hexadecimal digits in lower case",
+    "^[0-9a-f]{64}$",
+    |t| SaveId::new(t).is_ok()
+);
+text_id!(
     /// Path of a file in a repository.
     FileName, "name of a repository file",
-    "`config`, `keys/ID`, `index/ID`, `snapshots/ID` or `data/XX/ID`",
-    "^(config|(keys|index|snapshots|data/[0-9a-f]{2})/[0-9a-f]{64})$",
+    "`config`, `keys/ID`, `index/ID`, `lists/ID`, `snapshots/ID` or `data/XX/ID`",
+    "^(config|(keys|index|lists|snapshots|data/[0-9a-f]{2})/[0-9a-f]{64})$",
     |t| t == "config" || t.rsplit_once('/').is_some_and(|(folder, id)| {
         SaveId::new(id).is_ok()
-            && (matches!(folder, "keys" | "index" | "snapshots") || folder.strip_prefix("data/") == id.get(..2))
+            && (matches!(folder, "keys" | "index" | "lists" | "snapshots") || folder.strip_prefix("data/") == id.get(..2))
     })
 );
 

@@ -8,8 +8,10 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::frame::HomeReport;
+use crate::id::FileName;
 use crate::{HomeId, RepositoryId, Revision, SaveId, SessionName, StartId, UserId, UserName};
 
+pub mod list;
 pub mod plan;
 
 /// Maximum size of a file of a repository. Most have 4 MiB, but the list of a folder is never split.
@@ -130,6 +132,9 @@ pub struct RepositoryKey {
     pub id: RepositoryId,
     /// Password for `restic`.
     pub password: String,
+    /// List of the files of its last save; `null` before the first one.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub list: Option<FileName>,
 }
 
 // Not derived, so that the password does not appear in logs.
@@ -152,6 +157,9 @@ pub struct JobReport {
     pub repository: Option<RepositoryId>,
     /// Bytes that the job has added to the repository since its last report.
     pub stored_bytes: u64,
+    /// List of the files that a new save has added, which the agent has stored last; otherwise `null`.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub list: Option<FileName>,
     /// Result so far.
     // openapi-python-client cannot refer to a union of nested objects.
     #[cfg_attr(feature = "openapi", schema(inline))]

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use regent_runtime::saves::{Access, HelperSpec, Thaw};
 use regent_saves::protocol::{self, Job, Mark, Outcome, Reply, Request, Task};
-use regent_types::save::{Duty, HomeJob, JobReport, JobResult, MAX_UNREPORTED_BYTES};
+use regent_types::id::FileName;
+use regent_types::save::list::FileList;
+use regent_types::save::{Duty, HomeJob, JobReport, JobResult, MAX_UNREPORTED_BYTES, RepositoryKey};
 use regent_types::{FencingToken, SaveId, StartId};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::time::{Instant, timeout};
@@ -54,6 +56,10 @@ pub(super) struct Helper<'a> {
     stored_bytes: u64,
     /// Part of `stored_bytes` that the log has.
     reported_bytes: u64,
+    /// Files that the job has added, and the configuration.
+    files: FileList,
+    /// Name under which the store has `files`.
+    list: Option<FileName>,
 }
 
 impl<'a> Helper<'a> {
@@ -67,6 +73,8 @@ impl<'a> Helper<'a> {
             output: None,
             stored_bytes: 0,
             reported_bytes: 0,
+            files: FileList::default(),
+            list: None,
         }
     }
 
@@ -136,23 +144,13 @@ impl<'a> Helper<'a> {
                     return Err(Failure::new(error));
                 }
                 (Request::Get { name, range }, Some(key)) => {
-                    let file = saves
-                        .client
-                        .repository_file(&saves.agent, &key.id, &name.parse()?, range)
-                        .await;
-                    content = file.map_err(|error| store_failure(&error))?;
+                    content = self.get(key, name.parse()?, range).await?;
                     !content.is_empty()
                 }
                 (Request::Put(name), Some(key))
                     if access == Access::Read && self.stored_bytes < job.max_bytes =>
                 {
-                    let bytes = body.len() as u64;
-                    let added = saves
-                        .client
-                        .add_repository_file(&saves.agent, &key.id, &name.parse()?, body)
-                        .await;
-                    added.map_err(|error| store_failure(&error))?;
-                    self.stored_bytes += bytes;
+                    self.put(key, name.parse()?, body).await?;
                     if self.stored_bytes - self.reported_bytes >= MAX_UNREPORTED_BYTES {
                         let reported = self.report(JobResult::Progress(progress)).await;
                         reported.map_err(|error| store_failure(&error))?;
@@ -198,18 +196,65 @@ impl<'a> Helper<'a> {
 
     /// Fails if the store has lost a save. The helper does not ask the store about an unchanged home.
     pub(super) async fn require_save(&mut self, save: &SaveId) -> Result<(), Failure> {
-        let (Saves { client, agent, .. }, Some(key)) = (self.saves, &self.job.repository) else {
+        let Some(key) = &self.job.repository else {
             return Ok(());
         };
-        let file = client
-            .repository_file(agent, &key.id, &format!("snapshots/{save}").parse()?, None)
-            .await;
-        if file.map_err(|error| store_failure(&error))?.is_empty() {
+        if self
+            .get(key, format!("snapshots/{save}").parse()?, None)
+            .await?
+            .is_empty()
+        {
             return Err(Failure {
                 error: "the repository is damaged: the last save is missing".to_owned(),
                 damaged: true,
             });
         }
+        Ok(())
+    }
+
+    /// Stores the list of the files that the job has added. The report of the save names it.
+    pub(super) async fn store_list(&mut self) -> Result<(), Failure> {
+        let Some(key) = &self.job.repository else {
+            return Ok(());
+        };
+        let previous = key
+            .list
+            .as_ref()
+            .and_then(|list| Some((list.clone(), list.content_hash()?)));
+        self.files.0.extend(previous);
+        let content = self.files.to_string().into_bytes();
+        let name: FileName = format!("lists/{}", protocol::file_hash(&content)).parse()?;
+        self.put(key, name.clone(), content).await?;
+        self.list = Some(name);
+        Ok(())
+    }
+
+    /// Returns a file or a part of it. The result is empty if the file does not exist.
+    async fn get(
+        &mut self,
+        key: &RepositoryKey,
+        name: FileName,
+        range: Option<(u32, u32)>,
+    ) -> Result<Vec<u8>, Failure> {
+        let Saves { client, agent, .. } = self.saves;
+        let file = client.repository_file(agent, &key.id, &name, range).await;
+        let content = file.map_err(|error| store_failure(&error))?;
+        if name == FileName::config() {
+            self.files.0.insert(name, protocol::file_hash(&content));
+        }
+        Ok(content)
+    }
+
+    async fn put(&mut self, key: &RepositoryKey, name: FileName, content: Vec<u8>) -> Result<(), Failure> {
+        let Saves { client, agent, .. } = self.saves;
+        let bytes = content.len() as u64;
+        let hash = name
+            .content_hash()
+            .unwrap_or_else(|| protocol::file_hash(&content));
+        let added = client.add_repository_file(agent, &key.id, &name, content).await;
+        added.map_err(|error| store_failure(&error))?;
+        self.stored_bytes += bytes;
+        self.files.0.insert(name, hash);
         Ok(())
     }
 
@@ -226,6 +271,7 @@ impl<'a> Helper<'a> {
             ticket: self.job.ticket,
             repository: self.job.repository.as_ref().map(|key| key.id.clone()),
             stored_bytes: self.stored_bytes - self.reported_bytes,
+            list: self.list.clone(),
             result,
         };
         self.saves
@@ -238,7 +284,7 @@ impl<'a> Helper<'a> {
 }
 
 /// Omits ids of requests and addresses, so that the same failure has the same text and needs no further entry in the log.
-fn store_failure(error: &regent_client::Error) -> Failure {
+pub(super) fn store_failure(error: &regent_client::Error) -> Failure {
     tracing::debug!(%error, "request to the store failed");
     Failure::new(
         error

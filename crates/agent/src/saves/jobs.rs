@@ -10,7 +10,7 @@ use regent_types::save::{Duty, HomeJob, HomeWork, JobRequest, JobResult};
 use regent_types::{FencingToken, HomeId, RepositoryId, Revision, SaveId};
 use tokio::io::AsyncWrite;
 
-use super::helper::{Failure, Helper};
+use super::helper::{Failure, Helper, store_failure};
 use super::notes::Note;
 use super::{Lane, Saves};
 
@@ -59,10 +59,16 @@ impl Saves {
             }
         };
         tracing::debug!(duty = ?job.duty, ?result, "job ended");
+        let is_save = matches!(result, JobResult::Saved { .. });
         match helper.report(result).await {
             Ok(()) => ran,
             Err(error) => {
                 tracing::warn!(%error, "failed to commit the result of a job; asking for the next one");
+                // Tells the owner that the stores lack the files of the save. If the job is outdated, this is rejected too.
+                if is_save {
+                    let Failure { error, damaged } = store_failure(&error);
+                    drop(helper.report(JobResult::Failed { error, damaged }).await);
+                }
                 Ran::Failed
             }
         }
@@ -186,6 +192,9 @@ impl Execution<'_, '_> {
             return Err(Failure::new(
                 "a program outside the session keeps changing the files",
             ));
+        }
+        if base.is_none_or(|base| base.save != saved.mark.save) {
+            self.helper.store_list().await?;
         }
 
         let base = Some((repository, saved.mark));

@@ -17,7 +17,10 @@ skips the wait, but fails if the member has not caught up with the log.";
 
 const REMOVE_HELP: &str = "\
 The node ID of a removed member cannot be used again. Fails if the remaining members would have
-no quorum.";
+no quorum. If the node still runs, the command first waits until other stores have its saves.";
+
+/// Interval at which a removal is requested again while saves are being copied.
+const REMOVE_INTERVAL: std::time::Duration = std::time::Duration::from_secs(2);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -42,6 +45,9 @@ pub(crate) enum Command {
     Remove {
         /// Node ID of the member.
         id: NodeId,
+        /// Do not wait, and remove it even if its store has the last copy of a save.
+        #[arg(long)]
+        force: bool,
     },
     /// Transfer leadership to another node, for example before maintenance.
     #[command(after_help = "Writes are delayed during the transfer, but do not fail.")]
@@ -113,20 +119,34 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
         Command::Status | Command::Members => show(&client.cluster().await?, format),
         Command::Add { expires_in } => add(client, expires_in, format).await,
         Command::Promote { id } => show(&client.promote_member(id).await?, format),
-        Command::Remove { id } => {
-            if client.cluster().await?.home_stores.contains(&id) {
-                output::note(&format!(
-                    "node {id} has a store of homes. Its snapshots stay available only if another node has that folder or bucket as --home-store"
-                ));
-            }
-            show(&client.remove_member(id).await?, format)
-        }
+        Command::Remove { id, force: true } => show(&client.force_remove_member(id).await?, format),
+        Command::Remove { id, force: false } => show(&remove(client, id).await?, format),
         Command::Transfer { to } => show(&client.transfer_leadership(to).await?, format),
         Command::Unfreeze { .. } => show(&client.unfreeze().await?, format),
         Command::Backup(args) => recovery::backup(client, args, format).await,
         Command::Restore(_) | Command::Recover(_) => {
             unreachable!("handled without a cluster")
         }
+    }
+}
+
+/// Repeats the request until other stores have the saves of the node, and shows new findings meanwhile.
+async fn remove(client: &Client, id: NodeId) -> anyhow::Result<Cluster> {
+    let mut shown = Vec::new();
+    loop {
+        let cluster = client.remove_member(id).await?;
+        if !cluster.home_stores.contains(&id) {
+            return Ok(cluster);
+        }
+        for finding in cluster
+            .findings
+            .iter()
+            .filter(|finding| !shown.contains(*finding))
+        {
+            output::note(finding);
+        }
+        shown = cluster.findings;
+        tokio::time::sleep(REMOVE_INTERVAL).await;
     }
 }
 
@@ -159,6 +179,17 @@ async fn add(client: &Client, expires_in: Option<HumanDuration>, format: Format)
     print_secret(format, &token)
 }
 
+fn tolerance(cluster: &Cluster) -> String {
+    let line = match cluster.failure_tolerance {
+        1 => "failure tolerance: 1 machine".to_owned(),
+        machines => format!("failure tolerance: {machines} machines"),
+    };
+    match cluster.unsaved_homes {
+        0 => line,
+        homes => format!("{line}; homes that are not saved: {homes} (see `regent home list`)"),
+    }
+}
+
 fn show(cluster: &Cluster, format: Format) -> anyhow::Result<()> {
     match format {
         Format::Json | Format::Yaml => output::document(format, cluster),
@@ -172,6 +203,7 @@ fn show(cluster: &Cluster, format: Format) -> anyhow::Result<()> {
                 cluster.node
             ))?;
             output::records(format, &cluster.members, &COLUMNS, row)?;
+            output::line(tolerance(cluster))?;
             if cluster.findings.is_empty() {
                 output::line("no problems found")?;
             }

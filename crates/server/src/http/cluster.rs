@@ -16,7 +16,7 @@ use regent_types::{Revision, Time};
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
-use super::findings;
+use super::{findings, tolerance};
 use crate::api::error::{ApiError, Result};
 use crate::api::openapi::{ReadProblems, WriteProblems};
 use crate::api::query::{Consistency, NoQuery, Query, Read};
@@ -113,6 +113,7 @@ pub(super) async fn unfreeze(Query(NoQuery {}): Query<NoQuery>, request: WriteRe
 /// Returns this node's view of the cluster, for operators.
 pub(super) fn cluster_status(app: &AppState, view: &View) -> Cluster {
     let mut status = public_status(app, view);
+    status.findings.extend(tolerance::findings(app, &view.state));
     status
         .findings
         .extend(findings::of_sessions(&view.state, app.node().cluster_now()));
@@ -143,6 +144,8 @@ fn public_status(app: &AppState, view: &View) -> Cluster {
         term: status.term,
         feature_level: view.state.feature_level(),
         findings,
+        failure_tolerance: tolerance::failure_tolerance(app, &view.state),
+        unsaved_homes: tolerance::unsaved_homes(&view.state),
         home_stores: view.state.stores().map(|(node, _)| node).collect(),
         members: status
             .members

@@ -9,8 +9,8 @@ use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
-use regent_state::operation::{self, ReportJob};
-use regent_state::record::{Agent, Password};
+use regent_state::operation::{self, MirrorResult, ReportJob, ReportMirror};
+use regent_state::record::{Agent, Password, Repository};
 use regent_state::{Caller, Leadership, Meta, Operation, Outcome, Permission};
 use regent_types::id::FileName;
 use regent_types::save::{HomeJob, HomeWorkList, JobReport, JobRequest, JobResult, POLL_SECONDS};
@@ -27,7 +27,8 @@ use crate::api::{body, response};
 use crate::app::AppState;
 use crate::ids;
 use crate::request::{ReadRequest, WriteRequest};
-use crate::stores::{FileAction, FileRequest, StoreError, remote};
+use crate::stores::mirrored::Mirrored;
+use crate::stores::{StoreError, hash_of};
 
 /// Pause before a list of work is derived again: at least this, and a multiple of the time that it took.
 const MIN_PAUSE: Duration = Duration::from_millis(10);
@@ -146,7 +147,7 @@ pub(super) async fn begin_job(Name(agent): Name<AgentId>, request: WriteRequest)
 
 /// Report the result of a job
 ///
-/// For agents. Answers 409 if the home was saved, moved or reverted after the job began.
+/// For agents. Answers 409 if the home was saved, moved or reverted after the job began, or if no store has all files of a new save.
 #[utoipa::path(post, path = "/api/v1/agents/{id}/homes/reports", tag = "agents", operation_id = "reportHomeJob",
     request_body = JobReport,
     params(("id" = AgentId, Path, description = "Agent id")),
@@ -158,8 +159,18 @@ pub(super) async fn report_job(Name(agent): Name<AgentId>, request: WriteRequest
         ticket,
         repository,
         stored_bytes,
+        list,
         result,
     } = request.json()?;
+    let view = request.app.read().await?;
+    let mut upload = None;
+    if let (JobResult::Saved { .. }, Some(id), Some(list)) = (&result, &repository, list)
+        && list.is_list()
+        && let Some(granted) = view.state.writable_repository(&agent, id)
+    {
+        let confirmed = mirrored(&request.app, &view.state, granted).confirm(list).await;
+        upload = Some(confirmed.map_err(|error| store_error(&view.state, id, error))?);
+    }
     let result = match result {
         JobResult::Progress(bytes) => operation::JobResult::Progress(bytes),
         JobResult::Saved {
@@ -187,9 +198,9 @@ pub(super) async fn report_job(Name(agent): Name<AgentId>, request: WriteRequest
         ticket,
         repository,
         stored_bytes,
+        upload,
         result,
     });
-    let view = request.app.read().await?;
     propose_if_needed(&request, &view.state, report)
         .await
         .map(response::no_content)
@@ -228,20 +239,37 @@ pub(super) async fn read_file(
     Name(id): Name<AgentId>,
     Query(file): Query<File>,
 ) -> Result<Response> {
+    let permit = TRANSFERS.open(request.caller())?;
+    let view = request.view(Read::default()).await?;
+    view.authorize(Permission::ConnectAgent(&id))?;
+    let state = view.state();
+    let granted = state
+        .readable_repository(&id, &file.repository)
+        .ok_or_else(|| not_granted(&id))?;
+
     let is_part = file.offset.or(file.length).is_some();
-    let action =
-        FileAction::Get(is_part.then_some((file.offset.unwrap_or(0), file.length.unwrap_or(u32::MAX))));
-    let (file, permit) = grant(&request, &id, file, action).await?;
-    Ok(Bytes::from_owner(Counted(
-        transfer(request.app(), &file, Bytes::new()).await?,
-        permit,
-    ))
-    .into_response())
+    let range = is_part.then_some((file.offset.unwrap_or(0), file.length.unwrap_or(u32::MAX)));
+    let mut stores = mirrored(request.app(), state, granted);
+    let content = stores.read(&file.name, range).await;
+    for store in stores.damaged {
+        tracing::warn!(repository = %granted.id, %store, "a file in a store is missing or damaged; using another store");
+        let report = ReportMirror {
+            repository: granted.id.clone(),
+            store: store.clone(),
+            ticket: state.revision(),
+            result: MirrorResult::Damaged,
+        };
+        // If this fails, the next read or check finds the damage again.
+        drop(request.app().propose_own(Operation::ReportMirror(report)).await);
+    }
+    let content = content.map_err(|error| store_error(state, &granted.id, error))?;
+    Ok(Bytes::from_owner(Counted(content, permit)).into_response())
 }
 
 /// Add a file to a repository
 ///
-/// For the agent that saves the home. A file has at most 64 MiB. An existing file stays as it is. Answers 409 if the store is full.
+/// For the agent that saves the home. A file has at most 64 MiB, and the SHA-256 that its name contains. An existing file stays as
+/// it is. Answers 409 if the stores are full.
 #[utoipa::path(put, path = "/api/v1/agents/{id}/homes/files", tag = "agents", operation_id = "addRepositoryFile",
     params(("id" = AgentId, Path, description = "Agent id"), File),
     request_body(content = inline(Binary), content_type = "application/octet-stream"),
@@ -258,59 +286,45 @@ pub(super) async fn add_file(
         .authorize(&app.node().view().state, Permission::ConnectAgent(&id))?;
     // Before the grant, because a client that is still sending would not see the refusal.
     let content = body::read_file(upload, &request.caller().principal).await?;
-    let (file, _permit) = grant(&request, &id, file, FileAction::Put).await?;
-    transfer(&app, &file, content)
-        .await
-        .map(|_| StatusCode::NO_CONTENT.into_response())
-}
-
-async fn grant(
-    request: &ReadRequest,
-    agent: &AgentId,
-    file: File,
-    action: FileAction,
-) -> Result<(FileRequest, Permit<'static>)> {
-    let permit = TRANSFERS.open(request.caller())?;
-    let (view, File { repository, name, .. }) = (request.view(Read::default()).await?, file);
-    view.authorize(Permission::ConnectAgent(agent))?;
-    let is_granted = view
-        .state()
-        .grants_repository(agent, &repository, action == FileAction::Put);
-    let granted = view.state().repository(&repository).filter(|_| is_granted);
-    let granted = granted
-        .ok_or_else(|| ApiError::forbidden(format!("agent {agent} has no job that needs this repository")))?;
-    if action == FileAction::Put && view.state().exceeds_store_quota(granted) {
+    let _permit = TRANSFERS.open(request.caller())?;
+    let view = request.view(Read::default()).await?;
+    view.authorize(Permission::ConnectAgent(&id))?;
+    let state = view.state();
+    let granted = state
+        .writable_repository(&id, &file.repository)
+        .ok_or_else(|| not_granted(&id))?;
+    if state.exceeds_store_quota(granted) {
         let detail = "the saves of its owner have reached their quota in the store; delete files, snapshots or homes and wait for a day, \
                       or let an admin raise the disk quota";
         return Err(ApiError::new(Code::QuotaExceeded, detail));
     }
-    Ok((
-        FileRequest {
-            store: granted.store.clone(),
-            repository,
-            name,
-            action,
-        },
-        permit,
-    ))
+    if let Some(hash) = file.name.content_hash()
+        && hash != hash_of(&content).await
+    {
+        return Err(ApiError::field("name", "must contain the SHA-256 of the body"));
+    }
+    let added = mirrored(&app, state, granted).add(&file.name, &content).await;
+    added.map_err(|error| store_error(state, &granted.id, error))?;
+    Ok(StatusCode::NO_CONTENT.into_response())
 }
 
-async fn transfer(app: &AppState, file: &FileRequest, content: Bytes) -> Result<Bytes> {
-    remote::serve(app.node(), app.home_store(), file, content)
-        .await
-        .map_err(|error| {
-            // Clients repeat a request with 503.
-            let is_lasting =
-                error == StoreError::Full || app.node().view().state.store_of(&file.repository).is_none();
-            ApiError::new(
-                if is_lasting {
-                    Code::WrongState
-                } else {
-                    Code::NotServing
-                },
-                error.to_string(),
-            )
-        })
+fn mirrored<'a>(app: &'a AppState, state: &regent_state::State, repository: &'a Repository) -> Mirrored<'a> {
+    Mirrored::new(app.node(), app.home_store(), state, repository)
+}
+
+fn not_granted(agent: &AgentId) -> ApiError {
+    ApiError::forbidden(format!("agent {agent} has no job that needs this repository"))
+}
+
+fn store_error(state: &regent_state::State, repository: &RepositoryId, error: StoreError) -> ApiError {
+    let code = match error {
+        // Clients repeat a request with 503.
+        StoreError::Failed | StoreError::Unreachable if state.is_online(repository) => Code::NotServing,
+        StoreError::Failed | StoreError::Unreachable | StoreError::Full | StoreError::Damaged => {
+            Code::WrongState
+        }
+    };
+    ApiError::new(code, error.to_string())
 }
 
 /// A body that counts as a transfer until its client has read it.

@@ -117,16 +117,27 @@ pub(super) async fn join(
     Ok(response::json(StatusCode::CREATED, done.revision, &joined))
 }
 
+/// Query of `DELETE /cluster/members/{id}`.
+#[derive(Debug, serde::Deserialize, utoipa::IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct Removal {
+    /// Removes the node at once, even if its store has the last copy of a save.
+    #[serde(default)]
+    force: bool,
+}
+
 /// Remove a member
 ///
 /// Removes the node permanently: its id cannot be used again. Answers 409 if the remaining voters would have no
-/// quorum. Requires the role admin.
+/// quorum, or if its store has the last copy of a save. Requires the role admin.
 #[utoipa::path(delete, path = "/api/v1/cluster/members/{id}", tag = "cluster", operation_id = "removeMember",
-    params(("id" = u64, Path, description = "Node id")),
-    responses((status = 200, description = "The cluster. The member leaves the Raft configuration shortly afterwards", body = Cluster), WriteProblems))]
+    params(("id" = u64, Path, description = "Node id"), Removal),
+    responses((status = 200, description = "The cluster. The member leaves the Raft configuration shortly afterwards", body = Cluster),
+        (status = 202, description = "Other stores are taking over its saves. Repeat the request within a minute", body = Cluster), WriteProblems))]
 pub(super) async fn remove(
     Name(id): Name<NodeId>,
-    Query(NoQuery {}): Query<NoQuery>,
+    Query(Removal { force }): Query<Removal>,
     request: WriteRequest,
 ) -> Result<Response> {
     request.authorize(Permission::RemoveMember)?;
@@ -149,14 +160,30 @@ pub(super) async fn remove(
         );
         return Err(ApiError::new(Code::WrongState, message));
     }
-    let reason = String::new();
-    let done = request.propose(Operation::RemoveMember { id, reason }).await?;
+    let operation = if force {
+        Operation::RemoveMember {
+            id,
+            reason: "forced".to_owned(),
+        }
+    } else {
+        let unreachable = status.members.iter().filter(|member| !member.reachable);
+        Operation::RetireMember {
+            id,
+            unreachable: unreachable.map(|member| member.id).collect(),
+        }
+    };
+    let done = request.propose(operation).await?;
     let view = app
         .node()
         .wait_for(done.revision, Instant::now() + REQUEST_DEADLINE)
         .await?;
+    let is_waiting = view.state.member(&id).is_some_and(|member| member.is_live());
     Ok(response::json(
-        StatusCode::OK,
+        if is_waiting {
+            StatusCode::ACCEPTED
+        } else {
+            StatusCode::OK
+        },
         done.revision,
         &cluster_status(app, &view),
     ))

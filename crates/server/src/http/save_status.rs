@@ -1,5 +1,7 @@
 //! Describes saves, moves and stores: for the owners of homes, for drains, for `GET /cluster` and for metrics.
 
+use std::collections::BTreeSet;
+
 use regent_state::record::{Agent, Folder, Home, MovePhase, Saves};
 use regent_state::{SavedHome, State};
 use regent_types::agent::DrainStatus;
@@ -18,7 +20,7 @@ pub(super) fn view(saves: &Saves, state: Option<&State>) -> HomeSaves {
         created_at: snapshot.save.at.into(),
         bytes: snapshot.save.bytes,
         exact: snapshot.save.is_exact,
-        at_risk: state.is_some_and(|state| !state.is_intact(&snapshot.save.repository)),
+        at_risk: state.is_some_and(|state| !state.is_intact(&snapshot.save)),
     });
     HomeSaves {
         saved_at: saves.restore_point().map(|save| save.at.into()),
@@ -186,7 +188,7 @@ pub(super) fn gauges(state: &State, now: u64) -> [(&'static str, u64); 6] {
                 .filter(|saves| saves.history.latest.is_some())
                 .count() as u64,
         ),
-        ("regent_homes_unprotected", unprotected(state).count() as u64),
+        ("regent_homes_unprotected", count_unprotected(state, now)),
         (
             "regent_home_save_age_seconds",
             oldest.map_or(0, |at| now.saturating_sub(at) / 1_000),
@@ -208,6 +210,20 @@ pub(super) fn gauges(state: &State, now: u64) -> [(&'static str, u64); 6] {
             stores().filter(|store| store.problem.is_some()).count() as u64,
         ),
     ]
+}
+
+/// Also counts the homes that wait for a second mirror.
+fn count_unprotected(state: &State, now: u64) -> u64 {
+    let mut homes: BTreeSet<_> = unprotected(state).map(|(saves, _)| saves.id).collect();
+    let stores = state.store_map(now);
+    if stores.can_protect() {
+        let waiting = state
+            .all_saves()
+            .values()
+            .filter(|saves| stores.depends_on_one_machine(saves));
+        homes.extend(waiting.map(|saves| saves.id));
+    }
+    homes.len() as u64
 }
 
 fn name(home: &Home) -> String {

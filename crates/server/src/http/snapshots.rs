@@ -199,11 +199,20 @@ pub(super) async fn home_key(
         let why = "this save is in the repository of the home from which it was copied; run a session in the copy first, or export it";
         return Err(regent_state::Rejection::WrongState(why.to_owned()).into());
     }
-    let stores: Vec<_> = view
+    let mut stores: Vec<_> = view
         .state
         .stores()
-        .filter(|(_, store)| store.id == repository.store)
+        .filter(|(_, store)| repository.mirrors.contains_key(&store.id))
         .collect();
+    stores.sort_by_key(|(_, store)| {
+        (
+            !repository.mirrors[&store.id].has(save.number),
+            store.problem.is_some(),
+        )
+    });
+    // The key has only one path.
+    let best = stores.first().map(|(_, store)| &store.location);
+    stores.retain(|(_, store)| Some(&store.location) == best);
     let key = api::HomeKey {
         repository: format!(
             "{}/{}",

@@ -18,6 +18,9 @@ pub(crate) struct NodeInfo {
     pub(crate) disk_free: Option<u64>,
     /// Size of that disk in bytes.
     pub(crate) disk_total: Option<u64>,
+    /// Equal for nodes that fail together; see [`machine`].
+    #[serde(default)]
+    pub(crate) machine: String,
 }
 
 impl NodeInfo {
@@ -26,6 +29,7 @@ impl NodeInfo {
         let disk = data_dir.and_then(|data_dir| rustix::fs::statvfs(data_dir).ok());
         Self {
             version: version(),
+            machine: machine(),
             supported_level: supported_level(),
             disk_free: disk
                 .as_ref()
@@ -39,6 +43,12 @@ impl NodeInfo {
     pub(crate) fn to_json(&self) -> String {
         serde_json::to_string(self).expect("numbers and strings can be written as JSON")
     }
+}
+
+/// Returns the boot id of the kernel, which containers share with their host. Nodes that cannot read it count as one machine.
+pub(crate) fn machine() -> String {
+    let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id");
+    id.unwrap_or_default().trim().to_owned()
 }
 
 /// Returns the program version. Upgrade tests let a process play the next version, which has the suffix `+next`.

@@ -35,6 +35,14 @@ pub(crate) async fn serve(
             .map(|(id, store)| (store.problem.is_some(), id != node.id(), id))
             .collect()
     };
+    // A machine without power refuses no connection, so each file would wait for the timeout.
+    let status = node.status();
+    members.retain(|(_, _, id)| {
+        status
+            .members
+            .iter()
+            .any(|member| member.id == *id && member.reachable)
+    });
     members.sort();
     for (_, is_other, member) in members {
         let attempt = async {

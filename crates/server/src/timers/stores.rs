@@ -1,19 +1,22 @@
-//! Keeps the record of this node's store up to date, and deletes its retired repositories.
+//! Keeps the record of this node's store up to date.
 //!
-//! The leader also marks the stores of unreachable members as offline, so that their homes are saved elsewhere. Invariant: a
-//! repository is deleted only if the log has retired it. One that the log does not know is only reported.
+//! The leader also marks the stores of unreachable members as offline, and gives repositories other stores. Invariant: a
+//! repository that the log does not know is only reported, never deleted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use regent_state::limits::cut;
+use regent_state::operation::{MirrorResult, ReportMirror};
 use regent_state::record::{Store, StoreFields};
 use regent_state::{Operation, State};
 use regent_types::{NodeId, RepositoryId, StoreId};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::mirrors;
 use crate::cluster::ClusterHandle;
+use crate::leader::node_info::machine;
 use crate::stores::HomeStore;
 
 /// Intervals of the checks. Requests to a bucket can cost money.
@@ -23,13 +26,14 @@ const BUCKET_INTERVAL: Duration = Duration::from_secs(15);
 const LIST_INTERVAL: Duration = Duration::from_mins(10);
 /// Timeout of a check, also on a disk that hangs.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
-/// Time after which a store that fails counts as offline. All its homes are then uploaded again, so a restart must be shorter.
+/// Time after which a store that fails counts as offline. Homes without another mirror are then uploaded again.
 const OFFLINE_TIMEOUT: Duration = Duration::from_mins(1);
 /// A store counts as full if a few files of the usual size no longer fit.
 const ROOM_BYTES: u64 = 16 << 20;
-/// Unknown repositories that are named, and retired ones that are deleted in one pass.
+/// Number of unknown repositories that are named.
 const MAX_UNKNOWN: usize = 10;
-const MAX_DELETED: usize = 100;
+/// Number of repositories in one entry of the log.
+const MAX_REVIEWED: usize = 500;
 
 /// Runs until it is dropped.
 pub(crate) async fn run(cluster: ClusterHandle, store: Option<Arc<HomeStore>>) {
@@ -41,14 +45,20 @@ pub(crate) async fn run(cluster: ClusterHandle, store: Option<Arc<HomeStore>>) {
     let mut applied = cluster.node().applied();
     while cluster.node().view().state.member(&cluster.id()).is_none() && applied.changed().await.is_ok() {}
     let is_bucket = store.as_ref().is_some_and(|store| store.folder.is_none());
-    loop {
-        watch.pass(store.as_deref()).await;
-        sleep(if is_bucket {
-            BUCKET_INTERVAL
-        } else {
-            FOLDER_INTERVAL
-        })
-        .await;
+    let interval = if is_bucket {
+        BUCKET_INTERVAL
+    } else {
+        FOLDER_INTERVAL
+    };
+    let watch = async {
+        loop {
+            watch.pass(store.as_deref()).await;
+            sleep(interval).await;
+        }
+    };
+    match &store {
+        Some(store) => tokio::join!(watch, mirrors::run(&cluster, store)).1,
+        None => watch.await,
     }
 }
 
@@ -75,7 +85,7 @@ impl Watch<'_> {
         if own.as_ref() != recorded(node.id()) {
             self.propose(Operation::SetStore {
                 node: node.id(),
-                store: own.clone(),
+                store: own,
             })
             .await;
         }
@@ -95,8 +105,16 @@ impl Watch<'_> {
                 .await;
             }
         }
-        if let Some((store, own)) = store.zip(own.filter(|own| own.problem.is_none())) {
-            self.delete_retired(&view.state, store, &own).await;
+        if leads {
+            self.review(&view.state).await;
+        }
+    }
+
+    async fn review(&self, state: &State) {
+        let stores = state.store_map(state.cluster_time(self.cluster.node().log_now()));
+        let due: Vec<_> = stores.repositories_to_review().take(MAX_REVIEWED).collect();
+        if !due.is_empty() {
+            self.propose(Operation::ReviewRepositories(due)).await;
         }
     }
 
@@ -107,27 +125,28 @@ impl Watch<'_> {
         .await;
         let checked = checked.unwrap_or_else(|_| Err("it does not answer".to_owned()));
         let is_offline = self.fails_for_long(self.cluster.id(), checked.is_err());
-        let boot = || std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok();
         let mut own = Store {
             id: recorded.map_or_else(
                 || StoreId::new("unknown").expect("a valid id"),
                 |old| old.id.clone(),
             ),
             location: store.location.clone(),
-            machine: store
-                .folder
-                .as_ref()
-                .and_then(|_| boot())
-                .unwrap_or_default()
-                .trim()
-                .to_owned(),
+            machine: store.folder.is_some().then(machine),
+            is_checked: false,
             is_full: false,
             problem: None,
             unknown: recorded.map(|old| old.unknown.clone()).unwrap_or_default(),
             optional: StoreFields::default(),
         };
         match (checked, recorded) {
-            (Ok(found), _) => (own.id, own.is_full) = found,
+            (Ok((id, is_full)), _) => {
+                if id != own.id {
+                    self.next_list = Instant::now();
+                }
+                own.is_checked = store.complete_as.lock().as_ref() == Some(&id) || self.is_unused(&id);
+                own.id = id;
+                own.is_full = is_full;
+            }
             (Err(_), Some(old)) if !is_offline || old.problem.is_some() => return old.clone(),
             (Err(error), _) => {
                 tracing::error!(
@@ -138,51 +157,46 @@ impl Watch<'_> {
             }
         }
         if self.next_list <= Instant::now()
-            && let Ok(Some(unknown)) = timeout(CHECK_TIMEOUT, self.unknown(store)).await
+            && let Ok(Some(unknown)) = timeout(CHECK_TIMEOUT, self.unknown(store, &own.id)).await
         {
-            (own.unknown, self.next_list) = (unknown, Instant::now() + LIST_INTERVAL);
+            own.unknown = unknown;
+            self.next_list = Instant::now() + LIST_INTERVAL;
         }
         own
     }
 
-    /// Returns repositories that the log knew neither before nor after the list.
-    async fn unknown(&self, store: &HomeStore) -> Option<Vec<RepositoryId>> {
-        let before = self.cluster.node().view();
-        let (listed, after) = (store.repositories().await.ok()?, self.cluster.read().await.ok()?);
-        let is_unknown = |id: &RepositoryId| {
-            before
-                .state
-                .repository(id)
-                .or(after.state.repository(id))
-                .is_none()
-        };
-        Some(listed.into_iter().filter(is_unknown).take(MAX_UNKNOWN).collect())
+    fn is_unused(&self, store: &StoreId) -> bool {
+        let view = self.cluster.node().view();
+        !view
+            .state
+            .repositories()
+            .values()
+            .any(|one| one.mirrors.contains_key(store))
     }
 
-    /// Deletes the retired repositories of this store, early if it is full. Those of lost stores only lose their records.
-    async fn delete_retired(&self, state: &State, store: &HomeStore, own: &Store) {
-        // The time of this state: a later correction moves both the clock and the deadlines.
-        let now = state.cluster_time(self.cluster.node().log_now());
-        let due = state.retired_repositories().filter(|repository| {
-            let is_due = repository.delete_at.is_some_and(|at| at.0 <= now);
-            if repository.store == own.id {
-                is_due || own.is_full
-            } else {
-                is_due && state.stores().all(|(_, other)| other.id != repository.store)
-            }
-        });
-        for id in due
-            .take(MAX_DELETED)
-            .map(|repository| repository.id.clone())
-            .collect::<Vec<_>>()
-        {
-            match store.delete(&id).await {
-                Ok(()) => self.propose(Operation::RepositoryDeleted(id)).await,
-                Err(error) => {
-                    tracing::warn!(repository = %id, %error, "failed to delete repository; retrying");
-                }
+    /// Returns repositories that the log knew neither before nor after the list. Reports those that it expects only in other stores.
+    async fn unknown(&self, store: &HomeStore, own: &StoreId) -> Option<Vec<RepositoryId>> {
+        let before = self.cluster.node().view();
+        let listed = store.repositories().await.ok()?;
+        let after = self.cluster.read().await.ok()?;
+        let mut unknown = Vec::new();
+        for id in listed {
+            let records = [&before, &after].map(|view| view.state.repository(&id));
+            let mut records = records.into_iter().flatten().peekable();
+            if records.peek().is_none() {
+                unknown.push(id);
+            } else if !records.any(|one| one.mirrors.contains_key(own) || one.surplus.contains(own)) {
+                let report = ReportMirror {
+                    repository: id,
+                    store: own.clone(),
+                    ticket: after.revision,
+                    result: MirrorResult::Found,
+                };
+                self.propose(Operation::ReportMirror(report)).await;
             }
         }
+        unknown.truncate(MAX_UNKNOWN);
+        Some(unknown)
     }
 
     fn fails_for_long(&mut self, node: NodeId, fails: bool) -> bool {

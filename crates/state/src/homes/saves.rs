@@ -146,8 +146,8 @@ impl State {
         let writer = &saves.writer;
         Some(match (saves.obstacle(), &saves.history.latest) {
             (Some(error), _) => error.clone(),
-            (None, Some(save)) if !self.is_intact(&save.repository) => {
-                "its last save is damaged, or in a store that is offline".to_owned()
+            (None, Some(save)) if !self.is_intact(save) => {
+                "its last save is damaged, or only in stores that are offline".to_owned()
             }
             _ if saves.is_abandoned => {
                 format!("agent {writer} is lost, and no other agent has restored the home")
@@ -155,8 +155,20 @@ impl State {
             _ if self.agent(writer).is_none_or(|agent| agent.is_lost) => {
                 format!("agent {writer} is lost; if it does not return, run `regent agent lost {writer}`")
             }
-            _ => return self.failed_rescue(saves),
+            _ => return self.failed_rescue(saves).or_else(|| self.damaged_snapshot(saves)),
         })
+    }
+
+    fn damaged_snapshot(&self, saves: &Saves) -> Option<String> {
+        let damaged = saves
+            .history
+            .snapshots
+            .iter()
+            .find(|snapshot| !self.is_intact(&snapshot.save))?;
+        Some(format!(
+            "its snapshot {} is damaged, or only in stores that are offline or lost; bring back such a store, or delete the snapshot",
+            damaged.name
+        ))
     }
 
     /// Returns the error of an agent that cannot rescue an old copy, which may have files that nothing else has.

@@ -39,6 +39,10 @@ optional_fields! {
     MemberFields {
         /// Its store for homes.
         store: crate::record::Store = crate::level::FIRST_LEVEL,
+        /// Time from which other stores replace that one. Set while it is offline.
+        store_replaced_at: crate::time::Deadline = crate::level::FIRST_LEVEL,
+        /// Time until which its repositories move to other stores, because an admin is removing it.
+        leaves_until: crate::time::Deadline = crate::level::FIRST_LEVEL,
     }
 }
 

@@ -7,14 +7,14 @@ use imbl::{OrdMap, OrdSet};
 
 use regent_types::session::SessionState as StateKind;
 use regent_types::{
-    AgentId, CandidateId, CommandId, Epoch, HomeId, HomeName, LeaseName, Principal, RepositoryId, Revision,
-    SessionName, TokenId, UserId,
+    AgentId, CandidateId, CommandId, Epoch, HomeId, HomeName, LeaseName, Principal, Revision, SessionName,
+    TokenId, UserId,
 };
 
 use crate::agents::load::Load;
 use crate::record::{
-    Agent, ApiToken, Candidate, Command, CommandState, Home, Lease, Repository, Saves, Session, SessionTimer,
-    Subject, Timestamp,
+    Agent, ApiToken, Candidate, Command, CommandState, Home, Lease, Saves, Session, SessionTimer, Subject,
+    Timestamp,
 };
 use crate::sessions::reported::SessionSummary;
 
@@ -89,7 +89,6 @@ pub(crate) struct Indexes {
     pub(crate) home_expiry: OrdSet<(Timestamp, HomeId)>,
     /// Saves by each agent that has a copy, or is getting one.
     pub(crate) saves_of_agent: OrdMap<AgentId, OrdSet<HomeId>>,
-    pub(crate) retired_repositories: OrdSet<RepositoryId>,
     pub(crate) token_hashes: OrdMap<[u8; 32], TokenId>,
     pub(crate) tokens_of: OrdMap<Subject, OrdSet<TokenId>>,
     pub(crate) token_expiry: OrdSet<(Timestamp, TokenId)>,
@@ -185,15 +184,6 @@ impl Indexes {
             is_open.then_some((0, Timer::Transfer(*id)))
         };
         change_in_set(&mut self.timers, old.and_then(timer), new.and_then(timer));
-    }
-
-    pub(super) fn change_repository(&mut self, old: Option<&Repository>, new: Option<&Repository>) {
-        let retired = |repository: &Repository| repository.delete_at.map(|_| repository.id.clone());
-        change_in_set(
-            &mut self.retired_repositories,
-            old.and_then(retired),
-            new.and_then(retired),
-        );
     }
 
     /// Updates the indexes for a changed session. Does nothing if no index key has changed, which is the common case.

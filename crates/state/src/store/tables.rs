@@ -155,7 +155,7 @@ tables! {
     Provider(record::IdentityProvider) in providers, provider: "identity provider", ProviderNotFound;
     Home(record::Home) in homes, home: "home", HomeNotFound, Indexes::change_home;
     Saves(record::Saves) in all_saves, saves: "snapshot", SnapshotNotFound, Indexes::change_saves;
-    Repository(record::Repository) in repositories, repository: "repository", Internal, Indexes::change_repository;
+    Repository(record::Repository) in repositories, repository: "repository", Internal;
 }
 
 /// Declares the kinds of events. Each line is `Kind = "name" [removal],`.

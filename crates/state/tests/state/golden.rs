@@ -98,7 +98,9 @@ prepare-save dev2 7
 report-job dev2 7
 review-home 7
 save-home mine snapshot=one
-repository-deleted 7-8-c
+mirror-deleted 4 7-8-c
+review-repositories
+retire-member 4
 ";
 
 /// Returns the name of the operation. The compiler enforces that new operations are added here.
@@ -179,13 +181,15 @@ fn name(request: &Request) -> &'static str {
         Op::ReportJob { .. } => "ReportJob",
         Op::ReviewHome { .. } => "ReviewHome",
         Op::RequestSave { .. } => "RequestSave",
-        Op::RepositoryDeleted { .. } => "RepositoryDeleted",
+        Op::ReportMirror(_) => "ReportMirror",
+        Op::ReviewRepositories(_) => "ReviewRepositories",
+        Op::RetireMember { .. } => "RetireMember",
         Op::HomeMeasured { .. } => "HomeMeasured",
     }
 }
 
 /// Number of operations in [`name`].
-const VARIANTS: usize = 76;
+const VARIANTS: usize = 78;
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {

@@ -1,9 +1,12 @@
 //! Moves one home between three modelled agents. Each step of each job can be delayed, repeated, interrupted or fail.
 //!
 //! Checks that no program starts in a partial copy, that no write ever disappears from all copies and saves, that a drain loses
-//! nothing, and that the home ends up on one agent once the faults stop.
+//! nothing, and that the home ends up on one agent once the faults stop. `stores` adds nodes with failing disks, and checks the
+//! failure tolerance.
 
+mod mirrors;
 mod moves;
+mod stores;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,13 +29,17 @@ const KINDS: [&str; 4] = [
 
 #[test]
 fn drain_loses_no_write_whatever_fails() {
-    let moves: usize = (0..seeds()).map(|seed| Model::run(seed, false).moves).sum();
+    let moves: usize = (0..seeds())
+        .map(|seed| Model::run(seed, Faults::Jobs).moves)
+        .sum();
     assert!(moves >= seeds(), "only {moves} moves");
 }
 
 #[test]
 fn writes_of_lost_machines_and_reverts_stay_reachable() {
-    let rescues: usize = (0..seeds()).map(|seed| Model::run(seed, true).rescues).sum();
+    let rescues: usize = (0..seeds())
+        .map(|seed| Model::run(seed, Faults::Agents).rescues)
+        .sum();
     assert!(rescues >= seeds() / 8, "only {rescues} rescues");
 }
 
@@ -40,6 +47,15 @@ fn writes_of_lost_machines_and_reverts_stay_reachable() {
 #[expect(clippy::disallowed_methods, reason = "a setting of the test")]
 fn seeds() -> usize {
     std::env::var("PROPTEST_CASES").map_or(24, |cases| cases.parse().unwrap())
+}
+
+/// Things that can fail. Each level includes those before it.
+#[derive(Debug, Default, Clone, Copy, PartialEq, PartialOrd)]
+enum Faults {
+    #[default]
+    Jobs,
+    Agents,
+    Disks,
 }
 
 /// Numbers of the writes that a copy contains.
@@ -59,7 +75,8 @@ struct Model {
     world: World,
     random: usize,
     kind: &'static str,
-    may_lose: bool,
+    faults: Faults,
+    stores: stores::Stores,
     machines: [Machine; 3],
     saves: BTreeMap<SaveId, Files>,
     written: Files,
@@ -86,13 +103,14 @@ impl Drop for Model {
 }
 
 impl Model {
-    fn run(seed: usize, may_lose: bool) -> Self {
+    fn run(seed: usize, faults: Faults) -> Self {
         let mut model = Self::default();
-        (model.random, model.kind, model.may_lose) = (seed, KINDS[seed % KINDS.len()], may_lose);
+        model.random = seed;
+        model.kind = KINDS[seed % KINDS.len()];
+        model.faults = faults;
         model.story.push(format!("seed {seed}: {}", model.kind));
-        for line in ["init", "admit 1", "store 1"] {
-            model.step(line);
-        }
+        model.step("init");
+        model.add_nodes();
         for agent in AGENTS {
             model.step(&format!("agent {agent} machine={agent} host-timeout=1h"));
         }
@@ -100,8 +118,12 @@ impl Model {
         model.step("save-home demo snapshot=first");
         for _ in 0..600 {
             model.disturb();
+            if faults == Faults::Disks {
+                model.disturb_stores();
+            }
             model.check();
         }
+        model.heal_stores();
         model.heal();
         model.check();
         model.world.verify();
@@ -122,8 +144,8 @@ impl Model {
                 self.step(&format!("disconnect {agent}"));
             }
             10..16 => self.connect(n),
-            16..22 if self.may_lose => self.step(&format!("lost {agent}")),
-            22 if self.may_lose && self.reverts < 5 => {
+            16..22 if self.may_lose() => self.step(&format!("lost {agent}")),
+            22 if self.may_lose() && self.reverts < 5 => {
                 self.reverts += 1;
                 self.step("revert-home demo first");
             }
@@ -197,6 +219,7 @@ impl Model {
             .copied()
             .collect();
         assert_eq!(kept, self.written);
+        self.check_tolerance();
     }
 
     fn revive(&mut self) {
@@ -224,7 +247,7 @@ impl Model {
 
     fn expire_host_lease(&mut self, n: usize) {
         let lease = self.world.state.host_lease(&id(n));
-        if lease.is_some_and(|lease| lease.is_revoked() || (self.may_lose && !self.is_online(n))) {
+        if lease.is_some_and(|lease| lease.is_revoked() || (self.may_lose() && !self.is_online(n))) {
             self.machines[n].program = None;
             self.step(&format!("expire host/{}", AGENTS[n]));
         }
@@ -240,7 +263,10 @@ impl Model {
                         machine.copies.entry(home).or_default();
                     }
                     let (files, _) = machine.copies.get(&home).expect("a start needs a complete copy");
-                    assert!(self.may_lose || *files == self.written, "a write is missing");
+                    assert!(
+                        self.faults > Faults::Jobs || *files == self.written,
+                        "a write is missing"
+                    );
                     machine.program = Some((command.start, home));
                     self.moves += usize::from(std::mem::replace(&mut self.last_machine, n) != n);
                 }
@@ -270,10 +296,12 @@ impl Model {
                 ticket,
                 repository,
                 stored_bytes: 0,
+                upload: None,
                 result,
             });
             self.machines[n].reports.extend(report);
-        } else if !is_fault && let Some(report) = self.machines[n].reports.pop() {
+        } else if !is_fault && let Some(mut report) = self.machines[n].reports.pop() {
+            report.upload = self.confirm(&report);
             self.world.caller = Caller::Node(NodeId(1));
             self.story.push(format!("{report:?}\n"));
             self.story.push(self.world.apply(Operation::ReportJob(report)));
@@ -315,6 +343,7 @@ impl Model {
                 let (files, note) = copies.get_mut(&home).unwrap();
                 note.base = Some(save.clone());
                 self.saves.insert(save.clone(), files.clone());
+                self.upload(job.repository.as_ref()?, &save);
                 self.rescues += usize::from(self.world.state.saves(&home)?.old_copies.contains_key(&id(n)));
                 JobResult::Saved {
                     save,
@@ -337,6 +366,10 @@ impl Model {
                 JobResult::Missing
             }
         })
+    }
+
+    fn may_lose(&self) -> bool {
+        self.faults >= Faults::Agents
     }
 
     fn is_online(&self, n: usize) -> bool {

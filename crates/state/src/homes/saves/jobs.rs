@@ -10,7 +10,7 @@ use super::{SavedHome, change, snapshots, stores};
 use crate::limits::{DEFAULT_SAVE_INTERVAL_MS, MAX_SAVE_BYTES};
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
-use crate::record::{Folder, OldCopy, Password, Saves, Target};
+use crate::record::{Folder, OldCopy, Password, Repository, Saves, Target};
 use crate::state::State;
 use crate::store::txn::Txn;
 
@@ -80,7 +80,7 @@ impl State {
             .history
             .latest
             .as_ref()
-            .is_some_and(|save| !self.is_intact(&save.repository));
+            .is_some_and(|save| !self.is_intact(save));
         saves.role_of(agent).is_some_and(|role| match role {
             Role::Old(_, OldCopy::Unsaved(_)) => snapshots::has_room_for_rescue(saves),
             // Until the repair, an old copy may be the last one.
@@ -148,6 +148,7 @@ impl State {
                 .map(|repository| RepositoryKey {
                     id: repository.id.clone(),
                     password: repository.password.0.clone(),
+                    list: repository.head.list.clone(),
                 }),
             exclude: self
                 .save_rules(&home.record.template)
@@ -158,18 +159,27 @@ impl State {
         }
     }
 
-    /// Returns true if an agent may read the files of a repository, or add files to it.
-    pub fn grants_repository(&self, agent: &AgentId, id: &RepositoryId, is_write: bool) -> bool {
-        let homes = self
-            .repository(id)
-            .into_iter()
-            .flat_map(|repository| &repository.homes);
-        homes.filter_map(|home| self.saves(home)).any(|saves| {
-            let role = saves.role_of(agent);
-            let is_target = matches!(role, Some(Role::Target(_)));
-            let is_own = !is_target && role.and_then(|role| saves.repository_of(role)) == Some(id);
-            is_own || (!is_write && (is_target || saves.writer == *agent))
+    /// Returns a repository if an agent may add files to it: its next save or rescue goes there.
+    pub fn writable_repository(&self, agent: &AgentId, id: &RepositoryId) -> Option<&Repository> {
+        self.repository_if(id, |saves| match saves.role_of(agent) {
+            Some(role @ (Role::Writer | Role::Old(..))) => saves.repository_of(role) == Some(id),
+            Some(Role::Target(_)) | None => false,
         })
+    }
+
+    /// Returns a repository if an agent may read it: it writes to it, or has or gets a home that needs it.
+    pub fn readable_repository(&self, agent: &AgentId, id: &RepositoryId) -> Option<&Repository> {
+        let has_home =
+            |saves: &Saves| saves.writer == *agent || matches!(saves.role_of(agent), Some(Role::Target(_)));
+        self.repository_if(id, has_home)
+            .or_else(|| self.writable_repository(agent, id))
+    }
+
+    /// Returns a repository if one of its homes grants access to it.
+    fn repository_if(&self, id: &RepositoryId, grants: impl Fn(&Saves) -> bool) -> Option<&Repository> {
+        let repository = self.repository(id)?;
+        let mut homes = repository.homes.iter().filter_map(|home| self.saves(home));
+        homes.any(|saves| grants(saves)).then_some(repository)
     }
 }
 

@@ -254,6 +254,8 @@ pub enum Folder {
 #[allow(missing_docs, reason = "the names and types of most fields say everything")]
 pub struct Save {
     pub repository: RepositoryId,
+    /// Position in that repository, from 1.
+    pub number: u32,
     pub id: SaveId,
     pub at: Timestamp,
     /// Summed lengths of its files.

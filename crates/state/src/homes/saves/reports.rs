@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::jobs::{Role, outdated};
 use super::record::{Folder, OldCopy, Save, Saves, SnapshotKind};
+use super::stores::mirrors::Upload;
 use super::{SavedHome, change, moves, snapshots, stores};
 use crate::limits::cut;
 use crate::outcome::Rejection;
@@ -24,6 +25,8 @@ pub struct ReportJob {
     pub ticket: Revision,
     pub repository: Option<RepositoryId>,
     pub stored_bytes: u64,
+    /// Files of a new save, as the proposing node has found them in the stores.
+    pub upload: Option<Upload>,
     pub result: JobResult,
 }
 
@@ -147,8 +150,18 @@ impl<'a> Report<'a> {
             save, bytes, exact, ..
         } = &op.result
         {
+            let repository = txn.state().repository(repository?)?;
+            let number = match (&op.upload, &saves.history.latest) {
+                (Some(upload), _) if repository.accepts(upload) => repository.head.saves.saturating_add(1),
+                // Only an unchanged home needs no upload.
+                (None, Some(latest)) if latest.id == *save && latest.repository == repository.id => {
+                    latest.number
+                }
+                _ => return None,
+            };
             report.save = Some(Save {
-                repository: repository?.clone(),
+                repository: repository.id.clone(),
+                number,
                 id: save.clone(),
                 at: txn.now(),
                 bytes: *bytes,
@@ -163,12 +176,16 @@ impl<'a> Report<'a> {
         let Some(id) = self.repository else {
             return false;
         };
+        let now = txn.now();
         stores::update(txn, id, |repository| {
-            let held = self.home.saves.history.held.as_ref();
-            let is_new = self.save.as_ref().is_some_and(|save| Some(&save.id) != held);
-            repository.saves = repository.saves.saturating_add(is_new.into());
             repository.bytes = repository.bytes.saturating_add(self.op.stored_bytes);
-            repository.is_damaged |= matches!(self.op.result, JobResult::Failed { damaged: true, .. });
+            if let (Some(upload), Some(_)) = (&self.op.upload, &self.save) {
+                repository.commit(upload);
+            }
+            if matches!(self.op.result, JobResult::Failed { damaged: true, .. }) && !repository.is_damaged {
+                repository.is_damaged = true;
+                repository.request_checks(now);
+            }
         })
     }
 
@@ -218,10 +235,7 @@ impl<'a> Report<'a> {
             saves.history.exact = Some(save.clone());
         } else {
             // An inexact save is a better restore point than one that cannot be read.
-            saves
-                .history
-                .exact
-                .take_if(|exact| !txn.state().is_intact(&exact.repository));
+            saves.history.exact.take_if(|exact| !txn.state().is_intact(exact));
         }
         saves.history.latest = Some(save.clone());
         saves.history.held = Some(save.id.clone());
@@ -254,7 +268,11 @@ impl<'a> Report<'a> {
             | JobResult::Saved { .. } => {
                 self.set_error(saves, result.as_error());
                 // Another target helps only if the save can be read.
-                if self.repository.is_some_and(|id| txn.state().is_intact(id)) {
+                if self.repository.is_some()
+                    && saves
+                        .to_transfer()
+                        .is_some_and(|save| txn.state().is_intact(save))
+                {
                     saves.transfer.restore_failed(txn.now());
                 }
             }
@@ -317,6 +335,6 @@ fn drop_failed_upload(state: &State, saves: &mut Saves) {
     saves.history.repository.take_if(|id| {
         state
             .repository(id)
-            .is_some_and(|repository| repository.saves == 0 && repository.bytes > 0)
+            .is_some_and(|repository| repository.head.saves == 0 && repository.bytes > 0)
     });
 }

@@ -58,11 +58,11 @@ impl State {
     /// Returns a snapshot or the restore point, if its store is online.
     fn require_save(&self, saves: &Saves, name: Option<&SnapshotName>) -> Result<Save, Rejection> {
         let save = saves.select(name)?;
-        let offline =
-            "the store of this save is offline or lost; operators see the cause in `regent cluster status`";
-        self.store_of(&save.repository)
-            .map(|_| save.clone())
-            .ok_or_else(|| Rejection::WrongState(offline.to_owned()))
+        if !self.is_online(&save.repository) {
+            let why = "the stores of this save are offline or lost; operators see the cause in `regent cluster status`";
+            return Err(Rejection::WrongState(why.to_owned()));
+        }
+        Ok(save.clone())
     }
 }
 

@@ -1,28 +1,37 @@
 //! Stores of the members, and the repositories in them.
 //!
 //! No file of a repository is ever deleted. A home begins a new repository instead, and nodes delete the old one as a whole
-//! once no save needs it.
+//! once no save needs it. So a repository can be mirrored without quorums or versions (decision 0048):
+//!
+//! | module | task |
+//! | --- | --- |
+//! | `placement` | chooses the stores of a repository, and computes how many machines can fail |
+//! | `mirrors` | derives the jobs with which nodes fill, check and delete mirrors, and applies their results |
+//! | `removal` | empties the store of a node before that is removed |
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use regent_types::{AgentId, HomeId, NodeId, RepositoryId, StoreId, UserId};
 
-use self::record::{Password, Repository, RepositoryFields, Store};
+use self::record::{Head, Password, Repository, RepositoryFields, Store};
 use super::SavedHome;
-use super::record::Saves;
+use super::record::{Save, Saves};
 use crate::limits::{
     MAX_REPOSITORY_GROWTH, MAX_REPOSITORY_SAVES, MIN_REPOSITORY_BYTES, SMALL_REPOSITORY_FACTOR,
-    STORE_QUOTA_FACTOR,
+    STORE_QUOTA_FACTOR, STORE_REPLACE_TIMEOUT_MS,
 };
-use crate::outcome::{Applied, Outcome};
+use crate::outcome::Applied;
 use crate::policy::Permission;
 use crate::record::Member;
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
 
+pub(crate) mod mirrors;
+pub(crate) mod placement;
 pub(crate) mod record;
+pub(crate) mod removal;
 
 impl State {
     /// Returns the members that have a store.
@@ -31,40 +40,41 @@ impl State {
         live.filter_map(|member| Some((member.id, member.optional.store.as_ref()?)))
     }
 
-    /// Returns the repositories that no home needs.
-    pub fn retired_repositories(&self) -> impl Iterator<Item = &Arc<Repository>> {
-        self.index
-            .retired_repositories
-            .iter()
-            .filter_map(|id| self.repository(id))
-    }
-
     fn online_stores(&self) -> impl Iterator<Item = &Store> {
         self.stores()
             .map(|(_, store)| store)
             .filter(|store| store.problem.is_none())
     }
 
-    fn online_store(&self, id: &StoreId) -> Option<&Store> {
+    /// Returns a store, unless it is offline or no member has it.
+    pub fn online_store(&self, id: &StoreId) -> Option<&Store> {
         self.online_stores().find(|store| store.id == *id)
     }
 
-    /// Returns the store of a repository, unless that is offline or lost.
-    pub fn store_of(&self, repository: &RepositoryId) -> Option<&Store> {
-        self.online_store(&self.repository(repository)?.store)
+    /// Returns true if a store of the repository is online.
+    pub fn is_online(&self, id: &RepositoryId) -> bool {
+        let mut stores = self.repository(id).into_iter().flat_map(|one| one.mirrors.keys());
+        stores.any(|store| self.online_store(store).is_some())
     }
 
-    /// Returns true if the store of a repository is online, and no job has found damage in it.
-    pub fn is_intact(&self, id: &RepositoryId) -> bool {
-        self.store_of(id).is_some()
-            && self
-                .repository(id)
-                .is_some_and(|repository| !repository.is_damaged)
+    /// Returns true if a store that is online has all files of a save, as far as checks and jobs have shown.
+    pub fn is_intact(&self, save: &Save) -> bool {
+        self.repository(&save.repository)
+            .is_some_and(|repository| !self.stores_with(repository, save.number).is_empty())
+    }
+
+    /// Returns the stores that are online, and have all files of this many saves.
+    pub fn stores_with(&self, repository: &Repository, saves: u32) -> Vec<&Store> {
+        if repository.is_damaged {
+            return Vec::new();
+        }
+        let whole = repository.mirrors.iter().filter(|(_, mirror)| mirror.has(saves));
+        whole.filter_map(|(id, _)| self.online_store(id)).collect()
     }
 
     /// Returns true if a repository takes no more files, because its payer has a disk quota and has stored too much.
     pub fn exceeds_store_quota(&self, repository: &Repository) -> bool {
-        let home = repository.homes.first().filter(|_| repository.saves == 0);
+        let home = repository.homes.first().filter(|_| repository.head.saves == 0);
         let replaced = home.and_then(|home| self.saves(home)).map(Arc::as_ref);
         !self.fits_store_quota(repository.optional.payer, repository.bytes, replaced, 0)
     }
@@ -106,17 +116,27 @@ impl State {
 
     /// Returns true if the next save of a home should go to this repository.
     pub(super) fn takes_saves(&self, id: &RepositoryId, saves: &Saves) -> bool {
-        let (Some(repository), Some(store)) = (self.repository(id), self.store_of(id)) else {
+        let Some(repository) = self.repository(id) else {
             return false;
         };
+        let complete = self.stores_with(repository, repository.head.saves);
+        if complete.is_empty() {
+            return false;
+        }
+        // A new repository would not fit either.
+        if self.online_stores().all(|store| store.is_full) {
+            return true;
+        }
         let size = saves.history.latest.as_ref().map_or(0, |save| save.bytes);
-        let is_large = repository.saves >= MAX_REPOSITORY_SAVES
+        let is_large = repository.head.saves >= MAX_REPOSITORY_SAVES
             || repository.bytes / MAX_REPOSITORY_GROWTH > size.max(MIN_REPOSITORY_BYTES);
         let is_in_the_way = self.exceeds_store_quota(repository)
             && self.fits_store_quota(repository.optional.payer, 0, Some(saves), size);
         // A move must not wait for a complete upload.
-        let is_replaced = store.is_full || is_in_the_way || (is_large && saves.target().is_none());
-        !(repository.is_damaged || is_replaced && self.online_stores().any(|store| !store.is_full))
+        if is_large && saves.target().is_none() {
+            return false;
+        }
+        !is_in_the_way && complete.iter().any(|store| !store.is_full)
     }
 }
 
@@ -125,10 +145,16 @@ pub(crate) fn set(txn: &mut Txn<'_>, id: NodeId, store: Option<&Store>) -> Appli
     txn.authorize(Permission::ActAsCluster)?;
     let mut member = Member::clone(txn.state().require(&id)?);
     member.optional.store = store.cloned();
+    if store.is_some_and(|store| store.problem.is_some()) {
+        let deadline = txn.now().after(STORE_REPLACE_TIMEOUT_MS);
+        member.optional.store_replaced_at.get_or_insert(deadline);
+    } else {
+        member.optional.store_replaced_at = None;
+    }
     Ok(txn.put(EventKind::MemberUpdated, member).into())
 }
 
-/// Creates a repository, in a store with room and on another machine than the agent if possible. A home keeps its password,
+/// Creates a repository, unless no store is online. A home keeps its password,
 /// so that a key which was printed earlier opens its later repositories. A rescue gets its own, because its agent may never have
 /// had the home.
 pub(super) fn create(
@@ -138,25 +164,19 @@ pub(super) fn create(
     password: &Password,
 ) -> Option<RepositoryId> {
     let (state, saves) = (txn.state(), &home.saves);
-    let machine = state.agent(agent)?.optional.machine.as_ref();
-    let rank = |store: &&Store| (store.is_full, Some(&store.machine) == machine);
-    let best = state.online_stores().map(|store| rank(&store)).min()?;
-    let stores: Vec<_> = state
-        .online_stores()
-        .filter(|store| rank(store) == best)
-        .collect();
     let is_rescue = saves.old_copies.contains_key(agent);
     let earlier = saves
         .repositories()
         .iter()
         .filter_map(|id| state.repository(id))
         .find(|earlier| !is_rescue && earlier.is_of(saves.id) && earlier.optional.is_exposed.is_none());
-    let repository = Repository {
+    let mut repository = Repository {
         id: RepositoryId::new(format!("{}-{}-{}", saves.id, txn.revision(), state.cluster_id()?)).ok()?,
-        store: stores[state.repositories().len() % stores.len()].id.clone(),
+        mirrors: BTreeMap::new(),
+        surplus: BTreeSet::new(),
         password: earlier.map_or(password, |earlier| &earlier.password).clone(),
         homes: BTreeSet::new(),
-        saves: 0,
+        head: Head::default(),
         bytes: 0,
         is_damaged: false,
         delete_at: None,
@@ -165,6 +185,14 @@ pub(super) fn create(
             payer: home.record.user_id,
         },
     };
+    let mut stores = state.store_map(txn.now().0).choose(&repository);
+    if stores.is_empty() {
+        // The owner then learns that the store is full.
+        stores.push(&state.online_stores().next()?.id);
+    }
+    for store in stores {
+        repository.mirrors.insert(store.clone(), mirrors::empty(txn));
+    }
     Some(txn.put_without_event(repository).id.clone())
 }
 
@@ -182,7 +210,11 @@ pub(super) fn track(
         update(txn, id, |repository| {
             repository.homes.remove(&home);
             repository.homes.extend(new.contains(id).then_some(home));
-            let retention_ms = if repository.saves > 0 { retention_ms } else { 0 };
+            let retention_ms = if repository.head.saves > 0 {
+                retention_ms
+            } else {
+                0
+            };
             repository.delete_at = repository.homes.is_empty().then(|| now.after(retention_ms));
         });
     }
@@ -200,15 +232,4 @@ pub(super) fn update(txn: &mut Txn<'_>, id: &RepositoryId, edit: impl FnOnce(&mu
     let owner = new.homes.first().and_then(|home| txn.state().home(home)?.user_id);
     new.optional.payer = owner.or(new.optional.payer);
     (new != **old).then(|| txn.put_without_event(new)).is_some()
-}
-
-/// Removes the record of a retired repository, after its files were deleted or its store was lost.
-pub(crate) fn deleted(txn: &mut Txn<'_>, id: &RepositoryId) -> Applied {
-    txn.authorize(Permission::ActAsCluster)?;
-    let is_retired = txn
-        .state()
-        .repository(id)
-        .is_some_and(|repository| repository.delete_at.is_some());
-    let removed = is_retired.then(|| txn.remove_without_event::<Repository>(id));
-    Ok(removed.map_or(Outcome::Stale, |_| Outcome::Done))
 }

@@ -405,6 +405,7 @@ fn work(world: &mut World, step: &Step<'_>) -> String {
             agent: id.clone(),
             home: work.home_id,
             ticket: job.ticket,
+            upload: job.repository.as_ref().map(|key| upload(&world.state, &key.id)),
             repository: job.repository.map(|key| key.id),
             stored_bytes: step.number("stored").unwrap_or(0),
             result,
@@ -421,13 +422,38 @@ fn work(world: &mut World, step: &Step<'_>) -> String {
             text,
             "repository {} in {} has {} saves{}",
             repository.id,
-            repository.store,
-            repository.saves,
+            repository
+                .mirrors
+                .keys()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>()
+                .join(" and "),
+            repository.head.saves,
             end.unwrap_or_default()
         )
         .unwrap();
     }
     text
+}
+
+/// Returns an upload that has reached all stores which are online and have room.
+pub(crate) fn upload(
+    state: &regent_state::State,
+    id: &regent_types::RepositoryId,
+) -> regent_state::operation::Upload {
+    let repository = state.repository(id).unwrap();
+    let online = repository
+        .mirrors
+        .keys()
+        .filter_map(|store| state.online_store(store));
+    regent_state::operation::Upload {
+        list: format!("lists/{:064x}", state.revision().0).parse().unwrap(),
+        previous: repository.head.list.clone(),
+        stores: online
+            .filter(|store| !store.is_full)
+            .map(|store| store.id.clone())
+            .collect(),
+    }
 }
 
 /// Returns the operations that are due, the sessions that may become idle, and the next deadline apart from idle timeouts.
@@ -837,11 +863,15 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
         }
         "store" => {
             let store = Some(Store {
-                id: format!("store-{}", step.arg(0)).parse().unwrap(),
+                id: step
+                    .text("id", &format!("store-{}", step.arg(0)))
+                    .parse()
+                    .unwrap(),
                 location: "/store".to_owned(),
-                machine: step.text("machine", ""),
+                machine: (!step.flag("bucket")).then(|| step.text("machine", "")),
                 is_full: step.flag("full"),
-                problem: None,
+                is_checked: !step.flag("unchecked"),
+                problem: step.raw("problem").map(str::to_owned),
                 unknown: Vec::new(),
                 optional: StoreFields::default(),
             });
@@ -874,13 +904,36 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                     ticket: state.revision(),
                     repository: None,
                     stored_bytes: 0,
+                    upload: None,
                     result,
                 }),
                 true,
             )
         }
         "review-home" => (Operation::ReviewHome(number(step.arg(0)).into()), true),
-        "repository-deleted" => (Operation::RepositoryDeleted(step.arg(0).parse().unwrap()), true),
+        "mirror-deleted" => {
+            let report = regent_state::operation::ReportMirror {
+                store: format!("store-{}", step.arg(0)).parse().unwrap(),
+                repository: step.arg(1).parse().unwrap(),
+                ticket: state.revision(),
+                result: regent_state::operation::MirrorResult::Deleted,
+            };
+            (Operation::ReportMirror(report), true)
+        }
+        "review-repositories" => (
+            Operation::ReviewRepositories(state.repositories().keys().cloned().collect()),
+            true,
+        ),
+        "retire-member" => {
+            let id = NodeId(number(step.arg(0)));
+            (
+                Operation::RetireMember {
+                    id,
+                    unreachable: Vec::new(),
+                },
+                false,
+            )
+        }
         "save-home" | "revert-home" | "copy-home" | "read-home" => {
             let request = match step.word {
                 "save-home" => SaveRequest::Save(step.raw("snapshot").map(|name| name.parse().unwrap())),

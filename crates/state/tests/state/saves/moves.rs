@@ -274,7 +274,7 @@ fn is_over_quota(world: &World) -> bool {
 }
 
 /// Runs the session `s` on the first of three agents. Its home `demo` has the snapshot `first`.
-fn start() -> World {
+pub(super) fn start() -> World {
     start_with("replace")
 }
 
@@ -305,6 +305,11 @@ fn save_now(world: &World, last: bool) -> Operation {
         ticket: world.state.revision(),
         repository: saves.history.repository.clone(),
         stored_bytes: 0,
+        upload: saves
+            .history
+            .repository
+            .as_ref()
+            .map(|id| crate::harness::step::upload(&world.state, id)),
         result: JobResult::Saved {
             save,
             bytes: 1,
@@ -326,21 +331,21 @@ fn lose_and_rescue(world: &mut World) {
     );
 }
 
-fn settle(world: &mut World) {
+pub(super) fn settle(world: &mut World) {
     for id in super::AGENTS.repeat(6) {
         run(world, &format!("timers; obey {id}; work {id}"));
     }
 }
 
 #[track_caller]
-fn run(world: &mut World, steps: &str) {
+pub(super) fn run(world: &mut World, steps: &str) {
     for step in steps.split("; ") {
         let output = world.step(step);
         assert!(!output.contains(" rejected "), "{step}: {output}");
     }
 }
 
-fn saves(world: &World) -> &Saves {
+pub(super) fn saves(world: &World) -> &Saves {
     world.state.all_saves().values().next().unwrap()
 }
 

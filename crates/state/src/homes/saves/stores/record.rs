@@ -1,9 +1,10 @@
 //! Repositories, and the stores that have them. The log has only these pointers; the files are in the stores.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use regent_types::{HomeId, RepositoryId, StoreId, UserId};
+use regent_types::id::FileName;
+use regent_types::{HomeId, RepositoryId, Revision, StoreId, UserId};
 use serde::{Deserialize, Serialize};
 
 use crate::level::FIRST_LEVEL;
@@ -17,14 +18,18 @@ use crate::time::{Correct, Correction, Deadline};
 pub struct Repository {
     /// Also the name of its folder in the store.
     pub id: RepositoryId,
-    pub store: StoreId,
+    /// Its copy in each store that has one, or is getting one.
+    pub mirrors: BTreeMap<StoreId, Mirror>,
+    /// Stores that have to delete their copy.
+    pub surplus: BTreeSet<StoreId>,
     pub password: Password,
     /// Homes that need it: the one that wrote it, and copies of that.
     pub homes: BTreeSet<HomeId>,
-    /// Number of committed saves.
-    pub saves: u32,
+    /// Its last committed save.
+    pub head: Head,
     /// Size, as agents have reported it.
     pub bytes: u64,
+    /// True if a job could not read it from any store. It then takes no more saves.
     pub is_damaged: bool,
     /// Time from which nodes delete it. Set when the last home leaves; no home can return then.
     pub delete_at: Option<Deadline>,
@@ -63,6 +68,38 @@ impl Record for Repository {
 impl Correct for Repository {
     fn correct(&mut self, correction: Correction) {
         self.delete_at.correct(correction);
+        for mirror in self.mirrors.values_mut() {
+            mirror.check_at.correct(correction);
+        }
+    }
+}
+
+/// A position in the saves of a repository. It stands for the files of all saves up to there.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Head {
+    /// Number of those saves.
+    pub saves: u32,
+    /// List of the last one.
+    pub list: Option<FileName>,
+}
+
+/// Copy of a repository in one store.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Mirror {
+    /// Last save that the store has confirmed. The mirror is *filling* while the repository has later ones.
+    pub head: Head,
+    /// True from the moment that a file was found missing or wrong until its repair.
+    pub is_damaged: bool,
+    /// Revision at which it was added or found damaged. A confirmation with an older ticket does not count.
+    pub since: Revision,
+    /// Time of the next check of all files.
+    pub check_at: Deadline,
+}
+
+impl Mirror {
+    /// Returns true if it has all files of this many saves.
+    pub fn has(&self, saves: u32) -> bool {
+        !self.is_damaged && self.head.saves >= saves
     }
 }
 
@@ -83,10 +120,12 @@ pub struct Store {
     pub id: StoreId,
     /// Folder or bucket, as `restic` writes it.
     pub location: String,
-    /// Boot id of the machine with the folder; empty for a bucket.
-    pub machine: String,
+    /// Boot id of the machine with the folder; `None` for a bucket.
+    pub machine: Option<String>,
     /// True if it takes no more files.
     pub is_full: bool,
+    /// False until the member has seen that no file is missing. The disk may be an older one after each start.
+    pub is_checked: bool,
     /// Reason why the member has not been able to serve it for some time.
     pub problem: Option<String>,
     /// Some of its repositories that the log does not know.
