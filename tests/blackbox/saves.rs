@@ -1,6 +1,7 @@
 //! Saves with real nodes, agents and helpers: drains, lost machines and snapshots on each runtime.
 
 mod faults;
+mod history;
 
 use std::path::PathBuf;
 

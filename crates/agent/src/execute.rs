@@ -279,7 +279,7 @@ impl Executor {
             .deadline
             .map_or(MAX_ACTION_DURATION, Duration::from_millis)
             .min(MAX_ACTION_DURATION);
-        let outcome = match tokio::time::timeout(within, self.act(&action)).await {
+        let outcome = match tokio::time::timeout(within, self.act(&action, command)).await {
             Ok(Ok(result)) => Outcome::Completed { result },
             Ok(Err(error)) => Outcome::Failed {
                 retryable: error.is_retryable(),
@@ -393,13 +393,13 @@ impl Executor {
         })
     }
 
-    async fn act(&self, action: &Action) -> Result<serde_json::Value, RuntimeError> {
+    async fn act(&self, action: &Action, command: &CommandFrame) -> Result<serde_json::Value, RuntimeError> {
         match action {
             Action::Start(spec) => {
                 let mut earlier = spec.start_id;
                 earlier.revision.0 = earlier.revision.0.saturating_sub(1);
                 if let Some(saves) = &self.saves
-                    && let Err(error) = saves.check_start(spec).await
+                    && let Err(error) = saves.check_start(spec, action::home_origin_of(command)).await
                 {
                     // A restore waits for the end of the program that this start would have replaced.
                     if matches!(error, RuntimeError::HomeNotFound { .. }) {

@@ -22,7 +22,7 @@ use regent_runtime::fence::Fence;
 use regent_runtime::saves::HomeAccess;
 use regent_runtime::{Runtime, RuntimeError, StartSpec};
 use regent_types::save::HomeWork;
-use regent_types::{AgentId, FencingToken, HomeId, UserName};
+use regent_types::{AgentId, FencingToken, HomeId, Revision, UserName};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
@@ -135,9 +135,19 @@ impl Saves {
         self.workers.lock().clear();
     }
 
-    /// Fails if the home of a start is only partly restored, or was deleted outside of Regent.
-    pub(crate) async fn check_start(&self, spec: &StartSpec) -> Result<(), RuntimeError> {
+    /// Fails if the home of a start is only partly restored, was deleted outside of Regent, or is older than `origin`.
+    pub(crate) async fn check_start(
+        &self,
+        spec: &StartSpec,
+        origin: Option<Revision>,
+    ) -> Result<(), RuntimeError> {
         let (session, home) = (spec.session.clone(), spec.home.id);
+        if let Some(required) = origin
+            && self.notes.origin(self.homes(), home).await? < required
+        {
+            tracing::warn!(%session, %home, "the home on this disk is missing or outdated; restoring its last save");
+            return Err(RuntimeError::HomeNotFound { session, home });
+        }
         let note = if spec.home.may_create {
             None
         } else {

@@ -48,6 +48,8 @@ pub enum HomeFault {
     TakenOverByName,
     /// Two stores count as two copies although they are on one machine.
     MachinesIgnored,
+    /// Whatever is on the disk of an agent counts as the newest state.
+    AnyFolderTrusted,
 }
 
 impl Fault {

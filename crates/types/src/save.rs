@@ -85,6 +85,9 @@ pub struct HomeJob {
     pub duty: Duty,
     /// Repository to use; `null` if the duty needs none, or if no store is online.
     pub repository: Option<RepositoryKey>,
+    /// A folder with a lower origin does not have the current files. The *origin* of a folder is the ticket of the last job that
+    /// has saved or restored it.
+    pub origin: Revision,
     /// Lines as in `.gitignore`.
     pub exclude: Vec<String>,
     /// Limit of the summed lengths of all files.
@@ -160,6 +163,9 @@ pub struct JobReport {
     /// List of the files that a new save has added, which the agent has stored last; otherwise `null`.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub list: Option<FileName>,
+    /// Origin that the folder has now, durably.
+    #[serde(default)]
+    pub origin: Revision,
     /// Result so far.
     // openapi-python-client cannot refer to a union of nested objects.
     #[cfg_attr(feature = "openapi", schema(inline))]
@@ -186,7 +192,7 @@ pub enum JobResult {
     },
     /// The copy equals the save, durably.
     Restored,
-    /// The agent has no copy, or only a part of one.
+    /// The agent has no copy, a part of one, or an outdated one.
     Missing,
     /// The agent has a copy that may contain unsaved files, and has not touched it.
     Found,

@@ -13,7 +13,7 @@ use crate::homes::{restore, run, shell};
 use crate::keepalives::applied_index;
 
 /// Starts the session `s` with the home `work` on the first of two agents.
-fn create(dev: &Dev) {
+pub(super) fn create(dev: &Dev) {
     run(dev, "agent cordon dev-2");
     run(
         dev,

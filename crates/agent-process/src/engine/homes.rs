@@ -21,6 +21,8 @@ use crate::trash::Trash;
 
 /// Ending of the name of a note.
 const NOTE: &str = "json";
+/// Ending of the name of the file in which the agent notes how recent the home is.
+const ORIGIN: &str = "origin";
 
 impl Engine {
     /// Returns the home of a start. Creates it if the start allows that.
@@ -72,6 +74,12 @@ impl Engine {
             .filter(|home| home.exists()))
     }
 
+    pub(crate) fn origin_file(&self, id: HomeId) -> Result<Option<PathBuf>, RuntimeError> {
+        Ok(self
+            .existing_home(id)?
+            .map(|home| home.with_added_extension(ORIGIN)))
+    }
+
     /// Returns the folder of a home. Creates a missing one with this note, unless that is an error.
     fn open_or_create(
         &self,
@@ -113,6 +121,8 @@ impl Engine {
             return Ok(());
         };
         let removed = trash.discard(&home);
+        // Most homes have none, and a restore overwrites one that remains.
+        let _ = fs::remove_file(home.with_added_extension(ORIGIN));
         let removed = removed.and_then(|()| files::remove_synced(&home.with_added_extension(NOTE)));
         removed.map(drop).map_err(io_error("cannot delete the home"))
     }

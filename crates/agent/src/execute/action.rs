@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use regent_runtime::{Exit, FULL_GRACE, Observed, ObservedState, SessionRef, StartId, StartSpec};
 use regent_types::frame::{CommandFrame, RemoveHome, SessionTarget, StopSession};
-use regent_types::{AgentId, FencingToken, HomeId, SessionName};
+use regent_types::{AgentId, FencingToken, HomeId, Revision, SessionName};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -41,6 +41,11 @@ impl CommandScope {
 /// Returns the home that a command uses or deletes.
 pub(crate) fn home_of(command: &CommandFrame) -> Option<HomeId> {
     command.payload.get("homeId")?.as_u64().map(HomeId)
+}
+
+/// Returns the lowest origin that the home of a start may have.
+pub(crate) fn home_origin_of(command: &CommandFrame) -> Option<Revision> {
+    command.payload.get("homeOrigin")?.as_u64().map(Revision)
 }
 
 /// Kind of an action. Commands and the journal contain its name.

@@ -9,7 +9,7 @@ use regent_saves::protocol::{self, Job, Mark, Outcome, Reply, Request, Task};
 use regent_types::id::FileName;
 use regent_types::save::list::FileList;
 use regent_types::save::{Duty, HomeJob, JobReport, JobResult, MAX_UNREPORTED_BYTES, RepositoryKey};
-use regent_types::{FencingToken, SaveId, StartId};
+use regent_types::{FencingToken, Revision, SaveId, StartId};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::time::{Instant, timeout};
 
@@ -53,6 +53,8 @@ pub(super) struct Helper<'a> {
     pub(super) is_background: bool,
     /// Receives the archive of an export. Without it, the export only shows that the save can be read.
     pub(super) output: Option<&'a mut (dyn AsyncWrite + Send + Unpin)>,
+    /// Origin that the copy has now.
+    pub(super) origin: Revision,
     stored_bytes: u64,
     /// Part of `stored_bytes` that the log has.
     reported_bytes: u64,
@@ -71,6 +73,7 @@ impl<'a> Helper<'a> {
             start_id: None,
             is_background: false,
             output: None,
+            origin: Revision(0),
             stored_bytes: 0,
             reported_bytes: 0,
             files: FileList::default(),
@@ -272,6 +275,7 @@ impl<'a> Helper<'a> {
             repository: self.job.repository.as_ref().map(|key| key.id.clone()),
             stored_bytes: self.stored_bytes - self.reported_bytes,
             list: self.list.clone(),
+            origin: self.origin,
             result,
         };
         self.saves

@@ -3,7 +3,7 @@
 //! [`Duty::plan`] decides what happens to the copy, and [`Execution`] does it. Invariant: a job overwrites or deletes a copy only
 //! if no program uses it.
 
-use regent_runtime::{ObservedState, RuntimeKind, run_blocking};
+use regent_runtime::{ObservedState, RuntimeError, RuntimeKind, run_blocking};
 use regent_saves::protocol::{Mark, Task};
 use regent_types::save::plan::{LocalCopy, Plan};
 use regent_types::save::{Duty, HomeJob, HomeWork, JobRequest, JobResult};
@@ -85,6 +85,7 @@ impl Saves {
         if job.duty.needs_unused_home() && !self.is_unused(home, token).await? {
             return Ok(None);
         }
+        helper.origin = self.notes.origin(self.homes(), home).await?;
         let mut execution = Execution {
             saves: self,
             job,
@@ -93,7 +94,7 @@ impl Saves {
             exists: self.homes().has_home(home).await?,
             note: self.notes.read(home).await?.unwrap_or_default(),
         };
-        let result = match job.duty.plan(execution.copy().as_ref()) {
+        let result = match job.duty.plan(execution.copy().await?.as_ref()) {
             Plan::Report(result) => result,
             Plan::Save { base, last, verify } => {
                 let result = execution.save(base, last).await?;
@@ -163,14 +164,36 @@ struct Execution<'a, 'b> {
 }
 
 impl Execution<'_, '_> {
-    fn copy(&self) -> Option<LocalCopy> {
+    async fn copy(&mut self) -> Result<Option<LocalCopy>, Failure> {
         if !self.exists || self.note.is_partial {
-            return None;
+            return Ok(None);
         }
-        Some(LocalCopy {
+        Ok(Some(LocalCopy {
             transfer: self.note.transfer,
             base: self.mark().map(|mark| mark.id()),
-        })
+            is_current: self.helper.origin >= self.job.origin || self.has_expected_program().await?,
+        }))
+    }
+
+    /// Returns true if the start that the cluster expects uses the copy. That start has checked it, so only the origin was lost.
+    async fn has_expected_program(&mut self) -> Result<bool, Failure> {
+        let programs = self.saves.runtime.list().await?;
+        let mut live = programs
+            .iter()
+            .filter(|program| !matches!(program.state, ObservedState::Exited(_)));
+        Ok(live.any(|program| Some(program.start_id) == self.helper.start_id))
+    }
+
+    /// Stores the note and the origin, after a save or a restore.
+    async fn remember(&mut self) -> Result<(), RuntimeError> {
+        let (saves, home) = (self.saves, self.home());
+        let noted = saves.notes.write(home, self.note.clone()).await;
+        saves
+            .notes
+            .set_origin(saves.homes(), home, self.job.ticket)
+            .await?;
+        self.helper.origin = self.job.ticket;
+        noted
     }
 
     async fn save(&mut self, base: Option<&SaveId>, is_last: bool) -> Result<JobResult, Failure> {
@@ -198,9 +221,9 @@ impl Execution<'_, '_> {
         }
 
         let base = Some((repository, saved.mark));
-        if self.note.base != base {
+        if self.note.base != base || self.helper.origin < self.job.origin {
             self.note.base = base;
-            if let Err(error) = self.saves.notes.write(self.home(), self.note.clone()).await {
+            if let Err(error) = self.remember().await {
                 tracing::warn!(%error, "failed to write note; keeping it in memory");
             }
         }
@@ -246,7 +269,8 @@ impl Execution<'_, '_> {
 
         note.is_partial = false;
         note.base = Some((repository, restored.mark));
-        self.saves.notes.write(self.home(), note).await?;
+        self.note = note;
+        self.remember().await?;
         Ok(Some(JobResult::Restored))
     }
 

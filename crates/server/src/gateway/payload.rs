@@ -79,6 +79,7 @@ fn start(
         may_exceed_disk: session.options.optional.disk.is_some() && session.history().restarts_in_a_row == 0,
         home_id,
         create_home: command.payload == Payload::CreateHome(home_id),
+        home_origin: state.saves(&home_id).and_then(|saves| saves.required_origin()),
         persistent_home: session.options.has_persistent_home(),
         exclusive: (session.options.is_exclusive()).then(|| state.exclusive_start(command)),
         resources: Resources {

@@ -160,6 +160,7 @@ pub(super) async fn report_job(Name(agent): Name<AgentId>, request: WriteRequest
         repository,
         stored_bytes,
         list,
+        origin,
         result,
     } = request.json()?;
     let view = request.app.read().await?;
@@ -199,6 +200,7 @@ pub(super) async fn report_job(Name(agent): Name<AgentId>, request: WriteRequest
         repository,
         stored_bytes,
         upload,
+        origin,
         result,
     });
     propose_if_needed(&request, &view.state, report)

@@ -76,10 +76,11 @@ pub(crate) fn report_job(txn: &mut Txn<'_>, op: &ReportJob) -> Applied {
 
 fn announce_rescue(txn: &mut Txn<'_>, home: HomeId, place: &str) {
     let session = txn.state().saved_home(home).and_then(|home| home.session);
-    let Some(session) = session.filter(|session| session.state.has_program()) else {
+    let Some(session) = session.filter(|session| session.state.has_program() || session.state.is_restoring())
+    else {
         return;
     };
-    let mut reason = format!("the files of its former machine were rescued as {place}");
+    let mut reason = format!("the files of another copy of its home were rescued as {place}");
     if !session.reason.is_empty() {
         reason = format!("{reason}; before that: {}", session.reason);
     }

@@ -293,7 +293,7 @@ pub(crate) fn replace_home(txn: &mut Txn<'_>, session: &Session, agent: &AgentId
     let (mut session, id) = (session.clone(), commands::derived_id(txn));
     if let Some(home) = restorable_home(txn.state(), &session) {
         moves::lose_files(txn, &home);
-        let reason = format!("restored, because agent {agent} no longer had its files");
+        let reason = format!("restored, because agent {agent} no longer had its current files");
         lifecycle::start_generation(txn, session, agent.clone(), id, StartCause::Restarted(&reason));
         return;
     }

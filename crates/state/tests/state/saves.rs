@@ -15,7 +15,7 @@ use regent_state::record::{Action, Payload};
 use regent_state::{Caller, Operation};
 use regent_types::save::plan::{LocalCopy, Plan};
 use regent_types::save::{self as api, HomeJob};
-use regent_types::{AgentId, HomeId, NodeId, SaveId, StartId};
+use regent_types::{AgentId, HomeId, NodeId, Revision, SaveId, StartId};
 
 use crate::harness::world::World;
 
@@ -65,9 +65,27 @@ type Files = BTreeSet<usize>;
 struct Machine {
     /// Complete copies, with their notes.
     copies: BTreeMap<HomeId, (Files, LocalCopy)>,
+    origins: BTreeMap<HomeId, Revision>,
+    /// Copies and origins on a disk that is not mounted.
+    unmounted: (BTreeMap<HomeId, (Files, LocalCopy)>, BTreeMap<HomeId, Revision>),
     program: Option<(StartId, HomeId)>,
     job: Option<HomeJob>,
     reports: Vec<ReportJob>,
+}
+
+impl Machine {
+    fn origin(&self, home: HomeId) -> Revision {
+        self.origins.get(&home).copied().unwrap_or_default()
+    }
+
+    fn plan<'a>(&self, job: &'a HomeJob) -> Plan<'a> {
+        let home = job.home.home_id;
+        let copy = self.copies.get(&home).map(|(_, note)| LocalCopy {
+            is_current: self.origin(home) >= job.origin,
+            ..note.clone()
+        });
+        job.duty.plan(copy.as_ref())
+    }
 }
 
 #[derive(Default)]
@@ -139,6 +157,7 @@ impl Model {
                 self.step(&format!("drain {} deadline=0", AGENTS[self.last_machine]));
             }
             3 => self.step(&format!("uncordon {agent}")),
+            4 if self.faults == Faults::Disks && self.reverts < 5 => self.swap_disk(self.last_machine),
             8..10 if self.is_online(n) => {
                 self.machines[n].job = None;
                 self.step(&format!("disconnect {agent}"));
@@ -204,7 +223,8 @@ impl Model {
         let copies = self
             .machines
             .iter()
-            .flat_map(|machine| machine.copies.values().map(|(files, _)| files));
+            .flat_map(|machine| machine.copies.values().chain(machine.unmounted.0.values()))
+            .map(|(files, _)| files);
         let saves = self.world.state.all_saves().values().flat_map(|saves| {
             saves
                 .history
@@ -220,6 +240,23 @@ impl Model {
             .collect();
         assert_eq!(kept, self.written);
         self.check_tolerance();
+    }
+
+    /// Reboots a machine with its other disk, which is empty at first.
+    fn swap_disk(&mut self, n: usize) {
+        self.reverts += 1;
+        self.story.push(format!("{} gets its other disk\n", AGENTS[n]));
+        if self.is_online(n) {
+            self.step(&format!("disconnect {}", AGENTS[n]));
+        }
+        let old = std::mem::take(&mut self.machines[n]);
+        self.machines[n] = Machine {
+            copies: old.unmounted.0,
+            origins: old.unmounted.1,
+            unmounted: (old.copies, old.origins),
+            ..Machine::default()
+        };
+        self.connect(n);
     }
 
     fn revive(&mut self) {
@@ -262,7 +299,21 @@ impl Model {
                     if command.payload == Payload::CreateHome(home) {
                         machine.copies.entry(home).or_default();
                     }
-                    let (files, _) = machine.copies.get(&home).expect("a start needs a complete copy");
+                    let saves = self.world.state.saves(&home);
+                    let is_outdated =
+                        Some(machine.origin(home)) < saves.and_then(|saves| saves.required_origin());
+                    if is_outdated || !machine.copies.contains_key(&home) {
+                        assert_eq!(self.faults, Faults::Disks, "a start needs a complete copy");
+                        self.step(&format!("fail {} home-missing", command.id));
+                        continue;
+                    }
+                    let (files, _) = &machine.copies[&home];
+                    if let Some(latest) = saves.and_then(|saves| saves.history.latest.as_ref()) {
+                        assert!(
+                            files.is_superset(&self.saves[&latest.id]),
+                            "the home went back in time"
+                        );
+                    }
                     assert!(
                         self.faults > Faults::Jobs || *files == self.written,
                         "a write is missing"
@@ -297,6 +348,7 @@ impl Model {
                 repository,
                 stored_bytes: 0,
                 upload: None,
+                origin: self.machines[n].origin(home),
                 result,
             });
             self.machines[n].reports.extend(report);
@@ -321,8 +373,7 @@ impl Model {
                 return;
             }
             // A restore leaves the copy incomplete until it has ended.
-            let note = machine.copies.get(&work.home_id).map(|(_, note)| note);
-            if matches!(job.duty.plan(note), Plan::Restore { .. }) {
+            if matches!(machine.plan(&job), Plan::Restore { .. }) {
                 machine.copies.remove(&work.home_id);
             }
             machine.job = Some(job);
@@ -331,10 +382,14 @@ impl Model {
 
     /// Executes the agent's plan.
     fn perform(&mut self, n: usize, job: &HomeJob) -> Option<JobResult> {
+        let plan = self.machines[n].plan(job);
+        if matches!(plan, Plan::Save { .. } | Plan::Restore { .. }) {
+            self.machines[n].origins.insert(job.home.home_id, job.ticket);
+        }
         let (home, copies) = (job.home.home_id, &mut self.machines[n].copies);
         let is_changed =
             |(files, note): &(Files, LocalCopy)| self.saves[note.base.as_ref().unwrap()] != *files;
-        Some(match job.duty.plan(copies.get(&home).map(|(_, note)| note)) {
+        Some(match plan {
             Plan::Report(api::JobResult::Restored) => JobResult::Restored,
             Plan::Report(api::JobResult::Missing) => JobResult::Missing,
             Plan::Report(_) => JobResult::Found,
@@ -356,6 +411,7 @@ impl Model {
                 let note = LocalCopy {
                     transfer: Some(transfer),
                     base: Some(save.clone()),
+                    is_current: true,
                 };
                 copies.insert(home, (self.saves[save].clone(), note));
                 JobResult::Restored

@@ -75,6 +75,9 @@ pub struct StartSession {
     /// Create the home if it does not exist. Otherwise the start must fail without it.
     #[serde(default)]
     pub create_home: bool,
+    /// A folder with a lower [origin](crate::save::HomeJob::origin) counts as missing. Absent if the home is not saved.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub home_origin: Option<crate::Revision>,
     /// The home outlives the session, and belongs on the agent's home storage.
     #[serde(default)]
     pub persistent_home: bool,

@@ -1,7 +1,8 @@
 //! Decides what a duty means for the copy that an agent has. Agents and the model test of the cluster both call it.
 //!
 //! The cluster can lag behind a machine, for example after a restore from a backup. Invariant: a plan overwrites or deletes a
-//! copy only if that is incomplete, was written by the same move, or is known to be saved.
+//! copy only if that is incomplete, was written by the same move, or is known to be saved. An outdated copy never becomes
+//! the latest save.
 
 use super::{Duty, JobResult};
 use crate::{Revision, SaveId};
@@ -13,6 +14,8 @@ pub struct LocalCopy {
     pub transfer: Option<Revision>,
     /// Last save that was made from it or restored into it.
     pub base: Option<SaveId>,
+    /// False if it lacks a later save or restore, for example because an older disk was mounted.
+    pub is_current: bool,
 }
 
 /// Action of an agent for a duty.
@@ -45,8 +48,9 @@ impl Duty {
     pub fn plan(&self, copy: Option<&LocalCopy>) -> Plan<'_> {
         let is_written_by = |transfer: &Revision| copy.is_some_and(|copy| copy.transfer == Some(*transfer));
         let comes_from = |save: &SaveId| copy.is_some_and(|copy| copy.base.as_ref() == Some(save));
+        let is_current = copy.is_some_and(|copy| copy.is_current);
         match self {
-            Self::Save { .. } if copy.is_none() => Plan::Report(JobResult::Missing),
+            Self::Save { .. } if !is_current => Plan::Report(JobResult::Missing),
             Self::Save { base, last, verify } => Plan::Save {
                 base: base.as_ref(),
                 last: *last,
@@ -61,7 +65,7 @@ impl Duty {
                 save,
                 transfer,
                 overwrite,
-            } if copy.is_none() || *overwrite || is_written_by(transfer) => Plan::Restore {
+            } if copy.is_none() || (*overwrite && is_current) || is_written_by(transfer) => Plan::Restore {
                 save,
                 transfer: *transfer,
             },

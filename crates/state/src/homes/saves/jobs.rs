@@ -126,7 +126,12 @@ impl State {
                 overwrite: saves.folder == Folder::Reverted && saves.writer == *agent,
             },
         };
-        Some(self.job_with(home, duty, repository))
+        let mut job = self.job_with(home, duty, repository);
+        // A rescue saves whatever is there.
+        if !matches!(role, Role::Old(..)) {
+            job.origin = saves.required_origin().unwrap_or_default();
+        }
+        Some(job)
     }
 
     /// Returns a job with this duty.
@@ -154,6 +159,7 @@ impl State {
                 .save_rules(&home.record.template)
                 .unwrap_or_else(|| saves.profile.rules.clone())
                 .exclude,
+            origin: Revision(0),
             max_bytes: MAX_SAVE_BYTES,
             urgent: saves.is_requested() || saves.target().is_some() || saves.requests.revert_to.is_some(),
         }

@@ -71,6 +71,7 @@ pub(crate) fn hand_over(txn: &mut Txn<'_>, home: &SavedHome, agent: &AgentId) {
         saves.history.held = saves.history.latest.as_ref().map(|save| save.id.clone());
         saves.jobs.based = txn.revision();
         saves.jobs.progress = None;
+        saves.jobs.origin = saves.target().map(|target| target.origin).unwrap_or_default();
         saves.transfer.finish();
     });
     let mut record = Home::clone(&home.record);

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use regent_types::{AgentId, HomeId, RepositoryId, Revision, SaveId, SnapshotName};
 use serde::{Deserialize, Serialize};
 
+use crate::faults::{self, HomeFault};
 use crate::record::{Move, MovePhase, Needs, Placement, SaveRules, Target};
 use crate::store::optional::optional_fields;
 use crate::store::record::Record;
@@ -60,6 +61,14 @@ impl Saves {
         self.writer == *agent
             && self.requests.revert_to.is_none()
             && (self.writer_has_files() || self.history.latest.is_none())
+    }
+
+    /// Returns the lowest origin of a folder with the current files. Without saves, the folder is all that there is.
+    pub fn required_origin(&self) -> Option<Revision> {
+        if !self.is_enabled() || faults::breaks(HomeFault::AnyFolderTrusted) {
+            return None;
+        }
+        Some(self.jobs.origin)
     }
 
     /// Returns true if no further save has to be awaited before a move or a revert.
@@ -230,6 +239,8 @@ pub struct SaveJobs {
     pub based: Revision,
     /// Last start of a program. A job with an older ticket does not have all files.
     pub started: Revision,
+    /// Origin that the writer has last reported for its folder.
+    pub origin: Revision,
     /// Error of the last job of each agent.
     pub errors: BTreeMap<AgentId, String>,
     /// Agent of an urgent job, with the bytes that it has processed.

@@ -27,6 +27,7 @@ pub struct ReportJob {
     pub stored_bytes: u64,
     /// Files of a new save, as the proposing node has found them in the stores.
     pub upload: Option<Upload>,
+    pub origin: Revision,
     pub result: JobResult,
 }
 
@@ -57,7 +58,9 @@ impl JobResult {
             Self::Failed { error, .. } => error,
             // It may be the writer's own folder.
             Self::Found => "it already has files of this home; if agents share a storage, set --home-storage",
-            Self::Missing => "it does not find the files; `regent session restart` restores the last save",
+            Self::Missing => {
+                "it does not find the current files; `regent session restart` restores the last save"
+            }
             Self::Progress(_) | Self::Saved { .. } | Self::Restored => {
                 "it has sent the result of another job"
             }
@@ -240,6 +243,7 @@ impl<'a> Report<'a> {
         saves.history.latest = Some(save.clone());
         saves.history.held = Some(save.id.clone());
         saves.jobs.based = txn.revision();
+        saves.jobs.origin = saves.jobs.origin.max(self.op.origin);
     }
 
     fn of_target(&self, txn: &Txn<'_>, saves: &mut Saves) {
@@ -253,7 +257,7 @@ impl<'a> Report<'a> {
         match result {
             JobResult::Restored => {
                 saves.jobs.errors.remove(agent);
-                saves.transfer.restore_succeeded(*ticket);
+                saves.transfer.restore_succeeded(*ticket, self.op.origin);
             }
             JobResult::Found if is_writer || txn.state().predates_restore(saves.id) => {
                 saves.jobs.errors.remove(agent);

@@ -305,6 +305,7 @@ fn save_now(world: &World, last: bool) -> Operation {
         ticket: world.state.revision(),
         repository: saves.history.repository.clone(),
         stored_bytes: 0,
+        origin: regent_types::Revision(0),
         upload: saves
             .history
             .repository

@@ -34,6 +34,14 @@ fn copies_on_one_machine_are_found() {
     any_machine_can_be_lost_while_the_status_says_so();
 }
 
+/// D4: a disk that was mounted again replaced newer saves.
+#[test]
+#[should_panic(expected = "back in time")]
+fn outdated_folder_is_found() {
+    HOME_FAULT.set(Some(HomeFault::AnyFolderTrusted));
+    any_machine_can_be_lost_while_the_status_says_so();
+}
+
 /// One file stands for all that a save has added.
 type Disk = BTreeSet<(RepositoryId, FileName)>;
 

@@ -47,6 +47,8 @@ pub struct Target {
     pub since: Revision,
     /// Ticket of its last complete restore.
     pub restored: Revision,
+    /// Origin of its folder after that restore.
+    pub origin: Revision,
 }
 
 impl Move {
@@ -61,6 +63,7 @@ impl Move {
                 agent,
                 since: revision,
                 restored: Revision(0),
+                origin: Revision(0),
             },
             needed: revision,
             deadline: None,
@@ -87,7 +90,7 @@ impl Move {
         matches!(self.phase, MovePhase::Restoring { needed, .. } if ticket >= needed)
     }
 
-    pub(crate) fn restore_succeeded(&mut self, ticket: Revision) {
+    pub(crate) fn restore_succeeded(&mut self, ticket: Revision, origin: Revision) {
         let MovePhase::Restoring {
             target,
             needed,
@@ -98,6 +101,7 @@ impl Move {
         };
         self.failed_targets.retain(|agent| *agent != target.agent);
         target.restored = target.restored.max(ticket);
+        target.origin = target.origin.max(origin);
         *deadline = None;
         if ticket >= *needed {
             self.phase = MovePhase::Restored(target.clone());
