@@ -10,6 +10,7 @@ spec:
   tags: [database, sql]
   icon: icons/database.svg
   persistentHome: true
+  restoreExact: true
   command: [sh, -ec]
   args:
     - |

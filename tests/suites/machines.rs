@@ -8,7 +8,7 @@ use regent_harness::team::{MACHINES, Team};
 use regent_harness::{require_programs, untar, until};
 use serde_json::{Value, json};
 
-const CHECKSUM: &str = "find . -type f | sort | xargs sha256sum";
+const CHECKSUM: &str = "find . -type f -perm /400 | sort | xargs sha256sum; stat -c '%a %s' locked";
 
 /// Checksums of each home: in its snapshot `first`, and now.
 type Homes = BTreeMap<String, [String; 2]>;
@@ -127,6 +127,8 @@ async fn start(count: usize) -> (Team, Homes) {
     let mut homes = Homes::new();
     for name in (0..count).map(|n| format!("home{n}")) {
         team.run(&format!("session create idle --name {name} --home {name} --wait"));
+        // D7: this file stopped all saves.
+        team.shell(&name, "echo x > locked; chmod 0 locked");
         let sums = ["first", "second"].map(|snapshot| {
             let sum = team.shell(
                 &name,

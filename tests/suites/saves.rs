@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::homes::{run, shell};
 use crate::recovery::set;
 use crate::saves::{
-    apply, drop_store, exported, files_follow, on_host, restic_restores, runs_on, snapshot, start, wait_for,
+    apply, drop_store, exported, files_follow, on_host, restic_restores, runs_on, start, wait_for,
 };
 
 /// Moves money between 2,000 accounts for ever. Each start first records their sum.
@@ -86,7 +86,7 @@ async fn bucket_is_a_store() {
 #[ignore = "needs Python and minutes"]
 async fn database_survives_twenty_lost_machines() {
     let mut dev =
-        start(json!({ "command": ["/usr/bin/python3", "-c", TRANSFERS], "saveInterval": "5s" })).await;
+        start(json!({ "command": ["/usr/bin/python3", "-c", TRANSFERS], "saveInterval": "5s", "restoreExact": true })).await;
     run(
         &dev,
         "session create idle --name s --home work --on-host-lost replace --wait",
@@ -169,22 +169,24 @@ async fn only_an_exclusive_container_is_not_paused() {
     }
 }
 
-/// The last save of a home without a session is from before the change of its template.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "part of the suite"]
-async fn files_that_are_no_longer_excluded_are_rescued() {
+async fn new_exclusion_waits_for_the_next_start() {
     let dev = start(json!({})).await;
     run(&dev, "session create idle --name s --home work --wait");
-    shell(&dev, "s", "mkdir .cache; echo kept > .cache/file");
+    run(&dev, "home snapshot work first");
+    shell(&dev, "s", "echo kept > file");
+    let spec = json!({ "command": ["true"], "saveExclude": ["file"] });
+    dev.api(0)
+        .put(
+            "templates/idle",
+            json!({ "metadata": { "name": "idle" }, "spec": spec }),
+        )
+        .await
+        .ok(200);
     run(&dev, "session delete s --wait");
-    run(&dev, "home snapshot work last");
-    let template = json!({ "metadata": { "name": "idle" }, "spec": { "command": ["true"] } });
-    dev.api(0).put("templates/idle", template).await.ok(200);
     run(&dev, "agent drain dev --wait");
-    assert_eq!(
-        exported(&dev, &snapshot(&dev, "rescued-").await, "cat .cache/file"),
-        "kept\n"
-    );
+    assert_eq!(exported(&dev, "work", "cat file"), "kept\n");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -359,8 +359,8 @@ def test_snapshots_keep_earlier_files(client: Client, tmp_path: Path) -> None:
         client.homes.delete_snapshot("draft", "first")
         with pytest.raises(errors.NotFound, match="snapshot_not_found"):
             client.homes.revert("draft", "first")
-        session.exec(["chmod", "0", "f"])
-        with pytest.raises(errors.SaveFailed, match="~/f"):
+        session.exec(["mkdir", "-p", "deep/" * 300])
+        with pytest.raises(errors.SaveFailed, match="~/deep"):
             client.homes.snapshot("draft", "broken")
 
 

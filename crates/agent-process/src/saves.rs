@@ -21,7 +21,8 @@ use regent_runtime::saves::{Access, FREEZE_TIMEOUT, HELPER_MEMORY_BYTES, HelperS
 use regent_runtime::{RuntimeError, StartId};
 use regent_stream::BoxedDuplex;
 use regent_types::{HomeId, SessionName};
-use rustix::process::{Gid, Resource, Uid};
+use rustix::process::{DumpableBehavior, Gid, Resource, Uid};
+use rustix::thread::{CapabilitySet, CapabilitySets, configure_capability_in_ambient_set, set_capabilities};
 use tokio::io::AsyncReadExt as _;
 
 use crate::engine::{Engine, io_error};
@@ -188,10 +189,16 @@ pub(crate) fn confine_main(user: Option<u32>, niceness: i32, home: &Path) -> Exi
         rustix::process::nice(niceness)?;
         init::raise_oom_score();
         init::lower_limit(Resource::Data, |limit| limit.min(HELPER_MEMORY_BYTES))?;
-        if let Some(id) = user {
-            if rustix::process::geteuid().is_root() {
-                users::become_user(Uid::from_raw(id), Gid::from_raw(id))?;
-            }
+        if let Some(id) = user
+            && rustix::process::geteuid().is_root()
+        {
+            users::become_user(Uid::from_raw(id), Gid::from_raw(id))?;
+        }
+        if !rustix::process::geteuid().is_root() {
+            // Without user namespaces, a save names the files that it cannot read.
+            let _ = allow_reading_own_files();
+        }
+        if user.is_some() {
             filter::install()?;
         }
         Err::<(), _>(
@@ -204,6 +211,30 @@ pub(crate) fn confine_main(user: Option<u32>, niceness: i32, home: &Path) -> Exi
     };
     // The agent reports the end of the helper.
     confine().map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+}
+
+/// Lets the next program read all files of this user, whatever their mode. The capability belongs to a new user namespace that
+/// maps only this user, so it opens no file of another one.
+fn allow_reading_own_files() -> io::Result<()> {
+    let user = rustix::process::geteuid().as_raw();
+    let group = rustix::process::getegid().as_raw();
+    // After a change of the user, the maps would belong to root.
+    rustix::process::set_dumpable_behavior(DumpableBehavior::Dumpable)?;
+    nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWUSER)?;
+    fs::write("/proc/self/setgroups", "deny")?;
+    fs::write("/proc/self/uid_map", format!("{user} {user} 1"))?;
+    fs::write("/proc/self/gid_map", format!("{group} {group} 1"))?;
+
+    let read = CapabilitySet::DAC_READ_SEARCH;
+    set_capabilities(
+        None,
+        CapabilitySets {
+            effective: read,
+            permitted: read,
+            inheritable: read,
+        },
+    )?;
+    Ok(configure_capability_in_ambient_set(read, true)?)
 }
 
 /// Main function of `regent internal freeze`. Writes a byte when the session is frozen, and thaws it at the end of its input.

@@ -82,6 +82,7 @@ pub(crate) fn run(home: &Home, job: &Job, save: Id) -> Result<Outcome> {
         },
         is_exact: snapshot.has_tag(EXACT),
         bytes: budget.bytes,
+        ..Outcome::default()
     })
 }
 

@@ -13,7 +13,7 @@
 //!
 //! Invariants:
 //!
-//! - A save contains each entry that it has listed, or it fails.
+//! - A save contains each entry that it has listed, or it names one that it lacks.
 //! - No job follows a link or leaves the home, whatever the home and the repository contain.
 //! - No job overwrites or deletes a file of the repository, and later files never change what a save restores.
 

@@ -127,7 +127,7 @@ pub enum Reply {
 }
 
 /// Result of a job.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Outcome {
     /// Base for the next job. A save of an unchanged home returns its own base, and stores nothing.
@@ -136,6 +136,10 @@ pub struct Outcome {
     pub is_exact: bool,
     /// Summed lengths of all files.
     pub bytes: u64,
+    /// Some of the files that were changing during an inexact save, as text.
+    pub changing: String,
+    /// First entry that the save lacks, with the reason.
+    pub skipped: Option<String>,
 }
 
 /// Returns the hash of a file of a repository.

@@ -59,7 +59,7 @@ pub(crate) fn run(home: &Home, job: &Job, save: Id, keeps_owners: bool) -> Resul
     let before = scan();
     let base = job
         .base
-        .filter(|base| before.equals(base))
+        .filter(|base| before.equals(base) && before.skipped.is_none())
         .map(|base| repository.load(base.save))
         .transpose()?;
     let (target, known) = (repository.load(save)?, base.as_ref().map(Snapshot::root));
@@ -103,6 +103,7 @@ pub(crate) fn run(home: &Home, job: &Job, save: Id, keeps_owners: bool) -> Resul
         mark,
         is_exact: target.has_tag(EXACT),
         bytes: restore.budget.bytes,
+        ..Outcome::default()
     })
 }
 

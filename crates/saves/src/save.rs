@@ -36,6 +36,9 @@ const INEXACT: &str = "inexact";
 /// Type of tmpfs in `statfs`.
 const TMPFS: rustix::fs::FsWord = 0x0102_1994;
 
+/// Number of changing files that an inexact save names.
+const MAX_NAMED: usize = 3;
+
 /// Returns the base, as exact if the home equals it.
 pub(crate) fn compare(home: &Home, job: &Job) -> Result<Outcome> {
     let (scan, mark) = (home.scan(|_| {})?, job.base.unwrap_or_default());
@@ -43,13 +46,14 @@ pub(crate) fn compare(home: &Home, job: &Job) -> Result<Outcome> {
         mark,
         is_exact: scan.equals(&mark),
         bytes: scan.bytes,
+        changing: String::new(),
+        skipped: scan.skipped.map(|error| error.to_string()),
     })
 }
 
 pub(crate) fn run(home: &Home, job: &Job, max_copy_bytes: u64, is_last: bool) -> Result<Outcome> {
     let top = Path::new("");
     let trusts_times = !is_last || rustix::fs::statfs(home.root.path()).at(top)?.f_type != TMPFS;
-    // Also checks the limits before anything is stored.
     let compared = compare(home, job)?;
     if compared.is_exact && trusts_times {
         return Ok(compared);
@@ -63,14 +67,14 @@ pub(crate) fn run(home: &Home, job: &Job, max_copy_bytes: u64, is_last: bool) ->
     };
 
     let mut draft = save.pass(parent.as_ref().filter(|_| trusts_times))?;
-    let mut changed_bytes = save.changed_bytes(&draft)?;
+    let mut changes = save.changes(&draft)?;
     for _ in 1..MAX_PASSES {
-        if changed_bytes > Some(max_copy_bytes) {
+        if changes.bytes > Some(max_copy_bytes) {
             draft = save.pass(Some(&draft.snapshot))?;
-            changed_bytes = save.changed_bytes(&draft)?;
+            changes = save.changes(&draft)?;
         }
     }
-    let (draft, is_exact) = match changed_bytes {
+    let (draft, is_exact) = match changes.bytes {
         None => (draft, true),
         Some(bytes) if bytes > max_copy_bytes => (draft, false),
         Some(_) => save
@@ -83,12 +87,18 @@ pub(crate) fn run(home: &Home, job: &Job, max_copy_bytes: u64, is_last: bool) ->
             if is_exact { EXACT } else { INEXACT },
             &home.root.stat().at(top)?,
         )?,
-        fingerprint: changed_bytes.is_none().then_some(draft.fingerprint),
+        fingerprint: changes.bytes.is_none().then_some(draft.fingerprint),
     };
     Ok(Outcome {
         mark,
         is_exact,
         bytes: draft.bytes,
+        changing: if is_exact {
+            String::new()
+        } else {
+            changes.names.join(", ")
+        },
+        skipped: changes.skipped.map(|error| error.to_string()),
     })
 }
 
@@ -104,6 +114,16 @@ struct Draft {
     stamps: HashSet<Stamp>,
     fingerprint: u128,
     bytes: u64,
+}
+
+/// Difference between a home and a draft.
+struct Changes {
+    /// Memory for copies of all changed entries; `None` if the home equals the draft.
+    bytes: Option<u64>,
+    /// Paths of the first changed files.
+    names: Vec<String>,
+    /// First entry that cannot be saved.
+    skipped: Option<Error>,
 }
 
 /// A frozen home, as the difference from a draft.
@@ -127,15 +147,23 @@ impl Save<'_> {
         })
     }
 
-    /// Returns the memory for copies of all changed entries, or `None` if the home equals the draft.
-    fn changed_bytes(&self, draft: &Draft) -> Result<Option<u64>> {
+    fn changes(&self, draft: &Draft) -> Result<Changes> {
         let mut bytes = 0_u64;
+        let mut names = Vec::new();
         let scan = self.home.scan(|entry| {
-            if !draft.stamps.contains(&entry.stamp()) {
-                bytes = bytes.saturating_add(entry.node.meta.size + ENTRY_BYTES);
+            if draft.stamps.contains(&entry.stamp()) {
+                return;
+            }
+            bytes = bytes.saturating_add(entry.node.meta.size + ENTRY_BYTES);
+            if entry.node.is_file() && names.len() < MAX_NAMED {
+                names.push(format!("~/{}", entry.path.display()));
             }
         })?;
-        Ok((scan.fingerprint != Some(draft.fingerprint)).then_some(bytes))
+        Ok(Changes {
+            bytes: (scan.fingerprint != Some(draft.fingerprint)).then_some(bytes),
+            names,
+            skipped: scan.skipped,
+        })
     }
 
     /// Returns `None` if the session was not frozen for long enough.

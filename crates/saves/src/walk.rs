@@ -1,7 +1,8 @@
 //! Lists a home while a hostile program may be changing it.
 //!
 //! Invariant: each system call has an open folder and one name in it, and follows no link. So a folder that is swapped for a link
-//! leads nowhere else, and the length of a path does not matter. An entry is omitted only if it is excluded or has vanished.
+//! leads nowhere else, and the length of a path does not matter. An entry is omitted in silence only if it is excluded or has
+//! vanished.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
@@ -27,6 +28,7 @@ use crate::protocol::{Job, Mark};
 /// A program that has a lease on a file gets one second to release it. A blocking call would wait for 45.
 const LEASE_ATTEMPTS: usize = 50;
 const LEASE_INTERVAL: Duration = Duration::from_millis(20);
+const READABLE_BY_ALL: u32 = 0o444;
 
 /// Folder of a job, with its rules.
 #[derive(Clone)]
@@ -60,10 +62,11 @@ impl Home {
     /// Returns all entries, sorted by path. The caller must stop at the first error.
     pub(crate) fn walk(&self) -> Walk {
         Walk {
-            unread: Some((PathBuf::new(), self.root.clone())),
+            is_new: true,
             home: self.clone(),
             levels: Vec::new(),
             has_missed: false,
+            skipped: None,
         }
     }
 
@@ -91,6 +94,7 @@ impl Home {
             bytes: walk.home.budget.bytes,
             entries: walk.home.budget.entries as u64,
             changed_at,
+            skipped: walk.skipped,
         })
     }
 }
@@ -103,6 +107,8 @@ pub(crate) struct Scan {
     pub(crate) entries: u64,
     /// Latest change time of any entry.
     pub(crate) changed_at: Option<Timestamp>,
+    /// First entry that cannot be saved.
+    pub(crate) skipped: Option<Error>,
 }
 
 impl Scan {
@@ -188,12 +194,13 @@ impl Found {
 
 pub(crate) struct Walk {
     home: Home,
-    /// Folder to list next.
-    unread: Option<(PathBuf, Arc<Handle>)>,
+    /// The top folder is not listed yet.
+    is_new: bool,
     /// Open folders, with their remaining names.
     levels: Vec<(PathBuf, Arc<Handle>, std::vec::IntoIter<OsString>)>,
     /// A listed name has vanished.
     has_missed: bool,
+    skipped: Option<Error>,
 }
 
 impl Iterator for Walk {
@@ -207,9 +214,10 @@ impl Iterator for Walk {
 impl Walk {
     fn step(&mut self) -> Result<Option<Found>> {
         self.home.pipe.advance(0)?;
-        if let Some((path, folder)) = self.unread.take() {
-            let names = self.list(&path, &folder)?;
-            self.levels.push((path, folder, names.into_iter()));
+        if std::mem::take(&mut self.is_new) {
+            let names = self.list(Path::new(""), &self.home.root)?;
+            self.levels
+                .push((PathBuf::new(), self.home.root.clone(), names.into_iter()));
         }
         while let Some((parent, folder, names)) = self.levels.last_mut() {
             let Some(name) = names.next() else {
@@ -217,19 +225,42 @@ impl Walk {
                 continue;
             };
             let path = parent.join(&name);
-            let Some((handle, stat)) = folder.find(&name).at(&path)? else {
-                self.has_missed = true;
-                continue;
-            };
-            let (node, handle) = (handle.describe(&name, &stat).at(&path)?, Arc::new(handle));
-            self.home.budget.add(&path, node.meta.size)?;
-            self.unread = node.is_dir().then(|| (path.clone(), handle.clone()));
-            return Ok(Some(Found {
-                entry: Entry { path, node },
-                handle,
-            }));
+            let folder = folder.clone();
+            match self.visit(&folder, &name, path) {
+                Ok(Some(found)) => return Ok(Some(found)),
+                Ok(None) => self.has_missed = true,
+                // One bad entry must not cost all the others.
+                Err(error) => {
+                    self.skipped.get_or_insert(error);
+                }
+            }
+            self.home.pipe.advance(0)?;
         }
         Ok(None)
+    }
+
+    /// Returns an entry, and enters it if it is a folder. Returns `None` if it has vanished. An error leaves the walk as it was.
+    fn visit(&mut self, folder: &Handle, name: &OsStr, path: PathBuf) -> Result<Option<Found>> {
+        let Some((handle, stat)) = folder.find(name).at(&path)? else {
+            return Ok(None);
+        };
+        let handle = Arc::new(handle);
+        let node = handle.describe(name, &stat).at(&path)?;
+        let mut budget = self.home.budget;
+        budget.add(&path, node.meta.size)?;
+        if node.is_dir() {
+            let names = self.list(&path, &handle)?;
+            self.levels
+                .push((path.clone(), handle.clone(), names.into_iter()));
+        } else if stat.mode() & READABLE_BY_ALL != READABLE_BY_ALL {
+            // Each walk must skip the same entries, whether it reads them or not.
+            handle.open(&mut node.clone()).at(&path)?;
+        }
+        self.home.budget = budget;
+        Ok(Some(Found {
+            entry: Entry { path, node },
+            handle,
+        }))
     }
 
     fn list(&self, path: &Path, folder: &Handle) -> Result<Vec<OsString>> {

@@ -78,6 +78,9 @@ pub struct Snapshot {
     pub bytes: u64,
     /// `false` if the files are from different moments, which can break a database.
     pub exact: bool,
+    /// `true` if it lacks files that could not be saved.
+    #[serde(default)]
+    pub partial: bool,
     /// `true` if no store that is online has it without damage. Always `false` in events.
     #[serde(default)]
     pub at_risk: bool,

@@ -189,6 +189,11 @@ pub enum JobResult {
         exact: bool,
         /// As in the duty.
         last: bool,
+        /// Some of the files that were changing, if the save is not exact.
+        #[serde(default)]
+        changing: String,
+        /// First file that could not be saved, with the reason; `null` if the save has all.
+        skipped: Option<String>,
     },
     /// The copy equals the save, durably.
     Restored,

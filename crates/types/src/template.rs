@@ -197,6 +197,10 @@ pub struct ManifestSpec {
     /// Files that saves omit and moves lose, as lines of `.gitignore`, such as `/.cache`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub save_exclude: Vec<String>,
+    /// After the loss of a machine, restore the last save with all files from one moment, even if there is a newer one. For
+    /// databases [default: `false`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub restore_exact: bool,
     /// Default of `onHostLost` for its sessions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on_host_lost: Option<HostLostPolicy>,

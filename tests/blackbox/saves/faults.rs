@@ -50,7 +50,12 @@ async fn session_stays_if_its_last_save_fails() {
         assert!(told.to_string().contains("~/d/d/d"), "{told}");
     }
     assert_eq!(dev.api(0).metric("regent_homes_unprotected", "").await, 1);
-    assert!(dev.cli(&["home", "snapshot", "work", "x"]).2.contains("~/d/d/d"));
+    shell(&dev, "s", "echo two > file");
+    assert!(
+        dev.cli_error(&["home", "snapshot", "work", "x"])
+            .contains("~/d/d/d")
+    );
+    assert_eq!(exported(&dev, "work@x", "cat file"), "two\n");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -46,12 +46,16 @@ class AsyncHomes:
     ) -> HomeRecord:
         """Saves a home now, and keeps that save if it has a name. Raises `SaveFailed` if it was not committed.
 
-        Warns if files changed during the save, because `copy` and `export` default to the last exact one.
+        Warns if the save lacks files, or if `copy` and `export` would use an earlier one because of `restoreExact`.
         """
         asked = await self._transport.call("POST", route("homes", name, "save", user=user), {"snapshot": snapshot})
         home = await self._finish(asked, progress, lambda home: home["saving"])
         if home["saveLost"]:
             raise errors.SaveFailed("the current files or their machine were lost before the save")
+        if any(one["name"] == snapshot and one["partial"] for one in home["snapshots"]):
+            raise errors.SaveFailed(f"the snapshot was made, but it lacks files: {home['saveError']}")
+        if home["saveError"]:
+            warnings.warn(home["saveError"], stacklevel=2)
         if snapshot and all(one["name"] != snapshot for one in home["snapshots"]):
             raise errors.SaveFailed("the save has failed; try again")
         if asked["saving"] and asked["savedAt"] == home["savedAt"]:

@@ -76,6 +76,7 @@ class Snapshot(TypedDict):
     createdAt: str
     bytes: int
     exact: bool
+    partial: bool
     atRisk: bool
 
 

@@ -51,6 +51,10 @@ impl Saves {
             Err(_) if !(self.is_permitted)(token) || *self.leading.borrow() > Some(token) => {
                 return Ran::Nothing;
             }
+            // The job stays due, so it needs a backoff.
+            Ok(Some(result @ JobResult::Saved { skipped: Some(_), .. })) if !request.periodic => {
+                (Ran::Failed, result)
+            }
             Ok(Some(result @ JobResult::Saved { exact: false, .. })) => (Ran::Inexact, result),
             Ok(Some(result)) => (Ran::Done, result),
             Err(Failure { error, damaged }) => {
@@ -232,6 +236,8 @@ impl Execution<'_, '_> {
             bytes: saved.bytes,
             exact: saved.is_exact,
             last: is_last,
+            changing: saved.changing,
+            skipped: saved.skipped,
         })
     }
 
@@ -275,7 +281,12 @@ impl Execution<'_, '_> {
     }
 
     async fn is_unchanged(&mut self) -> Result<bool, Failure> {
-        Ok(self.helper.run(Task::Compare, self.mark()).await?.is_exact)
+        let compared = self.helper.run(Task::Compare, self.mark()).await?;
+        match compared.skipped {
+            // No save has that file, and another rescue would not get it either.
+            Some(error) if compared.is_exact => Err(Failure::new(error)),
+            _ => Ok(compared.is_exact),
+        }
     }
 
     async fn delete(&mut self) -> Result<JobResult, Failure> {

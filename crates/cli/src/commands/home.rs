@@ -137,13 +137,19 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
                     .snapshots
                     .iter()
                     .find(|one| one.name == snapshot)
-                    .map(|one| one.exact)
+                    .cloned()
             };
             let asked = client
                 .save_home(&home.name, home.user.as_ref(), Some(snapshot.clone()))
                 .await?;
             let home = finish(client, asked, |home| exists(home).is_some() || !home.saves.saving).await?;
-            if !exists(&home).context("the save has failed, so there is no snapshot; try again")? {
+            let made = exists(&home).context("the save has failed, so there is no snapshot; try again")?;
+            anyhow::ensure!(
+                !made.partial,
+                "the snapshot was made, but it lacks files: {}",
+                or_dash(home.saves.save_error.as_ref())
+            );
+            if !made.exact {
                 output::note("files changed during the save, so a database in this snapshot may be broken");
             }
             home
@@ -223,6 +229,9 @@ async fn save_first(client: &Client, source: &SaveArgs) -> anyhow::Result<()> {
                 !home.saves.save_lost,
                 "the current files or their machine were lost before the save; run this again to use the previous save"
             );
+            if let Some(error) = &home.saves.save_error {
+                output::note(error);
+            }
             let is_behind = was_behind && home.saves.saved_at == before;
             (
                 home,

@@ -67,7 +67,7 @@ impl Caller {
     pub(crate) fn save(&self, base: Option<Mark>) -> Mark {
         let outcome = self.try_save(base, |_| None).unwrap();
         assert!(
-            outcome.is_exact && outcome.mark.fingerprint.is_some(),
+            outcome.skipped.is_none() && outcome.is_exact && outcome.mark.fingerprint.is_some(),
             "{outcome:?}"
         );
         outcome.mark

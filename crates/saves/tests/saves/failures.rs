@@ -53,21 +53,23 @@ fn broken_restore_is_completed_or_undone_by_the_next() {
 }
 
 #[test]
-fn unreadable_entry_fails_the_save_by_name() {
+fn unreadable_entry_is_named_and_the_rest_is_saved() {
     let caller = Caller::new("mkdir folder; echo 1 | tee file folder/inner");
     // The threads of the helper inherit this.
     let mut rights = capabilities(None).unwrap();
     rights.effective = CapabilitySet::empty();
     set_capabilities(None, rights).unwrap();
-    for name in ["file", "folder"] {
+    for (name, rest) in [("file", "folder\n"), ("folder", "file\n")] {
         caller.sh(&format!("chmod 700 *; chmod 0 {name}"));
-        let error = caller.try_save(None, |_| None).unwrap_err();
+        let saved = caller.try_save(None, |_| None).unwrap();
+        caller.restore(saved.mark, None);
+        assert_eq!(caller.sh("ls ../other"), rest);
+        let error = saved.skipped.unwrap();
         assert!(
             error.starts_with(&format!("file \"~/{name}\": Permission denied")),
             "{error}"
         );
     }
-    assert!(!caller.path("store/snapshots").exists());
 }
 
 #[test]

@@ -55,22 +55,19 @@ fn no_job_enters_a_mount() {
     unshare(CloneFlags::CLONE_NEWNS).unwrap();
     caller.sh("cp -a a ../other; mount --make-rprivate /; for m in a/m ../other/a/m; do mount --bind ../outside $m; done");
     let restores = saves.map(|save| caller.try_restore(save, None, |_| None));
-    for outcome in restores.into_iter().chain([caller.try_save(None, |_| None)]) {
-        assert!(outcome.unwrap_err().contains("is a mount point"));
+    let skipped = caller.try_save(None, |_| None).unwrap().skipped.unwrap();
+    for error in restores.map(Result::unwrap_err).into_iter().chain([skipped]) {
+        assert!(error.contains("is a mount point"));
     }
     caller.sh("umount a/m ../other/a/m");
     caller.assert_equal("before", "outside");
 }
 
 #[test]
-fn huge_homes_fail_before_any_request() {
+fn entries_beyond_the_limits_are_skipped() {
     let caller = Caller::new("");
     let empty = caller.save(None);
-    let error = || {
-        caller
-            .try_save(None, |request| panic!("{request:?}"))
-            .unwrap_err()
-    };
+    let error = || caller.try_save(Some(empty), |_| None).unwrap().skipped.unwrap();
     caller.sh("truncate -s 1T sparse");
     assert!(
         error().contains("\"~/sparse\": with it, the home has more than 1Gi"),

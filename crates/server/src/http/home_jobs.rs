@@ -9,6 +9,7 @@ use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
+use regent_state::limits::cut;
 use regent_state::operation::{self, MirrorResult, ReportJob, ReportMirror};
 use regent_state::record::{Agent, Password, Repository};
 use regent_state::{Caller, Leadership, Meta, Operation, Outcome, Permission};
@@ -179,17 +180,21 @@ pub(super) async fn report_job(Name(agent): Name<AgentId>, request: WriteRequest
             bytes,
             exact,
             last,
+            changing,
+            skipped,
         } => operation::JobResult::Saved {
             save,
             bytes,
             exact,
             last,
+            changing: cut(changing),
+            skipped: skipped.map(cut),
         },
         JobResult::Restored => operation::JobResult::Restored,
         JobResult::Missing => operation::JobResult::Missing,
         JobResult::Found => operation::JobResult::Found,
         JobResult::Failed { error, damaged } => operation::JobResult::Failed {
-            error: regent_state::limits::cut(error),
+            error: cut(error),
             damaged,
         },
     };

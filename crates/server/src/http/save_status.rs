@@ -10,7 +10,7 @@ use regent_types::{Memory, Time};
 
 /// Homes that are named in one list.
 const MAX_NAMED: usize = 10;
-/// Age in milliseconds from which the last exact save of a changing home is a problem.
+/// Age in milliseconds from which the last exact save is a problem, for a home that would go back to it.
 const LONG_INEXACT_MS: u64 = 3_600_000;
 
 /// Events pass no state, because they must be equal on every node.
@@ -20,6 +20,7 @@ pub(super) fn view(saves: &Saves, state: Option<&State>) -> HomeSaves {
         created_at: snapshot.save.at.into(),
         bytes: snapshot.save.bytes,
         exact: snapshot.save.is_exact,
+        partial: snapshot.save.is_partial,
         at_risk: state.is_some_and(|state| !state.is_intact(&snapshot.save)),
     });
     HomeSaves {
@@ -85,10 +86,7 @@ pub(super) fn note(state: &State, saves: &Saves) -> Option<String> {
 }
 
 fn inexact(saves: &Saves) -> Option<String> {
-    let (latest, exact) = (
-        saves.history.latest.as_ref()?.at,
-        saves.history.exact.as_ref()?.at,
-    );
+    let (latest, exact) = (saves.history.latest.as_ref()?.at, saves.restore_point()?.at);
     (latest > exact.plus(LONG_INEXACT_MS)).then(|| {
         format!(
             "its files have changed during each save since {}",

@@ -274,6 +274,7 @@ fn save_rules(spec: &api::ManifestSpec) -> Result<Option<record::SaveRules>> {
         is_disabled: spec.save == Some(false),
         interval,
         exclude: spec.save_exclude.clone(),
+        needs_exact: spec.restore_exact,
     };
     Ok(Some(rules).filter(|rules| *rules != record::SaveRules::default()))
 }

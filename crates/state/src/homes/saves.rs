@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use regent_types::save::MAX_UNREPORTED_BYTES;
-use regent_types::{AgentId, HomeId, Revision, TemplateName, Time};
+use regent_types::{AgentId, HomeId, Revision, TemplateName};
 
 use self::record::{Folder, OldCopy, SaveFields, SaveHistory, SaveJobs, SaveProfile, SaveRequests, Saves};
 use super::record::{Files, Home, HomeState, SessionHome};
@@ -264,7 +264,7 @@ pub(crate) fn started(txn: &mut Txn<'_>, session: &Session) -> Option<String> {
     let saves = txn.state().saves(&session.home.id()?)?.clone();
     change(txn, &saves, |txn, saves| {
         saves.folder = Folder::Changed;
-        saves.history.fell_back_to = None;
+        saves.history.fallback_note = None;
         saves.jobs.started = txn.revision();
         saves.profile.placement = session.options.placement.clone();
         saves.profile.needs = session.manifest.needs;
@@ -272,15 +272,7 @@ pub(crate) fn started(txn: &mut Txn<'_>, session: &Session) -> Option<String> {
             saves.profile.rules = rules;
         }
     });
-    let at = Time::from(saves.history.fell_back_to?);
-    let warning = if saves.history.exact.is_some() {
-        ""
-    } else {
-        ", which is not exact"
-    };
-    Some(format!(
-        "from the save of {at}{warning}; any later changes are missing"
-    ))
+    saves.history.fallback_note.clone()
 }
 
 /// Lets an agent rescue a copy that the log did not know.

@@ -52,6 +52,8 @@ pub struct SaveRules {
     pub interval: Option<u64>,
     /// Lines as in `.gitignore`.
     pub exclude: Vec<String>,
+    /// After a loss, the home gets its last exact save, even if there is a newer one.
+    pub needs_exact: bool,
 }
 
 impl Correct for Box<SaveRules> {}

@@ -4,6 +4,7 @@
 //! nothing, and that the home ends up on one agent once the faults stop. `stores` adds nodes with failing disks, and checks the
 //! failure tolerance.
 
+mod history;
 mod mirrors;
 mod moves;
 mod stores;
@@ -405,6 +406,8 @@ impl Model {
                     bytes: 1,
                     exact: last || self.below(4) > 0,
                     last,
+                    changing: String::new(),
+                    skipped: None,
                 }
             }
             Plan::Restore { save, transfer } => {

@@ -155,10 +155,8 @@ impl State {
                     password: repository.password.0.clone(),
                     list: repository.head.list.clone(),
                 }),
-            exclude: self
-                .save_rules(&home.record.template)
-                .unwrap_or_else(|| saves.profile.rules.clone())
-                .exclude,
+            // Not those of the template: a new exclusion would drop files from homes that no one is looking at.
+            exclude: saves.profile.rules.exclude.clone(),
             origin: Revision(0),
             max_bytes: MAX_SAVE_BYTES,
             urgent: saves.is_requested() || saves.target().is_some() || saves.requests.revert_to.is_some(),

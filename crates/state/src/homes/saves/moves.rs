@@ -9,7 +9,7 @@
 //! `sessions::transfers` chooses targets and starts the sessions. Invariant: until step 3, the writer's files are untouched, so
 //! each failure can return to them.
 
-use regent_types::AgentId;
+use regent_types::{AgentId, Time};
 
 use super::record::{Folder, OldCopy, Saves, SnapshotKind};
 use super::{SavedHome, change, snapshots};
@@ -89,7 +89,7 @@ pub(crate) fn lose_files(txn: &mut Txn<'_>, home: &SavedHome) {
     });
 }
 
-/// Gives up the changes since the restore point. A newer, inexact save becomes a snapshot.
+/// Gives up the changes since the restore point. Of the last exact save and a newer one, the other becomes a snapshot.
 fn fall_back(txn: &mut Txn<'_>, home: &Home, saves: &mut Saves) {
     if saves.folder != Folder::Changed {
         return;
@@ -97,12 +97,28 @@ fn fall_back(txn: &mut Txn<'_>, home: &Home, saves: &mut Saves) {
     let Some(point) = saves.restore_point().cloned() else {
         return;
     };
-    saves.history.fell_back_to = Some(point.at);
-    if let Some(latest) = saves.history.latest.replace(point.clone())
-        && latest != point
-    {
-        snapshots::offer(txn, home, saves, (SnapshotKind::Undo, "inexact"), latest);
+    let mut notes = vec![format!(
+        "from the save of {}; any later changes are missing",
+        Time::from(point.at)
+    )];
+    if point.is_partial {
+        notes.push("it lacks files that could not be saved".to_owned());
     }
+    let latest = saves.history.latest.replace(point.clone());
+    if let Some(newer) = latest.filter(|latest| *latest != point) {
+        let place = snapshots::offer(txn, home, saves, (SnapshotKind::Undo, "inexact"), newer);
+        notes.push(format!("a newer save, during which files changed, is in {place}"));
+    } else if !point.is_exact {
+        if let Some(exact) = saves.history.exact.take() {
+            let place = snapshots::offer(txn, home, saves, (SnapshotKind::Undo, "exact"), exact);
+            notes.push(format!("the last save of one moment is in {place}"));
+        }
+        notes.push(match saves.history.changing.as_str() {
+            "" => "files were changing during the save".to_owned(),
+            names => format!("files were changing during the save, and may be broken: {names}"),
+        });
+    }
+    saves.history.fallback_note = Some(notes.join("; "));
 }
 
 /// Lets the selected homes of an agent move without its last changes.

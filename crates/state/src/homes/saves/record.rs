@@ -83,7 +83,10 @@ impl Saves {
 
     /// Returns the save that the home would have after the loss of its machine.
     pub fn restore_point(&self) -> Option<&Save> {
-        self.history.exact.as_ref().or(self.history.latest.as_ref())
+        match &self.history.exact {
+            Some(exact) if self.profile.rules.needs_exact => Some(exact),
+            _ => self.history.latest.as_ref(),
+        }
     }
 
     /// Returns the agent that is about to get the home.
@@ -181,7 +184,6 @@ impl Correct for Saves {
         for save in current.into_iter().flatten().chain(snapshots) {
             save.at.correct(correction);
         }
-        history.fell_back_to.correct(correction);
         self.transfer.correct(correction);
         self.optional.correct(correction);
     }
@@ -213,8 +215,10 @@ pub struct SaveHistory {
     pub held: Option<SaveId>,
     /// Named saves, oldest first.
     pub snapshots: Vec<Snapshot>,
-    /// Time of the save to which the home fell back after a loss. The next start tells the owner.
-    pub fell_back_to: Option<Timestamp>,
+    /// Some of the files that were changing during the latest save.
+    pub changing: String,
+    /// Tells the owner at the next start to which save the home fell back after a loss.
+    pub fallback_note: Option<String>,
 }
 
 /// Requests of users and moves that wait for a save.
@@ -273,6 +277,8 @@ pub struct Save {
     pub bytes: u64,
     /// True if all files are from one moment.
     pub is_exact: bool,
+    /// True if it lacks files that could not be saved.
+    pub is_partial: bool,
 }
 
 /// A named save.

@@ -41,6 +41,8 @@ pub enum JobResult {
         bytes: u64,
         exact: bool,
         last: bool,
+        changing: String,
+        skipped: Option<String>,
     },
     Restored,
     Missing,
@@ -55,7 +57,10 @@ impl JobResult {
     /// Returns the reason why a job has failed that did not expect this result.
     fn as_error(&self) -> &str {
         match self {
-            Self::Failed { error, .. } => error,
+            Self::Failed { error, .. }
+            | Self::Saved {
+                skipped: Some(error), ..
+            } => error,
             // It may be the writer's own folder.
             Self::Found => "it already has files of this home; if agents share a storage, set --home-storage",
             Self::Missing => {
@@ -150,7 +155,11 @@ impl<'a> Report<'a> {
             has_all_files: op.ticket >= saves.jobs.started && txn.state().is_quiet(home),
         };
         if let JobResult::Saved {
-            save, bytes, exact, ..
+            save,
+            bytes,
+            exact,
+            skipped,
+            ..
         } = &op.result
         {
             let repository = txn.state().repository(repository?)?;
@@ -169,6 +178,7 @@ impl<'a> Report<'a> {
                 at: txn.now(),
                 bytes: *bytes,
                 is_exact: *exact,
+                is_partial: skipped.is_some(),
             });
         }
         Some(report)
@@ -196,7 +206,10 @@ impl<'a> Report<'a> {
         if let Some(save) = &self.save {
             saves.jobs.errors.remove(&self.op.agent);
             self.commit(txn, saves, save);
-            return;
+            // A save that lacks a file counts as a failure, too: no move or revert may rely on it.
+            if !save.is_partial {
+                return;
+            }
         }
         drop_failed_upload(txn.state(), saves);
         // The error would look like the answer to the later request.
@@ -214,7 +227,14 @@ impl<'a> Report<'a> {
     fn commit(&self, txn: &Txn<'_>, saves: &mut Saves, save: &Save) {
         let is_last = self.has_all_files
             && save.is_exact
-            && matches!(self.op.result, JobResult::Saved { last: true, .. });
+            && matches!(
+                self.op.result,
+                JobResult::Saved {
+                    last: true,
+                    skipped: None,
+                    ..
+                }
+            );
         if is_last {
             saves.folder = Folder::Saved;
         }
@@ -225,7 +245,7 @@ impl<'a> Report<'a> {
             .history
             .latest
             .as_ref()
-            .is_some_and(|latest| latest.id == save.id)
+            .is_some_and(|latest| latest.id == save.id && latest.is_partial == save.is_partial)
         {
             // An unchanged home needs no entry in the log.
             return;
@@ -242,6 +262,9 @@ impl<'a> Report<'a> {
         }
         saves.history.latest = Some(save.clone());
         saves.history.held = Some(save.id.clone());
+        if let JobResult::Saved { changing, .. } = &self.op.result {
+            saves.history.changing = changing.replace(char::is_control, " ");
+        }
         saves.jobs.based = txn.revision();
         saves.jobs.origin = saves.jobs.origin.max(self.op.origin);
     }
@@ -324,6 +347,7 @@ impl<'a> Report<'a> {
     fn set_error(&self, saves: &mut Saves, error: &str) {
         let verb = match self.role {
             Role::Old(..) => "rescue or remove its old copy of",
+            Role::Writer if self.save.is_some() => "save every file of",
             Role::Writer => "save",
             Role::Target(_) => "restore",
         };

@@ -85,7 +85,7 @@ pub(crate) fn revert(txn: &mut Txn<'_>, saves: &Saves) {
         };
         saves.history.latest = saves.requests.revert_to.take();
         saves.history.exact = saves.history.latest.clone().filter(|save| save.is_exact);
-        saves.history.fell_back_to = None;
+        saves.history.fallback_note = None;
         saves.jobs.based = txn.revision();
     });
 }

@@ -394,8 +394,10 @@ fn work(world: &mut World, step: &Step<'_>) -> String {
             (_, Duty::Save { last, .. }) => JobResult::Saved {
                 save,
                 bytes,
-                exact: true,
+                exact: step.raw("changing").is_none(),
                 last,
+                changing: step.text("changing", ""),
+                skipped: step.raw("skipped").map(str::to_owned),
             },
             (_, Duty::Restore { .. }) => JobResult::Restored,
             (_, Duty::Discard(_)) if step.flag("changed") => JobResult::Found,

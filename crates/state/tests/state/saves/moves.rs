@@ -316,6 +316,8 @@ fn save_now(world: &World, last: bool) -> Operation {
             bytes: 1,
             exact: true,
             last,
+            changing: String::new(),
+            skipped: None,
         },
     })
 }
