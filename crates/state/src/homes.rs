@@ -192,6 +192,7 @@ pub(crate) fn assign(
             home.name
         )));
     }
+    let reason = format!("{} of {} to {user}", home.name, home.user);
     let has_new_owner = home.user_id != Some(owner.id);
     let home = Home {
         name,
@@ -205,7 +206,7 @@ pub(crate) fn assign(
         },
         ..home
     };
-    let home = txn.put(EventKind::HomeUpdated, home);
+    let home = txn.put_with_reason(EventKind::HomeAssigned, home, &reason);
     if has_new_owner || has_new_lock {
         saves::change_password(txn, home.id);
     }

@@ -36,7 +36,7 @@ pub struct Home {
     pub bytes: Option<u64>,
     /// Time at which the cluster recorded it.
     pub created_at: Time,
-    /// State of its saves. Empty in events, except in `home.saves`.
+    /// State of its saves. Empty in events, except in those about saves, which have only these fields.
     #[serde(flatten)]
     pub saves: HomeSaves,
 }

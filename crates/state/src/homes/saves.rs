@@ -26,6 +26,7 @@ use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
 
+mod events;
 pub(crate) mod jobs;
 pub(crate) mod moves;
 pub(crate) mod record;
@@ -255,7 +256,8 @@ fn change(txn: &mut Txn<'_>, old: &Saves, edit: impl FnOnce(&mut Txn<'_>, &mut S
         &new.repositories(),
         REPOSITORY_RETENTION_MS,
     );
-    txn.put(EventKind::HomeSaves, new);
+    let new = txn.put_without_event(new);
+    events::emit(txn, old, &new);
     true
 }
 

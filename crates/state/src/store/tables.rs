@@ -254,11 +254,23 @@ event_kinds! {
     HomeDeleted = "home.deleted" removal,
     /// An admin has ended the wait after a restore.
     ClusterUnfrozen = "cluster.unfrozen",
-    /// The home was saved or restored, or its snapshots or its move have changed.
+    /// A save or a move has made progress.
     HomeSaves = "home.saves",
     HomeSavesDeleted = "home.saves_deleted" removal,
     /// A user has exported the home, or has read its key. The reason says which.
     HomeAccessed = "home.accessed",
+    HomeSaveRequested = "home.save_requested",
+    HomeSaved = "home.saved",
+    /// A save, restore or rescue has failed.
+    HomeJobFailed = "home.job_failed",
+    HomeSnapshotCreated = "home.snapshot_created",
+    HomeSnapshotDeleted = "home.snapshot_deleted",
+    HomeRevertRequested = "home.revert_requested",
+    /// The home has an earlier save as its current state: on request, or after a loss.
+    HomeReverted = "home.reverted",
+    HomeMoved = "home.moved",
+    HomeCopied = "home.copied",
+    HomeAssigned = "home.assigned",
 }
 
 /// A record with a table in the list.

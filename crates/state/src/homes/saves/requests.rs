@@ -172,6 +172,11 @@ pub(crate) fn copy(
         state: HomeState::Persistent,
         ..Home::clone(&home.record)
     };
+    txn.emit(
+        EventKind::HomeCopied,
+        AnyRecord::Home(home.record.clone()),
+        &format!("to {name}"),
+    );
     Ok(snapshots::copy(txn, &home.saves, new, save, None))
 }
 
