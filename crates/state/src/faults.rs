@@ -50,6 +50,8 @@ pub enum HomeFault {
     MachinesIgnored,
     /// Whatever is on the disk of an agent counts as the newest state.
     AnyFolderTrusted,
+    /// A revert pushes the oldest save out of the history.
+    RevertShortensHistory,
 }
 
 impl Fault {

@@ -207,6 +207,9 @@ pub(crate) fn assign(
         ..home
     };
     let home = txn.put_with_reason(EventKind::HomeAssigned, home, &reason);
+    if has_new_lock {
+        saves::forget_history(txn, home.id);
+    }
     if has_new_owner || has_new_lock {
         saves::change_password(txn, home.id);
     }

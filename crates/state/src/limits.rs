@@ -230,8 +230,12 @@ pub const REPOSITORY_RETENTION_MS: u64 = DAY_MS;
 pub const MAX_SNAPSHOTS: usize = 32;
 /// Maximum number of named snapshots per user.
 pub const MAX_SNAPSHOTS_EACH: usize = 100;
-/// Number of daily snapshots that a home keeps.
-pub const DAILY_SNAPSHOTS: usize = 7;
+/// Number of the last saves that a home keeps.
+pub const RECENT_SAVES: usize = 12;
+/// Number of earlier hours of which a home keeps the last save. Hours without a save do not count.
+pub const HOURLY_SAVES: usize = 24;
+/// Number of earlier days of which a home keeps the last save. Days without a save do not count.
+pub const DAILY_SAVES: usize = 7;
 /// Number of snapshots from before a step back that a home keeps.
 pub const UNDO_SNAPSHOTS: usize = 10;
 /// Maximum number of rescued snapshots per home. Further copies stay on their machines.

@@ -8,6 +8,7 @@
 //! | `jobs`, `reports` | derive the jobs of agents, and apply their results |
 //! | `moves` | give a home to another agent |
 //! | `requests`, `snapshots` | requests of users; saves with a name |
+//! | `history`, `events` | the saves that are kept without a request; the names of changes |
 //! | `stores` | repositories, and the stores that have them |
 //!
 //! Invariant: only [`change`] stores the record, so each repository knows the homes that need it.
@@ -27,6 +28,7 @@ use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
 
 mod events;
+mod history;
 pub(crate) mod jobs;
 pub(crate) mod moves;
 pub(crate) mod record;
@@ -285,6 +287,17 @@ pub(super) fn found(txn: &mut Txn<'_>, saves: &Saves, agent: &AgentId) {
             OldCopy::Former(saves.history.held.clone()),
             txn.revision(),
         );
+    });
+}
+
+/// Drops the automatic history of a home. An operator who assigns it across a lock has checked only its current files.
+pub(super) fn forget_history(txn: &mut Txn<'_>, id: HomeId) {
+    let Some(saves) = txn.state().saves(&id).cloned() else {
+        return;
+    };
+    change(txn, &saves, |_, saves| {
+        saves.history.automatic.clear();
+        saves.history.exact = saves.history.latest.clone().filter(|save| save.is_exact);
     });
 }
 

@@ -21,7 +21,7 @@ pub(crate) fn request_save(txn: &mut Txn<'_>, path: &HomePath, request: &SaveReq
     let home = requests::authorize(txn, path)?;
     match request {
         SaveRequest::Save(name) => requests::save(txn, &home, name.as_ref())?,
-        SaveRequest::DeleteSnapshot(name) => requests::delete_snapshot(txn, &home.saves, name)?,
+        SaveRequest::DeleteSnapshot(name) => requests::delete_snapshot(txn, &home, name)?,
         SaveRequest::Revert(name) => revert(txn, &home, name)?,
         SaveRequest::Read(purpose) => requests::read(txn, &home.record, purpose)?,
         SaveRequest::Copy(snapshot, name) => {

@@ -17,7 +17,7 @@ use crate::homes::saves::{SavedHome, moves, snapshots};
 use crate::limits::MOVE_BACKOFF_MS;
 use crate::outcome::{Applied, Outcome};
 use crate::policy::Permission;
-use crate::record::{HomeState, MovePhase, Session, SessionState};
+use crate::record::{HomeState, MovePhase, Save, Session, SessionState};
 use crate::state::State;
 use crate::store::txn::Txn;
 
@@ -26,6 +26,8 @@ const MAX_STEPS: usize = 8;
 
 pub(crate) enum Step {
     Revert,
+    /// Continues from an earlier save, because the current one is lost.
+    Substitute(Save),
     /// Chooses another target, or none.
     Aim(Option<AgentId>),
     HandOver(AgentId),
@@ -50,6 +52,7 @@ pub(crate) fn settle(txn: &mut Txn<'_>, id: HomeId) {
         match next_step(txn.state(), &home) {
             None => return,
             Some(Step::Revert) => snapshots::revert(txn, &home.saves),
+            Some(Step::Substitute(save)) => moves::use_substitute(txn, &home, save),
             Some(Step::Aim(agent)) => moves::aim(txn, &home.saves, agent.as_ref()),
             Some(Step::HandOver(agent)) => moves::hand_over(txn, &home, &agent),
             Some(Step::Place(session, reason)) => lifecycle::move_away(txn, &session, &reason),
@@ -83,6 +86,12 @@ pub(crate) fn next_step(state: &State, home: &SavedHome) -> Option<Step> {
         return Some(Step::Revert);
     }
     if let Some((session, is_move)) = waiting {
+        // Only for a session that waits. Until then, the lost store may still return.
+        if saves.transfer.is_restoring()
+            && let Some(save) = moves::substitute(state, saves)
+        {
+            return Some(Step::Substitute(save.clone()));
+        }
         let error = saves.obstacle().cloned();
         let can_return = || {
             let is_drained = state

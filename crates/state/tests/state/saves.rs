@@ -11,6 +11,7 @@ mod stores;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use regent_state::limits::RECENT_SAVES;
 use regent_state::operation::{JobResult, ReportJob};
 use regent_state::record::{Action, Payload};
 use regent_state::{Caller, Operation};
@@ -357,7 +358,14 @@ impl Model {
             report.upload = self.confirm(&report);
             self.world.caller = Caller::Node(NodeId(1));
             self.story.push(format!("{report:?}\n"));
+            let before = self.history();
             self.story.push(self.world.apply(Operation::ReportJob(report)));
+            let after = self.history();
+            let mut last = before.iter().rev().take(RECENT_SAVES - 1);
+            assert!(
+                last.all(|save| after.contains(save)),
+                "the history has lost a recent save"
+            );
         } else if self.is_online(n) {
             let is_periodic = has_faults && self.below(6) == 0;
             let mut list = self.world.state.home_work(&agent).into_iter();
@@ -425,6 +433,15 @@ impl Model {
                 JobResult::Missing
             }
         })
+    }
+
+    /// Returns the automatic history of the first home.
+    fn history(&self) -> Vec<SaveId> {
+        let first = self.world.state.all_saves().values().take(1);
+        first
+            .flat_map(|saves| &saves.history.automatic)
+            .map(|one| one.save.id.clone())
+            .collect()
     }
 
     fn may_lose(&self) -> bool {

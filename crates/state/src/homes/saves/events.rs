@@ -22,7 +22,10 @@ pub(super) fn emit(txn: &mut Txn<'_>, old: &Saves, new: &Saves) {
         .home(&new.id)
         .map(|home| format!("{} of {}", home.name, home.user));
     let home = home.unwrap_or_default();
-    let shown = Arc::new(new.clone());
+    // Events stay in memory for an hour, and none shows the automatic history.
+    let mut shown = new.clone();
+    shown.history.automatic = Vec::new();
+    let shown = Arc::new(shown);
     for (kind, detail) in actions {
         let reason = if detail.is_empty() {
             home.clone()

@@ -11,10 +11,11 @@
 
 use regent_types::{AgentId, Time};
 
-use super::record::{Folder, OldCopy, Saves, SnapshotKind};
+use super::record::{Folder, OldCopy, Save, Saves, SnapshotKind};
 use super::{SavedHome, change, snapshots};
 use crate::homes::put;
 use crate::record::{Files, Home, Session};
+use crate::state::State;
 use crate::store::txn::Txn;
 
 pub(crate) mod record;
@@ -119,6 +120,42 @@ fn fall_back(txn: &mut Txn<'_>, home: &Home, saves: &mut Saves) {
         });
     }
     saves.history.fallback_note = Some(notes.join("; "));
+}
+
+/// Returns the newest save that is whole, if the home has lost both its files and all stores with its restore point. A store that
+/// is only offline is awaited.
+pub(crate) fn substitute<'a>(state: &State, saves: &'a Saves) -> Option<&'a Save> {
+    if saves.writer_has_files() && !saves.is_abandoned {
+        return None;
+    }
+    let point = saves.restore_point()?;
+    let mirrors = &state.repository(&point.repository)?.mirrors;
+    let mut remaining = state.stores().filter_map(|(_, store)| mirrors.get(&store.id));
+    if remaining.any(|mirror| mirror.head.saves >= point.number) {
+        return None;
+    }
+    let mut earlier = saves.history.automatic.iter().rev().map(|one| &one.save);
+    earlier.find(|save| {
+        save.at <= point.at && state.is_intact(save) && (save.is_exact || !saves.profile.rules.needs_exact)
+    })
+}
+
+/// Makes a [`substitute`] the current state. The lost save becomes a snapshot, in case its store returns.
+pub(crate) fn use_substitute(txn: &mut Txn<'_>, home: &SavedHome, save: Save) {
+    change(txn, &home.saves, |txn, saves| {
+        saves.history.fallback_note = Some(format!(
+            "from the save of {}, because the stores with later ones are lost",
+            Time::from(save.at)
+        ));
+        saves.history.exact = save.is_exact.then(|| save.clone());
+        if let Some(lost) = saves.history.latest.replace(save) {
+            snapshots::offer(txn, &home.record, saves, (SnapshotKind::Undo, "lost"), lost);
+        }
+        // If the writer returns, its folder is the only copy of that save, and must be rescued.
+        saves.history.held = None;
+        saves.folder = Folder::Missing;
+        saves.jobs.based = txn.revision();
+    });
 }
 
 /// Lets the selected homes of an agent move without its last changes.

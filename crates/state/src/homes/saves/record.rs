@@ -137,7 +137,7 @@ impl Saves {
             &self.history.exact,
             &self.requests.revert_to,
         ];
-        let snapshots = self.history.snapshots.iter().map(|snapshot| &snapshot.save);
+        let snapshots = self.history.named().map(|snapshot| &snapshot.save);
         current.into_iter().flatten().chain(snapshots)
     }
 
@@ -180,7 +180,11 @@ impl Correct for Saves {
             &mut history.exact,
             &mut self.requests.revert_to,
         ];
-        let snapshots = history.snapshots.iter_mut().map(|snapshot| &mut snapshot.save);
+        let snapshots = history
+            .snapshots
+            .iter_mut()
+            .chain(&mut history.automatic)
+            .map(|snapshot| &mut snapshot.save);
         for save in current.into_iter().flatten().chain(snapshots) {
             save.at.correct(correction);
         }
@@ -215,10 +219,19 @@ pub struct SaveHistory {
     pub held: Option<SaveId>,
     /// Named saves, oldest first.
     pub snapshots: Vec<Snapshot>,
+    /// Recent saves, in the order of their commits and named by their times.
+    pub automatic: Vec<Snapshot>,
     /// Some of the files that were changing during the latest save.
     pub changing: String,
     /// Tells the owner at the next start to which save the home fell back after a loss.
     pub fallback_note: Option<String>,
+}
+
+impl SaveHistory {
+    /// Returns all saves that a request can name.
+    pub fn named(&self) -> impl Iterator<Item = &Snapshot> {
+        self.automatic.iter().chain(&self.snapshots)
+    }
 }
 
 /// Requests of users and moves that wait for a save.
@@ -295,8 +308,8 @@ pub struct Snapshot {
 pub enum SnapshotKind {
     /// Requested by a user.
     Named,
-    /// Last save of a day.
-    Daily,
+    /// Committed at some time, and kept by the rule of `history`.
+    Automatic,
     /// State before a step back.
     Undo,
     /// Files of a machine that has returned.

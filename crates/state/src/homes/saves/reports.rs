@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::jobs::{Role, outdated};
 use super::record::{Folder, OldCopy, Save, Saves, SnapshotKind};
 use super::stores::mirrors::Upload;
-use super::{SavedHome, change, moves, snapshots, stores};
+use super::{SavedHome, change, history, moves, snapshots, stores};
 use crate::limits::cut;
 use crate::outcome::Rejection;
 use crate::policy::Permission;
@@ -251,8 +251,9 @@ impl<'a> Report<'a> {
             return;
         }
 
-        if !self.home.record.is_temporary() {
-            snapshots::keep_daily(saves, save);
+        // No request can name a temporary home, so its history would be of no use.
+        if self.op.upload.is_some() && !self.home.record.is_temporary() {
+            history::record(saves, save);
         }
         if save.is_exact {
             saves.history.exact = Some(save.clone());

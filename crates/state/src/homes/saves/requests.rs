@@ -104,14 +104,24 @@ pub(crate) fn save(
     Ok(())
 }
 
+/// Deletes a snapshot, or a save of the automatic history.
 pub(crate) fn delete_snapshot(
     txn: &mut Txn<'_>,
-    saves: &Saves,
+    home: &SavedHome,
     name: &SnapshotName,
 ) -> Result<(), Rejection> {
-    find(saves, name)?;
-    change(txn, saves, |_, saves| {
+    // The thinning of the history has no events, but a request needs one.
+    if find(&home.saves, name)?.kind == SnapshotKind::Automatic {
+        let reason = format!("{} of {}: {name}", home.record.name, home.record.user);
+        txn.emit(
+            EventKind::HomeSnapshotDeleted,
+            AnyRecord::Saves(home.saves.clone()),
+            &reason,
+        );
+    }
+    change(txn, &home.saves, |_, saves| {
         saves.history.snapshots.retain(|snapshot| snapshot.name != *name);
+        saves.history.automatic.retain(|snapshot| snapshot.name != *name);
     });
     Ok(())
 }

@@ -8,9 +8,10 @@ use regent_types::{HomeName, SnapshotName, Time};
 
 use super::change;
 use super::record::{Folder, Save, Saves, Snapshot, SnapshotKind};
+use crate::faults::{self, HomeFault};
 use crate::homes::record::Home;
 use crate::homes::{expiring, put};
-use crate::limits::{DAILY_SNAPSHOTS, DAY_MS, MAX_RESCUED_SNAPSHOTS, RESCUE_RETENTION_MS, UNDO_SNAPSHOTS};
+use crate::limits::{MAX_RESCUED_SNAPSHOTS, RESCUE_RETENTION_MS, UNDO_SNAPSHOTS};
 use crate::outcome::Rejection;
 use crate::store::tables::RecordKind;
 use crate::store::txn::Txn;
@@ -28,11 +29,7 @@ impl Saves {
 }
 
 pub(super) fn find<'a>(saves: &'a Saves, name: &SnapshotName) -> Result<&'a Snapshot, Rejection> {
-    let found = saves
-        .history
-        .snapshots
-        .iter()
-        .find(|snapshot| snapshot.name == *name);
+    let found = saves.history.named().find(|snapshot| snapshot.name == *name);
     found.ok_or_else(|| Rejection::NotFound {
         noun: RecordKind::Saves,
         name: name.to_string(),
@@ -62,15 +59,6 @@ pub(super) fn complete(saves: &mut Saves, save: &Save) {
     saves.history.snapshots.extend(named);
 }
 
-/// Keeps the restore point as a snapshot if the next save is from a later day.
-pub(super) fn keep_daily(saves: &mut Saves, next: &Save) {
-    let is_replaced =
-        |save: &&Save| save.at.0 / DAY_MS < next.at.0 / DAY_MS && (next.is_exact || !save.is_exact);
-    if let Some(save) = saves.restore_point().filter(is_replaced).cloned() {
-        add(saves, (SnapshotKind::Daily, "daily"), save);
-    }
-}
-
 /// Replaces the latest save by that of the revert. The writer's files must be saved or abandoned.
 pub(crate) fn revert(txn: &mut Txn<'_>, saves: &Saves) {
     change(txn, saves, |txn, saves| {
@@ -85,6 +73,9 @@ pub(crate) fn revert(txn: &mut Txn<'_>, saves: &Saves) {
         };
         saves.history.latest = saves.requests.revert_to.take();
         saves.history.exact = saves.history.latest.clone().filter(|save| save.is_exact);
+        if faults::breaks(HomeFault::RevertShortensHistory) && !saves.history.automatic.is_empty() {
+            saves.history.automatic.remove(0);
+        }
         saves.history.fallback_note = None;
         saves.jobs.based = txn.revision();
     });
@@ -116,27 +107,9 @@ pub(super) fn offer(
 
 /// Adds a snapshot, named with a prefix and the time of its save. Drops the oldest one of a kind that is limited.
 fn add(saves: &mut Saves, (kind, prefix): (SnapshotKind, &str), save: Save) -> SnapshotName {
-    let time: String = Time::from(save.at)
-        .to_string()
-        .chars()
-        .take_while(|c| *c != '.')
-        .filter(|c| !"-:".contains(*c))
-        .collect();
-    let base = format!("{prefix}-{}", time.replace('T', "-"));
-    let numbered = (2..u32::MAX).map(|number| format!("{base}-{number}"));
-    let mut names = [base.clone()]
-        .into_iter()
-        .chain(numbered)
-        .flat_map(SnapshotName::new);
-    let name = names
-        .find(|name| find(saves, name).is_err() && !saves.requests.names.contains(name))
-        .expect("a home has few snapshots");
-    let kept = match kind {
-        SnapshotKind::Daily => DAILY_SNAPSHOTS,
-        SnapshotKind::Undo => UNDO_SNAPSHOTS,
-        SnapshotKind::Named | SnapshotKind::Rescued => usize::MAX,
-    };
-    if of_kind(saves, kind).count() >= kept
+    let name = free_name(saves, prefix, &save);
+    if kind == SnapshotKind::Undo
+        && of_kind(saves, kind).count() >= UNDO_SNAPSHOTS
         && let Some(oldest) = saves
             .history
             .snapshots
@@ -151,6 +124,25 @@ fn add(saves: &mut Saves, (kind, prefix): (SnapshotKind, &str), save: Save) -> S
         save,
     });
     name
+}
+
+/// Returns an unused name that consists of a prefix and the time of a save.
+pub(super) fn free_name(saves: &Saves, prefix: &str, save: &Save) -> SnapshotName {
+    let time: String = Time::from(save.at)
+        .to_string()
+        .chars()
+        .take_while(|c| *c != '.')
+        .filter(|c| !"-:".contains(*c))
+        .collect();
+    let base = format!("{prefix}-{}", time.replace('T', "-"));
+    let numbered = (2..u32::MAX).map(|number| format!("{base}-{number}"));
+    let mut names = [base.clone()]
+        .into_iter()
+        .chain(numbered)
+        .flat_map(SnapshotName::new);
+    names
+        .find(|name| find(saves, name).is_err() && !saves.requests.names.contains(name))
+        .expect("a home has few snapshots")
 }
 
 /// Creates a home that shares a save with another one. An agent then restores it like a home that has lost its files.

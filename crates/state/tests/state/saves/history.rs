@@ -35,6 +35,50 @@ fn save_that_lacks_a_file_allows_no_move_or_revert() {
     }
 }
 
+#[test]
+fn home_without_a_complete_store_gets_its_newest_whole_save() {
+    let mut world = super::mirrors::mirrored();
+    let whole = saves(&world).history.latest.clone();
+    run(
+        &mut world,
+        "store 2 machine=m2 problem=off; advance 5m; work a periodic; store 2 machine=m2",
+    );
+    run(
+        &mut world,
+        "store 1 machine=m1 problem=off; disconnect a; lost a; timers",
+    );
+    assert_ne!(saves(&world).history.latest, whole);
+    run(&mut world, "remove-member 1; timers; work b; obey b");
+    assert_eq!(saves(&world).history.latest, whole);
+    assert!(reason(&world).contains("later ones are lost"));
+}
+
+/// D8: looking through the daily snapshots deleted them.
+#[test]
+fn owner_can_revert_to_each_day_in_turn() {
+    let mut world = start();
+    for _ in 0..10 * 48 {
+        run(&mut world, "advance 30m; work a periodic");
+    }
+    let history = saves(&world).history.automatic.clone();
+    let ages: Vec<_> = history
+        .iter()
+        .map(|one| (world.now - one.save.at.0) / 1_800_000)
+        .collect();
+    // In half hours. It is 22:13.
+    let expected = (93..=333)
+        .rev()
+        .step_by(48)
+        .chain((13..=47).rev().step_by(2))
+        .chain((0..12).rev());
+    assert_eq!(ages, expected.collect::<Vec<_>>());
+    for day in history[..6].iter().rev() {
+        run(&mut world, &format!("revert-home demo {}", day.name));
+        settle(&mut world);
+        run(&mut world, "advance 5m; work a periodic");
+    }
+}
+
 fn reason(world: &World) -> String {
     world
         .state

@@ -20,26 +20,40 @@ const MACHINES: [usize; 4] = [0, 1, 2, 2];
 
 #[test]
 fn any_machine_can_be_lost_while_the_status_says_so() {
-    let losses: usize = (0..seeds())
+    // Each run takes several times as long as one without failing disks.
+    let losses: usize = (0..seeds() / 3)
         .map(|seed| Model::run(seed, Faults::Disks).stores.losses)
         .sum();
-    assert!(losses >= seeds(), "only {losses} losses");
+    assert!(losses >= seeds() / 3, "only {losses} losses");
 }
 
 /// D1: both copies of a home were on one machine.
 #[test]
 #[should_panic(expected = "depends on machine")]
 fn copies_on_one_machine_are_found() {
-    HOME_FAULT.set(Some(HomeFault::MachinesIgnored));
-    any_machine_can_be_lost_while_the_status_says_so();
+    search(HomeFault::MachinesIgnored);
 }
 
 /// D4: a disk that was mounted again replaced newer saves.
 #[test]
 #[should_panic(expected = "back in time")]
 fn outdated_folder_is_found() {
-    HOME_FAULT.set(Some(HomeFault::AnyFolderTrusted));
-    any_machine_can_be_lost_while_the_status_says_so();
+    search(HomeFault::AnyFolderTrusted);
+}
+
+/// D8: each revert deleted an earlier save.
+#[test]
+#[should_panic(expected = "lost a recent save")]
+fn revert_that_shortens_the_history_is_found() {
+    search(HomeFault::RevertShortensHistory);
+}
+
+/// Runs the model with a fault until it panics.
+fn search(fault: HomeFault) {
+    HOME_FAULT.set(Some(fault));
+    for seed in 0..100 {
+        Model::run(seed, Faults::Disks);
+    }
 }
 
 /// One file stands for all that a save has added.
