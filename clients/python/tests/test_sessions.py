@@ -356,6 +356,10 @@ def test_snapshots_keep_earlier_files(client: Client, tmp_path: Path) -> None:
         client.homes.export("fork", tmp_path / "fork.tar")
         with tarfile.open(tmp_path / "fork.tar") as archive:
             assert archive.getmember("f").size == len(b"second")
+        newest = next(save["name"] for save in client.homes.history("draft") if save["name"].startswith("auto-"))
+        assert "f" in [entry["name"] for entry in client.homes.list_files("draft", snapshot=newest)]
+        client.homes.download("draft", "f", tmp_path / "f", snapshot="first")
+        assert (tmp_path / "f").read_bytes() == b"one"
         client.homes.delete_snapshot("draft", "first")
         with pytest.raises(errors.NotFound, match="snapshot_not_found"):
             client.homes.revert("draft", "first")

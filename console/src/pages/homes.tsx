@@ -81,7 +81,7 @@ function savedText({ transfer, savedAt }: Home) {
 function HomeButtons({ home, assign, open }: { home: Home; assign: () => void; open: () => void }) {
   if (home.state === 'deleting') return null;
   const snapshots = home.state === 'persistent' && (
-    <button type="button" onClick={open} aria-label={`Snapshots of ${home.name}`}>Snapshots</button>
+    <button type="button" onClick={open} aria-label={`History of ${home.name}`}>History</button>
   );
   if (home.session) return <>{snapshots}</>;
   const template = home.user === user.value?.username && home.state !== 'unknown' && findTemplate(home.template ?? '');

@@ -1,17 +1,31 @@
-// The snapshots of a home: makes, restores, copies, downloads and deletes them.
-import { useState } from 'preact/hooks';
+// The saves and snapshots of a home: makes, browses, restores, copies, downloads and deletes them.
+import { useEffect, useState } from 'preact/hooks';
 import { request, send } from '../api/client';
-import type { Home } from '../api/types';
+import type { Home, Snapshot } from '../api/types';
 import { homePath } from '../state/homes';
 import { bytes } from '../text';
 import { Dialog, Field, Form, FormDialog, ask } from '../ui/dialog';
 import { download } from '../ui/download';
 import { Ago } from '../ui/show';
+import { SavedFiles } from './saved_files';
 
 export function Snapshots({ home, onClose }: { home: Home; onClose: () => void }) {
   const [copying, setCopying] = useState('');
   const [status, setStatus] = useState('');
   const [error, setError] = useState('');
+  const [browsing, setBrowsing] = useState('');
+  const [saves, setSaves] = useState<Snapshot[]>([]);
+  // The page reads `home` again after each of its events.
+  useEffect(() => {
+    const stop = new AbortController();
+    if (home.savedAt) {
+      request(homePath(home, '/history'), { signal: stop.signal })
+        .then((response) => response.json())
+        .then((history: { saves: Snapshot[] }) => setSaves(history.saves))
+        .catch((failure: Error) => stop.signal.aborted || setError(failure.message));
+    }
+    return () => stop.abort();
+  }, [home]);
 
   const revert = async (snapshot: string) => {
     const restart = home.session ? ` Session ${home.session} restarts.` : '';
@@ -33,13 +47,29 @@ export function Snapshots({ home, onClose }: { home: Home; onClose: () => void }
     const { body } = await request(homePath(home, '/export', { snapshot }));
     download(await new Response(body?.pipeThrough(counter)).blob(), `${home.name}-${snapshot}.tar`);
   };
-  const actions = { Revert: revert, Copy: async (snapshot: string) => setCopying(snapshot), Export: fetchArchive, Delete: remove };
+  const actions = {
+    Browse: async (snapshot: string) => setBrowsing(snapshot),
+    Revert: revert,
+    Copy: async (snapshot: string) => setCopying(snapshot),
+    Export: fetchArchive,
+    Delete: remove,
+  };
   // A message in the corner would be behind this dialog.
   const run = (action: Promise<void>) => {
     setError('');
     action.catch((failure: Error) => setError(failure.message)).finally(() => setStatus(''));
   };
 
+  if (browsing) {
+    return (
+      <Dialog title={`Files of ${home.name}@${browsing}`} onClose={onClose}>
+        <SavedFiles home={home} snapshot={browsing} />
+        <div class="actions">
+          <button type="button" onClick={() => setBrowsing('')}>Back to the history</button>
+        </div>
+      </Dialog>
+    );
+  }
   if (copying) {
     const copy = ({ name }: Record<string, string>) => send('POST', homePath(home, '/copy'), { name, snapshot: copying });
     return (
@@ -49,13 +79,17 @@ export function Snapshots({ home, onClose }: { home: Home; onClose: () => void }
     );
   }
   return (
-    <Dialog title={`Snapshots of ${home.name}`} onClose={onClose}>
+    <Dialog title={`History of ${home.name}`} onClose={onClose}>
       <p role="status">{status || home.transfer || (home.savedAt ? <>Last save: <Ago time={home.savedAt} /></> : 'This home has no save.')}</p>
       {(error || home.saveError) && <p class="error" role="alert">{error || home.saveError}</p>}
+      <Form action="Take snapshot" submit={({ snapshot }) => send('POST', homePath(home, '/save'), { snapshot })} onCancel={onClose}>
+        <Field label="Name of a new snapshot" name="snapshot" required />
+      </Form>
       <ol>
-        {home.snapshots?.map(({ name, createdAt, bytes: size, exact, atRisk }) => (
+        {saves.map(({ name, createdAt, bytes: size, exact, partial, atRisk }) => (
           <li key={name}>
             <p><strong>{name}</strong>, {bytes(size)}, <Ago time={createdAt} />{!exact && '. Files changed during this save.'}</p>
+            {partial && <p class="error">It lacks files that could not be saved.</p>}
             {atRisk && <p class="error">It may be damaged, or its store is offline.</p>}
             <div class="actions">
               {Object.entries(actions).map(([label, action]) => (
@@ -65,9 +99,6 @@ export function Snapshots({ home, onClose }: { home: Home; onClose: () => void }
           </li>
         ))}
       </ol>
-      <Form action="Take snapshot" submit={({ snapshot }) => send('POST', homePath(home, '/save'), { snapshot })} onCancel={onClose}>
-        <Field label="Name of a new snapshot" name="snapshot" required />
-      </Form>
     </Dialog>
   );
 }

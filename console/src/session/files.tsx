@@ -16,7 +16,7 @@ const LIST = 'cd -- "${1:-$HOME}" && pwd || exit 1; stat -c "%f %s %Y %n" -- .[!
 const TYPE_MASK = 0xf000;
 const FOLDER = 0x4000;
 /** The browser holds a download until it is complete, and a session could send one without end. */
-const MAX_DOWNLOAD = 2 * 2 ** 30;
+export const MAX_DOWNLOAD = 2 * 2 ** 30;
 
 interface Entry {
   name: string;
@@ -118,7 +118,7 @@ export function Files({ session, shown }: { session: Session; shown: boolean }) 
 }
 
 /** Writes the home directory as `~`. */
-function Path({ folder, home, open }: { folder: string; home: string; open: (path: string) => void }) {
+export function Path({ folder, home, open }: { folder: string; home: string; open: (path: string) => void }) {
   const base = `${folder}/`.startsWith(`${home}/`) && home !== '/' ? home : '';
   const parts = folder.slice(base.length).split('/').filter(Boolean);
   return (

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
-use regent_types::home::{AssignHome, CopyHome, Home, HomeKey, HomeList, RevertHome, SaveHome};
+use regent_types::home::{
+    AssignHome, CopyHome, Home, HomeHistory, HomeKey, HomeList, RevertHome, SaveHome, SavedFolder, Snapshot,
+};
 use regent_types::{AgentId, HomeName, SnapshotName, UserName};
 
 use crate::page::fetch_all;
@@ -13,6 +15,34 @@ use crate::{Client, Error};
 
 /// Timeout for the beginning of an export, which may wait for others.
 const EXPORT_TIMEOUT: Duration = Duration::from_mins(10);
+/// Time that a listing may take. The agent first reads the index of the save.
+const LIST_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// A file or folder in a save of a home.
+#[derive(Debug, Clone, Copy)]
+pub struct SavePart<'a> {
+    /// Name of the home.
+    pub home: &'a HomeName,
+    /// Its owner; `None` for the caller.
+    pub user: Option<&'a UserName>,
+    /// A name from its history; `None` for the last save.
+    pub save: Option<&'a SnapshotName>,
+    /// Path relative to the home; empty for the whole home.
+    pub path: &'a str,
+    /// Lets an export leave out damaged files, and name them in `DAMAGED-FILES.txt`.
+    pub skip_damaged: bool,
+}
+
+impl SavePart<'_> {
+    fn request(self, action: &str) -> ApiRequest {
+        ApiRequest::get(["homes", self.home.as_str(), action])
+            .query(selection(self.user, self.save))
+            .query([
+                ("path", self.path.to_owned()),
+                ("skip_damaged", self.skip_damaged.to_string()),
+            ])
+    }
+}
 
 impl Client {
     /// Returns all homes that the caller may see, or only those of a user or on an agent.
@@ -142,21 +172,42 @@ impl Client {
         .map(drop)
     }
 
-    /// Returns a snapshot or the last save as a tar archive. The stream ends with an error if that is incomplete.
+    /// Returns the automatic saves and the snapshots of a home, newest first.
     ///
     /// # Errors
-    /// `forbidden` if the template has `allowExec: false`; `agent_unreachable` if the agent of the home is offline.
-    pub async fn export_home(
+    /// `wrong_state` if the home is not saved; otherwise as [`Client::home`].
+    pub async fn home_history(
         &self,
         name: &HomeName,
         user: Option<&UserName>,
-        snapshot: Option<&SnapshotName>,
+    ) -> Result<Vec<Snapshot>, Error> {
+        let history: HomeHistory = self
+            .fetch(ApiRequest::get(["homes", name.as_str(), "history"]).query(owner(user)))
+            .await?;
+        Ok(history.saves)
+    }
+
+    /// Lists a folder of a save.
+    ///
+    /// # Errors
+    /// As [`Client::export_home`].
+    pub async fn saved_files(&self, part: SavePart<'_>) -> Result<SavedFolder, Error> {
+        let mut request = part.request("files");
+        request.duration = LIST_TIMEOUT;
+        self.fetch(request).await
+    }
+
+    /// Returns a part of a save as a tar archive. The stream ends with an error if that is incomplete.
+    ///
+    /// # Errors
+    /// `forbidden` if the template has `allowExec: false`; `agent_unreachable` if the agent of the home is offline; `wrong_state`
+    /// if the save does not have the path.
+    pub async fn export_home(
+        &self,
+        part: SavePart<'_>,
     ) -> Result<BoxStream<'static, Result<Bytes, Error>>, Error> {
-        self.download_within(
-            &ApiRequest::get(["homes", name.as_str(), "export"]).query(selection(user, snapshot)),
-            EXPORT_TIMEOUT,
-        )
-        .await
+        self.download_within(&part.request("export"), EXPORT_TIMEOUT)
+            .await
     }
 
     /// Returns what `restic` needs to restore a snapshot or the last save.

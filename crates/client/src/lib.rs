@@ -102,6 +102,7 @@ pub use connect::{parse_server, proxy_settings};
 pub use elector::{LeaderElector, Leadership, LeadershipStatus, LossReason};
 pub use error::Error;
 pub use events::EventFilter;
+pub use homes::SavePart;
 pub use leases::{Leader, LeaseState};
 pub use logs::LogOptions;
 pub use page::Page;

@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -26,6 +27,8 @@ pub(crate) struct Backend {
     pub(crate) pipe: Arc<Pipe>,
     /// Index files that `rustic_core` sees. New ones are added.
     pub(crate) indexes: Mutex<BTreeSet<Id>>,
+    /// Lets the job go on after a damaged file. Only for jobs that check the result of each read themselves.
+    pub(crate) tolerates_damage: AtomicBool,
     /// Files other than packs that this job has read or written, by name.
     files: Mutex<BTreeMap<String, Bytes>>,
     /// Last configuration or snapshot that was written.
@@ -38,6 +41,7 @@ impl Backend {
         Self {
             pipe,
             indexes: Mutex::default(),
+            tolerates_damage: AtomicBool::new(false),
             files: Mutex::default(),
             draft: Mutex::default(),
             blocks: Mutex::new(Cache::new(CACHED_BLOCKS)),
@@ -96,10 +100,11 @@ impl Backend {
     }
 
     fn damaged(&self, kind: FileType, id: &Id) -> Error {
-        self.pipe.fail(Error::Damaged(format!(
-            "{} is missing or was changed",
-            name_of(kind, id)
-        )))
+        let error = Error::Damaged(format!("{} is missing or was changed", name_of(kind, id)));
+        if self.tolerates_damage.load(Ordering::Relaxed) {
+            return error;
+        }
+        self.pipe.fail(error)
     }
 }
 

@@ -53,7 +53,7 @@ pub fn run(
             is_last,
         } => save::run(&home, &job, max_copy_bytes, is_last),
         Task::Compare => save::compare(&home, &job),
-        Task::Export(save) => export::run(&home, &job, save),
+        Task::Export(save, form) => export::run(&home, &job, save, form),
         Task::Restore { save, keeps_owners } => restore::run(&home, &job, save, keeps_owners),
     });
     pipe.finish(outcome)

@@ -9,7 +9,7 @@ use std::io::{self, Read, Write};
 
 use regent_types::SaveId;
 use regent_types::id::FileHash;
-use regent_types::save::MAX_FILE_BYTES;
+use regent_types::save::{ExportForm, MAX_FILE_BYTES};
 use rustic_core::Id;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -33,6 +33,8 @@ pub struct Job {
     pub max_bytes: u64,
     /// Bytes that a restore leaves free, as in `--disk-reserve`.
     pub disk_reserve: Option<u64>,
+    /// File or folder to export, relative to the home. Empty for the whole home.
+    pub path: String,
 }
 
 /// Kind of a job.
@@ -48,8 +50,8 @@ pub enum Task {
     },
     /// Checks whether the home still equals the base, and answers with [`Outcome::is_exact`]. Needs no repository.
     Compare,
-    /// Sends this save as a tar archive. Does not read the home.
-    Export(Id),
+    /// Sends [`Job::path`] of this save. Does not read the home.
+    Export(Id, ExportForm),
     /// Makes the home equal to a save, and deletes all other files. No program may use the home until a restore has succeeded.
     Restore {
         /// Id of the save.

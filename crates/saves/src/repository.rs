@@ -9,6 +9,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -73,11 +74,20 @@ impl Repository {
         Ok(Self { backend, closed, key })
     }
 
+    /// Lets reads fail one by one, instead of failing the job. Damaged index files are left out.
+    pub(crate) fn tolerate_damage(&self) {
+        self.backend.tolerates_damage.store(true, Ordering::Relaxed);
+    }
+
     /// Loads a published snapshot. Further snapshots share its chunks.
     pub(crate) fn load(&self, id: Id) -> Result<Snapshot> {
         let mut file: SnapshotFile = self.unlock()?.get_file(&id.into())?;
         let indexes = file.description.iter().flat_map(|text| text.split_whitespace());
-        *self.backend.indexes.lock() = indexes.map(str::parse).collect::<RusticResult<BTreeSet<_>>>()?;
+        let mut indexes = indexes.map(str::parse).collect::<RusticResult<BTreeSet<_>>>()?;
+        if self.backend.tolerates_damage.load(Ordering::Relaxed) {
+            indexes.retain(|id| matches!(self.backend.find(FileType::Index, id), Ok(Some(_))));
+        }
+        *self.backend.indexes.lock() = indexes;
         file.id = id.into();
         self.index(file)
     }
@@ -191,8 +201,17 @@ impl Snapshot {
 
     /// Returns all entries, sorted by path. Has no limits, so the caller needs a budget for a foreign snapshot.
     pub(crate) fn entries(&self) -> impl Iterator<Item = Result<Entry>> + Send + use<> {
+        self.entries_below(PathBuf::new(), self.root())
+    }
+
+    /// Returns the entries below a folder, which gets this path. After an error, continues behind the folder that cannot be read.
+    pub(crate) fn entries_below(
+        &self,
+        path: PathBuf,
+        tree: TreeId,
+    ) -> impl Iterator<Item = Result<Entry>> + Send + use<> {
         let (this, mut stack) = (self.clone(), Vec::new());
-        let mut unread = Some((PathBuf::new(), self.root()));
+        let mut unread = Some((path, tree));
         let mut next = move || {
             if let Some((folder, tree)) = unread.take() {
                 stack.extend(

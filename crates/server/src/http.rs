@@ -32,6 +32,7 @@ mod observe;
 mod providers;
 mod router;
 mod save_status;
+mod saved_files;
 mod session_timeline;
 mod session_usage;
 mod session_wait;
@@ -88,7 +89,9 @@ fn routes() -> OpenApiRouter<AppState> {
         .routes(routes!(snapshots::revert_home))
         .routes(routes!(snapshots::copy_home))
         .routes(routes!(snapshots::delete_snapshot))
-        .routes(routes!(snapshots::export_home))
+        .routes(routes!(saved_files::home_history))
+        .routes(routes!(saved_files::list_saved_files))
+        .routes(routes!(saved_files::export_home))
         .routes(routes!(snapshots::home_key))
         .routes(routes!(session_usage::get))
         .routes(routes!(session_timeline::get))

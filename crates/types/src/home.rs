@@ -86,6 +86,41 @@ pub struct Snapshot {
     pub at_risk: bool,
 }
 
+/// Response to `GET /homes/{name}/history`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "camelCase")]
+pub struct HomeHistory {
+    /// Automatic saves and snapshots, newest first. Each request that takes a snapshot takes all of them.
+    pub saves: Vec<Snapshot>,
+}
+
+/// Response to `GET /homes/{name}/files`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "camelCase")]
+pub struct SavedFolder {
+    /// Its entries, sorted by name. For a path that is no folder, only that entry.
+    pub entries: Vec<SavedFile>,
+    /// Number of all entries. Only the first 10,000 are listed.
+    pub total: usize,
+}
+
+/// An entry of a folder in a save.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "camelCase")]
+pub struct SavedFile {
+    /// Name. Bytes that are not UTF-8 are replaced.
+    pub name: String,
+    /// `file`, `folder`, `link` or `other`.
+    pub kind: String,
+    /// Length of a file.
+    pub bytes: u64,
+    /// Time of its last modification.
+    pub modified_at: Time,
+}
+
 /// Body of `POST /homes/{name}/save`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

@@ -18,6 +18,10 @@ pub mod plan;
 pub const MAX_FILE_BYTES: u32 = 64 << 20;
 /// Stored bytes after which any job reports them. They then count against the quota, also for parallel jobs and if this one is lost.
 pub const MAX_UNREPORTED_BYTES: u64 = 32 << 20;
+/// First byte of the stream of an export that has begun, and of one that has failed before that.
+pub const EXPORT_FOLLOWS: u8 = b'+';
+/// See [`EXPORT_FOLLOWS`].
+pub const EXPORT_FAILED: u8 = b'-';
 /// Seconds for which a node waits for a change of a [`HomeWorkList`].
 pub const POLL_SECONDS: u64 = 25;
 
@@ -123,8 +127,28 @@ pub enum Duty {
     Cancel(Revision),
     /// Delete the copy if it equals this save, and otherwise report `found`.
     Discard(Option<SaveId>),
-    /// Write this save as a tar archive to a stream.
-    Export(SaveId),
+    /// Write a part of a save to a stream. The first byte is [`EXPORT_FOLLOWS`], or else an error follows as text.
+    Export {
+        /// Id of the save.
+        save: SaveId,
+        /// File or folder, relative to the home. Empty for the whole home.
+        path: String,
+        /// Kind of the output.
+        form: ExportForm,
+    },
+}
+
+/// Output of an export.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "camelCase")]
+pub enum ExportForm {
+    /// A tar archive.
+    Archive,
+    /// A tar archive without the damaged files. Its last file lists them.
+    IntactFiles,
+    /// The entries of a folder, as [`SavedFolder`](crate::home::SavedFolder) in JSON.
+    Listing,
 }
 
 /// A repository with its password.

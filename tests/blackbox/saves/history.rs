@@ -31,3 +31,72 @@ async fn older_disk_is_rescued_and_not_used() {
         "unsaved\n"
     );
 }
+
+/// D9: a file that was deleted this morning needed an admin with restic.
+#[tokio::test(flavor = "multi_thread")]
+async fn owner_fetches_a_deleted_file_without_a_session() {
+    let dev = start(json!({ "command": ["sleep", "1000"] })).await;
+    create(&dev);
+    shell(
+        &dev,
+        "s",
+        "mkdir -p a/b; echo draft > a/b/text; ln a/b/text a/z; ln -s / a/root",
+    );
+    dev.api(0).post("homes/work/save", json!({})).await.ok(202);
+    wait_for(&dev, "homes/work", |home| home["saving"] == false).await;
+    let morning = format!(
+        "work@{}",
+        dev.json(&["home", "history", "work"])[0]["name"]
+            .as_str()
+            .unwrap()
+    );
+    shell(&dev, "s", "rm -r a");
+    run(&dev, "session delete s --wait");
+    run(&dev, "home snapshot work evening");
+
+    assert_eq!(run(&dev, "home ls work -o name"), "file\n");
+    assert_eq!(
+        run(&dev, &format!("home ls {morning}:~/a -o name")),
+        "b\nroot\nz\n"
+    );
+    let folder = dev.path().display();
+    for (path, local) in [(":a/z", "one"), (":a/b/", "."), ("", "all")] {
+        run(&dev, &format!("home cp {morning}{path} {folder}/{local}"));
+    }
+    assert_eq!(on_host(&dev, "cat one b/text all/a/z"), "draft\n".repeat(3));
+    for path in ["a/root/etc", "..", "file/x"] {
+        assert!(
+            dev.cli_error(&["home", "ls", &format!("{morning}:{path}")])
+                .contains("no such file")
+        );
+    }
+    run(&dev, &format!("home revert {}", morning.replace('@', " ")));
+    assert_eq!(exported(&dev, "work", "cat a/z"), "draft\n");
+}
+
+/// D3: one damaged pack cost all files.
+#[tokio::test(flavor = "multi_thread")]
+async fn owner_gets_the_files_that_are_not_damaged() {
+    let dev = start(json!({})).await;
+    create(&dev);
+    run(&dev, "home snapshot work one");
+    shell(&dev, "s", "head -c 100000 /dev/urandom > .new; mv .new broken");
+    run(&dev, "home snapshot work two");
+    on_host(&dev, "rm $(ls -S home-store/*/data/*/* | head -n 1)");
+    assert!(
+        dev.cli_error(&["home", "export", "work@two"])
+            .contains("--skip-damaged")
+    );
+    let archive = dev
+        .command_at(0, &["home", "export", "work@two", "--skip-damaged"])
+        .output()
+        .unwrap();
+    let folder = regent_harness::untar(&archive.stdout);
+    assert_eq!(
+        on_host(
+            &dev,
+            &format!("cd {}; cat file DAMAGED-FILES.txt", folder.path().display())
+        ),
+        "one\nbroken\n"
+    );
+}

@@ -188,7 +188,7 @@ await test('everyday', async (page) => {
   await checkAccess(page);
   await checkWidth(page);
   await page.setViewportSize({ width: 1280, height: 800 });
-  await button('Snapshots of drafts').click();
+  await button('History of drafts').click();
   await page.getByLabel('Name of a new snapshot').fill('monday');
   await button('Take snapshot').click();
   await button('Revert monday').click();

@@ -2,6 +2,7 @@
 // a deleted user.
 import assert from 'node:assert/strict';
 import { execFileSync } from 'node:child_process';
+import { readFileSync } from 'node:fs';
 import { checkAccess, dev, heading, home, must, test, visit } from './browser.mjs';
 
 const tokens = {};
@@ -44,6 +45,21 @@ await test('homes', async (page) => {
   await page.getByRole('link', { name: 'Files', exact: true }).click();
   await button('Download notes.txt').waitFor();
 
+  // She gets a deleted file back from an automatic save.
+  shell('alice', 'rescue', 'mkdir ~/old; echo gone > ~/old/idea.txt');
+  await visit(page, 'Homes');
+  await button(/^History of web~/).click();
+  await page.getByLabel('Name of a new snapshot').fill('now');
+  await button('Take snapshot').click();
+  await button('Browse now').waitFor();
+  await button(/^Browse auto-/).first().click();
+  shell('alice', 'rescue', 'rm -r ~/old');
+  await button('old/').click();
+  const [file] = await Promise.all([page.waitForEvent('download'), button('Download idea.txt').click()]);
+  assert.equal(readFileSync(await file.path(), 'utf8'), 'gone\n');
+  await checkAccess(page);
+  await page.keyboard.press('Escape');
+
   for (const name of ['web', 'rescue']) await must('DELETE', `/sessions/${name}`);
   await button('Log out').click();
   await heading(page, 'Log in to Regent').waitFor();
@@ -60,4 +76,14 @@ await test('homes', async (page) => {
   await page.getByRole('row').filter({ hasText: 'inherited' }).getByText('Persistent').waitFor();
   await must('POST', '/sessions?wait=60s', { template: 'demo', name: 'heir', home: 'inherited' }, tokens.bob);
   assert.equal(shell('bob', 'heir', 'cat ~/notes.txt'), 'draft\n');
+
+  // Its machine fails, and the session need not wait for that.
+  await page.goto(`${home}sessions/heir`);
+  await running.waitFor();
+  process.kill(dev.agents[0].pid, 'SIGKILL');
+  await button(/^Continue from the save of /).click();
+  await checkAccess(page);
+  await button('Continue').click();
+  await button(/^Continue from the save of /).waitFor({ state: 'detached' });
+  assert.equal((await must('GET', '/sessions/heir')).state, 'pending');
 });

@@ -258,6 +258,9 @@ class Homes(_Wrapper[AsyncHomes]):
     revert = _call(AsyncHomes.revert)
     copy = _call(AsyncHomes.copy)
     export = _call(AsyncHomes.export)
+    history = _call(AsyncHomes.history)
+    list_files = _call(AsyncHomes.list_files)
+    download = _call(AsyncHomes.download)
     delete_snapshot = _call(AsyncHomes.delete_snapshot)
 
 

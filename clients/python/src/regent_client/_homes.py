@@ -6,10 +6,10 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import cast
 
-from . import errors
+from . import _archive, errors
 from ._config import StrPath
 from ._transport import Transport, read_chunk, route
-from .records import HomeRecord
+from .records import HomeRecord, SavedFile, Snapshot
 
 POLL_INTERVAL = 0.1  # Seconds, as all times below.
 # Time without progress after which a call stops waiting.
@@ -91,6 +91,40 @@ class AsyncHomes:
             partial.replace(local)
         finally:
             partial.unlink(missing_ok=True)
+
+    async def history(self, name: str, *, user: str | None = None) -> Sequence[Snapshot]:
+        """Returns the automatic saves and the snapshots, newest first. Each `snapshot` argument takes their names."""
+        history = await self._transport.call("GET", route("homes", name, "history", user=user))
+        return cast(Sequence[Snapshot], history["saves"])
+
+    async def list_files(
+        self, name: str, path: str = "", *, snapshot: str | None = None, user: str | None = None
+    ) -> Sequence[SavedFile]:
+        """Lists a folder of a save, or else of the last one. Warns if it has more than the 10,000 listed entries."""
+        target = route("homes", name, "files", path=path, snapshot=snapshot, user=user)
+        folder = await self._transport.call("GET", target)
+        if folder["total"] > len(folder["entries"]):
+            warnings.warn(f"listed {len(folder['entries'])} of {folder['total']} entries", stacklevel=2)
+        return cast(Sequence[SavedFile], folder["entries"])
+
+    async def download(
+        self,
+        name: str,
+        path: str,
+        local: StrPath,
+        *,
+        snapshot: str | None = None,
+        user: str | None = None,
+        max_bytes: int = 4 << 30,
+        max_files: int = 200_000,
+    ) -> None:
+        """Copies a file or folder of a save, or else of the last one, so that it has the path `local`."""
+        if not path.strip("./"):
+            raise ValueError("name a file or folder; `export` gets a whole home")
+        target = route("homes", name, "export", path=path, snapshot=snapshot, user=user)
+        async with await self._transport.download(target) as response:
+            archive = _archive.Reader(lambda: read_chunk(response, PROGRESS_TIMEOUT), max_bytes)
+            await _archive.extract(archive, Path(local).expanduser(), max_files)
 
     async def delete_snapshot(self, name: str, snapshot: str, *, user: str | None = None) -> None:
         await self._transport.call("DELETE", route("homes", name, "snapshots", snapshot=snapshot, user=user), once=True)

@@ -80,6 +80,13 @@ class Snapshot(TypedDict):
     atRisk: bool
 
 
+class SavedFile(TypedDict):
+    name: str
+    kind: str
+    bytes: int
+    modifiedAt: str
+
+
 class HomeRecord(TypedDict):
     name: str
     id: int

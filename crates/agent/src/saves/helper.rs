@@ -8,7 +8,9 @@ use regent_runtime::saves::{Access, HelperSpec, Thaw};
 use regent_saves::protocol::{self, Job, Mark, Outcome, Reply, Request, Task};
 use regent_types::id::FileName;
 use regent_types::save::list::FileList;
-use regent_types::save::{Duty, HomeJob, JobReport, JobResult, MAX_UNREPORTED_BYTES, RepositoryKey};
+use regent_types::save::{
+    Duty, EXPORT_FOLLOWS, HomeJob, JobReport, JobResult, MAX_UNREPORTED_BYTES, RepositoryKey,
+};
 use regent_types::{FencingToken, Revision, SaveId, StartId};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::time::{Instant, timeout};
@@ -53,6 +55,8 @@ pub(super) struct Helper<'a> {
     pub(super) is_background: bool,
     /// Receives the archive of an export. Without it, the export only shows that the save can be read.
     pub(super) output: Option<&'a mut (dyn AsyncWrite + Send + Unpin)>,
+    /// True once `output` has got its first byte.
+    pub(super) has_output: bool,
     /// Origin that the copy has now.
     pub(super) origin: Revision,
     stored_bytes: u64,
@@ -73,6 +77,7 @@ impl<'a> Helper<'a> {
             start_id: None,
             is_background: false,
             output: None,
+            has_output: false,
             origin: Revision(0),
             stored_bytes: 0,
             reported_bytes: 0,
@@ -88,7 +93,7 @@ impl<'a> Helper<'a> {
         let access = match task {
             Task::Save { .. } | Task::Compare => Access::Read,
             Task::Restore { .. } => Access::Write,
-            Task::Export(_) => Access::None,
+            Task::Export(..) => Access::None,
         };
         let spec = HelperSpec {
             home: job.home.clone(),
@@ -111,6 +116,11 @@ impl<'a> Helper<'a> {
                 base,
                 exclude: job.exclude.clone(),
                 max_bytes: job.max_bytes,
+                path: if let Duty::Export { path, .. } = &job.duty {
+                    path.clone()
+                } else {
+                    String::new()
+                },
                 // A revert can use the reserve, as a start in the same home can.
                 disk_reserve: matches!(job.duty, Duty::Restore { overwrite: true, .. })
                     .then_some(0)
@@ -163,6 +173,9 @@ impl<'a> Helper<'a> {
                 (Request::Get { .. } | Request::Put(_), _) => false,
                 (Request::Output, _) => {
                     if let Some(output) = &mut self.output {
+                        if !std::mem::replace(&mut self.has_output, true) {
+                            output.write_u8(EXPORT_FOLLOWS).await?;
+                        }
                         let written = timeout(SILENCE_TIMEOUT, output.write_all(&body)).await;
                         written.map_err(|_| Failure::new("the client does not read the export"))??;
                     }

@@ -6,9 +6,9 @@
 use regent_runtime::{ObservedState, RuntimeError, RuntimeKind, run_blocking};
 use regent_saves::protocol::{Mark, Task};
 use regent_types::save::plan::{LocalCopy, Plan};
-use regent_types::save::{Duty, HomeJob, HomeWork, JobRequest, JobResult};
+use regent_types::save::{Duty, EXPORT_FAILED, ExportForm, HomeJob, HomeWork, JobRequest, JobResult};
 use regent_types::{FencingToken, HomeId, RepositoryId, Revision, SaveId};
-use tokio::io::AsyncWrite;
+use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 
 use super::helper::{Failure, Helper, store_failure};
 use super::notes::Note;
@@ -125,19 +125,20 @@ impl Saves {
         Ok(in_home.all(|program| matches!(program.state, ObservedState::Exited(_))))
     }
 
-    /// Writes a save as a tar archive.
+    /// Writes a part of a save, or the reason why it cannot. Fails if the output is incomplete.
     pub(crate) async fn export(
         &self,
         job: &HomeJob,
         output: &mut (dyn AsyncWrite + Send + Unpin),
     ) -> Result<(), String> {
-        let Duty::Export(save) = &job.duty else {
+        let Duty::Export { save, form, .. } = &job.duty else {
             return Err("the job is no export".to_owned());
         };
         let _slot = self.slot(Lane::Export, &job.home.user).await;
         let mut helper = Helper::new(self, job);
         helper.output = Some(output);
-        let Err(Failure { error, damaged }) = helper.run(Task::Export(Mark::from(save).save), None).await
+        let Err(Failure { error, damaged }) =
+            helper.run(Task::Export(Mark::from(save).save, *form), None).await
         else {
             return Ok(());
         };
@@ -152,7 +153,16 @@ impl Saves {
                     .await,
             );
         }
-        Err(error)
+        if helper.has_output {
+            return Err(error);
+        }
+        let advice = if damaged {
+            "; `regent home export --skip-damaged` gets the other files"
+        } else {
+            ""
+        };
+        let refusal = format!("{}{error}{advice}", char::from(EXPORT_FAILED));
+        output.write_all(refusal.as_bytes()).await.map_err(|_| error)
     }
 }
 
@@ -244,7 +254,10 @@ impl Execution<'_, '_> {
     /// Fails unless all files of the last save can be read from the store.
     async fn read_back(&mut self) -> Result<(), Failure> {
         let save = self.mark().unwrap_or_default().save;
-        self.helper.run(Task::Export(save), None).await.map(drop)
+        self.helper
+            .run(Task::Export(save, ExportForm::Archive), None)
+            .await
+            .map(drop)
     }
 
     /// Returns `None` if the restore has to wait for another one.

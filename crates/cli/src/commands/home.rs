@@ -6,12 +6,14 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use clap::Subcommand;
 use futures::TryStreamExt as _;
-use regent_client::Client;
+use regent_client::{Client, SavePart};
 use regent_types::home::{AssignHome, CopyHome, Home, HomeState};
 use regent_types::{AgentId, Code, HomeName, IdError, Memory, SnapshotName, UserName};
 
 use crate::output::{self, Format, or_dash};
 use crate::usage_error::UsageError;
+
+mod history;
 
 /// Interval at which a save or a revert is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -23,7 +25,6 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_mins(10);
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// List persistent homes, and those that sessions have left behind.
-    #[command(alias = "ls")]
     List {
         /// Show only homes of this user.
         #[arg(long, value_name = "NAME")]
@@ -37,6 +38,17 @@ pub(crate) enum Command {
     Describe(HomeArgs),
     /// Delete a home with all its files and snapshots, or one snapshot. They cannot be recovered.
     Delete(SaveArgs),
+    /// List the automatic saves and the snapshots of a home, newest first.
+    History(HomeArgs),
+    /// List a folder in a save. Needs no session.
+    Ls(history::PathArgs),
+    /// Copy a file or folder from a save to this machine.
+    Cp {
+        #[command(flatten)]
+        source: history::PathArgs,
+        /// Local destination, as for `cp -a`.
+        local: String,
+    },
     /// Save a home now, and keep that state under a name.
     Snapshot {
         #[command(flatten)]
@@ -50,7 +62,7 @@ pub(crate) enum Command {
     Revert {
         #[command(flatten)]
         home: HomeArgs,
-        /// Name of the snapshot.
+        /// Name of a snapshot, or of a save in `home history`.
         snapshot: SnapshotName,
     },
     /// Create a home from the files of another one, or from its snapshot.
@@ -61,7 +73,13 @@ pub(crate) enum Command {
         new: HomeName,
     },
     /// Write a home or its snapshot to standard output, as a tar archive.
-    Export(SaveArgs),
+    Export {
+        #[command(flatten)]
+        source: SaveArgs,
+        /// Leave out the files that are damaged in all stores. The archive names them in DAMAGED-FILES.txt.
+        #[arg(long)]
+        skip_damaged: bool,
+    },
     /// Print the variables with which `restic` opens the saves of a home, also without a cluster.
     Key(SaveArgs),
     /// Give a home to a user as a persistent one, such as an unknown home after a restore.
@@ -88,8 +106,8 @@ pub(crate) struct HomeArgs {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct SaveArgs {
-    /// Name of the home, and of a snapshot.
-    #[arg(value_name = "NAME[@SNAPSHOT]", value_parser = parse_save)]
+    /// Name of the home, and of a snapshot or a save in `home history`.
+    #[arg(value_name = "NAME[@SAVE]", value_parser = parse_save)]
     save: (HomeName, Option<SnapshotName>),
     /// Owner of the home [default: you].
     #[arg(long, value_name = "NAME")]
@@ -172,7 +190,19 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
                 .copy_home(&name, source.user.as_ref(), &CopyHome { name: new, snapshot })
                 .await?
         }
-        Command::Export(source) => return export(client, &source).await,
+        Command::History(home) => return history::list_saves(client, &home, format).await,
+        Command::Ls(source) => return history::list_files(client, &source, format).await,
+        Command::Cp { source, local } => return history::copy(client, &source, &local).await,
+        Command::Export { source, skip_damaged } => {
+            let part = SavePart {
+                home: &source.save.0,
+                user: source.user.as_ref(),
+                save: source.save.1.as_ref(),
+                path: "",
+                skip_damaged,
+            };
+            return export(client, &source, part).await;
+        }
         Command::Key(source) => return print_key(client, &source, format).await,
         Command::Assign { home, to, new_name } => {
             let to = AssignHome {
@@ -245,19 +275,17 @@ async fn save_first(client: &Client, source: &SaveArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn export(client: &Client, source: &SaveArgs) -> anyhow::Result<()> {
-    let (name, snapshot) = &source.save;
+async fn export(client: &Client, source: &SaveArgs, part: SavePart<'_>) -> anyhow::Result<()> {
+    let name = part.home;
     if output::stdout().is_terminal() {
         return Err(UsageError(format!("the output is a tar archive: add `> {name}.tar`")).into());
     }
     save_first(client, source).await?;
-    let mut archive = client
-        .export_home(name, source.user.as_ref(), snapshot.as_ref())
-        .await?;
+    let mut archive = client.export_home(part).await?;
     let (mut bytes, mut shown_at) = (0, Instant::now());
     // A node can report a failure only by breaking the connection, so the error would blame the network.
     let broken = format!(
-        "the archive is incomplete: the connection broke, or the save is damaged; see `regent home describe {name}`"
+        "the archive is incomplete: the connection broke, or the save is damaged; see `regent home describe {name}`, and --skip-damaged"
     );
     while let Some(piece) = archive.try_next().await.ok().with_context(|| broken.clone())? {
         output::bytes(&piece)?;
@@ -328,14 +356,10 @@ fn describe(home: &Home) -> anyhow::Result<()> {
         output::line(format!("{label:<14}{value}"))?;
     }
     for snapshot in &home.saves.snapshots {
-        let (size, note) = (
-            Memory::rounded(snapshot.bytes),
-            match (snapshot.at_risk, snapshot.exact) {
-                (true, _) => ", possibly damaged, or in a store that is offline",
-                (false, false) => ", not exact",
-                (false, true) => "",
-            },
-        );
+        let size = Memory::rounded(snapshot.bytes);
+        let note = history::warning(snapshot)
+            .map(|text| format!(", {text}"))
+            .unwrap_or_default();
         output::line(format!(
             "{:<14}{} ({}, {size}{note})",
             "Snapshot", snapshot.name, snapshot.created_at

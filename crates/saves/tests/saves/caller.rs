@@ -36,6 +36,7 @@ impl Caller {
             exclude: Vec::new(),
             max_bytes: 1 << 30,
             disk_reserve: Some(0),
+            path: String::new(),
         };
         let caller = Self {
             folder: tempfile::tempdir_in(parent).unwrap(),

@@ -30,7 +30,12 @@ fn export_equals_the_archive_of_tar() {
         "chmod u-s setuid; chmod g-s sticky; touch old; ln -s a//b/ slashes; ln -s $(printf %0200d) long",
     );
     caller
-        .run("other", Task::Export(caller.save(None).save), None, |_| None)
+        .run(
+            "other",
+            Task::Export(caller.save(None).save, regent_types::save::ExportForm::Archive),
+            None,
+            |_| None,
+        )
         .unwrap();
     caller.sh(
         "mkdir ../expected; tar c --format gnu . | tar xp -C ../expected; tar xpf ../export.tar -C ../other",

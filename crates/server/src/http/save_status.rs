@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use regent_state::record::{Agent, Folder, Home, MovePhase, Saves};
+use regent_state::record::{self, Agent, Folder, Home, MovePhase, Saves};
 use regent_state::{SavedHome, State};
 use regent_types::agent::DrainStatus;
 use regent_types::home::{HomeSaves, Snapshot};
@@ -15,14 +15,7 @@ const LONG_INEXACT_MS: u64 = 3_600_000;
 
 /// Events pass no state, because they must be equal on every node.
 pub(super) fn view(saves: &Saves, state: Option<&State>) -> HomeSaves {
-    let snapshots = saves.history.snapshots.iter().map(|snapshot| Snapshot {
-        name: snapshot.name.clone(),
-        created_at: snapshot.save.at.into(),
-        bytes: snapshot.save.bytes,
-        exact: snapshot.save.is_exact,
-        partial: snapshot.save.is_partial,
-        at_risk: state.is_some_and(|state| !state.is_intact(&snapshot.save)),
-    });
+    let snapshots = saves.history.snapshots.iter().map(|one| snapshot(one, state));
     HomeSaves {
         saved_at: saves.restore_point().map(|save| save.at.into()),
         snapshots: snapshots.collect(),
@@ -35,6 +28,17 @@ pub(super) fn view(saves: &Saves, state: Option<&State>) -> HomeSaves {
             saves.obstacle()
         }
         .cloned(),
+    }
+}
+
+pub(super) fn snapshot(snapshot: &record::Snapshot, state: Option<&State>) -> Snapshot {
+    Snapshot {
+        name: snapshot.name.clone(),
+        created_at: snapshot.save.at.into(),
+        bytes: snapshot.save.bytes,
+        exact: snapshot.save.is_exact,
+        partial: snapshot.save.is_partial,
+        at_risk: state.is_some_and(|state| !state.is_intact(&snapshot.save)),
     }
 }
 

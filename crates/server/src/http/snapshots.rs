@@ -1,36 +1,22 @@
-//! Serves the requests about the saves of a home: save, revert, copy, export and key.
+//! Serves the requests about the saves of a home: save, revert, copy and key.
 //!
 //! The first three return before agents have done the work. Clients then follow `saving` or `transfer` of the home.
 
-use std::io;
-use std::sync::Arc;
-
-use axum::Extension;
-use axum::body::Body;
-use axum::http::{StatusCode, header};
-use axum::response::{IntoResponse as _, Response};
-use futures::StreamExt as _;
+use axum::http::StatusCode;
+use axum::response::Response;
 use regent_state::operation::SaveRequest;
 use regent_state::record::{self, Save};
-use regent_state::{Operation, Permission, SavedHome};
-use regent_types::save::Duty;
+use regent_state::{Operation, SavedHome};
 use regent_types::{Code, HomeName, SnapshotName, UserName, home as api};
 use serde::Deserialize;
-use tokio_util::io::ReaderStream;
 use utoipa::IntoParams;
 
-use super::event_limits::Streams;
 use super::homes::{Owner, view_in};
 use crate::api::error::{ApiError, Result};
-use crate::api::openapi::{Binary, ReadProblems, WriteProblems};
+use crate::api::openapi::{ReadProblems, WriteProblems};
 use crate::api::query::{Name, Query};
 use crate::api::response;
-use crate::api::slow_reader::SlowReader;
-use crate::auth::caller::AuthenticatedCaller;
 use crate::request::WriteRequest;
-
-static EXPORTS: Streams = Streams::new("exports").with_limit_each(4);
-const READ_BYTES: usize = 64 << 10;
 
 /// Query of the requests about one save.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -38,9 +24,9 @@ const READ_BYTES: usize = 64 << 10;
 #[into_params(parameter_in = Query)]
 pub(super) struct Selection {
     /// Owner of the home [default: the caller].
-    user: Option<UserName>,
-    /// Name of a snapshot. Reads default to the save of `savedAt`.
-    snapshot: Option<SnapshotName>,
+    pub(super) user: Option<UserName>,
+    /// Name of a snapshot, or of a save in the history. Reads default to the save of `savedAt`.
+    pub(super) snapshot: Option<SnapshotName>,
 }
 
 /// Save a home now
@@ -134,53 +120,6 @@ pub(super) async fn delete_snapshot(
     .await
 }
 
-/// Export a home
-///
-/// Returns a save as a tar archive, which the agent of the home reads from the store. The connection breaks if the archive is
-/// incomplete. Needs the same rights as copying files from a session.
-#[utoipa::path(get, path = "/api/v1/homes/{name}/export", tag = "homes", operation_id = "exportHome",
-    params(("name" = HomeName, Path, description = "Name of the home"), Selection),
-    responses((status = 200, description = "The tar archive", body = inline(Binary), content_type = "application/octet-stream"), ReadProblems))]
-pub(super) async fn export_home(
-    Name(name): Name<HomeName>,
-    Query(selection): Query<Selection>,
-    reader: Option<Extension<SlowReader>>,
-    request: WriteRequest,
-) -> Result<Response> {
-    let permit = EXPORTS.open(&request.caller)?;
-    let (home, save) = read(&request, name, selection, "exported its files").await?;
-    let job = request
-        .app
-        .node()
-        .view()
-        .state
-        .job_with(&home, Duty::Export(save.id), Some(&save.repository));
-    let stream = request.app.streams().open_export(&home.saves.writer, job).await?;
-    let mut pieces = ReaderStream::with_capacity(stream, READ_BYTES).inspect(move |_| _ = &permit);
-    let Some(Ok(first)) = pieces.next().await else {
-        let detail = format!(
-            "agent {} cannot read the save; operators find the cause in its log",
-            home.saves.writer
-        );
-        return Err(ApiError::new(Code::WrongState, detail));
-    };
-    reader.inspect(|reader| reader.allow());
-    let (app, caller, id) = (request.app.clone(), request.caller.clone(), home.saves.id);
-    let pieces = pieces.map(move |piece| {
-        let state = &app.node().view().state;
-        let caller = caller.revalidate(state, app.node().cluster_now()).ok();
-        let is_allowed =
-            |(caller, home): (AuthenticatedCaller, &Arc<_>)| caller.may(state, Permission::ExportHome(home));
-        if caller.zip(state.home(&id)).is_some_and(is_allowed) && !app.stream_clients().is_cut_off() {
-            piece
-        } else {
-            Err(io::Error::other("the access to the home may have been revoked"))
-        }
-    });
-    let body = Body::from_stream(futures::stream::iter([Ok(first)]).chain(pieces));
-    Ok(([(header::CONTENT_TYPE, "application/octet-stream")], body).into_response())
-}
-
 /// Get the key of a home
 ///
 /// With it and access to the store, `restic` restores the home without a cluster. Needs the same rights as an export.
@@ -227,7 +166,7 @@ pub(super) async fn home_key(
 }
 
 /// Returns a save after the access to it is in the log.
-async fn read(
+pub(super) async fn read(
     request: &WriteRequest,
     name: HomeName,
     Selection { user, snapshot }: Selection,

@@ -78,7 +78,7 @@ impl Duty {
             Self::Discard(Some(save)) if comes_from(save) => Plan::DeleteIfUnchanged,
 
             Self::Restore { .. } | Self::Discard(_) => Plan::Report(JobResult::Found),
-            Self::Export(_) => Plan::Report(JobResult::Failed {
+            Self::Export { .. } => Plan::Report(JobResult::Failed {
                 error: "an export needs a stream".to_owned(),
                 damaged: false,
             }),

@@ -125,6 +125,8 @@ POST /homes/none/save?user=$user | | | 404
 POST /homes/none/revert?user=$user | | {"snapshot":"a"} | 404
 POST /homes/none/copy?user=$user | | {"name":"a"} | 404
 DELETE /homes/none/snapshots?user=$user&snapshot=a | | | 404
+GET /homes/none/history?user=$user | | | 404
+GET /homes/none/files?user=$user | also needs the rights of `exec` | | 404
 GET /homes/none/export?user=$user | also needs the rights of `exec` | | 404
 GET /homes/none/key?user=$user | also needs the rights of `exec` | | 404
 GET /templates | | | shows $template
