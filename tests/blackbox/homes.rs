@@ -109,7 +109,7 @@ async fn reused_names_get_nothing(dev: &mut Dev, first: &str) {
     run(dev, "session create idle --name p2 --persistent-home --wait");
     assert_eq!(shell(dev, "p2", "cat thesis.txt"), "work\n");
     run(dev, "session delete p2 --wait");
-    run(dev, "home delete idle");
+    run(dev, "home delete idle --now");
     eventually("the deletion of all homes", || async {
         client
             .all_homes(None, None)

@@ -139,8 +139,8 @@ pub(crate) async fn files_follow(dev: &mut Dev, agents: [usize; 2]) {
 
     run(dev, "session delete s f --wait");
     // In the other order, the last save of the copy could retire the shared repository, which is then kept for a while.
-    run(dev, "home delete fork");
-    run(dev, "home delete work");
+    run(dev, "home delete fork --now");
+    run(dev, "home delete work --now");
     let left = async || {
         (
             copies_on(dev, &first),

@@ -26,12 +26,19 @@ async fn homes_outlive_each_machine() {
         team.run(&format!("agent uncordon {agent}"));
         team.protected().await;
     }
+    // Only the stores have a home in the trash.
+    team.run("session delete home0 --wait");
+    team.run("home snapshot home0 ended");
+    team.protected().await;
+    team.run("home delete home0");
     for n in 0..MACHINES {
         lose(&mut team, n).await;
         team.replace(n).await;
         all_run(&team).await;
         team.protected().await;
     }
+    team.run("home undelete home0");
+    team.run("session create idle --name home0 --home home0 --wait");
     verify(&team, &homes).await;
 }
 
@@ -158,7 +165,9 @@ async fn lose(team: &mut Team, n: usize) {
 }
 
 async fn all_run(team: &Team) {
-    let runs = |session: &Value| session["state"] == "running" && session["agentOffline"] != true;
+    let runs = |session: &Value| {
+        session["deleted"] == true || (session["state"] == "running" && session["agentOffline"] != true)
+    };
     team.wait_for("session list", |list| list.as_array().unwrap().iter().all(runs))
         .await;
 }

@@ -338,7 +338,9 @@ def test_persistent_home_outlives_its_sessions(client: Client) -> None:
     with client.sessions.create("workspace", home="notes") as second:
         assert second.read_file("f") == b"kept"
     second.wait("terminated")
-    assert client.homes.delete("notes")["state"] == "deleting"
+    assert client.homes.delete("notes")["state"] == "trashed"
+    assert client.homes.undelete("notes")["state"] == "persistent"
+    assert client.homes.delete("notes", now=True)["state"] == "deleting"
     until(lambda: all(home["name"] != "notes" for home in client.homes.list()))
 
 

@@ -22,7 +22,7 @@ const EMPTY = (
 
 export function Homes() {
   const all = useHomes();
-  const [assigning, setAssigning] = useState<Home | null>(null);
+  const [recovering, setRecovering] = useState<Home | null>(null);
   const [openId, setOpenId] = useState<Home['id'] | null>(null);
   const opened = all?.find((home) => home.id === openId);
   const columns: Column<Home>[] = [
@@ -46,7 +46,7 @@ export function Homes() {
       show: ({ session }) => (session ? <a href={to(['sessions', session])}>{session}</a> : '–'),
       class: 'wide',
     },
-    { title: 'Actions', show: (home) => <HomeButtons home={home} assign={() => setAssigning(home)} open={() => setOpenId(home.id)} />, class: 'buttons three homes' },
+    { title: 'Actions', show: (home) => <HomeButtons home={home} recover={() => setRecovering(home)} open={() => setOpenId(home.id)} />, class: 'buttons three homes' },
   ];
   const shown = (all ?? []).filter((home) =>
     matchesSearch(home.name, home.state, home.user, home.template, home.agentId, home.storage, home.session),
@@ -68,7 +68,8 @@ export function Homes() {
         empty={!all ? 'Loading' : all.length ? 'No home matches.' : EMPTY}
       />
       {opened && <Snapshots home={opened} onClose={() => setOpenId(null)} />}
-      {assigning && <Assign home={assigning} onClose={() => setAssigning(null)} />}
+      {recovering?.state === 'trashed' && <Undelete home={recovering} onClose={() => setRecovering(null)} />}
+      {recovering && recovering.state !== 'trashed' && <Assign home={recovering} onClose={() => setRecovering(null)} />}
     </>
   );
 }
@@ -78,8 +79,16 @@ function savedText({ transfer, savedAt }: Home) {
   return savedAt ? <Ago time={savedAt} /> : 'not saved';
 }
 
-function HomeButtons({ home, assign, open }: { home: Home; assign: () => void; open: () => void }) {
+function HomeButtons({ home, recover, open }: { home: Home; recover: () => void; open: () => void }) {
   if (home.state === 'deleting') return null;
+  if (home.state === 'trashed') {
+    return (
+      <>
+        <button type="button" class="primary" onClick={recover} aria-label={`Undelete ${home.name}`}>Undelete</button>
+        <button type="button" onClick={() => remove(home)} aria-label={`Delete ${home.name}`}>Delete</button>
+      </>
+    );
+  }
   const snapshots = home.state === 'persistent' && (
     <button type="button" onClick={open} aria-label={`History of ${home.name}`}>History</button>
   );
@@ -94,7 +103,7 @@ function HomeButtons({ home, assign, open }: { home: Home; assign: () => void; o
         </button>
       )}
       {isOperator.value && home.state !== 'persistent' && (
-        <button type="button" onClick={assign} aria-label={`Assign ${home.name}`}>Assign</button>
+        <button type="button" onClick={recover} aria-label={`Assign ${home.name}`}>Assign</button>
       )}
       <button type="button" onClick={() => remove(home)} aria-label={`Delete ${home.name}`}>Delete</button>
     </>
@@ -102,8 +111,19 @@ function HomeButtons({ home, assign, open }: { home: Home; assign: () => void; o
 }
 
 async function remove(home: Home): Promise<void> {
-  const text = `All files and snapshots of home ${home.name}${home.user ? ` of ${home.user}` : ''} are lost for good.`;
-  if (await ask('Delete this home?', text, 'Delete home')) await attempt(() => send('DELETE', homePath(home)));
+  const name = `${home.name}${home.user ? ` of ${home.user}` : ''}`;
+  const now = home.state !== 'persistent';
+  const text = now ? `All files and snapshots of home ${name} are lost for good.` : `Home ${name} stays in the trash for 7 days.`;
+  if (await ask('Delete this home?', text, 'Delete home')) await attempt(() => send('DELETE', homePath(home, '', { now: `${now}` })));
+}
+
+function Undelete({ home, onClose }: { home: Home; onClose: () => void }) {
+  const submit = ({ name }: Record<string, string>) => send('POST', homePath(home, '/undelete'), name ? { name } : {});
+  return (
+    <FormDialog title={`Undelete ${home.name}`} action="Undelete home" submit={submit} onClose={onClose}>
+      <Field label="New name" name="name" hint="Optional. Needed if another home has its name by now" />
+    </FormDialog>
+  );
 }
 
 function Assign({ home, onClose }: { home: Home; onClose: () => void }) {

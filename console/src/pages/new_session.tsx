@@ -132,6 +132,7 @@ export function describeHome(name: string, template: string, home: Home | undefi
   const usable = (text: string) => ({ text: `${text} Its files are kept when you delete the session.`, isUsable: true });
   const refused = (reason: string) => ({ text: `Home ${name} ${reason}. Enter another name for the home.`, isUsable: false });
   if (!home) return usable(`Home ${name} will be new and empty.`);
+  if (home.state === 'trashed') return refused('is in the trash');
   if (home.state === 'deleting') return refused('is being deleted');
   if (home.state === 'unknown') return refused('must be assigned by an operator first');
   if (home.template !== template) return refused(`belongs to template ${home.template}`);

@@ -13,7 +13,7 @@ const TONES: Record<string, string> = {
   running: 'good', online: 'good', eligible: 'good', completed: 'good', leader: 'good', follower: 'good',
   pending: 'busy', starting: 'busy', hibernating: 'busy', waking: 'busy', terminating: 'busy', draining: 'busy',
   sent: 'busy', acknowledged: 'busy', learner: 'busy', candidate: 'busy', cordoned: 'busy', restarting: 'busy',
-  persistent: 'good', expiring: 'busy', deleting: 'ended',
+  persistent: 'good', expiring: 'busy', deleting: 'ended', trashed: 'ended',
   hibernated: 'asleep', terminated: 'ended',
   failed: 'bad', lost: 'bad', offline: 'bad', expired: 'bad', unreachable: 'bad', unknown: 'bad', unhealthy: 'bad',
 };

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 use regent_types::home::{
     AssignHome, CopyHome, Home, HomeHistory, HomeKey, HomeList, RevertHome, SaveHome, SavedFolder, Snapshot,
+    UndeleteHome,
 };
 use regent_types::{AgentId, HomeName, SnapshotName, UserName};
 
@@ -73,13 +74,36 @@ impl Client {
             .await
     }
 
-    /// Deletes a home with its files.
+    /// Moves a persistent home to the trash for 7 days. Deletes any other one for good.
     ///
     /// # Errors
     /// `home_in_use` while a session uses it; otherwise as [`Client::home`].
     pub async fn delete_home(&self, name: &HomeName, user: Option<&UserName>) -> Result<Home, Error> {
         self.fetch(ApiRequest::delete(["homes", name.as_str()]).query(owner(user)))
             .await
+    }
+
+    /// Deletes a home with its files and saves for good, also from the trash.
+    ///
+    /// # Errors
+    /// As [`Client::delete_home`].
+    pub async fn delete_home_now(&self, name: &HomeName, user: Option<&UserName>) -> Result<Home, Error> {
+        let request = ApiRequest::delete(["homes", name.as_str()]).query(owner(user));
+        self.fetch(request.query([("now", "true".to_owned())])).await
+    }
+
+    /// Takes a home out of the trash.
+    ///
+    /// # Errors
+    /// `already_exists` if another home has its name; `quota_exceeded`; otherwise as [`Client::home`].
+    pub async fn undelete_home(
+        &self,
+        name: &HomeName,
+        user: Option<&UserName>,
+        new_name: Option<HomeName>,
+    ) -> Result<Home, Error> {
+        let request = ApiRequest::post(["homes", name.as_str(), "undelete"]).query(owner(user));
+        self.fetch(request.body(&UndeleteHome { name: new_name })).await
     }
 
     /// Gives a home to a user as a persistent one. Requires the role operator.

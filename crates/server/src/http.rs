@@ -84,6 +84,7 @@ fn routes() -> OpenApiRouter<AppState> {
         .routes(routes!(sessions::open))
         .routes(routes!(homes::list))
         .routes(routes!(homes::get, homes::delete))
+        .routes(routes!(homes::undelete))
         .routes(routes!(homes::assign))
         .routes(routes!(snapshots::save_home))
         .routes(routes!(snapshots::revert_home))

@@ -7,7 +7,8 @@
 //! 2. Files are deleted only on request, or after a time that their owner can see.
 //! 3. Nothing passes from one session to another by way of a name. Agents know homes by ids, which are never reused.
 //!
-//! `claim` gives homes to sessions and takes them back, and `saves` keeps a second copy of each.
+//! `claim` gives homes to sessions and takes them back, and `saves` keeps copies of each. `trash` lets owners undo a
+//! deletion.
 //! This file has the requests about a home, and the deletion: the record
 //! stays in the state `Deleting` until its agent has confirmed that the files are gone.
 //!
@@ -34,6 +35,7 @@ use crate::store::txn::Txn;
 pub(crate) mod claim;
 pub(crate) mod record;
 pub(crate) mod saves;
+pub(crate) mod trash;
 
 /// A home as requests name it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -439,7 +441,7 @@ pub(crate) fn restore(txn: &mut Txn<'_>) -> Vec<(Arc<Session>, HomeId)> {
         if let Files::Requested(agent) = &home.files {
             home.files = Files::Created(agent.clone());
         }
-        if let HomeState::Expiring { since, .. } = &mut home.state {
+        if let HomeState::Expiring { since, .. } | HomeState::Trashed(since) = &mut home.state {
             *since = txn.now();
         }
         txn.put_without_event(home);
@@ -486,6 +488,16 @@ fn require_not_deleting(home: &Home) -> Result<(), Rejection> {
         )));
     }
     Ok(())
+}
+
+fn require_not_trashed(home: &Home) -> Result<(), Rejection> {
+    if !home.is_trashed() {
+        return Ok(());
+    }
+    Err(Rejection::WrongState(format!(
+        "home {} is in the trash; `regent home undelete` gets it back, and `regent home delete --now` deletes it for good",
+        home.name
+    )))
 }
 
 /// Rejects a new name that only the cluster may choose.

@@ -240,6 +240,8 @@ pub const DAILY_SAVES: usize = 7;
 pub const UNDO_SNAPSHOTS: usize = 10;
 /// Maximum number of rescued snapshots per home. Further copies stay on their machines.
 pub const MAX_RESCUED_SNAPSHOTS: usize = 16;
+/// Retention of a deleted persistent home.
+pub const TRASH_RETENTION_MS: u64 = 7 * DAY_MS;
 /// Retention of the rescued files of a temporary home.
 pub const RESCUE_RETENTION_MS: u64 = 7 * DAY_MS;
 /// Maximum number of old copies that are remembered per home. Lost machines never confirm a deletion.

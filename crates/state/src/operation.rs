@@ -332,7 +332,7 @@ pub enum Operation {
     },
     /// Ends a session and keeps its files, because its owner has not asked for that end.
     EndSession(SessionOperation),
-    /// Deletes a home that no session uses.
+    /// Deletes a home that no session uses, for good.
     DeleteHome(HomePath),
     /// Gives a home to a user as a persistent one.
     AssignHome {
@@ -396,6 +396,10 @@ pub enum Operation {
         /// Members that the proposing node cannot reach.
         unreachable: Vec<NodeId>,
     },
+    /// Moves a home that no session uses to the trash.
+    TrashHome(HomePath),
+    /// Takes a home out of the trash, possibly under a new name.
+    UndeleteHome(HomePath, Option<HomeName>),
 }
 
 impl Operation {
@@ -413,6 +417,8 @@ impl Operation {
             } => sessions::requests::share(txn, name, with, *is_shared),
             Self::DeleteSession(op) => sessions::requests::delete(txn, op),
             Self::EndSession(op) => sessions::requests::end(txn, op),
+            Self::TrashHome(path) => sessions::homes::trash(txn, path),
+            Self::UndeleteHome(path, name) => homes::trash::undelete(txn, path, name.as_ref()),
             Self::DeleteHome(path) => homes::delete(txn, path),
             Self::AssignHome { home, user, name } => homes::assign(txn, home, user, name.as_ref()),
             Self::ReportHomes { agent, epoch, homes } => homes::report(txn, agent, *epoch, homes),
@@ -627,6 +633,8 @@ impl Operation {
             | Self::ReviewHome(_)
             | Self::RequestSave(..)
             | Self::ReportMirror(_)
+            | Self::TrashHome(_)
+            | Self::UndeleteHome(..)
             | Self::ReviewRepositories(_)
             | Self::RetireMember { .. }
             | Self::SetRole { .. }

@@ -23,7 +23,7 @@ pub struct Home {
     /// Decides how long it is kept.
     #[serde(deserialize_with = "lenient::or_unknown")]
     pub state: HomeState,
-    /// Time at which an `expiring` home is deleted; `null` for all others.
+    /// Time at which an `expiring` or `trashed` home is deleted; `null` for all others.
     pub kept_until: Option<Time>,
     /// Agent that has the files; `null` until a session has been started with it.
     pub agent_id: Option<AgentId>,
@@ -177,6 +177,8 @@ pub enum HomeState {
     Unknown,
     /// Its agent has not confirmed the deletion yet.
     Deleting,
+    /// It was deleted, and can be undeleted until `keptUntil`.
+    Trashed,
     /// A state of a newer version. Servers never send this value.
     #[serde(skip_deserializing)]
     Other,
@@ -194,6 +196,7 @@ impl HomeState {
             Self::Expiring => "expiring",
             Self::Unknown => "unknown",
             Self::Deleting => "deleting",
+            Self::Trashed => "trashed",
             Self::Other => "other",
         }
     }
@@ -221,6 +224,16 @@ pub struct AssignHome {
     /// New owner.
     pub user: UserName,
     /// New name [default: the current one].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<HomeName>,
+}
+
+/// Body of `POST /homes/{name}/undelete`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct UndeleteHome {
+    /// New name [default: the one that it had].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<HomeName>,
 }

@@ -331,7 +331,7 @@ pub(crate) async fn persistent_home_outlives_its_sessions(target: &impl Target) 
         .await;
     };
     homes_are(1).await;
-    run("home delete thesis");
+    run("home delete thesis --now");
     homes_are(0).await;
 }
 

@@ -53,6 +53,8 @@ async fn owner_fetches_a_deleted_file_without_a_session() {
     shell(&dev, "s", "rm -r a");
     run(&dev, "session delete s --wait");
     run(&dev, "home snapshot work evening");
+    run(&dev, "home delete work");
+    run(&dev, "home undelete work");
 
     assert_eq!(run(&dev, "home ls work -o name"), "file\n");
     assert_eq!(

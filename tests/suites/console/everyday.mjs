@@ -202,9 +202,15 @@ await test('everyday', async (page) => {
   await button('Copy home').click();
   await button('Delete trial').click();
   await button('Delete home').click();
-  await button('Delete drafts').click();
-  await page.getByRole('dialog').getByText('lost for good').waitFor();
-  await button('Delete home').click();
+  await button(/^Undelete trial~/).click();
+  await button('Undelete home').click();
+  for (const name of ['trial', 'drafts']) {
+    await button(`Delete ${name}`).click();
+    await button('Delete home').click();
+    await button(new RegExp(`^Delete ${name}~`)).click();
+    await page.getByRole('dialog').getByText('lost for good').waitFor();
+    await button('Delete home').click();
+  }
   await page.getByText('There are no homes yet.').waitFor();
 
   // A guest can only open the session.

@@ -254,6 +254,7 @@ class Homes(_Wrapper[AsyncHomes]):
     get = _call(AsyncHomes.get)
     list = _call(AsyncHomes.list)
     delete = _call(AsyncHomes.delete)
+    undelete = _call(AsyncHomes.undelete)
     snapshot = _call(AsyncHomes.snapshot)
     revert = _call(AsyncHomes.revert)
     copy = _call(AsyncHomes.copy)

@@ -34,12 +34,18 @@ class AsyncHomes:
             if not (cursor := page.get("nextCursor")):
                 return homes
 
-    async def delete(self, name: str, *, user: str | None = None) -> HomeRecord:
-        """Deletes a home with its files. Returns before they are gone. Raises `HomeInUse` while a session uses it.
+    async def delete(self, name: str, *, user: str | None = None, now: bool = False) -> HomeRecord:
+        """Moves a persistent home to the trash for 7 days, or deletes it `now`. Raises `HomeInUse` while it is used.
 
         A request that may have been applied is not repeated, because it could hit a new home with this name.
         """
-        return cast(HomeRecord, await self._transport.call("DELETE", route("homes", name, user=user), once=True))
+        target = route("homes", name, user=user, now=now or None)
+        return cast(HomeRecord, await self._transport.call("DELETE", target, once=True))
+
+    async def undelete(self, name: str, *, new: str | None = None, user: str | None = None) -> HomeRecord:
+        """Takes a home out of the trash, under its former name or a `new` one."""
+        target = route("homes", name, "undelete", user=user)
+        return cast(HomeRecord, await self._transport.call("POST", target, {"name": new}))
 
     async def snapshot(
         self, name: str, snapshot: str | None, *, user: str | None = None, progress: Progress = None

@@ -36,8 +36,22 @@ pub(crate) enum Command {
     /// Show where a home is, which session uses it, how long it is kept, and its snapshots.
     #[command(alias = "get")]
     Describe(HomeArgs),
-    /// Delete a home with all its files and snapshots, or one snapshot. They cannot be recovered.
-    Delete(SaveArgs),
+    /// Move a persistent home to the trash for 7 days. Other homes and single saves are deleted for good.
+    Delete {
+        #[command(flatten)]
+        target: SaveArgs,
+        /// Delete the home with all its saves for good, also from the trash.
+        #[arg(long)]
+        now: bool,
+    },
+    /// Take a home out of the trash.
+    Undelete {
+        #[command(flatten)]
+        home: HomeArgs,
+        /// New name, if another home has its name by now.
+        #[arg(long = "as", value_name = "NAME")]
+        new_name: Option<HomeName>,
+    },
     /// List the automatic saves and the snapshots of a home, newest first.
     History(HomeArgs),
     /// List a folder in a save. Needs no session.
@@ -139,15 +153,20 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
             }
             home
         }
-        Command::Delete(SaveArgs {
-            save: (name, None),
-            user,
-        }) => client.delete_home(&name, user.as_ref()).await?,
-        Command::Delete(SaveArgs {
-            save: (name, Some(snapshot)),
-            user,
-        }) => {
-            return Ok(client.delete_snapshot(&name, user.as_ref(), &snapshot).await?);
+        Command::Delete {
+            target: SaveArgs { save, user },
+            now,
+        } => match save {
+            (name, Some(snapshot)) => {
+                return Ok(client.delete_snapshot(&name, user.as_ref(), &snapshot).await?);
+            }
+            (name, None) if now => client.delete_home_now(&name, user.as_ref()).await?,
+            (name, None) => client.delete_home(&name, user.as_ref()).await?,
+        },
+        Command::Undelete { home, new_name } => {
+            client
+                .undelete_home(&home.name, home.user.as_ref(), new_name)
+                .await?
         }
         Command::Snapshot { home, snapshot } => {
             let exists = |home: &Home| {
@@ -370,6 +389,7 @@ fn describe(home: &Home) -> anyhow::Result<()> {
 
 fn kept(home: &Home) -> String {
     match (home.kept_until, home.state) {
+        (Some(time), HomeState::Trashed) => format!("in the trash until {time}"),
         (Some(time), _) => format!("until {time}"),
         (None, HomeState::Persistent) => "until it is deleted".to_owned(),
         (None, HomeState::Unknown) => "unknown home: assign or delete it".to_owned(),

@@ -138,21 +138,55 @@ pub(super) async fn get(
     ))
 }
 
+/// Query of `DELETE /homes/{name}`.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct Deletion {
+    /// Owner of the home [default: the caller]. Not needed if the name contains `~`.
+    user: Option<UserName>,
+    /// Deletes its files and saves for good, also if it is in the trash.
+    #[serde(default)]
+    now: bool,
+}
+
 /// Delete a home
 ///
-/// Its files and snapshots cannot be recovered. The name is free at once; the home is listed as `deleting` until its agent has confirmed the
-/// deletion. Answers 409 `home_in_use` while a session uses it.
+/// A persistent home stays in the trash for 7 days, as `NAME~ID`. Any other one is `deleting` until its agent has confirmed the
+/// deletion. The name is free at once. Answers 409 `home_in_use` while a session uses it.
 #[utoipa::path(delete, path = "/api/v1/homes/{name}", tag = "homes", operation_id = "deleteHome",
-    params(("name" = HomeName, Path, description = "Name of the home"), Owner,
+    params(("name" = HomeName, Path, description = "Name of the home"), Deletion,
         ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~][ -~]{0,127}$", description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 202, description = "The home is being deleted", body = api::Home), WriteProblems))]
 pub(super) async fn delete(
+    Name(name): Name<HomeName>,
+    Query(Deletion { user, now }): Query<Deletion>,
+    request: WriteRequest,
+) -> Result<Response> {
+    let path = Owner { user }.path(&request.caller, name)?;
+    let operation = if now {
+        Operation::DeleteHome(path)
+    } else {
+        Operation::TrashHome(path)
+    };
+    propose(&request, operation, StatusCode::ACCEPTED).await
+}
+
+/// Undelete a home
+///
+/// Takes a home out of the trash, with its snapshots and its history. Answers 409 if another home has its name by now.
+#[utoipa::path(post, path = "/api/v1/homes/{name}/undelete", tag = "homes", operation_id = "undeleteHome",
+    request_body = Option<api::UndeleteHome>,
+    params(("name" = HomeName, Path, description = "Name in the trash, or the former name of the home that was deleted last"), Owner),
+    responses((status = 200, description = "The home", body = api::Home), WriteProblems))]
+pub(super) async fn undelete(
     Name(name): Name<HomeName>,
     Query(owner): Query<Owner>,
     request: WriteRequest,
 ) -> Result<Response> {
     let path = owner.path(&request.caller, name)?;
-    propose(&request, Operation::DeleteHome(path), StatusCode::ACCEPTED).await
+    let api::UndeleteHome { name } = request.json_or_default()?;
+    propose(&request, Operation::UndeleteHome(path, name), StatusCode::OK).await
 }
 
 /// Assign a home
@@ -209,6 +243,7 @@ pub(super) fn view(home: &record::Home) -> api::Home {
         state: match home.state {
             HomeState::Persistent => api::HomeState::Persistent,
             HomeState::Expiring { .. } | HomeState::Temporary => api::HomeState::Expiring,
+            HomeState::Trashed(_) => api::HomeState::Trashed,
             HomeState::Unknown => api::HomeState::Unknown,
             HomeState::Deleting => api::HomeState::Deleting,
         },

@@ -9,8 +9,8 @@ use regent_types::{AgentId, HomeId, HomeName, Revision, SessionName};
 
 use super::record::{Files, Home, HomeFields, HomeState, SessionHome};
 use super::{
-    check_limits, expiring, put, remove, remove_saves, require_chosen, require_not_deleting, require_unused,
-    retire,
+    check_limits, expiring, put, remove, remove_saves, require_chosen, require_not_deleting,
+    require_not_trashed, require_unused, retire,
 };
 use crate::faults::{self, HomeFault};
 use crate::limits::ENDED_RETENTION_MS;
@@ -56,7 +56,11 @@ impl Claim {
             SessionHome::Temporary(id, files) => Self::Temporary(*id, files.clone()),
             SessionHome::Recorded(id) => state
                 .home(id)
-                .filter(|home| home.user_id == Some(session.user_id) && home.state != HomeState::Deleting)
+                .filter(|home| {
+                    home.user_id == Some(session.user_id)
+                        && home.state != HomeState::Deleting
+                        && !home.is_trashed()
+                })
                 .map_or(Self::New, |home| Self::Recorded(Home::clone(home))),
             SessionHome::Released => Self::New,
         }
@@ -166,6 +170,7 @@ pub(crate) fn select_again(state: &State, session: &Session, is_empty: bool) -> 
 
 fn check_usable(state: &State, home: &Home, session: &Session) -> Result<(), Rejection> {
     require_not_deleting(home)?;
+    require_not_trashed(home)?;
     let (name, template) = (&home.name, &home.template);
     if *template != session.template {
         return Err(Rejection::WrongState(format!(
@@ -386,7 +391,7 @@ fn record(txn: &Txn<'_>, session: &Session, id: HomeId, name: HomeName, files: F
         changed: Revision(0),
         optional: HomeFields {
             lock_id: session.options.optional.lock_id,
-            bytes: None,
+            ..HomeFields::default()
         },
     }
 }

@@ -7,6 +7,7 @@ use regent_types::{AgentId, HomeId, HomeName, Revision, SessionName, TemplateNam
 use serde::{Deserialize, Serialize};
 
 use crate::level::FIRST_LEVEL;
+use crate::limits::TRASH_RETENTION_MS;
 use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Timestamp};
@@ -49,6 +50,8 @@ optional_fields! {
         lock_id: Revision = FIRST_LEVEL,
         /// Size at the end of its last session.
         bytes: u64 = FIRST_LEVEL,
+        /// Name that it had before it was moved to the trash.
+        former_name: HomeName = FIRST_LEVEL,
     }
 }
 
@@ -57,8 +60,14 @@ impl Home {
     pub fn kept_until(&self) -> Option<Timestamp> {
         match self.state {
             HomeState::Expiring { since, for_ms } => Some(since.plus(for_ms)),
+            HomeState::Trashed(since) => Some(since.plus(TRASH_RETENTION_MS)),
             HomeState::Persistent | HomeState::Temporary | HomeState::Unknown | HomeState::Deleting => None,
         }
+    }
+
+    /// Returns true if the home is in the trash.
+    pub fn is_trashed(&self) -> bool {
+        matches!(self.state, HomeState::Trashed(_))
     }
 
     /// Returns true if the home ends with its session.
@@ -85,7 +94,7 @@ impl Record for Home {
 
 impl Correct for Home {
     fn correct(&mut self, correction: Correction) {
-        if let HomeState::Expiring { since, .. } = &mut self.state {
+        if let HomeState::Expiring { since, .. } | HomeState::Trashed(since) = &mut self.state {
             since.correct(correction);
         }
         self.created_at.correct(correction);
@@ -111,6 +120,8 @@ pub enum HomeState {
     Deleting,
     /// Ends with its session. Users see it only as a part of that: it has no events, and no request can name it.
     Temporary,
+    /// Deleted on request at this time. No session can use it, but its owner can get it back.
+    Trashed(Timestamp),
 }
 
 /// Place of a home's files.

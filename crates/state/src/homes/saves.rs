@@ -99,7 +99,7 @@ impl State {
             .session(&home.session)
             .filter(|session| session.template == home.template);
         let is_wanted = match home.state {
-            HomeState::Persistent => true,
+            HomeState::Persistent | HomeState::Trashed(_) => true,
             HomeState::Temporary if session.is_some_and(|session| session.options.is_movable()) => true,
             // A drain saves all homes, because its machine is about to be switched off.
             HomeState::Temporary | HomeState::Expiring { .. } => agent.is_draining(),
@@ -151,6 +151,12 @@ impl State {
             (Some(error), _) => error.clone(),
             (None, Some(save)) if !self.is_intact(save) => {
                 "its last save is damaged, or only in stores that are offline".to_owned()
+            }
+            _ if self
+                .home(&saves.id)
+                .is_some_and(|home| self.is_only_in_stores(home)) =>
+            {
+                return None;
             }
             _ if saves.is_abandoned => {
                 format!("agent {writer} is lost, and no other agent has restored the home")

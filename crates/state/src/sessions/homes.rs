@@ -32,7 +32,7 @@ pub(crate) fn request_save(txn: &mut Txn<'_>, path: &HomePath, request: &SaveReq
 }
 
 fn revert(txn: &mut Txn<'_>, home: &SavedHome, snapshot: &SnapshotName) -> Result<(), Rejection> {
-    let save = requests::check_revert(txn.state(), &home.saves, snapshot)?;
+    let save = requests::check_revert(txn.state(), home, snapshot)?;
     if let Some(session) = &home.session {
         stop_for_revert(txn, session, snapshot)?;
     }
@@ -58,6 +58,13 @@ fn stop_for_revert(txn: &mut Txn<'_>, session: &Session, snapshot: &SnapshotName
         _ => return Err(wrong_state(session, "wait until that has finished")),
     }
     Ok(())
+}
+
+/// Moves a home to the trash, and frees its folder if the stores have its files.
+pub(crate) fn trash(txn: &mut Txn<'_>, path: &HomePath) -> Applied {
+    let home = homes::trash::delete(txn, path)?;
+    transfers::settle(txn, home.id);
+    Ok(home.into())
 }
 
 /// Applies the result of a job, and continues the move that has waited for it. Stale if it changes nothing.
@@ -117,7 +124,7 @@ pub(crate) fn orphan(txn: &mut Txn<'_>, user: &User) {
 pub(crate) fn restore(txn: &mut Txn<'_>) {
     for (session, home) in homes::restore(txn) {
         lifecycle::update(txn, &session, |session| {
-            session.home = SessionHome::Recorded(home)
+            session.home = SessionHome::Recorded(home);
         });
     }
 }

@@ -68,11 +68,13 @@ fn disk_of_session(session: &Session) -> u64 {
 
 /// A home counts with the part of its size that its session does not cover.
 fn disk_of_home(state: &State, home: &Home) -> u64 {
-    let size = home.optional.bytes.filter(|_| home.state != HomeState::Deleting);
+    if home.state == HomeState::Deleting || state.is_only_in_stores(home) {
+        return 0;
+    }
     let covered = state
         .session_in(home)
         .map_or(0, |session| disk_of_session(session));
-    size.unwrap_or_default().saturating_sub(covered)
+    home.optional.bytes.unwrap_or_default().saturating_sub(covered)
 }
 
 /// Returns the disk limit of a session that is about to get this home, or rejects it. A session that needs no more than its

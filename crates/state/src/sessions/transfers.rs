@@ -26,6 +26,8 @@ const MAX_STEPS: usize = 8;
 
 pub(crate) enum Step {
     Revert,
+    /// Frees the disk space of a home in the trash.
+    DropFolder,
     /// Continues from an earlier save, because the current one is lost.
     Substitute(Save),
     /// Chooses another target, or none.
@@ -53,6 +55,7 @@ pub(crate) fn settle(txn: &mut Txn<'_>, id: HomeId) {
             None => return,
             Some(Step::Revert) => snapshots::revert(txn, &home.saves),
             Some(Step::Substitute(save)) => moves::use_substitute(txn, &home, save),
+            Some(Step::DropFolder) => moves::drop_folder(txn, &home.saves),
             Some(Step::Aim(agent)) => moves::aim(txn, &home.saves, agent.as_ref()),
             Some(Step::HandOver(agent)) => moves::hand_over(txn, &home, &agent),
             Some(Step::Place(session, reason)) => lifecycle::move_away(txn, &session, &reason),
@@ -84,6 +87,9 @@ pub(crate) fn next_step(state: &State, home: &SavedHome) -> Option<Step> {
     let is_free = waiting.is_some() || home.session.is_none();
     if saves.requests.revert_to.is_some() && saves.is_final() && is_free {
         return Some(Step::Revert);
+    }
+    if home.record.is_trashed() && moves::can_drop_folder(state, saves) {
+        return Some(Step::DropFolder);
     }
     if let Some((session, is_move)) = waiting {
         // Only for a session that waits. Until then, the lost store may still return.
@@ -134,7 +140,7 @@ fn wanted_target(state: &State, home: &SavedHome) -> Option<AgentId> {
     let saves = &home.saves;
     let drained = state.agent(&saves.writer).filter(|agent| agent.is_draining());
     match &home.session {
-        _ if !saves.is_enabled() => None,
+        _ if !saves.is_enabled() || state.is_only_in_stores(&home.record) => None,
         Some(session) if session.state.is_restoring() => session.agent.clone(),
         // The drain chooses the first target, so that it moves only a few sessions at a time.
         Some(session) => {

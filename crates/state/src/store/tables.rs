@@ -271,6 +271,8 @@ event_kinds! {
     HomeMoved = "home.moved",
     HomeCopied = "home.copied",
     HomeAssigned = "home.assigned",
+    HomeTrashed = "home.trashed",
+    HomeUndeleted = "home.undeleted",
 }
 
 /// A record with a table in the list.

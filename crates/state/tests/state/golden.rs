@@ -101,6 +101,8 @@ save-home mine snapshot=one
 mirror-deleted 4 7-8-c
 review-repositories
 retire-member 4
+trash-home mine
+undelete-home mine name=other
 ";
 
 /// Returns the name of the operation. The compiler enforces that new operations are added here.
@@ -181,6 +183,8 @@ fn name(request: &Request) -> &'static str {
         Op::ReportJob { .. } => "ReportJob",
         Op::ReviewHome { .. } => "ReviewHome",
         Op::RequestSave { .. } => "RequestSave",
+        Op::TrashHome(_) => "TrashHome",
+        Op::UndeleteHome(..) => "UndeleteHome",
         Op::ReportMirror(_) => "ReportMirror",
         Op::ReviewRepositories(_) => "ReviewRepositories",
         Op::RetireMember { .. } => "RetireMember",
@@ -189,7 +193,7 @@ fn name(request: &Request) -> &'static str {
 }
 
 /// Number of operations in [`name`].
-const VARIANTS: usize = 78;
+const VARIANTS: usize = 80;
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {

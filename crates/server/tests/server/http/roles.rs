@@ -94,7 +94,7 @@ POST /agents/$agent/lost
 POST /agents/$agent/token
 POST /agents/$agent/commands | | {"action":"ping"}
 GET /agents/$agent/homes
-POST /agents/$agent/homes/jobs | | {"homeId":1,"sessionId":"a","periodic":false}
+POST /agents/$agent/homes/jobs | | {"homeId":1,"periodic":false}
 POST /agents/$agent/homes/reports | | {"homeId":1,"ticket":1,"storedBytes":0,"result":"missing"}
 GET /agents/$agent/homes/files?repository=a&name=config | repository of another agent
 PUT /agents/$agent/homes/files?repository=a&name=config | repository of another agent
@@ -120,6 +120,7 @@ DELETE /lease-prefixes/$prefix | | | ends
 GET /homes?user=$user | `?user=`
 GET /homes/none?user=$user | | | 404
 DELETE /homes/none?user=$user | | | 404
+POST /homes/none/undelete?user=$user | | | 404
 POST /homes/none/assign?user=$user | | {"user":"$user"} | 404
 POST /homes/none/save?user=$user | | | 404
 POST /homes/none/revert?user=$user | | {"snapshot":"a"} | 404

@@ -12,6 +12,7 @@
 use regent_types::{AgentId, Time};
 
 use super::record::{Folder, OldCopy, Save, Saves, SnapshotKind};
+use super::stores::placement::Protection;
 use super::{SavedHome, change, snapshots};
 use crate::homes::put;
 use crate::record::{Files, Home, Session};
@@ -78,6 +79,26 @@ pub(crate) fn hand_over(txn: &mut Txn<'_>, home: &SavedHome, agent: &AgentId) {
     let mut record = Home::clone(&home.record);
     record.files = Files::Created(agent.clone());
     put(txn, record);
+}
+
+/// Returns true if the folder of a home is not needed while that is in the trash.
+pub(crate) fn can_drop_folder(state: &State, saves: &Saves) -> bool {
+    // The time matters only for the choice of new stores.
+    let is_safe = |save| state.is_intact(save) && state.store_map(0).protection(save) >= Protection::Mirrored;
+    saves.is_enabled() && saves.folder == Folder::Saved && saves.history.latest.as_ref().is_some_and(is_safe)
+}
+
+/// Lets the writer delete its folder, after it has compared that with the last save.
+pub(crate) fn drop_folder(txn: &mut Txn<'_>, saves: &Saves) {
+    change(txn, saves, |txn, saves| {
+        saves.leave(
+            saves.writer.clone(),
+            OldCopy::Former(saves.history.held.clone()),
+            txn.revision(),
+        );
+        saves.folder = Folder::Missing;
+        saves.jobs.based = txn.revision();
+    });
 }
 
 /// Records that the writer does not find its files.

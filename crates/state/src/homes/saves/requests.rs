@@ -11,7 +11,7 @@ use super::record::{Folder, Save, Saves, SnapshotKind};
 use super::snapshots::{self, find, of_kind};
 use super::{SavedHome, change};
 use crate::homes::record::{Files, Home, HomeState};
-use crate::homes::{HomePath, check_limits, require_chosen};
+use crate::homes::{HomePath, check_limits, require_chosen, require_not_trashed};
 use crate::limits::{MAX_SNAPSHOTS, MAX_SNAPSHOTS_EACH};
 use crate::outcome::Rejection;
 use crate::policy::{Permission, has_limits};
@@ -127,7 +127,9 @@ pub(crate) fn delete_snapshot(
 }
 
 /// Returns the save for [`begin_revert`], if the home can be reverted now.
-pub(crate) fn check_revert(state: &State, saves: &Saves, name: &SnapshotName) -> Result<Save, Rejection> {
+pub(crate) fn check_revert(state: &State, home: &SavedHome, name: &SnapshotName) -> Result<Save, Rejection> {
+    require_not_trashed(&home.record)?;
+    let saves = &home.saves;
     let save = state.require_save(saves, Some(name))?;
     require_savable(saves)?;
     if revert_overwrites_files(saves) {
@@ -203,7 +205,7 @@ fn ask_for_save(saves: &mut Saves, revision: Revision) {
     saves.jobs.errors.remove(&saves.writer);
 }
 
-fn require_owner<'a>(state: &'a State, home: &Home) -> Result<&'a Arc<User>, Rejection> {
+pub(crate) fn require_owner<'a>(state: &'a State, home: &Home) -> Result<&'a Arc<User>, Rejection> {
     let owner = state
         .user(&home.user)
         .filter(|user| Some(user.id) == home.user_id);
@@ -262,7 +264,7 @@ fn check_new(state: &State, owner: &User, saves: &Saves, name: &SnapshotName) ->
     )
 }
 
-fn check_bytes(owner: &User, what: &str, bytes: u64) -> Result<(), Rejection> {
+pub(crate) fn check_bytes(owner: &User, what: &str, bytes: u64) -> Result<(), Rejection> {
     owner
         .quota
         .optional

@@ -1065,6 +1065,11 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
             op.optional.empty_home = step.flag("empty-home").then_some(true);
             (Operation::RestartSession(op), false)
         }
+        "trash-home" => (Operation::TrashHome(home_path(step)), false),
+        "undelete-home" => {
+            let name = step.raw("name").map(|name| name.parse().unwrap());
+            (Operation::UndeleteHome(home_path(step), name), false)
+        }
         "delete-home" => (Operation::DeleteHome(home_path(step)), false),
         "assign-home" => {
             let (user, name) = (

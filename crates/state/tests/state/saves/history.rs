@@ -79,6 +79,37 @@ fn owner_can_revert_to_each_day_in_turn() {
     }
 }
 
+/// D10: `home delete` destroyed a home and all its snapshots within seconds.
+#[test]
+fn trash_drops_only_a_folder_that_two_machines_have_saved() {
+    for (mut world, keeps_folder) in [(start(), true), (super::mirrors::mirrored(), false)] {
+        run(&mut world, "stop s command=c2; obey a; trash-home demo");
+        assert!(saves(&world).writer_has_files(), "the last save is missing");
+        settle(&mut world);
+        assert_eq!(saves(&world).writer_has_files(), keeps_folder);
+
+        run(
+            &mut world,
+            "create t command=c3 template=demo persistent; user bob; advance 167h; prune",
+        );
+        let trashed = format!("demo~{}", saves(&world).id);
+        assert!(
+            world
+                .step(&format!("as=bob undelete-home {trashed} user=bob"))
+                .contains("Forbidden")
+        );
+        assert!(world.step("undelete-home demo").contains("AlreadyExists"));
+        run(&mut world, "undelete-home demo name=back");
+        settle(&mut world);
+        assert!(saves(&world).writer_has_files());
+        assert_eq!(saves(&world).history.snapshots.len(), 1);
+
+        let id = saves(&world).id;
+        run(&mut world, "trash-home back; advance 168h; prune");
+        assert!(world.state.saves(&id).is_none());
+    }
+}
+
 fn reason(world: &World) -> String {
     world
         .state

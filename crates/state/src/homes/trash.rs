@@ -1,0 +1,98 @@
+//! The trash, in which a deleted persistent home stays for seven days.
+//!
+//! It keeps its id, its owner, its lock and its saves, and its name is free. Invariant: its folder is deleted only if its last save
+//! has all files and survives the loss of a machine.
+
+use std::sync::Arc;
+
+use regent_types::HomeName;
+
+use super::record::{Files, Home, HomeState};
+use super::saves::requests::{check_bytes, require_owner};
+use super::{HomePath, check_limits, find_unused, remove, require_chosen, require_not_trashed};
+use crate::limits::MAX_HOMES_EACH;
+use crate::outcome::{Applied, Rejection};
+use crate::policy::Permission;
+use crate::state::State;
+use crate::store::tables::{EventKind, RecordKind};
+use crate::store::txn::Txn;
+
+impl State {
+    /// Returns true if a home is in the trash, and only the stores have its files.
+    pub fn is_only_in_stores(&self, home: &Home) -> bool {
+        home.is_trashed()
+            && self
+                .saves(&home.id)
+                .is_some_and(|saves| !saves.writer_has_files())
+    }
+}
+
+/// Moves a persistent home to the trash. Deletes any other one for good, unless it is in the trash.
+pub(crate) fn delete(txn: &mut Txn<'_>, path: &HomePath) -> Result<Arc<Home>, Rejection> {
+    let mut home = find_unused(txn, path, |home| Permission::DeleteHome(home))?;
+    require_not_trashed(&home)?;
+    if home.state != HomeState::Persistent || home.files == Files::None {
+        return Ok(remove(txn, home));
+    }
+    let own = home
+        .user_id
+        .into_iter()
+        .flat_map(|user| txn.state().homes_of_user(user));
+    if txn.has_limits() && own.filter(|other| other.is_trashed()).count() >= MAX_HOMES_EACH {
+        return Err(Rejection::QuotaExceeded(format!(
+            "the trash of {} has {MAX_HOMES_EACH} homes, which is the maximum; delete one for good with --now",
+            home.user
+        )));
+    }
+    home.optional.former_name = Some(home.name.clone());
+    home.name = HomeName::generated(home.name.as_str(), home.id);
+    home.state = HomeState::Trashed(txn.now());
+    Ok(txn.put(EventKind::HomeTrashed, home))
+}
+
+/// Takes a home out of the trash, under its former name or a new one.
+pub(crate) fn undelete(txn: &mut Txn<'_>, path: &HomePath, new_name: Option<&HomeName>) -> Applied {
+    txn.authorize(Permission::ListHomes(Some(&path.user)))?;
+    let state = txn.state();
+    let mut home = Home::clone(last_trashed(state, path).map_or_else(|| state.find_home(path), Ok)?);
+    txn.authorize(Permission::DeleteHome(&home))?;
+    if !home.is_trashed() {
+        return Err(Rejection::WrongState(format!(
+            "home {} is not in the trash",
+            home.name
+        )));
+    }
+
+    let owner = require_owner(state, &home)?;
+    check_limits(state, owner, true)?;
+    if state.is_only_in_stores(&home) {
+        let bytes = state
+            .disk_of(owner)
+            .saturating_add(home.optional.bytes.unwrap_or_default());
+        check_bytes(owner, "sessions and homes", bytes)?;
+    }
+    if let Some(name) = new_name {
+        require_chosen(name, "name")?;
+    }
+    let former_name = home.optional.former_name.take();
+    home.name = new_name.cloned().or(former_name).unwrap_or(home.name);
+    if state
+        .home_named(owner.id, &home.name)
+        .is_some_and(|other| other.id != home.id)
+    {
+        return Err(Rejection::AlreadyExists {
+            noun: RecordKind::Home,
+            name: home.name.to_string(),
+        });
+    }
+    home.state = HomeState::Persistent;
+    Ok(txn.put(EventKind::HomeUndeleted, home).into())
+}
+
+/// Returns the home that was last deleted under a name.
+fn last_trashed<'a>(state: &'a State, path: &HomePath) -> Option<&'a Arc<Home>> {
+    let homes = state.homes_of_user(state.user(&path.user)?.id);
+    homes
+        .filter(|home| home.is_trashed() && home.optional.former_name.as_ref() == Some(&path.name))
+        .max_by_key(|home| (home.kept_until(), home.id))
+}
