@@ -9,6 +9,7 @@ spec:
   tags: [editor, vscode]
   icon: icons/code.svg
   persistentHome: true
+  onHostLost: restore
   command: [sh, -ec]
   args:
     - |

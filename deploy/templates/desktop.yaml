@@ -9,6 +9,7 @@ spec:
   tags: [vnc]
   icon: icons/screen.svg
   persistentHome: true
+  onHostLost: restore
   command: [sh, -ec]
   args:
     - |

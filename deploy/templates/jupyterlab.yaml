@@ -10,6 +10,7 @@ spec:
   tags: [python, notebook]
   icon: icons/flask.svg
   persistentHome: true
+  onHostLost: restore
   command: [sh, -ec]
   args:
     - |

@@ -10,6 +10,7 @@ spec:
   tags: [python]
   icon: icons/notebook.svg
   persistentHome: true
+  onHostLost: restore
   command: [sh, -ec]
   args:
     - |

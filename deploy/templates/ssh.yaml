@@ -11,6 +11,7 @@ spec:
   tags: [shell, sftp]
   icon: icons/terminal.svg
   persistentHome: true
+  onHostLost: restore
   parameters:
     - name: AUTHORIZED_KEYS
       description: Your public key. Keys in .ssh/authorized_keys of the home work too.

@@ -93,7 +93,7 @@ function SessionForm({ template }: { template: Template }) {
           </div>
           <div class="columns">
             <Field label="Restart policy" name="restart" placeholder={`${FROM_TEMPLATE}: ${spec.restart ?? 'never'}`} options={['never', 'on-failure', 'always']} />
-            <Field label="If its machine is lost" name="onHostLost" placeholder={`${FROM_TEMPLATE}: ${onHostLost}`} options={['wait', 'replace', 'exclusive']} />
+            <Field label="If its machine is lost" name="onHostLost" placeholder={`${FROM_TEMPLATE}: ${onHostLost}`} options={['wait', 'restore', 'replace', 'exclusive']} />
           </div>
           <div class="columns">
             <Field label="Region" name="region" placeholder="any" />

@@ -1,8 +1,10 @@
 // Actions on a session, and the rules when they are possible.
-import { send } from '../api/client';
+import { useEffect, useState } from 'preact/hooks';
+import { read, send } from '../api/client';
 import type { Session, Template } from '../api/types';
 import { go, to } from '../router';
 import { isOperator, user } from '../state/login';
+import { offlineAgents } from '../state/offline';
 import { findTemplate } from '../template';
 import { ask, attempt } from '../ui/dialog';
 import { stateOf } from './status';
@@ -101,6 +103,32 @@ async function restartEmpty(session: Session): Promise<void> {
   }
 }
 
+async function continueFromSave(session: Session): Promise<void> {
+  const text = `Session ${session.name} starts on another machine, without its later changes. If its old machine returns, they become a snapshot. Until then, the old program may still run.`;
+  if (await ask('Continue from the last save?', text, 'Continue')) {
+    await attempt(() => send('POST', path(session, 'restart'), { fromSave: true }));
+  }
+}
+
+/** Offers the last save while the agent is offline. Reads the session, because events do not have the time of that save. */
+function ContinueFromSave({ session }: { session: Session }) {
+  const isOffline = offlineAgents.value.get(session.agentId ?? '') ?? session.agentOffline;
+  const isWaiting = isOffline && !session.exclusive && !hasEnded(session) && session.state !== 'terminating';
+  const [savedAt, setSavedAt] = useState<string | null>();
+  useEffect(() => {
+    const stop = new AbortController();
+    setSavedAt(null);
+    if (isWaiting) read<Session>(`/sessions/${session.name}`, stop.signal).then((current) => setSavedAt(current.savedAt), () => {});
+    return () => stop.abort();
+  }, [session.id, isWaiting]);
+  if (!isWaiting || !savedAt) return null;
+  return (
+    <button type="button" class="primary" onClick={() => continueFromSave(session)}>
+      Continue from the save of {new Date(savedAt).toLocaleString([], { dateStyle: 'medium', timeStyle: 'short' })}
+    </button>
+  );
+}
+
 async function remove(session: Session): Promise<void> {
   if (await ask('Delete this session?', deleteText(session), 'Delete session')) {
     await attempt(() => send('DELETE', path(session)));
@@ -131,6 +159,7 @@ export function SessionButtons({ session, inRow }: { session: Session; inRow?: b
           Connect
         </button>
       )}
+      {!inRow && <ContinueFromSave session={session} />}
       {state === 'running' && (
         <button type="button" onClick={() => hibernate(session)} aria-label={`Hibernate ${session.name}`}>Hibernate</button>
       )}

@@ -237,8 +237,24 @@ impl Client {
     /// As [`Client::restart_session`].
     pub async fn restart_session_with_empty_home(&self, name: &SessionName) -> Result<SessionAction, Error> {
         let request = ApiRequest::post(["sessions", name.as_str(), "restart"]);
-        self.fetch(request.body(&RestartSession { empty_home: true }))
-            .await
+        self.fetch(request.body(&RestartSession {
+            empty_home: true,
+            from_save: false,
+        }))
+        .await
+    }
+
+    /// Continues a session on another agent from the last save of its home, while its own agent is offline.
+    ///
+    /// # Errors
+    /// `wrong_state` if that agent is online, the home has no save, or the session is exclusive.
+    pub async fn restart_session_from_save(&self, name: &SessionName) -> Result<SessionAction, Error> {
+        let request = ApiRequest::post(["sessions", name.as_str(), "restart"]);
+        self.fetch(request.body(&RestartSession {
+            empty_home: false,
+            from_save: true,
+        }))
+        .await
     }
 
     /// Hibernates a running session. Returns before it is hibernated.

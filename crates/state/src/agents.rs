@@ -219,10 +219,11 @@ pub(crate) fn delete(txn: &mut Txn<'_>, id: &AgentId, force: bool) -> Applied {
     }
     if live > 0
         && agent.scheduling == Scheduling::Eligible
-        && txn
-            .state()
-            .sessions_of_agent(id)
-            .any(|session| session.options.is_movable() || session.state.is_restoring())
+        && txn.state().sessions_of_agent(id).any(|session| {
+            session.options.is_movable()
+                || session.state.is_restoring()
+                || hosts::returns_by_itself(txn.state(), session)
+        })
     {
         // Its sessions must not be placed on it again.
         txn.put(

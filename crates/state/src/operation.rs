@@ -424,6 +424,9 @@ impl Operation {
             Self::ReportHomes { agent, epoch, homes } => homes::report(txn, agent, *epoch, homes),
             Self::HibernateSession(op) => sessions::requests::hibernate(txn, op),
             Self::WakeSession(op) => sessions::requests::wake(txn, op),
+            Self::RestartSession(op) if op.optional.from_save == Some(true) => {
+                sessions::hosts::continue_from_save(txn, op)
+            }
             Self::RestartSession(op) => sessions::requests::restart(txn, op),
             Self::MoveSession(op) => sessions::hosts::begin_move(txn, op),
             Self::HostTimedOut { id, changed } => sessions::hosts::timed_out(txn, id, *changed),

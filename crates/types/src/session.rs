@@ -208,6 +208,8 @@ pub enum HostLostPolicy {
     Wait,
     /// Starts on another agent. If the old machine is only cut off, both copies run until its agent returns.
     Replace,
+    /// As `replace` if the saves of its home were working when the contact ended; otherwise as `wait`. Needs no store.
+    Restore,
     /// A policy of a newer version. Servers never send this value.
     #[serde(skip_deserializing)]
     Unknown,
@@ -223,6 +225,7 @@ impl HostLostPolicy {
         match self {
             Self::Wait => "wait",
             Self::Replace => "replace",
+            Self::Restore => "restore",
             Self::Unknown => "unknown",
         }
     }
@@ -670,6 +673,10 @@ pub struct RestartSession {
     /// if it was temporary [default: `false`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub empty_home: bool,
+    /// Continue on another agent from the last save, while its own is offline. If that returns, its newer files become a
+    /// snapshot. Until then, the old program may still run [default: `false`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub from_save: bool,
 }
 
 /// Response to requests that delete, restart, hibernate or wake a session. The agent executes the action after the response.

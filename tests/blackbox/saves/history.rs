@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::faults::create;
-use super::{exported, on_host, snapshot, start, wait_for};
+use super::{exported, on_host, runs_on, snapshot, start, wait_for};
 use crate::homes::{run, shell};
 
 /// D4: the files on a disk that was mounted again became the latest save.
@@ -101,4 +101,30 @@ async fn owner_gets_the_files_that_are_not_damaged() {
         ),
         "one\nbroken\n"
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sessions_leave_a_lost_machine_without_an_operator() {
+    let dev = start(json!({ "onHostLost": "restore" })).await;
+    run(&dev, "agent cordon dev-2");
+    for (name, flag) in [("person", ""), ("database", " --on-host-lost wait")] {
+        run(
+            &dev,
+            &format!("session create idle --name {name} --home {name} --wait{flag}"),
+        );
+        shell(&dev, name, "echo saved > file");
+        run(&dev, &format!("home snapshot {name} first"));
+    }
+    run(&dev, "agent uncordon dev-2");
+    dev.kill_agent(0);
+    runs_on(&dev, "person", "dev-2").await;
+    assert!(
+        dev.json(&["session", "get", "database"])["reason"]
+            .to_string()
+            .contains("--from-save")
+    );
+    run(&dev, "session restart database --from-save --wait");
+    for name in ["person", "database"] {
+        assert_eq!(shell(&dev, name, "cat file"), "saved\n");
+    }
 }

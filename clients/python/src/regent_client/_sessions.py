@@ -241,9 +241,13 @@ class AsyncSession:
     async def wake(self) -> None:
         await self._act("PUT", "wake")
 
-    async def restart(self, *, empty_home: bool = False) -> None:
-        """Starts the program again. With `empty_home`, it starts without its files."""
-        await self._act("POST", "restart", body={"emptyHome": True} if empty_home else None)
+    async def restart(self, *, empty_home: bool = False, from_save: bool = False) -> None:
+        """Starts the program again. With `empty_home`, it starts without its files.
+
+        With `from_save`, it does not wait for its offline agent, and continues elsewhere from the last save.
+        """
+        chosen = {name: True for name, is_set in [("emptyHome", empty_home), ("fromSave", from_save)] if is_set}
+        await self._act("POST", "restart", body=chosen or None)
 
     async def run(
         self,

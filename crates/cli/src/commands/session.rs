@@ -8,8 +8,8 @@ use futures::{StreamExt as _, future};
 use regent_client::{Client, EventFilter, SessionFilter};
 use regent_types::duration::HumanDuration;
 use regent_types::session::{
-    CreateSession, HostLostPolicy, OpenSession, PatchSession, Placement, Resources, RestartPolicy, Session,
-    SessionState, ShareSession,
+    CreateSession, HostLostPolicy, OpenSession, PatchSession, Placement, Resources, RestartPolicy,
+    RestartSession, Session, SessionState, ShareSession,
 };
 use regent_types::{AgentId, Code, Cpu, HomeName, Memory, SessionName, TemplateName, UserName};
 
@@ -73,6 +73,9 @@ pub(crate) enum Command {
         /// Start with a new, empty home, if necessary on another agent. `regent home list` shows the previous one.
         #[arg(long)]
         empty_home: bool,
+        /// Do not wait for an offline agent, and continue elsewhere from the last save. The old program may still run there.
+        #[arg(long, conflicts_with = "empty_home")]
+        from_save: bool,
     },
     /// End sessions and delete their files. Persistent homes stay.
     #[command(alias = "stop")]
@@ -185,8 +188,8 @@ pub(crate) struct CreateArgs {
     /// Exits after which the program starts again: never, on-failure or always [default: from the template, or never].
     #[arg(long, value_name = "POLICY", value_parser = named::<RestartPolicy>)]
     restart: Option<RestartPolicy>,
-    /// Behavior if its machine is lost: wait for it, or replace the session on another agent [default: from the template,
-    /// or wait].
+    /// Behavior if its machine is lost: wait for it, replace the session on another agent, or restore it there if its home is
+    /// protected [default: from the template, or wait].
     #[arg(long, value_name = "POLICY", value_parser = named::<HostLostPolicy>)]
     on_host_lost: Option<HostLostPolicy>,
     /// Replace the session if its machine is lost, but never run two copies. It stops while its machine cannot reach a
@@ -303,8 +306,21 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
         }
         Command::Describe { name } => session_status::describe(client, &name, format).await,
         Command::Top(args) => session_status::top(client, args, format).await,
-        Command::Restart { args, empty_home } => {
-            session_actions::run(client, Action::Restart { empty_home }, args, format).await
+        Command::Restart {
+            args,
+            empty_home,
+            from_save,
+        } => {
+            session_actions::run(
+                client,
+                Action::Restart(RestartSession {
+                    empty_home,
+                    from_save,
+                }),
+                args,
+                format,
+            )
+            .await
         }
         Command::Delete(args) => session_actions::run(client, Action::Delete, args, format).await,
         Command::Hibernate(args) => session_actions::run(client, Action::Hibernate, args, format).await,

@@ -5,7 +5,7 @@
 use std::time::{Duration, Instant};
 
 use regent_client::{Client, Error};
-use regent_types::session::{Session, SessionAction, SessionState};
+use regent_types::session::{RestartSession, Session, SessionAction, SessionState};
 use regent_types::{Code, SessionId, SessionName};
 use serde::Serialize;
 
@@ -29,7 +29,7 @@ pub(crate) struct ActionArgs {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Action {
-    Restart { empty_home: bool },
+    Restart(RestartSession),
     Delete,
     Hibernate,
     Wake,
@@ -38,8 +38,9 @@ pub(super) enum Action {
 impl Action {
     async fn request(self, client: &Client, name: &SessionName) -> Result<SessionAction, Error> {
         match self {
-            Self::Restart { empty_home: true } => client.restart_session_with_empty_home(name).await,
-            Self::Restart { empty_home: false } => client.restart_session(name).await,
+            Self::Restart(how) if how.from_save => client.restart_session_from_save(name).await,
+            Self::Restart(how) if how.empty_home => client.restart_session_with_empty_home(name).await,
+            Self::Restart(_) => client.restart_session(name).await,
             Self::Delete => client.delete_session(name).await,
             Self::Hibernate => client.hibernate_session(name).await,
             Self::Wake => client.wake_session(name).await,
@@ -52,7 +53,7 @@ impl Action {
             (Self::Delete, SessionState::Terminating) | (Self::Hibernate, SessionState::Hibernating) => None,
             (Self::Delete, state) => Some(state.is_final()),
             (Self::Hibernate, state) => Some(state == SessionState::Hibernated),
-            (Self::Restart { .. } | Self::Wake, state) => match state {
+            (Self::Restart(_) | Self::Wake, state) => match state {
                 SessionState::Running => (!session.agent_offline).then_some(true),
                 // Without an exit, it was deleted or ended, possibly before it ran.
                 SessionState::Terminated => Some(session.exit.is_some()),
@@ -177,7 +178,7 @@ async fn wait(
             session.reason
         );
     }
-    if matches!(action, Action::Restart { .. } | Action::Wake) {
+    if matches!(action, Action::Restart(_) | Action::Wake) {
         let state = if session.state.is_final() {
             "completed"
         } else {

@@ -379,8 +379,12 @@ pub(super) async fn restart(
     request: WriteRequest,
 ) -> Result<Response> {
     let body: api::RestartSession = request.json_or_default()?;
+    if body.empty_home && body.from_save {
+        return Err(ApiError::field("fromSave", "cannot be combined with emptyHome"));
+    }
     let restart = |mut action: SessionOperation| {
         action.optional.empty_home = body.empty_home.then_some(true);
+        action.optional.from_save = body.from_save.then_some(true);
         Operation::RestartSession(action)
     };
     await_confirmed_end(&request.app, &name.0).await;
@@ -632,6 +636,8 @@ pub(super) fn view(record: &record::Session, last_activity: Option<u64>) -> api:
         restarts: history.restarts,
         on_host_lost: if record.options.is_movable() {
             api::HostLostPolicy::Replace
+        } else if record.options.optional.on_host_lost == Some(record::HostLostPolicy::Restore) {
+            api::HostLostPolicy::Restore
         } else {
             api::HostLostPolicy::Wait
         },
@@ -714,6 +720,14 @@ fn view_in(state: &State, record: &record::Session, last_activity: Option<u64>) 
         shown.reason.clear();
     }
     let files = files.filter(|note| !shown.reason.contains(note));
+    let can_continue =
+        shown.agent_offline && !shown.exclusive && !record.state.is_ending() && shown.saved_at.is_some();
+    let advice = can_continue.then(|| {
+        format!(
+            "`regent session restart {} --from-save` continues from its last save",
+            record.name
+        )
+    });
     let drain = shown.drain_deadline.map(|at| {
         let fate = if record.options.is_movable() {
             "moves by"
@@ -724,7 +738,7 @@ fn view_in(state: &State, record: &record::Session, last_activity: Option<u64>) 
         };
         format!("its agent is being drained: the session {fate} {at}")
     });
-    for note in offline.into_iter().chain(drain).chain(files) {
+    for note in offline.into_iter().chain(drain).chain(files).chain(advice) {
         shown.reason = match &*shown.reason {
             "" => note,
             reason => format!("{reason}; {note}"),

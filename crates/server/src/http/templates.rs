@@ -480,6 +480,7 @@ pub(super) fn stored_on_host_lost(policy: HostLostPolicy) -> record::HostLostPol
     match policy {
         HostLostPolicy::Wait | HostLostPolicy::Unknown => record::HostLostPolicy::Wait,
         HostLostPolicy::Replace => record::HostLostPolicy::Replace,
+        HostLostPolicy::Restore => record::HostLostPolicy::Restore,
     }
 }
 

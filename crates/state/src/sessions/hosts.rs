@@ -11,13 +11,13 @@ use regent_types::{AgentId, Revision};
 
 use super::lifecycle::{self, EndCause, StartCause};
 use super::placement::{self, Demand};
-use super::requests::{SessionOperation, wrong_state};
+use super::requests::{self, SessionOperation, wrong_state};
 use crate::commands::{self, NewCommand};
 use crate::homes::claim::{self, Claim};
 use crate::homes::saves::{SavedHome, moves};
 use crate::outcome::{Applied, Outcome, Rejection, check_revision};
 use crate::policy::Permission;
-use crate::record::{Action, Agent, Command, CommandState, Lease, Payload, Saves, Session};
+use crate::record::{Action, Agent, Command, CommandState, HostLostPolicy, Lease, Payload, Saves, Session};
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
@@ -48,6 +48,7 @@ pub(crate) fn timed_out(txn: &mut Txn<'_>, id: &AgentId, changed: Revision) -> A
         return Ok(Outcome::Stale);
     }
     let reason = format!("agent {id} has been offline for its host timeout");
+    restore_elsewhere(txn, id, &reason);
     moves::abandon(txn, id, |home| {
         (home.session.as_ref())
             .is_some_and(|session| session.options.is_movable() && !session.state.is_ending())
@@ -65,6 +66,70 @@ pub(crate) fn timed_out(txn: &mut Txn<'_>, id: &AgentId, changed: Revision) -> A
     let agent = mark_lost(txn, id);
     place_exclusive(txn, id, true);
     agent
+}
+
+/// Lets the sessions with `onHostLost: restore` leave a lost agent.
+fn restore_elsewhere(txn: &mut Txn<'_>, agent: &AgentId, reason: &str) {
+    for session in sessions_in(txn, agent, |state| !state.is_final()) {
+        if returns_by_itself(txn.state(), &session) {
+            leave_with_last_save(txn, &session, agent, reason);
+        }
+    }
+}
+
+/// Returns true if a session has `onHostLost: restore`, and its last save lacks only the most recent changes.
+pub(crate) fn returns_by_itself(state: &State, session: &Session) -> bool {
+    let options = &session.options;
+    if options.optional.on_host_lost != Some(HostLostPolicy::Restore)
+        || options.is_exclusive()
+        || session.state.is_ending()
+    {
+        return false;
+    }
+    restorable_home(state, session).is_some_and(|SavedHome { saves, .. }| {
+        let is_recent = |save| Some(save) == saves.history.latest.as_ref() && state.is_intact(save);
+        !saves.jobs.errors.contains_key(&saves.writer) && saves.restore_point().is_some_and(is_recent)
+    })
+}
+
+/// Moves a session away from its offline agent, at the request of its owner.
+pub(crate) fn continue_from_save(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
+    let session = requests::find_target(txn, op, |session| Permission::RestartSession(session))?;
+    // An ended session gets its last save as soon as its agent counts as lost.
+    if session.state.is_ending() {
+        return requests::restart(txn, op);
+    }
+    if session.options.is_exclusive() {
+        return Err(wrong_state(
+            &session,
+            "an exclusive session moves by itself, once its old copy has certainly ended",
+        ));
+    }
+    let home = restorable_home(txn.state(), &session)
+        .ok_or_else(|| wrong_state(&session, "its home has no save"))?;
+    let writer = &home.saves.writer;
+    if txn.state().agent(writer).is_some_and(|agent| agent.is_online()) {
+        let why =
+            format!("agent {writer} has its files and is online; `regent home revert` goes back to a save");
+        return Err(wrong_state(&session, &why));
+    }
+    leave_with_last_save(
+        txn,
+        &session,
+        writer,
+        &format!("continues from its last save, because agent {writer} is offline"),
+    );
+    let session = txn.state().require::<Session>(&session.name)?.clone();
+    Ok(Outcome::SessionAction {
+        session,
+        command: None,
+    })
+}
+
+fn leave_with_last_save(txn: &mut Txn<'_>, session: &Session, agent: &AgentId, reason: &str) {
+    moves::abandon(txn, agent, |home| session.home.id() == Some(home.record.id));
+    fail_commands_of(txn, session, reason);
+    lifecycle::move_away(txn, session, reason);
 }
 
 /// Gives up an offline agent's sessions at the request of an operator. The agent stays registered. If its machine is
@@ -148,6 +213,7 @@ pub(crate) fn give_up(txn: &mut Txn<'_>, id: &AgentId, why: &str) {
     let open = txn.state().queue(id).cloned().collect();
     fail_commands(txn, open, &format!("the agent {why}"));
     let reason = format!("agent {id} {why}");
+    restore_elsewhere(txn, id, &reason);
     moves::abandon(txn, id, |_| true);
     revoke_lease(txn, id, &reason);
     for session in sessions_in(txn, id, |state| !state.is_final()) {

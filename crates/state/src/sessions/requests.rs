@@ -68,6 +68,8 @@ optional_fields! {
         empty_home: bool = FIRST_LEVEL,
         /// Id that the session must have. A later session of the same name then counts as not found.
         id: SessionId = FIRST_LEVEL,
+        /// A restart does not wait for the offline agent, and uses the last save.
+        from_save: bool = FIRST_LEVEL,
     }
 }
 
@@ -438,7 +440,7 @@ pub(super) fn wrong_state(session: &Session, possible: &str) -> Rejection {
 }
 
 /// Returns the session of a request, like [`find`].
-fn find_target(
+pub(super) fn find_target(
     txn: &Txn<'_>,
     op: &SessionOperation,
     permission: fn(&Session) -> Permission<'_>,

@@ -141,6 +141,8 @@ pub enum HostLostPolicy {
     Wait,
     /// Starts on another agent.
     Replace,
+    /// Starts on another agent if its home was protected, and waits otherwise.
+    Restore,
 }
 
 impl Correct for HostLostPolicy {}

@@ -22,7 +22,8 @@ use regent_types::{AgentId, HomeId, NodeId, Revision, SaveId, StartId};
 use crate::harness::world::World;
 
 const AGENTS: [&str; 3] = ["a", "b", "c"];
-const KINDS: [&str; 4] = [
+const KINDS: [&str; 5] = [
+    "restore persistent",
     "replace",
     "replace persistent",
     "persistent",
@@ -160,6 +161,7 @@ impl Model {
             }
             3 => self.step(&format!("uncordon {agent}")),
             4 if self.faults == Faults::Disks && self.reverts < 5 => self.swap_disk(self.last_machine),
+            5 if self.may_lose() => self.step(&format!("restart s from-save command=f{}", self.story.len())),
             8..10 if self.is_online(n) => {
                 self.machines[n].job = None;
                 self.step(&format!("disconnect {agent}"));

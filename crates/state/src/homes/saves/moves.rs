@@ -180,7 +180,7 @@ pub(crate) fn use_substitute(txn: &mut Txn<'_>, home: &SavedHome, save: Save) {
 }
 
 /// Lets the selected homes of an agent move without its last changes.
-pub(crate) fn abandon(txn: &mut Txn<'_>, agent: &AgentId, is_selected: fn(&SavedHome) -> bool) {
+pub(crate) fn abandon(txn: &mut Txn<'_>, agent: &AgentId, is_selected: impl Fn(&SavedHome) -> bool) {
     for home in written_by(txn, agent).into_iter().filter(is_selected) {
         change(txn, &home.saves, |_, saves| {
             saves.is_abandoned = true;

@@ -510,7 +510,10 @@ fn options(step: &Step<'_>) -> OptionFields {
             other => panic!("unknown policy {other:?}"),
         }),
         max_restarts: step.number("max-restarts").map(|n| u32::try_from(n).unwrap()),
-        on_host_lost: step.flag("replace").then_some(HostLostPolicy::Replace),
+        on_host_lost: step
+            .flag("replace")
+            .then_some(HostLostPolicy::Replace)
+            .or(step.flag("restore").then_some(HostLostPolicy::Restore)),
         exclusive: step.flag("exclusive").then_some(true),
         ..OptionFields::default()
     }
@@ -1062,6 +1065,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
         "end-session" => (Operation::EndSession(action()), true),
         "restart" => {
             let mut op = action();
+            op.optional.from_save = step.flag("from-save").then_some(true);
             op.optional.empty_home = step.flag("empty-home").then_some(true);
             (Operation::RestartSession(op), false)
         }

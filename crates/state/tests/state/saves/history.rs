@@ -1,6 +1,6 @@
 //! The save that a home gets after a loss, and the earlier ones that its owner can reach.
 
-use super::moves::{run, saves, settle, start};
+use super::moves::{run, saves, settle, start, start_with};
 use crate::harness::world::World;
 
 /// D6: one busy file sent the whole home back to its first save.
@@ -108,6 +108,36 @@ fn trash_drops_only_a_folder_that_two_machines_have_saved() {
         run(&mut world, "trash-home back; advance 168h; prune");
         assert!(world.state.saves(&id).is_none());
     }
+}
+
+/// D11: after the loss of a machine, people waited for an operator.
+#[test]
+fn session_returns_by_itself_only_if_its_home_was_protected() {
+    for (kind, last_job, returns) in [
+        ("restore", "", true),
+        ("restore", "error=full", false),
+        ("", "", false),
+    ] {
+        let mut world = start_with(kind);
+        assert!(world.step("restart s from-save command=c2").contains("is online"));
+        run(
+            &mut world,
+            &format!("work a periodic {last_job}; disconnect a; advance 1h; host-timeout a; work b; obey b"),
+        );
+        assert_eq!(saves(&world).writer.as_str() == "b", returns, "{kind} {last_job}");
+        if !returns {
+            run(&mut world, "restart s from-save command=c3; work b; obey b");
+        }
+        run(&mut world, "connect a; work a changed; work a");
+        let reason = reason(&world);
+        assert!(
+            reason.contains("from the save of") && reason.contains("snapshot rescued-"),
+            "{reason}"
+        );
+    }
+    let mut world = start_with("exclusive");
+    run(&mut world, "disconnect a");
+    assert!(world.step("restart s from-save command=c2").contains("rejected"));
 }
 
 fn reason(world: &World) -> String {

@@ -278,7 +278,7 @@ pub(super) fn start() -> World {
     start_with("replace")
 }
 
-fn start_with(kind: &str) -> World {
+pub(super) fn start_with(kind: &str) -> World {
     let mut world = World::default();
     run(&mut world, "init; admit 1; store 1");
     for id in super::AGENTS {
