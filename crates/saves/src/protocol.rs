@@ -136,7 +136,7 @@ pub struct Outcome {
     pub mark: Mark,
     /// False if the save may contain files of different moments, which can break a database.
     pub is_exact: bool,
-    /// Summed lengths of all files.
+    /// Size of all files, without holes and further names of a file.
     pub bytes: u64,
     /// Some of the files that were changing during an inexact save, as text.
     pub changing: String,

@@ -23,6 +23,7 @@ use sha2::{Digest as _, Sha512};
 use crate::backend::{Backend, hash};
 use crate::entry::Entry;
 use crate::error::{Error, Result};
+use crate::index;
 use crate::pipe::Pipe;
 
 /// Size of all chunks of a file but the last. Databases and logs change in place or grow, so fixed chunks suit them.
@@ -41,6 +42,8 @@ pub(crate) struct Repository {
     backend: Arc<Backend>,
     closed: rustic_core::Repository<()>,
     key: Credentials,
+    /// The same key, for merged index files.
+    key_bytes: [u8; 64],
 }
 
 impl Repository {
@@ -50,8 +53,9 @@ impl Repository {
         let closed = rustic_core::Repository::new(&options, &RepositoryBackends::new(backend.clone(), None))?;
         // The key file is only for restic. Opening it takes 128 MiB and half a second.
         let (bytes, mut key) = (Sha512::digest(password), MasterKey::new());
-        (key.encrypt, key.mac.k, key.mac.r) =
-            (bytes[..32].to_vec(), bytes[32..48].to_vec(), bytes[48..].to_vec());
+        key.encrypt = bytes[..32].to_vec();
+        key.mac.k = bytes[32..48].to_vec();
+        key.mac.r = bytes[48..].to_vec();
         let (key, config) = (Credentials::Masterkey(key), new_config());
         let is_new = may_create && backend.find(FileType::Config, &Id::default())?.is_none();
         let open = if is_new {
@@ -71,7 +75,12 @@ impl Repository {
         if !open.config().has_same_chunker(&config) {
             return Err(Error::Damaged("its chunks have another size".to_owned()));
         }
-        Ok(Self { backend, closed, key })
+        Ok(Self {
+            backend,
+            closed,
+            key,
+            key_bytes: bytes.into(),
+        })
     }
 
     /// Lets reads fail one by one, instead of failing the job. Damaged index files are left out.
@@ -130,6 +139,7 @@ impl Repository {
     /// Stores a snapshot of [`Repository::write`], and returns its id. restic has no entry for the `top` folder, so the snapshot
     /// gets its owner, and its mode as the label.
     pub(crate) fn publish(&self, snapshot: &Snapshot, tag: &str, top: &std::fs::Metadata) -> Result<Id> {
+        index::merge(&self.backend, &self.unlock()?, &self.key_bytes)?;
         let indexes: Vec<_> = self
             .backend
             .indexes

@@ -45,7 +45,7 @@ pub(crate) fn compare(home: &Home, job: &Job) -> Result<Outcome> {
     Ok(Outcome {
         mark,
         is_exact: scan.equals(&mark),
-        bytes: scan.bytes,
+        bytes: scan.used_bytes,
         changing: String::new(),
         skipped: scan.skipped.map(|error| error.to_string()),
     })
@@ -92,7 +92,7 @@ pub(crate) fn run(home: &Home, job: &Job, max_copy_bytes: u64, is_last: bool) ->
     Ok(Outcome {
         mark,
         is_exact,
-        bytes: draft.bytes,
+        bytes: compared.bytes,
         changing: if is_exact {
             String::new()
         } else {
@@ -113,7 +113,6 @@ struct Draft {
     snapshot: Snapshot,
     stamps: HashSet<Stamp>,
     fingerprint: u128,
-    bytes: u64,
 }
 
 /// Difference between a home and a draft.
@@ -232,14 +231,16 @@ impl Save<'_> {
             let counter = count.clone();
             let entries = entries().inspect(move |_| _ = counter.fetch_add(1, Ordering::Relaxed));
             let snapshot = self.repository.write(parent, entries)?;
-            let (mut stamps, mut fingerprint, mut bytes) = (HashSet::new(), 0_u128, 0);
+            let mut stamps = HashSet::new();
+            let mut fingerprint = 0_u128;
             for entry in snapshot.entries() {
                 let entry = entry?;
                 let stamp = entry.stamp();
                 stamps.insert(stamp);
                 fingerprint = fingerprint.wrapping_add(stamp);
                 self.home.pipe.advance(0)?;
-                bytes += snapshot.length(&entry.node)?;
+                // Fails if the index lacks a chunk.
+                snapshot.length(&entry.node)?;
             }
             let is_complete = stamps.len() == count.load(Ordering::Relaxed);
             is_complete
@@ -247,7 +248,6 @@ impl Save<'_> {
                     snapshot,
                     stamps,
                     fingerprint,
-                    bytes,
                 })
                 .ok_or(Error::Incomplete)
         };

@@ -4,6 +4,7 @@
 //! leads nowhere else, and the length of a path does not matter. An entry is omitted in silence only if it is excluded or has
 //! vanished.
 
+use std::collections::HashSet;
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
 use std::io;
@@ -28,6 +29,8 @@ use crate::protocol::{Job, Mark};
 /// A program that has a lease on a file gets one second to release it. A blocking call would wait for 45.
 const LEASE_ATTEMPTS: usize = 50;
 const LEASE_INTERVAL: Duration = Duration::from_millis(20);
+/// Unit of `st_blocks`.
+const STAT_BLOCK_BYTES: u64 = 512;
 const READABLE_BY_ALL: u32 = 0o444;
 
 /// Folder of a job, with its rules.
@@ -67,6 +70,8 @@ impl Home {
             levels: Vec::new(),
             has_missed: false,
             skipped: None,
+            used_bytes: 0,
+            linked: HashSet::new(),
         }
     }
 
@@ -95,6 +100,7 @@ impl Home {
             entries: walk.home.budget.entries as u64,
             changed_at,
             skipped: walk.skipped,
+            used_bytes: walk.used_bytes,
         })
     }
 }
@@ -104,6 +110,8 @@ pub(crate) struct Scan {
     /// Sum of all stamps. `None` if a rename may have hidden an entry.
     pub(crate) fingerprint: Option<u128>,
     pub(crate) bytes: u64,
+    /// Like `bytes`, but without holes and further names of a file.
+    pub(crate) used_bytes: u64,
     pub(crate) entries: u64,
     /// Latest change time of any entry.
     pub(crate) changed_at: Option<Timestamp>,
@@ -200,6 +208,9 @@ pub(crate) struct Walk {
     levels: Vec<(PathBuf, Arc<Handle>, std::vec::IntoIter<OsString>)>,
     /// A listed name has vanished.
     has_missed: bool,
+    used_bytes: u64,
+    /// Inodes of the visited files that have several names.
+    linked: HashSet<u64>,
     skipped: Option<Error>,
 }
 
@@ -257,6 +268,9 @@ impl Walk {
             handle.open(&mut node.clone()).at(&path)?;
         }
         self.home.budget = budget;
+        if stat.is_file() && (stat.nlink() == 1 || self.linked.insert(stat.ino())) {
+            self.used_bytes += stat.len().min(stat.blocks().max(1) * STAT_BLOCK_BYTES);
+        }
         Ok(Some(Found {
             entry: Entry { path, node },
             handle,

@@ -205,17 +205,13 @@ pub const DEFAULT_SAVE_INTERVAL_MS: u64 = 300_000;
 pub const MIN_SAVE_INTERVAL_MS: u64 = 5_000;
 /// Maximum of the summed lengths of the files in a save. Holes count, so a sparse file cannot occupy an agent for hours.
 pub const MAX_SAVE_BYTES: u64 = 256 << 30;
-/// Number of saves after which a home begins a new repository. Each job reads an index file for each earlier save.
-pub const MAX_REPOSITORY_SAVES: u32 = 200;
-/// A home also begins a new repository when the old one has this multiple of its size.
+/// A home begins a new repository when the old one has this multiple of its size, so that most of it is garbage.
 pub const MAX_REPOSITORY_GROWTH: u64 = 4;
 /// Size in bytes with which a smaller home counts for that rule.
 pub const MIN_REPOSITORY_BYTES: u64 = 64 << 20;
-/// Multiple of a user's disk quota that all saves can take in the stores. Homes that fill the quota need up to five for their
-/// current repositories. The rest is for the repositories of snapshots, and for replaced ones.
-pub const STORE_QUOTA_FACTOR: u64 = 20;
-/// Multiple of the disk quota below which a repository is small. Any home within the quota fits into a small one.
-pub const SMALL_REPOSITORY_FACTOR: u64 = 2;
+/// Multiple of a user's disk quota that her repositories can take. Homes that fill the quota need up to four for their current
+/// repositories, and as much for the previous ones.
+pub const STORE_QUOTA_FACTOR: u64 = 10;
 /// Number of folder stores that have each repository.
 pub const MIRRORS: usize = 2;
 /// Time after which the repositories of an offline store get another one. A reboot must be shorter.

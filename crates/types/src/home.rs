@@ -74,7 +74,7 @@ pub struct Snapshot {
     pub name: SnapshotName,
     /// Time of the save.
     pub created_at: Time,
-    /// Summed lengths of its files.
+    /// Size of its files, without holes and further names of a file.
     pub bytes: u64,
     /// `false` if the files are from different moments, which can break a database.
     pub exact: bool,

@@ -207,7 +207,7 @@ pub enum JobResult {
     Saved {
         /// Id of the save.
         save: SaveId,
-        /// Summed lengths of its files.
+        /// Size of its files, without holes and further names of a file.
         bytes: u64,
         /// `true` if all files are from one moment.
         exact: bool,

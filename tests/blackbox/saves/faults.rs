@@ -126,7 +126,7 @@ async fn saves_stop_at_the_quota_of_the_store() {
     let agent = dev.api(0).with_token(run(&dev, "agent token dev").trim());
     let home = dev.json(&["home", "describe", "work"])["id"].clone();
     let ask = json!({ "homeId": home, "periodic": true });
-    for round in 0..10 {
+    for round in 0..5 {
         let job = agent.post("agents/dev/homes/jobs", ask.clone()).await.ok(200);
         let report = json!({
             "homeId": home, "ticket": job["ticket"], "repository": job["repository"]["id"], "storedBytes": (2_u64 << 30) - (1 << 20),

@@ -20,6 +20,8 @@ use crate::error_chain::error_chain;
 
 /// Time without a message after which a helper has failed. It reports each second, except while it syncs a disk.
 const SILENCE_TIMEOUT: Duration = Duration::from_mins(5);
+/// A file takes whole blocks in a store.
+const BLOCK_BYTES: u64 = 4_096;
 /// Interval at which an urgent job reports its progress. Each report is an entry in the log.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
@@ -263,7 +265,7 @@ impl<'a> Helper<'a> {
 
     async fn put(&mut self, key: &RepositoryKey, name: FileName, content: Vec<u8>) -> Result<(), Failure> {
         let Saves { client, agent, .. } = self.saves;
-        let bytes = content.len() as u64;
+        let bytes = (content.len() as u64).next_multiple_of(BLOCK_BYTES);
         let hash = name
             .content_hash()
             .unwrap_or_else(|| protocol::file_hash(&content));

@@ -209,3 +209,33 @@ fn folder_that_was_excluded_later_keeps_its_new_files() {
     assert_eq!(caller.restore(save, None).fingerprint, None);
     assert_eq!(caller.sh("ls ../other/c"), "new\nold\n");
 }
+
+/// D13: each job read one index file for each earlier save, so homes were uploaded again after 200 saves.
+#[test]
+#[ignore = "needs restic"]
+fn many_saves_share_a_merged_index() {
+    let caller = Caller::new("echo 0 > 0");
+    let first = caller.save(None);
+    let last = (1..70).fold(first, |base, number| {
+        caller.sh(&format!("echo {number} > {number}"));
+        caller.save(Some(base))
+    });
+    let mut reads = 0;
+    let count = |request: &Request| {
+        reads += usize::from(matches!(request, Request::Get { name, .. } if name.starts_with("index/")));
+        None
+    };
+    caller.try_restore(last, None, count).unwrap();
+    caller.assert_equal("home", "other");
+    assert!(reads < 32, "{reads}");
+    caller.restore(first, None);
+    caller.sh("restic --no-cache --no-lock check --read-data; restic --no-cache --no-lock dump latest /33 | grep 33");
+}
+
+/// D12: a file with ten names counted ten times.
+#[test]
+fn size_counts_no_holes_and_no_further_names() {
+    let caller = Caller::new("head -c 100000 /dev/urandom > a; ln a b; ln a c; truncate -s 1M holes");
+    let bytes = caller.try_save(None, |_| None).unwrap().bytes;
+    assert!((1..110_000).contains(&bytes), "{bytes}");
+}

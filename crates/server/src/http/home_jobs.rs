@@ -301,7 +301,7 @@ pub(super) async fn add_file(
         .writable_repository(&id, &file.repository)
         .ok_or_else(|| not_granted(&id))?;
     if state.exceeds_store_quota(granted) {
-        let detail = "the saves of its owner have reached their quota in the store; delete files, snapshots or homes and wait for a day, \
+        let detail = "the saves of its owner have reached their quota in the store; delete snapshots, or homes with --now, \
                       or let an admin raise the disk quota";
         return Err(ApiError::new(Code::QuotaExceeded, detail));
     }

@@ -9,7 +9,7 @@
 //! | `moves` | give a home to another agent |
 //! | `requests`, `snapshots` | requests of users; saves with a name |
 //! | `history`, `events` | the saves that are kept without a request; the names of changes |
-//! | `stores` | repositories, and the stores that have them |
+//! | `stores`, `quota` | repositories, the stores that have them, and their limit |
 //!
 //! Invariant: only [`change`] stores the record, so each repository knows the homes that need it.
 
@@ -31,6 +31,7 @@ mod events;
 mod history;
 pub(crate) mod jobs;
 pub(crate) mod moves;
+mod quota;
 pub(crate) mod record;
 pub(crate) mod reports;
 pub(crate) mod requests;

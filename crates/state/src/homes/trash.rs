@@ -8,7 +8,7 @@ use std::sync::Arc;
 use regent_types::HomeName;
 
 use super::record::{Files, Home, HomeState};
-use super::saves::requests::{check_bytes, require_owner};
+use super::saves::requests::{check_disk, require_owner};
 use super::{HomePath, check_limits, find_unused, remove, require_chosen, require_not_trashed};
 use crate::limits::MAX_HOMES_EACH;
 use crate::outcome::{Applied, Rejection};
@@ -38,7 +38,8 @@ pub(crate) fn delete(txn: &mut Txn<'_>, path: &HomePath) -> Result<Arc<Home>, Re
         .user_id
         .into_iter()
         .flat_map(|user| txn.state().homes_of_user(user));
-    if txn.has_limits() && own.filter(|other| other.is_trashed()).count() >= MAX_HOMES_EACH {
+    let trashed = own.filter(|other| other.is_trashed()).count();
+    if txn.has_limits() && trashed >= MAX_HOMES_EACH {
         return Err(Rejection::QuotaExceeded(format!(
             "the trash of {} has {MAX_HOMES_EACH} homes, which is the maximum; delete one for good with --now",
             home.user
@@ -66,10 +67,7 @@ pub(crate) fn undelete(txn: &mut Txn<'_>, path: &HomePath, new_name: Option<&Hom
     let owner = require_owner(state, &home)?;
     check_limits(state, owner, true)?;
     if state.is_only_in_stores(&home) {
-        let bytes = state
-            .disk_of(owner)
-            .saturating_add(home.optional.bytes.unwrap_or_default());
-        check_bytes(owner, "sessions and homes", bytes)?;
+        check_disk(state, owner, home.optional.bytes.unwrap_or_default())?;
     }
     if let Some(name) = new_name {
         require_chosen(name, "name")?;

@@ -6,7 +6,7 @@ use regent_types::frame::HomeReport;
 use regent_types::save::{Duty, HomeJob, HomeWork, RepositoryKey};
 use regent_types::{AgentId, HomeId, RepositoryId, Revision};
 
-use super::{SavedHome, change, snapshots, stores};
+use super::{SavedHome, change, quota, snapshots, stores};
 use crate::limits::{DEFAULT_SAVE_INTERVAL_MS, MAX_SAVE_BYTES};
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
@@ -191,26 +191,28 @@ impl State {
 pub(crate) fn prepare(txn: &mut Txn<'_>, agent: &AgentId, id: HomeId, password: &Password) -> Applied {
     txn.authorize(Permission::ConnectAgent(agent))?;
     let home = txn.state().saved_home(id).ok_or_else(outdated)?;
-    let old = &home.saves;
-    let role = old.role_of(agent).ok_or_else(outdated)?;
-    let is_save = matches!(role, Role::Writer | Role::Old(_, OldCopy::Unsaved(_)));
-    if !is_save
-        || old
-            .repository_of(role)
-            .is_some_and(|id| txn.state().takes_saves(id, old))
-    {
+    let role = home.saves.role_of(agent).ok_or_else(outdated)?;
+    if !matches!(role, Role::Writer | Role::Old(_, OldCopy::Unsaved(_))) {
         return Ok(Outcome::Stale);
     }
-    let is_changed = change(txn, old, |txn, saves| {
-        match (
-            stores::create(txn, &home, agent, password),
-            saves.old_copies.get_mut(agent),
-        ) {
-            (None, _) => {}
-            (repository, Some((_, copy))) => *copy = OldCopy::Unsaved(repository),
-            (repository, None) => saves.history.repository = repository,
-        }
-    });
+    let current = home.saves.repository_of(role);
+    let mut is_changed = home
+        .record
+        .user_id
+        .is_some_and(|user| quota::make_room(txn, user));
+
+    let home = txn.state().saved_home(id).expect("making room deletes no home");
+    if current.is_none_or(|id| !txn.state().takes_saves(id, &home.saves)) {
+        is_changed |= change(txn, &home.saves, |txn, saves| {
+            let Some(repository) = stores::create(txn, &home, agent, password) else {
+                return;
+            };
+            match saves.old_copies.get_mut(agent) {
+                Some((_, copy)) => *copy = OldCopy::Unsaved(Some(repository)),
+                None => saves.history.repository = Some(repository),
+            }
+        });
+    }
     Ok(if is_changed { Outcome::Done } else { Outcome::Stale })
 }
 

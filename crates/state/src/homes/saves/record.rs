@@ -286,7 +286,7 @@ pub struct Save {
     pub number: u32,
     pub id: SaveId,
     pub at: Timestamp,
-    /// Summed lengths of its files.
+    /// Size of its files, without holes and further names of a file.
     pub bytes: u64,
     /// True if all files are from one moment.
     pub is_exact: bool,

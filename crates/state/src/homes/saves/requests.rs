@@ -173,11 +173,7 @@ pub(crate) fn copy(
         });
     }
     check_limits(state, owner, true)?;
-    check_bytes(
-        owner,
-        "sessions and homes",
-        state.disk_of(owner).saturating_add(save.bytes),
-    )?;
+    check_disk(state, owner, save.bytes)?;
     let new = Home {
         id: txn.next_home_id(),
         name: name.clone(),
@@ -241,41 +237,29 @@ fn check_new(state: &State, owner: &User, saves: &Saves, name: &SnapshotName) ->
             name: name.to_string(),
         });
     }
-    let size = |saves: &Saves| saves.history.latest.as_ref().map_or(0, |save| save.bytes);
-    let sizes = |saves: &Saves| -> Vec<u64> {
-        let named = of_kind(saves, SnapshotKind::Named).map(|snapshot| snapshot.save.bytes);
-        named
-            .chain(saves.requests.names.iter().map(|_| size(saves)))
-            .collect()
-    };
+    let count = |saves: &Saves| of_kind(saves, SnapshotKind::Named).count() + saves.requests.names.len();
     let homes = state
         .homes_of_user(owner.id)
         .filter_map(|home| state.saves(&home.id));
-    let all: Vec<_> = homes.flat_map(|saves| sizes(saves)).collect();
-    if sizes(saves).len() >= MAX_SNAPSHOTS || (has_limits(owner.role) && all.len() >= MAX_SNAPSHOTS_EACH) {
+    let all: usize = homes.map(|saves| count(saves)).sum();
+    if count(saves) >= MAX_SNAPSHOTS || (has_limits(owner.role) && all >= MAX_SNAPSHOTS_EACH) {
         return Err(Rejection::QuotaExceeded(format!(
             "a home can have {MAX_SNAPSHOTS} snapshots, and a user {MAX_SNAPSHOTS_EACH}; `regent home delete NAME@SNAPSHOT` deletes one"
         )));
     }
-    check_bytes(
-        owner,
-        "snapshots",
-        all.into_iter().fold(size(saves), u64::saturating_add),
-    )
+    Ok(())
 }
 
-pub(crate) fn check_bytes(owner: &User, what: &str, bytes: u64) -> Result<(), Rejection> {
-    owner
-        .quota
-        .optional
-        .disk
-        .filter(|max| bytes > *max)
-        .map_or(Ok(()), |max| {
-            Err(Rejection::QuotaExceeded(format!(
-                "the {what} of {} would take {} of {} disk space; delete some first",
-                owner.name,
-                Memory::rounded(bytes),
-                Memory(max)
-            )))
-        })
+/// Rejects one more home of this size if it exceeds the disk quota of its owner.
+pub(crate) fn check_disk(state: &State, owner: &User, bytes: u64) -> Result<(), Rejection> {
+    let total = state.disk_of(owner).saturating_add(bytes);
+    let Some(max) = owner.quota.optional.disk.filter(|max| total > *max) else {
+        return Ok(());
+    };
+    Err(Rejection::QuotaExceeded(format!(
+        "the sessions and homes of {} would take {} of {} disk space; delete some first",
+        owner.name,
+        Memory::rounded(total),
+        Memory(max)
+    )))
 }

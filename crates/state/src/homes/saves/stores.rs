@@ -10,17 +10,13 @@
 //! | `removal` | empties the store of a node before that is removed |
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
-use regent_types::{AgentId, HomeId, NodeId, RepositoryId, StoreId, UserId};
+use regent_types::{AgentId, HomeId, NodeId, RepositoryId, StoreId};
 
 use self::record::{Head, Password, Repository, RepositoryFields, Store};
 use super::SavedHome;
 use super::record::{Save, Saves};
-use crate::limits::{
-    MAX_REPOSITORY_GROWTH, MAX_REPOSITORY_SAVES, MIN_REPOSITORY_BYTES, SMALL_REPOSITORY_FACTOR,
-    STORE_QUOTA_FACTOR, STORE_REPLACE_TIMEOUT_MS,
-};
+use crate::limits::{MAX_REPOSITORY_GROWTH, MIN_REPOSITORY_BYTES, STORE_REPLACE_TIMEOUT_MS};
 use crate::outcome::Applied;
 use crate::policy::Permission;
 use crate::record::Member;
@@ -72,48 +68,6 @@ impl State {
         whole.filter_map(|(id, _)| self.online_store(id)).collect()
     }
 
-    /// Returns true if a repository takes no more files, because its payer has a disk quota and has stored too much.
-    pub fn exceeds_store_quota(&self, repository: &Repository) -> bool {
-        let home = repository.homes.first().filter(|_| repository.head.saves == 0);
-        let replaced = home.and_then(|home| self.saves(home)).map(Arc::as_ref);
-        !self.fits_store_quota(repository.optional.payer, repository.bytes, replaced, 0)
-    }
-
-    /// Returns true if a repository with `stored` bytes has room for a home of this size. No honest home exceeds the disk quota.
-    ///
-    /// Two exceptions let homes leave repositories that have used up the quota. The sum stays bounded with both:
-    ///
-    /// - The repositories that the next save of `replaced` frees do not count. They are at most two.
-    /// - For a small repository, each large one counts as a small one. Otherwise large homes would wait for each other.
-    fn fits_store_quota(
-        &self,
-        payer: Option<UserId>,
-        stored: u64,
-        replaced: Option<&Saves>,
-        size: u64,
-    ) -> bool {
-        let user = self.users().values().find(|user| Some(user.id) == payer);
-        let Some(quota) = user.and_then(|user| user.quota.optional.disk) else {
-            return true;
-        };
-        let is_freed = |id: &RepositoryId| {
-            let saves = replaced
-                .into_iter()
-                .flat_map(|saves| [&saves.history.latest, &saves.history.exact]);
-            saves.flatten().any(|save| save.repository == *id)
-        };
-        let paid = self
-            .repositories()
-            .values()
-            .filter(|other| other.optional.payer == payer && !is_freed(&other.id));
-        let [small, limit] = [SMALL_REPOSITORY_FACTOR, STORE_QUOTA_FACTOR]
-            .map(|factor| quota.max(MIN_REPOSITORY_BYTES).saturating_mul(factor));
-        let most = if stored < small { small } else { u64::MAX };
-        paid.map(|other| other.bytes.min(most))
-            .fold(size.min(quota), u64::saturating_add)
-            < limit
-    }
-
     /// Returns true if the next save of a home should go to this repository.
     pub(super) fn takes_saves(&self, id: &RepositoryId, saves: &Saves) -> bool {
         let Some(repository) = self.repository(id) else {
@@ -128,15 +82,12 @@ impl State {
             return true;
         }
         let size = saves.history.latest.as_ref().map_or(0, |save| save.bytes);
-        let is_large = repository.head.saves >= MAX_REPOSITORY_SAVES
-            || repository.bytes / MAX_REPOSITORY_GROWTH > size.max(MIN_REPOSITORY_BYTES);
-        let is_in_the_way = self.exceeds_store_quota(repository)
-            && self.fits_store_quota(repository.optional.payer, 0, Some(saves), size);
+        let is_large = repository.bytes / MAX_REPOSITORY_GROWTH > size.max(MIN_REPOSITORY_BYTES);
         // A move must not wait for a complete upload.
         if is_large && saves.target().is_none() {
             return false;
         }
-        !is_in_the_way && complete.iter().any(|store| !store.is_full)
+        !self.is_worth_replacing(repository, saves) && complete.iter().any(|store| !store.is_full)
     }
 }
 

@@ -941,9 +941,10 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 false,
             )
         }
-        "save-home" | "revert-home" | "copy-home" | "read-home" => {
+        "save-home" | "revert-home" | "copy-home" | "read-home" | "delete-snapshot" => {
             let request = match step.word {
                 "save-home" => SaveRequest::Save(step.raw("snapshot").map(|name| name.parse().unwrap())),
+                "delete-snapshot" => SaveRequest::DeleteSnapshot(step.arg(1).parse().unwrap()),
                 "revert-home" => SaveRequest::Revert(step.arg(1).parse().unwrap()),
                 "copy-home" => SaveRequest::Copy(None, step.arg(1).parse().unwrap()),
                 _ => SaveRequest::Read("exported".to_owned()),

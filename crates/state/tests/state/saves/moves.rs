@@ -197,39 +197,45 @@ fn no_snapshot_crosses_the_lock_of_a_template() {
 
 /// The large repository refused the only save that could have freed it.
 #[test]
-fn home_leaves_a_repository_that_exceeds_the_quota() {
+fn home_at_the_quota_replaces_its_repository_unless_a_snapshot_keeps_it() {
     let mut world = start();
+    let prepare = format!("prepare-save a {}", saves(&world).id);
     run(
         &mut world,
-        "work a periodic stored=3Gi bytes=3Gi; quota admin disk=64Mi",
+        &format!("work a periodic stored=3Gi bytes=3Gi; quota admin disk=64Mi; {prepare}"),
     );
-    let prepare = format!("prepare-save a {}", saves(&world).id);
-    let large = saves(&world).history.repository.clone();
+    let large = saves(&world).history.repository.clone().unwrap();
     assert!(is_over_quota(&world));
-    run(&mut world, &prepare);
-    assert_ne!(saves(&world).history.repository, large);
-    assert!(!is_over_quota(&world));
 
-    // A snapshot keeps the large one, as another home would. That does not stop a small repository.
-    run(&mut world, "work a periodic stored=1Mi");
-    let small = saves(&world).history.repository.clone();
-    run(&mut world, &prepare);
-    assert_eq!(saves(&world).history.repository, small);
+    run(&mut world, &format!("delete-snapshot demo first; {prepare}"));
     assert!(!is_over_quota(&world));
+    assert!(
+        world.state.repository(&large).unwrap().delete_at.is_none(),
+        "it has the last save"
+    );
+
+    run(&mut world, &format!("work a periodic stored=1Mi; {prepare}"));
+    assert!(!is_over_quota(&world));
+    assert_eq!(
+        world.state.repository(&large).unwrap().delete_at.unwrap().0,
+        world.cluster_now()
+    );
+    assert_eq!(saves(&world).history.automatic.len(), 1);
 }
 
-/// Each save reports more than a small repository may have, as after a late report of its progress.
 #[test]
 fn new_repositories_do_not_avoid_the_quota_of_the_store() {
     let mut world = start();
-    run(&mut world, "quota admin disk=64Mi");
+    run(&mut world, "quota admin disk=1Gi");
     let prepare = format!("prepare-save a {}", saves(&world).id);
-    let has_room = |_: &u32| {
-        run(&mut world, "work a periodic stored=2Gi");
-        run(&mut world, &prepare);
+    let has_room = |n: &u32| {
+        run(
+            &mut world,
+            &format!("save-home demo snapshot=n{n}; work a stored=1Gi; {prepare}"),
+        );
         !is_over_quota(&world)
     };
-    assert_eq!((0..20).take_while(has_room).count(), 10);
+    assert_eq!((0..20).take_while(has_room).count(), 9);
 }
 
 #[test]
