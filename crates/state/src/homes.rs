@@ -14,6 +14,7 @@
 //!
 //! Nothing here stores a session. Functions return what has happened, and `sessions::homes` reacts.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use regent_types::frame::HomeReport;
@@ -120,13 +121,33 @@ impl State {
         Some(since.plus(ENDED_RETENTION_MS))
     }
 
-    /// Returns true if a reported home needs a record. Ids that were never issued get none.
-    pub fn is_unknown_home(&self, home: &ReportedHome) -> bool {
-        let is_temporary = self
-            .session(&home.session)
-            .is_some_and(|session| session.home.id() == Some(home.id) && session.has_temporary_files());
-        let was_issued = home.id <= self.last_home || self.predates_restore(home.id);
-        was_issued && !is_temporary && self.home(&home.id).is_none()
+    /// Returns the reported homes that need a record. Ids that were never issued get none.
+    pub fn unknown_homes(&self, reported: &[ReportedHome]) -> BTreeSet<HomeId> {
+        let is_of_named_session = |home: &ReportedHome| {
+            self.session(&home.session)
+                .is_some_and(|session| session.home.id() == Some(home.id) && session.has_temporary_files())
+        };
+        let mut unknown: BTreeSet<_> = reported
+            .iter()
+            .filter(|home| self.home(&home.id).is_none() && !is_of_named_session(home))
+            .map(|home| home.id)
+            .filter(|id| *id <= self.last_home || self.predates_restore(*id))
+            .collect();
+        if unknown.is_empty() {
+            return unknown;
+        }
+        // The agent has chosen the name of the session, so only a search by id shows that no other session has the home.
+        for session in self.sessions().values() {
+            match &session.home {
+                // That session gets a new id when it starts, because the former cluster may have used this one.
+                SessionHome::Temporary(id, Files::None) if self.predates_restore(*id) => {}
+                SessionHome::Temporary(id, _) => {
+                    unknown.remove(id);
+                }
+                SessionHome::Recorded(_) | SessionHome::Released => {}
+            }
+        }
+        unknown
     }
 
     /// Returns the saves of a home if the log does not know this agent's copy. The cluster from before a restore may have moved
@@ -243,9 +264,10 @@ pub(crate) fn report(txn: &mut Txn<'_>, agent: &AgentId, epoch: Epoch, homes: &[
     let room =
         MAX_UNKNOWN_HOMES.saturating_sub(recorded.filter(|home| home.state == HomeState::Unknown).count());
     let room = room.min(MAX_HOMES.saturating_sub(txn.state().homes().len()));
+    let ids = txn.state().unknown_homes(homes);
     let unknown: Vec<_> = homes
         .iter()
-        .filter(|home| txn.state().is_unknown_home(home))
+        .filter(|home| ids.contains(&home.id))
         .take(room)
         .collect();
     for home in &unknown {

@@ -4,6 +4,7 @@
 //! nothing, and that the home ends up on one agent once the faults stop. `stores` adds nodes with failing disks, and checks the
 //! failure tolerance.
 
+mod access;
 mod history;
 mod mirrors;
 mod moves;

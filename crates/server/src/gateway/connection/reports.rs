@@ -204,11 +204,14 @@ impl Connection {
 
     /// Reports the homes that the state does not know. Usually there are none, and nothing is written.
     fn on_homes(&mut self, Homes { homes }: Homes, epoch: Epoch, state: &State) {
-        let homes = homes.into_iter().take(Homes::MAX).map(ReportedHome::from);
-        let is_unknown_copy = |home: &_| state.saves_of_unknown_copy(&self.params.agent, home).is_some();
-        let homes: Vec<_> = homes
-            .filter(|home| state.is_unknown_home(home) || is_unknown_copy(home))
+        let mut homes: Vec<_> = homes
+            .into_iter()
+            .take(Homes::MAX)
+            .map(ReportedHome::from)
             .collect();
+        let unknown = state.unknown_homes(&homes);
+        let is_unknown_copy = |home: &_| state.saves_of_unknown_copy(&self.params.agent, home).is_some();
+        homes.retain(|home| unknown.contains(&home.id) || is_unknown_copy(home));
         if !homes.is_empty() {
             let agent = self.params.agent.clone();
             self.report(
