@@ -29,7 +29,7 @@ pub enum Permission<'a> {
     ReadSession(&'a Session),
     /// Pages in a browser. Also for the users and groups with which the session is shared.
     OpenSessionPage(&'a Session),
-    /// Ports and logs.
+    /// Ports, logs and the last output.
     UseSession(&'a Session),
     /// Programs and files. Includes [`Permission::UseSession`].
     ExecInSession(&'a Session),
@@ -154,8 +154,13 @@ pub(crate) fn exclusion(state: &State, session: &Session, agent: Option<&AgentId
     if !may_use_template {
         return Some(format!("user {name} may no longer use template {template}"));
     }
-    let agent = state.agent(agent?)?;
-    (!may_run_on(owner, agent)).then(|| format!("user {name} may no longer use agent {}", agent.id))
+    exclusion_from_agent(state, owner, agent?)
+}
+
+/// Returns why a user may no longer read what her sessions have written on an agent.
+fn exclusion_from_agent(state: &State, owner: &User, id: &AgentId) -> Option<String> {
+    (!may_run_on(owner, state.agent(id)?))
+        .then(|| format!("user {} may no longer use agent {id}", owner.name))
 }
 
 /// Returns true if the agent may run sessions of this user. No role is exempt, because placement would otherwise put the
@@ -313,6 +318,12 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
         },
         P::ExportHome(home) => {
             same_as(P::ReadHome(home))?;
+            if role < Role::Operator
+                && let Some((owner, agent)) = user().zip(home.files.agent())
+                && let Some(why) = exclusion_from_agent(state, owner, agent)
+            {
+                return Err(Denial::Other(why));
+            }
             let template = state.template(&home.template);
             let is_open = |template: &Template| {
                 template.optional.allow_exec != Some(false)

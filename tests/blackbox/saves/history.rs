@@ -105,7 +105,7 @@ async fn owner_gets_the_files_that_are_not_damaged() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sessions_leave_a_lost_machine_without_an_operator() {
-    let dev = start(json!({ "onHostLost": "restore" })).await;
+    let mut dev = start(json!({ "onHostLost": "restore" })).await;
     run(&dev, "agent cordon dev-2");
     for (name, flag) in [("person", ""), ("database", " --on-host-lost wait")] {
         run(
@@ -127,4 +127,45 @@ async fn sessions_leave_a_lost_machine_without_an_operator() {
     for name in ["person", "database"] {
         assert_eq!(shell(&dev, name, "cat file"), "saved\n");
     }
+}
+
+/// D16: a user who had lost access to an agent could still export her home, and read her last output.
+#[tokio::test(flavor = "multi_thread")]
+async fn lost_access_to_the_agent_ends_all_reads() {
+    let dev = start(json!({ "command": ["sh", "-c", "echo secret | tee file; exit 1"] })).await;
+    let admin = dev.api(0);
+    admin
+        .post(
+            "users",
+            json!({ "username": "anna", "password": "a long password" }),
+        )
+        .await
+        .ok(201);
+    let token = admin.post("tokens", json!({ "user": "anna" })).await.ok(201);
+    let anna = dev.api(0).with_token(token["token"].as_str().unwrap());
+    anna.post(
+        "sessions",
+        json!({ "template": "idle", "name": "s", "home": "work" }),
+    )
+    .await
+    .ok(202);
+    let home = wait_for(&dev, "homes/work?user=anna", |home| {
+        home["savedAt"].is_string() && home["session"].is_null()
+    })
+    .await;
+    anna.get("homes/work/files").await.ok(200);
+    assert!(anna.get("sessions/s").await.ok(200)["lastOutput"].is_string());
+
+    let reserved = json!({ "agentId": home["agentId"], "platform": "process", "allowedUsers": ["admin"] });
+    admin.post("agents/register", reserved).await.ok(200);
+    for read in ["files", "export", "key"] {
+        anna.get(&format!("homes/work/{read}")).await.is(403);
+    }
+    for path in ["sessions/s", "sessions"] {
+        assert!(
+            !anna.get(path).await.ok(200).to_string().contains("secret\\n"),
+            "{path}"
+        );
+    }
+    assert!(anna.get("sessions/s").await.ok(200)["lastOutput"].is_null());
 }

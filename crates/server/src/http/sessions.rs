@@ -31,6 +31,7 @@ use crate::api::paging::Page;
 use crate::api::query::{Consistency, Name, NoQuery, Query, Read};
 use crate::api::{response, validate};
 use crate::app::AppState;
+use crate::auth::caller::AuthenticatedCaller;
 use crate::ids;
 use crate::request::{Committed, ReadRequest, ReadView, WriteRequest};
 use crate::streams::browser::entry_link;
@@ -141,7 +142,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListSessions>
     let sessions = records
         .into_iter()
         .map(|record| {
-            let shown = view_in(state, record, active.get(&record.name).copied());
+            let shown = view_in(state, &snapshot.caller, record, active.get(&record.name).copied());
             let shown = with_url(request.app(), record, shown);
             if query.shared { for_guest(shown) } else { shown }
         })
@@ -173,7 +174,12 @@ pub(super) async fn get(
         snapshot.authorize(Permission::ReadSession(record))?;
     }
     let active = last_activity(&request, &snapshot, std::slice::from_ref(&name)).await;
-    let shown = view_in(snapshot.state(), record, active.get(&name).copied());
+    let shown = view_in(
+        snapshot.state(),
+        &snapshot.caller,
+        record,
+        active.get(&name).copied(),
+    );
     let mut body = with_url(request.app(), record, shown);
     if is_guest {
         body = for_guest(body);
@@ -304,7 +310,11 @@ async fn created_reply(request: &WriteRequest, done: &Committed, wait: Option<Wa
     if let Some(wait) = wait
         && let Some((view, latest)) = wait.settle(request, created, done.revision).await
     {
-        let body = with_url(&request.app, &latest, view_in(&view.state, &latest, None));
+        let body = with_url(
+            &request.app,
+            &latest,
+            view_in(&view.state, &request.caller, &latest, None),
+        );
         let revision = view.revision.max(done.revision);
         return Ok(response::record(status, revision, latest.changed, &body));
     }
@@ -667,9 +677,18 @@ fn for_guest(mut shown: api::Session) -> api::Session {
 }
 
 /// Converts a session with what its agent's record adds: the deadline of a drain, and that its state may be outdated.
-fn view_in(state: &State, record: &record::Session, last_activity: Option<u64>) -> api::Session {
+fn view_in(
+    state: &State,
+    caller: &AuthenticatedCaller,
+    record: &record::Session,
+    last_activity: Option<u64>,
+) -> api::Session {
     let mut shown = view(record, last_activity);
-    shown.last_output = record.history().last_output.map(|text| text.to_string());
+    if let Some(output) = record.history().last_output
+        && caller.may(state, Permission::UseSession(record))
+    {
+        shown.last_output = Some(output.to_string());
+    }
     if let Some(reason) = state.waiting_reason(record) {
         shown.status.message.clone_from(&reason);
         shown.reason = reason;
