@@ -150,17 +150,24 @@ impl State {
         unknown
     }
 
-    /// Returns the saves of a home if the log does not know this agent's copy. The cluster from before a restore may have moved
-    /// the home there.
+    /// Returns the saves of a home if the log does not know this agent's copy.
     pub fn saves_of_unknown_copy(&self, agent: &AgentId, home: &ReportedHome) -> Option<Arc<Saves>> {
         let record = self
             .agent(agent)
-            .filter(|agent| self.predates_restore(home.id) && agent.can_save(home.is_persistent))?;
+            .filter(|agent| agent.can_save(home.is_persistent))?;
         let home = self.home(&home.id)?;
         self.user(&home.user).filter(|owner| may_run_on(owner, record))?;
-        let saves = self.saves_of(home)?;
+        let saves = self
+            .saves_of(home)
+            .filter(|saves| self.may_have_had(agent, saves))?;
         let is_unknown = saves.agents().all(|known| known != agent);
         is_unknown.then_some(saves)
+    }
+
+    /// Returns true if a home may have been on this agent. No other one can add a rescue to it.
+    fn may_have_had(&self, agent: &AgentId, saves: &Saves) -> bool {
+        // The cluster from before a restore may have moved it anywhere.
+        saves.history.former_writers.contains(agent) || self.predates_restore(saves.id)
     }
 
     fn predates_restore(&self, id: HomeId) -> bool {

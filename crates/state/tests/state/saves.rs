@@ -161,7 +161,14 @@ impl Model {
                 self.step(&format!("drain {} deadline=0", AGENTS[self.last_machine]));
             }
             3 => self.step(&format!("uncordon {agent}")),
-            4 if self.faults == Faults::Disks && self.reverts < 5 => self.swap_disk(self.last_machine),
+            // A home that is lost before its first save cannot start again.
+            4 if self.faults == Faults::Disks && self.reverts < 5 && !self.history().is_empty() => {
+                self.swap_disk(self.last_machine);
+            }
+            6..8 if self.faults == Faults::Disks && self.machines[n].unmounted.0.is_empty() => {
+                let machine = &mut self.machines[n];
+                machine.unmounted = (machine.copies.clone(), machine.origins.clone());
+            }
             5 if self.may_lose() => self.step(&format!("restart s from-save command=f{}", self.story.len())),
             8..10 if self.is_online(n) => {
                 self.machines[n].job = None;
@@ -247,7 +254,7 @@ impl Model {
         self.check_tolerance();
     }
 
-    /// Reboots a machine with its other disk, which is empty at first.
+    /// Reboots a machine with its other disk, which is empty or older.
     fn swap_disk(&mut self, n: usize) {
         self.reverts += 1;
         self.story.push(format!("{} gets its other disk\n", AGENTS[n]));
@@ -284,6 +291,9 @@ impl Model {
                 AGENTS[n],
                 sessions.unwrap_or_default()
             ));
+            for home in self.machines[n].copies.clone().keys() {
+                self.step(&format!("has-home {} {home} s admin demo", AGENTS[n]));
+            }
         }
     }
 

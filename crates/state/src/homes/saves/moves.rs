@@ -15,6 +15,7 @@ use super::record::{Folder, OldCopy, Save, Saves, SnapshotKind};
 use super::stores::placement::Protection;
 use super::{SavedHome, change, snapshots};
 use crate::homes::put;
+use crate::limits::MAX_OLD_COPIES;
 use crate::record::{Files, Home, Session};
 use crate::state::State;
 use crate::store::txn::Txn;
@@ -62,6 +63,10 @@ pub(crate) fn hand_over(txn: &mut Txn<'_>, home: &SavedHome, agent: &AgentId) {
         let former = std::mem::replace(&mut saves.writer, agent.clone());
         if former != *agent {
             saves.jobs.errors.remove(&former);
+            let writers = &mut saves.history.former_writers;
+            writers.retain(|writer| *writer != former);
+            writers.push(former.clone());
+            writers.drain(..writers.len().saturating_sub(MAX_OLD_COPIES));
             saves.leave(
                 former,
                 OldCopy::Former(saves.history.held.clone()),

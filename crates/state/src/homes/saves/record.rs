@@ -221,6 +221,8 @@ pub struct SaveHistory {
     pub snapshots: Vec<Snapshot>,
     /// Recent saves, in the order of their commits and named by their times.
     pub automatic: Vec<Snapshot>,
+    /// Agents that have had the home before, the latest last. One of their disks may bring a copy back.
+    pub former_writers: Vec<AgentId>,
     /// Some of the files that were changing during the latest save.
     pub changing: String,
     /// Tells the owner at the next start to which save the home fell back after a loss.

@@ -283,7 +283,7 @@ impl<'a> Report<'a> {
                 saves.jobs.errors.remove(agent);
                 saves.transfer.restore_succeeded(*ticket, self.op.origin);
             }
-            JobResult::Found if is_writer || txn.state().predates_restore(saves.id) => {
+            JobResult::Found if is_writer || txn.state().may_have_had(agent, saves) => {
                 saves.jobs.errors.remove(agent);
                 self.set_old_copy(txn, saves, OldCopy::Former(saves.history.held.clone()));
             }
