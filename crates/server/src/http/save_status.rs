@@ -108,7 +108,9 @@ pub(super) fn drain(state: &State, agent: &Agent) -> DrainStatus {
             .errors
             .get(&agent.id)
             .cloned()
-            .or_else(|| note(state, &home.saves))?;
+            .or_else(|| note(state, &home.saves))
+            // The only possible target may fail to remove the copy of an earlier attempt.
+            .or_else(|| home.saves.jobs.errors.values().next().cloned())?;
         Some(format!("{}: {why}", name(&home.record)))
     };
     DrainStatus {
