@@ -21,7 +21,7 @@ use regent_client::backoff::FullJitter;
 use regent_runtime::fence::Fence;
 use regent_runtime::saves::HomeAccess;
 use regent_runtime::{Runtime, RuntimeError, StartSpec};
-use regent_types::save::HomeWork;
+use regent_types::save::{ConnectionKey, HomeWork};
 use regent_types::{AgentId, FencingToken, HomeId, Revision, UserName};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -57,6 +57,8 @@ pub(crate) struct Saves {
     is_permitted: Box<dyn Fn(FencingToken) -> bool + Send + Sync>,
     /// Token under which this process leads the agent, while it is connected.
     leading: watch::Sender<Option<FencingToken>>,
+    /// Key of the last connection.
+    key: Mutex<ConnectionKey>,
     notes: Notes,
     /// Lets restores that have lacked room run one at a time. Two that fit only alone would otherwise both fail again.
     cramped: tokio::sync::Mutex<()>,
@@ -94,6 +96,7 @@ impl Saves {
             fence,
             is_permitted: Box::new(is_permitted),
             leading: watch::Sender::new(None),
+            key: Mutex::default(),
             notes: Notes::new(&options.data),
             cramped: tokio::sync::Mutex::default(),
             workers: Mutex::default(),
@@ -105,6 +108,10 @@ impl Saves {
     pub(crate) fn set_leading(&self, token: Option<FencingToken>) {
         self.leading
             .send_if_modified(|old| std::mem::replace(old, token) != token);
+    }
+
+    pub(crate) fn set_key(&self, key: ConnectionKey) {
+        *self.key.lock() = key;
     }
 
     /// Follows the list of work until `ended` completes.

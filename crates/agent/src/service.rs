@@ -512,6 +512,9 @@ impl AgentService {
                 if let (ServerFrame::Command(command), Some(lease)) = (&frame, &self.executor.host_lease) {
                     lease.observe(command);
                 }
+                if let (ServerFrame::Welcome(welcome), Some(saves)) = (&frame, &self.executor.saves) {
+                    saves.set_key(welcome.key.clone());
+                }
                 self.session.frame(now, frame);
                 self.has_led |= self.session.leads();
             }

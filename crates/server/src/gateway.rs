@@ -32,6 +32,7 @@ use tracing::Instrument as _;
 use tracing::field::Empty;
 
 use self::connection::ConnectionParams;
+use crate::agents::connection_key::ConnectionKeys;
 use crate::api::error::ApiError;
 use crate::api::openapi::ReadProblems;
 use crate::app::AppState;
@@ -116,6 +117,7 @@ pub(crate) async fn connect(
         heartbeat_ms: app.options().heartbeat_ms(),
         stale_ms: app.options().stale_ms(),
         opened_at,
+        keys: ConnectionKeys::new(&app.options().secret),
         expects_hello: protocol.is_some_and(|protocol| protocol >= PROTOCOL),
     };
     let replica = Some(params.replica.as_str()).filter(|name| !name.is_empty());

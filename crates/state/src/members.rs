@@ -140,10 +140,12 @@ pub(crate) fn enrol(txn: &mut Txn<'_>, hash: &[u8; 32], op: &CreateToken) -> App
     let join = find_join_token(txn, hash, admits, &format!("the agent {agent}"))?;
     if let Subject::Join(scope) = &join.subject
         && scope.is_pattern()
-        && (txn.state().agent(agent).is_some() || txn.state().tokens_of(&op.subject).next().is_some())
+        && (txn.state().agent(agent).is_some() || txn.state().tokens_of(&op.subject).next().is_some()
+// A deleted agent would pass its homes on to the next one of its name.
+|| txn.state().homes_of_agent(agent).next().is_some() || txn.state().saved_homes_on(agent).next().is_some())
     {
         return Err(Rejection::Forbidden(format!(
-            "agent {agent} already exists, but this join token is for new agents; create one for this agent with \
+            "agent {agent} already exists or still has homes, but this join token is for new agents; create one for this agent with \
              `regent token create --join agent:{agent}`"
         )));
     }

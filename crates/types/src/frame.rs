@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::agent::Capacity;
 use crate::lenient;
+use crate::save::ConnectionKey;
 use crate::stream::{StreamId, StreamTarget};
 use crate::{ClusterId, Epoch, FencingToken, LeaseName, NodeId, ReplicaName, SessionName, StartId};
 
@@ -128,6 +129,9 @@ pub struct Welcome {
     /// accepts this cluster if its base is greater.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former_cluster_ids: Vec<ClusterId>,
+    /// Secret of this connection. The agent needs it to begin jobs on homes.
+    #[serde(default)]
+    pub key: ConnectionKey,
 }
 
 /// Payload of `hello`.

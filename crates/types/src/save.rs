@@ -68,6 +68,20 @@ pub struct JobRequest {
     pub home_id: HomeId,
     /// Asks for a save although none is due.
     pub periodic: bool,
+    /// `key` from the `welcome` of the connection that leads the agent.
+    #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub key: ConnectionKey,
+}
+
+/// Proves that a request comes from the replica with a certain connection. `Debug` hides it.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConnectionKey(pub String);
+
+impl fmt::Debug for ConnectionKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("...")
+    }
 }
 
 /// One piece of work on a home.

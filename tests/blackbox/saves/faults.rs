@@ -125,11 +125,10 @@ async fn saves_stop_at_the_quota_of_the_store() {
     run(&dev, "home snapshot work first");
     let agent = dev.api(0).with_token(run(&dev, "agent token dev").trim());
     let home = dev.json(&["home", "describe", "work"])["id"].clone();
-    let ask = json!({ "homeId": home, "periodic": true });
     for round in 0..5 {
-        let job = agent.post("agents/dev/homes/jobs", ask.clone()).await.ok(200);
+        let (repository, _) = last_save(&dev);
         let report = json!({
-            "homeId": home, "ticket": job["ticket"], "repository": job["repository"]["id"], "storedBytes": (2_u64 << 30) - (1 << 20),
+            "homeId": home, "ticket": applied_index(&dev).await, "repository": repository, "storedBytes": (2_u64 << 30) - (1 << 20),
             "result": { "progress": 1 },
         });
         agent.post("agents/dev/homes/reports", report).await.is(204);
@@ -211,15 +210,7 @@ async fn lost_and_damaged_stores_are_repaired() {
     apply(&dev, json!({})).await;
     drop_store(&mut dev, 0).await;
     create(&dev);
-    let repository = async || {
-        dev.json(&["home", "key", "work"])["repository"]
-            .as_str()
-            .unwrap()
-            .rsplit('/')
-            .next()
-            .unwrap()
-            .to_owned()
-    };
+    let repository = async || last_save(&dev).0;
     run(&dev, "home snapshot work first");
     let lost = repository().await;
 
@@ -251,22 +242,18 @@ async fn agent_reaches_only_its_own_repositories() {
     let (own, other) = (as_agent("dev"), as_agent("dev-2"));
     let home = dev.json(&["home", "describe", "work"])["id"].clone();
     let ask = json!({ "homeId": home, "periodic": true });
-    let job = own.post("agents/dev/homes/jobs", ask.clone()).await.ok(200);
-    let repository = job["repository"]["id"].as_str().unwrap();
+    // D15: any token of the agent got the password.
+    own.post("agents/dev/homes/jobs", ask.clone()).await.is(403);
+    let (repository, last) = last_save(&dev);
+    let before = applied_index(&dev).await;
     let file = |agent, name| format!("agents/{agent}/homes/files?repository={repository}&name={name}");
     let saved = |save| {
         let result = json!({ "saved": { "save": save, "bytes": 4, "exact": true, "last": false } });
-        json!({ "homeId": home, "ticket": job["ticket"], "repository": repository, "storedBytes": 0, "result": result })
+        json!({ "homeId": home, "ticket": before, "repository": repository, "storedBytes": 0, "result": result })
     };
     let forged = saved(json!("0".repeat(64)));
 
-    let before = applied_index(&dev).await;
-    own.post(
-        "agents/dev/homes/reports",
-        saved(job["duty"]["save"]["base"].clone()),
-    )
-    .await
-    .is(204);
+    own.post("agents/dev/homes/reports", saved(last)).await.is(204);
     assert!(
         other
             .post("agents/dev-2/homes/jobs", ask.clone())
@@ -284,6 +271,11 @@ async fn agent_reaches_only_its_own_repositories() {
         other.put(&path, json!("forged")).await.is(403);
     }
     own.get(&file("dev", "../regent-store-id")).await.is(400);
+    let misnamed = format!(
+        "agents/dev/homes/files?repository={repository}&name=index/{}",
+        "0".repeat(64)
+    );
+    own.put(&misnamed, json!("forged")).await.is(400);
     own.delete(&file("dev", "config")).await.is(405);
     own.send(own.request(Method::PUT, &file("dev", "config")).body("forged"))
         .await
@@ -329,4 +321,11 @@ async fn home_that_moved_after_the_backup_is_rescued() {
         "two\n"
     );
     assert_eq!(shell(&dev, "s", "cat file"), "one\n", "{session}");
+}
+
+/// Returns the repository and the id of the last save of the home `work`.
+fn last_save(dev: &Dev) -> (String, serde_json::Value) {
+    let key = dev.json(&["home", "key", "work"]);
+    let (_, repository) = key["repository"].as_str().unwrap().rsplit_once('/').unwrap();
+    (repository.to_owned(), key["save"].clone())
 }

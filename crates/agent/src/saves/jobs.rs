@@ -36,6 +36,7 @@ impl Saves {
         let request = JobRequest {
             home_id: work.home_id,
             periodic: work.due.is_none(),
+            key: self.key.lock().clone(),
         };
         let job = self.client.home_job(&self.agent, &request).await;
         let Ok(Some(job)) = job.inspect_err(|error| tracing::debug!(%error, "failed to get a job; retrying"))

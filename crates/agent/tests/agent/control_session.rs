@@ -35,6 +35,7 @@ fn welcome(cluster: &ClusterIdentity) -> ServerFrame {
         protocol: 3,
         node: NodeId(1),
         features: Vec::new(),
+        key: regent_types::save::ConnectionKey::default(),
         former_cluster_ids: Vec::new(),
     })
 }

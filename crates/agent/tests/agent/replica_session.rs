@@ -42,6 +42,7 @@ fn welcome(token: Option<u64>) -> ServerFrame {
         protocol: 3,
         node: NodeId(1),
         features: Vec::new(),
+        key: regent_types::save::ConnectionKey::default(),
         former_cluster_ids: Vec::new(),
     })
 }

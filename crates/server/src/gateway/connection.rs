@@ -407,6 +407,7 @@ impl Connection {
                         node: self.params.node,
                         features: Vec::new(),
                         former_cluster_ids: state.former_clusters().to_vec(),
+                        key: self.params.keys.issue(&self.params.agent, epoch),
                     }),
                     wall,
                 );

@@ -12,6 +12,7 @@ use regent_types::frame::{MAX_FRAME, ServerFrame};
 use regent_types::{AgentId, ClusterId, CommandId, NodeId, ReplicaName, Revision, Time, TokenId, UserName};
 
 use super::connection::{Connection, ConnectionParams, Effect, JoinRequest, JoinResult};
+use crate::agents::connection_key::ConnectionKeys;
 
 const NODE: NodeId = NodeId(1);
 /// Frames per conversation.
@@ -164,6 +165,7 @@ impl FuzzCluster {
             stale_ms: 4_000,
             opened_at: self.state.revision(),
             expects_hello: false,
+            keys: ConnectionKeys::new(b""),
         }
     }
 

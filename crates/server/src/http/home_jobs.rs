@@ -21,6 +21,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use utoipa::IntoParams;
 
 use super::event_limits::{Permit, Streams};
+use crate::agents::connection_key::ConnectionKeys;
 use crate::api::error::{ApiError, Result, find, not_serving};
 use crate::api::openapi::{Binary, ReadProblems, WriteProblems};
 use crate::api::query::{Name, Query, Read};
@@ -111,7 +112,8 @@ pub(super) async fn list_work(
 
 /// Begin a job on a home
 ///
-/// For agents. Answers `null` if the agent has no job for the home.
+/// For agents. Answers `null` if the agent has no job for the home. A job contains a password, so only the leading
+/// replica gets one.
 #[utoipa::path(post, path = "/api/v1/agents/{id}/homes/jobs", tag = "agents", operation_id = "beginHomeJob",
     request_body = JobRequest,
     params(("id" = AgentId, Path, description = "Agent id")),
@@ -121,10 +123,18 @@ pub(super) async fn begin_job(Name(agent): Name<AgentId>, request: WriteRequest)
     let JobRequest {
         home_id: home,
         periodic,
+        key,
     } = request.json()?;
     let job_in = |state: &regent_state::State| state.home_job(&state.saved_home(home)?, &agent, periodic);
     let mut view = request.app.read().await?;
     if job_in(&view.state).is_some() {
+        let keys = ConnectionKeys::new(&request.app.options().secret);
+        let leading = view.state.agent(&agent).and_then(|agent| agent.leading());
+        if !leading.is_some_and(|connection| keys.accepts(&agent, connection.epoch, &key)) {
+            return Err(ApiError::forbidden(format!(
+                "only the replica that leads agent {agent} gets its jobs"
+            )));
+        }
         let password = Password(
             [ids::random(), ids::random()]
                 .map(|bytes| format!("{:032x}", u128::from_le_bytes(bytes)))

@@ -8,6 +8,7 @@ use regent_types::{
     AgentId, CandidateId, CommandId, Epoch, FencingToken, LeaseName, NodeId, ReplicaName, Revision, TokenId,
 };
 
+use crate::agents::connection_key::ConnectionKeys;
 use crate::gateway::report_queues::ReportSubject;
 
 /// Parameters of a connection: the authenticated agent and the settings of this node.
@@ -24,6 +25,7 @@ pub(in crate::gateway) struct ConnectionParams {
     pub(in crate::gateway) opened_at: Revision,
     /// The agent stated the current protocol, so the connection waits for its `hello`.
     pub(in crate::gateway) expects_hello: bool,
+    pub(in crate::gateway) keys: ConnectionKeys,
 }
 
 /// Action for `socket` to execute.

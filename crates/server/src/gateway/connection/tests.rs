@@ -10,6 +10,7 @@ use regent_types::frame::{CommandFrame, ServerFrame};
 use regent_types::{AgentId, ClusterId, NodeId, TokenId, UserName};
 
 use super::*;
+use crate::agents::connection_key::ConnectionKeys;
 use crate::leases::keepalive::KeepaliveError;
 
 mod dispatch;
@@ -122,6 +123,7 @@ impl World {
             stale_ms: STALE,
             opened_at: self.state.revision(),
             expects_hello: false,
+            keys: ConnectionKeys::new(b""),
         }
     }
 

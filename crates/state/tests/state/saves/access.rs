@@ -23,3 +23,19 @@ fn agent_cannot_claim_the_home_of_another_session() {
         assert_eq!(*world.state.homes(), before);
     }
 }
+
+/// D15: a new machine got the homes of a deleted agent by choosing its name.
+#[test]
+fn reused_name_needs_a_token_for_that_agent() {
+    let mut world = start();
+    run(
+        &mut world,
+        "disconnect a; delete-agent a force; token any join=a* ttl=1h",
+    );
+    assert!(
+        world
+            .step("enrol e1 agent=a token=any")
+            .contains("still has homes")
+    );
+    run(&mut world, "token one join=a ttl=1h; enrol e2 agent=a token=one");
+}

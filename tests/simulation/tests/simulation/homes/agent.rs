@@ -118,6 +118,7 @@ impl Agent {
             protocol: PROTOCOL,
             node: NodeId(1),
             features: Vec::new(),
+            key: regent_types::save::ConnectionKey::default(),
             former_cluster_ids: Vec::new(),
         };
         self.controller.frame(0, ServerFrame::Welcome(welcome));
