@@ -224,7 +224,7 @@ impl Client {
     /// Returns a part of a save as a tar archive. The stream ends with an error if that is incomplete.
     ///
     /// # Errors
-    /// `forbidden` if the template has `allowExec: false`; `agent_unreachable` if the agent of the home is offline; `wrong_state`
+    /// `forbidden` if the template has `allowExec: false`; `agent_unreachable` if no suitable agent is online; `wrong_state`
     /// if the save does not have the path.
     pub async fn export_home(
         &self,

@@ -79,12 +79,17 @@ async fn owner_fetches_a_deleted_file_without_a_session() {
 /// D3: one damaged pack cost all files.
 #[tokio::test(flavor = "multi_thread")]
 async fn owner_gets_the_files_that_are_not_damaged() {
-    let dev = start(json!({})).await;
+    let mut dev = start(json!({})).await;
     create(&dev);
     run(&dev, "home snapshot work one");
     shell(&dev, "s", "head -c 100000 /dev/urandom > .new; mv .new broken");
     run(&dev, "home snapshot work two");
     on_host(&dev, "rm $(ls -S home-store/*/data/*/* | head -n 1)");
+    dev.kill_agent(0);
+    wait_for(&dev, "sessions/s", |session| {
+        session["reason"].to_string().contains("--skip-damaged")
+    })
+    .await;
     assert!(
         dev.cli_error(&["home", "export", "work@two"])
             .contains("--skip-damaged")

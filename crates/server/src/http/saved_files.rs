@@ -1,6 +1,6 @@
 //! Serves the history of a home, and the files in its saves.
 //!
-//! The agent of the home reads a save, because nodes never decrypt one. Invariant: no name or byte of a file leaves before the
+//! An agent reads a save, because nodes never decrypt one. Invariant: no name or byte of a file leaves before the
 //! access is in the log.
 
 use std::io;
@@ -114,7 +114,7 @@ pub(super) async fn list_saved_files(
 
 /// Export a home, a folder or a file
 ///
-/// Returns a tar archive, which the agent of the home reads from the store. Its paths begin with the last name of `path`. The
+/// Returns a tar archive, which an agent reads from the store. Its paths begin with the last name of `path`. The
 /// connection breaks if the archive is incomplete. Needs the same rights as copying files from a session.
 #[utoipa::path(get, path = "/api/v1/homes/{name}/export", tag = "homes", operation_id = "exportHome",
     params(("name" = HomeName, Path, description = "Name of the home"), Part),
@@ -185,7 +185,8 @@ async fn open(
         .view()
         .state
         .job_with(&home, duty, Some(&save.repository));
-    let mut stream = request.app.streams().open_export(&home.saves.writer, job).await?;
+    let agent = home.saves.jobs.reader.as_ref().unwrap_or(&home.saves.writer);
+    let mut stream = request.app.streams().open_export(agent, job).await?;
     if stream.read_u8().await.map_err(|_| broken())? == EXPORT_FOLLOWS {
         return Ok((home.saves.id, stream));
     }

@@ -77,7 +77,7 @@ impl StreamBroker {
         let Some((agent, connection)) = agent.as_ref().and_then(|agent| Some((agent, agent.leading()?)))
         else {
             let detail = format!(
-                "agent {id} has the home and is offline; export a copy of the home (`regent home copy`)"
+                "agent {id} has the home and is offline, and no other agent may take it; try again later"
             );
             return Err(Problem::new(Code::AgentUnreachable, detail));
         };

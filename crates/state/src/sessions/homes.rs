@@ -5,7 +5,7 @@
 use regent_types::{AgentId, HomeId, SnapshotName};
 
 use super::requests::wrong_state;
-use super::{lifecycle, transfers};
+use super::{lifecycle, placement, transfers};
 use crate::commands;
 use crate::homes::saves::SavedHome;
 use crate::homes::saves::reports::{self, ReportJob, Reported};
@@ -14,6 +14,7 @@ use crate::homes::{self, HomePath, claim};
 use crate::limits::cut;
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::record::{Session, SessionHome, User};
+use crate::state::State;
 use crate::store::txn::Txn;
 
 /// Applies the request of a user about saves. Returns the home, or the new one of a copy.
@@ -23,12 +24,23 @@ pub(crate) fn request_save(txn: &mut Txn<'_>, path: &HomePath, request: &SaveReq
         SaveRequest::Save(name) => requests::save(txn, &home, name.as_ref())?,
         SaveRequest::DeleteSnapshot(name) => requests::delete_snapshot(txn, &home, name)?,
         SaveRequest::Revert(name) => revert(txn, &home, name)?,
-        SaveRequest::Read(purpose) => requests::read(txn, &home.record, purpose)?,
+        SaveRequest::Read(purpose) => requests::read(txn, &home, purpose, stand_in(txn.state(), &home))?,
         SaveRequest::Copy(snapshot, name) => {
             return Ok(requests::copy(txn, &home, snapshot.as_ref(), name)?.into());
         }
     }
     Ok(home.record.into())
+}
+
+/// Returns an agent that reads the saves of a home while its own is offline: one that could also get the home.
+fn stand_in(state: &State, home: &SavedHome) -> Option<AgentId> {
+    let is_online = |id: &AgentId| state.agent(id).is_some_and(|agent| agent.is_online());
+    if is_online(&home.saves.writer) {
+        return None;
+    }
+    // A change would break the exports that are running.
+    let current = home.saves.jobs.reader.clone().filter(is_online);
+    current.or_else(|| placement::choose_for_home(state, home))
 }
 
 fn revert(txn: &mut Txn<'_>, home: &SavedHome, snapshot: &SnapshotName) -> Result<(), Rejection> {

@@ -112,5 +112,11 @@ pub(super) async fn copy(client: &Client, source: &PathArgs, local: &str) -> any
     let archive = client.export_home(part).await?;
     // Without `/proc`, a signal leaves the incomplete files behind.
     let signals = hold::signals::forwarded().unwrap_or_default();
-    files::receive(archive.map_err(io::Error::other), destination, signals).await
+    // A node can report a failure only by breaking the connection, so the error would blame the network.
+    let broken = |_| {
+        io::Error::other(
+            "the connection broke, or the save is damaged; see `regent home export --skip-damaged`",
+        )
+    };
+    files::receive(archive.map_err(broken), destination, signals).await
 }

@@ -171,10 +171,13 @@ impl State {
         })
     }
 
-    /// Returns a repository if an agent may read it: it writes to it, or has or gets a home that needs it.
+    /// Returns a repository if an agent may read it: it writes to it, or has, gets or exports a home that needs it.
     pub fn readable_repository(&self, agent: &AgentId, id: &RepositoryId) -> Option<&Repository> {
-        let has_home =
-            |saves: &Saves| saves.writer == *agent || matches!(saves.role_of(agent), Some(Role::Target(_)));
+        let has_home = |saves: &Saves| {
+            saves.writer == *agent
+                || saves.jobs.reader.as_ref() == Some(agent)
+                || matches!(saves.role_of(agent), Some(Role::Target(_)))
+        };
         self.repository_if(id, has_home)
             .or_else(|| self.writable_repository(agent, id))
     }

@@ -79,6 +79,7 @@ pub(crate) fn hand_over(txn: &mut Txn<'_>, home: &SavedHome, agent: &AgentId) {
         saves.jobs.based = txn.revision();
         saves.jobs.progress = None;
         saves.jobs.origin = saves.target().map(|target| target.origin).unwrap_or_default();
+        saves.jobs.reader = None;
         saves.transfer.finish();
     });
     let mut record = Home::clone(&home.record);

@@ -260,6 +260,8 @@ pub struct SaveJobs {
     pub started: Revision,
     /// Origin that the writer has last reported for its folder.
     pub origin: Revision,
+    /// Agent that serves exports because the writer was offline at the last request. Ends with the next save or move.
+    pub reader: Option<AgentId>,
     /// Error of the last job of each agent.
     pub errors: BTreeMap<AgentId, String>,
     /// Agent of an urgent job, with the bytes that it has processed.

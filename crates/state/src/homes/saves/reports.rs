@@ -267,6 +267,7 @@ impl<'a> Report<'a> {
             saves.history.changing = changing.replace(char::is_control, " ");
         }
         saves.jobs.based = txn.revision();
+        saves.jobs.reader = None;
         saves.jobs.origin = saves.jobs.origin.max(self.op.origin);
     }
 
@@ -289,6 +290,9 @@ impl<'a> Report<'a> {
             }
             // A later revert has chosen another save.
             JobResult::Failed { .. } if is_writer && !saves.transfer.waits_for(*ticket) => {}
+            JobResult::Failed { damaged: true, .. } => {
+                self.set_error(saves, "the save is damaged in all stores; `regent home revert` chooses another one, and `regent home export --skip-damaged` gets the intact files");
+            }
             JobResult::Failed { .. }
             | JobResult::Found
             | JobResult::Missing

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use regent_types::{HomeName, Memory, Revision, SnapshotName};
+use regent_types::{AgentId, HomeName, Memory, Revision, SnapshotName};
 use serde::{Deserialize, Serialize};
 
 use super::record::{Folder, Save, Saves, SnapshotKind};
@@ -188,10 +188,22 @@ pub(crate) fn copy(
     Ok(snapshots::copy(txn, &home.saves, new, save, None))
 }
 
-/// Records that the caller reads the saved files or their key.
-pub(crate) fn read(txn: &mut Txn<'_>, home: &Arc<Home>, purpose: &str) -> Result<(), Rejection> {
-    txn.authorize(Permission::ExportHome(home))?;
-    txn.emit(EventKind::HomeAccessed, AnyRecord::Home(home.clone()), purpose);
+/// Records that the caller reads the saved files or their key. `reader` stands in for a writer that is offline.
+pub(crate) fn read(
+    txn: &mut Txn<'_>,
+    home: &SavedHome,
+    purpose: &str,
+    reader: Option<AgentId>,
+) -> Result<(), Rejection> {
+    txn.authorize(Permission::ExportHome(&home.record))?;
+    txn.emit(
+        EventKind::HomeAccessed,
+        AnyRecord::Home(home.record.clone()),
+        purpose,
+    );
+    if home.saves.jobs.reader != reader {
+        change(txn, &home.saves, |_, saves| saves.jobs.reader = reader);
+    }
     Ok(())
 }
 
