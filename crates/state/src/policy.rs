@@ -163,6 +163,19 @@ fn exclusion_from_agent(state: &State, owner: &User, id: &AgentId) -> Option<Str
         .then(|| format!("user {} may no longer use agent {id}", owner.name))
 }
 
+/// Returns why a home must stay on its agent: its owner has lost access to that, and a move would give her the files anyway. A
+/// drain or the loss of the machine ends that.
+pub(crate) fn confinement(state: &State, home: &Home) -> Option<String> {
+    let owner = state
+        .user(&home.user)
+        .filter(|user| Some(user.id) == home.user_id)?;
+    let agent = state.agent(home.files.agent()?)?;
+    if owner.role >= Role::Operator || agent.is_draining() || agent.is_lost {
+        return None;
+    }
+    exclusion_from_agent(state, owner, &agent.id)
+}
+
 /// Returns true if the agent may run sessions of this user. No role is exempt, because placement would otherwise put the
 /// sessions of operators on reserved machines.
 pub(crate) fn may_run_on(owner: &User, agent: &Agent) -> bool {

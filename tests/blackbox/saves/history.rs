@@ -166,6 +166,11 @@ async fn lost_access_to_the_agent_ends_all_reads() {
     for read in ["files", "export", "key"] {
         anna.get(&format!("homes/work/{read}")).await.is(403);
     }
+    // On another agent, she could read the files again.
+    anna.post("homes/work/copy", json!({ "name": "other" }))
+        .await
+        .is(403);
+    anna.post("sessions/s/restart", json!({})).await.is(409);
     for path in ["sessions/s", "sessions"] {
         assert!(
             !anna.get(path).await.ok(200).to_string().contains("secret\\n"),

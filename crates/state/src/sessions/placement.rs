@@ -14,7 +14,7 @@ use crate::agents::load::Load;
 use crate::homes::claim::{Claim, Place};
 use crate::homes::saves::SavedHome;
 use crate::limits::{MAX_PLACEMENT_REASONS, MAX_PROMISED, MAX_PROMISED_EACH, cut};
-use crate::policy::may_run_on;
+use crate::policy::{confinement, may_run_on};
 use crate::record::{
     Agent, Capacity, Files, Isolation, Needs, Placement, SaveProfile, Saves, Scheduling, Session,
     SessionHome, SessionOptions, TemplateKind, Usage,
@@ -84,7 +84,8 @@ pub(super) fn choose(state: &State, demand: &Demand<'_>) -> Result<AgentId, Vec<
         } else {
             last.is_some_and(|writer| writer.is_online())
         };
-        if can_follow {
+        let is_confined = matches!(demand.home, Claim::Recorded(home) if confinement(state, home).is_some());
+        if can_follow && !is_confined {
             return choose_target(state, demand, &saves);
         }
         may_leave &= is_final;
@@ -145,6 +146,9 @@ fn can_restore(agent: &Agent, saves: &Saves, is_persistent: bool) -> bool {
 /// Returns an agent for a home without a session: one that could run its last session, whatever its load is.
 pub(super) fn choose_for_home(state: &State, home: &SavedHome) -> Option<AgentId> {
     let saves = &home.saves;
+    if confinement(state, &home.record).is_some() {
+        return None;
+    }
     let SaveProfile { placement, needs, .. } = &saves.profile;
     let owner = state
         .user(&home.record.user)

@@ -14,7 +14,7 @@ use crate::homes::record::{Files, Home, HomeState};
 use crate::homes::{HomePath, check_limits, require_chosen, require_not_trashed};
 use crate::limits::{MAX_SNAPSHOTS, MAX_SNAPSHOTS_EACH};
 use crate::outcome::Rejection;
-use crate::policy::{Permission, has_limits};
+use crate::policy::{Permission, confinement, has_limits};
 use crate::record::User;
 use crate::state::State;
 use crate::store::tables::{AnyRecord, EventKind, RecordKind};
@@ -165,6 +165,9 @@ pub(crate) fn copy(
     let state = txn.state();
     let save = state.require_save(&home.saves, snapshot)?;
     let owner = require_owner(state, &home.record)?;
+    if let Some(why) = confinement(state, &home.record) {
+        return Err(Rejection::Forbidden(why));
+    }
     require_chosen(name, "name")?;
     if state.home_named(owner.id, name).is_some() {
         return Err(Rejection::AlreadyExists {
