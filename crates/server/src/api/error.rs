@@ -182,7 +182,7 @@ impl From<Rejection> for ApiError {
                 session, is_ending, ..
             } => {
                 let remedy = if is_ending {
-                    "wait until its agent has ended the program"
+                    "wait until its agent has ended the program (`regent session describe` has advice if that is offline)"
                 } else {
                     "delete that session first"
                 };

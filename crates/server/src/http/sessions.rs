@@ -739,11 +739,10 @@ fn view_in(
         shown.reason.clear();
     }
     let files = files.filter(|note| !shown.reason.contains(note));
-    let can_continue =
-        shown.agent_offline && !shown.exclusive && !record.state.is_ending() && shown.saved_at.is_some();
+    let can_continue = shown.agent_offline && !shown.exclusive && shown.saved_at.is_some();
     let advice = can_continue.then(|| {
         format!(
-            "`regent session restart {} --from-save` continues from its last save",
+            "`regent session restart {} --from-save` stops waiting, and uses its last save",
             record.name
         )
     });

@@ -82,7 +82,7 @@ pub(crate) fn returns_by_itself(state: &State, session: &Session) -> bool {
     let options = &session.options;
     if options.optional.on_host_lost != Some(HostLostPolicy::Restore)
         || options.is_exclusive()
-        || session.state.is_ending()
+        || session.state.is_final()
     {
         return false;
     }
@@ -96,7 +96,7 @@ pub(crate) fn returns_by_itself(state: &State, session: &Session) -> bool {
 pub(crate) fn continue_from_save(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
     let session = requests::find_target(txn, op, |session| Permission::RestartSession(session))?;
     // An ended session gets its last save as soon as its agent counts as lost.
-    if session.state.is_ending() {
+    if session.state.is_final() {
         return requests::restart(txn, op);
     }
     if session.options.is_exclusive() {
@@ -126,10 +126,17 @@ pub(crate) fn continue_from_save(txn: &mut Txn<'_>, op: &SessionOperation) -> Ap
     })
 }
 
+/// Gives up the changes since the last save. A session that was being stopped ends, so that the next one can have its home.
 fn leave_with_last_save(txn: &mut Txn<'_>, session: &Session, agent: &AgentId, reason: &str) {
     moves::abandon(txn, agent, |home| session.home.id() == Some(home.record.id));
     fail_commands_of(txn, session, reason);
-    lifecycle::move_away(txn, session, reason);
+    if session.state.is_ending() {
+        let reason =
+            format!("agent {agent} is offline; a new session in its home continues from the last save");
+        lifecycle::end(txn, session.clone(), EndCause::AgentLost, &reason);
+    } else {
+        lifecycle::move_away(txn, session, reason);
+    }
 }
 
 /// Gives up an offline agent's sessions at the request of an operator. The agent stays registered. If its machine is

@@ -140,6 +140,19 @@ fn session_returns_by_itself_only_if_its_home_was_protected() {
     assert!(world.step("restart s from-save command=c2").contains("rejected"));
 }
 
+#[test]
+fn deleting_an_unreachable_session_does_not_lock_its_home() {
+    for (kind, remedy) in [
+        ("restore", "advance 1h; host-timeout a"),
+        ("", "restart s from-save command=c3"),
+    ] {
+        let mut world = start_with(kind);
+        run(&mut world, &format!("disconnect a; stop s command=c2; {remedy}"));
+        run(&mut world, "create t command=c4 template=demo persistent; work b");
+        assert!(world.step("obey b").contains("uses home"), "{kind}");
+    }
+}
+
 fn reason(world: &World) -> String {
     world
         .state
