@@ -58,7 +58,7 @@ pub(super) fn findings(app: &AppState, state: &State) -> Vec<String> {
     for member in state.members().values().filter(|member| member.is_live()) {
         if member.optional.leaves_until.is_some_and(|until| now < until.0) {
             let remaining = state.repositories_to_move(member.id, now);
-            found.push(format!("node {} is being removed: other stores are copying or checking {remaining} of its repositories", member.id));
+            found.push(format!("node {} is being removed: other stores are copying or checking {remaining} of its repositories; `regent cluster remove` must keep running", member.id));
         }
     }
     found

@@ -165,20 +165,19 @@ impl State {
             _ if self.agent(writer).is_none_or(|agent| agent.is_lost) => {
                 format!("agent {writer} is lost; if it does not return, run `regent agent lost {writer}`")
             }
-            _ => return self.failed_rescue(saves).or_else(|| self.damaged_snapshot(saves)),
+            _ => return self.failed_rescue(saves).or_else(|| self.damaged_history(saves)),
         })
     }
 
-    fn damaged_snapshot(&self, saves: &Saves) -> Option<String> {
+    fn damaged_history(&self, saves: &Saves) -> Option<String> {
         let damaged = saves
             .history
-            .snapshots
-            .iter()
-            .find(|snapshot| !self.is_intact(&snapshot.save))?;
-        Some(format!(
-            "its snapshot {} is damaged, or only in stores that are offline or lost; bring back such a store, or delete the snapshot",
-            damaged.name
-        ))
+            .named()
+            .filter(|one| !self.is_intact(&one.save))
+            .count();
+        (damaged > 0).then(|| format!(
+"{damaged} of its earlier saves may be damaged, or are only in stores that are offline or lost. `regent home history` marks \
+                 them; bring back such a store, or export what is needed and then delete them"))
     }
 
     /// Returns the error of an agent that cannot rescue an old copy, which may have files that nothing else has.

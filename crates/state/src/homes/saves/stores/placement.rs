@@ -38,7 +38,7 @@ struct StoreFacts<'a> {
 /// Losses that a save survives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Protection {
-    /// No member has received all of its files.
+    /// No member has received all of its files, or a job has found damage in all stores.
     Lost,
     /// The loss of one machine can destroy it.
     OneMachine,
@@ -102,16 +102,20 @@ impl<'a> StoreMap<'a> {
         self.spread(&stores) > Protection::OneMachine
     }
 
-    /// Returns true if a home has a save that the loss of one machine can destroy.
+    /// Returns true if a home has an intact save that the loss of one machine can destroy.
     pub fn depends_on_one_machine(&self, saves: &Saves) -> bool {
         saves
             .kept()
-            .any(|save| self.protection(save) == Protection::OneMachine)
+            .any(|save| self.state.is_intact(save) && self.protection(save) == Protection::OneMachine)
     }
 
     /// Returns the losses that a save survives now.
     pub fn protection(&self, save: &Save) -> Protection {
-        let Some(repository) = self.state.repository(&save.repository) else {
+        let Some(repository) = self
+            .state
+            .repository(&save.repository)
+            .filter(|one| !one.is_damaged)
+        else {
             return Protection::Lost;
         };
         let whole = repository

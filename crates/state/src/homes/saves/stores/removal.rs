@@ -88,8 +88,8 @@ pub(crate) fn retire_member(txn: &mut Txn<'_>, id: NodeId, unreachable: &[NodeId
         .count();
     if last > 0 {
         return Err(Rejection::WrongState(format!(
-            "the store of node {id} has the last copy of saves in {last} repositories; keep it running and give another node a \
-             store with room, or use --force to lose these saves"
+            "the store of node {id} has the last copy of saves in {last} repositories, or the other copies are damaged. They move \
+             only while it runs and another store has room; see `regent cluster status`, or use --force to give them up"
         )));
     }
     members::remove(txn, id, "")
