@@ -59,6 +59,17 @@ async fn damage_is_repaired_before_a_node_leaves() {
     }
     team.protected().await;
 
+    // A store that has lost files under its running node must not count after catching up with the next save.
+    team.machine(damaged).sh(&format!("rm -r {STORE}/*-*-*/lists"));
+    for name in homes.keys() {
+        team.shell(name, "touch xaa");
+        team.run(&format!("home snapshot {name} third"));
+    }
+    team.protected().await;
+    team.machine(damaged).sh(&format!(
+        "for one in {STORE}/*-*-*/; do cd $one; sha256sum --check lists/*; done"
+    ));
+
     // No job reads these files, so only the checks of the removals can find the damage.
     team.machine(damaged).sh(&flip("data/*/*"));
     for n in (0..MACHINES).filter(|n| *n != damaged) {

@@ -163,6 +163,15 @@ impl Keeper<'_> {
 
         let result = match job.filter(is_selected) {
             None => return Ok(()),
+            // The store may have missed a save because it has lost earlier files.
+            Some(MirrorJob::Fill { after: 1.., .. })
+                if self
+                    .require_files(id, &repository.mirrors[&own.id].head)
+                    .await
+                    .is_err() =>
+            {
+                MirrorResult::Damaged
+            }
             Some(MirrorJob::Fill { after, head }) => {
                 self.fill(id, sources, after, &head).await?;
                 MirrorResult::Filled(head)
