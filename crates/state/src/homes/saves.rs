@@ -334,6 +334,7 @@ pub(super) fn forget(txn: &mut Txn<'_>, id: HomeId) -> Vec<AgentId> {
         });
     }
     stores::track(txn, id, &saves.repositories(), &BTreeSet::new(), 0);
+    stores::delete_retired(txn, id);
     txn.remove::<Saves>(EventKind::HomeSavesDeleted, &id, "");
     saves
         .agents()

@@ -184,3 +184,21 @@ pub(super) fn update(txn: &mut Txn<'_>, id: &RepositoryId, edit: impl FnOnce(&mu
     new.optional.payer = owner.or(new.optional.payer);
     (new != **old).then(|| txn.put_without_event(new)).is_some()
 }
+
+/// Ends the retention of the repositories that a deleted home has replaced earlier.
+pub(super) fn delete_retired(txn: &mut Txn<'_>, home: HomeId) {
+    let first = RepositoryId::new(format!("{home}-")).expect("digits and a dash make an id");
+    let own = txn
+        .state()
+        .repositories()
+        .range(first..)
+        .take_while(|(_, one)| one.is_of(home));
+    let retired: Vec<_> = own
+        .filter(|(_, one)| one.delete_at.is_some())
+        .map(|(id, _)| id.clone())
+        .collect();
+    let now = txn.now();
+    for id in retired {
+        update(txn, &id, |repository| repository.delete_at = Some(now.after(0)));
+    }
+}
