@@ -32,6 +32,8 @@ async fn backup_of_every_release_is_restored() {
             regent_command()
                 .args(["cluster", "restore"])
                 .arg(release.join("state.backup"))
+                .args(["--recovery-key-file", "-"])
+                .stdin(std::fs::File::open(release.join("recovery-key")).unwrap())
                 .args(["--data", "data", "--node-id", "1", "--peer", &node.peer])
                 .args(["--http", &node.url(), "--keep-tokens", "--old-cluster-is-dead"]),
         );

@@ -142,10 +142,14 @@ async fn restore_keeps_newer_files(dev: &mut Dev) {
 /// Replaces the only node by one that is restored from a backup.
 pub(crate) fn restore(dev: &mut Dev, backup: &str) {
     let data = dev.path().join("restored").display().to_string();
+    let key = dev.write_secret("recovery.key", &run(dev, "cluster recovery-key"));
     dev.kill_node(0);
     let command = &dev.file.nodes[0].command;
     let (peer, http) = (flag(command, "--peer"), flag(command, "--http"));
-    let flags = "--node-id 1 --keep-tokens --old-cluster-is-dead";
+    let flags = format!(
+        "--node-id 1 --keep-tokens --old-cluster-is-dead --recovery-key-file {}",
+        key.display()
+    );
     run(
         dev,
         &format!("cluster restore {backup} --data {data} --peer {peer} --http {http} {flags}"),

@@ -13,7 +13,7 @@ use futures::StreamExt as _;
 use regent_client::{Client, Consistency};
 use regent_server::recovery::{
     self, BackupInfo, FirstMember, OfflineError, Position, RecoveryCandidate, RecoveryCandidates,
-    RestoreOptions, RestoredCluster,
+    RecoveryKey, RestoreOptions, RestoredCluster, encryption,
 };
 use regent_types::{NodeId, Revision, Time};
 use serde::Serialize;
@@ -27,7 +27,8 @@ use crate::{input, secrets};
 const DOWNLOAD_IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 
 const BACKUP_HELP: &str = "\
-The backup contains password hashes. Keep it secret.
+If the cluster has a store of homes, the backup is encrypted, and a restore needs the output of
+`regent cluster recovery-key`. Otherwise keep the backup secret: it contains password hashes.
 
 Example:
   regent cluster backup monday.backup";
@@ -44,8 +45,9 @@ Check the clock of this machine first. New fencing tokens follow from it, so tha
 than those of all earlier clusters.
 
 Example:
-  regent cluster restore monday.backup --data /var/lib/regent --node-id 1 \\
-      --peer 10.0.0.1:7000 --http https://10.0.0.1:8000 --bootstrap-token-file admin.token";
+  regent cluster restore monday.backup --recovery-key-file recovery.key --data /var/lib/regent \\
+      --node-id 1 --peer 10.0.0.1:7000 --http https://10.0.0.1:8000 \\
+      --bootstrap-token-file admin.token";
 
 const RECOVER_HELP: &str = "\
 This command works on files, while no node uses these directories. Start the new node
@@ -104,6 +106,9 @@ pub(crate) struct NewClusterArgs {
 pub(crate) struct RestoreArgs {
     /// Backup file, or `-` for standard input. Snapshots in the data directory of a node work too.
     file: PathBuf,
+    /// File with the output of `regent cluster recovery-key`; needed if the cluster had a store of homes.
+    #[arg(long, value_name = "FILE")]
+    recovery_key_file: Option<PathBuf>,
     /// Data directory for the new node. Must be empty or missing.
     #[arg(long, value_name = "DIR")]
     data: PathBuf,
@@ -143,7 +148,7 @@ pub(crate) async fn backup(client: &Client, args: BackupArgs, format: Format) ->
         client.clone()
     };
     if let Some(mut stream) = open_stream(output)? {
-        let size = download(&client, &mut stream, output).await?;
+        let size = download(&client, None, &mut stream, output).await?;
         output::note(&format!(
             "wrote {size} bytes; verify them with `regent cluster restore --dry-run`"
         ));
@@ -163,10 +168,13 @@ pub(crate) async fn backup(client: &Client, args: BackupArgs, format: Format) ->
         .tempfile_in(folder)
         .with_context(|| format!("cannot create a file in {}", folder.display()))?;
     let write_failed = || format!("cannot write {}", output.display());
-    let size = download(&client, &mut temporary, output).await?;
+    // A key for this one download verifies the file, so the recovery key need not be on this machine.
+    let key = encryption::new_key();
+    let size = download(&client, Some(&key), &mut temporary, output).await?;
     temporary.as_file().sync_all().with_context(write_failed)?;
-    let info = BackupInfo::read(temporary.path())
-        .context("the downloaded backup is incomplete; no file was created")?;
+    let info = encryption::read(temporary.path(), temporary.reopen()?, Some(&key))
+        .context("the downloaded backup is incomplete; no file was created")?
+        .info();
     temporary
         .persist_noclobber(output)
         .map_err(|error| error.error)
@@ -189,9 +197,14 @@ pub(crate) async fn backup(client: &Client, args: BackupArgs, format: Format) ->
 }
 
 /// Writes a backup to `file` while it is downloaded. Returns its size.
-async fn download(client: &Client, file: &mut impl Write, path: &Path) -> anyhow::Result<usize> {
+async fn download(
+    client: &Client,
+    key: Option<&RecoveryKey>,
+    file: &mut impl Write,
+    path: &Path,
+) -> anyhow::Result<usize> {
     let write_failed = || format!("cannot write {}", path.display());
-    let mut chunks = client.backup().await?;
+    let mut chunks = client.backup(key.map(encryption::recipient_of)).await?;
     let mut size = 0;
     loop {
         let next = tokio::time::timeout(DOWNLOAD_IDLE_TIMEOUT, chunks.next()).await;
@@ -221,27 +234,23 @@ fn open_stream(path: &Path) -> anyhow::Result<Option<Box<dyn Write>>> {
     Ok(Some(Box::new(file)))
 }
 
-/// Copies a backup from standard input or a pipe, which can be read only once, to a file next to the new data directory.
-/// Returns `None` for a regular file.
-fn copy_stream(backup: &Path, data: &Path) -> anyhow::Result<Option<tempfile::NamedTempFile>> {
-    if backup.is_file() || !(input::is_standard(backup) || backup.exists()) {
-        return Ok(None);
-    }
-    let copy = || {
-        let mut copy = tempfile::NamedTempFile::new_in(parent(data))?;
-        std::io::copy(&mut input::open(backup)?, &mut copy)?;
-        std::io::Result::Ok(copy)
+/// Reads a file with a recovery key.
+fn read_key(file: &Path) -> anyhow::Result<RecoveryKey> {
+    let invalid = || {
+        UsageError(format!(
+            "{} contains no valid recovery key: expected the line from `regent cluster recovery-key`, AGE-SECRET-KEY-PQ-1...",
+            file.display()
+        ))
     };
-    let copy =
-        copy().with_context(|| format!("cannot copy {} to {}", backup.display(), parent(data).display()))?;
-    Ok(Some(copy))
+    Ok(encryption::parse_key(&secrets::read(file)?).ok_or_else(invalid)?)
 }
 
 /// Creates a new cluster from a backup.
 pub(crate) async fn restore(args: RestoreArgs, format: Format) -> anyhow::Result<()> {
-    let copy = copy_stream(&args.file, &args.data)?;
-    let file = copy.as_ref().map_or(args.file.as_path(), |copy| copy.path());
-    let info = BackupInfo::read(file)?;
+    let key = args.recovery_key_file.as_deref().map(read_key).transpose()?;
+    let file = input::open(&args.file).with_context(|| format!("cannot open {}", args.file.display()))?;
+    let backup = encryption::read(&args.file, file, key.as_ref())?;
+    let info = backup.info();
     if args.dry_run {
         return print(format, &ContentRecord::new(&info), || {
             output::line(format!(
@@ -251,8 +260,9 @@ pub(crate) async fn restore(args: RestoreArgs, format: Format) -> anyhow::Result
             ))
         });
     }
-    let (founder, terms) = args.new.parse(args.data)?;
-    let founded = recovery::restore(file, &founder, &terms).await?;
+    let (founder, mut terms) = args.new.parse(args.data)?;
+    terms.recovery_key = key;
+    let founded = recovery::restore(&backup, &founder, &terms).await?;
     print(format, &NewClusterRecord::new(&founded), || {
         print_new_cluster(&founded, &founder, &args.new)
     })
@@ -345,6 +355,7 @@ impl NewClusterArgs {
             keep_tokens: self.keep_tokens,
             old_cluster_is_dead: self.old_cluster_is_dead,
             admin_token,
+            recovery_key: None,
         };
         Ok((founder, terms))
     }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 #[cfg(doc)]
 use regent_types::Code;
-use regent_types::cluster::{Cluster, Join, JoinResponse, Transfer, Version};
+use regent_types::cluster::{Cluster, Join, JoinResponse, RecoveryKey, Transfer, Version};
 use regent_types::{NodeId, Revision};
 
 use crate::request::{ApiRequest, RetryPolicy};
@@ -47,12 +47,25 @@ impl Client {
     }
 
     /// Downloads a backup of the cluster. Verify the complete file with `regent cluster restore --dry-run`, because
-    /// the stream can end early.
+    /// the stream can end early. An encrypted backup also opens with the key of `recipient`, which is from `age-keygen -pq`.
     ///
     /// # Errors
     /// [`Code::Forbidden`] for callers other than admins; [`Code::Busy`] if too many backups are in progress.
-    pub async fn backup(&self) -> Result<BoxStream<'static, Result<Bytes, Error>>, Error> {
-        self.download(&ApiRequest::get(["cluster", "backup"])).await
+    pub async fn backup(
+        &self,
+        recipient: Option<String>,
+    ) -> Result<BoxStream<'static, Result<Bytes, Error>>, Error> {
+        let query = recipient.map(|recipient| ("recipient", recipient));
+        self.download(&ApiRequest::get(["cluster", "backup"]).query(query))
+            .await
+    }
+
+    /// Returns the key that opens all backups and saves of the cluster.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for callers other than admins; [`Code::WrongState`] if the cluster has never had a store.
+    pub async fn recovery_key(&self) -> Result<RecoveryKey, Error> {
+        self.fetch(ApiRequest::get(["cluster", "recovery-key"])).await
     }
 
     /// Adds a new node to the cluster. This client must authenticate with a join token.

@@ -12,24 +12,21 @@ mod recovery;
 #[cfg(test)]
 mod tests;
 
-use std::path::Path;
-
 pub use self::error::OfflineError;
 pub use self::new_cluster::{FirstMember, RestoreOptions, RestoredCluster};
 pub use self::recovery::{Position, RecoveryCandidate, RecoveryCandidates};
-use crate::backup;
+use crate::backup::Backup;
 
 /// Creates a new cluster with one member from a backup.
 ///
 /// # Errors
-/// The backup is damaged, the target folder is not empty, or a file operation failed. No new folder is
+/// The target folder is not empty, or a file operation failed. No new folder is
 /// created.
 pub async fn restore(
-    backup: &Path,
+    backup: &Backup,
     founder: &FirstMember,
     terms: &RestoreOptions,
 ) -> Result<RestoredCluster, OfflineError> {
     new_cluster::check_target(&founder.data)?;
-    let (meta, state) = backup::load(backup)?;
-    new_cluster::create(founder, terms, &state, meta.last_log_id, 0).await
+    new_cluster::create(founder, terms, &backup.state, backup.meta.last_log_id, 0).await
 }

@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use crate::cluster::ClusterHandle;
 use crate::options::{BackupSchedule, millis};
 use crate::readiness::Readiness;
+use crate::recovery::encryption;
 
 /// Maximum interval between checks of the directory. A backup is late by at most this much.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_mins(1);
@@ -183,7 +184,7 @@ fn write(
         .mode(0o600)
         .open(&partial)?;
     let mut output = BufWriter::with_capacity(1 << 20, StoppableFile { file, stop });
-    let written = backup.write_to(&mut output).and_then(|()| output.flush());
+    let written = encryption::write(backup, None, &mut output).and_then(|()| output.flush());
     let synced = written.and_then(|()| output.get_ref().file.sync_all());
     let renamed = synced.and_then(|()| {
         let path = directory.join(format!("{name}.{BACKUP_EXTENSION}"));

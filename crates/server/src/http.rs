@@ -143,6 +143,7 @@ fn routes() -> OpenApiRouter<AppState> {
         .routes(routes!(events::watch))
         .routes(routes!(cluster::get))
         .routes(routes!(cluster::transfer))
+        .routes(routes!(backup::recovery_key))
         .routes(routes!(cluster::unfreeze))
         .routes(routes!(history::get))
         .routes(routes!(backup::get))

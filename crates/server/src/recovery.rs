@@ -1,10 +1,13 @@
 //! Offline operations on data directories, for `regent cluster restore` and `regent cluster recover`.
 
+pub mod encryption;
+
 pub use regent_raft::offline::{
     FirstMember, OfflineError, Position, RecoveryCandidate, RecoveryCandidates, RestoreOptions,
     RestoredCluster, restore,
 };
 pub use regent_raft::{BackupInfo, SnapshotError};
+pub use regent_state::record::RecoveryKey;
 pub use regent_state::revision_at;
 use regent_types::TokenId;
 

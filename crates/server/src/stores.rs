@@ -367,11 +367,14 @@ impl HomeStore {
         Ok(written.map(drop)?)
     }
 
-    /// Returns the folders that are named `HOME-REVISION-CLUSTER`. The status must not advise deleting others, such as `log`.
+    /// Returns the folders that are named `HOME-FIRST-REVISION-CLUSTER`. The status must not advise deleting others, such as `log`.
     pub(crate) async fn repositories(&self) -> object_store::Result<Vec<RepositoryId>> {
         let is_repository = |name: &&str| match name.split('-').collect::<Vec<_>>()[..] {
-            [home, revision, cluster] => {
-                home.parse::<u64>().and(revision.parse::<u64>()).is_ok() && cluster.len() == CLUSTER_ID_CHARS
+            [home, first, revision, cluster] => {
+                [home, first, revision]
+                    .iter()
+                    .all(|number| number.parse::<u64>().is_ok())
+                    && cluster.len() == CLUSTER_ID_CHARS
             }
             _ => false,
         };
@@ -448,7 +451,7 @@ mod tests {
 
     #[tokio::test]
     async fn other_folders_are_no_repositories() {
-        let (folder, own) = (tempfile::tempdir().unwrap(), "15-20-29873d11259a8d9d");
+        let (folder, own) = (tempfile::tempdir().unwrap(), "15-20-31-29873d11259a8d9d");
         for name in ["log", "2026-01-31", own] {
             std::fs::create_dir(folder.path().join(name)).unwrap();
         }

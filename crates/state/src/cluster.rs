@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use crate::level::FIRST_LEVEL;
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
-use crate::record::{Cluster, ClusterFields, Quota, Restored, Role, UserFields};
+use crate::record::{Cluster, ClusterFields, Quota, RecoveryKey, Restored, Role, UserFields};
+use crate::state::State;
 use crate::store::tables::{AnyRecord, EventKind};
 use crate::store::txn::Txn;
 use crate::templates::builtin;
@@ -16,6 +17,7 @@ use crate::users::{self, CreateUser};
 use crate::{members, tokens};
 
 pub(crate) mod record;
+mod recovery_key;
 
 /// Arguments of [`Operation::InitCluster`](crate::Operation::InitCluster).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,6 +41,21 @@ pub enum AuditedRequest {
     Promote(NodeId),
     /// A backup.
     Backup,
+    /// A read of the recovery key.
+    RecoveryKey,
+}
+
+impl State {
+    /// Returns the recovery key, or `None` if the cluster has never had a store.
+    pub fn recovery_key(&self) -> Option<&RecoveryKey> {
+        self.cluster()?.recovery_key.as_ref()
+    }
+
+    /// Returns true if the cluster has a recovery key that no admin has asked for.
+    pub fn has_unfetched_key(&self) -> bool {
+        self.cluster()
+            .is_some_and(|cluster| cluster.recovery_key.is_some() && !cluster.is_key_fetched)
+    }
 }
 
 /// Initializes the cluster: its id, first admin and built-in templates.
@@ -60,6 +77,8 @@ pub(crate) fn init(txn: &mut Txn<'_>, op: &InitCluster) -> Applied {
     txn.put_without_event(Cluster {
         id: op.cluster_id.clone(),
         feature_level: FIRST_LEVEL,
+        recovery_key: None,
+        is_key_fetched: false,
         optional: ClusterFields::default(),
     });
     if let Some(token) = &op.token {
@@ -77,12 +96,9 @@ pub(crate) fn raise_level(txn: &mut Txn<'_>, feature_level: u32) -> Applied {
     if feature_level <= txn.state().feature_level() {
         return Ok(Outcome::Stale);
     }
-    let id = find(txn).id.clone();
-    txn.put_without_event(Cluster {
-        id,
-        feature_level,
-        optional: ClusterFields::default(),
-    });
+    let mut cluster = Cluster::clone(&find(txn));
+    cluster.feature_level = feature_level;
+    txn.put_without_event(cluster);
     Ok(Outcome::Done)
 }
 
@@ -99,6 +115,17 @@ pub(crate) fn audit_request(txn: &mut Txn<'_>, request: &AuditedRequest) -> Appl
             txn.authorize(Permission::PromoteMember)?;
             let member = AnyRecord::Member(Arc::new(members::find(txn, *id)?));
             txn.emit(EventKind::MemberPromotionRequested, member, "");
+        }
+        AuditedRequest::RecoveryKey => {
+            txn.authorize(Permission::ReadRecoveryKey)?;
+            let mut cluster = Cluster::clone(&find(txn));
+            if cluster.recovery_key.is_none() {
+                let why =
+                    "the cluster has no recovery key yet; it gets one when a node starts with --home-store";
+                return Err(Rejection::WrongState(why.to_owned()));
+            }
+            cluster.is_key_fetched = true;
+            txn.put(EventKind::ClusterRecoveryKeyRead, cluster);
         }
         AuditedRequest::Backup => {
             txn.authorize(Permission::TakeBackup)?;

@@ -18,7 +18,7 @@ use crate::level::{FIRST_LEVEL, LATEST_LEVEL, UnsupportedLevel, check_level};
 use crate::meta::{Caller, Idempotency, Leadership};
 use crate::outcome::Applied;
 use crate::record::{
-    Audience, Capacity, IdentityProvider, Password, Quota, Role, Scheduling, Store, WaiterLocation,
+    Audience, Capacity, IdentityProvider, Quota, RecoveryKey, Role, Scheduling, Store, WaiterLocation,
 };
 use crate::store::codec::{self, CodecError};
 use crate::store::txn::Txn;
@@ -368,14 +368,14 @@ pub enum Operation {
         bytes: u64,
     },
     /// Records the store of a member, or that it has none.
-    SetStore { node: NodeId, store: Option<Store> },
-    /// Gives an agent a repository for its next save of a home.
-    PrepareSave {
-        agent: AgentId,
-        home: HomeId,
-        /// Used if the home has none yet.
-        password: Password,
+    SetStore {
+        node: NodeId,
+        store: Option<Store>,
+        /// Used if the cluster has no recovery key yet.
+        new_key: Option<RecoveryKey>,
     },
+    /// Gives an agent a repository for its next save of a home.
+    PrepareSave { agent: AgentId, home: HomeId },
     /// Applies the result of a save, a restore or the removal of a copy.
     ReportJob(ReportJob),
     /// Continues the move or repair of a home.
@@ -490,12 +490,10 @@ impl Operation {
                 home,
                 bytes,
             } => homes::measured(txn, agent, *epoch, *home, *bytes),
-            Self::SetStore { node, store } => homes::saves::stores::set(txn, *node, store.as_ref()),
-            Self::PrepareSave {
-                agent,
-                home,
-                password,
-            } => homes::saves::jobs::prepare(txn, agent, *home, password),
+            Self::SetStore { node, store, new_key } => {
+                homes::saves::stores::set(txn, *node, store.as_ref(), new_key.as_ref())
+            }
+            Self::PrepareSave { agent, home } => homes::saves::jobs::prepare(txn, agent, *home),
             Self::ReportJob(op) => sessions::homes::report_job(txn, op),
             Self::ReviewHome(id) => sessions::transfers::review(txn, *id),
             Self::RequestSave(path, request) => sessions::homes::request_save(txn, path, request),

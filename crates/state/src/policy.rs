@@ -108,6 +108,7 @@ pub enum Permission<'a> {
     PromoteMember,
     RemoveMember,
     TakeBackup,
+    ReadRecoveryKey,
     Unfreeze,
 }
 
@@ -466,6 +467,7 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
         P::PromoteMember => admin(false, "promote members"),
         P::RemoveMember => admin(false, "remove members"),
         P::TakeBackup => admin(false, "take backups"),
+        P::ReadRecoveryKey => admin(false, "read the recovery key"),
         P::Unfreeze => admin(false, "end the wait after a restore"),
     }
 }

@@ -28,7 +28,8 @@ use crate::leases::queue;
 use crate::meta::{Leadership, Meta};
 use crate::outcome::Outcome;
 use crate::record::{
-    Cluster, ClusterFields, Lease, Member, MemberFields, Restored, RestoredFields, Role, Subject, User,
+    Cluster, ClusterFields, Lease, Member, MemberFields, RecoveryKey, Restored, RestoredFields, Role,
+    Subject, User,
 };
 use crate::sessions::{exclusive, hosts};
 use crate::state::State;
@@ -79,6 +80,8 @@ pub struct RestorePlan {
     pub old_cluster_is_dead: bool,
     /// Id and SHA-256 of a new admin token.
     pub admin_token: Option<(TokenId, [u8; 32])>,
+    /// Recovery key that the operator has passed. Used if the state is from before the first store.
+    pub recovery_key: Option<RecoveryKey>,
 }
 
 /// Reason why a state cannot be restored.
@@ -187,6 +190,8 @@ fn set_identity(txn: &mut Txn<'_>, old: &Cluster, plan: &RestorePlan, state_revi
     txn.put_without_event(Cluster {
         id: plan.cluster.clone(),
         feature_level: old.feature_level,
+        recovery_key: old.recovery_key.clone().or_else(|| plan.recovery_key.clone()),
+        is_key_fetched: old.is_key_fetched || plan.recovery_key.is_some(),
         optional: ClusterFields::default(),
     });
     let restored = Restored {

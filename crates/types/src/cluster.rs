@@ -184,3 +184,11 @@ pub struct MetricSample {
 pub const INDEX_HEADER: &str = "x-regent-index";
 /// Response header with the id of the request (`X-Request-Id`), which also appears in the logs of the node.
 pub const REQUEST_ID_HEADER: &str = "x-request-id";
+
+/// Response to `GET /cluster/recovery-key`.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RecoveryKey {
+    /// Secret key in the format of `age`.
+    pub key: String,
+}

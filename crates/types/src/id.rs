@@ -254,7 +254,7 @@ text_id!(
     |t| t.len() == 64 && consists_of(t, &const { alphabet(b"0123456789abcdef") })
 );
 text_id!(
-    /// Id of a repository, and the name of its folder in a store: `HOME-REVISION-CLUSTER`.
+    /// Id of a repository, and the name of its folder in a store: `HOME-FIRST-REVISION-CLUSTER`.
     RepositoryId, "repository id",
     "1 to 128 letters, digits, `.`, `_` or `-`, beginning with a letter or digit",
     "^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$",

@@ -165,6 +165,14 @@ pub enum ExportForm {
     Listing,
 }
 
+impl RepositoryId {
+    /// Returns `HOME-FIRST`. The repositories of a series share their password, and `FIRST` is the revision of the first one.
+    pub fn series(&self) -> &str {
+        let id = self.as_str();
+        id.match_indices('-').nth(1).map_or(id, |(end, _)| &id[..end])
+    }
+}
+
 /// A repository with its password.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

@@ -3,6 +3,7 @@
 #
 #   data.tar.gz     data folder of one of two voters: a snapshot, and log entries with all records
 #   state.backup    backup of the same state
+#   recovery-key    key of that backup
 #   data.json       responses of the API for that state, by path
 #   restored.json   the part of these responses that neither a restore nor time changes
 #
@@ -156,6 +157,7 @@ await leases/jobs%2Fnightly '.candidates | length == 1'
 write POST agents/worker/commands '{"action": "unknown"}'
 await "commands/$(jq -r .commandId response)" '.status == "failed"'
 
+"$regent" cluster recovery-key >"$out/recovery-key"
 kill -9 "$second"
 await users '.code == "no_quorum"'
 "$regent" cluster backup --stale "$out/state.backup"

@@ -19,6 +19,12 @@ const REMOVE_HELP: &str = "\
 The node ID of a removed member cannot be used again. Fails if the remaining members would have
 no quorum. If the node still runs, the command first waits until other stores have its saves.";
 
+const RECOVERY_KEY_HELP: &str = "\
+The key never changes. Keep it secret, and outside of the cluster, for example in a password manager.
+
+Example:
+  (umask 077; regent cluster recovery-key > recovery.key)";
+
 /// Interval at which a removal is requested again while saves are being copied.
 const REMOVE_INTERVAL: std::time::Duration = std::time::Duration::from_secs(2);
 
@@ -56,6 +62,9 @@ pub(crate) enum Command {
         #[arg(long, value_name = "ID")]
         to: Option<NodeId>,
     },
+    /// Print the key that opens all backups, and the saves of all homes.
+    #[command(after_help = RECOVERY_KEY_HELP)]
+    RecoveryKey,
     /// Write a backup of the complete cluster state to a file.
     Backup(BackupArgs),
     /// Create a new single-node cluster from a backup.
@@ -123,6 +132,13 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
         Command::Remove { id, force: false } => show(&remove(client, id).await?, format),
         Command::Transfer { to } => show(&client.transfer_leadership(to).await?, format),
         Command::Unfreeze { .. } => show(&client.unfreeze().await?, format),
+        Command::RecoveryKey => {
+            let key = client.recovery_key().await?;
+            match format {
+                Format::Json | Format::Yaml => output::document(format, &key),
+                Format::Table | Format::Name => Ok(output::line(key.key)?),
+            }
+        }
         Command::Backup(args) => recovery::backup(client, args, format).await,
         Command::Restore(_) | Command::Recover(_) => {
             unreachable!("handled without a cluster")

@@ -214,7 +214,7 @@ async fn error_responses_take_precedence_over_refused_connections() {
     let alone = ScriptedNode::start((0..100).map(|_| problem(Code::NoQuorum))).await;
     let client = client(&[&alone.url, &stopped_node().await]).with_timeout(Duration::from_secs(4));
     assert_eq!(client.cluster().await.unwrap_err().code(), Some(Code::NoQuorum));
-    let refused = client.backup().await.err().expect("a backup needs a quorum");
+    let refused = client.backup(None).await.err().expect("a backup needs a quorum");
     assert_eq!(refused.code(), Some(Code::NoQuorum));
     let program = ExecRequest {
         command: vec!["true".to_owned()],
@@ -229,7 +229,7 @@ async fn error_responses_take_precedence_over_refused_connections() {
 async fn download_from_a_frozen_node_times_out() {
     let frozen = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", frozen.local_addr().unwrap());
-    let error = client(&[&url]).backup().await.err().unwrap();
+    let error = client(&[&url]).backup(None).await.err().unwrap();
     assert_eq!(error.code(), Some(Code::NotServing), "{error}");
 }
 

@@ -11,6 +11,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use openraft::storage::RaftLogStorage;
+use regent_state::record::RecoveryKey;
 use regent_state::{RestorePlan, State};
 use regent_types::{ClusterId, NodeId, Revision, TokenId};
 
@@ -56,6 +57,8 @@ pub struct RestoreOptions {
     pub old_cluster_is_dead: bool,
     /// Token of a new administrator: its id and the SHA-256 hash of its secret.
     pub admin_token: Option<(TokenId, [u8; 32])>,
+    /// Recovery key that the operator has passed. Used if the state is from before the first store.
+    pub recovery_key: Option<RecoveryKey>,
 }
 
 /// A new cluster that was created by a restore or a recovery.
@@ -126,6 +129,7 @@ pub(super) async fn create(
         keep_tokens: terms.keep_tokens,
         old_cluster_is_dead: terms.old_cluster_is_dead,
         admin_token: terms.admin_token.clone(),
+        recovery_key: terms.recovery_key.clone(),
     })?;
     let meta = SnapshotMeta {
         last_log_id: Some(start),

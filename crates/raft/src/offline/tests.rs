@@ -10,7 +10,7 @@ use regent_types::{ClusterId, NodeId, Revision, TemplateName};
 use tempfile::TempDir;
 
 use super::*;
-use crate::backup::BackupInfo;
+use crate::backup::Backup;
 use crate::config::{Entry, LeaderId, LogId, Member, Payload, TypeConfig, Vote};
 use crate::folder::DataFolder;
 use crate::log::{Log, LogError, ONE_SLED};
@@ -122,6 +122,7 @@ fn terms() -> RestoreOptions {
         keep_tokens: false,
         old_cluster_is_dead: false,
         admin_token: Some((regent_types::TokenId::new("fresh").unwrap(), [9; 32])),
+        recovery_key: None,
     }
 }
 
@@ -308,23 +309,17 @@ async fn restoring_damaged_backup_creates_no_folder() {
             "empty" => damaged.clear(),
             _ => damaged.push(0),
         }
-        fs::write(&file, &damaged).unwrap();
-        let refused = restore(&file, &founder, &terms()).await.unwrap_err();
+        let refused = Backup::read(&file, &damaged[..]).err().unwrap();
         let text = refused.to_string();
         assert!(
             text.contains("damaged") && text.contains("a.backup"),
             "{damage}: {text}"
         );
-        assert!(!data.exists());
-        assert!(BackupInfo::read(&file).is_err());
     }
-    fs::write(&file, &bytes).unwrap();
-    assert_eq!(
-        BackupInfo::read(&file).unwrap().cluster,
-        Some(ClusterId::new("test").unwrap())
-    );
+    let backup = Backup::read(&file, &bytes[..]).unwrap();
+    assert_eq!(backup.info().cluster, Some(ClusterId::new("test").unwrap()));
     fs::create_dir(&data).unwrap();
-    restore(&file, &founder, &terms()).await.unwrap();
-    let refused = restore(&file, &founder, &terms()).await.unwrap_err();
+    restore(&backup, &founder, &terms()).await.unwrap();
+    let refused = restore(&backup, &founder, &terms()).await.unwrap_err();
     assert!(matches!(refused, OfflineError::NotEmpty(_)), "{refused}");
 }

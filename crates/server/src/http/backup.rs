@@ -1,4 +1,4 @@
-//! Streams a backup of the whole state at one revision, with bounded memory.
+//! Streams a backup of the whole state at one revision, with bounded memory, and serves the key that opens it.
 //!
 //! The file ends with a checksum over its content, which the reader verifies. An interrupted stream therefore
 //! cannot be mistaken for a complete backup, even if HTTP does not report the interruption.
@@ -6,21 +6,26 @@
 use std::io::{self, BufWriter, Write};
 use std::time::Duration;
 
+use age::pq::Recipient;
 use axum::body::Body;
-use axum::http::{HeaderValue, header};
+use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::Response;
 use bytes::Bytes;
 use regent_raft::Backup;
 use regent_state::Permission;
 use regent_state::operation::AuditedRequest;
-use regent_types::Code;
+use regent_types::cluster::RecoveryKey;
+use regent_types::{Code, Revision};
+use serde::Deserialize;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc};
+use utoipa::IntoParams;
 
 use crate::api::error::{ApiError, Result};
 use crate::api::openapi::{Binary, WriteProblems};
-use crate::api::query::{Consistency, Query, Read};
+use crate::api::query::{Consistency, NoQuery, Query, Read};
 use crate::api::response;
+use crate::recovery::encryption;
 use crate::request::ReadRequest;
 
 /// Concurrent backups per process. Each occupies a thread and keeps an old state in memory.
@@ -37,19 +42,68 @@ const STALE_AUDIT_TIMEOUT: Duration = Duration::from_secs(3);
 /// `Retry-After` in seconds when too many backups are in progress.
 const RETRY_AFTER: u64 = 10;
 
+/// Query of `GET /cluster/backup`.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct BackupQuery {
+    /// `stale` reads the state of this node, even without a quorum.
+    #[serde(default)]
+    #[param(inline)]
+    consistency: Consistency,
+    /// Minimum revision of the backup.
+    min_index: Option<Revision>,
+    /// Public key from `age-keygen -pq` for which the backup is also encrypted, so that the caller can verify it.
+    recipient: Option<String>,
+}
+
+/// Get the recovery key
+///
+/// The key opens all backups, and all saves in the stores. An event records the request. Answers 409 if the cluster has never had a
+/// store. Requires the role admin.
+#[utoipa::path(get, path = "/api/v1/cluster/recovery-key", tag = "cluster", operation_id = "getRecoveryKey",
+    responses((status = 200, description = "The key", body = RecoveryKey), WriteProblems))]
+pub(super) async fn recovery_key(
+    request: ReadRequest,
+    Query(NoQuery {}): Query<NoQuery>,
+) -> Result<Response> {
+    request
+        .view(Read::default())
+        .await?
+        .authorize(Permission::ReadRecoveryKey)?;
+    request.audit(AuditedRequest::RecoveryKey).await?;
+    let view = request.app().read().await?;
+    let key = view
+        .state
+        .recovery_key()
+        .expect("the log rejects the request without a key");
+    Ok(response::json(
+        StatusCode::OK,
+        view.revision,
+        &RecoveryKey { key: key.0.clone() },
+    ))
+}
+
 /// Download a backup
 ///
 /// Streams the whole state. By default it contains every write acknowledged before the request. With
-/// `consistency=stale` it contains the state of this node, which works without a quorum. The backup contains
-/// password hashes. An event records the request. Requires the role admin.
+/// `consistency=stale` it contains the state of this node, which works without a quorum. It is encrypted with the
+/// recovery key if the cluster has one. An event records the request. Requires the role admin.
 #[utoipa::path(get, path = "/api/v1/cluster/backup", tag = "cluster", operation_id = "downloadBackup",
-    params(Read),
+    params(BackupQuery),
     responses((status = 200, description = "Backup file for `regent cluster restore`", body = inline(Binary),
         content_type = "application/octet-stream"), WriteProblems))]
-pub(super) async fn get(request: ReadRequest, Query(read): Query<Read>) -> Result<Response> {
+pub(super) async fn get(request: ReadRequest, Query(query): Query<BackupQuery>) -> Result<Response> {
+    let read = Read {
+        consistency: query.consistency,
+        min_index: query.min_index,
+    };
     let is_stale = read.consistency == Consistency::Stale;
     let snapshot = request.view(read).await?;
     snapshot.authorize(Permission::TakeBackup)?;
+    let recipient = query.recipient.map(|text| text.parse::<Recipient>()).transpose();
+    let recipient =
+        recipient.map_err(|_| ApiError::field("recipient", "must be a public key from `age-keygen -pq`"))?;
     let Some(cluster) = snapshot.view.state.cluster_id() else {
         return Err(crate::api::error::not_serving(
             "the cluster is not initialised yet",
@@ -72,7 +126,7 @@ pub(super) async fn get(request: ReadRequest, Query(read): Query<Read>) -> Resul
     let (sender, receiver) = mpsc::channel(MAX_CHUNKS);
     tokio::task::spawn_blocking(move || {
         let _permit = permit;
-        stream(&backup, &sender);
+        stream(&backup, recipient, &sender);
     });
     let chunks = futures::stream::unfold(receiver, async |mut receiver| {
         let chunk = receiver.recv().await?;
@@ -107,7 +161,7 @@ async fn try_audit(request: &ReadRequest) -> Result<()> {
 }
 
 /// Writes the backup. An error is sent as the last chunk, which aborts the response.
-fn stream(backup: &Backup, chunks: &mpsc::Sender<io::Result<Bytes>>) {
+fn stream(backup: &Backup, recipient: Option<Recipient>, chunks: &mpsc::Sender<io::Result<Bytes>>) {
     let mut output = BufWriter::with_capacity(
         CHUNK_BYTES,
         ChunkWriter {
@@ -115,7 +169,7 @@ fn stream(backup: &Backup, chunks: &mpsc::Sender<io::Result<Bytes>>) {
             runtime: Handle::current(),
         },
     );
-    let written = backup.write_to(&mut output).and_then(|()| output.flush());
+    let written = encryption::write(backup, recipient, &mut output).and_then(|()| output.flush());
     // Discards buffered bytes of an incomplete file.
     drop(output.into_parts());
     if let Err(error) = written {

@@ -114,6 +114,7 @@ pub(super) async fn unfreeze(Query(NoQuery {}): Query<NoQuery>, request: WriteRe
 pub(super) fn cluster_status(app: &AppState, view: &View) -> Cluster {
     let mut status = public_status(app, view);
     status.findings.extend(tolerance::findings(app, &view.state));
+    status.findings.extend(unfetched_key(app, &view.state));
     status
         .findings
         .extend(findings::of_sessions(&view.state, app.node().cluster_now()));
@@ -168,6 +169,17 @@ fn public_status(app: &AppState, view: &View) -> Cluster {
             })
             .collect(),
     }
+}
+
+/// Returns a warning if only the nodes have the recovery key.
+fn unfetched_key(app: &AppState, state: &State) -> Option<String> {
+    let cluster = state.cluster()?;
+    if cluster.recovery_key.is_none() || cluster.is_key_fetched || app.options().dev {
+        return None;
+    }
+    let warning = "only the nodes have the recovery key, so no backup and no save could be opened after their loss: an admin \
+                   must run `regent cluster recovery-key`, and keep its output outside of the cluster";
+    Some(warning.to_owned())
 }
 
 /// Returns a warning if sessions of different users share an agent without isolation.

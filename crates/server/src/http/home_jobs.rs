@@ -11,7 +11,7 @@ use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use regent_state::limits::cut;
 use regent_state::operation::{self, MirrorResult, ReportJob, ReportMirror};
-use regent_state::record::{Agent, Password, Repository};
+use regent_state::record::{Agent, Repository};
 use regent_state::{Caller, Leadership, Meta, Operation, Outcome, Permission};
 use regent_types::id::FileName;
 use regent_types::save::{HomeJob, HomeWorkList, JobReport, JobRequest, JobResult, POLL_SECONDS};
@@ -27,7 +27,6 @@ use crate::api::openapi::{Binary, ReadProblems, WriteProblems};
 use crate::api::query::{Name, Query, Read};
 use crate::api::{body, response};
 use crate::app::AppState;
-use crate::ids;
 use crate::request::{ReadRequest, WriteRequest};
 use crate::stores::mirrored::Mirrored;
 use crate::stores::{StoreError, hash_of};
@@ -135,15 +134,9 @@ pub(super) async fn begin_job(Name(agent): Name<AgentId>, request: WriteRequest)
                 "only the replica that leads agent {agent} gets its jobs"
             )));
         }
-        let password = Password(
-            [ids::random(), ids::random()]
-                .map(|bytes| format!("{:032x}", u128::from_le_bytes(bytes)))
-                .concat(),
-        );
         let prepare = Operation::PrepareSave {
             agent: agent.clone(),
             home,
-            password,
         };
         if propose_if_needed(&request, &view.state, prepare).await? > view.revision {
             view = request.app.read().await?;

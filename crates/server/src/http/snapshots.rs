@@ -158,7 +158,7 @@ pub(super) async fn home_key(
             stores.first().map_or("LOST-STORE", |(_, store)| &store.location),
             repository.id
         ),
-        password: repository.password.0.clone(),
+        password: view.state.password_of(&repository.id).unwrap_or_default(),
         save: save.id,
         nodes: stores.iter().map(|(node, _)| *node).collect(),
     };

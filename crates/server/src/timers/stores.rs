@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::mirrors;
 use crate::cluster::ClusterHandle;
 use crate::leader::node_info::machine;
+use crate::recovery::encryption;
 use crate::stores::HomeStore;
 
 /// Intervals of the checks. Requests to a bucket can cost money.
@@ -83,9 +84,11 @@ impl Watch<'_> {
             None => None,
         };
         if own.as_ref() != recorded(node.id()) {
+            let needs_key = view.state.recovery_key().is_none();
             self.propose(Operation::SetStore {
                 node: node.id(),
                 store: own,
+                new_key: needs_key.then(encryption::new_key),
             })
             .await;
         }
@@ -101,6 +104,7 @@ impl Watch<'_> {
                 self.propose(Operation::SetStore {
                     node: member.id,
                     store,
+                    new_key: None,
                 })
                 .await;
             }

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use regent_types::{ClusterId, Revision};
 
+pub use super::recovery_key::RecoveryKey;
 use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Deadline, Timestamp};
@@ -15,6 +16,10 @@ pub struct Cluster {
     pub id: ClusterId,
     /// Highest feature level that operations may use.
     pub feature_level: u32,
+    /// Created with the first store, and kept by each restore.
+    pub recovery_key: Option<RecoveryKey>,
+    /// True once an admin has asked for that key.
+    pub is_key_fetched: bool,
     /// Optional fields.
     pub optional: ClusterFields,
 }

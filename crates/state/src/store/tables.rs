@@ -273,6 +273,7 @@ event_kinds! {
     HomeAssigned = "home.assigned",
     HomeTrashed = "home.trashed",
     HomeUndeleted = "home.undeleted",
+    ClusterRecoveryKeyRead = "cluster.recovery_key_read",
 }
 
 /// A record with a table in the list.

@@ -23,6 +23,7 @@ pub(crate) fn plan(state: &State, at: u64) -> RestorePlan {
         keep_tokens: false,
         old_cluster_is_dead: false,
         admin_token: Some((TokenId::new("fresh").unwrap(), [9; 32])),
+        recovery_key: None,
     }
 }
 

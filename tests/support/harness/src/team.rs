@@ -24,6 +24,7 @@ pub struct Team {
     slots: Vec<Slot>,
     network: Network,
     folder: TempDir,
+    recovery_key: String,
 }
 
 /// An address, and the machine that has it.
@@ -58,6 +59,7 @@ impl Team {
             slots: slots.collect(),
             network,
             folder: tempfile::tempdir().unwrap(),
+            recovery_key: String::new(),
         };
         for n in 0..MACHINES {
             team.boot(n);
@@ -65,6 +67,11 @@ impl Team {
             team.write_secret(n, NODE_USER, "token", TOKEN);
             team.start_node(n);
         }
+        team.wait_for("cluster status", |status| {
+            status["findings"].to_string().contains("cluster recovery-key")
+        })
+        .await;
+        team.recovery_key = team.run("cluster recovery-key");
         team.protected().await;
         for n in 0..MACHINES {
             team.add_agent(n).await;

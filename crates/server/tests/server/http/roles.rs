@@ -165,6 +165,7 @@ GET /events?after=$start&kinds=template | of templates reserved for the owner | 
 GET /cluster
 GET /cluster/history
 GET /cluster/backup
+GET /cluster/recovery-key | | | 409
 POST /cluster/transfer | | {"to":1}
 POST /cluster/unfreeze | |
 POST /cluster/members | needs a join token | {"nodeId":2,"incarnation":"","peer":"a:1","http":"http://a"}

@@ -10,7 +10,7 @@ use super::{SavedHome, change, quota, snapshots, stores};
 use crate::limits::{DEFAULT_SAVE_INTERVAL_MS, MAX_SAVE_BYTES};
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
-use crate::record::{Folder, OldCopy, Password, Repository, Saves, Target};
+use crate::record::{Folder, OldCopy, Repository, Saves, Target};
 use crate::state::State;
 use crate::store::txn::Txn;
 
@@ -148,19 +148,21 @@ impl State {
             },
             user_id: home.record.user_id.unwrap_or_default(),
             duty,
-            repository: repository
-                .and_then(|id| self.repository(id))
-                .map(|repository| RepositoryKey {
-                    id: repository.id.clone(),
-                    password: repository.password.0.clone(),
-                    list: repository.head.list.clone(),
-                }),
+            repository: repository.and_then(|id| self.repository_key(id)),
             // Not those of the template: a new exclusion would drop files from homes that no one is looking at.
             exclude: saves.profile.rules.exclude.clone(),
             origin: Revision(0),
             max_bytes: MAX_SAVE_BYTES,
             urgent: saves.is_requested() || saves.target().is_some() || saves.requests.revert_to.is_some(),
         }
+    }
+
+    fn repository_key(&self, id: &RepositoryId) -> Option<RepositoryKey> {
+        Some(RepositoryKey {
+            id: id.clone(),
+            password: self.password_of(id)?,
+            list: self.repository(id)?.head.list.clone(),
+        })
     }
 
     /// Returns a repository if an agent may add files to it: its next save or rescue goes there.
@@ -191,7 +193,7 @@ impl State {
 }
 
 /// Gives an agent that is about to save a home a repository, unless its current one will do.
-pub(crate) fn prepare(txn: &mut Txn<'_>, agent: &AgentId, id: HomeId, password: &Password) -> Applied {
+pub(crate) fn prepare(txn: &mut Txn<'_>, agent: &AgentId, id: HomeId) -> Applied {
     txn.authorize(Permission::ConnectAgent(agent))?;
     let home = txn.state().saved_home(id).ok_or_else(outdated)?;
     let role = home.saves.role_of(agent).ok_or_else(outdated)?;
@@ -207,7 +209,7 @@ pub(crate) fn prepare(txn: &mut Txn<'_>, agent: &AgentId, id: HomeId, password: 
     let home = txn.state().saved_home(id).expect("making room deletes no home");
     if current.is_none_or(|id| !txn.state().takes_saves(id, &home.saves)) {
         is_changed |= change(txn, &home.saves, |txn, saves| {
-            let Some(repository) = stores::create(txn, &home, agent, password) else {
+            let Some(repository) = stores::create(txn, &home, agent) else {
                 return;
             };
             match saves.old_copies.get_mut(agent) {

@@ -13,13 +13,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use regent_types::{AgentId, HomeId, NodeId, RepositoryId, StoreId};
 
-use self::record::{Head, Password, Repository, RepositoryFields, Store};
+use self::record::{Head, Repository, RepositoryFields, Store};
 use super::SavedHome;
 use super::record::{Save, Saves};
 use crate::limits::{MAX_REPOSITORY_GROWTH, MIN_REPOSITORY_BYTES, STORE_REPLACE_TIMEOUT_MS};
 use crate::outcome::Applied;
 use crate::policy::Permission;
-use crate::record::Member;
+use crate::record::{Cluster, Member, RecoveryKey};
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
@@ -45,6 +45,11 @@ impl State {
     /// Returns a store, unless it is offline or no member has it.
     pub fn online_store(&self, id: &StoreId) -> Option<&Store> {
         self.online_stores().find(|store| store.id == *id)
+    }
+
+    /// Returns the password of a repository, or `None` if the cluster has never had a store.
+    pub fn password_of(&self, id: &RepositoryId) -> Option<String> {
+        Some(self.recovery_key()?.password(id))
     }
 
     /// Returns true if a store of the repository is online.
@@ -91,10 +96,23 @@ impl State {
     }
 }
 
-/// Records the store of a member.
-pub(crate) fn set(txn: &mut Txn<'_>, id: NodeId, store: Option<&Store>) -> Applied {
+/// Records the store of a member. The first one gives the cluster its recovery key.
+pub(crate) fn set(
+    txn: &mut Txn<'_>,
+    id: NodeId,
+    store: Option<&Store>,
+    new_key: Option<&RecoveryKey>,
+) -> Applied {
     txn.authorize(Permission::ActAsCluster)?;
     let mut member = Member::clone(txn.state().require(&id)?);
+    if let Some(cluster) = txn.state().cluster()
+        && cluster.recovery_key.is_none()
+        && store.is_some()
+    {
+        let mut cluster = Cluster::clone(cluster);
+        cluster.recovery_key = new_key.cloned();
+        txn.put_without_event(cluster);
+    }
     member.optional.store = store.cloned();
     if store.is_some_and(|store| store.problem.is_some()) {
         let deadline = txn.now().after(STORE_REPLACE_TIMEOUT_MS);
@@ -108,24 +126,23 @@ pub(crate) fn set(txn: &mut Txn<'_>, id: NodeId, store: Option<&Store>) -> Appli
 /// Creates a repository, unless no store is online. A home keeps its password,
 /// so that a key which was printed earlier opens its later repositories. A rescue gets its own, because its agent may never have
 /// had the home.
-pub(super) fn create(
-    txn: &mut Txn<'_>,
-    home: &SavedHome,
-    agent: &AgentId,
-    password: &Password,
-) -> Option<RepositoryId> {
-    let (state, saves) = (txn.state(), &home.saves);
+pub(super) fn create(txn: &mut Txn<'_>, home: &SavedHome, agent: &AgentId) -> Option<RepositoryId> {
+    let state = txn.state();
+    let saves = &home.saves;
     let is_rescue = saves.old_copies.contains_key(agent);
     let earlier = saves
         .repositories()
         .iter()
         .filter_map(|id| state.repository(id))
         .find(|earlier| !is_rescue && earlier.is_of(saves.id) && earlier.optional.is_exposed.is_none());
+    let series = match earlier {
+        Some(earlier) => earlier.id.series().to_owned(),
+        None => format!("{}-{}", saves.id, txn.revision()),
+    };
     let mut repository = Repository {
-        id: RepositoryId::new(format!("{}-{}-{}", saves.id, txn.revision(), state.cluster_id()?)).ok()?,
+        id: RepositoryId::new(format!("{series}-{}-{}", txn.revision(), state.cluster_id()?)).ok()?,
         mirrors: BTreeMap::new(),
         surplus: BTreeSet::new(),
-        password: earlier.map_or(password, |earlier| &earlier.password).clone(),
         homes: BTreeSet::new(),
         head: Head::default(),
         bytes: 0,

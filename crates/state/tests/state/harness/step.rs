@@ -19,7 +19,7 @@ use regent_state::operation::{
 };
 use regent_state::record::{
     AgentFields, Audience, Capacity, CapacityFields, HostLostPolicy, JoinScope, Labels, Manifest, Needs,
-    OptionFields, Password, Payload, Placement, PlacementFields, ProviderFields, Quota, QuotaFields,
+    OptionFields, Payload, Placement, PlacementFields, ProviderFields, Quota, QuotaFields, RecoveryKey,
     RestartPolicy, Role, Scheduling, SessionOptions, Store, StoreFields, Subject, TemplateFields,
     TemplateKind, TokenFields, UserFields, WaiterLocation,
 };
@@ -885,6 +885,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 Operation::SetStore {
                     node: NodeId(number(step.arg(0))),
                     store,
+                    new_key: Some(RecoveryKey("key".to_owned())),
                 },
                 true,
             )
@@ -893,7 +894,6 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
             Operation::PrepareSave {
                 agent: agent(step.arg(0)),
                 home: number(step.arg(1)).into(),
-                password: Password(format!("secret-{}", state.revision())),
             },
             true,
         ),

@@ -168,7 +168,10 @@ fn copy_beyond_the_limit_of_rescues_stays_and_is_reported() {
 fn only_a_rescue_and_a_new_owner_get_another_password() {
     let count = |world: &World| {
         let repositories = world.state.repositories();
-        let passwords: BTreeSet<_> = repositories.values().map(|one| &one.password.0).collect();
+        let passwords: BTreeSet<_> = repositories
+            .keys()
+            .map(|id| world.state.password_of(id))
+            .collect();
         (repositories.len(), passwords.len())
     };
     let mut world = start();

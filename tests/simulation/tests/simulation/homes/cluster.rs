@@ -138,6 +138,7 @@ impl Cluster {
             keep_tokens: true,
             old_cluster_is_dead: true,
             admin_token: None,
+            recovery_key: None,
         };
         self.state = backup.restored_as(&plan).unwrap();
     }

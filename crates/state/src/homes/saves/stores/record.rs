@@ -1,7 +1,6 @@
 //! Repositories, and the stores that have them. The log has only these pointers; the files are in the stores.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
 use regent_types::id::FileName;
 use regent_types::{HomeId, RepositoryId, Revision, StoreId, UserId};
@@ -12,7 +11,7 @@ use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Deadline};
 
-/// A repository in restic's format. It has no events, because it contains a password.
+/// A repository in restic's format. It has no events.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the names and types of most fields say everything")]
 pub struct Repository {
@@ -22,7 +21,6 @@ pub struct Repository {
     pub mirrors: BTreeMap<StoreId, Mirror>,
     /// Stores that have to delete their copy.
     pub surplus: BTreeSet<StoreId>,
-    pub password: Password,
     /// Homes that need it: the one that wrote it, and copies of that.
     pub homes: BTreeSet<HomeId>,
     /// Its last committed save.
@@ -100,16 +98,6 @@ impl Mirror {
     /// Returns true if it has all files of this many saves.
     pub fn has(&self, saves: u32) -> bool {
         !self.is_damaged && self.head.saves >= saves
-    }
-}
-
-/// Password of a repository, which `Debug` hides.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Password(pub String);
-
-impl fmt::Debug for Password {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("...")
     }
 }
 
