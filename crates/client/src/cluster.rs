@@ -5,7 +5,7 @@ use futures::stream::BoxStream;
 #[cfg(doc)]
 use regent_types::Code;
 use regent_types::cluster::{Cluster, Join, JoinResponse, RecoveryKey, Transfer, Version};
-use regent_types::{NodeId, Revision};
+use regent_types::{NodeId, Revision, StoreId};
 
 use crate::request::{ApiRequest, RetryPolicy};
 use crate::{Client, Error};
@@ -44,6 +44,15 @@ impl Client {
     /// [`Code::Forbidden`] for callers other than admins.
     pub async fn unfreeze(&self) -> Result<Cluster, Error> {
         self.fetch(ApiRequest::post(["cluster", "unfreeze"])).await
+    }
+
+    /// Stops waiting for a lost store after a restore.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for callers other than admins; [`Code::WrongState`] if the cluster has not waited for it.
+    pub async fn give_up_store(&self, id: &StoreId) -> Result<Cluster, Error> {
+        self.fetch(ApiRequest::post(["cluster", "stores", id.as_str(), "give-up"]))
+            .await
     }
 
     /// Downloads a backup of the cluster. Verify the complete file with `regent cluster restore --dry-run`, because

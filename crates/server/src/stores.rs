@@ -1,10 +1,11 @@
 //! This node's store of homes: a folder or an S3 bucket, with one folder for each repository.
 //!
 //! Nodes have no use for the key of a repository: they know its files only by their lists and hashes. `remote` reaches the stores
-//! of other nodes, and `mirrored` all stores of one repository.
+//! of other nodes, and `mirrored` all stores of one repository. `manifests` has the only files that change.
 //!
 //! Invariant: a file is complete and durable before its write succeeds. Only a repair replaces it, by one with the listed hash.
 
+pub(crate) mod manifests;
 pub(crate) mod mirrored;
 pub(crate) mod remote;
 
@@ -21,9 +22,11 @@ use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt as _, PutMode};
 use parking_lot::Mutex;
+use regent_state::State;
+use regent_state::record::Store;
 use regent_types::id::{FileHash, FileName};
 use regent_types::save::list::FileList;
-use regent_types::{RepositoryId, StoreId};
+use regent_types::{NodeId, RepositoryId, StoreId};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
@@ -56,6 +59,10 @@ pub(crate) struct HomeStore {
     next_write: tokio::sync::Mutex<Instant>,
     /// Id that the store had when this process last saw that it lacks no file.
     pub(crate) complete_as: Mutex<Option<StoreId>>,
+    /// Id that the store had when this process last saw that the log includes all its manifests.
+    pub(crate) adopted_as: Mutex<Option<StoreId>>,
+    /// Failure of the last work on its manifests.
+    pub(crate) manifest_error: Mutex<Option<String>>,
     /// Files that had the right hash at a recent read, with their times.
     verified: Mutex<VecDeque<ObjectMeta>>,
     has_failed_write: AtomicBool,
@@ -175,6 +182,8 @@ impl HomeStore {
             id: Mutex::default(),
             next_write: Instant::now().into(),
             complete_as: Mutex::default(),
+            adopted_as: Mutex::default(),
+            manifest_error: Mutex::default(),
             verified: Mutex::default(),
             has_failed_write: AtomicBool::new(false),
         })
@@ -251,6 +260,14 @@ impl HomeStore {
             }
         }
         Ok(Bytes::new())
+    }
+
+    /// Returns the record of this store if a node has to maintain it. Of the members that share a store, only the first one does.
+    pub(crate) fn maintained_by<'a>(&self, state: &'a State, node: NodeId) -> Option<&'a Store> {
+        let (first, store) = state
+            .stores()
+            .find(|(_, store)| store.problem.is_none() && self.has_id(&store.id))?;
+        (first == node).then_some(store)
     }
 
     pub(crate) fn has_id(&self, id: &StoreId) -> bool {

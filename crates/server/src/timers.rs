@@ -4,6 +4,7 @@
 //! the placement of queued sessions, and the removal of old records. Only the leader proposes them. Each operation is checked again when it is applied, so it is safe
 //! to derive them from a slightly older state.
 
+mod manifests;
 mod mirrors;
 mod placement;
 pub(crate) mod stores;

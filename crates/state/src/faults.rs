@@ -52,6 +52,8 @@ pub enum HomeFault {
     AnyFolderTrusted,
     /// A revert pushes the oldest save out of the history.
     RevertShortensHistory,
+    /// A restored cluster trusts its backup.
+    ManifestsIgnored,
 }
 
 impl Fault {

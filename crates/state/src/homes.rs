@@ -254,6 +254,7 @@ fn find_unused(
     txn.authorize(Permission::ListHomes(Some(&path.user)))?;
     let home = txn.state().find_home(path)?;
     txn.authorize(permission(home))?;
+    txn.state().require_recovered(home)?;
     require_unused(txn.state(), home)?;
     Ok(Home::clone(home))
 }

@@ -73,6 +73,8 @@ pub mod record {
 pub use actor::Identity;
 pub use event::{Event, EventId};
 pub use homes::saves::SavedHome;
+pub use homes::saves::manifests::{Manifest, ManifestJob, ManifestRecords};
+pub use homes::saves::stores::awaited::WAITS_FOR_STORES;
 pub use homes::saves::stores::mirrors::MirrorJob;
 pub use homes::saves::stores::placement::{Protection, StoreMap};
 pub use level::{FIRST_LEVEL, UnsupportedLevel, check_level, supported_level};

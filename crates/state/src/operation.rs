@@ -11,9 +11,10 @@ use serde::{Deserialize, Serialize};
 
 use regent_types::{
     AgentId, CandidateId, CommandId, Epoch, FencingToken, HomeId, HomeName, LeaseName, NodeId, Principal,
-    ProviderName, ReplicaName, RepositoryId, Revision, SessionName, TemplateName, TokenId, UserName,
+    ProviderName, ReplicaName, RepositoryId, Revision, SessionName, StoreId, TemplateName, TokenId, UserName,
 };
 
+use crate::homes::saves::manifests::Manifest;
 use crate::level::{FIRST_LEVEL, LATEST_LEVEL, UnsupportedLevel, check_level};
 use crate::meta::{Caller, Idempotency, Leadership};
 use crate::outcome::Applied;
@@ -400,6 +401,12 @@ pub enum Operation {
     TrashHome(HomePath),
     /// Takes a home out of the trash, possibly under a new name.
     UndeleteHome(HomePath, Option<HomeName>),
+    /// Applies a manifest that a former cluster has left in a store.
+    AdoptManifest(Manifest),
+    /// Ends the wait for a store whose manifests were adopted.
+    StoreRead(StoreId),
+    /// Ends the wait for a store that is lost.
+    GiveUpStore(StoreId),
 }
 
 impl Operation {
@@ -495,6 +502,9 @@ impl Operation {
             }
             Self::PrepareSave { agent, home } => homes::saves::jobs::prepare(txn, agent, *home),
             Self::ReportJob(op) => sessions::homes::report_job(txn, op),
+            Self::AdoptManifest(manifest) => sessions::homes::adopt_manifest(txn, manifest),
+            Self::StoreRead(store) => homes::saves::stores::awaited::read(txn, store),
+            Self::GiveUpStore(store) => homes::saves::stores::awaited::give_up(txn, store),
             Self::ReviewHome(id) => sessions::transfers::review(txn, *id),
             Self::RequestSave(path, request) => sessions::homes::request_save(txn, path, request),
             Self::ReportMirror(op) => homes::saves::stores::mirrors::report(txn, op),
@@ -635,6 +645,9 @@ impl Operation {
             | Self::RequestSave(..)
             | Self::ReportMirror(_)
             | Self::TrashHome(_)
+            | Self::AdoptManifest(_)
+            | Self::StoreRead(_)
+            | Self::GiveUpStore(_)
             | Self::UndeleteHome(..)
             | Self::ReviewRepositories(_)
             | Self::RetireMember { .. }

@@ -63,8 +63,14 @@ impl State {
             token.map(|(at, id)| (at, Expired::Token(id))),
             event.map(|(_, event)| (event.at.plus(EVENT_RETENTION_MS), Expired::OldestEvent)),
         ];
-        let (_, expired) = oldest.into_iter().flatten().find(|(at, _)| *at <= now)?;
-        Some(expired)
+        let mut due = oldest
+            .into_iter()
+            .flatten()
+            .filter(|(at, _)| *at <= now)
+            .map(|(_, expired)| expired);
+        // A store may show that a home was used again after the backup.
+        let deletes_files = |expired: &Expired| matches!(expired, Expired::Home(_) | Expired::Session(_));
+        due.find(|expired| !(self.awaits_stores() && deletes_files(expired)))
     }
 }
 

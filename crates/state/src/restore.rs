@@ -10,14 +10,14 @@
 //! - Exclusive sessions also wait for the longest host timeout.
 //! - All connections are closed. Agents cannot connect until leases are granted again, because a connection can lead.
 //! - Open commands fail, because they may be outdated.
-//! - Homes keep their ids, and their retention begins again.
+//! - Homes keep their ids, and their retention begins again. They wait until the stores have told their later saves.
 //! - API tokens are revoked unless the operator keeps them. Otherwise tokens that were revoked after the backup would
 //!   be valid again.
 //!
 //! The changes use a `Txn` like an operation, so indexes, usage, events and digest are updated. But there is no log
 //! entry: the new cluster starts from a snapshot of the result.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use regent_types::lease::MAX_TTL_MS;
@@ -29,7 +29,7 @@ use crate::meta::{Leadership, Meta};
 use crate::outcome::Outcome;
 use crate::record::{
     Cluster, ClusterFields, Lease, Member, MemberFields, RecoveryKey, Restored, RestoredFields, Role,
-    Subject, User,
+    StateVersion, Subject, User,
 };
 use crate::sessions::{exclusive, hosts};
 use crate::state::State;
@@ -194,6 +194,14 @@ fn set_identity(txn: &mut Txn<'_>, old: &Cluster, plan: &RestorePlan, state_revi
         is_key_fetched: old.is_key_fetched || plan.recovery_key.is_some(),
         optional: ClusterFields::default(),
     });
+    let base = match txn.state().restored() {
+        // The old cluster had not read all stores itself.
+        Some(earlier) if !earlier.awaited_stores.is_empty() => earlier.base.clone(),
+        Some(_) | None => StateVersion {
+            cluster: old.id.clone(),
+            revision: state_revision,
+        },
+    };
     let restored = Restored {
         cluster: plan.cluster.clone(),
         from,
@@ -201,6 +209,10 @@ fn set_identity(txn: &mut Txn<'_>, old: &Cluster, plan: &RestorePlan, state_revi
         revision: txn.revision(),
         state_revision,
         no_lease_before: (!plan.old_cluster_is_dead).then(|| now.after(LEASE_FREEZE_MS)),
+        base,
+        awaited_stores: txn.state().stores_to_await(),
+        finished_stores: BTreeSet::new(),
+        deleted_homes: BTreeSet::new(),
         optional: RestoredFields::default(),
     };
     txn.put(EventKind::ClusterRestored, restored);

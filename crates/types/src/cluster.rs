@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{ClusterId, NodeId, Revision, Time};
+use crate::{ClusterId, NodeId, Revision, StoreId, Time};
 
 /// Response to `GET /cluster`: the cluster as seen by the node that answers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,6 +43,9 @@ pub struct Cluster {
     /// Members that have a store for homes; absent if there is none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub home_stores: Vec<NodeId>,
+    /// Stores that a restored cluster has to read before its homes can be used.
+    #[serde(default)]
+    pub awaited_stores: Vec<StoreId>,
 }
 
 /// A member of the cluster as seen by the node that answers.

@@ -2,10 +2,10 @@
 
 use clap::Subcommand;
 use regent_client::Client;
-use regent_types::NodeId;
 use regent_types::auth::CreateToken;
 use regent_types::cluster::{Cluster, Member};
 use regent_types::duration::HumanDuration;
+use regent_types::{NodeId, StoreId};
 
 use super::token::{JOIN_TOKEN_LIFETIME, print_secret};
 use crate::output::{self, Format, or_dash};
@@ -71,6 +71,14 @@ pub(crate) enum Command {
     Restore(RestoreArgs),
     /// Create a new single-node cluster from the data of nodes that survived a loss of quorum.
     Recover(RecoverArgs),
+    /// Stop waiting for a lost store after a restore or recovery.
+    #[command(
+        after_help = "Homes continue from the other stores. If it returns, its later saves become snapshots."
+    )]
+    GiveUpStore {
+        /// ID of the store, from `regent cluster status`.
+        id: StoreId,
+    },
     /// End the wait after a restore or recovery, so that leases are granted and agents connect.
     Unfreeze {
         /// Confirm that all nodes of the old cluster and all its lease holders have stopped. Otherwise a lease can have two
@@ -131,6 +139,7 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
         Command::Remove { id, force: true } => show(&client.force_remove_member(id).await?, format),
         Command::Remove { id, force: false } => show(&remove(client, id).await?, format),
         Command::Transfer { to } => show(&client.transfer_leadership(to).await?, format),
+        Command::GiveUpStore { id } => show(&client.give_up_store(&id).await?, format),
         Command::Unfreeze { .. } => show(&client.unfreeze().await?, format),
         Command::RecoveryKey => {
             let key = client.recovery_key().await?;

@@ -31,7 +31,7 @@ impl WorkWatch {
             AnyRecord::Home(home) => home.files.agent().into_iter().for_each(wake),
             AnyRecord::Command(command) => wake(&command.agent),
             AnyRecord::Agent(agent) => wake(&agent.id),
-            AnyRecord::Member(_) | AnyRecord::Template(_) => self.wake_all(),
+            AnyRecord::Member(_) | AnyRecord::Template(_) | AnyRecord::Restored(_) => self.wake_all(),
             // The next request sees the rare effects of other tables.
             _ => {}
         }

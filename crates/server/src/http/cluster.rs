@@ -12,14 +12,14 @@ use regent_state::operation::AuditedRequest;
 use regent_state::record::{Isolation, Restored};
 use regent_state::{Permission, State};
 use regent_types::cluster::{Cluster, Member, Transfer};
-use regent_types::{Revision, Time};
+use regent_types::{Revision, StoreId, Time};
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
 use super::{findings, tolerance};
 use crate::api::error::{ApiError, Result};
 use crate::api::openapi::{ReadProblems, WriteProblems};
-use crate::api::query::{Consistency, NoQuery, Query, Read};
+use crate::api::query::{Consistency, Name, NoQuery, Query, Read};
 use crate::api::response;
 use crate::app::AppState;
 use crate::cluster::REQUEST_DEADLINE;
@@ -110,6 +110,23 @@ pub(super) async fn unfreeze(Query(NoQuery {}): Query<NoQuery>, request: WriteRe
     ))
 }
 
+/// Stop waiting for a store after a restore
+///
+/// Homes then continue from the saves in the other stores. If the store returns, its later saves become snapshots. Answers 409 if the
+/// cluster has not waited for it. Requires the role admin.
+#[utoipa::path(post, path = "/api/v1/cluster/stores/{id}/give-up", tag = "cluster", operation_id = "giveUpStore",
+    params(("id" = StoreId, Path, description = "Id of the store, from `awaitedStores` of the cluster")),
+    responses((status = 200, description = "The cluster", body = Cluster), WriteProblems))]
+pub(super) async fn give_up_store(
+    Name(id): Name<StoreId>,
+    Query(NoQuery {}): Query<NoQuery>,
+    request: WriteRequest,
+) -> Result<Response> {
+    let done = request.propose(regent_state::Operation::GiveUpStore(id)).await?;
+    let status = cluster_status(&request.app, &*request.app.read().await?);
+    Ok(response::json(StatusCode::OK, done.revision, &status))
+}
+
 /// Returns this node's view of the cluster, for operators.
 pub(super) fn cluster_status(app: &AppState, view: &View) -> Cluster {
     let mut status = public_status(app, view);
@@ -147,6 +164,7 @@ fn public_status(app: &AppState, view: &View) -> Cluster {
         findings,
         failure_tolerance: tolerance::failure_tolerance(app, &view.state),
         unsaved_homes: tolerance::unsaved_homes(&view.state),
+        awaited_stores: view.state.awaited_stores().map(|(id, _)| id.clone()).collect(),
         home_stores: view.state.stores().map(|(node, _)| node).collect(),
         members: status
             .members
@@ -173,8 +191,7 @@ fn public_status(app: &AppState, view: &View) -> Cluster {
 
 /// Returns a warning if only the nodes have the recovery key.
 fn unfetched_key(app: &AppState, state: &State) -> Option<String> {
-    let cluster = state.cluster()?;
-    if cluster.recovery_key.is_none() || cluster.is_key_fetched || app.options().dev {
+    if !state.has_unfetched_key() || app.options().dev {
         return None;
     }
     let warning = "only the nodes have the recovery key, so no backup and no save could be opened after their loss: an admin \

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use regent_state::record::{self, Agent, Folder, Home, MovePhase, Saves};
-use regent_state::{SavedHome, State};
+use regent_state::{SavedHome, State, WAITS_FOR_STORES};
 use regent_types::agent::DrainStatus;
 use regent_types::home::{HomeSaves, Snapshot};
 use regent_types::{Memory, Time};
@@ -72,6 +72,9 @@ fn transfer(saves: &Saves) -> Option<String> {
 
 /// Returns what the owner of a live session should know about its files.
 pub(super) fn note(state: &State, saves: &Saves) -> Option<String> {
+    if state.is_waiting_for_stores(saves.id) {
+        return Some(WAITS_FOR_STORES.to_owned());
+    }
     let writer = &saves.writer;
     let is_offline = !saves.is_final() && state.agent(writer).is_some_and(|agent| !agent.is_online());
     let transfer = transfer(saves).map(|step| {
@@ -90,7 +93,8 @@ pub(super) fn note(state: &State, saves: &Saves) -> Option<String> {
 }
 
 fn inexact(saves: &Saves) -> Option<String> {
-    let (latest, exact) = (saves.history.latest.as_ref()?.at, saves.restore_point()?.at);
+    let latest = saves.history.latest.as_ref()?.at;
+    let exact = saves.restore_point()?.at;
     (latest > exact.plus(LONG_INEXACT_MS)).then(|| {
         format!(
             "its files have changed during each save since {}",
@@ -124,6 +128,12 @@ pub(super) fn drain(state: &State, agent: &Agent) -> DrainStatus {
 /// Returns the problems of stores and homes, for operators.
 pub(super) fn findings(state: &State) -> Vec<String> {
     let mut found = Vec::new();
+    for (id, place) in state.awaited_stores() {
+        found.push(format!(
+            "no home from before the restore starts or is saved until the store {id} ({place}) was read: start a node with it \
+             as --home-store. If it is lost, run `regent cluster give-up-store {id}`"
+));
+    }
     for (node, store) in state.stores() {
         let name = format!("the store {} of node {node}", store.location);
         found.extend(
@@ -137,18 +147,27 @@ pub(super) fn findings(state: &State) -> Vec<String> {
                 .is_full
                 .then(|| format!("{name} is full and takes no saves: free some space, or enlarge its disk")),
         );
+        if let Some(error) = &store.manifest_error {
+            found.push(format!(
+                "{name} lacks current manifests, which a restore from a backup needs: {error}"
+            ));
+        }
         let is_first = state
             .stores()
             .find(|(_, other)| other.id == store.id)
             .is_some_and(|(first, _)| first == node);
-        if is_first && !store.unknown.is_empty() {
+        if is_first && !state.awaits_stores() && !store.unknown.is_empty() {
             let unknown: Vec<_> = store.unknown.iter().map(ToString::to_string).collect();
             found.push(format!(
                 "{name} has repositories that this cluster does not know, such as {}. They may be from before a restore; \
-                 delete them when their files are no longer needed",
+                 `regent cluster read-store` shows their passwords. Delete them when their files are no longer needed",
                 unknown.join(", ")
             ));
         }
+    }
+    // The records of homes are outdated until then.
+    if state.awaits_stores() {
+        return found;
     }
     let mut homes = unprotected(state);
     let describe = |(saves, why): (&Saves, _)| {
@@ -168,6 +187,9 @@ pub(super) fn findings(state: &State) -> Vec<String> {
 fn unprotected(state: &State) -> impl Iterator<Item = (&Saves, String)> {
     let all = state.all_saves().values().filter(|saves| saves.is_enabled());
     all.filter_map(|saves| {
+        if state.is_waiting_for_stores(saves.id) {
+            return Some((&**saves, WAITS_FOR_STORES.to_owned()));
+        }
         Some((
             &**saves,
             state.lack_of_protection(saves).or_else(|| inexact(saves))?,

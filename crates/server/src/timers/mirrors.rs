@@ -69,7 +69,8 @@ impl Keeper<'_> {
         }
         // The node's own log may be as old as the disk.
         let view = self.cluster.read().await.ok()?;
-        let (ticket, repositories) = (view.revision, view.state.repositories().clone());
+        let ticket = view.revision;
+        let repositories = view.state.repositories().clone();
         drop(view);
         for repository in repositories.values().filter(|one| one.delete_at.is_none()) {
             if let Some(mirror) = repository.mirrors.get(store)
@@ -121,22 +122,22 @@ impl Keeper<'_> {
         }
     }
 
-    /// Returns the jobs of this node. Of the members that share a store, only the first one works on it.
+    /// Returns the jobs of this node.
     fn jobs<'a>(
         &self,
         state: &State,
         repositories: impl Iterator<Item = &'a Repository>,
     ) -> BTreeMap<RepositoryId, MirrorJob> {
-        let first = state
-            .stores()
-            .find(|(_, store)| store.problem.is_none() && self.store.has_id(&store.id));
-        let Some((_, store)) = first.filter(|(member, _)| *member == self.cluster.id()) else {
+        let Some(store) = self.store.maintained_by(state, self.cluster.id()) else {
             return BTreeMap::new();
         };
         // The time of this state: a later correction moves both the clock and the deadlines.
         let now = state.cluster_time(self.cluster.node().log_now());
+        // A manifest may show that a repository has later saves than the log knows.
+        let may_delete = self.store.adopted_as.lock().as_ref() == Some(&store.id);
         repositories
             .filter_map(|one| Some((one.id.clone(), state.mirror_job(one, store, now)?)))
+            .filter(|(_, job)| may_delete || *job != MirrorJob::Delete)
             .collect()
     }
 

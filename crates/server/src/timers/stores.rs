@@ -14,7 +14,7 @@ use regent_state::{Operation, State};
 use regent_types::{NodeId, RepositoryId, StoreId};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::mirrors;
+use super::{manifests, mirrors};
 use crate::cluster::ClusterHandle;
 use crate::leader::node_info::machine;
 use crate::recovery::encryption;
@@ -58,7 +58,13 @@ pub(crate) async fn run(cluster: ClusterHandle, store: Option<Arc<HomeStore>>) {
         }
     };
     match &store {
-        Some(store) => tokio::join!(watch, mirrors::run(&cluster, store)).1,
+        Some(store) => {
+            tokio::join!(
+                watch,
+                mirrors::run(&cluster, store),
+                manifests::run(&cluster, store)
+            );
+        }
         None => watch.await,
     }
 }
@@ -139,6 +145,7 @@ impl Watch<'_> {
             is_checked: false,
             is_full: false,
             problem: None,
+            manifest_error: store.manifest_error.lock().clone().map(cut),
             unknown: recorded.map(|old| old.unknown.clone()).unwrap_or_default(),
             optional: StoreFields::default(),
         };
@@ -159,6 +166,11 @@ impl Watch<'_> {
                 );
                 own.problem = Some(cut(error));
             }
+        }
+        // A manifest may have explained a repository since the last list.
+        let is_known = |id| self.cluster.node().view().state.repository(id).is_some();
+        if own.unknown.iter().any(is_known) {
+            self.next_list = Instant::now();
         }
         if self.next_list <= Instant::now()
             && let Ok(Some(unknown)) = timeout(CHECK_TIMEOUT, self.unknown(store, &own.id)).await

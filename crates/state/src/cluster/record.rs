@@ -1,8 +1,10 @@
 //! Records about the cluster as a whole. Each of these tables has at most one row.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use serde::{Deserialize, Serialize};
 
-use regent_types::{ClusterId, Revision};
+use regent_types::{ClusterId, HomeId, Revision, StoreId};
 
 pub use super::recovery_key::RecoveryKey;
 use crate::store::optional::optional_fields;
@@ -56,6 +58,14 @@ pub struct Restored {
     pub state_revision: Revision,
     /// No lease is granted before this time. `None` if the operator confirmed that the old cluster is dead.
     pub no_lease_before: Option<Deadline>,
+    /// Last state whose homes the restored one includes. Only later manifests are adopted.
+    pub base: StateVersion,
+    /// Stores that may have newer saves than the state, each with its last known place. Homes wait for them.
+    pub awaited_stores: BTreeMap<StoreId, String>,
+    /// Stores that were read or given up.
+    pub finished_stores: BTreeSet<StoreId>,
+    /// Homes from before the restore that were deleted since. No manifest brings them back.
+    pub deleted_homes: BTreeSet<HomeId>,
     /// Optional fields.
     pub optional: RestoredFields,
 }
@@ -81,6 +91,14 @@ impl Correct for Restored {
         self.no_lease_before.correct(correction);
         self.optional.correct(correction);
     }
+}
+
+/// The state of a cluster at one revision. A restored cluster has higher revisions than all earlier ones.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the names and types say everything")]
+pub struct StateVersion {
+    pub cluster: ClusterId,
+    pub revision: Revision,
 }
 
 optional_fields! {

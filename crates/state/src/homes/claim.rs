@@ -178,13 +178,22 @@ fn check_usable(state: &State, home: &Home, session: &Session) -> Result<(), Rej
         )));
     }
     // Secrets must not leave a locked template, and files that a user has prepared must not enter one.
-    if (home.is_locked, home.optional.lock_id) != (is_locked(session), session.options.optional.lock_id) {
+    if !has_lock_of(home, session) {
         return Err(Rejection::WrongState(format!(
             "template {template} has changed `allowExec`, or was created anew, since it got home {name}; choose another home \
              with --home, or ask an operator to run `regent home assign`"
         )));
     }
     require_unused(state, home)
+}
+
+/// Returns true if the recorded home of a session still has its owner and its lock.
+pub(crate) fn is_valid(state: &State, session: &Session) -> bool {
+    matches!(Claim::of(state, session), Claim::Recorded(home) if has_lock_of(&home, session))
+}
+
+fn has_lock_of(home: &Home, session: &Session) -> bool {
+    home.is_locked == is_locked(session) && home.optional.lock_id == session.options.optional.lock_id
 }
 
 fn is_locked(session: &Session) -> bool {

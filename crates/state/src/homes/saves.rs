@@ -10,6 +10,7 @@
 //! | `requests`, `snapshots` | requests of users; saves with a name |
 //! | `history`, `events` | the saves that are kept without a request; the names of changes |
 //! | `stores`, `quota` | repositories, the stores that have them, and their limit |
+//! | `manifests` | copies of the records in the stores, from which a restored cluster learns the later saves |
 //!
 //! Invariant: only [`change`] stores the record, so each repository knows the homes that need it.
 
@@ -30,6 +31,7 @@ use crate::store::txn::Txn;
 mod events;
 mod history;
 pub(crate) mod jobs;
+pub(crate) mod manifests;
 pub(crate) mod moves;
 mod quota;
 pub(crate) mod record;
@@ -203,6 +205,7 @@ impl Saves {
             transfer: Move::default(),
             old_copies: BTreeMap::new(),
             jobs: SaveJobs::default(),
+            recovered: None,
             changed: Revision(0),
             optional: SaveFields::default(),
         }
@@ -324,6 +327,7 @@ pub(super) fn change_password(txn: &mut Txn<'_>, id: HomeId) {
 
 /// Deletes the saves of a home. Returns the agents besides its writer that may have a copy.
 pub(super) fn forget(txn: &mut Txn<'_>, id: HomeId) -> Vec<AgentId> {
+    manifests::remember_deletion(txn, id);
     let Some(saves) = txn.state().saves(&id).cloned() else {
         return Vec::new();
     };

@@ -57,6 +57,7 @@ pub(crate) fn undelete(txn: &mut Txn<'_>, path: &HomePath, new_name: Option<&Hom
     let state = txn.state();
     let mut home = Home::clone(last_trashed(state, path).map_or_else(|| state.find_home(path), Ok)?);
     txn.authorize(Permission::DeleteHome(&home))?;
+    state.require_recovered(&home)?;
     if !home.is_trashed() {
         return Err(Rejection::WrongState(format!(
             "home {} is not in the trash",

@@ -4,15 +4,19 @@
 
 use regent_types::{AgentId, HomeId, SnapshotName};
 
+use super::lifecycle::EndCause;
 use super::requests::wrong_state;
 use super::{lifecycle, placement, transfers};
 use crate::commands;
 use crate::homes::saves::SavedHome;
+use crate::homes::saves::manifests::Manifest;
+use crate::homes::saves::manifests::adoption::{self, Adopted};
 use crate::homes::saves::reports::{self, ReportJob, Reported};
 use crate::homes::saves::requests::{self, SaveRequest};
 use crate::homes::{self, HomePath, claim};
 use crate::limits::cut;
 use crate::outcome::{Applied, Outcome, Rejection};
+use crate::policy::Permission;
 use crate::record::{Session, SessionHome, User};
 use crate::state::State;
 use crate::store::txn::Txn;
@@ -138,5 +142,51 @@ pub(crate) fn restore(txn: &mut Txn<'_>) {
         lifecycle::update(txn, &session, |session| {
             session.home = SessionHome::Recorded(home);
         });
+    }
+}
+
+/// Applies a manifest of a former cluster, and lets the session of the home follow it.
+pub(crate) fn adopt_manifest(txn: &mut Txn<'_>, manifest: &Manifest) -> Applied {
+    txn.authorize(Permission::ActAsCluster)?;
+    let state = txn.state();
+    let recorded = state.home(&manifest.id).map(AsRef::as_ref);
+    // A temporary home may have got its record after the backup.
+    let home = recorded.or(manifest.records.as_ref().map(|records| &records.home));
+    let session = home.and_then(|home| state.session(&home.session));
+    let session = session
+        .filter(|session| session.home.id() == Some(manifest.id))
+        .cloned();
+
+    match (adoption::adopt(txn, manifest), session) {
+        (Adopted::Nothing, _) => return Ok(Outcome::Stale),
+        (Adopted::Records, Some(session)) => follow_home(txn, &session, manifest.id),
+        (Adopted::Snapshots(Some(place)), _) => announce_rescue(txn, manifest.id, &place),
+        (Adopted::Records | Adopted::Snapshots(None), _) => {}
+    }
+    Ok(Outcome::Done)
+}
+
+/// Ends a session of the backup that has lost its home since, or takes it from an agent that has only an old copy.
+fn follow_home(txn: &mut Txn<'_>, old: &Session, id: HomeId) {
+    let mut session = old.clone();
+    session.home = SessionHome::Recorded(id);
+    if session.home != old.home {
+        lifecycle::update(txn, old, |old| old.home = SessionHome::Recorded(id));
+    }
+    if session.state.is_final() || session.state.is_ending() {
+        return;
+    }
+    if !claim::is_valid(txn.state(), &session) {
+        let reason =
+            "its home was deleted or assigned anew after the backup from which the cluster was restored";
+        lifecycle::end(txn, session, EndCause::Exited { failed: true }, reason);
+    } else if let Some(agent) = &session.agent
+        && txn
+            .state()
+            .saves(&id)
+            .is_some_and(|saves| !saves.is_ready_on(agent))
+    {
+        let reason = "its home has moved after the backup from which the cluster was restored";
+        lifecycle::unassign(txn, session, reason);
     }
 }

@@ -79,7 +79,11 @@ pub(crate) fn settle(txn: &mut Txn<'_>, id: HomeId) {
 
 /// Returns the step that a home can take without waiting for an agent.
 pub(crate) fn next_step(state: &State, home: &SavedHome) -> Option<Step> {
-    let (saves, writer) = (&home.saves, &home.saves.writer);
+    let saves = &home.saves;
+    let writer = &saves.writer;
+    if state.is_waiting_for_stores(saves.id) {
+        return None;
+    }
     let waiting = home.session.as_ref().and_then(|session| match session.state {
         SessionState::Restoring { is_move } => Some((session, is_move)),
         _ => None,

@@ -274,6 +274,10 @@ event_kinds! {
     HomeTrashed = "home.trashed",
     HomeUndeleted = "home.undeleted",
     ClusterRecoveryKeyRead = "cluster.recovery_key_read",
+    /// A restored cluster has taken the record from a store.
+    HomeRecovered = "home.recovered",
+    ClusterStoreRead = "cluster.store_read",
+    ClusterStoreGivenUp = "cluster.store_given_up",
 }
 
 /// A record with a table in the list.

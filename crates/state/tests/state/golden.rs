@@ -103,6 +103,9 @@ review-repositories
 retire-member 4
 trash-home mine
 undelete-home mine name=other
+adopt-tombstone 7
+store-read one
+give-up-store two
 ";
 
 /// Returns the name of the operation. The compiler enforces that new operations are added here.
@@ -151,6 +154,9 @@ fn name(request: &Request) -> &'static str {
         Op::ReleaseLease { .. } => "ReleaseLease",
         Op::ForceReleaseLease { .. } => "ForceReleaseLease",
         Op::Unfreeze => "Unfreeze",
+        Op::AdoptManifest(_) => "AdoptManifest",
+        Op::StoreRead(_) => "StoreRead",
+        Op::GiveUpStore(_) => "GiveUpStore",
         Op::Prune => "Prune",
         Op::Campaign(_) => "Campaign",
         Op::Withdraw { .. } => "Withdraw",
@@ -193,7 +199,7 @@ fn name(request: &Request) -> &'static str {
 }
 
 /// Number of operations in [`name`].
-const VARIANTS: usize = 80;
+const VARIANTS: usize = 83;
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {

@@ -168,6 +168,7 @@ GET /cluster/backup
 GET /cluster/recovery-key | | | 409
 POST /cluster/transfer | | {"to":1}
 POST /cluster/unfreeze | |
+POST /cluster/stores/1/give-up | | | 409
 POST /cluster/members | needs a join token | {"nodeId":2,"incarnation":"","peer":"a:1","http":"http://a"}
 DELETE /cluster/members/1
 POST /cluster/members/9/promote | | | 404

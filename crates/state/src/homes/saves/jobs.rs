@@ -49,7 +49,8 @@ impl State {
     /// Returns the homes for which an agent has work.
     pub fn home_work(&self, agent: &AgentId) -> Vec<HomeWork> {
         let work = self.saved_homes_on(agent).filter_map(|home| {
-            let (saves, role) = (&home.saves, home.saves.role_of(agent)?);
+            let saves = &home.saves;
+            let role = self.role_for(saves, agent)?;
             let start_id = match (role, &home.session) {
                 (Role::Writer, Some(session)) if !self.is_quiet(&home) => Some(session.start()),
                 _ => None,
@@ -73,6 +74,14 @@ impl State {
             .collect()
     }
 
+    /// Returns the role in which an agent can get jobs for a home now.
+    pub(super) fn role_for<'a>(&self, saves: &'a Saves, agent: &AgentId) -> Option<Role<'a>> {
+        if self.is_waiting_for_stores(saves.id) {
+            return None;
+        }
+        saves.role_of(agent)
+    }
+
     /// Returns true if an agent must run a job without waiting for the interval.
     pub fn is_job_due(&self, home: &SavedHome, agent: &AgentId) -> bool {
         let saves = &home.saves;
@@ -81,7 +90,7 @@ impl State {
             .latest
             .as_ref()
             .is_some_and(|save| !self.is_intact(save));
-        saves.role_of(agent).is_some_and(|role| match role {
+        self.role_for(saves, agent).is_some_and(|role| match role {
             Role::Old(_, OldCopy::Unsaved(_)) => snapshots::has_room_for_rescue(saves),
             // Until the repair, an old copy may be the last one.
             Role::Old(_, OldCopy::Partial(_) | OldCopy::Former(_)) => !needs_repair,
@@ -101,8 +110,10 @@ impl State {
 
     /// Returns the job of an agent for a home. Unless the agent asks for a `periodic` save, that job must be due.
     pub fn home_job(&self, home: &SavedHome, agent: &AgentId, periodic: bool) -> Option<HomeJob> {
-        let (saves, role) = (&home.saves, home.saves.role_of(agent)?);
-        let (repository, is_due) = (saves.repository_of(role), self.is_job_due(home, agent));
+        let saves = &home.saves;
+        let role = self.role_for(saves, agent)?;
+        let repository = saves.repository_of(role);
+        let is_due = self.is_job_due(home, agent);
         let duty = match role {
             Role::Writer if is_due || periodic => Duty::Save {
                 base: (saves.history.latest.as_ref())
@@ -196,7 +207,7 @@ impl State {
 pub(crate) fn prepare(txn: &mut Txn<'_>, agent: &AgentId, id: HomeId) -> Applied {
     txn.authorize(Permission::ConnectAgent(agent))?;
     let home = txn.state().saved_home(id).ok_or_else(outdated)?;
-    let role = home.saves.role_of(agent).ok_or_else(outdated)?;
+    let role = txn.state().role_for(&home.saves, agent).ok_or_else(outdated)?;
     if !matches!(role, Role::Writer | Role::Old(_, OldCopy::Unsaved(_))) {
         return Ok(Outcome::Stale);
     }

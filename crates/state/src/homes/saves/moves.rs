@@ -32,6 +32,10 @@ pub(crate) fn fetch(txn: &mut Txn<'_>, session: &Session, agent: &AgentId) -> bo
     let Some(saves) = txn.state().saves_of_session(session) else {
         return false;
     };
+    if saves.is_enabled() && txn.state().is_waiting_for_stores(saves.id) {
+        aim(txn, &saves, Some(agent));
+        return true;
+    }
     if !saves.is_enabled() || saves.is_ready_on(agent) {
         return false;
     }

@@ -6,7 +6,7 @@ use regent_types::{AgentId, HomeId, RepositoryId, Revision, SaveId, SnapshotName
 use serde::{Deserialize, Serialize};
 
 use crate::faults::{self, HomeFault};
-use crate::record::{Move, MovePhase, Needs, Placement, SaveRules, Target};
+use crate::record::{Move, MovePhase, Needs, Placement, SaveRules, StateVersion, Target};
 use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Timestamp};
@@ -34,6 +34,8 @@ pub struct Saves {
     pub old_copies: BTreeMap<AgentId, (Revision, OldCopy)>,
     /// Fencing and results of the agents' jobs.
     pub jobs: SaveJobs,
+    /// Version of the newest manifest that was adopted after a restore.
+    pub recovered: Option<StateVersion>,
     /// Revision of the last change.
     pub changed: Revision,
     /// Optional fields.

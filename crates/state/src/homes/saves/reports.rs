@@ -131,7 +131,7 @@ impl<'a> Report<'a> {
     /// Returns `None` if the job is outdated.
     fn check(txn: &Txn<'_>, op: &'a ReportJob, home: &'a SavedHome) -> Option<Self> {
         let saves = &home.saves;
-        let role = saves.role_of(&op.agent)?;
+        let role = txn.state().role_for(saves, &op.agent)?;
         let since = match role {
             Role::Old(since, _) => since,
             Role::Writer => saves.jobs.based,

@@ -71,6 +71,7 @@ pub(crate) fn authorize(txn: &Txn<'_>, path: &HomePath) -> Result<SavedHome, Rej
     txn.authorize(Permission::ListHomes(Some(&path.user)))?;
     let record = txn.state().find_home(path)?;
     txn.authorize(Permission::ChangeSaves(record))?;
+    txn.state().require_recovered(record)?;
     txn.state().require_saved(record)
 }
 

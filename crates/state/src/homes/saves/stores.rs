@@ -8,6 +8,7 @@
 //! | `placement` | chooses the stores of a repository, and computes how many machines can fail |
 //! | `mirrors` | derives the jobs with which nodes fill, check and delete mirrors, and applies their results |
 //! | `removal` | empties the store of a node before that is removed |
+//! | `awaited` | lets a restored cluster wait until its stores were read |
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,6 +25,7 @@ use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
 
+pub(crate) mod awaited;
 pub(crate) mod mirrors;
 pub(crate) mod placement;
 pub(crate) mod record;

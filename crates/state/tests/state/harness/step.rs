@@ -878,6 +878,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 is_full: step.flag("full"),
                 is_checked: !step.flag("unchecked"),
                 problem: step.raw("problem").map(str::to_owned),
+                manifest_error: None,
                 unknown: Vec::new(),
                 optional: StoreFields::default(),
             });
@@ -1110,6 +1111,20 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
             )
         }
         "move" => (Operation::MoveSession(action()), true),
+        "store-read" => (Operation::StoreRead(step.arg(0).parse().unwrap()), true),
+        "give-up-store" => (Operation::GiveUpStore(step.arg(0).parse().unwrap()), false),
+        "adopt-tombstone" => {
+            let version = regent_state::record::StateVersion {
+                cluster: "former".parse().unwrap(),
+                revision: state.revision(),
+            };
+            let manifest = regent_state::Manifest {
+                id: number(step.arg(0)).into(),
+                version,
+                records: None,
+            };
+            (Operation::AdoptManifest(manifest), true)
+        }
         "unfreeze" => (Operation::Unfreeze, false),
         "lost" => (
             Operation::DeclareAgentLost {

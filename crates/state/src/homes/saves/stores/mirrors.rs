@@ -85,12 +85,15 @@ enum Step {
 impl State {
     /// Returns the job of a store for a repository. `now` is cluster time in milliseconds.
     pub fn mirror_job(&self, repository: &Repository, store: &Store, now: u64) -> Option<MirrorJob> {
+        // A store that was not read yet may show that a home needs the repository.
+        let may_delete = !self.awaits_stores();
         if repository.surplus.contains(&store.id) {
-            return Some(MirrorJob::Delete);
+            return may_delete.then_some(MirrorJob::Delete);
         }
         let own = repository.mirrors.get(&store.id)?;
         if let Some(at) = repository.delete_at {
-            return (at.0 <= now || store.is_full).then_some(MirrorJob::Delete);
+            let is_due = at.0 <= now || store.is_full;
+            return (is_due && may_delete).then_some(MirrorJob::Delete);
         }
         if own.is_damaged {
             return Some(MirrorJob::Fill {
@@ -125,6 +128,10 @@ impl StoreMap<'_> {
     }
 
     fn next_step(&self, repository: &Repository) -> Option<Step> {
+        // The mirrors are about to return, so neither copy nor forget them.
+        if self.state.awaits_stores() {
+            return None;
+        }
         let mut listed = repository.mirrors.keys().chain(&repository.surplus);
         if let Some(at) = repository.delete_at {
             let is_gone = listed.all(|store| at.0 <= self.now && !self.contains(store));

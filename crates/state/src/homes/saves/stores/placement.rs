@@ -85,6 +85,9 @@ impl<'a> StoreMap<'a> {
     /// Returns the number of machines that can be destroyed without the loss of a save, or `None` if any number can. Saves that
     /// are lost already do not count; the status names their homes.
     pub fn failure_tolerance(&self) -> Option<usize> {
+        if self.state.awaits_stores() {
+            return Some(0);
+        }
         let saves = self.state.all_saves().values().flat_map(|saves| saves.kept());
         let of_saves = saves.map(|save| self.protection(save));
         let of_next_save = self.protection_by(self.stores.keys().copied());

@@ -116,6 +116,8 @@ pub struct Store {
     pub is_checked: bool,
     /// Reason why the member has not been able to serve it for some time.
     pub problem: Option<String>,
+    /// Reason why the member cannot read or write all manifests.
+    pub manifest_error: Option<String>,
     /// Some of its repositories that the log does not know.
     pub unknown: Vec<RepositoryId>,
     /// Optional fields.

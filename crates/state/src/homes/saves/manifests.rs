@@ -1,0 +1,208 @@
+//! Copies of the records of each saved home, in all stores (decision 0049).
+//!
+//! A backup is older than the saves. So each node keeps a *manifest* of each home in its store, and replaces that by a *tombstone*
+//! when the home is deleted. After a restore, the flow reverses:
+//!
+//! 1. Homes wait until all known stores were read (`stores::awaited`).
+//! 2. Each node proposes the manifests that the log does not include, and `adoption` applies them. The newest one wins.
+//! 3. After the wait, the nodes write manifests again.
+//!
+//! [`State::manifest_job`] decides both directions. Invariant: a manifest is overwritten only after the log includes it.
+
+use std::collections::BTreeSet;
+
+use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
+use regent_types::{HomeId, Revision};
+use serde::{Deserialize, Serialize};
+
+use crate::faults::{self, HomeFault};
+use crate::record::{Folder, Home, HomeState, Repository, Restored, Save, Saves, StateVersion};
+use crate::state::State;
+use crate::store::codec::{self, CodecError};
+use crate::store::txn::Txn;
+
+pub(crate) mod adoption;
+
+/// Everything that a cluster needs to get a home back from its stores.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Manifest {
+    /// Id of the home.
+    pub id: HomeId,
+    /// State from which it was written.
+    pub version: StateVersion,
+    /// `None` in a tombstone.
+    pub records: Option<Box<ManifestRecords>>,
+}
+
+/// Records of a home, without its jobs and requests.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the names and types say everything")]
+pub struct ManifestRecords {
+    pub home: Home,
+    pub saves: Saves,
+    pub repositories: Vec<Repository>,
+}
+
+/// Work of a store on the manifest of one home.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ManifestJob {
+    /// Propose the stored manifest as [`Operation::AdoptManifest`](crate::Operation::AdoptManifest).
+    Adopt(Manifest),
+    /// Store this one.
+    Write(Manifest),
+}
+
+impl Manifest {
+    /// Encodes the manifest, in the format of the log.
+    pub fn encode(&self) -> Vec<u8> {
+        codec::encode(self)
+    }
+
+    /// Decodes the output of [`Manifest::encode`].
+    pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
+        codec::decode(bytes)
+    }
+}
+
+impl State {
+    /// Returns the job of a store that has this manifest of a home, or none.
+    pub fn manifest_job(&self, id: HomeId, stored: Option<&Manifest>) -> Option<ManifestJob> {
+        match stored {
+            // Another node that shares the store is ahead.
+            Some(stored) if stored.version.revision > self.revision() => return None,
+            Some(stored) if self.lacks(stored) => return Some(ManifestJob::Adopt(stored.clone())),
+            Some(_) | None => {}
+        }
+        // The record may be outdated, and would win after another restore.
+        if self.is_waiting_for_stores(id) {
+            return None;
+        }
+        let records = self.manifest_records(id);
+        if records.as_ref() == stored.and_then(|stored| stored.records.as_ref()) {
+            return None;
+        }
+        Some(ManifestJob::Write(Manifest {
+            id,
+            version: self.version()?,
+            records,
+        }))
+    }
+
+    /// Returns the homes whose manifests may differ from those of an earlier state.
+    pub fn homes_changed_since(&self, earlier: &Self) -> BTreeSet<HomeId> {
+        let mut homes: BTreeSet<_> = changed(earlier.all_saves(), self.all_saves())
+            .map(|saves| saves.id)
+            .collect();
+        let records = changed(earlier.homes(), self.homes()).map(|home| home.id);
+        homes.extend(records.filter(|id| self.saves(id).is_some()));
+        homes.extend(changed(earlier.repositories(), self.repositories()).flat_map(|one| &one.homes));
+        homes
+    }
+
+    fn manifest_records(&self, id: HomeId) -> Option<Box<ManifestRecords>> {
+        let current = self.saves(&id)?;
+        let mut saves = Saves::new(id, current.writer.clone(), current.profile.clone());
+        saves.history = current.history.clone();
+        // A store may have later saves of that repository, so a restored cluster begins a new one.
+        saves.history.repository = None;
+        saves.jobs.origin = current.jobs.origin;
+        if !current.writer_has_files() {
+            saves.folder = Folder::Missing;
+        }
+        let needed = saves.repositories();
+        let repositories = needed.iter().filter_map(|id| self.repository(id));
+        Some(Box::new(ManifestRecords {
+            home: Home {
+                changed: Revision(0),
+                ..Home::clone(self.home(&id)?)
+            },
+            saves,
+            repositories: repositories.map(|one| Repository::clone(one)).collect(),
+        }))
+    }
+
+    /// Returns true if a manifest of a former cluster has something that the log should adopt.
+    fn lacks(&self, manifest: &Manifest) -> bool {
+        let Manifest { id, version, records } = manifest;
+        let Some(restored) = self.restored() else {
+            return false;
+        };
+        if version.cluster == restored.cluster || faults::breaks(HomeFault::ManifestsIgnored) {
+            return false;
+        }
+        let is_deleting = self
+            .home(id)
+            .is_some_and(|home| home.state == HomeState::Deleting);
+        if is_deleting || restored.deleted_homes.contains(id) {
+            return false;
+        }
+
+        let known = self.known_version(restored, *id);
+        let is_newer = version.revision > known.revision;
+        match records {
+            // After the wait, the owner may have worked in the home again.
+            None => is_newer && self.is_waiting_for_stores(*id) && self.home(id).is_some(),
+            Some(_) if is_newer => true,
+            // The log descends from this manifest.
+            Some(_) if version.cluster == known.cluster => false,
+            // An earlier restore has missed this store. A newer manifest would drop the snapshot, so that follows the wait.
+            Some(records) => {
+                let latest = records.saves.history.latest.as_ref();
+                !self.is_waiting_for_stores(*id) && latest.is_some_and(|save| !self.keeps_descendant_of(save))
+            }
+        }
+    }
+
+    /// Returns the newest state of a former cluster whose view of a home the log includes.
+    fn known_version(&self, restored: &Restored, id: HomeId) -> StateVersion {
+        match self.saves(&id).and_then(|saves| saves.recovered.as_ref()) {
+            Some(adopted) if adopted.revision > restored.base.revision => adopted.clone(),
+            Some(_) | None => restored.base.clone(),
+        }
+    }
+
+    /// Returns true if a home has this save, or a later one of its repository.
+    fn keeps_descendant_of(&self, save: &Save) -> bool {
+        let homes = self
+            .repository(&save.repository)
+            .into_iter()
+            .flat_map(|one| &one.homes);
+        let mut kept = homes
+            .filter_map(|id| self.saves(id))
+            .flat_map(|saves| saves.kept());
+        kept.any(|other| other.repository == save.repository && other.number >= save.number)
+    }
+
+    fn version(&self) -> Option<StateVersion> {
+        Some(StateVersion {
+            cluster: self.cluster_id()?.clone(),
+            revision: self.revision(),
+        })
+    }
+}
+
+/// Keeps the manifests of former clusters from bringing a deleted home back.
+pub(super) fn remember_deletion(txn: &mut Txn<'_>, id: HomeId) {
+    let state = txn.state();
+    if let Some(restored) = state.restored()
+        && state.predates_restore(id)
+        && state.recovery_key().is_some()
+    {
+        let mut restored = Restored::clone(restored);
+        restored.deleted_homes.insert(id);
+        txn.put_without_event(restored);
+    }
+}
+
+/// Returns the values that were added, changed or removed. Skips the parts that the maps share.
+fn changed<'a, K: Ord, V: PartialEq>(
+    old: &'a OrdMap<K, V>,
+    new: &'a OrdMap<K, V>,
+) -> impl Iterator<Item = &'a V> {
+    old.diff(new).map(|item| match item {
+        DiffItem::Add(_, value) | DiffItem::Remove(_, value) | DiffItem::Update { new: (_, value), .. } => {
+            value
+        }
+    })
+}

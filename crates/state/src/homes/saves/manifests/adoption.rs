@@ -1,0 +1,237 @@
+//! Applies a manifest that a former cluster has written.
+//!
+//! | the home | result |
+//! | --- | --- |
+//! | waits for the stores, or is not in the log | It gets the records of the manifest, also the owner. A tombstone deletes it. |
+//! | is in use again | The saves that it lacks become snapshots. |
+//! | is in use again, with another owner or lock | Those saves become a home of their own. |
+//!
+//! Invariant: a save reaches only the owner and the lock that its manifest names, or else an operator.
+
+use std::collections::BTreeSet;
+
+use regent_types::{HomeId, HomeName};
+
+use super::{Manifest, ManifestRecords};
+use crate::homes::saves::{change, snapshots, stores};
+use crate::homes::{remove, retire};
+use crate::record::{
+    Folder, Home, HomeState, Mirror, OldCopy, Repository, Saves, SnapshotKind, StateVersion,
+};
+use crate::state::State;
+use crate::store::tables::EventKind;
+use crate::store::txn::Txn;
+
+/// Effect of a manifest.
+pub(crate) enum Adopted {
+    Nothing,
+    /// The home has other records, or was deleted. Its session may have to follow.
+    Records,
+    /// Contains the place where the owner finds the last save.
+    Snapshots(Option<String>),
+}
+
+pub(crate) fn adopt(txn: &mut Txn<'_>, manifest: &Manifest) -> Adopted {
+    let state = txn.state();
+    if !state.lacks(manifest) {
+        return Adopted::Nothing;
+    }
+    let id = manifest.id;
+    let current = state.home(&id).map(|home| Home::clone(home));
+    // An agent may have reported its folder before the store was read.
+    let is_placeholder = |home: &Home| home.state == HomeState::Unknown && state.saves(&id).is_none();
+    match (&manifest.records, current) {
+        (None, None) => {}
+        (None, Some(home)) => drop(remove(txn, home)),
+        (Some(records), Some(home)) if !state.is_waiting_for_stores(id) && !is_placeholder(&home) => {
+            return Adopted::Snapshots(add_late_saves(txn, &home, records, &manifest.version));
+        }
+        (Some(records), _) => replace(txn, id, records, &manifest.version),
+    }
+    Adopted::Records
+}
+
+/// Stores the records of a manifest under an id.
+fn replace(txn: &mut Txn<'_>, id: HomeId, records: &ManifestRecords, version: &StateVersion) {
+    for repository in &records.repositories {
+        merge_repository(txn, repository);
+    }
+    let old = current_saves(txn.state(), id, records);
+    let mut home = fit_home(txn, id, &records.home);
+    claim_name(txn, &mut home, version);
+    if home.is_temporary() {
+        txn.put_without_event(home);
+    } else {
+        txn.put(EventKind::HomeRecovered, home);
+    }
+
+    change(txn, &old, |txn, saves| {
+        *saves = Saves {
+            id,
+            ..records.saves.clone()
+        };
+        saves.recovered = Some(version.clone());
+        saves.jobs.based = txn.revision();
+        if id != records.home.id {
+            saves.folder = Folder::Missing;
+        }
+        // The writer may have joined after the backup, or an operator may have given it up already.
+        let is_given_up = old.is_abandoned && old.writer == saves.writer;
+        saves.is_abandoned = is_given_up || txn.state().agent(&saves.writer).is_none();
+        let holders = old.old_copies.keys().chain([&old.writer]);
+        for agent in holders.filter(|agent| **agent != records.saves.writer) {
+            saves.leave(
+                agent.clone(),
+                OldCopy::Former(old.history.held.clone()),
+                txn.revision(),
+            );
+        }
+        // A session that waits for the home starts only through its move.
+        saves.set_target(old.target().map(|target| &target.agent), txn.revision());
+    });
+}
+
+/// Returns the saves of a home as the log has them. They are empty if it has none.
+fn current_saves(state: &State, id: HomeId, records: &ManifestRecords) -> Saves {
+    if let Some(saves) = state.saves(&id) {
+        return Saves::clone(saves);
+    }
+    let agent = state.home(&id).and_then(|home| home.files.agent());
+    Saves::new(
+        id,
+        agent.unwrap_or(&records.saves.writer).clone(),
+        records.saves.profile.clone(),
+    )
+}
+
+/// Adapts the record of a home to the users and sessions that the log has.
+fn fit_home(txn: &Txn<'_>, id: HomeId, stored: &Home) -> Home {
+    let state = txn.state();
+    let mut home = Home { id, ..stored.clone() };
+    // Sessions are as in the backup, so the one that had the home then still has it.
+    if let Some(session) = state.home(&id).and_then(|current| state.last_session_of(current)) {
+        home.session = session.name.clone();
+    }
+    if let HomeState::Expiring { since, .. } | HomeState::Trashed(since) = &mut home.state {
+        *since = txn.now();
+    }
+
+    // A user of the same name may be another person.
+    let has_owner = state
+        .user(&home.user)
+        .is_some_and(|user| Some(user.id) == home.user_id);
+    let has_session = state
+        .session(&home.session)
+        .is_some_and(|session| session.home.id() == Some(id));
+    if !has_owner || (home.is_temporary() && !has_session) {
+        home.user_id = None;
+        home.state = HomeState::Unknown;
+    }
+    if home.state == HomeState::Unknown || home.name.id().is_some() {
+        home.name = HomeName::generated(home.name.as_str(), id);
+    }
+    home
+}
+
+/// Resolves a conflict of names. The other home loses its name only if the manifest has had it at a later time.
+fn claim_name(txn: &mut Txn<'_>, home: &mut Home, version: &StateVersion) {
+    let state = txn.state();
+    let holder = home.user_id.and_then(|user| state.home_named(user, &home.name));
+    let Some(other) = holder.filter(|other| other.id != home.id).cloned() else {
+        return;
+    };
+    let is_outdated = state.restored().is_some_and(|restored| {
+        other.created_at <= restored.at && state.known_version(restored, other.id).revision < version.revision
+    });
+    if is_outdated && state.awaits_stores() {
+        retire(txn, Home::clone(&other), other.state);
+    } else {
+        home.name = HomeName::generated(home.name.as_str(), home.id);
+    }
+}
+
+/// Keeps the saves of a manifest beside the current files. Returns the place of the last one, if the owner of `home` gets it.
+fn add_late_saves(
+    txn: &mut Txn<'_>,
+    home: &Home,
+    records: &ManifestRecords,
+    version: &StateVersion,
+) -> Option<String> {
+    let state = txn.state();
+    let history = &records.saves.history;
+    let mut latest = history
+        .latest
+        .clone()
+        .filter(|save| !state.keeps_descendant_of(save));
+    let mut named = history.snapshots.clone();
+    named.retain(|snapshot| !state.keeps_descendant_of(&snapshot.save));
+
+    let rights = |home: &Home| (home.user_id, home.is_locked, home.optional.lock_id);
+    if rights(home) != rights(&records.home) && (latest.is_some() || !named.is_empty()) {
+        let id = txn.next_home_id();
+        replace(txn, id, records, version);
+        latest = None;
+        named.clear();
+    }
+
+    let added = named.iter().map(|snapshot| &snapshot.save).chain(&latest);
+    let needed: BTreeSet<_> = added.map(|save| &save.repository).collect();
+    for repository in records.repositories.iter().filter(|one| needed.contains(&one.id)) {
+        merge_repository(txn, repository);
+    }
+    let mut place = None;
+    let old = current_saves(txn.state(), home.id, records);
+    change(txn, &old, |txn, saves| {
+        if saves
+            .recovered
+            .as_ref()
+            .is_none_or(|known| known.revision < version.revision)
+        {
+            saves.recovered = Some(version.clone());
+        }
+        for mut snapshot in named {
+            if snapshots::find(saves, &snapshot.name).is_ok() || saves.requests.names.contains(&snapshot.name)
+            {
+                snapshot.name = snapshots::free_name(saves, "rescued", &snapshot.save);
+            }
+            saves.history.snapshots.push(snapshot);
+        }
+        place =
+            latest.map(|save| snapshots::offer(txn, home, saves, (SnapshotKind::Rescued, "rescued"), save));
+    });
+    place
+}
+
+/// Adds the later saves and the other mirrors of a repository to its record. Their stores then check them.
+fn merge_repository(txn: &mut Txn<'_>, stored: &Repository) {
+    let mut repository = match txn.state().repository(&stored.id) {
+        Some(known) => Repository::clone(known),
+        None => Repository {
+            homes: BTreeSet::new(),
+            ..stored.clone()
+        },
+    };
+    repository.head = repository.head.max(stored.head.clone());
+    repository.bytes = repository.bytes.max(stored.bytes);
+    repository.optional.is_exposed = repository.optional.is_exposed.or(stored.optional.is_exposed);
+    // The stores that made those copies needless may be lost.
+    repository.surplus.clear();
+    for (store, mirror) in &stored.mirrors {
+        if repository
+            .mirrors
+            .get(store)
+            .is_none_or(|known| known.head < mirror.head)
+        {
+            repository.mirrors.insert(
+                store.clone(),
+                Mirror {
+                    since: txn.revision(),
+                    ..mirror.clone()
+                },
+            );
+        }
+        stores::awaited::add(txn, store);
+    }
+    repository.request_checks(txn.now());
+    txn.put_without_event(repository);
+}
