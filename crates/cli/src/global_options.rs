@@ -178,7 +178,7 @@ fn is_used(path: &[&str], option: &str) -> bool {
         [
             "dev" | "server" | "ca" | "cert" | "context" | "completion" | "man" | "version" | "internal",
             ..
-        ] | ["cluster", "restore" | "recover"]
+        ] | ["cluster", "restore" | "recover" | "read-store"]
     );
     let prints_records = !matches!(
         path,

@@ -153,10 +153,13 @@ fn run(args: Args) -> anyhow::Result<ExitCode> {
 /// Runs a command that sends requests to a cluster.
 async fn send_request(command: Command, global: &GlobalOptions) -> anyhow::Result<()> {
     let format = global.output;
-    // These two work on files, without a cluster.
+    // These work on files, without a cluster.
     let command = match command {
         Command::Cluster(cluster::Command::Restore(args)) => return recovery::restore(args, format).await,
         Command::Cluster(cluster::Command::Recover(args)) => return recovery::recover(args, format).await,
+        Command::Cluster(cluster::Command::ReadStore(args)) => {
+            return recovery::store::read(args, format).await;
+        }
         command => command,
     };
     let client = cluster_client::connect(global)?;

@@ -1,6 +1,7 @@
-//! Offline operations on data directories, for `regent cluster restore` and `regent cluster recover`.
+//! Offline operations on data directories, backups and stores, for `regent cluster restore`, `recover` and `read-store`.
 
 pub mod encryption;
+pub mod store;
 
 pub use regent_raft::offline::{
     FirstMember, OfflineError, Position, RecoveryCandidate, RecoveryCandidates, RestoreOptions,

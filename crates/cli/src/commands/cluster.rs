@@ -71,6 +71,8 @@ pub(crate) enum Command {
     Restore(RestoreArgs),
     /// Create a new single-node cluster from the data of nodes that survived a loss of quorum.
     Recover(RecoverArgs),
+    /// List the homes in a store with their passwords for restic, without a cluster.
+    ReadStore(recovery::store::ReadStoreArgs),
     /// Stop waiting for a lost store after a restore or recovery.
     #[command(
         after_help = "Homes continue from the other stores. If it returns, its later saves become snapshots."
@@ -149,7 +151,7 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
             }
         }
         Command::Backup(args) => recovery::backup(client, args, format).await,
-        Command::Restore(_) | Command::Recover(_) => {
+        Command::Restore(_) | Command::Recover(_) | Command::ReadStore(_) => {
             unreachable!("handled without a cluster")
         }
     }
