@@ -127,7 +127,7 @@ async fn restore_keeps_newer_files(dev: &mut Dev) {
     run(dev, &format!("cluster backup {backup}"));
     run(dev, "session create idle --name late --wait");
     shell(dev, "late", "echo late > file");
-    restore(dev, &backup);
+    restore(dev, &backup).await;
     let client = dev.client();
     let home = eventually("the unknown home", || async {
         client.all_homes(None, None).await.ok()?.pop()
@@ -140,7 +140,7 @@ async fn restore_keeps_newer_files(dev: &mut Dev) {
 }
 
 /// Replaces the only node by one that is restored from a backup.
-pub(crate) fn restore(dev: &mut Dev, backup: &str) {
+pub(crate) async fn restore(dev: &mut Dev, backup: &str) {
     let data = dev.path().join("restored").display().to_string();
     let key = dev.write_secret("recovery.key", &run(dev, "cluster recovery-key"));
     dev.kill_node(0);
@@ -156,6 +156,17 @@ pub(crate) fn restore(dev: &mut Dev, backup: &str) {
     );
     set(&mut dev.file.nodes[0].command, "--data", &data);
     dev.restart_node(0);
+    eventually("the end of the wait for stores", async || {
+        dev.client().readyz().await.ok()?;
+        dev.client()
+            .cluster()
+            .await
+            .ok()?
+            .awaited_stores
+            .is_empty()
+            .then_some(())
+    })
+    .await;
 }
 
 /// Runs a command that must succeed, and returns its output.

@@ -27,6 +27,7 @@ struct OldCluster {
     user: Api,
     /// ID of the only node in the new cluster.
     new_node: &'static str,
+    key_file: String,
 }
 
 impl OldCluster {
@@ -42,8 +43,11 @@ impl OldCluster {
             .await;
         let pending_command = command.ok(202)["commandId"].as_str().unwrap().to_owned();
         let user = dev.api(1).user("anna", "user").await;
+        eventually("the first store", async || dev.client().recovery_key().await.ok()).await;
+        let key_file = dev.write_secret("recovery.key", &dev.cli_output(&["cluster", "recovery-key"]));
         Self {
             sessions,
+            key_file: key_file.display().to_string(),
             lease_token: granted["token"].as_u64().unwrap(),
             pending_command,
             user,
@@ -176,23 +180,22 @@ async fn restored_cluster_never_reuses_tokens_and_delays_leases() {
     let damaged = past.path("damaged.backup");
     let new = past.path("new");
     let data = new.to_str().unwrap();
-    for (at, why) in [
-        (0, "it is not a snapshot file"),
-        (whole.len() / 2, "frame"),
-        (whole.len() - 9, "whole file"),
-    ] {
+    for at in [0, whole.len() / 2, whole.len() - 9] {
         let mut bytes = whole.clone();
         bytes[at] ^= 1;
         fs::write(&damaged, bytes).unwrap();
-        let mut args = vec!["cluster", "restore", damaged.to_str().unwrap(), "--data"];
+        let mut args = vec![
+            "cluster",
+            "restore",
+            damaged.to_str().unwrap(),
+            "--recovery-key-file",
+            &past.key_file,
+            "--data",
+        ];
         args.extend(past.new_cluster(data));
-        fail(&past.dev, &args, &["damaged.backup is damaged", why]);
+        fail(&past.dev, &args, &["damaged.backup", "is damaged"]);
         fs::write(&damaged, &whole[..at]).unwrap();
-        fail(
-            &past.dev,
-            &args,
-            &["damaged.backup is damaged", "it is truncated"],
-        );
+        fail(&past.dev, &args, &["damaged.backup is damaged"]);
     }
     assert!(!new.exists());
 
@@ -200,7 +203,14 @@ async fn restored_cluster_never_reuses_tokens_and_delays_leases() {
     let home = past.dev.file.nodes[0].http.clone();
     past.serve_at(&free_address());
     let token_file = past.new_token_file();
-    let mut restore = vec!["cluster", "restore", name, "--data"];
+    let mut restore = vec![
+        "cluster",
+        "restore",
+        name,
+        "--recovery-key-file",
+        &past.key_file,
+        "--data",
+    ];
     restore.extend(past.new_cluster(data));
     restore.extend(["--bootstrap-token-file", token_file.to_str().unwrap()]);
     let restore_began = Instant::now();
@@ -270,7 +280,14 @@ async fn restored_cluster_never_reuses_tokens_and_delays_leases() {
     past.dev.kill_node(0);
     past.serve_at(&home);
     let again = past.path("again");
-    let mut restore = vec!["cluster", "restore", name, "--data"];
+    let mut restore = vec![
+        "cluster",
+        "restore",
+        name,
+        "--recovery-key-file",
+        &past.key_file,
+        "--data",
+    ];
     restore.extend(past.new_cluster(again.to_str().unwrap()));
     restore.extend(["--keep-tokens", "--old-cluster-is-dead"]);
     let made = succeed(&past.dev, &restore);
@@ -316,7 +333,14 @@ async fn restored_cluster_never_reuses_tokens_and_delays_leases() {
     // The agent also follows a third cluster from the same backup, which has never heard of the agent's current one.
     past.dev.kill_node(0);
     let third = past.path("third");
-    let mut restore = vec!["cluster", "restore", name, "--data"];
+    let mut restore = vec![
+        "cluster",
+        "restore",
+        name,
+        "--recovery-key-file",
+        &past.key_file,
+        "--data",
+    ];
     restore.extend(past.new_cluster(third.to_str().unwrap()));
     restore.extend(["--keep-tokens", "--old-cluster-is-dead"]);
     succeed(&past.dev, &restore);
@@ -576,6 +600,8 @@ fn check_restorable(past: &OldCluster, backup: &Path) {
     let (backup, data) = (backup.to_str().unwrap(), past.path("unused"));
     let data_text = data.to_str().unwrap();
     let check = ["cluster", "restore", backup, "--dry-run", "--data", data_text];
+    fail(&past.dev, &check, &["is encrypted", "--recovery-key-file"]);
+    let check = [&check[..], &["--recovery-key-file", &past.key_file]].concat();
     assert!(succeed(&past.dev, &check)["sessions"].as_u64().unwrap() >= 2);
     assert!(!data.exists());
 }

@@ -2,6 +2,7 @@
 
 mod faults;
 mod history;
+pub(crate) mod recovery;
 
 use std::path::PathBuf;
 

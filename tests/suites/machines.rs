@@ -133,6 +133,62 @@ async fn repair_survives_old_disks_full_stores_and_power_cuts() {
     verify(&team, &homes).await;
 }
 
+/// D5: a restored cluster ignored the later saves, and then deleted them.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, restic and minutes"]
+async fn restore_waits_for_the_store_with_the_last_saves() {
+    let (mut team, mut homes) = start(3).await;
+    let backup = team.cli(&["cluster", "backup", "-"]).stdout;
+    let old_agents: Vec<_> = (0..MACHINES).map(|n| team.agent_id(n)).collect();
+
+    // Two disks become read-only, so only the third gets the last saves and their manifests.
+    for n in 0..2 {
+        team.machine(n)
+            .sh(&format!("find {STORE} -type d | xargs chmod a-w"));
+    }
+    for (name, [_, now]) in &mut homes {
+        *now = team.shell(name, &format!("echo tuesday > late; {CHECKSUM}"));
+        until("a save in the third store", || {
+            team.cli(&["home", "snapshot", name, "late"])
+                .status
+                .success()
+                .then_some(())
+        })
+        .await;
+    }
+    let read = format!(
+        "echo {} | regent cluster read-store {STORE} --recovery-key-file -",
+        team.run("cluster recovery-key").trim()
+    );
+    until("the manifests", || {
+        (team.machine(2).sh(&read).matches(" late ").count() == homes.len()).then_some(())
+    })
+    .await;
+    for n in 0..MACHINES {
+        team.machine(n)
+            .sh(&format!("pkill -KILL -f '^regent server'; chmod -R u+w {STORE}"));
+    }
+    team.keep_only_stores();
+
+    team.restore(0, &backup).await;
+    team.join(1).await;
+    for agent in old_agents {
+        team.run(&format!("agent delete {agent} --force"));
+    }
+    team.wait_for("cluster status", |status| {
+        status["awaitedStores"].as_array().unwrap().len() == 1
+    })
+    .await;
+    for name in homes.keys() {
+        team.wait_for(&format!("session get {name}"), |session| {
+            session["reason"].to_string().contains("waits for stores")
+        })
+        .await;
+    }
+    team.join(2).await;
+    verify(&team, &homes).await;
+}
+
 /// Starts this many sessions. Each has a home of its name, which has changed since its snapshot `first`.
 async fn start(count: usize) -> (Team, Homes) {
     require_programs(&["restic"]);

@@ -76,6 +76,12 @@ async fn bucket_is_a_store() {
     apply(&dev, json!({})).await;
     files_follow(&mut dev, [0, 1]).await;
     assert_eq!(on_host(&dev, "ls home-store"), "regent-store-id\n");
+    let exports = env.map(|(name, value)| format!("export {name}={value}\n"));
+    dev.write_secret("bucket.env", &exports.concat());
+    for agent in &dev.file.agents {
+        run(&dev, &format!("agent uncordon {}", agent.id));
+    }
+    crate::saves::recovery::last_saves_return(&mut dev).await;
     restic_restores(
         dev,
         &format!("export AWS_ACCESS_KEY_ID={key} AWS_SECRET_ACCESS_KEY={secret}"),

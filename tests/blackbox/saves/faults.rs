@@ -3,13 +3,13 @@
 use std::io::Read as _;
 use std::process::Stdio;
 
-use regent_harness::{Dev, eventually, eventually_matches, send};
+use regent_harness::{Dev, eventually_matches, send};
 use reqwest::Method;
 use rustix::process::Signal;
 use serde_json::json;
 
-use super::{apply, copies_on, drained, drop_store, exported, on_host, runs_on, snapshot, start, wait_for};
-use crate::homes::{restore, run, shell};
+use super::{apply, copies_on, drop_store, exported, on_host, runs_on, start, wait_for};
+use crate::homes::{run, shell};
 use crate::keepalives::applied_index;
 
 /// Starts the session `s` with the home `work` on the first of two agents.
@@ -63,10 +63,10 @@ async fn revert_keeps_files_whose_save_is_damaged() {
     let dev = start(json!({ "command": ["sleep", "1000"] })).await;
     create(&dev);
     run(&dev, "home snapshot work first");
-    on_host(&dev, "mkdir kept; cp -r home-store/*/data kept");
+    on_host(&dev, "mkdir kept; cp -r home-store/*-*/data kept");
     shell(&dev, "s", "echo two > file");
     run(&dev, "home snapshot work second");
-    on_host(&dev, "cd home-store/*/; rm -r data; cp -r ../../kept/data .");
+    on_host(&dev, "cd home-store/*-*/; rm -r data; cp -r ../../kept/data .");
 
     dev.cli(&["home", "revert", "work", "first"]);
     wait_for(&dev, "sessions/s", |session| {
@@ -81,7 +81,7 @@ async fn export_works_after_damage_and_during_a_stuck_move() {
     let dev = start(json!({})).await;
     create(&dev);
     run(&dev, "home snapshot work first");
-    on_host(&dev, "rm -r home-store/*/data");
+    on_host(&dev, "rm -r home-store/*-*/data");
     assert!(
         dev.cli_error(&["home", "export", "work@first"])
             .contains("cannot read the save")
@@ -292,35 +292,6 @@ async fn agent_reaches_only_its_own_repositories() {
     own.post("agents/dev/homes/reports", forged).await.is(409);
     own.get(&file("dev", "config")).await.is(403);
     assert_eq!(exported(&dev, "work", "cat file"), "one\n");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn home_that_moved_after_the_backup_is_rescued() {
-    let mut dev = start(json!({})).await;
-    create(&dev);
-    run(&dev, "home snapshot work first");
-    let backup = dev.path().join("backup").display().to_string();
-    run(&dev, &format!("cluster backup {backup}"));
-    run(&dev, "agent drain dev");
-    drained(&dev, "dev").await;
-    runs_on(&dev, "s", "dev-2").await;
-    shell(&dev, "s", "echo two > file");
-    assert_eq!(
-        (copies_on(&dev, "dev").len(), copies_on(&dev, "dev-2").len()),
-        (0, 1)
-    );
-
-    restore(&mut dev, &backup);
-    eventually("the node", async || dev.client().readyz().await.ok()).await;
-    let session = wait_for(&dev, "sessions/s", |session| {
-        session["state"] == "running" && session["generation"] != 1
-    })
-    .await;
-    assert_eq!(
-        exported(&dev, &snapshot(&dev, "rescued-").await, "cat file"),
-        "two\n"
-    );
-    assert_eq!(shell(&dev, "s", "cat file"), "one\n", "{session}");
 }
 
 /// Returns the repository and the id of the last save of the home `work`.

@@ -8,6 +8,7 @@ mod access;
 mod history;
 mod mirrors;
 mod moves;
+mod recovery;
 mod stores;
 
 use std::collections::{BTreeMap, BTreeSet};

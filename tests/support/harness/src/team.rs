@@ -115,6 +115,40 @@ impl Team {
         assert!(self.slots[n].machine.is_none());
         std::fs::remove_dir_all(self.disks(n)).unwrap();
         self.slots[n].id += MACHINES;
+        self.join(n).await;
+    }
+
+    /// Destroys all machines, except for the disks with their stores.
+    pub fn keep_only_stores(&mut self) {
+        for n in 0..MACHINES {
+            self.power_off(n);
+            let old = self.disks(n);
+            std::fs::remove_dir_all(old.join("lib")).unwrap();
+            self.slots[n].id += MACHINES;
+            std::fs::rename(old, self.disks(n)).unwrap();
+        }
+    }
+
+    /// Starts a machine as the only one of a cluster that is restored from a backup.
+    pub async fn restore(&mut self, n: usize, backup: &[u8]) {
+        self.boot(n);
+        self.write_secret(n, NODE_USER, "secret", "secret-of-the-restored-cluster");
+        self.write_secret(n, 0, "recovery.key", &self.recovery_key);
+        std::fs::write(self.machine(n).path("/var/lib/backup"), backup).unwrap();
+        let id = self.node_id(n);
+        let address = self.network.address(n);
+        self.machine(n).sh(&format!(
+            "cd /var/lib; regent cluster restore backup --recovery-key-file recovery.key --data regent --node-id {id} \
+             --peer {address}:7000 --http http://{address}:8000 --keep-tokens --old-cluster-is-dead; chown -R {NODE_USER} regent"
+));
+        self.slots[n].flags = format!("--members {id}={address}:7000 --cluster-secret-file /var/lib/secret");
+        self.start_node(n);
+        self.wait_for("agent list", |_| true).await;
+        self.add_agent(n).await;
+    }
+
+    /// Starts a machine without a data folder, and lets it join.
+    pub async fn join(&mut self, n: usize) {
         self.slots[n].flags = format!("--join {} --join-token-file /var/lib/join", self.urls());
         let token = self.run("cluster add");
         self.boot(n);

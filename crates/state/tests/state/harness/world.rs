@@ -6,8 +6,8 @@
 use std::fmt::Write as _;
 
 use regent_state::{
-    Applied, Caller, EventId, Idempotency, Leadership, Meta, Operation, Rejection, Request, State,
-    StateDecoder,
+    Applied, Caller, EventId, Idempotency, Leadership, Meta, Operation, Rejection, Request, RestorePlan,
+    State, StateDecoder,
 };
 use regent_types::{NodeId, Revision};
 
@@ -22,6 +22,8 @@ pub(crate) struct World {
     pub(crate) leadership: Leadership,
     pub(crate) caller: Caller,
     pub(crate) idempotency: Option<Idempotency>,
+    /// State before the first entry of the log.
+    first: State,
     log: Vec<(Meta, Vec<u8>)>,
     outcomes: Vec<Applied>,
     snapshot: Option<(usize, Vec<Vec<u8>>)>,
@@ -44,10 +46,32 @@ impl World {
             },
             caller: Caller::Node(NodeId(1)),
             idempotency: None,
+            first: State::new(),
             log: Vec::new(),
             outcomes: Vec::new(),
             snapshot: None,
         }
+    }
+
+    /// Replaces the cluster by one that is restored from a backup. Its only member is node 1000.
+    pub(crate) fn restore(&mut self, backup: &State) {
+        self.verify();
+        let plan = RestorePlan {
+            cluster: format!("after{}", self.state.revision()).parse().unwrap(),
+            node: NodeId(1000),
+            above: self.state.revision(),
+            keep_tokens: true,
+            old_cluster_is_dead: true,
+            admin_token: None,
+            ..crate::restored::plan(backup, self.now)
+        };
+        let state = backup.restored_as(&plan).unwrap();
+        *self = Self {
+            first: state.clone(),
+            state,
+            now: self.now + 1,
+            ..Self::new()
+        };
     }
 
     /// Returns the cluster time. [`World::now`] is the log time.
@@ -78,7 +102,7 @@ impl World {
             operation,
         };
         let meta = Meta {
-            revision: Revision(self.log.len() as u64 + 1),
+            revision: Revision(self.first.revision().0 + self.log.len() as u64 + 1),
             leadership: self.leadership,
             at: self.now,
         };
@@ -129,7 +153,7 @@ impl World {
     /// Checks that replicas reach the same state from the log, from the log after a snapshot, and from a current
     /// snapshot.
     pub(crate) fn verify(&self) {
-        let mut replica = State::new();
+        let mut replica = self.first.clone();
         self.replay(&mut replica, 0);
         if let Some((at, chunks)) = &self.snapshot {
             let mut restored = decode(chunks);

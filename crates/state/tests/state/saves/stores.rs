@@ -1,5 +1,5 @@
 //! Adds four nodes with stores to the model, two of them on one machine. They reboot, fill up, lose files, return with an older
-//! or empty disk, and are replaced.
+//! or empty disk, and are replaced. Sometimes all logs are lost, and the cluster is restored from an old backup.
 //!
 //! Checks the promise: while the failure tolerance is 1, each kept save can be restored without any one machine. The model
 //! destroys something only in such a state, so no save may ever be lost.
@@ -8,11 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use regent_state::faults::{HOME_FAULT, HomeFault};
 use regent_state::operation::{JobResult, MirrorResult, ReportJob, ReportMirror, Upload};
-use regent_state::{Caller, MirrorJob, Operation};
+use regent_state::{Caller, MirrorJob, Operation, State};
 use regent_types::id::FileName;
 use regent_types::save::RepositoryKey;
 use regent_types::{NodeId, RepositoryId, Revision, SaveId, StoreId};
 
+use super::recovery::{self, Manifests};
 use super::{Faults, Model, seeds};
 
 /// Machine of each node.
@@ -41,6 +42,13 @@ fn outdated_folder_is_found() {
     search(HomeFault::AnyFolderTrusted);
 }
 
+/// D5: a restored cluster ignored the saves after its backup.
+#[test]
+#[should_panic(expected = "the restore has changed the saves")]
+fn restore_that_ignores_later_saves_is_found() {
+    search(HomeFault::ManifestsIgnored);
+}
+
 /// D8: each revert deleted an earlier save.
 #[test]
 #[should_panic(expected = "lost a recent save")]
@@ -66,6 +74,7 @@ pub(super) struct Stores {
     previous: BTreeMap<FileName, Option<FileName>>,
     /// Stores with damage that no check has had the chance to find.
     unnoticed: BTreeSet<(StoreId, RepositoryId)>,
+    backup: Option<State>,
     last_id: u64,
     losses: usize,
 }
@@ -76,7 +85,8 @@ struct Node {
     disk_id: u64,
     disk: Disk,
     /// Image of the disk at an earlier time.
-    older: Disk,
+    older: (Disk, Manifests),
+    manifests: Manifests,
     phase: Phase,
     is_full: bool,
     job: Option<(RepositoryId, MirrorJob, Revision)>,
@@ -113,12 +123,81 @@ impl Model {
                 self.announce(n);
             }
             20 if node.phase == Phase::Serving => node.phase = Phase::Leaving,
-            21..23 => node.older = node.disk.clone(),
+            21..23 => node.older = (node.disk.clone(), node.manifests.clone()),
             23 => self.step("advance 11m"),
             24 if n == 0 => self.step("advance 200h"),
             25..28 if self.is_covered() => self.destroy(n),
+            28 if n == 0 || self.stores.backup.is_none() => {
+                self.stores.backup = Some(self.world.state.clone());
+            }
+            29 if self.is_covered() => self.restore(n),
             _ => self.keep_store(n),
         }
+    }
+
+    /// Restores the backup. The nodes return one by one from `first` on, while agents and users act.
+    fn restore(&mut self, first: usize) {
+        let Some(backup) = self.stores.backup.clone() else {
+            return;
+        };
+        for node in self
+            .stores
+            .nodes
+            .iter_mut()
+            .filter(|node| node.phase != Phase::Off)
+        {
+            recovery::sync(&mut self.world, &mut node.manifests);
+        }
+        // A deleted home returns if all stores with its tombstone were replaced (decision 0049).
+        let manifests = || self.stores.nodes.iter().flat_map(|node| node.manifests.values());
+        let has_tombstone = |id| manifests().any(|one| one.id == id && one.records.is_none());
+        let mut known = manifests()
+            .map(|one| one.id)
+            .chain(backup.all_saves().keys().copied());
+        if known.any(|id| self.world.state.saves(&id).is_none() && !has_tombstone(id)) {
+            return;
+        }
+        drop(known);
+
+        let kept = |state: &State| -> BTreeMap<_, Vec<_>> {
+            let histories = state.all_saves().values().map(|saves| (saves.id, &saves.history));
+            histories
+                .map(|(id, history)| {
+                    (
+                        id,
+                        history
+                            .named()
+                            .map(|one| &one.save)
+                            .chain(&history.latest)
+                            .cloned()
+                            .collect(),
+                    )
+                })
+                .collect()
+        };
+        let expected = kept(&self.world.state);
+        self.story
+            .push(format!("restored from revision {}\n", backup.revision()));
+        self.world.restore(&backup);
+
+        for n in (0..MACHINES.len()).cycle().skip(first).take(MACHINES.len()) {
+            (0..10).for_each(|_| self.disturb());
+            self.step(&format!("admit {}", self.stores.nodes[n].id));
+            self.enter(n, Phase::Checking);
+            recovery::sync(&mut self.world, &mut self.stores.nodes[n].manifests);
+            self.step(&format!("store-read {}", self.stores.nodes[n].store()));
+        }
+        for node in &mut self.stores.nodes {
+            recovery::sync(&mut self.world, &mut node.manifests);
+        }
+        for (store, _) in self.world.state.clone().awaited_stores() {
+            self.step(&format!("give-up-store {store}"));
+        }
+        assert_eq!(
+            kept(&self.world.state),
+            expected,
+            "the restore has changed the saves"
+        );
     }
 
     /// Ends all faults of stores, and checks that each repository ends up in exactly two.
@@ -186,7 +265,8 @@ impl Model {
                 }
             }
             1 => {
-                node.disk = node.older.clone();
+                node.disk = node.older.0.clone();
+                node.manifests = node.older.1.clone();
                 self.enter(n, Phase::Checking);
             }
             2 => self.replace_disk(n),
@@ -258,6 +338,9 @@ impl Model {
                 }
             }
             Phase::Leaving | Phase::Serving => {}
+        }
+        if self.below(10) == 0 {
+            recovery::sync(&mut self.world, &mut self.stores.nodes[n].manifests);
         }
         if let Some((repository, job, ticket)) = self.stores.nodes[n].job.take() {
             if let Some(result) = self.run_job(n, &repository, job) {

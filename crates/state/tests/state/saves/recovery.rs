@@ -1,0 +1,169 @@
+//! Rules of a restore that the model does not reach: owners, names, deletions, and stores that were given up.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use regent_state::record::{HomeState, SnapshotKind};
+use regent_state::{Caller, Manifest, ManifestJob, Operation, State};
+use regent_types::{HomeId, NodeId};
+
+use super::moves::{run, saves, start};
+use crate::harness::world::World;
+
+/// The manifests and tombstones of one store.
+pub(super) type Manifests = BTreeMap<HomeId, Manifest>;
+
+const END: &str = "stop s command=c2; obey a; work a";
+
+#[test]
+fn later_owner_wins_and_the_session_of_the_backup_ends() {
+    let mut past = Past::new(&format!("{END}; assign-home demo to=bob"));
+    assert!(past.world.step("delete-home demo").contains("waits for stores"));
+    past.read_both();
+    assert_eq!(past.homes(), ["demo of bob"]);
+    assert!(
+        past.world
+            .state
+            .sessions()
+            .values()
+            .all(|session| session.state.is_final())
+    );
+}
+
+#[test]
+fn new_user_of_the_same_name_gets_no_home_and_no_timer_deletes_it() {
+    let mut past = Past::new(&format!("{END}; user eve; assign-home demo to=eve"));
+    run(&mut past.world, "user eve");
+    past.read_both();
+    run(&mut past.world, "advance 9000h; prune");
+    let home = past.world.state.home(&saves(&past.world).id).unwrap();
+    assert_eq!((home.state, home.user_id), (HomeState::Unknown, None));
+}
+
+#[test]
+fn deleted_home_stays_deleted_and_its_successor_has_the_name() {
+    let again = "create t command=c3 template=demo persistent; obey a; work a periodic";
+    for is_reversed in [false, true] {
+        let mut past = Past::new(&format!("{END}; delete-home demo; obey a; {again}"));
+        if is_reversed {
+            std::mem::swap(&mut past.old, &mut past.new);
+        }
+        past.read_both();
+        assert_eq!(past.homes(), ["demo of admin"]);
+        assert_eq!(saves(&past.world).history.snapshots, []);
+    }
+}
+
+#[test]
+fn save_of_a_store_that_was_given_up_becomes_a_snapshot() {
+    for is_restored_twice in [false, true] {
+        let mut past = Past::new("work a periodic");
+        past.give_up_the_new_store();
+        let current = saves(&past.world).history.latest.clone().unwrap();
+        if is_restored_twice {
+            run(&mut past.world, "delete-snapshot demo first");
+            sync(&mut past.world, &mut past.old);
+            past.world.restore(&past.backup);
+            past.read_both();
+        } else {
+            sync(&mut past.world, &mut past.new);
+        }
+        let history = &saves(&past.world).history;
+        let late = history.snapshots.last().unwrap();
+        assert_eq!(
+            (late.kind, late.save.number),
+            (SnapshotKind::Rescued, current.number + 1)
+        );
+        assert_eq!(history.latest, Some(current));
+    }
+}
+
+#[test]
+fn late_save_of_another_owner_gets_a_home_of_its_own() {
+    let mut past = Past::new(&format!("{END}; assign-home demo to=bob"));
+    past.give_up_the_new_store();
+    let before = saves(&past.world).history.clone();
+    sync(&mut past.world, &mut past.new);
+    assert_eq!(past.homes(), ["demo of admin", "demo of bob"]);
+    assert_eq!(saves(&past.world).history, before);
+}
+
+#[test]
+fn late_tombstone_deletes_nothing() {
+    let mut past = Past::new(&format!("{END}; delete-home demo"));
+    past.give_up_the_new_store();
+    sync(&mut past.world, &mut past.new);
+    assert_eq!(past.homes(), ["demo of admin"]);
+}
+
+/// A cluster that was just restored. Store 1 has one save more than the backup, and store 2 all later changes.
+struct Past {
+    world: World,
+    backup: State,
+    old: Manifests,
+    new: Manifests,
+}
+
+impl Past {
+    fn new(later_steps: &str) -> Self {
+        let mut world = start();
+        run(&mut world, "user bob; admit 2; store 2");
+        let backup = world.state.clone();
+        let mut old = Manifests::new();
+        run(&mut world, "work a periodic");
+        sync(&mut world, &mut old);
+        let mut new = old.clone();
+        run(&mut world, later_steps);
+        sync(&mut world, &mut new);
+        world.restore(&backup);
+        Self {
+            world,
+            backup,
+            old,
+            new,
+        }
+    }
+
+    fn read_both(&mut self) {
+        for step in ["store-read store-1", "store-read store-2", "timers"] {
+            sync(&mut self.world, &mut self.old);
+            sync(&mut self.world, &mut self.new);
+            run(&mut self.world, step);
+        }
+    }
+
+    fn give_up_the_new_store(&mut self) {
+        sync(&mut self.world, &mut self.old);
+        run(&mut self.world, "store-read store-1; give-up-store store-2");
+    }
+
+    fn homes(&self) -> Vec<String> {
+        let homes = self
+            .world
+            .state
+            .homes()
+            .values()
+            .filter(|home| home.state != HomeState::Deleting);
+        homes
+            .map(|home| format!("{} of {}", home.name, home.user))
+            .collect()
+    }
+}
+
+/// Runs the jobs of a store until none is left. Newer homes come first, which is the harder order for names.
+pub(super) fn sync(world: &mut World, stored: &mut Manifests) {
+    let homes: BTreeSet<_> = stored
+        .keys()
+        .chain(world.state.all_saves().keys())
+        .copied()
+        .collect();
+    for id in homes.into_iter().rev() {
+        if let Some(ManifestJob::Adopt(manifest)) = world.state.manifest_job(id, stored.get(&id)) {
+            world.caller = Caller::Node(NodeId(1));
+            world.apply(Operation::AdoptManifest(manifest));
+        }
+        if let Some(ManifestJob::Write(manifest)) = world.state.manifest_job(id, stored.get(&id)) {
+            stored.insert(id, manifest);
+        }
+        assert_eq!(world.state.manifest_job(id, stored.get(&id)), None);
+    }
+}
