@@ -177,11 +177,11 @@ async fn only_an_exclusive_container_is_not_paused() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "part of the suite"]
-async fn new_exclusion_waits_for_the_next_start() {
+async fn changed_exclusions_drop_no_files() {
     let dev = start(json!({})).await;
     run(&dev, "session create idle --name s --home work --wait");
     run(&dev, "home snapshot work first");
-    shell(&dev, "s", "echo kept > file");
+    shell(&dev, "s", "mkdir .cache; echo kept | tee file .cache/other");
     let spec = json!({ "command": ["true"], "saveExclude": ["file"] });
     dev.api(0)
         .put(
@@ -192,7 +192,7 @@ async fn new_exclusion_waits_for_the_next_start() {
         .ok(200);
     run(&dev, "session delete s --wait");
     run(&dev, "agent drain dev --wait");
-    assert_eq!(exported(&dev, "work", "cat file"), "kept\n");
+    assert_eq!(exported(&dev, "work", "cat file .cache/other"), "kept\nkept\n");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -160,12 +160,28 @@ impl State {
             user_id: home.record.user_id.unwrap_or_default(),
             duty,
             repository: repository.and_then(|id| self.repository_key(id)),
-            // Not those of the template: a new exclusion would drop files from homes that no one is looking at.
-            exclude: saves.profile.rules.exclude.clone(),
+            exclude: self.exclusions(home),
             origin: Revision(0),
             max_bytes: MAX_SAVE_BYTES,
             urgent: saves.is_requested() || saves.target().is_some() || saves.requests.revert_to.is_some(),
         }
+    }
+
+    /// Returns the lines that decide which files a job ignores. A change of the template that saves more applies at once. One that
+    /// saves less waits for the next start, or it would drop files from homes that no one is looking at.
+    fn exclusions(&self, home: &SavedHome) -> Vec<String> {
+        let at_start = &home.saves.profile.rules.exclude;
+        let Some(now) = self.save_rules(&home.record.template) else {
+            return at_start.clone();
+        };
+        let kept = at_start
+            .iter()
+            .filter(|line| line.starts_with('!') || now.exclude.contains(line));
+        let added = now
+            .exclude
+            .iter()
+            .filter(|line| line.starts_with('!') && !at_start.contains(line));
+        kept.chain(added).cloned().collect()
     }
 
     fn repository_key(&self, id: &RepositoryId) -> Option<RepositoryKey> {
