@@ -177,6 +177,27 @@ async fn only_an_exclusive_container_is_not_paused() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "part of the suite"]
+async fn status_names_a_home_whose_save_hangs() {
+    let dev = start(json!({ "saveInterval": "5s" })).await;
+    run(&dev, "session create idle --name s --home work --wait");
+    run(&dev, "home snapshot work first");
+    // The agent's next job waits for this pipe.
+    on_host(
+        &dev,
+        "set agent-dev/saves/*.json; cp $1 note; mkfifo pipe; ln -f pipe $1",
+    );
+    shell(&dev, "s", "echo late > file");
+    wait_for(&dev, "cluster", |status| {
+        status["findings"].to_string().contains("three intervals")
+    })
+    .await;
+    on_host(&dev, "cat note > pipe");
+    wait_for(&dev, "cluster", |status| status["findings"] == json!([])).await;
+    assert_eq!(exported(&dev, "work", "cat file"), "late\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "part of the suite"]
 async fn changed_exclusions_drop_no_files() {
     let dev = start(json!({})).await;
     run(&dev, "session create idle --name s --home work --wait");

@@ -1,6 +1,6 @@
 //! Saves and restores the homes of this agent (decision 0046).
 //!
-//! The agent follows its list of work, and has one worker for each home in it. A worker asks the cluster for a job whenever one is
+//! The agent follows its list of work, and has one worker for each home in it. A `worker` asks the cluster for a job whenever one is
 //! due or the interval is over. `jobs` runs that, `helper` connects the helper to the store, and `notes` remembers what each
 //! copy contains.
 //!
@@ -10,6 +10,7 @@
 mod helper;
 mod jobs;
 mod notes;
+mod worker;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -17,18 +18,16 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use regent_client::Client;
-use regent_client::backoff::FullJitter;
 use regent_runtime::fence::Fence;
 use regent_runtime::saves::HomeAccess;
 use regent_runtime::{Runtime, RuntimeError, StartSpec};
 use regent_types::save::{ConnectionKey, HomeWork};
 use regent_types::{AgentId, FencingToken, HomeId, Revision, UserName};
 use tokio::sync::{Semaphore, watch};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
 
-use self::jobs::Ran;
 use self::notes::Notes;
 use crate::options::Options;
 
@@ -37,14 +36,8 @@ const MAX_JOBS: usize = 4;
 const MAX_JOBS_EACH: usize = 2;
 /// Timeout of a request, including its retries on other nodes.
 const REQUEST_TIMEOUT: Duration = Duration::from_mins(1);
-/// Time after which a home that is new in the list is saved, unless its interval is shorter.
-const FIRST_INTERVAL: Duration = Duration::from_secs(10);
 /// Delay before a due job that could not begin is requested again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Upper bound of the delay after failed jobs.
-const MAX_BACKOFF: Duration = Duration::from_mins(2);
-/// Intervals after which the home of an idle session is scanned anyway. Programs outside of the session can change it, too.
-const MAX_SKIPPED: u32 = 12;
 
 /// Workers that save and restore the homes of one agent.
 pub(crate) struct Saves {
@@ -193,80 +186,15 @@ impl Saves {
                 let span = tracing::info_span!("home", home = %work.home_id);
                 (
                     sender,
-                    AbortOnDropHandle::new(tokio::spawn(self.clone().work(receiver).instrument(span))),
+                    AbortOnDropHandle::new(tokio::spawn(
+                        worker::run(self.clone(), receiver).instrument(span),
+                    )),
                 )
             });
             worker
                 .0
                 .send_if_modified(|old| std::mem::replace(old, work.clone()) != work);
             workers.insert(work.home_id, worker);
-        }
-    }
-
-    /// Runs the jobs of one home, one after another.
-    async fn work(self: Arc<Self>, mut list: watch::Receiver<HomeWork>) {
-        let mut backoff = FullJitter::new(RETRY_INTERVAL * 2, MAX_BACKOFF);
-        let (mut checked_at, mut longest) = (Instant::now(), FIRST_INTERVAL);
-        // Activity of the session before its last exact save, and the intervals since.
-        let (mut saved_activity, mut skipped) = (None, 0);
-        // Work for which a job has run, and the earliest time of the next one for it.
-        let (mut done, mut last): (Option<(HomeWork, Instant)>, _) = (None, Ran::Nothing);
-        loop {
-            let work = list.borrow_and_update().clone();
-            let is_same = |old: &HomeWork| {
-                (old.requested, old.awaited, old.start_id) == (work.requested, work.awaited, work.start_id)
-                    && (last == Ran::Failed || old.due == work.due)
-            };
-            let earliest = done
-                .as_ref()
-                .filter(|(old, _)| is_same(old))
-                .map_or_else(Instant::now, |(_, at)| *at);
-            let is_periodic = work.due.is_none();
-            let interval = Duration::from_millis(work.interval_ms).min(longest);
-            let turn = async {
-                sleep_until(if is_periodic {
-                    earliest.max(checked_at + interval)
-                } else {
-                    earliest
-                })
-                .await;
-                self.slot(
-                    if work.awaited {
-                        Lane::Awaited
-                    } else {
-                        Lane::Background
-                    },
-                    &work.user,
-                )
-                .await
-            };
-            let _slot = tokio::select! {
-                slot = turn => slot,
-                Ok(()) = list.changed() => continue,
-            };
-            let activity = match work.start_id {
-                Some(start) => self.homes().activity(&work.session_id, start).await,
-                None => None,
-            };
-            if is_periodic && activity.is_some() && activity == saved_activity && skipped < MAX_SKIPPED {
-                (checked_at, skipped) = (Instant::now(), skipped + 1);
-                continue;
-            }
-            last = self.run_job(&work, last == Ran::Inexact).await;
-            (saved_activity, skipped) = (activity.filter(|_| last == Ran::Done), 0);
-            if matches!(last, Ran::Done | Ran::Inexact) {
-                (checked_at, longest) = (
-                    Instant::now(),
-                    work.start_id.map_or(FIRST_INTERVAL, |_| Duration::MAX),
-                );
-                backoff.reset();
-            }
-            let delay = if last == Ran::Failed {
-                backoff.next_delay()
-            } else {
-                Duration::ZERO
-            };
-            done = Some((work, Instant::now() + delay.max(RETRY_INTERVAL)));
         }
     }
 

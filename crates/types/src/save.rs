@@ -241,6 +241,8 @@ pub enum JobResult {
         /// First file that could not be saved, with the reason; `null` if the save has all.
         skipped: Option<String>,
     },
+    /// The home may have changes that are older than three intervals and not saved. Belongs to no job.
+    Late,
     /// The copy equals the save, durably.
     Restored,
     /// The agent has no copy, a part of one, or an outdated one.

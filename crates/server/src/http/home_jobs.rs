@@ -193,6 +193,7 @@ pub(super) async fn report_job(Name(agent): Name<AgentId>, request: WriteRequest
             changing: cut(changing),
             skipped: skipped.map(cut),
         },
+        JobResult::Late => operation::JobResult::Late,
         JobResult::Restored => operation::JobResult::Restored,
         JobResult::Missing => operation::JobResult::Missing,
         JobResult::Found => operation::JobResult::Found,

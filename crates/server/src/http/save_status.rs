@@ -88,6 +88,7 @@ pub(super) fn note(state: &State, saves: &Saves) -> Option<String> {
         .obstacle()
         .cloned()
         .or(transfer)
+        .or_else(|| saves.lateness())
         .or_else(|| state.failed_rescue(saves))
         .or_else(|| inexact(saves))
 }

@@ -167,7 +167,12 @@ impl State {
             _ if self.agent(writer).is_none_or(|agent| agent.is_lost) => {
                 format!("agent {writer} is lost; if it does not return, run `regent agent lost {writer}`")
             }
-            _ => return self.failed_rescue(saves).or_else(|| self.damaged_history(saves)),
+            _ => {
+                return saves
+                    .lateness()
+                    .or_else(|| self.failed_rescue(saves))
+                    .or_else(|| self.damaged_history(saves));
+            }
         })
     }
 
@@ -245,6 +250,9 @@ fn change(txn: &mut Txn<'_>, old: &Saves, edit: impl FnOnce(&mut Txn<'_>, &mut S
     edit(txn, &mut new);
     if new.to_transfer().map(|save| &save.id) != old.to_transfer().map(|save| &save.id) {
         new.transfer.save_changed(txn.revision());
+    }
+    if new.is_final() {
+        new.jobs.is_late = false;
     }
     // No further save can come, so an open request ends here.
     if new.is_final() && new.is_requested() {

@@ -99,6 +99,7 @@ impl State {
                     || (saves.folder == Folder::Changed && self.is_quiet(home))
                     || (saves.jobs.errors.contains_key(agent)
                         && (saves.folder == Folder::Saved || saves.target().is_some()))
+                    || saves.jobs.is_late
                     || needs_repair
             }
             // A save from before the move would cost a second restore, and its store may be lost.

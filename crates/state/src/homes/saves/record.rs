@@ -126,6 +126,12 @@ impl Saves {
         self.jobs.errors.get(&self.writer).or_else(of_target)
     }
 
+    /// Returns a warning while the writer is three intervals behind.
+    pub fn lateness(&self) -> Option<String> {
+        self.jobs.is_late.then(|| format!(
+"agent {} has not finished a save for three intervals; if that lasts, exclude files or raise `saveInterval`", self.writer))
+    }
+
     /// Returns the agents that have a copy, or are getting one.
     pub fn agents(&self) -> impl Iterator<Item = &AgentId> {
         let target = self.target().into_iter().map(|target| &target.agent);
@@ -264,6 +270,8 @@ pub struct SaveJobs {
     pub origin: Revision,
     /// Agent that serves exports because the writer was offline at the last request. Ends with the next save or move.
     pub reader: Option<AgentId>,
+    /// True from the moment that the writer is three intervals behind until its next save.
+    pub is_late: bool,
     /// Error of the last job of each agent.
     pub errors: BTreeMap<AgentId, String>,
     /// Agent of an urgent job, with the bytes that it has processed.

@@ -51,6 +51,7 @@ pub enum JobResult {
         error: String,
         damaged: bool,
     },
+    Late,
 }
 
 impl JobResult {
@@ -66,7 +67,7 @@ impl JobResult {
             Self::Missing => {
                 "it does not find the current files; `regent session restart` restores the last save"
             }
-            Self::Progress(_) | Self::Saved { .. } | Self::Restored => {
+            Self::Progress(_) | Self::Saved { .. } | Self::Restored | Self::Late => {
                 "it has sent the result of another job"
             }
         }
@@ -99,6 +100,9 @@ struct Report<'a> {
 pub(crate) fn apply(txn: &mut Txn<'_>, op: &ReportJob) -> Result<Reported, Rejection> {
     txn.authorize(Permission::ConnectAgent(&op.agent))?;
     let home = txn.state().saved_home(op.home).ok_or_else(outdated)?;
+    if op.result == JobResult::Late {
+        return mark_late(txn, &home.saves, &op.agent);
+    }
     let report = Report::check(txn, op, &home).ok_or_else(outdated)?;
     let is_repository_changed = report.update_repository(txn);
 
@@ -124,6 +128,19 @@ pub(crate) fn apply(txn: &mut Txn<'_>, op: &ReportJob) -> Result<Reported, Rejec
         Some(place) => Reported::Rescued(place),
         None if is_changed || is_repository_changed => Reported::Changed,
         None => Reported::Unchanged,
+    })
+}
+
+/// Records that the saves of a home do not keep up. That makes a save due, so a report that comes too late corrects itself.
+fn mark_late(txn: &mut Txn<'_>, saves: &Saves, agent: &AgentId) -> Result<Reported, Rejection> {
+    if !matches!(txn.state().role_for(saves, agent), Some(Role::Writer)) {
+        return Err(outdated());
+    }
+    let is_changed = change(txn, saves, |_, saves| saves.jobs.is_late = true);
+    Ok(if is_changed {
+        Reported::Changed
+    } else {
+        Reported::Unchanged
     })
 }
 
@@ -205,6 +222,7 @@ impl<'a> Report<'a> {
     fn of_writer(&self, txn: &Txn<'_>, saves: &mut Saves) {
         if let Some(save) = &self.save {
             saves.jobs.errors.remove(&self.op.agent);
+            saves.jobs.is_late = false;
             self.commit(txn, saves, save);
             // A save that lacks a file counts as a failure, too: no move or revert may rely on it.
             if !save.is_partial {
@@ -296,6 +314,7 @@ impl<'a> Report<'a> {
             JobResult::Failed { .. }
             | JobResult::Found
             | JobResult::Missing
+            | JobResult::Late
             | JobResult::Progress(_)
             | JobResult::Saved { .. } => {
                 self.set_error(saves, result.as_error());

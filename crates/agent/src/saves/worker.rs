@@ -1,0 +1,178 @@
+//! Decides when the jobs of one home run, and reports when its saves do not keep up.
+//!
+//! An unchanged home writes nothing to the log, so only its agent can tell an idle home from one whose saves are late.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use regent_client::backoff::FullJitter;
+use regent_types::Revision;
+use regent_types::save::{HomeWork, JobReport, JobResult};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::jobs::Ran;
+use super::{Lane, RETRY_INTERVAL, Saves};
+
+/// Time after which a home that is new in the list is saved, unless its interval is shorter.
+const FIRST_INTERVAL: Duration = Duration::from_secs(10);
+/// Upper bound of the delay after failed jobs.
+const MAX_BACKOFF: Duration = Duration::from_mins(2);
+/// Intervals after which the home of an idle session is scanned anyway. Programs outside of the session can change it, too.
+const MAX_SKIPPED: u32 = 12;
+/// Intervals of changes that the loss of a machine may cost without a warning.
+const MAX_UNSAVED_INTERVALS: u32 = 3;
+
+/// Runs until it is dropped.
+pub(super) async fn run(saves: Arc<Saves>, list: watch::Receiver<HomeWork>) {
+    // All changes from before this time are saved.
+    let (sender, saved_until) = watch::channel(Instant::now());
+    tokio::join!(
+        run_jobs(&saves, list.clone(), &sender),
+        report_lateness(&saves, list, saved_until)
+    );
+}
+
+async fn run_jobs(saves: &Saves, mut list: watch::Receiver<HomeWork>, saved_until: &watch::Sender<Instant>) {
+    let mut schedule = Schedule::new();
+    // Activity of the session before its last exact save, and the intervals since.
+    let mut saved_activity = None;
+    let mut skipped = 0;
+    loop {
+        let work = list.borrow_and_update().clone();
+        let lane = if work.awaited {
+            Lane::Awaited
+        } else {
+            Lane::Background
+        };
+        let next = schedule.next_job(&work);
+        let turn = async {
+            sleep_until(next).await;
+            saves.slot(lane, &work.user).await
+        };
+        let _slot = tokio::select! {
+            slot = turn => slot,
+            Ok(()) = list.changed() => continue,
+        };
+
+        // A session that has done nothing needs no scan.
+        let began = Instant::now();
+        let activity = match work.start_id {
+            Some(start) => saves.homes().activity(&work.session_id, start).await,
+            None => None,
+        };
+        if work.due.is_none() && activity.is_some() && activity == saved_activity && skipped < MAX_SKIPPED {
+            skipped += 1;
+            schedule.checked_at = began;
+            saved_until.send_replace(began);
+            continue;
+        }
+
+        let ran = saves.run_job(&work, schedule.last == Ran::Inexact).await;
+        saved_activity = if ran == Ran::Done { activity } else { None };
+        skipped = 0;
+        if work.start_id.is_none() {
+            saved_until.send_replace(Instant::now());
+        } else if matches!(ran, Ran::Done | Ran::Inexact) {
+            saved_until.send_replace(began);
+        }
+        schedule.record(work, ran);
+    }
+}
+
+async fn report_lateness(
+    saves: &Saves,
+    mut list: watch::Receiver<HomeWork>,
+    mut saved_until: watch::Receiver<Instant>,
+) {
+    loop {
+        let work = list.borrow_and_update().clone();
+        let allowed = Duration::from_millis(work.interval_ms).saturating_mul(MAX_UNSAVED_INTERVALS);
+        let remaining = allowed.saturating_sub(saved_until.borrow_and_update().elapsed());
+        tokio::select! {
+            () = sleep(remaining) => {}
+            Ok(()) = saved_until.changed() => continue,
+            Ok(()) = list.changed() => continue,
+        }
+        if saves.leading.borrow().is_none() {
+            sleep(RETRY_INTERVAL).await;
+            continue;
+        }
+        let report = JobReport {
+            home_id: work.home_id,
+            ticket: Revision(0),
+            repository: None,
+            stored_bytes: 0,
+            list: None,
+            origin: Revision(0),
+            result: JobResult::Late,
+        };
+        match saves.client.report_home_job(&saves.agent, &report).await {
+            Ok(()) => drop(saved_until.changed().await),
+            // The cluster also rejects it for a home that this agent is only restoring.
+            Err(_) => sleep(FIRST_INTERVAL).await,
+        }
+    }
+}
+
+/// Times of the jobs of one home.
+struct Schedule {
+    /// Beginning of the current interval.
+    checked_at: Instant,
+    /// False until the home was saved while its session runs.
+    has_first_save: bool,
+    last: Ran,
+    /// Work for which the last job has run, and the earliest time of another one for it.
+    retry: Option<(HomeWork, Instant)>,
+    backoff: FullJitter,
+}
+
+impl Schedule {
+    fn new() -> Self {
+        Self {
+            checked_at: Instant::now(),
+            has_first_save: false,
+            last: Ran::Nothing,
+            retry: None,
+            backoff: FullJitter::new(RETRY_INTERVAL * 2, MAX_BACKOFF),
+        }
+    }
+
+    fn next_job(&self, work: &HomeWork) -> Instant {
+        let earliest = match &self.retry {
+            Some((old, at)) if self.is_repetition(old, work) => *at,
+            Some(_) | None => Instant::now(),
+        };
+        if work.due.is_some() {
+            return earliest;
+        }
+        let mut interval = Duration::from_millis(work.interval_ms);
+        if !self.has_first_save {
+            interval = interval.min(FIRST_INTERVAL);
+        }
+        earliest.max(self.checked_at + interval)
+    }
+
+    fn is_repetition(&self, old: &HomeWork, new: &HomeWork) -> bool {
+        if old.requested != new.requested || old.awaited != new.awaited || old.start_id != new.start_id {
+            return false;
+        }
+        // The report of a failure changes `due` by itself.
+        self.last == Ran::Failed || old.due == new.due
+    }
+
+    fn record(&mut self, work: HomeWork, ran: Ran) {
+        let mut delay = RETRY_INTERVAL;
+        match ran {
+            Ran::Done | Ran::Inexact => {
+                self.checked_at = Instant::now();
+                self.has_first_save = work.start_id.is_some();
+                self.backoff.reset();
+            }
+            Ran::Failed => delay = delay.max(self.backoff.next_delay()),
+            Ran::Nothing => {}
+        }
+        self.last = ran;
+        self.retry = Some((work, Instant::now() + delay));
+    }
+}
