@@ -196,6 +196,35 @@ async fn status_names_a_home_whose_save_hangs() {
     assert_eq!(exported(&dev, "work", "cat file"), "late\n");
 }
 
+/// D7: each attempt uploaded the same files again.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and restic"]
+async fn retry_reuses_the_packs_of_the_failed_save() {
+    require_namespaces();
+    require_programs(&["restic"]);
+    let mut dev = start(json!({})).await;
+    let filler = use_small_store(&mut dev).await;
+    run(&dev, "session create idle --name s --home work --wait");
+    run(&dev, "home snapshot work first");
+    on_host(&dev, &format!("fallocate -l 50M {filler}"));
+    let sum = shell(&dev, "s", "head -c 60M /dev/urandom > large; cksum large");
+    assert!(
+        dev.cli_error(&["home", "snapshot", "work", "second"])
+            .contains("is full")
+    );
+    on_host(&dev, &format!("rm {filler}"));
+    run(&dev, "home snapshot work second");
+    assert_eq!(exported(&dev, "work@second", "cksum large"), sum);
+
+    let key = run(&dev, "home key work@second");
+    let in_repository = |script| on_host(&dev, &format!("{key}cd $(dirname {filler})/*-*/; {script}"));
+    let mebibytes: u64 = in_repository("du -sm . | cut -f 1").trim().parse().unwrap();
+    assert!(mebibytes < 70, "{mebibytes}");
+    in_repository("restic -r . --no-cache --no-lock check --read-data");
+    // Mirrors get only the files that a list names.
+    in_repository("for pack in data/*/*; do grep -q $pack lists/* || exit 1; done");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "part of the suite"]
 async fn changed_exclusions_drop_no_files() {

@@ -69,14 +69,19 @@ impl Backend {
         Ok(files.get(&name).cloned())
     }
 
+    /// Returns up to `length` bytes of a pack. The result is empty if the pack does not exist.
+    pub(crate) fn part_of_pack(&self, pack: &Id, offset: u32, length: u32) -> Result<Bytes> {
+        Ok(self
+            .get(name_of(FileType::Pack, pack), Some((offset, length)))?
+            .unwrap_or_default())
+    }
+
     fn block(&self, pack: &Id, start: u32) -> Result<Bytes> {
         let mut blocks = self.blocks.lock();
         if let Some(block) = blocks.get(&(*pack, start)) {
             return Ok(block.clone());
         }
-        let block = self
-            .get(name_of(FileType::Pack, pack), Some((start, BLOCK_BYTES)))?
-            .unwrap_or_default();
+        let block = self.part_of_pack(pack, start, BLOCK_BYTES)?;
         blocks.insert((*pack, start), block.clone());
         Ok(block)
     }

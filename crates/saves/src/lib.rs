@@ -8,7 +8,7 @@
 //! | --- | --- |
 //! | `save`, `restore`, `export` | the jobs |
 //! | `walk`, `entry` | list a home that a hostile program may be changing |
-//! | `index` | merges small index files, so that a repository can take any number of saves |
+//! | `index` | merges small index files, so that a repository can take any number of saves; indexes the packs of a failed save |
 //! | `stable` | makes sure that each write after a read changes the time of the file |
 //! | `repository`, `backend`, `pipe` | read and write a repository that a hostile agent may have written, with `rustic_core` |
 //!

@@ -27,6 +27,8 @@ pub struct Job {
     /// Result of the last successful job on this folder with this repository. Without it, a job reads all files, and a save
     /// stores them again. A job fails if it finds that its base is damaged.
     pub base: Option<Mark>,
+    /// Packs that failed saves of this folder have stored, with their sizes in bytes. A save reuses their chunks.
+    pub uploaded: Vec<(FileHash, u32)>,
     /// Lines as in `.gitignore`. A save omits what they match, and a restore deletes that only with its folder.
     pub exclude: Vec<String>,
     /// Limit of the summed lengths of all files. Holes count, because they take time to read.

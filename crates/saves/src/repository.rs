@@ -13,6 +13,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use regent_types::id::FileHash;
 use rustic_core::repofile::{BlobType, Chunker, ConfigFile, MasterKey, Node, SnapshotFile, Tree};
 use rustic_core::{
     BackupOptions, Credentials, DataId, FileType, Id, IndexedFullStatus, KeyOptions, OpenStatus, ReadSource,
@@ -99,6 +100,11 @@ impl Repository {
         *self.backend.indexes.lock() = indexes;
         file.id = id.into();
         self.index(file)
+    }
+
+    /// Lets further snapshots share the chunks of these packs. A later [`Repository::load`] undoes that.
+    pub(crate) fn reuse(&self, packs: &[(FileHash, u32)]) -> Result<()> {
+        index::add_packs(&self.backend, packs, &self.key_bytes)
     }
 
     /// Writes entries, which are sorted by path, as a snapshot that only this job sees. Reads the content of those that differ

@@ -60,6 +60,7 @@ pub(crate) fn run(home: &Home, job: &Job, max_copy_bytes: u64, is_last: bool) ->
     }
     let repository = Repository::open(&home.pipe, &job.password, job.base.is_none())?;
     let parent = job.base.map(|base| repository.load(base.save)).transpose()?;
+    repository.reuse(&job.uploaded)?;
     let save = Save {
         home,
         repository,

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use regent_runtime::saves::{Access, HelperSpec, Thaw};
 use regent_saves::protocol::{self, Job, Mark, Outcome, Reply, Request, Task};
-use regent_types::id::FileName;
+use regent_types::id::{FileHash, FileName};
 use regent_types::save::list::FileList;
 use regent_types::save::{
     Duty, EXPORT_FOLLOWS, HomeJob, JobReport, JobResult, MAX_UNREPORTED_BYTES, RepositoryKey,
 };
-use regent_types::{FencingToken, Revision, SaveId, StartId};
+use regent_types::{FencingToken, RepositoryId, Revision, SaveId, StartId};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::time::{Instant, timeout};
 
@@ -46,6 +46,15 @@ impl<E: std::error::Error + 'static> From<E> for Failure {
     }
 }
 
+/// Packs that the saves of one home have stored since the last commit. A retry reuses only these, because another agent may have
+/// written any other file of the repository.
+#[derive(Default)]
+pub(super) struct Uploads {
+    repository: Option<RepositoryId>,
+    /// Names, hashes, and sizes in bytes.
+    packs: Vec<(FileName, FileHash, u32)>,
+}
+
 /// The agent's side of a helper.
 pub(super) struct Helper<'a> {
     saves: &'a Saves,
@@ -61,6 +70,7 @@ pub(super) struct Helper<'a> {
     pub(super) has_output: bool,
     /// Origin that the copy has now.
     pub(super) origin: Revision,
+    pub(super) uploads: Uploads,
     stored_bytes: u64,
     /// Part of `stored_bytes` that the log has.
     reported_bytes: u64,
@@ -81,10 +91,22 @@ impl<'a> Helper<'a> {
             output: None,
             has_output: false,
             origin: Revision(0),
+            uploads: Uploads::default(),
             stored_bytes: 0,
             reported_bytes: 0,
             files: FileList::default(),
             list: None,
+        }
+    }
+
+    /// Continues with the packs of earlier attempts, if those are in the repository of this job.
+    pub(super) fn resume(&mut self, earlier: Uploads) {
+        self.uploads.repository = self.job.repository.as_ref().map(|key| key.id.clone());
+        if earlier.repository == self.uploads.repository {
+            self.uploads = earlier;
+        }
+        for (name, hash, _) in &self.uploads.packs {
+            self.files.0.insert(name.clone(), hash.clone());
         }
     }
 
@@ -104,32 +126,10 @@ impl<'a> Helper<'a> {
             is_background,
         };
         let mut pipe = saves.homes().start_helper(spec).await?;
-        let password = job
-            .repository
-            .as_ref()
-            .map(|key| key.password.clone())
-            .unwrap_or_default();
-        let (mut message, mut progress, mut reported_at) = (Vec::new(), 0, Instant::now());
-        protocol::write(
-            &mut message,
-            &Job {
-                task,
-                password,
-                base,
-                exclude: job.exclude.clone(),
-                max_bytes: job.max_bytes,
-                path: if let Duty::Export { path, .. } = &job.duty {
-                    path.clone()
-                } else {
-                    String::new()
-                },
-                // A revert can use the reserve, as a start in the same home can.
-                disk_reserve: matches!(job.duty, Duty::Restore { overwrite: true, .. })
-                    .then_some(0)
-                    .or(saves.disk_reserve),
-            },
-            &[],
-        )?;
+        let mut message = Vec::new();
+        protocol::write(&mut message, &self.describe(task, base), &[])?;
+        let mut progress = 0;
+        let mut reported_at = Instant::now();
         loop {
             self.check_permit()?;
             let exchange = async {
@@ -212,6 +212,37 @@ impl<'a> Helper<'a> {
         }
     }
 
+    /// Returns the job as the helper gets it.
+    fn describe(&self, task: Task, base: Option<Mark>) -> Job {
+        let job = self.job;
+        Job {
+            task,
+            password: job
+                .repository
+                .as_ref()
+                .map(|key| key.password.clone())
+                .unwrap_or_default(),
+            base,
+            uploaded: self
+                .uploads
+                .packs
+                .iter()
+                .map(|(_, hash, size)| (hash.clone(), *size))
+                .collect(),
+            exclude: job.exclude.clone(),
+            max_bytes: job.max_bytes,
+            path: if let Duty::Export { path, .. } = &job.duty {
+                path.clone()
+            } else {
+                String::new()
+            },
+            // A revert can use the reserve, as a start in the same home can.
+            disk_reserve: matches!(job.duty, Duty::Restore { overwrite: true, .. })
+                .then_some(0)
+                .or(self.saves.disk_reserve),
+        }
+    }
+
     /// Fails if the store has lost a save. The helper does not ask the store about an unchanged home.
     pub(super) async fn require_save(&mut self, save: &SaveId) -> Result<(), Failure> {
         let Some(key) = &self.job.repository else {
@@ -265,13 +296,16 @@ impl<'a> Helper<'a> {
 
     async fn put(&mut self, key: &RepositoryKey, name: FileName, content: Vec<u8>) -> Result<(), Failure> {
         let Saves { client, agent, .. } = self.saves;
-        let bytes = (content.len() as u64).next_multiple_of(BLOCK_BYTES);
+        let size = u32::try_from(content.len())?;
         let hash = name
             .content_hash()
             .unwrap_or_else(|| protocol::file_hash(&content));
         let added = client.add_repository_file(agent, &key.id, &name, content).await;
         added.map_err(|error| store_failure(&error))?;
-        self.stored_bytes += bytes;
+        self.stored_bytes += u64::from(size).next_multiple_of(BLOCK_BYTES);
+        if name.as_str().starts_with("data/") {
+            self.uploads.packs.push((name.clone(), hash.clone(), size));
+        }
         self.files.0.insert(name, hash);
         Ok(())
     }

@@ -10,7 +10,7 @@ use regent_types::save::{Duty, EXPORT_FAILED, ExportForm, HomeJob, HomeWork, Job
 use regent_types::{FencingToken, HomeId, RepositoryId, Revision, SaveId};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 
-use super::helper::{Failure, Helper, store_failure};
+use super::helper::{Failure, Helper, Uploads, store_failure};
 use super::notes::Note;
 use super::{Lane, Saves};
 
@@ -29,7 +29,7 @@ pub(super) enum Ran {
 
 impl Saves {
     /// Asks for the job of a home and runs it. It has a low priority unless it is urgent or `needs_priority`.
-    pub(super) async fn run_job(&self, work: &HomeWork, needs_priority: bool) -> Ran {
+    pub(super) async fn run_job(&self, work: &HomeWork, needs_priority: bool, uploads: &mut Uploads) -> Ran {
         let Some(token) = *self.leading.borrow() else {
             return Ran::Nothing;
         };
@@ -47,7 +47,13 @@ impl Saves {
         helper.token = Some(token);
         helper.start_id = work.start_id;
         helper.is_background = !job.urgent && !needs_priority;
-        let (ran, result) = match self.perform(&job, token, &mut helper).await {
+        helper.resume(std::mem::take(uploads));
+        let performed = self.perform(&job, token, &mut helper).await;
+        // Not after a complete save: if the cluster refuses that, a store may have lost one of the packs.
+        if !matches!(performed, Ok(Some(_))) {
+            *uploads = std::mem::take(&mut helper.uploads);
+        }
+        let (ran, result) = match performed {
             Ok(None) => return Ran::Nothing,
             Err(_) if !(self.is_permitted)(token) || *self.leading.borrow() > Some(token) => {
                 return Ran::Nothing;
@@ -201,7 +207,8 @@ impl Execution<'_, '_> {
 
     /// Stores the note and the origin, after a save or a restore.
     async fn remember(&mut self) -> Result<(), RuntimeError> {
-        let (saves, home) = (self.saves, self.home());
+        let saves = self.saves;
+        let home = self.home();
         let noted = saves.notes.write(home, self.note.clone()).await;
         saves
             .notes

@@ -11,6 +11,7 @@ use regent_types::save::{HomeWork, JobReport, JobResult};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::helper::Uploads;
 use super::jobs::Ran;
 use super::{Lane, RETRY_INTERVAL, Saves};
 
@@ -35,6 +36,7 @@ pub(super) async fn run(saves: Arc<Saves>, list: watch::Receiver<HomeWork>) {
 
 async fn run_jobs(saves: &Saves, mut list: watch::Receiver<HomeWork>, saved_until: &watch::Sender<Instant>) {
     let mut schedule = Schedule::new();
+    let mut uploads = Uploads::default();
     // Activity of the session before its last exact save, and the intervals since.
     let mut saved_activity = None;
     let mut skipped = 0;
@@ -68,7 +70,9 @@ async fn run_jobs(saves: &Saves, mut list: watch::Receiver<HomeWork>, saved_unti
             continue;
         }
 
-        let ran = saves.run_job(&work, schedule.last == Ran::Inexact).await;
+        let ran = saves
+            .run_job(&work, schedule.last == Ran::Inexact, &mut uploads)
+            .await;
         saved_activity = if ran == Ran::Done { activity } else { None };
         skipped = 0;
         if work.start_id.is_none() {

@@ -33,6 +33,7 @@ impl Caller {
             },
             password: PASSWORD.to_owned(),
             base: None,
+            uploaded: Vec::new(),
             exclude: Vec::new(),
             max_bytes: 1 << 30,
             disk_reserve: Some(0),

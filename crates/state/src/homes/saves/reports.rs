@@ -382,11 +382,19 @@ impl<'a> Report<'a> {
     }
 }
 
-/// Frees the room of a repository whose first save has failed.
+/// Deletes a repository whose first save has failed for lack of room. After other failures, the retry reuses its files.
 fn drop_failed_upload(state: &State, saves: &mut Saves) {
-    saves.history.repository.take_if(|id| {
-        state
-            .repository(id)
-            .is_some_and(|repository| repository.head.saves == 0 && repository.bytes > 0)
-    });
+    let Some(repository) = saves
+        .history
+        .repository
+        .as_ref()
+        .and_then(|id| state.repository(id))
+    else {
+        return;
+    };
+    let are_stores_full = state.stores_with(repository, 0).iter().all(|store| store.is_full);
+    let lacks_room = are_stores_full || state.exceeds_store_quota(repository);
+    if repository.head.saves == 0 && repository.bytes > 0 && lacks_room {
+        saves.history.repository = None;
+    }
 }

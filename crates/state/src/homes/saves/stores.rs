@@ -90,8 +90,8 @@ impl State {
         }
         let size = saves.history.latest.as_ref().map_or(0, |save| save.bytes);
         let is_large = repository.bytes / MAX_REPOSITORY_GROWTH > size.max(MIN_REPOSITORY_BYTES);
-        // A move must not wait for a complete upload.
-        if is_large && saves.target().is_none() {
+        // A move must not wait for a complete upload, and the retry of a first save continues its own.
+        if is_large && repository.head.saves > 0 && saves.target().is_none() {
             return false;
         }
         !self.is_worth_replacing(repository, saves) && complete.iter().any(|store| !store.is_full)
