@@ -136,15 +136,40 @@ struct Frozen {
 type Entries = Box<dyn Iterator<Item = Result<(Entry, Content)>> + Send>;
 
 impl Save<'_> {
+    /// Writes a draft. One that has met unreadable entries has only parts of them, so it is repeated without those.
     fn pass(&self, parent: Option<&Snapshot>) -> Result<Draft> {
-        self.write(parent, &|| {
-            let reads = StableReads::new(self.home.pipe.clone());
-            Box::new(self.home.walk().map(move |found| {
-                let (entry, file) = found?.open()?;
-                let content = file.map(|file| reads.content(&entry, file));
-                Ok((entry, content))
-            }))
-        })
+        let mut parent = parent.cloned();
+        for _ in 0..MAX_PASSES {
+            let unreadable = self.home.unreadable.lock().len();
+            let draft = self.write(parent.as_ref(), &|| self.read_entries())?;
+            if self.home.unreadable.lock().len() == unreadable {
+                return Ok(draft);
+            }
+            parent = Some(draft.snapshot);
+        }
+        Err(self
+            .home
+            .unreadable
+            .lock()
+            .values()
+            .next()
+            .cloned()
+            .expect("each pass has added one"))
+    }
+
+    fn read_entries(&self) -> Entries {
+        let home = self.home.clone();
+        let reads = StableReads::new(home.clone());
+        Box::new(self.home.walk().map_ok(move |mut found| {
+            let content: Content = match found.open() {
+                Ok(file) => file.map(|file| reads.content(&found.entry, file)),
+                Err(error) => {
+                    home.unreadable.lock().insert(found.entry.path.clone(), error);
+                    Some(Box::new(std::io::empty()))
+                }
+            };
+            (found.entry, content)
+        }))
     }
 
     fn changes(&self, draft: &Draft) -> Result<Changes> {
@@ -200,7 +225,7 @@ impl Save<'_> {
     fn copy_changes(&self, draft: &Draft) -> Result<Option<Frozen>> {
         let (mut frozen, mut bytes) = (Frozen::default(), 0);
         for found in self.home.walk() {
-            let found = found?;
+            let mut found = found?;
             let (stamp, size) = (found.entry.stamp(), found.entry.node.meta.size);
             if draft.stamps.contains(&stamp) {
                 frozen.unchanged.insert(stamp);
@@ -210,7 +235,8 @@ impl Save<'_> {
             if bytes > self.max_copy_bytes {
                 return Ok(None);
             }
-            let (mut entry, file) = found.open()?;
+            let file = found.open()?;
+            let mut entry = found.entry;
             let mut content = Vec::with_capacity(usize::try_from(size).unwrap_or_default());
             if let Some(file) = file {
                 file.take(size).read_to_end(&mut content).at(&entry.path)?;

@@ -20,7 +20,7 @@ use rustix::fs::{SeekFrom, seek, syncfs};
 
 use crate::entry::Entry;
 use crate::error::At as _;
-use crate::pipe::Pipe;
+use crate::walk::Home;
 
 /// Twice the longest tick of the kernel's clock.
 const TICK: Duration = Duration::from_millis(20);
@@ -29,20 +29,20 @@ const MAX_SINGLE_SYNCS: usize = 256;
 
 /// Opens the files of one pass over a home.
 pub(crate) struct StableReads {
-    pipe: Arc<Pipe>,
+    home: Home,
     /// Files that were read, and the time at which the sync of the file system began.
     syncs: Mutex<(usize, Timestamp)>,
 }
 
 impl StableReads {
-    pub(crate) fn new(pipe: Arc<Pipe>) -> Arc<Self> {
+    pub(crate) fn new(home: Home) -> Arc<Self> {
         Arc::new(Self {
-            pipe,
+            home,
             syncs: Mutex::new((0, Timestamp::MIN)),
         })
     }
 
-    /// Returns the content of a file, up to its recorded size. Costs nothing until it is read. An error fails the job.
+    /// Returns the content of a file, up to its recorded size. Costs nothing until it is read. After an error, it ends early and counts as unreadable.
     pub(crate) fn content(self: &Arc<Self>, entry: &Entry, file: File) -> Box<dyn Read + Send> {
         Box::new(Reader {
             reads: self.clone(),
@@ -96,7 +96,13 @@ impl Read for Reader {
             .take()
             .map_or(Ok(()), |time| self.reads.stabilize(self.file.get_ref(), time));
         let read = stable.and_then(|()| self.file.read(buffer)).at(&self.path);
-        read.and_then(|bytes| self.reads.pipe.advance(bytes).map(|()| bytes))
-            .map_err(|error| io::Error::other(self.reads.pipe.fail(error)))
+        let home = &self.reads.home;
+        let bytes = read.unwrap_or_else(|error| {
+            home.unreadable.lock().insert(self.path.clone(), error);
+            self.file.set_limit(0);
+            0
+        });
+        home.pipe.advance(bytes).map_err(io::Error::other)?;
+        Ok(bytes)
     }
 }

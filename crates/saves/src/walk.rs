@@ -4,7 +4,7 @@
 //! leads nowhere else, and the length of a path does not matter. An entry is omitted in silence only if it is excluded or has
 //! vanished.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
 use std::io;
@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use rustic_core::repofile::Node;
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat, openat2, readlinkat};
 use rustix::io::Errno;
@@ -39,6 +40,8 @@ pub(crate) struct Home {
     pub(crate) root: Arc<Handle>,
     pub(crate) budget: Budget,
     pub(crate) pipe: Arc<Pipe>,
+    /// Entries that this job has failed to read. Later walks skip them.
+    pub(crate) unreadable: Arc<Mutex<HashMap<PathBuf, Error>>>,
     excluded: Arc<Gitignore>,
 }
 
@@ -54,6 +57,7 @@ impl Home {
             root: Arc::new(Handle(root.into())),
             budget: Budget::new(job.max_bytes),
             pipe,
+            unreadable: Arc::default(),
             excluded: Arc::new(excluded.build()?),
         })
     }
@@ -193,10 +197,9 @@ pub(crate) struct Found {
 }
 
 impl Found {
-    /// Returns the complete entry. A file is open for reading.
-    pub(crate) fn open(mut self) -> Result<(Entry, Option<File>)> {
-        let file = self.handle.open(&mut self.entry.node).at(&self.entry.path)?;
-        Ok((self.entry, file))
+    /// Completes the entry. Returns a file, open for reading.
+    pub(crate) fn open(&mut self) -> Result<Option<File>> {
+        self.handle.open(&mut self.entry.node).at(&self.entry.path)
     }
 }
 
@@ -252,6 +255,9 @@ impl Walk {
 
     /// Returns an entry, and enters it if it is a folder. Returns `None` if it has vanished. An error leaves the walk as it was.
     fn visit(&mut self, folder: &Handle, name: &OsStr, path: PathBuf) -> Result<Option<Found>> {
+        if let Some(error) = self.home.unreadable.lock().get(&path) {
+            return Err(error.clone());
+        }
         let Some((handle, stat)) = folder.find(name).at(&path)? else {
             return Ok(None);
         };
