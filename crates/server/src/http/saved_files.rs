@@ -134,13 +134,14 @@ pub(super) async fn export_home(
     let (home, stream) = open(&request, name, part, form).await?;
     let pieces = ReaderStream::with_capacity(stream, READ_BYTES).inspect(move |_| _ = &permit);
     reader.inspect(|reader| reader.allow());
-    let (app, caller, id) = (request.app.clone(), request.caller.clone(), home);
+    let app = request.app.clone();
+    let caller = request.caller.clone();
     let pieces = pieces.map(move |piece| {
         let state = &app.node().view().state;
         let caller = caller.revalidate(state, app.node().cluster_now()).ok();
         let is_allowed =
             |(caller, home): (AuthenticatedCaller, &Arc<_>)| caller.may(state, Permission::ExportHome(home));
-        if caller.zip(state.home(&id)).is_some_and(is_allowed) && !app.stream_clients().is_cut_off() {
+        if caller.zip(state.home(&home)).is_some_and(is_allowed) && !app.stream_clients().is_cut_off() {
             piece
         } else {
             Err(io::Error::other("the access to the home may have been revoked"))

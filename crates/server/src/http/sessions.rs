@@ -599,7 +599,11 @@ pub(super) fn session_reply(app: &AppState, status: StatusCode, done: &Committed
 pub(super) fn view(record: &record::Session, last_activity: Option<u64>) -> api::Session {
     let (state, history) = (record.state.kind(), record.history());
     let (users, groups) = names(record.options.optional.shared_with.as_ref());
-    let files_left_at = record.state.ended_at().filter(|_| record.has_temporary_files());
+    let files_left_at = if record.has_temporary_files() {
+        record.state.ended_at()
+    } else {
+        None
+    };
     api::Session {
         name: record.name.clone(),
         id: record.id,

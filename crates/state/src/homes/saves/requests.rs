@@ -81,7 +81,8 @@ pub(crate) fn save(
     home: &SavedHome,
     name: Option<&SnapshotName>,
 ) -> Result<(), Rejection> {
-    let (state, saves) = (txn.state(), &home.saves);
+    let state = txn.state();
+    let saves = &home.saves;
     require_savable(saves)?;
     if saves.folder == Folder::Changed {
         require_online(state, saves)?;

@@ -55,7 +55,8 @@ impl State {
 pub(crate) fn retire_member(txn: &mut Txn<'_>, id: NodeId, unreachable: &[NodeId]) -> Applied {
     txn.authorize(Permission::RemoveMember)?;
     let mut member = members::find(txn, id)?;
-    let (state, now) = (txn.state(), txn.now());
+    let state = txn.state();
+    let now = txn.now();
     let is_online = member
         .optional
         .store
