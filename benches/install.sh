@@ -4,6 +4,7 @@
 #
 #   benches/install.sh etcd     from Debian's unstable suite, through the Debian mirror that this machine uses
 #   benches/install.sh nomad    from conda-forge, through micromamba
+#   benches/install.sh restic   the same
 #
 # An installed program is kept. Remove its folder to get it again.
 set -euo pipefail
@@ -29,15 +30,18 @@ install_etcd() {
   mv "$work/package" "$root"
 }
 
-install_nomad() {
-  command -v micromamba > /dev/null || die "micromamba is missing; see https://mamba.readthedocs.io, or copy Nomad to $root/bin/nomad"
+install_nomad() { from_conda nomad 1.11.3; }
+install_restic() { from_conda restic 0.18.1; }
+
+from_conda() {
+  command -v micromamba > /dev/null || die "micromamba is missing; see https://mamba.readthedocs.io, or copy $1 to $root/bin/$1"
   CONDA_PKGS_DIRS=$work MAMBA_REGISTER_ENVS=false micromamba create --yes --quiet --root-prefix "$work" --prefix "$root" \
-    --override-channels --channel conda-forge nomad=1.11.3
+    --override-channels --channel conda-forge "$1=$2"
 }
 
 case ${1-} in
-  etcd | nomad) root=$PWD/target/peers/$1 ;;
-  *) die "usage: benches/install.sh etcd|nomad" ;;
+  etcd | nomad | restic) root=$PWD/target/peers/$1 ;;
+  *) die "usage: benches/install.sh etcd|nomad|restic" ;;
 esac
 if [ ! -x "$root/bin/$1" ]; then
   work=$root.downloads

@@ -9,6 +9,8 @@ load   Writes to the cluster and the memory of its nodes during ten first saves.
 idle   Log entries and processor time of 100 idle sessions.
 pause  The longest pause of SQLite during 20 saves, beside 30,000 other files.
 crowd  Saves of a small home while another user's million files are saved.
+speed  First save into two stores, restore, and one file of 1 GB in 30,000 files, beside the `restic` in PATH.
+growth Size of the store after 2,000 saves of 200 MB with a growing log.
 
 Each system runs alone in new namespaces, as in nomad.py. That requires root.
 """
@@ -17,6 +19,7 @@ import argparse
 import contextlib
 import json
 import os
+import signal
 import socket
 import statistics
 import subprocess
@@ -48,6 +51,8 @@ while True:
             file.write(os.urandom(100))
     time.sleep(0.05)
 """
+# Reports its folder, and changes nothing.
+QUIET = PROGRAM.partition("while True")[0] + "connection.send(os.getcwdb()); time.sleep(1e6)"
 # Commits transfers all the time. Answers each byte with the longest time between two commits since the last one.
 DATABASE = PROGRAM.partition("while True")[0] + """
 import random, select, sqlite3
@@ -197,8 +202,80 @@ def crowd(system, listener, _):
     print(f"a million files: {time.monotonic() - began:.0f} s; {len(times)} other saves meanwhile, the slowest {max(times):.1f} s")
 
 
+def fill_home(cluster, listener, files, size):
+    """Returns the folder of the new home `work`, which has no save yet."""
+    program = command(files, size, QUIET)
+    apply(cluster, command=program, save=False)
+    cluster.create("work", "bench", "bench", home="work")
+    home = Path(accept(listener, False).recv(4096).decode())
+    os.sync()
+    apply(cluster, command=program)
+    return home
+
+
+def separate_stores(cluster):
+    """Restarts all nodes but the first with stores of their own."""
+    for n, node in enumerate(cluster.file["nodes"][1:]):
+        os.kill(node["pid"], signal.SIGTERM)
+        until(lambda: not Path(f"/proc/{node['pid']}/exe").exists(), 0.05)
+        store = cluster.folder / f"home-store-{n}"
+        node["command"][node["command"].index("--home-store") + 1] = store
+        subprocess.Popen(node["command"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        until(lambda: (store / "regent-store-id").exists() and not cluster.api("GET", "cluster")["findings"], 0.5)
+
+
+def timed(*words, **env):
+    """Returns the seconds until a program has ended and its files are durable."""
+    os.sync()
+    began = time.monotonic()
+    subprocess.run(words, env=os.environ | env, check=True, stdout=subprocess.DEVNULL)
+    os.sync()
+    return time.monotonic() - began
+
+
+def speed(system, listener, _):
+    cluster = system.cluster
+    node = cluster.file["nodes"][0]
+    separate_stores(cluster)
+    home = fill_home(cluster, listener, 30_000, 10**9)
+
+    def regent(*words):
+        return timed(node["command"][0], *words, REGENT_URL=node["http"], REGENT_TOKEN=cluster.file["admin_token"])
+
+    def restic(*words):
+        return timed("restic", "--no-cache", "--repo", cluster.folder / "restic", *words, RESTIC_PASSWORD="bench")
+
+    saved = regent("home", "snapshot", "work", "first")
+    assert len(list(cluster.folder.glob("home-store*/*/snapshots"))) == 2, "the save is not in two stores"
+    restored = regent("home", "copy", "work@first", "copy")
+    restored += regent("session", "create", "bench", "--home", "copy", "--wait")
+    accept(listener, True)
+    fetched = regent("home", "cp", "work@first:7/7", cluster.folder / "fetched")
+
+    subprocess.run(["restic", "version"], check=True)
+    restic("init")
+    peer = [restic("backup", home), restic("restore", "latest", "--target", cluster.folder / "restored")]
+    for name, own, other in zip(["save", "restore"], [saved, restored], peer):
+        print(f"{name}: {own:.1f} s, restic {other:.1f} s, ratio {own / other:.2f}")
+    print(f"one file: {fetched:.2f} s, 1/{restored / fetched:.0f} of the restore")
+
+
+def growth(system, listener, _):
+    """Time only lets the cluster delete repositories, so the result is an upper bound for any number of days."""
+    cluster = system.cluster
+    home = fill_home(cluster, listener, 2_000, 2 * 10**8)
+    for _ in range(2_000):
+        with open(home / "log", "ab") as log:
+            log.write(os.urandom(5_000))
+        save(cluster, "work")
+    store = cluster.folder / "home-store"
+    used, stored = (int(subprocess.check_output(["du", "-sm", folder]).split()[0]) for folder in [home, store])
+    saves, uploads = (len(list(store.glob(pattern))) for pattern in ["*/snapshots/*", "*/config"])
+    print(f"{saves} saves: home {used} MiB, store {stored} MiB, ratio {stored / used:.2f}; whole uploads: {uploads}")
+
+
 def main():
-    cases = {case.__name__: case for case in [drain, load, idle, pause, crowd]}
+    cases = {case.__name__: case for case in [drain, load, idle, pause, crowd, speed, growth]}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
     add("case", choices=cases)
