@@ -34,6 +34,8 @@ pub(crate) struct Backend {
     /// Last configuration or snapshot that was written.
     draft: Mutex<Option<(FileType, Id)>>,
     blocks: Mutex<Cache<(Id, u32), Bytes>>,
+    /// Locked during the request for a block, so that `blocks` stays available.
+    fetching: Mutex<()>,
 }
 
 impl Backend {
@@ -44,6 +46,7 @@ impl Backend {
             tolerates_damage: AtomicBool::new(false),
             files: Mutex::default(),
             draft: Mutex::default(),
+            fetching: Mutex::default(),
             blocks: Mutex::new(Cache::new(CACHED_BLOCKS)),
         }
     }
@@ -77,12 +80,17 @@ impl Backend {
     }
 
     fn block(&self, pack: &Id, start: u32) -> Result<Bytes> {
-        let mut blocks = self.blocks.lock();
-        if let Some(block) = blocks.get(&(*pack, start)) {
-            return Ok(block.clone());
+        let cached = || self.blocks.lock().get(&(*pack, start)).cloned();
+        if let Some(block) = cached() {
+            return Ok(block);
+        }
+        // Another thread may be fetching the same block.
+        let _turn = self.fetching.lock();
+        if let Some(block) = cached() {
+            return Ok(block);
         }
         let block = self.part_of_pack(pack, start, BLOCK_BYTES)?;
-        blocks.insert((*pack, start), block.clone());
+        self.blocks.lock().insert((*pack, start), block.clone());
         Ok(block)
     }
 

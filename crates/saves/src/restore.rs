@@ -16,6 +16,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use itertools::Itertools as _;
+use parking_lot::Mutex;
+use rayon::iter::{IntoParallelRefIterator as _, ParallelIterator as _};
+use rayon::{ThreadPool, ThreadPoolBuilder};
 use regent_runtime::disk::{Amount, DiskSpace};
 use regent_runtime::files::removal::{empty_folder, open_up, remove_if_empty};
 use rustic_core::repofile::{Node, NodeType};
@@ -40,6 +43,8 @@ const MARGIN: Amount = Amount {
     bytes: 4 << 20,
     files: 64,
 };
+/// Files that are restored at once. All share one pipe, so more would only wait.
+const THREADS: usize = 4;
 /// Interval at which a restore checks whether an earlier one has ended.
 const LOCK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(50);
 
@@ -63,7 +68,9 @@ pub(crate) fn run(home: &Home, job: &Job, save: Id, keeps_owners: bool) -> Resul
         .map(|base| repository.load(base.save))
         .transpose()?;
     let (target, known) = (repository.load(save)?, base.as_ref().map(Snapshot::root));
+    let threads = ThreadPoolBuilder::new().num_threads(THREADS).build();
     let mut restore = Restore {
+        threads: threads.map_err(io::Error::other).at(top)?,
         home,
         base,
         target: &target,
@@ -72,7 +79,7 @@ pub(crate) fn run(home: &Home, job: &Job, save: Id, keeps_owners: bool) -> Resul
         budget: home.budget,
         has_excluded: false,
         first_names: HashMap::new(),
-        kept_inodes: HashSet::new(),
+        kept_inodes: Mutex::default(),
     };
     let needed = restore.needed_space()?;
     let growth = Amount {
@@ -108,6 +115,7 @@ pub(crate) fn run(home: &Home, job: &Job, save: Id, keeps_owners: bool) -> Resul
 }
 
 struct Restore<'a> {
+    threads: ThreadPool,
     home: &'a Home,
     /// Save that the home equals at the beginning.
     base: Option<Snapshot>,
@@ -120,7 +128,7 @@ struct Restore<'a> {
     /// First restored name of each file that has several.
     first_names: HashMap<u128, PathBuf>,
     /// Existing files with several names that were kept for an entry, and so cannot serve another one.
-    kept_inodes: HashSet<(u64, u64)>,
+    kept_inodes: Mutex<HashSet<(u64, u64)>>,
 }
 
 /// An entry of the save, and its place in the home.
@@ -203,23 +211,43 @@ impl Restore<'_> {
         allow(folder, 0o700).at(path)?;
         let is_same = known == Some(wanted);
         let known = self.known(known.filter(|_| !is_same))?;
-        for wanted in &self.target.folder(wanted)? {
-            let (path, short) = (path.join(wanted.name()), folder.path().join(wanted.name()));
+        let nodes = self.target.folder(wanted)?;
+        let mut files = Vec::new();
+        for wanted in &nodes {
+            let path = path.join(wanted.name());
+            let short = folder.path().join(wanted.name());
+            self.budget.add(&path, self.target.length(wanted)?)?;
             self.has_excluded |= self.home.excludes(&path, wanted.is_dir());
             let known = if is_same {
                 Some(wanted)
             } else {
                 named(&known, &path)
             };
-            self.entry(&Place {
+            let place = Place {
                 folder,
                 path,
                 short,
                 wanted,
                 known,
-            })?;
+            };
+            if wanted.is_file() && identity(wanted).is_none() {
+                files.push(place);
+            } else {
+                // The packs have the files in this order.
+                self.files(&std::mem::take(&mut files))?;
+                self.entry(&place)?;
+            }
         }
-        Ok(())
+        self.files(&files)
+    }
+
+    /// Restores files that have one name each, in parallel.
+    fn files(&self, places: &[Place<'_>]) -> Result<()> {
+        let restore = |place| self.finish(&self.fill(place)?, place);
+        if places.len() < 2 {
+            return places.iter().try_for_each(restore);
+        }
+        self.threads.install(|| places.par_iter().try_for_each(restore))
     }
 
     fn known(&self, folder: Option<TreeId>) -> Result<Vec<Node>> {
@@ -231,8 +259,6 @@ impl Restore<'_> {
 
     fn entry(&mut self, place: &Place<'_>) -> Result<()> {
         let Place { path, wanted, .. } = place;
-        let length = self.target.length(wanted)?;
-        self.budget.add(path, length)?;
         self.home.pipe.advance(0)?;
         if let Some(file) = identity(wanted) {
             if let Some(first) = self.first_names.get(&file) {
@@ -240,23 +266,35 @@ impl Restore<'_> {
             }
             self.first_names.insert(file, path.clone());
         }
-        let (handle, chunks) = match self.reuse(place).at(path)? {
-            Some(existing) => existing,
-            None => (
-                self.require_room(Amount::default())
-                    .and_then(|()| create(place).at(path))?,
-                Vec::new(),
-            ),
-        };
+        let handle = self.fill(place)?;
         if let Some(tree) = wanted.subtree {
             self.folder(&handle, path, tree, place.known.and_then(|known| known.subtree))?;
-        } else if wanted.is_file() && chunks != chunks_of(wanted) {
-            self.write(&handle, place, &chunks, length)?;
         }
-        if !self.has_metadata(&handle, wanted) {
-            self.set_metadata(&handle, place).at(path)?;
+        self.finish(&handle, place)
+    }
+
+    /// Gives a place an entry of the right type, and a file its content.
+    fn fill(&self, place: &Place<'_>) -> Result<Handle> {
+        let Place { path, wanted, .. } = place;
+        self.home.pipe.advance(0)?;
+        let (handle, chunks) = if let Some(existing) = self.reuse(place).at(path)? {
+            existing
+        } else {
+            self.require_room(Amount::default())?;
+            (create(place).at(path)?, Vec::new())
+        };
+        if wanted.is_file() && chunks != chunks_of(wanted) {
+            self.write(&handle, place, &chunks, self.target.length(wanted)?)?;
         }
-        Ok(())
+        Ok(handle)
+    }
+
+    /// Sets the metadata of an entry. That comes last, because each change of the content would change its time.
+    fn finish(&self, handle: &Handle, place: &Place<'_>) -> Result<()> {
+        if self.has_metadata(handle, place.wanted) {
+            return Ok(());
+        }
+        self.set_metadata(handle, place).at(&place.path)
     }
 
     /// Makes a place another name of a restored file.
@@ -274,7 +312,7 @@ impl Restore<'_> {
     }
 
     /// Returns the existing entry at a place with its chunks, unless it must be replaced.
-    fn reuse(&mut self, place: &Place<'_>) -> io::Result<Option<(Handle, Vec<DataId>)>> {
+    fn reuse(&self, place: &Place<'_>) -> io::Result<Option<(Handle, Vec<DataId>)>> {
         let (wanted, name) = (place.wanted, place.wanted.name());
         let Some((handle, stat)) = place.folder.find(&name)? else {
             return Ok(None);
@@ -298,7 +336,7 @@ impl Restore<'_> {
             || stat.nlink() == 1
             || (chunks == chunks_of(wanted)
                 && self.has_metadata(&handle, wanted)
-                && self.kept_inodes.insert(inode(&stat)));
+                && self.kept_inodes.lock().insert(inode(&stat)));
         Ok(is_usable.then_some((handle, chunks)))
     }
 
@@ -440,16 +478,19 @@ fn remove(path: &Path) -> io::Result<()> {
 }
 
 /// Writes only the blocks of a chunk that differ, so that holes stay holes. `is_hole` saves the read.
-fn write_chunk(file: &File, mut offset: u64, chunk: &[u8], is_hole: bool) -> io::Result<()> {
+fn write_chunk(file: &File, offset: u64, chunk: &[u8], is_hole: bool) -> io::Result<()> {
     let mut old = vec![0; chunk.len()];
     if !is_hole {
         file.read_exact_at(&mut old, offset)?;
     }
-    for (new, old) in chunk.chunks(BLOCK_BYTES).zip(old.chunks(BLOCK_BYTES)) {
-        if new != old {
-            file.write_all_at(new, offset)?;
+    let blocks = chunk.chunks(BLOCK_BYTES).zip(old.chunks(BLOCK_BYTES));
+    let mut start = 0;
+    for (differs, run) in &blocks.chunk_by(|(new, old)| new != old) {
+        let end = start + run.map(|(new, _)| new.len()).sum::<usize>();
+        if differs {
+            file.write_all_at(&chunk[start..end], offset + start as u64)?;
         }
-        offset += new.len() as u64;
+        start = end;
     }
     Ok(())
 }
