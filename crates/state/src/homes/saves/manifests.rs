@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
-use regent_types::{HomeId, Revision};
+use regent_types::HomeId;
 use serde::{Deserialize, Serialize};
 
 use crate::faults::{self, HomeFault};
@@ -113,10 +113,7 @@ impl State {
         let needed = saves.repositories();
         let repositories = needed.iter().filter_map(|id| self.repository(id));
         Some(Box::new(ManifestRecords {
-            home: Home {
-                changed: Revision(0),
-                ..Home::clone(self.home(&id)?)
-            },
+            home: Home::clone(self.home(&id)?),
             saves,
             repositories: repositories.map(|one| Repository::clone(one)).collect(),
         }))

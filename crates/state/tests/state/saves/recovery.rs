@@ -95,7 +95,31 @@ fn late_tombstone_deletes_nothing() {
     assert_eq!(past.homes(), ["demo of admin"]);
 }
 
-/// A cluster that was just restored. Store 1 has one save more than the backup, and store 2 all later changes.
+#[test]
+fn late_store_brings_changes_that_needed_no_save() {
+    for (common, later, homes, snapshots) in [
+        ("timers", "save-home demo snapshot=late", 1, 2),
+        ("timers", "assign-home demo to=bob", 2, 1),
+        ("trash-home demo", "undelete-home demo", 2, 1),
+    ] {
+        let mut past = Past::after(&format!("{END}; {common}"), later);
+        past.give_up_the_new_store();
+        // A third store has written the same records a moment later.
+        let mut third = past.new.clone();
+        for manifest in third.values_mut() {
+            manifest.version.revision.0 += 1;
+        }
+        sync(&mut past.world, &mut past.new);
+        sync(&mut past.world, &mut third);
+        assert_eq!(
+            (past.homes().len(), saves(&past.world).history.snapshots.len()),
+            (homes, snapshots),
+            "{later}"
+        );
+    }
+}
+
+/// A cluster that was just restored. Store 1 has the common steps after the backup, and store 2 all later changes.
 struct Past {
     world: World,
     backup: State,
@@ -105,11 +129,15 @@ struct Past {
 
 impl Past {
     fn new(later_steps: &str) -> Self {
+        Self::after("work a periodic", later_steps)
+    }
+
+    fn after(common_steps: &str, later_steps: &str) -> Self {
         let mut world = start();
         run(&mut world, "user bob; admit 2; store 2");
         let backup = world.state.clone();
         let mut old = Manifests::new();
-        run(&mut world, "work a periodic");
+        run(&mut world, common_steps);
         sync(&mut world, &mut old);
         let mut new = old.clone();
         run(&mut world, later_steps);

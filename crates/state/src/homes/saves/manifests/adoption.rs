@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | waits for the stores, or is not in the log | It gets the records of the manifest, also the owner. A tombstone deletes it. |
 //! | is in use again | The saves that it lacks become snapshots. |
-//! | is in use again, with another owner or lock | Those saves become a home of their own. |
+//! | is in use again, but has another owner or lock, or is about to be deleted | The manifest becomes a home of its own. |
 //!
 //! Invariant: a save reaches only the owner and the lock that its manifest names, or else an operator.
 
@@ -164,12 +164,26 @@ fn add_late_saves(
         .clone()
         .filter(|save| !state.keeps_descendant_of(save));
     let mut named = history.snapshots.clone();
-    named.retain(|snapshot| !state.keeps_descendant_of(&snapshot.save));
+    let old = current_saves(state, home.id, records);
+    named.retain(|snapshot| {
+        !old.history
+            .named()
+            .any(|own| own.name == snapshot.name && own.save.id == snapshot.save.id)
+    });
 
-    let rights = |home: &Home| (home.user_id, home.is_locked, home.optional.lock_id);
-    if rights(home) != rights(&records.home) && (latest.is_some() || !named.is_empty()) {
-        let id = txn.next_home_id();
-        replace(txn, id, records, version);
+    if !can_take_saves(home, &records.home) {
+        let is_record_newer = state
+            .restored()
+            .is_some_and(|restored| records.home.changed > state.known_version(restored, home.id).revision);
+        if is_record_newer
+            || latest.is_some()
+            || named
+                .iter()
+                .any(|snapshot| !state.keeps_descendant_of(&snapshot.save))
+        {
+            let id = txn.next_home_id();
+            replace(txn, id, records, version);
+        }
         latest = None;
         named.clear();
     }
@@ -180,7 +194,6 @@ fn add_late_saves(
         merge_repository(txn, repository);
     }
     let mut place = None;
-    let old = current_saves(txn.state(), home.id, records);
     change(txn, &old, |txn, saves| {
         if saves
             .recovered
@@ -200,6 +213,13 @@ fn add_late_saves(
             latest.map(|save| snapshots::offer(txn, home, saves, (SnapshotKind::Rescued, "rescued"), save));
     });
     place
+}
+
+/// Returns false if the saves of a manifest would get other readers in a home, or a timer that they did not have.
+fn can_take_saves(home: &Home, stored: &Home) -> bool {
+    let rights = |home: &Home| (home.user_id, home.is_locked, home.optional.lock_id);
+    let adds_timer = home.kept_until().is_some() && stored.kept_until().is_none();
+    rights(home) == rights(stored) && !adds_timer
 }
 
 /// Adds the later saves and the other mirrors of a repository to its record. Their stores then check them.
