@@ -232,6 +232,7 @@ pub(crate) fn assign(
         state: HomeState::Persistent,
         optional: HomeFields {
             lock_id: template.lock_id(),
+            lost_owner: None,
             ..home.optional
         },
         ..home
@@ -444,7 +445,7 @@ pub(crate) fn orphan(txn: &mut Txn<'_>, user: &User) {
     homes.extend(txn.state().homes_of_user(user.id).map(|home| Home::clone(home)));
     homes.retain(|home| home.state != HomeState::Deleting);
     for mut home in homes {
-        home.user_id = None;
+        home.disown();
         let state = expiring(txn, ORPHAN_RETENTION_MS);
         retire(txn, home, state);
     }

@@ -52,8 +52,20 @@ optional_fields! {
         bytes: u64 = FIRST_LEVEL,
         /// Name that it had before it was moved to the trash.
         former_name: HomeName = FIRST_LEVEL,
+        /// Set while a persistent home has no owner. A restore from a backup with that user gives it back to her.
+        lost_owner: LostOwner = FIRST_LEVEL,
     }
 }
+
+/// Last owner of a home, and the name under which she had it.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the names and types say everything")]
+pub struct LostOwner {
+    pub user: UserId,
+    pub home: HomeName,
+}
+
+impl Correct for LostOwner {}
 
 impl Home {
     /// Returns the time at which the home is deleted without a request.
@@ -62,6 +74,18 @@ impl Home {
             HomeState::Expiring { since, for_ms } => Some(since.plus(for_ms)),
             HomeState::Trashed(since) => Some(since.plus(TRASH_RETENTION_MS)),
             HomeState::Persistent | HomeState::Temporary | HomeState::Unknown | HomeState::Deleting => None,
+        }
+    }
+
+    /// Takes the home from its owner, because the log has no such user any more.
+    pub(crate) fn disown(&mut self) {
+        if let Some(user) = self.user_id.take()
+            && self.state == HomeState::Persistent
+        {
+            self.optional.lost_owner = Some(LostOwner {
+                user,
+                home: self.name.clone(),
+            });
         }
     }
 

@@ -119,6 +119,28 @@ fn late_store_brings_changes_that_needed_no_save() {
     }
 }
 
+#[test]
+fn owner_gets_her_home_from_any_backup_that_has_her() {
+    let mut world = start();
+    let too_old = world.state.clone();
+    run(&mut world, &format!("{END}; user eve; assign-home demo to=eve"));
+    let right = world.state.clone();
+    run(&mut world, "delete-user eve");
+    let mut stored = Manifests::new();
+    for backup in [too_old, right] {
+        sync(&mut world, &mut stored);
+        world.restore(&backup);
+        sync(&mut world, &mut stored);
+        run(&mut world, "store-read store-1");
+    }
+    let home = world.state.home(&saves(&world).id).unwrap();
+    assert_eq!((home.name.as_str(), home.state), ("demo", HomeState::Persistent));
+    assert_eq!(
+        home.user_id,
+        Some(world.state.user(&"eve".parse().unwrap()).unwrap().id)
+    );
+}
+
 /// A cluster that was just restored. Store 1 has the common steps after the backup, and store 2 all later changes.
 struct Past {
     world: World,

@@ -116,6 +116,11 @@ fn fit_home(txn: &Txn<'_>, id: HomeId, stored: &Home) -> Home {
         *since = txn.now();
     }
 
+    if let Some(owner) = home.optional.lost_owner.take() {
+        home.user_id = Some(owner.user);
+        home.name = owner.home;
+        home.state = HomeState::Persistent;
+    }
     // A user of the same name may be another person.
     let has_owner = state
         .user(&home.user)
@@ -124,7 +129,7 @@ fn fit_home(txn: &Txn<'_>, id: HomeId, stored: &Home) -> Home {
         .session(&home.session)
         .is_some_and(|session| session.home.id() == Some(id));
     if !has_owner || (home.is_temporary() && !has_session) {
-        home.user_id = None;
+        home.disown();
         home.state = HomeState::Unknown;
     }
     if home.state == HomeState::Unknown || home.name.id().is_some() {
