@@ -141,6 +141,22 @@ async fn restore_keeps_newer_files(dev: &mut Dev) {
 
 /// Replaces the only node by one that is restored from a backup.
 pub(crate) async fn restore(dev: &mut Dev, backup: &str) {
+    begin_restore(dev, backup);
+    eventually("the end of the wait for stores", async || {
+        dev.client().readyz().await.ok()?;
+        dev.client()
+            .cluster()
+            .await
+            .ok()?
+            .awaited_stores
+            .is_empty()
+            .then_some(())
+    })
+    .await;
+}
+
+/// Like [`restore`], without waiting for the node.
+pub(crate) fn begin_restore(dev: &mut Dev, backup: &str) {
     let data = dev.path().join("restored").display().to_string();
     let key = dev.write_secret("recovery.key", &run(dev, "cluster recovery-key"));
     dev.kill_node(0);
@@ -156,17 +172,6 @@ pub(crate) async fn restore(dev: &mut Dev, backup: &str) {
     );
     set(&mut dev.file.nodes[0].command, "--data", &data);
     dev.restart_node(0);
-    eventually("the end of the wait for stores", async || {
-        dev.client().readyz().await.ok()?;
-        dev.client()
-            .cluster()
-            .await
-            .ok()?
-            .awaited_stores
-            .is_empty()
-            .then_some(())
-    })
-    .await;
 }
 
 /// Runs a command that must succeed, and returns its output.

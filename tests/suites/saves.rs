@@ -6,8 +6,9 @@ use regent_harness::docker::Engine;
 use regent_harness::{Dev, eventually, free_address, require_namespaces, require_programs, require_sandbox};
 use serde_json::json;
 
-use crate::homes::{run, shell};
+use crate::homes::{begin_restore, run, shell};
 use crate::recovery::set;
+use crate::saves::recovery::{back_up, in_manifest, last_saves_return, save};
 use crate::saves::{
     apply, drop_store, exported, files_follow, on_host, restic_restores, runs_on, start, wait_for,
 };
@@ -81,7 +82,7 @@ async fn bucket_is_a_store() {
     for agent in &dev.file.agents {
         run(&dev, &format!("agent uncordon {}", agent.id));
     }
-    crate::saves::recovery::last_saves_return(&mut dev).await;
+    last_saves_return(&mut dev).await;
     restic_restores(
         dev,
         &format!("export AWS_ACCESS_KEY_ID={key} AWS_SECRET_ACCESS_KEY={secret}"),
@@ -194,6 +195,49 @@ async fn status_names_a_home_whose_save_hangs() {
     on_host(&dev, "cat note > pipe");
     wait_for(&dev, "cluster", |status| status["findings"] == json!([])).await;
     assert_eq!(exported(&dev, "work", "cat file"), "late\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "part of the suite"]
+async fn only_an_admin_ends_the_wait_for_unreadable_manifests() {
+    let mut dev = start(json!({})).await;
+    run(&dev, "session create idle --name s --home s --wait");
+    save(&dev, "s", "monday");
+    let backup = back_up(&dev);
+    save(&dev, "s", "tuesday");
+    in_manifest(&dev, "tuesday").await;
+    on_host(
+        &dev,
+        "cd home-store; ls manifests > ../folder; mv manifests/* manifests/other",
+    );
+    begin_restore(&mut dev, &backup);
+    eventually("the node", async || dev.client().readyz().await.ok()).await;
+    wait_for(&dev, "cluster", |status| {
+        status["findings"].to_string().contains("another recovery key")
+    })
+    .await;
+
+    on_host(
+        &dev,
+        "cd home-store/manifests; echo | tee -a other/homes/*; mv other $(cat ../../folder)",
+    );
+    let status = wait_for(&dev, "cluster", |status| {
+        status["findings"].to_string().contains("is damaged")
+    })
+    .await;
+    assert!(
+        dev.cli_error(&["home", "snapshot", "s", "early"])
+            .contains("waits for stores")
+    );
+    run(
+        &dev,
+        &format!(
+            "cluster give-up-store {}",
+            status["awaitedStores"][0].as_str().unwrap()
+        ),
+    );
+    wait_for(&dev, "cluster", |status| status["findings"] == json!([])).await;
+    in_manifest(&dev, "monday").await;
 }
 
 /// D7: each attempt uploaded the same files again.

@@ -10,7 +10,7 @@
 //! - Exclusive sessions also wait for the longest host timeout.
 //! - All connections are closed. Agents cannot connect until leases are granted again, because a connection can lead.
 //! - Open commands fail, because they may be outdated.
-//! - Homes keep their ids, and their retention begins again. They wait until the stores have told their later saves.
+//! - Homes keep their ids, and their retention begins again. They wait until all stores were read.
 //! - API tokens are revoked unless the operator keeps them. Otherwise tokens that were revoked after the backup would
 //!   be valid again.
 //!
@@ -187,6 +187,7 @@ fn set_identity(txn: &mut Txn<'_>, old: &Cluster, plan: &RestorePlan, state_revi
         from.remove(MAX_LINEAGE - 1);
     }
     let now = txn.now();
+    let awaited_stores = txn.state().stores_to_await(plan.recovery_key.as_ref());
     txn.put_without_event(Cluster {
         id: plan.cluster.clone(),
         feature_level: old.feature_level,
@@ -210,7 +211,7 @@ fn set_identity(txn: &mut Txn<'_>, old: &Cluster, plan: &RestorePlan, state_revi
         state_revision,
         no_lease_before: (!plan.old_cluster_is_dead).then(|| now.after(LEASE_FREEZE_MS)),
         base,
-        awaited_stores: txn.state().stores_to_await(),
+        awaited_stores,
         finished_stores: BTreeSet::new(),
         deleted_homes: BTreeSet::new(),
         optional: RestoredFields::default(),

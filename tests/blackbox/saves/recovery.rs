@@ -94,19 +94,19 @@ async fn recovery_key_and_restic_open_a_home_even_without_manifests() {
 }
 
 /// Writes a text to the home of a session, and makes a snapshot of that name.
-fn save(dev: &Dev, name: &str, text: &str) {
+pub(crate) fn save(dev: &Dev, name: &str, text: &str) {
     shell(dev, name, &format!("echo {text} > file"));
     run(dev, &format!("home snapshot {name} {text}"));
 }
 
-fn back_up(dev: &Dev) -> String {
+pub(crate) fn back_up(dev: &Dev) -> String {
     let backup = dev.path().join("backup").display().to_string();
     run(dev, &format!("cluster backup {backup}"));
     backup
 }
 
 /// Waits until the store names a snapshot. Returns the script that reads the store, with the credentials in `bucket.env`.
-async fn in_manifest(dev: &Dev, snapshot: &str) -> String {
+pub(crate) async fn in_manifest(dev: &Dev, snapshot: &str) -> String {
     dev.write_secret("recovery.key", &run(dev, "cluster recovery-key"));
     let node = &dev.file.nodes[0].command;
     let script = format!(

@@ -130,9 +130,15 @@ pub(super) fn drain(state: &State, agent: &Agent) -> DrainStatus {
 pub(super) fn findings(state: &State) -> Vec<String> {
     let mut found = Vec::new();
     for (id, place) in state.awaited_stores() {
+        let advice = match state.stores().find(|(_, store)| store.id == *id) {
+            Some((node, _)) => {
+                format!("node {node} is reading it. To do without the manifests that it cannot read")
+            }
+            None => "start a node with it as --home-store. If it is lost".to_owned(),
+        };
         found.push(format!(
-            "no home from before the restore starts or is saved until the store {id} ({place}) was read: start a node with it \
-             as --home-store. If it is lost, run `regent cluster give-up-store {id}`"
+            "no home from before the restore starts or is saved until the store `{id}` ({place}) was read: {advice}, \
+             run `regent cluster give-up-store {id}`"
 ));
     }
     for (node, store) in state.stores() {
@@ -160,8 +166,9 @@ pub(super) fn findings(state: &State) -> Vec<String> {
         if is_first && !state.awaits_stores() && !store.unknown.is_empty() {
             let unknown: Vec<_> = store.unknown.iter().map(ToString::to_string).collect();
             found.push(format!(
-                "{name} has repositories that this cluster does not know, such as {}. They may be from before a restore; \
-                 `regent cluster read-store` shows their passwords. Delete them when their files are no longer needed",
+                "{name} has repositories that this cluster does not know, such as {}. If it was restored without \
+                 --recovery-key-file, restore it again with that. Otherwise check them with `regent cluster read-store`, \
+                 and delete those that are no longer needed",
                 unknown.join(", ")
             ));
         }

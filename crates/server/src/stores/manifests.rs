@@ -67,6 +67,17 @@ impl<'a> Manifests<'a> {
             .collect())
     }
 
+    /// Returns true if the store has manifests, but none for this key.
+    pub(crate) async fn are_all_foreign(&self) -> Result<bool, ManifestError> {
+        let folders = self
+            .store
+            .objects
+            .list_with_delimiter(Some(&"manifests".into()))
+            .await?
+            .common_prefixes;
+        Ok(!folders.is_empty() && !folders.contains(&self.folder.as_str().into()))
+    }
+
     /// Returns the manifest of a home, or else its tombstone.
     pub(crate) async fn read(&self, id: HomeId) -> Result<Option<Manifest>, ManifestError> {
         for kind in [HOMES, TOMBSTONES] {

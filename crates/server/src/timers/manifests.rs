@@ -33,6 +33,8 @@ enum PassError {
         "a cluster that was restored later has used it. Stop one of the two; to go on with this one, delete {0} in the store"
     )]
     Superseded(String),
+    #[error("those that it has belong to another recovery key; restore the backup again, with that key")]
+    OtherKey,
 }
 
 /// Runs until it is dropped.
@@ -103,20 +105,15 @@ impl Keeper<'_> {
     }
 
     async fn full_pass(&self, state: &State) -> Pass {
-        let mut homes = match self.manifests.homes().await {
+        let homes = match self.all_homes(state).await {
             Ok(homes) => homes,
             Err(error) => {
                 return Pass {
                     is_unread: true,
-                    error: Some(error.into()),
+                    error: Some(error),
                 };
             }
         };
-        homes.extend(state.all_saves().keys());
-        if state.awaits_stores() {
-            // A home without saves in the backup can have a tombstone, too.
-            homes.extend(state.homes().keys());
-        }
         let mut pass = self.visit(state, homes).await;
         // A disk that was unmounted meanwhile looks like one without manifests.
         pass.is_unread |= self.store.check().await.as_ref() != Ok(&self.id);
@@ -131,6 +128,20 @@ impl Keeper<'_> {
             pass.error = proposed.err().map(Into::into);
         }
         pass
+    }
+
+    async fn all_homes(&self, state: &State) -> Result<BTreeSet<HomeId>, PassError> {
+        let mut homes = self.manifests.homes().await?;
+        homes.extend(state.all_saves().keys());
+        if state.awaits_stores() {
+            // A plain backup cannot tell whether the operator has passed the right key.
+            if self.manifests.are_all_foreign().await? {
+                return Err(PassError::OtherKey);
+            }
+            // A home without saves in the backup can have a tombstone, too.
+            homes.extend(state.homes().keys());
+        }
+        Ok(homes)
     }
 
     async fn visit(&self, state: &State, homes: BTreeSet<HomeId>) -> Pass {

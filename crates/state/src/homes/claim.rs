@@ -152,6 +152,9 @@ pub(crate) fn select_again(state: &State, session: &Session, is_empty: bool) -> 
             _ => Ok(claim),
         };
     }
+    if let Claim::Recorded(home) = &claim {
+        state.require_recovered(home)?;
+    }
     if let Some(place) = claim.place() {
         let (is_live, agent) = (!session.state.is_final(), state.agent(place.agent));
         // The first would find the volume by the name of the session. On the second, the old program may go on writing.

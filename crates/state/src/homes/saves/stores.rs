@@ -115,6 +115,9 @@ pub(crate) fn set(
         cluster.recovery_key = new_key.cloned();
         txn.put_without_event(cluster);
     }
+    if let Some(store) = store.filter(|store| store.problem.is_none()) {
+        awaited::add(txn, &store.id);
+    }
     member.optional.store = store.cloned();
     if store.is_some_and(|store| store.problem.is_some()) {
         let deadline = txn.now().after(STORE_REPLACE_TIMEOUT_MS);

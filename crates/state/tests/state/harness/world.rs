@@ -63,6 +63,7 @@ impl World {
             keep_tokens: true,
             old_cluster_is_dead: true,
             admin_token: None,
+            recovery_key: self.state.recovery_key().cloned(),
             ..crate::restored::plan(backup, self.now)
         };
         let state = backup.restored_as(&plan).unwrap();

@@ -141,6 +141,27 @@ fn owner_gets_her_home_from_any_backup_that_has_her() {
     );
 }
 
+#[test]
+fn backup_from_before_the_first_store_gets_the_last_save() {
+    let mut world = World::default();
+    run(
+        &mut world,
+        "init; admit 1; agent a machine=a; connect a; create s command=c1 template=demo persistent; obey a",
+    );
+    let backup = world.state.clone();
+    run(&mut world, "store 1; work a periodic");
+    let last = saves(&world).history.latest.clone().unwrap();
+    let mut stored = Manifests::new();
+    sync(&mut world, &mut stored);
+
+    world.restore(&backup);
+    run(&mut world, "store 1000 id=store-1");
+    sync(&mut world, &mut stored);
+    run(&mut world, "store-read store-1");
+    assert_eq!(saves(&world).history.latest, Some(last));
+    assert!(!world.state.awaits_stores());
+}
+
 /// A cluster that was just restored. Store 1 has the common steps after the backup, and store 2 all later changes.
 struct Past {
     world: World,

@@ -9,13 +9,16 @@ use regent_types::{HomeId, StoreId};
 
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
-use crate::record::{Home, Restored};
+use crate::record::{Home, RecoveryKey, Restored};
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
 
 /// Explains the wait to the owner of a home.
 pub const WAITS_FOR_STORES: &str = "the cluster was restored, and waits for stores that may have newer saves; operators see them in `regent cluster status`";
+
+/// Stands for the first store that a node has, if the backup knows none.
+const ANY_STORE: &str = "any";
 
 impl State {
     /// Returns the stores that the cluster waits for, each with its last known place.
@@ -44,7 +47,12 @@ impl State {
     }
 
     /// Returns the stores that a cluster waits for if it is restored from this state.
-    pub(crate) fn stores_to_await(&self) -> BTreeMap<StoreId, String> {
+    pub(crate) fn stores_to_await(&self, given_key: Option<&RecoveryKey>) -> BTreeMap<StoreId, String> {
+        // The operator's key proves that the cluster got a store later.
+        if self.recovery_key().is_none() && given_key.is_some() {
+            let any = StoreId::new(ANY_STORE).expect("a valid id");
+            return BTreeMap::from([(any, "one of those that were added after the backup".to_owned())]);
+        }
         let unread = self
             .awaited_stores()
             .map(|(id, place)| (id.clone(), place.clone()));
@@ -58,7 +66,7 @@ impl State {
     }
 }
 
-/// Also waits for a store that a manifest names, unless the wait is over.
+/// Also waits for a store that a manifest or a node names, unless the wait is over.
 pub(crate) fn add(txn: &mut Txn<'_>, store: &StoreId) {
     let Some(restored) = txn.state().restored() else {
         return;
@@ -71,6 +79,7 @@ pub(crate) fn add(txn: &mut Txn<'_>, store: &StoreId) {
     restored
         .awaited_stores
         .insert(store.clone(), "which the backup does not know".to_owned());
+    restored.awaited_stores.retain(|id, _| id.as_str() != ANY_STORE);
     txn.put_without_event(restored);
 }
 
