@@ -79,14 +79,13 @@ impl State {
             return None;
         }
         let records = self.manifest_records(id);
-        if records.as_ref() == stored.and_then(|stored| stored.records.as_ref()) {
-            return None;
-        }
-        Some(ManifestJob::Write(Manifest {
-            id,
-            version: self.version()?,
-            records,
-        }))
+        let version = self.version()?;
+        let is_current = match stored.filter(|stored| stored.records.is_some()) {
+            // Under the id of a former cluster, the next restore would take it for one that this cluster has missed.
+            Some(stored) => stored.records == records && stored.version.cluster == version.cluster,
+            None => records.is_none(),
+        };
+        (!is_current).then_some(ManifestJob::Write(Manifest { id, version, records }))
     }
 
     /// Returns the homes whose manifests may differ from those of an earlier state.

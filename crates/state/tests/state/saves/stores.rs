@@ -193,6 +193,11 @@ impl Model {
         for (store, _) in self.world.state.clone().awaited_stores() {
             self.step(&format!("give-up-store {store}"));
         }
+        for node in &mut self.stores.nodes {
+            recovery::sync(&mut self.world, &mut node.manifests);
+            // After the next restore, these would add snapshots. `recovery` tests that.
+            node.older.1.clear();
+        }
         assert_eq!(
             kept(&self.world.state),
             expected,
