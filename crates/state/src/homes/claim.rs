@@ -190,9 +190,9 @@ fn check_usable(state: &State, home: &Home, session: &Session) -> Result<(), Rej
     require_unused(state, home)
 }
 
-/// Returns true if the recorded home of a session still has its owner and its lock.
+/// Returns true if the recorded home of a session still has its owner and its lock, and is not due for deletion.
 pub(crate) fn is_valid(state: &State, session: &Session) -> bool {
-    matches!(Claim::of(state, session), Claim::Recorded(home) if has_lock_of(&home, session))
+    matches!(Claim::of(state, session), Claim::Recorded(home) if has_lock_of(&home, session) && home.kept_until().is_none())
 }
 
 fn has_lock_of(home: &Home, session: &Session) -> bool {

@@ -173,14 +173,14 @@ fn follow_home(txn: &mut Txn<'_>, old: &Session, id: HomeId) {
     if session.home != old.home {
         lifecycle::update(txn, old, |old| old.home = SessionHome::Recorded(id));
     }
-    if session.state.is_final() || session.state.is_ending() {
+    if session.state.is_final() {
         return;
     }
     if !claim::is_valid(txn.state(), &session) {
-        let reason =
-            "its home was deleted or assigned anew after the backup from which the cluster was restored";
+        let reason = "its home was deleted, replaced or assigned anew after the backup from which the cluster was restored";
         lifecycle::end(txn, session, EndCause::Exited { failed: true }, reason);
     } else if let Some(agent) = &session.agent
+        && !session.state.is_ending()
         && txn
             .state()
             .saves(&id)

@@ -209,6 +209,8 @@ impl Model {
             self.connect(n);
             self.step(&format!("uncordon {agent}"));
         }
+        // A stop that a restore has failed is repeated after its timeout.
+        self.step("advance 10m");
         for _ in 0..40 {
             self.revive();
             self.step("timers");
@@ -219,7 +221,13 @@ impl Model {
             }
         }
         let state = &self.world.state;
-        assert!(state.session(&"s".parse().unwrap()).unwrap().state.has_program());
+        let session = state.session(&"s".parse().unwrap()).unwrap();
+        assert!(
+            session.state.has_program(),
+            "{:?}: {}",
+            session.state,
+            session.reason
+        );
         for saves in state.all_saves().values() {
             let copies = self
                 .machines

@@ -162,6 +162,24 @@ fn backup_from_before_the_first_store_gets_the_last_save() {
     assert!(!world.state.awaits_stores());
 }
 
+/// The timer would have deleted the files under the running program.
+#[test]
+fn no_session_continues_in_a_home_that_expires() {
+    let mut world = World::default();
+    run(
+        &mut world,
+        "init; admit 1; store 1; agent a machine=a; connect a; create s command=c1 template=demo replace; obey a; work a periodic",
+    );
+    let backup = world.state.clone();
+    run(&mut world, "restart s command=c2 empty-home");
+    let mut stored = Manifests::new();
+    sync(&mut world, &mut stored);
+    world.restore(&backup);
+    sync(&mut world, &mut stored);
+    let home = world.state.saved_home(saves(&world).id).unwrap();
+    assert!(home.record.kept_until().is_some() && home.session.is_none());
+}
+
 /// A cluster that was just restored. Store 1 has the common steps after the backup, and store 2 all later changes.
 struct Past {
     world: World,

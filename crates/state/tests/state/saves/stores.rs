@@ -153,7 +153,7 @@ impl Model {
         let has_tombstone = |id| manifests().any(|one| one.id == id && one.records.is_none());
         let mut known = manifests()
             .map(|one| one.id)
-            .chain(backup.all_saves().keys().copied());
+            .chain(backup.homes().keys().copied());
         if known.any(|id| self.world.state.saves(&id).is_none() && !has_tombstone(id)) {
             return;
         }
@@ -162,6 +162,7 @@ impl Model {
         let kept = |state: &State| -> BTreeMap<_, Vec<_>> {
             let histories = state.all_saves().values().map(|saves| (saves.id, &saves.history));
             histories
+                .filter(|(_, history)| history.latest.is_some())
                 .map(|(id, history)| {
                     (
                         id,
