@@ -42,7 +42,8 @@ impl StableReads {
         })
     }
 
-    /// Returns the content of a file, up to its recorded size. Costs nothing until it is read. After an error, it ends early and counts as unreadable.
+    /// Returns the content of a file, up to its recorded size. Costs nothing until it is read.
+    /// After an error, it ends early and counts as unreadable.
     pub(crate) fn content(self: &Arc<Self>, entry: &Entry, file: File) -> Box<dyn Read + Send> {
         Box::new(Reader {
             reads: self.clone(),

@@ -16,7 +16,7 @@ use super::{Manifest, ManifestRecords};
 use crate::homes::saves::{change, snapshots, stores};
 use crate::homes::{remove, retire};
 use crate::record::{
-    Folder, Home, HomeState, Mirror, OldCopy, Repository, Saves, SnapshotKind, StateVersion,
+    Folder, Home, HomeState, Mirror, OldCopy, Repository, Saves, Snapshot, SnapshotKind, StateVersion,
 };
 use crate::state::State;
 use crate::store::tables::EventKind;
@@ -162,35 +162,25 @@ fn add_late_saves(
     records: &ManifestRecords,
     version: &StateVersion,
 ) -> Option<String> {
-    let state = txn.state();
-    let history = &records.saves.history;
-    let mut latest = history
-        .latest
-        .clone()
-        .filter(|save| !state.keeps_descendant_of(save));
-    let mut named = history.snapshots.clone();
-    let old = current_saves(state, home.id, records);
-    named.retain(|snapshot| {
-        !old.history
-            .named()
-            .any(|own| own.name == snapshot.name && own.save.id == snapshot.save.id)
-    });
-
-    if !can_take_saves(home, &records.home) {
-        let is_record_newer = state
-            .restored()
-            .is_some_and(|restored| records.home.changed > state.known_version(restored, home.id).revision);
-        if is_record_newer
-            || latest.is_some()
-            || named
+    let old = current_saves(txn.state(), home.id, records);
+    let mut latest = None;
+    let mut named = Vec::new();
+    if can_take_saves(home, &records.home) {
+        let history = &records.saves.history;
+        latest = history
+            .latest
+            .clone()
+            .filter(|save| !txn.state().keeps_descendant_of(save));
+        named.extend(
+            history
+                .snapshots
                 .iter()
-                .any(|snapshot| !state.keeps_descendant_of(&snapshot.save))
-        {
-            let id = txn.next_home_id();
-            replace(txn, id, records, version);
-        }
-        latest = None;
-        named.clear();
+                .filter(|one| !has_snapshot(&old, one))
+                .cloned(),
+        );
+    } else if has_changes(txn.state(), records) {
+        let id = txn.next_home_id();
+        replace(txn, id, records, version);
     }
 
     let added = named.iter().map(|snapshot| &snapshot.save).chain(&latest);
@@ -225,6 +215,31 @@ fn can_take_saves(home: &Home, stored: &Home) -> bool {
     let rights = |home: &Home| (home.user_id, home.is_locked, home.optional.lock_id);
     let adds_timer = home.kept_until().is_some() && stored.kept_until().is_none();
     rights(home) == rights(stored) && !adds_timer
+}
+
+fn has_snapshot(saves: &Saves, other: &Snapshot) -> bool {
+    saves
+        .history
+        .named()
+        .any(|own| own.name == other.name && own.save.id == other.save.id)
+}
+
+/// Returns false if the manifest is newer only because its store has written the same records later.
+fn has_changes(state: &State, records: &ManifestRecords) -> bool {
+    let home = &records.home;
+    let known = state
+        .restored()
+        .map(|restored| state.known_version(restored, home.id));
+    if known.is_some_and(|known| home.changed > known.revision) {
+        return true;
+    }
+    let history = &records.saves.history;
+    let mut saves = history
+        .snapshots
+        .iter()
+        .map(|one| &one.save)
+        .chain(&history.latest);
+    saves.any(|save| !state.keeps_descendant_of(save))
 }
 
 /// Adds the later saves and the other mirrors of a repository to its record. Their stores then check them.

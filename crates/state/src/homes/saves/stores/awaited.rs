@@ -15,7 +15,8 @@ use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
 
 /// Explains the wait to the owner of a home.
-pub const WAITS_FOR_STORES: &str = "the cluster was restored, and waits for stores that may have newer saves; operators see them in `regent cluster status`";
+pub const WAITS_FOR_STORES: &str = "the cluster was restored, and waits for stores that may have newer saves; \
+                                    operators see them in `regent cluster status`";
 
 /// Stands for the first store that a node has, if the backup knows none.
 const ANY_STORE: &str = "any";
