@@ -20,6 +20,7 @@ pub(crate) async fn last_saves_return(dev: &mut Dev) {
         );
         save(dev, name, "monday");
     }
+    in_manifest(dev, "gone").await;
     let backup = back_up(dev);
     run(dev, "session delete gone --wait");
     run(dev, "home delete gone --now");
@@ -27,6 +28,10 @@ pub(crate) async fn last_saves_return(dev: &mut Dev) {
     run(dev, "session create idle --name new --home new --wait");
     save(dev, "new", "wednesday");
     in_manifest(dev, "wednesday").await;
+    assert_eq!(
+        on_host(dev, "grep -h 'failed to update the manifests' node-*.log || true"),
+        ""
+    );
 
     for (n, agent) in dev.file.agents.clone().iter().enumerate() {
         dev.kill_agent(n);
@@ -105,8 +110,8 @@ pub(crate) fn back_up(dev: &Dev) -> String {
     backup
 }
 
-/// Waits until the store names a snapshot. Returns the script that reads the store, with the credentials in `bucket.env`.
-pub(crate) async fn in_manifest(dev: &Dev, snapshot: &str) -> String {
+/// Waits until the store names a home or snapshot. Returns the script that reads the store, with the credentials in `bucket.env`.
+pub(crate) async fn in_manifest(dev: &Dev, name: &str) -> String {
     dev.write_secret("recovery.key", &run(dev, "cluster recovery-key"));
     let node = &dev.file.nodes[0].command;
     let script = format!(
@@ -115,7 +120,7 @@ pub(crate) async fn in_manifest(dev: &Dev, snapshot: &str) -> String {
         crate::recovery::flag(node, "--home-store")
     );
     eventually("the manifest", async || {
-        on_host(dev, &script).contains(snapshot).then_some(())
+        on_host(dev, &script).contains(name).then_some(())
     })
     .await;
     script

@@ -107,9 +107,10 @@ impl<'a> Manifests<'a> {
             .objects
             .put(&path, self.seal(&path, manifest).into())
             .await?;
-        match self.store.objects.delete(&replaced).await {
+        // Some S3 servers answer the deletion of a missing file with a general error.
+        match self.store.objects.head(&replaced).await {
             Err(object_store::Error::NotFound { .. }) => Ok(()),
-            deleted => Ok(deleted?),
+            found => Ok(self.store.objects.delete(&found?.location).await?),
         }
     }
 
