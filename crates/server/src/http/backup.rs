@@ -71,6 +71,13 @@ pub(super) async fn recovery_key(
         .view(Read::default())
         .await?
         .authorize(Permission::ReadRecoveryKey)?;
+    // Clients repeat this answer, so a script can ask directly after the first start.
+    let app = request.app();
+    if app.home_store().is_some() && app.node().view().state.recovery_key().is_none() {
+        return Err(crate::api::error::not_serving(
+            "the recovery key is being created; try again",
+        ));
+    }
     request.audit(AuditedRequest::RecoveryKey).await?;
     let view = request.app().read().await?;
     let key = view
