@@ -72,7 +72,7 @@ rules:
   # Homes.
   - apiGroups: [""]
     resources: [persistentvolumeclaims]
-    verbs: [get, list, create, delete]
+    verbs: [get, list, create, patch, delete]
   # Network policies keep the sessions of different users apart. The agent starts no session without them.
   - apiGroups: [networking.k8s.io]
     resources: [networkpolicies]

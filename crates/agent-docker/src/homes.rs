@@ -1,17 +1,22 @@
 //! Homes of the Docker runtime: one volume for each, named after its id and cluster.
 //!
 //! If a home moves between two agents of one engine, that name is taken. The new volume then also has the id of its agent.
+//!
+//! Labels cannot change, so a stamp is an empty volume beside the home, with its value in the name.
 
+use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use bollard::models::Volume;
+use regent_runtime::stamps::HomeStamp;
 use regent_runtime::{HomeReport, RuntimeError, StartSpec};
-use regent_types::{FencingToken, HomeId};
+use regent_types::{FencingToken, HomeId, Revision};
 
 use crate::backend::Backend;
 use crate::containers::ContainerPhase;
 use crate::error::{engine_error, is_conflict, is_missing};
 use crate::names::{self, Scope, VolumePurpose};
+use crate::volumes::NO_FORCE;
 
 impl Backend {
     /// Returns the volume of a start. Creates it if it is missing and the start allows that; the engine would create any.
@@ -81,11 +86,74 @@ impl Backend {
             }
             removed = self.remove_deep_volume(&scope, &name).await;
         }
-        match removed {
-            Err(error) if !is_missing(&error) => {
-                Err(engine_error(format!("cannot remove volume {name}"))(error))
-            }
-            _ => Ok(()),
+        if let Err(error) = removed
+            && !is_missing(&error)
+        {
+            return Err(engine_error(format!("cannot remove volume {name}"))(error));
         }
+        for stamp in HomeStamp::ALL {
+            let prefix = stamp_prefix(&name, stamp);
+            self.remove_stamps(&prefix, &self.stamps(&prefix).await?).await?;
+        }
+        Ok(())
     }
+
+    pub(crate) async fn home_stamp(&self, home: HomeId, stamp: HomeStamp) -> Result<Revision, RuntimeError> {
+        let Some(volume) = self.existing_home(home).await? else {
+            return Ok(Revision(0));
+        };
+        let values = self.stamps(&stamp_prefix(&volume, stamp)).await?;
+        Ok(values.last().copied().unwrap_or_default())
+    }
+
+    pub(crate) async fn raise_home_stamp(
+        &self,
+        home: HomeId,
+        stamp: HomeStamp,
+        value: Revision,
+    ) -> Result<(), RuntimeError> {
+        let Some(volume) = self.existing_home(home).await? else {
+            return Ok(());
+        };
+        let prefix = stamp_prefix(&volume, stamp);
+        let earlier = self.stamps(&prefix).await?;
+        if earlier.last() >= Some(&value) {
+            return Ok(());
+        }
+        self.create_volume(&format!("{prefix}{value}"), self.require_scope()?.stamp_labels())
+            .await?;
+        self.remove_stamps(&prefix, &earlier).await
+    }
+
+    async fn existing_home(&self, home: HomeId) -> Result<Option<String>, RuntimeError> {
+        let name = self.home_volume(&self.require_scope()?, home).await?;
+        Ok(self.find_volume(&name).await?.map(|volume| volume.name))
+    }
+
+    /// Returns the values of a stamp. There are several after an interrupted change.
+    async fn stamps(&self, prefix: &str) -> Result<BTreeSet<Revision>, RuntimeError> {
+        let filter = HashMap::from([("name".to_owned(), vec![prefix.to_owned()])]);
+        let volumes = self.list_volumes(&filter).await?;
+        Ok(volumes
+            .iter()
+            .filter_map(|volume| volume.name.strip_prefix(prefix)?.parse().ok())
+            .collect())
+    }
+
+    async fn remove_stamps(&self, prefix: &str, values: &BTreeSet<Revision>) -> Result<(), RuntimeError> {
+        for value in values {
+            let name = format!("{prefix}{value}");
+            if let Err(error) = self.docker.remove_volume(&name, NO_FORCE).await
+                && !is_missing(&error)
+            {
+                return Err(engine_error(format!("cannot remove volume {name}"))(error));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the name of a stamp's volume without the value. No name of a home begins like that.
+fn stamp_prefix(home: &str, stamp: HomeStamp) -> String {
+    format!("{}.{home}_", stamp.as_str())
 }

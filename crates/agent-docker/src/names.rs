@@ -68,6 +68,8 @@ pub(crate) enum VolumePurpose {
     Spec,
     /// A home.
     Home,
+    /// Stamp of a home. Its name ends with the value.
+    Stamp,
 }
 
 impl VolumePurpose {
@@ -79,6 +81,7 @@ impl VolumePurpose {
             Self::HaltMarker => "halted",
             Self::Spec => "spec",
             Self::Home => "home",
+            Self::Stamp => "stamp",
         }
     }
 }
@@ -231,6 +234,12 @@ impl Scope {
             (HOME.to_owned(), serde_json::json!(home).to_string()),
             (VOLUME.to_owned(), VolumePurpose::Home.as_str().to_owned()),
         ]);
+        labels
+    }
+
+    pub(crate) fn stamp_labels(&self) -> HashMap<String, String> {
+        let mut labels = self.labels();
+        labels.insert(VOLUME.to_owned(), VolumePurpose::Stamp.as_str().to_owned());
         labels
     }
 

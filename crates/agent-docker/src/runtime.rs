@@ -12,6 +12,7 @@ use regent_runtime::disk::{DiskSpace, DiskTarget, DiskUsage};
 use regent_runtime::exec::{LogStream, StartedProgram};
 use regent_runtime::fence::{Fence, FenceError};
 use regent_runtime::saves::{HelperSpec, HomeAccess, Thaw};
+use regent_runtime::stamps::HomeStamp;
 use regent_runtime::{
     HomeReport, Observed, Runtime, RuntimeError, RuntimeEvent, RuntimeKind, SessionRef, StartId, StartSpec,
     TemplateKind,
@@ -20,7 +21,7 @@ use regent_stream::BoxedDuplex;
 use regent_types::agent::Isolation;
 use regent_types::observe::SessionUsage;
 use regent_types::stream::{ExecRequest, LogRequest, PortTarget};
-use regent_types::{ClusterId, FencingToken, HomeId, SessionName};
+use regent_types::{ClusterId, FencingToken, HomeId, Revision, SessionName};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::backend::EngineInfo;
@@ -266,6 +267,19 @@ impl Runtime for DockerRuntime {
 
     fn home_access(&self) -> Option<&dyn HomeAccess> {
         Some(self)
+    }
+
+    fn home_stamp(&self, home: HomeId, stamp: HomeStamp) -> BoxFuture<'_, Result<Revision, RuntimeError>> {
+        Box::pin(self.backend.home_stamp(home, stamp))
+    }
+
+    fn raise_home_stamp(
+        &self,
+        home: HomeId,
+        stamp: HomeStamp,
+        value: Revision,
+    ) -> BoxFuture<'_, Result<(), RuntimeError>> {
+        Box::pin(self.backend.raise_home_stamp(home, stamp, value))
     }
 
     fn remove_home(&self, home: HomeId, token: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>> {

@@ -4,9 +4,11 @@
 //! never reused, so a former leader can only repeat what the log has decided.
 
 use kube::ResourceExt as _;
-use kube::api::DeleteParams;
+use kube::api::{DeleteParams, DynamicObject};
+use regent_runtime::stamps::HomeStamp;
 use regent_runtime::{HomeReport, RuntimeError, StartSpec};
-use regent_types::{FencingToken, HomeId};
+use regent_types::{FencingToken, HomeId, Revision};
+use serde_json::json;
 
 use crate::backend::Backend;
 use crate::manifests;
@@ -49,6 +51,35 @@ impl Backend {
         Ok(notes.filter_map(|note| serde_json::from_str(note).ok()).collect())
     }
 
+    pub(crate) async fn home_stamp(&self, home: HomeId, stamp: HomeStamp) -> Result<Revision, RuntimeError> {
+        let claim = self.client.claims().get(&self.scope()?.home(home)).await?;
+        Ok(claim.map(|claim| stamp_of(&claim, stamp)).unwrap_or_default())
+    }
+
+    pub(crate) async fn raise_home_stamp(
+        &self,
+        home: HomeId,
+        stamp: HomeStamp,
+        value: Revision,
+    ) -> Result<(), RuntimeError> {
+        let name = self.scope()?.home(home);
+        let claims = self.client.claims();
+        let Some(claim) = claims.get(&name).await? else {
+            return Ok(());
+        };
+        if stamp_of(&claim, stamp) >= value {
+            return Ok(());
+        }
+        let patch = json!({ "metadata": {
+            "resourceVersion": claim.resource_version(),
+            "annotations": { stamp_annotation(stamp): value.to_string() },
+        } });
+        let patched = claims.patch(&name, patch).await;
+        patched
+            .map(drop)
+            .map_err(|error| error.with_context(format!("cannot annotate {}", claims.display_name(&name))))
+    }
+
     /// Deletes the claim of a home. Kubernetes completes that once no pod uses it.
     pub(crate) async fn remove_home(&self, home: HomeId, token: FencingToken) -> Result<(), RuntimeError> {
         let (name, claims) = (self.check_fence(token).await?.home(home), self.client.claims());
@@ -59,4 +90,13 @@ impl Backend {
             _ => Ok(()),
         }
     }
+}
+
+fn stamp_of(claim: &DynamicObject, stamp: HomeStamp) -> Revision {
+    let text = claim.annotations().get(&stamp_annotation(stamp));
+    text.and_then(|text| text.parse().ok()).unwrap_or_default()
+}
+
+fn stamp_annotation(stamp: HomeStamp) -> String {
+    format!("{}-{}", annotation::HOME, stamp.as_str())
 }

@@ -7,6 +7,7 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use regent_runtime::disk::{DiskTarget, DiskUsage};
 use regent_runtime::exec::{LogStream, StartedProgram};
+use regent_runtime::stamps::HomeStamp;
 use regent_runtime::{
     HomeReport, Observed, Runtime, RuntimeError, RuntimeEvent, RuntimeKind, SessionRef, StartId, StartSpec,
     TemplateKind,
@@ -15,7 +16,7 @@ use regent_stream::BoxedDuplex;
 use regent_types::agent::Isolation;
 use regent_types::observe::SessionUsage;
 use regent_types::stream::{ExecRequest, LogRequest, PortTarget};
-use regent_types::{ClusterId, FencingToken, HomeId, SessionName};
+use regent_types::{ClusterId, FencingToken, HomeId, Revision, SessionName};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::api::NamespaceClient;
@@ -110,6 +111,19 @@ impl Runtime for KubernetesRuntime {
 
     fn homes(&self) -> BoxFuture<'_, Result<Vec<HomeReport>, RuntimeError>> {
         Box::pin(self.backend.homes())
+    }
+
+    fn home_stamp(&self, home: HomeId, stamp: HomeStamp) -> BoxFuture<'_, Result<Revision, RuntimeError>> {
+        Box::pin(self.backend.home_stamp(home, stamp))
+    }
+
+    fn raise_home_stamp(
+        &self,
+        home: HomeId,
+        stamp: HomeStamp,
+        value: Revision,
+    ) -> BoxFuture<'_, Result<(), RuntimeError>> {
+        Box::pin(self.backend.raise_home_stamp(home, stamp, value))
     }
 
     fn remove_home(&self, home: HomeId, token: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>> {

@@ -28,7 +28,7 @@ use regent_stream::BoxedDuplex;
 use regent_types::agent::Isolation;
 use regent_types::observe::SessionUsage;
 use regent_types::stream::{ExecRequest, LogRequest, PortTarget};
-use regent_types::{ClusterId, FencingToken, HomeId, SessionName};
+use regent_types::{ClusterId, FencingToken, HomeId, Revision, SessionName};
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, broadcast};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -38,6 +38,7 @@ use regent_runtime::disk::{self, DiskSpace, DiskTarget, DiskUsage};
 use regent_runtime::exec::{LogStream, StartedProgram};
 use regent_runtime::lifeline::{self, ProcessId};
 use regent_runtime::saves::HomeAccess;
+use regent_runtime::stamps::HomeStamp;
 use regent_runtime::{
     HomeReport, Observed, Runtime, RuntimeError, RuntimeEvent, RuntimeKind, SessionRef, StartId, StartSpec,
     TemplateKind,
@@ -252,6 +253,22 @@ impl Runtime for ProcessRuntime {
 
     fn home_access(&self) -> Option<&dyn HomeAccess> {
         Some(self)
+    }
+
+    fn home_stamp(&self, home: HomeId, stamp: HomeStamp) -> BoxFuture<'_, Result<Revision, RuntimeError>> {
+        Box::pin(self.state.blocking(move |engine| engine.home_stamp(home, stamp)))
+    }
+
+    fn raise_home_stamp(
+        &self,
+        home: HomeId,
+        stamp: HomeStamp,
+        value: Revision,
+    ) -> BoxFuture<'_, Result<(), RuntimeError>> {
+        Box::pin(
+            self.state
+                .blocking(move |engine| engine.raise_home_stamp(home, stamp, value)),
+        )
     }
 
     fn remove_home(&self, home: HomeId, token: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>> {

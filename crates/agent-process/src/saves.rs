@@ -45,10 +45,6 @@ impl HomeAccess for ProcessRuntime {
         )
     }
 
-    fn origin_file(&self, home: HomeId) -> BoxFuture<'_, Result<Option<PathBuf>, RuntimeError>> {
-        Box::pin(self.state.blocking(move |engine| engine.origin_file(home)))
-    }
-
     fn start_helper(&self, spec: HelperSpec) -> BoxFuture<'_, Result<BoxedDuplex, RuntimeError>> {
         Box::pin(async move {
             let command = self

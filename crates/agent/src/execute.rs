@@ -33,6 +33,7 @@ use regent_types::{AgentId, FencingToken, HomeId, SessionName, StartId};
 use self::action::{Action, ActionKind, CommandScope, mark_ready, result_of};
 use self::journal::{Intent, Journal, Outcome, RunKey};
 use self::permit::{NotPermitted, Permit};
+use crate::assignment;
 use crate::clock::unix_ms;
 use crate::control::runs::key_of;
 use crate::disk::{self, Disk};
@@ -396,6 +397,9 @@ impl Executor {
     async fn act(&self, action: &Action, command: &CommandFrame) -> Result<serde_json::Value, RuntimeError> {
         match action {
             Action::Start(spec) => {
+                if let Some(assignment) = action::home_assignment_of(command) {
+                    assignment::admit(&*self.runtime, spec.home.id, assignment).await?;
+                }
                 let mut earlier = spec.start_id;
                 earlier.revision.0 = earlier.revision.0.saturating_sub(1);
                 if let Some(saves) = &self.saves

@@ -11,6 +11,7 @@
 //!
 //! Sessions outlive the agent, which may be killed and restarted at any time.
 
+mod assignment;
 mod attempt;
 mod clock;
 mod connection;

@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 use regent_client::Client;
 use regent_runtime::fence::Fence;
 use regent_runtime::saves::HomeAccess;
+use regent_runtime::stamps::HomeStamp;
 use regent_runtime::{Runtime, RuntimeError, StartSpec};
 use regent_types::save::{ConnectionKey, HomeWork};
 use regent_types::{AgentId, FencingToken, HomeId, Revision, UserName};
@@ -143,7 +144,7 @@ impl Saves {
     ) -> Result<(), RuntimeError> {
         let (session, home) = (spec.session.clone(), spec.home.id);
         if let Some(required) = origin
-            && self.notes.origin(self.homes(), home).await? < required
+            && self.runtime.home_stamp(home, HomeStamp::Origin).await? < required
         {
             tracing::warn!(%session, %home, "the home on this disk is missing or outdated; restoring its last save");
             return Err(RuntimeError::HomeNotFound { session, home });

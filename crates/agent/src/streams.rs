@@ -338,6 +338,7 @@ fn code_of(error: &RuntimeError, target: &StreamTarget) -> Code {
         RuntimeError::Engine { .. } if matches!(target, StreamTarget::Exec(_)) => Code::OutcomeUnknown,
         RuntimeError::Fence(_)
         | RuntimeError::InvalidSpec { .. }
+        | RuntimeError::StaleAssignment { .. }
         | RuntimeError::HomeNotFound { .. }
         | RuntimeError::StartFailed { .. }
         | RuntimeError::StopIncomplete { .. }

@@ -36,6 +36,12 @@ pub enum RuntimeError {
          empty home (--empty-home)"
     )]
     HomeNotFound { session: SessionName, home: HomeId },
+    /// The log was restored from a backup that is older than the last assignment of the home.
+    #[error(
+        "home {home} was assigned after the backup from which the cluster was restored, so it may have the files of another user; \
+         an operator must find its last owner in the audit log, and run `regent home assign` again"
+    )]
+    StaleAssignment { home: HomeId },
     /// The fence rejected the token or is unusable.
     #[error(transparent)]
     Fence(#[from] FenceError),
@@ -115,6 +121,7 @@ impl RuntimeError {
             | Self::StaleStart { .. }
             | Self::StartNotFound { .. }
             | Self::HomeNotFound { .. }
+            | Self::StaleAssignment { .. }
             | Self::WrongState { .. }
             | Self::InvalidSpec { .. } => false,
             Self::Fence(error) => error.is_retryable(),

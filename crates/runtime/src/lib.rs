@@ -28,13 +28,14 @@ use regent_types::agent::Isolation;
 use regent_types::observe::SessionUsage;
 use regent_types::problem::quoted;
 use regent_types::stream::{ExecRequest, LogRequest, PortTarget};
-use regent_types::{ClusterId, FencingToken, HomeId, SessionName};
+use regent_types::{ClusterId, FencingToken, HomeId, Revision, SessionName};
 use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast;
 
 use crate::deadlines::Deadlines;
 use crate::disk::{DiskSpace, DiskTarget, DiskUsage};
 use crate::exec::{LogStream, StartedProgram};
+use crate::stamps::HomeStamp;
 
 pub mod allowance;
 mod blocking;
@@ -54,6 +55,7 @@ pub mod permits;
 pub mod saved_logs;
 pub mod saves;
 mod spec;
+pub mod stamps;
 pub mod usage;
 pub mod watchdog;
 
@@ -297,6 +299,17 @@ pub trait Runtime: Send + Sync + 'static {
 
     /// Lists the homes that sessions of this agent have created.
     fn homes(&self) -> BoxFuture<'_, Result<Vec<HomeReport>, RuntimeError>>;
+
+    /// Returns a stamp of a home, or 0 if the home or the stamp does not exist.
+    fn home_stamp(&self, home: HomeId, stamp: HomeStamp) -> BoxFuture<'_, Result<Revision, RuntimeError>>;
+
+    /// Raises a stamp of a home durably. Does nothing if the home does not exist, or if the stamp is not lower.
+    fn raise_home_stamp(
+        &self,
+        home: HomeId,
+        stamp: HomeStamp,
+        value: Revision,
+    ) -> BoxFuture<'_, Result<(), RuntimeError>>;
 
     /// Returns the access that saves need, or `None` if this runtime cannot save homes.
     fn home_access(&self) -> Option<&dyn saves::HomeAccess> {

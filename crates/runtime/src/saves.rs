@@ -1,6 +1,5 @@
 //! The part of a runtime that saves need: a confined helper beside a home, and a short pause of a session.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -22,12 +21,6 @@ pub type Thaw = BoxFuture<'static, bool>;
 pub trait HomeAccess: Send + Sync {
     /// Returns whether this agent has a folder or volume for a home.
     fn has_home(&self, home: HomeId) -> BoxFuture<'_, Result<bool, RuntimeError>>;
-
-    /// Returns the path of a small file that is on the disk of an existing home, and is deleted with it. The agent notes there
-    /// how recent the home is. With `None`, it uses its own data folder.
-    fn origin_file(&self, _home: HomeId) -> BoxFuture<'_, Result<Option<PathBuf>, RuntimeError>> {
-        Box::pin(async { Ok(None) })
-    }
 
     /// Starts `regent internal home`, with the isolation of a session and without a network. Returns its standard input and
     /// output. The helper ends soon after they are dropped.

@@ -233,6 +233,7 @@ pub(crate) fn assign(
         optional: HomeFields {
             lock_id: template.lock_id(),
             lost_owner: None,
+            assignment: Some(txn.revision()),
             ..home.optional
         },
         ..home

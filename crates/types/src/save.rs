@@ -106,6 +106,8 @@ pub struct HomeJob {
     /// A folder with a lower origin does not have the current files. The *origin* of a folder is the ticket of the last job that
     /// has saved or restored it.
     pub origin: Revision,
+    /// Revision of the last assignment of the home, or 0. The job must fail if the folder was used under a higher one.
+    pub assignment: Revision,
     /// Lines as in `.gitignore`.
     pub exclude: Vec<String>,
     /// Limit of the summed lengths of all files.

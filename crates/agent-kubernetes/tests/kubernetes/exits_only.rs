@@ -7,6 +7,7 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use regent_agent_kubernetes::KubernetesRuntime;
 use regent_runtime::exec::{LogStream, StartedProgram};
+use regent_runtime::stamps::HomeStamp;
 use regent_runtime::{
     Observed, Runtime, RuntimeError, RuntimeEvent, RuntimeKind, SessionRef, StartId, StartSpec, TemplateKind,
 };
@@ -14,7 +15,7 @@ use regent_stream::BoxedDuplex;
 use regent_types::agent::Isolation;
 use regent_types::observe::SessionUsage;
 use regent_types::stream::{ExecRequest, LogRequest, PortTarget};
-use regent_types::{ClusterId, FencingToken, SessionName};
+use regent_types::{ClusterId, FencingToken, HomeId, Revision, SessionName};
 
 /// Filters progress and status events out. The conformance suite checks exits only, and the other events depend on how
 /// long the cluster takes to start a pod.
@@ -57,11 +58,20 @@ impl Runtime for ExitsOnly {
         self.0.homes()
     }
 
-    fn remove_home(
+    fn home_stamp(&self, home: HomeId, stamp: HomeStamp) -> BoxFuture<'_, Result<Revision, RuntimeError>> {
+        self.0.home_stamp(home, stamp)
+    }
+
+    fn raise_home_stamp(
         &self,
-        home: regent_types::HomeId,
-        token: FencingToken,
+        home: HomeId,
+        stamp: HomeStamp,
+        value: Revision,
     ) -> BoxFuture<'_, Result<(), RuntimeError>> {
+        self.0.raise_home_stamp(home, stamp, value)
+    }
+
+    fn remove_home(&self, home: HomeId, token: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>> {
         self.0.remove_home(home, token)
     }
 

@@ -19,6 +19,7 @@ async fn role_grants_only_what_the_agent_needs() {
     for (verb, group, resource) in [
         ("create", "apps", "deployments"),
         ("patch", "apps", "deployments"),
+        ("patch", "", "persistentvolumeclaims"),
         ("delete", "", "persistentvolumeclaims"),
         ("create", "networking.k8s.io", "networkpolicies"),
         ("watch", "", "pods"),
@@ -37,7 +38,7 @@ async fn role_grants_only_what_the_agent_needs() {
     for (namespace, verb, group, resource) in [
         (here, "get", "", "secrets"),
         (here, "list", "", "secrets"),
-        (here, "patch", "", "persistentvolumeclaims"),
+        (here, "update", "", "persistentvolumeclaims"),
         (here, "create", "", "pods"),
         (here, "create", "", "pods/attach"),
         (here, "list", "", "configmaps"),

@@ -4,15 +4,16 @@
 //! may be on storage that other agents share, and those would report them as unknown.
 
 use std::fs;
-use std::io;
+use std::io::{self, Write as _};
 use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use regent_runtime::disk::DiskTarget;
 use regent_runtime::saves::{Access, HelperSpec};
+use regent_runtime::stamps::HomeStamp;
 use regent_runtime::{HomeReport, RuntimeError, StartSpec, files, home_owner};
-use regent_types::{FencingToken, HomeId};
+use regent_types::{FencingToken, HomeId, Revision};
 
 use super::{Engine, io_error};
 use crate::layout::private_folder;
@@ -21,8 +22,6 @@ use crate::trash::Trash;
 
 /// Ending of the name of a note.
 const NOTE: &str = "json";
-/// Ending of the name of the file in which the agent notes how recent the home is.
-const ORIGIN: &str = "origin";
 
 impl Engine {
     /// Returns the home of a start. Creates it if the start allows that.
@@ -74,10 +73,25 @@ impl Engine {
             .filter(|home| home.exists()))
     }
 
-    pub(crate) fn origin_file(&self, id: HomeId) -> Result<Option<PathBuf>, RuntimeError> {
-        Ok(self
-            .existing_home(id)?
-            .map(|home| home.with_added_extension(ORIGIN)))
+    pub(crate) fn home_stamp(&self, id: HomeId, stamp: HomeStamp) -> Result<Revision, RuntimeError> {
+        let Some(home) = self.existing_home(id)? else {
+            return Ok(Revision(0));
+        };
+        read_stamp(&home.with_added_extension(stamp.as_str()))
+            .map_err(io_error("cannot read a stamp of the home"))
+    }
+
+    pub(crate) fn raise_home_stamp(
+        &self,
+        id: HomeId,
+        stamp: HomeStamp,
+        value: Revision,
+    ) -> Result<(), RuntimeError> {
+        let Some(home) = self.existing_home(id)? else {
+            return Ok(());
+        };
+        raise_stamp(&home.with_added_extension(stamp.as_str()), value)
+            .map_err(io_error("cannot write a stamp of the home"))
     }
 
     /// Returns the folder of a home. Creates a missing one with this note, unless that is an error.
@@ -120,10 +134,12 @@ impl Engine {
         let Some((home, trash)) = self.find_home(&self.home_name(id)?)? else {
             return Ok(());
         };
-        let removed = trash.discard(&home);
-        // Most homes have none, and a restore overwrites one that remains.
-        let _ = fs::remove_file(home.with_added_extension(ORIGIN));
-        let removed = removed.and_then(|()| files::remove_synced(&home.with_added_extension(NOTE)));
+        trash.discard(&home).map_err(io_error("cannot delete the home"))?;
+        for stamp in HomeStamp::ALL {
+            // Most homes have none, and one that remains has no effect without the folder.
+            let _ = fs::remove_file(home.with_added_extension(stamp.as_str()));
+        }
+        let removed = files::remove_synced(&home.with_added_extension(NOTE));
         removed.map(drop).map_err(io_error("cannot delete the home"))
     }
 
@@ -198,6 +214,29 @@ impl Engine {
         }
         Ok(folders)
     }
+}
+
+fn read_stamp(path: &Path) -> io::Result<Revision> {
+    match fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Revision(0)),
+        // A crash during the first write leaves a file without a number.
+        read => Ok(String::from_utf8_lossy(&read?).parse().unwrap_or_default()),
+    }
+}
+
+/// Overwrites the file in place, which also works on a full disk.
+fn raise_stamp(path: &Path, value: Revision) -> io::Result<()> {
+    let mut file = fs::File::options()
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(path)?;
+    // The write of an interrupted job may still be in flight.
+    file.lock()?;
+    let value = value.max(read_stamp(path)?);
+    file.write_all(format!("{:020}", value.0).as_bytes())?;
+    file.sync_data()?;
+    path.parent().map_or(Ok(()), files::sync_folder)
 }
 
 /// Gives a home with all its files to a Unix user. They belong to another one after `home assign`, or if root has written them.

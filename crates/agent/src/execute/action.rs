@@ -48,6 +48,11 @@ pub(crate) fn home_origin_of(command: &CommandFrame) -> Option<Revision> {
     command.payload.get("homeOrigin")?.as_u64().map(Revision)
 }
 
+/// Returns the assignment under which a start uses an existing home.
+pub(crate) fn home_assignment_of(command: &CommandFrame) -> Option<Revision> {
+    command.payload.get("homeAssignment")?.as_u64().map(Revision)
+}
+
 /// Kind of an action. Commands and the journal contain its name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ActionKind {

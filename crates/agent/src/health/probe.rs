@@ -112,6 +112,7 @@ async fn opened<T>(request: impl Future<Output = Result<T, RuntimeError>>) -> Re
     result.map_err(|error| match error {
         RuntimeError::PortUnreachable { .. }
         | RuntimeError::InvalidSpec { .. }
+        | RuntimeError::StaleAssignment { .. }
         | RuntimeError::HomeNotFound { .. }
         | RuntimeError::StartFailed { .. } => ProbeError::Failed(error_chain(&error)),
         RuntimeError::NotFound { .. } | RuntimeError::StaleStart { .. } => ProbeError::Gone,

@@ -3,6 +3,7 @@
 //! [`Duty::plan`] decides what happens to the copy, and [`Execution`] does it. Invariant: a job overwrites or deletes a copy only
 //! if no program uses it.
 
+use regent_runtime::stamps::HomeStamp;
 use regent_runtime::{ObservedState, RuntimeError, RuntimeKind, run_blocking};
 use regent_saves::protocol::{Mark, Task};
 use regent_types::save::plan::{LocalCopy, Plan};
@@ -13,6 +14,7 @@ use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use super::helper::{Failure, Helper, Uploads, store_failure};
 use super::notes::Note;
 use super::{Lane, Saves};
+use crate::assignment;
 
 /// Memory for the changed files of a frozen session. Copying more would take most of the freeze.
 const MAX_COPY_BYTES: u64 = 512 << 20;
@@ -96,7 +98,8 @@ impl Saves {
         if job.duty.needs_unused_home() && !self.is_unused(home, token).await? {
             return Ok(None);
         }
-        helper.origin = self.notes.origin(self.homes(), home).await?;
+        assignment::admit(&*self.runtime, home, job.assignment).await?;
+        helper.origin = self.runtime.home_stamp(home, HomeStamp::Origin).await?;
         let mut execution = Execution {
             saves: self,
             job,
@@ -211,8 +214,8 @@ impl Execution<'_, '_> {
         let home = self.home();
         let noted = saves.notes.write(home, self.note.clone()).await;
         saves
-            .notes
-            .set_origin(saves.homes(), home, self.job.ticket)
+            .runtime
+            .raise_home_stamp(home, HomeStamp::Origin, self.job.ticket)
             .await?;
         self.helper.origin = self.job.ticket;
         noted
@@ -294,6 +297,8 @@ impl Execution<'_, '_> {
         let base = self.note.base.take_if(|(id, _)| *id == repository);
         let restored = self.helper.run(task, base.map(|(_, mark)| mark)).await?;
 
+        // A new copy has no stamp yet.
+        assignment::admit(&*self.saves.runtime, self.home(), self.job.assignment).await?;
         note.is_partial = false;
         note.base = Some((repository, restored.mark));
         self.note = note;

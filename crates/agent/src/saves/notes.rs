@@ -1,15 +1,11 @@
 //! Remembers what each copy of a home contains, in the file `DATA/saves/HOME.json`. A home without a note is complete.
-//!
-//! The *origin* of a copy is the ticket of the last job that has saved or restored it. It has a file of its own, beside the home if
-//! the runtime allows that. So an older disk brings its older origin along, also if it has only the homes.
 
 use std::collections::BTreeMap;
-use std::io::{self, Write as _};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use regent_runtime::saves::HomeAccess;
 use regent_runtime::{RuntimeError, files, run_blocking};
 use regent_saves::protocol::Mark;
 use regent_types::{HomeId, RepositoryId, Revision};
@@ -68,50 +64,7 @@ impl Notes {
 
     pub(super) async fn remove(&self, home: HomeId) -> Result<(), RuntimeError> {
         self.unwritten.lock().remove(&home);
-        let remove = |path: &Path| {
-            // Only some runtimes have it here, and a restore overwrites one that remains.
-            let _ = std::fs::remove_file(path.with_extension("origin"));
-            files::remove_synced(path)
-        };
-        self.with_file(home, remove).await.map(drop)
-    }
-
-    /// Returns the origin of a copy, or 0 if it has none.
-    pub(super) async fn origin(
-        &self,
-        homes: &dyn HomeAccess,
-        home: HomeId,
-    ) -> Result<Revision, RuntimeError> {
-        let read = |path: &Path| match std::fs::read(path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Revision(0)),
-            read => Ok(String::from_utf8_lossy(&read?).parse().unwrap_or_default()),
-        };
-        self.with_path(self.origin_file(homes, home).await?, read).await
-    }
-
-    /// Writes the origin durably. Overwrites the file in place, which also works on a full disk.
-    pub(super) async fn set_origin(
-        &self,
-        homes: &dyn HomeAccess,
-        home: HomeId,
-        origin: Revision,
-    ) -> Result<(), RuntimeError> {
-        let write = move |path: &Path| {
-            let mut file = std::fs::File::options()
-                .write(true)
-                .create(true)
-                .truncate(false)
-                .open(path)?;
-            file.write_all(format!("{:020}", origin.0).as_bytes())?;
-            file.sync_data()?;
-            path.parent().map_or(Ok(()), files::sync_folder)
-        };
-        self.with_path(self.origin_file(homes, home).await?, write).await
-    }
-
-    async fn origin_file(&self, homes: &dyn HomeAccess, home: HomeId) -> Result<PathBuf, RuntimeError> {
-        let beside_home = homes.origin_file(home).await?;
-        Ok(beside_home.unwrap_or_else(|| self.folder.join(format!("{home}.origin"))))
+        self.with_file(home, files::remove_synced).await.map(drop)
     }
 
     async fn with_file<T: Send + 'static>(
@@ -119,15 +72,7 @@ impl Notes {
         home: HomeId,
         call: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
     ) -> Result<T, RuntimeError> {
-        self.with_path(self.folder.join(format!("{home}.json")), call)
-            .await
-    }
-
-    async fn with_path<T: Send + 'static>(
-        &self,
-        path: PathBuf,
-        call: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
-    ) -> Result<T, RuntimeError> {
+        let path = self.folder.join(format!("{home}.json"));
         let what = format!("cannot use the agent's file {}", path.display());
         let turn = self.order.clone().lock_owned().await;
         let called = run_blocking(move || (call(&path), turn).0).await;

@@ -15,6 +15,7 @@ use futures::future::{BoxFuture, FutureExt as _};
 use futures::stream::{self, BoxStream, StreamExt};
 use regent_runtime::exec::{LogStream, ProgramControl, StartedProgram};
 use regent_runtime::fence::FenceError;
+use regent_runtime::stamps::HomeStamp;
 use regent_runtime::{
     Exit, Observed, ObservedState, Runtime, RuntimeError, RuntimeEvent, RuntimeKind, SessionRef, StartId,
     StartSpec, TemplateKind,
@@ -25,7 +26,7 @@ use regent_types::exec::TerminalSize;
 use regent_types::frame::{AgentFrame, CommandFrame, Hello, ServerFrame};
 use regent_types::observe::SessionUsage;
 use regent_types::stream::{ExecRequest, LogRequest, PortTarget};
-use regent_types::{CommandId, FencingToken, SessionName};
+use regent_types::{CommandId, FencingToken, HomeId, Revision, SessionName};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::{Semaphore, broadcast, mpsc};
@@ -459,11 +460,20 @@ impl Runtime for FakeRuntime {
         Box::pin(std::future::ready(Ok(Vec::new())))
     }
 
-    fn remove_home(
+    fn home_stamp(&self, _: HomeId, _: HomeStamp) -> BoxFuture<'_, Result<Revision, RuntimeError>> {
+        Box::pin(std::future::ready(Ok(Revision(0))))
+    }
+
+    fn raise_home_stamp(
         &self,
-        _: regent_types::HomeId,
-        _: FencingToken,
+        _: HomeId,
+        _: HomeStamp,
+        _: Revision,
     ) -> BoxFuture<'_, Result<(), RuntimeError>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    fn remove_home(&self, _: HomeId, _: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>> {
         Box::pin(std::future::ready(Ok(())))
     }
 

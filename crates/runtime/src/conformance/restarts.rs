@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use regent_types::{HomeId, UserId};
+use regent_types::{HomeId, Revision, UserId};
 
 use super::{GRACE, Rule, Target, Violation, exited, latest, name, newest, next, programs};
+use crate::stamps::HomeStamp;
 use crate::{Exit, ObservedState, Runtime, RuntimeError, StartId, StartSpec};
 
 pub(super) async fn homes(target: &dyn Target) -> Result<(), Violation> {
@@ -69,6 +70,8 @@ pub(super) async fn homes(target: &dyn Target) -> Result<(), Violation> {
         "the home is listed",
         rule.ok(runtime.homes().await)?.contains(&created),
     )?;
+
+    stamps(target, spec.home.id, successor.home.id).await?;
 
     rule.ok(runtime.halt(&successor.session_ref(), GRACE).await)?;
     for home in [spec.home.id, successor.home.id, successor.home.id] {
@@ -163,4 +166,29 @@ async fn count_start(rule: Rule, runtime: &dyn Runtime, spec: &StartSpec) -> Res
     let (stdout, stderr, code) = programs::end(rule, program).await?;
     rule.equal("errors and exit code", (stderr.as_str(), code), ("", 0))?;
     Ok(stdout.lines().count())
+}
+
+async fn stamps(target: &dyn Target, home: HomeId, other: HomeId) -> Result<(), Violation> {
+    let rule = Rule("a stamp belongs to one home, and only grows");
+    let missing = HomeId(51);
+    let writer = target.open();
+    for (home, value) in [(home, 9), (home, 12), (home, 10), (missing, 5)] {
+        rule.ok(writer
+            .raise_home_stamp(home, HomeStamp::Assignment, Revision(value))
+            .await)?;
+    }
+    let reader = target.open();
+    for (home, stamp, expected) in [
+        (home, HomeStamp::Assignment, 12),
+        (home, HomeStamp::Origin, 0),
+        (other, HomeStamp::Assignment, 0),
+        (missing, HomeStamp::Assignment, 0),
+    ] {
+        rule.equal(
+            "stamp",
+            rule.ok(reader.home_stamp(home, stamp).await)?,
+            Revision(expected),
+        )?;
+    }
+    Ok(())
 }

@@ -66,6 +66,11 @@ fn start(
     let (memory, cpu) = (Some(Memory(session.memory)), Some(Cpu(session.cpu)));
     // `http/templates.rs` has validated the manifest. Agents require an object here.
     let manifest = serde_json::from_str::<Map<String, Value>>(&session.manifest.text).unwrap_or_default();
+    let create_home = command.payload == Payload::CreateHome(home_id);
+    let assignment = state
+        .home(&home_id)
+        .map(|home| home.assignment())
+        .unwrap_or_default();
     StartSession {
         target,
         user: session.user.clone(),
@@ -78,7 +83,8 @@ fn start(
         // Otherwise a program that fails again and again would get a new margin each time.
         may_exceed_disk: session.options.optional.disk.is_some() && session.history().restarts_in_a_row == 0,
         home_id,
-        create_home: command.payload == Payload::CreateHome(home_id),
+        create_home,
+        home_assignment: (!create_home).then_some(assignment),
         home_origin: state.saves(&home_id).and_then(|saves| saves.required_origin()),
         persistent_home: session.options.has_persistent_home(),
         exclusive: (session.options.is_exclusive()).then(|| state.exclusive_start(command)),

@@ -54,6 +54,8 @@ optional_fields! {
         former_name: HomeName = FIRST_LEVEL,
         /// Set while a persistent home has no owner. A restore from a backup with that user gives it back to her.
         lost_owner: LostOwner = FIRST_LEVEL,
+        /// Revision of the last `home assign`.
+        assignment: Revision = FIRST_LEVEL,
     }
 }
 
@@ -77,7 +79,12 @@ impl Home {
         }
     }
 
-    /// Takes the home from its owner, because the log has no such user any more.
+    /// Returns the revision of the last assignment, or 0 if there was none.
+    pub fn assignment(&self) -> Revision {
+        self.optional.assignment.unwrap_or_default()
+    }
+
+    /// Takes the home from an owner who is no longer in the log.
     pub(crate) fn disown(&mut self) {
         if let Some(user) = self.user_id.take()
             && self.state == HomeState::Persistent

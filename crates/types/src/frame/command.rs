@@ -78,6 +78,9 @@ pub struct StartSession {
     /// A folder with a lower [origin](crate::save::HomeJob::origin) counts as missing. Absent if the home is not saved.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub home_origin: Option<crate::Revision>,
+    /// Revision of the last assignment of an existing home, or 0. The start must fail if the home was used under a higher one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub home_assignment: Option<crate::Revision>,
     /// The home outlives the session, and belongs on the agent's home storage.
     #[serde(default)]
     pub persistent_home: bool,
