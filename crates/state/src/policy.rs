@@ -164,14 +164,14 @@ fn exclusion_from_agent(state: &State, owner: &User, id: &AgentId) -> Option<Str
         .then(|| format!("user {} may no longer use agent {id}", owner.name))
 }
 
-/// Returns why a home must stay on its agent: its owner has lost access to that, and a move would give her the files anyway. A
-/// drain or the loss of the machine ends that.
+/// Returns why a home must stay on its agent: its owner has lost access to that, and a move would give her the files anyway. Only
+/// an operator ends that, by draining or deleting the agent.
 pub(crate) fn confinement(state: &State, home: &Home) -> Option<String> {
     let owner = state
         .user(&home.user)
         .filter(|user| Some(user.id) == home.user_id)?;
     let agent = state.agent(home.files.agent()?)?;
-    if owner.role >= Role::Operator || agent.is_draining() || agent.is_lost {
+    if owner.role >= Role::Operator || agent.is_draining() {
         return None;
     }
     exclusion_from_agent(state, owner, &agent.id)

@@ -39,3 +39,19 @@ fn reused_name_needs_a_token_for_that_agent() {
     );
     run(&mut world, "token one join=a ttl=1h; enrol e2 agent=a token=one");
 }
+
+/// D16: the host timeout moved the home to an agent where its owner could read it.
+#[test]
+fn only_an_operator_frees_a_home_on_a_forbidden_agent() {
+    let mut world = start();
+    run(&mut world, "user alice; end-session s command=c2; obey a; work a");
+    run(
+        &mut world,
+        "assign-home demo to=alice; agent a machine=a host-timeout=1h users=admin",
+    );
+    run(&mut world, "disconnect a; advance 2h; timers");
+    let copy = "as=alice copy-home demo mine user=alice";
+    let refusal = world.step(copy);
+    assert!(refusal.contains("may no longer use agent a"), "{refusal}");
+    run(&mut world, &format!("drain a; {copy}"));
+}
