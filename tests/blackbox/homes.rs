@@ -57,6 +57,7 @@ pub(crate) async fn files_survive(mut dev: Dev, spec: Value) -> String {
     next_session_finds_its_home(&dev, &first, &second);
     reused_names_get_nothing(&mut dev, &first).await;
     restore_keeps_newer_files(&mut dev).await;
+    restore_returns_no_home_to_its_former_owner(&mut dev, spec).await;
     let folder = dev.end(rustix::process::Signal::TERM);
     std::fs::read_to_string(folder.path().join("dev.stderr")).unwrap()
 }
@@ -139,6 +140,37 @@ async fn restore_keeps_newer_files(dev: &mut Dev) {
     assert_eq!(shell(dev, "next", "cat file"), "late\n");
 }
 
+/// A home without saves has no manifest, so the restored log does not learn of its new owner.
+async fn restore_returns_no_home_to_its_former_owner(dev: &mut Dev, mut spec: Value) {
+    spec["command"] = json!(["sh", "-c", "trap exit TERM; sleep 1000 & wait"]);
+    spec["save"] = json!(false);
+    let template = json!({ "metadata": { "name": "unsaved" }, "spec": spec });
+    dev.api(0).post("templates", template).await.ok(201);
+    let password = dev.write_secret("password", "a-long-password-of-bob");
+    run(
+        dev,
+        &format!("user create bob --password-file {}", password.display()),
+    );
+    run(dev, "session create unsaved --name first --home given --wait");
+    run(dev, "session delete first --wait");
+    let backup = dev.path().join("second-backup").display().to_string();
+    run(dev, &format!("cluster backup {backup}"));
+    let of_bob = "session create unsaved --name second --home given --user bob --wait";
+    run(dev, "home assign given --to bob");
+    run(dev, of_bob);
+    shell(dev, "second", "echo private > file");
+    run(dev, "session delete second --wait");
+
+    restore(dev, &backup).await;
+    let (_, _, refusal) = dev.cli(&[
+        "session", "create", "unsaved", "--home", "given", "--queue", "--wait",
+    ]);
+    assert!(refusal.contains("was assigned after the backup"), "{refusal}");
+    run(dev, "home assign given --to bob");
+    run(dev, of_bob);
+    assert_eq!(shell(dev, "second", "cat file"), "private\n");
+}
+
 /// Replaces the only node by one that is restored from a backup.
 pub(crate) async fn restore(dev: &mut Dev, backup: &str) {
     begin_restore(dev, backup);
@@ -157,7 +189,7 @@ pub(crate) async fn restore(dev: &mut Dev, backup: &str) {
 
 /// Like [`restore`], without waiting for the node.
 pub(crate) fn begin_restore(dev: &mut Dev, backup: &str) {
-    let data = dev.path().join("restored").display().to_string();
+    let data = format!("{backup}.restored");
     let key = dev.write_secret("recovery.key", &run(dev, "cluster recovery-key"));
     dev.kill_node(0);
     let command = &dev.file.nodes[0].command;

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use crate::disk::limit_halts_and_keeps_files;
 use crate::homes::{files_survive, run, shell};
-use crate::saves::{apply, files_follow};
+use crate::saves::{apply, exported, files_follow, on_host, snapshot};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and Docker: tests/suites/run.sh docker"]
@@ -54,8 +54,7 @@ async fn files_follow_a_container() {
     let mut dev = Dev::start_with_env(&flags, &[("DOCKER_HOST", &engine.host)]);
     apply(&dev, json!({ "baseImage": "regent-test:1" })).await;
     files_follow(&mut dev, [0, 1]).await;
-    let volumes =
-        async || engine.docker(&["volume", "ls", "--quiet", "--filter", "label=regent.volume=home"]);
+    let volumes = async || engine.docker(&["volume", "ls", "--quiet", "--filter", "name=regent-home-"]);
     eventually_matches("the deletion of all volumes", volumes, String::is_empty).await;
 }
 
@@ -116,4 +115,53 @@ async fn deleted_agent_leaves_no_container_running() {
     })
     .await;
     assert_eq!(engine.docker(&["ps", "--format", "{{.Names}}"]), "");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker: tests/suites/run.sh docker"]
+async fn shutdown_of_the_machine_stops_and_saves_containers() {
+    let engine = Engine::start();
+    let mut dev = Dev::start_with_env(
+        &["--nodes", "1", "--runtime", "docker"],
+        &[("DOCKER_HOST", &engine.host)],
+    );
+    crate::bad_days::sessions_outlast_a_shutdown(&mut dev, json!({ "baseImage": "regent-test:1" })).await;
+}
+
+/// D4, with a disk that has only the volumes.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker: tests/suites/run.sh docker"]
+async fn older_volumes_are_rescued_and_not_used() {
+    let engine = Engine::start();
+    let dev = Dev::start_with_env(
+        &["--nodes", "1", "--runtime", "docker"],
+        &[("DOCKER_HOST", &engine.host)],
+    );
+    apply(&dev, json!({ "baseImage": "regent-test:1" })).await;
+    let root = engine.docker(&["info", "--format", "{{.DockerRootDir}}"]);
+    let volumes = format!("{}/volumes", root.trim());
+    run(&dev, "session create idle --name s --home work --wait");
+    run(&dev, "home snapshot work one");
+    shell(&dev, "s", "echo unsaved > file");
+    on_host(&dev, &format!("mkdir disk; cp -a {volumes}/*regent-home-* disk"));
+    shell(&dev, "s", "echo two > file");
+    run(&dev, "session delete s --wait");
+    run(&dev, "home snapshot work two");
+
+    for stamp in engine
+        .docker(&["volume", "ls", "--quiet", "--filter", "label=regent.volume=stamp"])
+        .lines()
+    {
+        engine.docker(&["volume", "rm", stamp]);
+    }
+    for volume in on_host(&dev, "ls disk").lines() {
+        engine.docker(&["volume", "create", volume]);
+    }
+    on_host(&dev, &format!("cp -a disk/* {volumes}"));
+    run(&dev, "session create idle --name s --home work --wait");
+    assert_eq!(shell(&dev, "s", "cat file"), "two\n");
+    assert_eq!(
+        exported(&dev, &snapshot(&dev, "rescued-").await, "cat file"),
+        "unsaved\n"
+    );
 }

@@ -155,5 +155,5 @@ impl Backend {
 
 /// Returns the name of a stamp's volume without the value. No name of a home begins like that.
 fn stamp_prefix(home: &str, stamp: HomeStamp) -> String {
-    format!("{}.{home}_", stamp.as_str())
+    format!("regent-{}.{home}_", stamp.as_str())
 }
