@@ -125,23 +125,20 @@ fn restore_leaves_the_reserve_of_the_disk() {
 
 /// D7. A walk does not open the file, so only the pass meets the error.
 #[test]
+#[ignore = "needs extended attributes in the temporary folder"]
 fn file_that_fails_when_it_is_read_costs_no_other() {
     use std::os::unix::ffi::OsStrExt as _;
 
     let caller = Caller::new("echo 1 | tee a bad z; chmod 644 bad");
     let name = std::ffi::OsStr::from_bytes(b"user.\xff");
-    // Not each file system has such attributes.
-    let is_bad = xattr::set(caller.path("home/bad"), name, b"").is_ok();
+    xattr::set(caller.path("home/bad"), name, b"").unwrap();
     let mut base = None;
     for _ in 0..2 {
         let outcome = caller.try_save(base, |_| None).unwrap();
-        assert_eq!(
-            outcome.skipped.is_some_and(|error| error.contains("~/bad")),
-            is_bad
-        );
+        assert!(outcome.skipped.unwrap().contains("~/bad"));
         base = Some(outcome.mark);
     }
     caller.restore(base.unwrap(), None);
     assert_eq!(caller.sh("cd ../other; cat a z"), "1\n1\n");
-    assert_eq!(caller.path("other/bad").exists(), !is_bad);
+    assert!(!caller.path("other/bad").exists());
 }
