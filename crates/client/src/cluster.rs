@@ -104,7 +104,7 @@ impl Client {
         .await
     }
 
-    /// Removes a member at once, even if its store has the last copy of a save.
+    /// Removes a member immediately, even if its store has the last copy of a save.
     ///
     /// # Errors
     /// As [`Client::remove_member`].

@@ -43,7 +43,7 @@ const MARGIN: Amount = Amount {
     bytes: 4 << 20,
     files: 64,
 };
-/// Files that are restored at once. All share one pipe, so more would only wait.
+/// Files that are restored in parallel. All share one pipe, so more would only wait.
 const THREADS: usize = 4;
 /// Interval at which a restore checks whether an earlier one has ended.
 const LOCK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(50);

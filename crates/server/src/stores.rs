@@ -168,10 +168,8 @@ impl HomeStore {
                     .mode(0o700)
                     .create(setting)?;
                 let folder = std::fs::canonicalize(setting)?;
-                let (objects, location) = (
-                    LocalFileSystem::new_with_prefix(&folder)?.with_fsync(true),
-                    folder.display().to_string(),
-                );
+                let objects = LocalFileSystem::new_with_prefix(&folder)?.with_fsync(true);
+                let location = folder.display().to_string();
                 (Arc::new(objects), Some(folder), location)
             }
         };
@@ -468,7 +466,8 @@ mod tests {
 
     #[tokio::test]
     async fn other_folders_are_no_repositories() {
-        let (folder, own) = (tempfile::tempdir().unwrap(), "15-20-31-29873d11259a8d9d");
+        let folder = tempfile::tempdir().unwrap();
+        let own = "15-20-31-29873d11259a8d9d";
         for name in ["log", "2026-01-31", own] {
             std::fs::create_dir(folder.path().join(name)).unwrap();
         }

@@ -161,7 +161,7 @@ impl Schedule {
         if old.requested != new.requested || old.awaited != new.awaited || old.start_id != new.start_id {
             return false;
         }
-        // The report of a failure changes `due` by itself.
+        // The report of a failure also changes `due`.
         self.last == Ran::Failed || old.due == new.due
     }
 

@@ -153,7 +153,7 @@ pub(super) struct Deletion {
 /// Delete a home
 ///
 /// A persistent home stays in the trash for 7 days, as `NAME~ID`. Any other one is `deleting` until its agent has confirmed the
-/// deletion. The name is free at once. Answers 409 `home_in_use` while a session uses it.
+/// deletion. The name is free immediately. Answers 409 `home_in_use` while a session uses it.
 #[utoipa::path(delete, path = "/api/v1/homes/{name}", tag = "homes", operation_id = "deleteHome",
     params(("name" = HomeName, Path, description = "Name of the home"), Deletion,
         ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~][ -~]{0,127}$", description = "Makes retries safe: for 24 h, the same key returns the original result")),

@@ -122,7 +122,7 @@ pub(super) async fn join(
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(super) struct Removal {
-    /// Removes the node at once, even if its store has the last copy of a save.
+    /// Removes the node immediately, even if its store has the last copy of a save.
     #[serde(default)]
     force: bool,
 }

@@ -115,7 +115,7 @@ impl Keeper<'_> {
             }
         };
         let mut pass = self.visit(state, homes).await;
-        // A disk that was unmounted meanwhile looks like one without manifests.
+        // A disk that was unmounted during the pass looks like one without manifests.
         pass.is_unread |= self.store.check().await.as_ref() != Ok(&self.id);
 
         let is_adopted = !pass.is_unread && !state.awaits_stores();

@@ -221,7 +221,9 @@ impl Indexes {
             self.change_session_bytes(&before, |sum, bytes| sum - bytes);
             self.change_session_bytes(&after, |sum, bytes| sum + bytes);
         }
-        if let Some(agent) = before.agent.filter(|_| before.agent != after.agent) {
+        if let Some(agent) = before.agent
+            && before.agent != after.agent
+        {
             drop_from_map(&mut self.by_agent, agent, name);
         }
         if let (Some(agent), Some(summary)) = (after.agent, after.summary) {
@@ -408,10 +410,11 @@ impl<'a> SessionKeys<'a> {
             state: Some(session.state.kind()).filter(|state| *state != StateKind::Running),
             waits_since: session.is_queued().then_some(session.created_at),
             ended_at: session.state.ended_at(),
-            evictable_since: session
-                .state
-                .ended_at()
-                .filter(|_| !session.has_temporary_files()),
+            evictable_since: if session.has_temporary_files() {
+                None
+            } else {
+                session.state.ended_at()
+            },
             bytes: session.bytes(),
         }
     }

@@ -169,7 +169,7 @@ impl State {
         }
     }
 
-    /// Returns the lines that decide which files a job ignores. A change of the template that saves more applies at once. One that
+    /// Returns the lines that decide which files a job ignores. A change of the template that saves more applies immediately. One that
     /// saves less waits for the next start, or it would drop files from homes that no one is looking at.
     fn exclusions(&self, home: &SavedHome) -> Vec<String> {
         let at_start = &home.saves.profile.rules.exclude;

@@ -193,7 +193,7 @@ pub(crate) fn copy(
     Ok(snapshots::copy(txn, &home.saves, new, save, None))
 }
 
-/// Records that the caller reads the saved files or their key. `reader` stands in for a writer that is offline.
+/// Records that the caller reads the saved files or their key. `reader` replaces a writer that is offline.
 pub(crate) fn read(
     txn: &mut Txn<'_>,
     home: &SavedHome,
