@@ -199,6 +199,13 @@ pub enum StartError {
         /// Node id that this process was started with.
         given: NodeId,
     },
+    /// The log lacks entries that the node has acknowledged.
+    #[error(
+        "node {0} has lost entries that it had acknowledged: its data folder is an older copy, or its disk does not keep synced \
+         writes. It must not vote again. Run `regent cluster remove {0}`, and add this machine with an empty data folder and a new \
+         node id (`regent cluster add`)"
+    )]
+    RolledBack(NodeId),
     /// The peer port could not be opened.
     #[error("cannot open the peer port")]
     Listen(#[source] std::io::Error),

@@ -9,7 +9,8 @@ use futures::future::BoxFuture;
 use regent_types::NodeId;
 use tokio::sync::SetOnce;
 
-use crate::context::NodeContext;
+use crate::context::{Halt, NodeContext};
+use crate::error::StartError;
 use crate::health::elections;
 use crate::health::monitor::Monitor;
 use crate::machine::Raft;
@@ -97,7 +98,14 @@ impl NodePeerHandler {
                 Response::Vote(elections::answer_pre_vote(&self.context, &request.into()).into())
             }
             (Request::Append(request), Some(raft)) => {
-                match elections::answer_heartbeat(&self.context, raft, request.into()).await {
+                let request = request.into();
+                if elections::proves_lost_entries(&self.context, &request) {
+                    self.identity_store.mark_rolled_back().await;
+                    let why = StartError::RolledBack(self.context.node).to_string();
+                    self.context.halt(Halt::Failed(why.clone()));
+                    return Response::Failed(why);
+                }
+                match elections::answer_heartbeat(&self.context, raft, request).await {
                     Ok(response) => Response::Append(response.into()),
                     Err(error) => Response::Failed(error.to_string()),
                 }

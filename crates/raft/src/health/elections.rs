@@ -143,6 +143,25 @@ pub(crate) async fn answer_vote(
     raft.vote(request).await
 }
 
+/// Returns true if a heartbeat proves that this node has lost entries. It names the last entry that the node has acknowledged to
+/// that leader, and only a later leader can remove such an entry.
+pub(crate) fn proves_lost_entries(
+    context: &NodeContext,
+    heartbeat: &AppendEntriesRequest<TypeConfig>,
+) -> bool {
+    let own = context.log.position();
+    let is_current = Some(heartbeat.vote) >= own.vote;
+    // A snapshot is acknowledged before the log has moved to its end.
+    let last = own
+        .last
+        .map_or(0, |last| last.index)
+        .max(context.published.load().applied_index);
+    is_current
+        && heartbeat
+            .prev_log_id
+            .is_some_and(|acknowledged| acknowledged.index > last)
+}
+
 /// Answers a heartbeat. If its leader is known, this does not wait for openraft, which a slow disk can block.
 ///
 /// That is safe: the answer only confirms that this node has not voted for a later candidate. The leader commits no entry

@@ -20,6 +20,8 @@ use crate::log::{Log, LogError};
 
 /// Name of the identity record in the log's metadata.
 const IDENTITY: &str = "identity";
+/// Name of the metadata that marks a log as older than its node's acknowledgements.
+const ROLLED_BACK: &str = "rolled-back";
 
 /// Reads the identity record of a data folder, or returns `None` if the folder is new.
 pub(crate) fn load(log: &Log, data: &Path) -> Result<Option<IdentityRecord>, LogError> {
@@ -57,6 +59,9 @@ pub(crate) fn load_for(log: &Log, data: &Path, node: NodeId) -> Result<Option<Id
             given: node,
         });
     }
+    if log.get_metadata(ROLLED_BACK)?.is_some() {
+        return Err(StartError::RolledBack(node));
+    }
     Ok(Some(record))
 }
 
@@ -93,6 +98,16 @@ impl IdentityStore {
         self.identity.adopt(record);
         self.manifest_stored.notify_waiters();
         Ok(())
+    }
+
+    /// Marks the data folder durably, so that no node starts with it again.
+    pub(crate) async fn mark_rolled_back(&self) {
+        let log = self.log.lock().clone();
+        if let Some(log) = log
+            && let Err(error) = log.put_metadata(ROLLED_BACK, &[1]).await
+        {
+            tracing::error!(%error, "failed to mark the data folder as outdated; do not start this node again");
+        }
     }
 
     /// Waits until a manifest is stored after this call.

@@ -6,12 +6,13 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::{SinkExt, Stream, StreamExt};
 use openraft::base::BoxStream;
 use openraft::error::Unreachable;
-use openraft::raft::{AppendEntriesRequest, AppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use regent_types::NodeId;
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -50,6 +51,8 @@ pub(crate) struct ReplicationClient {
     /// Idle connection, kept for the next stream.
     idle: Arc<Mutex<Option<Connection>>>,
     session: u64,
+    /// Highest index that the follower has acknowledged to this leader.
+    acknowledged: AtomicU64,
 }
 
 impl ReplicationClient {
@@ -68,6 +71,7 @@ impl ReplicationClient {
             stop,
             idle: Arc::default(),
             session: 0,
+            acknowledged: AtomicU64::new(0),
         }
     }
 
@@ -91,6 +95,7 @@ impl ReplicationClient {
         };
         let idle = self.idle.clone();
         let stop = &self.stop;
+        let acknowledged = &self.acknowledged;
         Box::pin(futures::stream::unfold(Some(session), move |session| {
             let idle = idle.clone();
             async move {
@@ -101,7 +106,19 @@ impl ReplicationClient {
                 match response {
                     // The connection may be in the middle of a frame, so drop it with the session.
                     Some(Err(error)) => Some((Err(unreachable(error)), None)),
-                    Some(Ok(Ok(matched))) => Some((Ok(Ok(matched)), Some(session))),
+                    Some(Ok(Ok(matched))) => {
+                        acknowledged.fetch_max(matched.map_or(0, |last| last.index), Ordering::Relaxed);
+                        Some((Ok(Ok(matched)), Some(session)))
+                    }
+                    // openraft asserts that this never happens. The follower stops at its next heartbeat.
+                    Some(Ok(Err(AppendError::Conflict { log_id, .. })))
+                        if (1..=acknowledged.load(Ordering::Relaxed)).contains(&log_id.index) =>
+                    {
+                        Some((
+                            Err(unreachable("the follower has lost acknowledged entries")),
+                            None,
+                        ))
+                    }
                     Some(Ok(refused)) => {
                         *idle.lock().await = session.connection;
                         Some((Ok(refused), None))
