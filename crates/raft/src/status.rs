@@ -50,10 +50,12 @@ pub struct MemberStatus {
     pub applied_index: u64,
     /// State digest at the member's latest checkpoint, as `INDEX:DIGEST`; the digest is hexadecimal.
     pub digest: Option<String>,
-    /// True if the reporting node has recent contact with the member.
+    /// True if the reporting node is connected to the member, and has recent contact with it.
     pub reachable: bool,
     /// Error of the last handshake with the member, if an operator must fix it. An example is another peer protocol.
     pub handshake_error: Option<String>,
+    /// Error of the last attempt to connect to the member, unless it is connected.
+    pub connection_error: Option<String>,
     /// Milliseconds since the last contact; 0 for the reporting node, `None` if there was none.
     pub lag_ms: Option<u64>,
 }
@@ -235,6 +237,8 @@ impl From<WrongClock> for Alarm {
 pub(crate) struct Report {
     pub(crate) role: Role,
     pub(crate) http: String,
+    /// Current address of the peer port. A member with a wrong one in the log receives no entries, so it cannot correct that there.
+    pub(crate) peer: String,
     pub(crate) applied_index: u64,
     /// This node's estimate of log time, in milliseconds.
     pub(crate) log_now: u64,

@@ -63,6 +63,17 @@ impl Monitor {
         self.clock.retain_members(|id| members.contains_key(&id));
     }
 
+    /// Adds the address that each member has reported to those that are known.
+    pub(crate) fn add_reported_addresses(&self, members: &mut BTreeMap<NodeId, Vec<String>>) {
+        for (id, report) in &*self.reports.lock() {
+            if let Some(addresses) = members.get_mut(id)
+                && !addresses.contains(&report.peer)
+            {
+                addresses.push(report.peer.clone());
+            }
+        }
+    }
+
     /// Returns this node's report.
     pub(crate) fn report(&self) -> Report {
         let context = &self.context;
@@ -81,6 +92,7 @@ impl Monitor {
         Report {
             role,
             http: context.member.http.clone(),
+            peer: context.member.peer.clone(),
             applied_index: view.applied_index,
             log_now,
             wall_ms,
@@ -198,8 +210,10 @@ impl Monitor {
     ) -> MemberStatus {
         let context = &self.context;
         let is_own = id == context.node;
-        let reachable = context.peers.is_reachable(id);
         let peer = context.peers.get(id);
+        let connection_error = peer.as_ref().and_then(|peer| peer.connection_error());
+        // A member with a wrong address still connects to this node.
+        let reachable = context.peers.is_reachable(id) && connection_error.is_none();
         let silence = if is_own {
             Some(Duration::ZERO)
         } else {
@@ -238,6 +252,7 @@ impl Monitor {
                 .map(|last| format!("{}:{:016x}", last.index, last.digest)),
             reachable,
             handshake_error,
+            connection_error,
             lag_ms: silence.map(millis),
         }
     }

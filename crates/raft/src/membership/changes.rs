@@ -154,7 +154,8 @@ pub(crate) async fn follow_members(context: Arc<NodeContext>, monitor: Arc<Monit
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut reporting = BTreeSet::new();
     loop {
-        let members = context.known_members();
+        let mut members = context.known_members();
+        monitor.add_reported_addresses(&mut members);
         context.peers.set(&members);
         reporting.retain(|id| members.contains_key(id));
         for id in members.keys().copied().filter(|id| *id != context.node) {

@@ -119,6 +119,15 @@ impl Peer {
         }
     }
 
+    /// Returns the error of the last attempt to connect, unless the peer is connected.
+    pub(crate) fn connection_error(&self) -> Option<String> {
+        match &*self.control.state().borrow() {
+            ConnectionState::Down { why, .. } => Some(why.clone()),
+            ConnectionState::Refused(refusal) => Some(refusal.to_string()),
+            ConnectionState::Up => None,
+        }
+    }
+
     /// Returns the connection of [`Peers::dial_spares`] after its handshake, or `None` if there is none.
     pub(crate) async fn take_spare(&self) -> Option<Connection> {
         let spare = self.spare.lock().take().filter(Spare::is_recent)?;

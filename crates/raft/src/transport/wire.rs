@@ -14,7 +14,7 @@ use crate::membership::manifest::{ClusterManifest, IdentityReply, Incarnation};
 use crate::status::Report;
 
 /// Version of the peer protocol; the first byte of every frame.
-pub(crate) const PROTOCOL: u8 = 4;
+pub(crate) const PROTOCOL: u8 = 5;
 
 /// Purpose of a connection. Each purpose has its own connection, so that a snapshot never delays a heartbeat
 /// and a burst of proposals never delays replication.
