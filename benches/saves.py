@@ -221,7 +221,7 @@ def separate_stores(cluster):
         store = cluster.folder / f"home-store-{n}"
         node["command"][node["command"].index("--home-store") + 1] = store
         subprocess.Popen(node["command"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-        until(lambda: (store / "regent-store-id").exists() and not cluster.api("GET", "cluster")["findings"], 0.5)
+        until(lambda: (store / "regent-store-id").exists() and not cluster.api("GET", "cluster")["problems"], 0.5)
 
 
 def timed(*words, **env):

@@ -84,11 +84,11 @@ async fn agent_without_isolation_is_shown_and_avoided() {
     let cluster = dev.client_of(0).cluster().await.unwrap();
     assert!(
         cluster
-            .findings
+            .problems
             .iter()
-            .all(|finding| !finding.contains("isolation")),
+            .all(|problem| problem.code != "no_isolation"),
         "{:?}",
-        cluster.findings
+        cluster.problems
     );
     create(&dev, &["sleep", "--user", "bob"]);
     let is_warned = || {

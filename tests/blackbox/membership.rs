@@ -77,9 +77,9 @@ async fn reject_invalid_join_requests(dev: &Dev) {
     })
     .await;
     assert!(
-        cluster.findings.iter().any(|found| found.contains("node 4")),
+        cluster.problems.iter().any(|found| found.subject == "node/4"),
         "{:?}",
-        cluster.findings
+        cluster.problems
     );
     let promoted = client.promote_member(NodeId(4)).await;
     assert_eq!(refused(promoted.map(drop)).0, Code::WrongState);

@@ -269,7 +269,7 @@ async fn restored_cluster_never_reuses_tokens_and_delays_leases() {
     assert_eq!(code, 1013);
     assert!(reason.contains("the cluster was restored"), "{reason}");
     assert!(
-        cluster["findings"].to_string().contains("cluster unfreeze"),
+        cluster["problems"].to_string().contains("cluster unfreeze"),
         "{cluster}"
     );
     assert!(api.post("cluster/unfreeze", json!({})).await.ok(200)["leasesFrozenUntil"].is_null());

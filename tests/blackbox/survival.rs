@@ -138,11 +138,11 @@ async fn sessions_of_a_lost_machine_move_or_wait_and_say_so() {
         dev.cli_output(&["session", "get", "waits"])
             .contains("unreachable")
     );
-    eventually("the finding", async || {
-        let findings = dev.client().cluster().await.ok()?.findings;
-        (findings
+    eventually("the problem", async || {
+        let problems = dev.client().cluster().await.ok()?.problems;
+        (problems
             .iter()
-            .any(|one| one.contains(": waits.") && one.contains("agent lost far")))
+            .any(|one| one.message.contains("(waits)") && one.action.contains("agent lost far")))
         .then_some(())
     })
     .await;

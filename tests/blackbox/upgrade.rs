@@ -3,7 +3,7 @@
 
 use regent_client::{Client, Error};
 use regent_harness::writers::Writers;
-use regent_harness::{Dev, eventually, findings, send};
+use regent_harness::{Dev, eventually, problems, send};
 use regent_state::supported_level;
 use regent_types::template::Template;
 use rustix::process::Signal;
@@ -70,9 +70,9 @@ async fn rolling_upgrade_raises_the_feature_level_last() {
 }
 
 async fn reaches_level(client: &Client, level: u32) {
-    eventually("feature level without findings", || async {
+    eventually("feature level without problems", || async {
         let cluster = client.cluster().await.ok()?;
-        (cluster.feature_level == level && findings(&cluster).is_empty()).then_some(())
+        (cluster.feature_level == level && problems(&cluster).is_empty()).then_some(())
     })
     .await;
 }

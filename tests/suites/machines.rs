@@ -114,7 +114,7 @@ async fn repair_survives_old_disks_full_stores_and_power_cuts() {
     team.machine(old).sh(&fill);
     team.power_off(old);
     team.power_on(old).await;
-    let is_told = |status: &Value| status["findings"].to_string().matches("is full").count() == MACHINES;
+    let is_told = |status: &Value| status["problems"].to_string().matches("is full").count() == MACHINES;
     let status = team.wait_for("cluster status", is_told).await;
     assert_eq!(status["failureTolerance"], 0, "{status}");
 

@@ -103,7 +103,7 @@ select_covered() {
       packages='kube|kube-client|kube-core|kube-runtime|k8s-openapi'
       ;;
     machines)
-      covers=(crates/server/src/{http/tolerance,stores,timers/{manifests,mirrors,stores}} crates/state/src/homes/saves/{manifests,stores}
+      covers=(crates/server/src/{status/{saves,tolerance},stores,timers/{manifests,mirrors,stores}} crates/state/src/homes/saves/{manifests,stores}
         tests/suites/machines tests/support/harness/src/{machine,team})
       ;;
     openapi)

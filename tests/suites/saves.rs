@@ -189,11 +189,11 @@ async fn status_names_a_home_whose_save_hangs() {
     );
     shell(&dev, "s", "echo late > file");
     wait_for(&dev, "cluster", |status| {
-        status["findings"].to_string().contains("three intervals")
+        status["problems"].to_string().contains("three intervals")
     })
     .await;
     on_host(&dev, "cat note > pipe");
-    wait_for(&dev, "cluster", |status| status["findings"] == json!([])).await;
+    wait_for(&dev, "cluster", |status| status["problems"] == json!([])).await;
     assert_eq!(exported(&dev, "work", "cat file"), "late\n");
 }
 
@@ -213,7 +213,7 @@ async fn only_an_admin_ends_the_wait_for_unreadable_manifests() {
     begin_restore(&mut dev, &backup);
     eventually("the node", async || dev.client().readyz().await.ok()).await;
     wait_for(&dev, "cluster", |status| {
-        status["findings"].to_string().contains("another recovery key")
+        status["problems"].to_string().contains("another recovery key")
     })
     .await;
 
@@ -222,7 +222,7 @@ async fn only_an_admin_ends_the_wait_for_unreadable_manifests() {
         "cd home-store/manifests; echo | tee -a other/homes/*; mv other $(cat ../../folder)",
     );
     let status = wait_for(&dev, "cluster", |status| {
-        status["findings"].to_string().contains("is damaged")
+        status["problems"].to_string().contains("is damaged")
     })
     .await;
     assert!(
@@ -236,7 +236,7 @@ async fn only_an_admin_ends_the_wait_for_unreadable_manifests() {
             status["awaitedStores"][0].as_str().unwrap()
         ),
     );
-    wait_for(&dev, "cluster", |status| status["findings"] == json!([])).await;
+    wait_for(&dev, "cluster", |status| status["problems"] == json!([])).await;
     in_manifest(&dev, "monday").await;
 }
 

@@ -136,8 +136,8 @@ class Cluster:
         for node in self.nodes:
             lost = expected - set(self.records(node))
             assert not lost, f"node {node['id']} lacks acknowledged writes: {sorted(lost)}"
-            findings = self.get(node, "cluster")["findings"]
-            assert not any("differs" in text or "different states" in text for text in findings), findings
+            problems = self.get(node, "cluster")["problems"]
+            assert not any(one["code"] in ("node_diverged", "states_differ") for one in problems), problems
 
     def get(self, node, path):
         return wait_for(f"{path} from node {node['id']}", lambda: self.call(node, f"/api/v1/{path}"))

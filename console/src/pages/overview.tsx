@@ -38,7 +38,7 @@ export function Overview() {
 
 function summary(status: Cluster): string {
   const leader = status.leader ? `node ${status.leader} leads` : 'no leader';
-  return `${plural(status.members.length, 'node')}, ${leader}, term ${status.term}`;
+  return `${plural(status.members.length, 'node')}, ${leader}, term ${status.term}; ${plural(status.failureTolerance ?? 0, 'machine')} can fail`;
 }
 
 /** Problems that the cluster reports, and records that wait for an operator. */
@@ -46,7 +46,7 @@ function Attention({ status }: { status: Cluster | null }) {
   const offline = agents.all.value.filter((agent) => agent.status === 'offline');
   const failed = commands.all.value.filter((command) => command.status === 'failed');
   const waiting = sessions.all.value.filter((session) => session.state === 'pending' && !session.agentId);
-  const items: ComponentChildren[] = (status?.findings ?? []).map((text) => <Instructions text={text} />);
+  const items: ComponentChildren[] = (status?.problems ?? []).map((problem) => <Problem problem={problem} />);
   if (offline.length === 1) {
     const id = offline[0]!.agentId;
     items.push(<>agent {id} is offline. <a href={to(['agents', id])}>Show agent {id}</a></>);
@@ -71,6 +71,17 @@ function Attention({ status }: { status: Cluster | null }) {
         <p>{status ? 'No problems found' : 'Loading'}</p>
       )}
     </section>
+  );
+}
+
+const SEVERITIES = { error: 'Error', warning: 'Warning', info: 'Recent' };
+
+function Problem({ problem }: { problem: NonNullable<Cluster['problems']>[number] }) {
+  const advice = `${problem.severity === 'info' ? 'If it lasts' : 'To do'}: ${problem.action}.`;
+  return (
+    <>
+      <strong>{SEVERITIES[problem.severity]}:</strong> <Instructions text={`${problem.message}. ${advice}`} />
+    </>
   );
 }
 

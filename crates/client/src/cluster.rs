@@ -15,8 +15,8 @@ impl Client {
     ///
     /// ```no_run
     /// # async fn example(client: regent_client::Client) -> Result<(), Box<dyn std::error::Error>> {
-    /// for finding in client.cluster().await?.findings {
-    ///     eprintln!("{finding}");
+    /// for problem in client.cluster().await?.problems {
+    ///     eprintln!("{problem}");
     /// }
     /// # Ok(())
     /// # }

@@ -166,52 +166,13 @@ pub enum Alarm {
 }
 
 impl Alarm {
-    /// All values of [`Alarm::kind`].
-    pub const KINDS: [&str; 6] = [
-        "clock",
-        "digest_split",
-        "diverged",
-        "hung_disk",
-        "slow_disk",
-        "slow_network",
-    ];
-
-    /// Returns the name used in metrics.
-    pub fn kind(&self) -> &'static str {
-        match self {
-            Self::Clock { .. } => "clock",
-            Self::DigestSplit { .. } => "digest_split",
-            Self::Diverged { .. } => "diverged",
-            Self::HungDisk { .. } => "hung_disk",
-            Self::SlowDisk { .. } => "slow_disk",
-            Self::SlowNetwork { .. } => "slow_network",
-        }
-    }
-
-    /// Returns what an operator should do.
-    pub fn remedy(&self) -> &'static str {
-        match self {
-            Self::Clock { .. } => "synchronise it with NTP",
-            Self::DigestSplit { .. } => {
-                "stop all writes, keep all data directories, and restore from a backup"
-            }
-            Self::Diverged { .. } => "replace the node and keep its data directory for a bug report",
-            Self::HungDisk { .. } => {
-                "repair the disk or replace the node; if the disk is only slow, raise --election-timeout on all nodes"
-            }
-            Self::SlowDisk { .. } => {
-                "use a faster disk, or raise --election-timeout on all nodes to half the sync time or more"
-            }
-            Self::SlowNetwork { .. } => "raise --election-timeout on all nodes to four times the round trip",
-        }
-    }
-
     /// Returns true if both alarms report the same problem, possibly with different measurements.
     pub(crate) fn is_same_problem(&self, other: &Self) -> bool {
-        (self.kind(), self.node()) == (other.kind(), other.node())
+        std::mem::discriminant(self) == std::mem::discriminant(other) && self.node() == other.node()
     }
 
-    fn node(&self) -> Option<NodeId> {
+    /// Returns the member that has the problem, if it is known.
+    pub fn node(&self) -> Option<NodeId> {
         match self {
             Self::DigestSplit { .. } => None,
             Self::Clock { node, .. }

@@ -17,6 +17,7 @@ use crate::leases::keepalive::KeepaliveBatcher;
 use crate::leases::waiters::LeaseWaiters;
 use crate::membership::node_info_cache::NodeInfoCache;
 use crate::options::Options;
+use crate::problems::{NodeProblems, ProblemTracker};
 use crate::readiness::Readiness;
 use crate::relay::broker::StreamBroker;
 use crate::relay::clients::StreamClients;
@@ -39,6 +40,8 @@ pub(crate) struct AppParts {
     pub(crate) waiters: LeaseWaiters,
     pub(crate) registry: ConnectionRegistry,
     pub(crate) node_info: NodeInfoCache,
+    pub(crate) problems: ProblemTracker,
+    pub(crate) node_problems: NodeProblems,
     pub(crate) history: MetricHistory,
     pub(crate) streams: StreamBroker,
     pub(crate) stream_clients: StreamClients,
@@ -115,6 +118,14 @@ impl AppState {
 
     pub(crate) fn node_info(&self) -> &NodeInfoCache {
         &self.parts.node_info
+    }
+
+    pub(crate) fn problems(&self) -> &ProblemTracker {
+        &self.parts.problems
+    }
+
+    pub(crate) fn node_problems(&self) -> &NodeProblems {
+        &self.parts.node_problems
     }
 
     /// Returns the metrics of the last hour.

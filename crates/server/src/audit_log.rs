@@ -22,11 +22,14 @@ use tokio_util::sync::CancellationToken;
 
 use crate::http::event_view::parse_event_id;
 use crate::http::view_in_event;
+use crate::problems::{NodeProblems, ProblemCode};
 
 /// Interval between batches. The state keeps the events of several seconds at the highest rate.
 const WRITE_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval between attempts after an error.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay of the file from which it is a problem.
+const MAX_DELAY: Duration = Duration::from_secs(10);
 /// Events in one batch.
 const MAX_BATCH: usize = 2_000;
 /// Size of the end of a file that is searched for its last line. Exceeds two of the longest lines.
@@ -71,8 +74,13 @@ impl AuditLog {
     }
 
     /// Writes events until `stop` is cancelled. The next start writes those that the last batch has missed.
-    pub(crate) async fn run(mut self, node: Node, stop: CancellationToken) {
+    pub(crate) async fn run(mut self, node: Node, problems: NodeProblems, stop: CancellationToken) {
         let (mut complete_at, mut has_failed) = (Instant::now(), false);
+        let path = self.path.clone();
+        let report = |why: &str| {
+            let message = format!("it cannot write its audit log {}: {why}", path.display());
+            problems.set(ProblemCode::AuditLogFailing, Some(message));
+        };
         let delay = metrics::gauge!("regent_audit_log_delay_seconds");
         loop {
             let (is_last, view) = (stop.is_cancelled(), node.view());
@@ -89,11 +97,17 @@ impl AuditLog {
                     match timeout(WRITE_INTERVAL, &mut done).await {
                         Ok(written) => break written.map_err(io::Error::other).flatten(),
                         Err(_) if stop.is_cancelled() => return,
+                        Err(_) if complete_at.elapsed() > MAX_DELAY => {
+                            report("the disk is too slow, or does not answer");
+                        }
                         Err(_) => {}
                     }
                 };
-                if let Some(error) = written.as_ref().err().filter(|_| !has_failed) {
-                    tracing::error!(path = %self.path.display(), %error, "failed to write the audit log; retrying");
+                if let Err(error) = &written {
+                    report(&error.to_string());
+                    if !has_failed {
+                        tracing::error!(path = %path.display(), %error, "failed to write the audit log; retrying");
+                    }
                 }
                 has_failed = written.is_err();
                 (is_behind, self) = written.unwrap_or((true, Self { next: None, ..self }));
@@ -103,6 +117,7 @@ impl AuditLog {
             } else if !is_behind {
                 complete_at = Instant::now();
                 delay.set(0);
+                problems.set(ProblemCode::AuditLogFailing, None);
                 stop.run_until_cancelled(sleep(WRITE_INTERVAL)).await;
             } else if has_failed {
                 stop.run_until_cancelled(sleep(RETRY_INTERVAL)).await;

@@ -2,7 +2,7 @@
 //!
 //! Every node with a backup directory writes backups, because those of the leader alone would be lost with its machine. The
 //! file names in the directory decide when the next backup is due. A restart therefore does not cause an extra backup, and
-//! nodes that share a directory write one backup between them. Failures are logged, counted and retried.
+//! nodes that share a directory write one backup between them. Failures are reported as a problem, and retried.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter, Write};
@@ -16,11 +16,14 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cluster::ClusterHandle;
 use crate::options::{BackupSchedule, millis};
+use crate::problems::{NodeProblems, ProblemCode};
 use crate::readiness::Readiness;
 use crate::recovery::encryption;
 
 /// Maximum interval between checks of the directory. A backup is late by at most this much.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_mins(1);
+/// Time after which an unfinished backup is a problem.
+const MAX_DURATION: Duration = Duration::from_mins(5);
 /// File extension of a complete backup.
 const BACKUP_EXTENSION: &str = "backup";
 /// File extension of a backup that is being written.
@@ -31,6 +34,7 @@ pub(crate) async fn run(
     cluster: ClusterHandle,
     readiness: Arc<Readiness>,
     schedule: BackupSchedule,
+    problems: NodeProblems,
     stop: CancellationToken,
 ) {
     let check_interval = MAX_CHECK_INTERVAL.min(schedule.every);
@@ -41,10 +45,29 @@ pub(crate) async fn run(
             let leads = cluster.node().leadership().borrow().own.is_some();
             let grace = if leads { Duration::ZERO } else { check_interval };
             let skips_first = !leads && !std::mem::replace(&mut has_checked, true);
+            let describe = |error: &str| {
+                format!(
+                    "it cannot write a backup to {}: {error}",
+                    schedule.folder.display()
+                )
+            };
+            let report_hang = async {
+                tokio::time::sleep(MAX_DURATION).await;
+                problems.set(
+                    ProblemCode::BackupFailing,
+                    Some(describe("the disk does not answer")),
+                );
+                std::future::pending().await
+            };
             let result = tokio::select! {
+                never = report_hang => never,
                 () = stop.cancelled() => return,
                 result = back_up_if_due(&cluster, &schedule, grace, skips_first, &stop) => result,
             };
+            problems.set(
+                ProblemCode::BackupFailing,
+                result.as_ref().err().map(|error| describe(error)),
+            );
             match result {
                 Ok(None) => {}
                 Ok(Some(path)) => {

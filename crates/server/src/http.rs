@@ -15,7 +15,6 @@ mod custom_session;
 mod event_limits;
 pub(crate) mod event_view;
 mod events;
-mod findings;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzzing;
 mod health;
@@ -44,7 +43,6 @@ mod stored_json;
 mod template_ports;
 mod templates;
 mod tokens;
-mod tolerance;
 mod users;
 
 use regent_state::{AnyRecord, State};

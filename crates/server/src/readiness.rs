@@ -1,10 +1,12 @@
 //! Decides whether this node can serve requests, for `/readyz` and load balancers.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use regent_raft::Health;
 use regent_state::{Caller, Operation, Request};
+use regent_tls::Credentials;
 use tokio::time::Instant;
 
 use crate::cluster::ClusterHandle;
@@ -17,15 +19,17 @@ const PROBE_VALIDITY: Duration = Duration::from_secs(1);
 /// Readiness of this node.
 pub(crate) struct Readiness {
     cluster: ClusterHandle,
+    tls: Option<Arc<Credentials>>,
     is_draining: AtomicBool,
     /// Time and error of the last failed probe. Locked during a probe, so that only one runs at a time.
     failed_probe: tokio::sync::Mutex<Option<(Instant, String)>>,
 }
 
 impl Readiness {
-    pub(crate) fn new(cluster: ClusterHandle) -> Self {
+    pub(crate) fn new(cluster: ClusterHandle, tls: Option<Arc<Credentials>>) -> Self {
         Self {
             cluster,
+            tls,
             is_draining: AtomicBool::new(false),
             failed_probe: tokio::sync::Mutex::default(),
         }
@@ -82,6 +86,9 @@ impl Readiness {
         let mut reasons = Vec::new();
         if self.is_draining() {
             reasons.push("the node is stopping".to_owned());
+        }
+        if self.tls.as_ref().is_some_and(|tls| tls.has_expired()) {
+            reasons.push("the node's certificate has expired".to_owned());
         }
         let node = self.cluster.node();
         let status = node.status();

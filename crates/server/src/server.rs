@@ -29,13 +29,14 @@ use crate::membership::bootstrap;
 use crate::membership::node_info_cache::{self, NodeInfoCache};
 use crate::membership::reconciler::MembershipReconciler;
 use crate::options::{Limits, Options};
+use crate::problems::{NodeProblems, ProblemTracker};
 use crate::readiness::Readiness;
 use crate::relay::broker::StreamBroker;
 use crate::relay::clients::StreamClients;
 use crate::sign_in::Providers;
 use crate::stores::HomeStore;
 use crate::streams::client_checks;
-use crate::{backups, gateway, http, listener, timers};
+use crate::{backups, gateway, http, listener, status, timers};
 
 /// Interval at which [`Server::ready`] checks readiness, which depends on more than one event.
 const READY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -109,32 +110,27 @@ impl Server {
             let unusable = |error| Error::Options(format!("cannot use home-store {setting}: {error}"));
             HomeStore::open(setting).map(Arc::new).map_err(unusable)
         });
-        let (home_store, work_watch) = (home_store.transpose()?, WorkWatch::default());
+        let home_store = home_store.transpose()?;
+        let work_watch = WorkWatch::default();
+        let problems = NodeProblems::default();
         let handler = Arc::new(RequestHandler::new(
             leader_service.clone(),
             registry.clone(),
             waiting_streams.clone(),
             data_dir,
             home_store.clone(),
+            problems.clone(),
         ));
         let node = Node::start(raft_options(&options, peer_listener)?, handler.clone()).await?;
         leader_service.attach(node.clone());
         // After the start, which creates the data folder.
-        let audit_log = options
-            .audit_log
-            .as_ref()
-            .map(|path| {
-                let unusable =
-                    |error| Error::Options(format!("cannot append to audit-log {}: {error}", path.display()));
-                AuditLog::new(path, &options.data).map_err(unusable)
-            })
-            .transpose()?;
+        let audit_log = open_audit_log(&options)?;
 
         let (stop, http_stop) = (CancellationToken::new(), CancellationToken::new());
         let options = Arc::new(options);
         let leader = LeaderClient::new(node.clone(), handler);
         let cluster = ClusterHandle::new(node.clone(), leader.clone());
-        let readiness = Arc::new(Readiness::new(cluster.clone()));
+        let readiness = Arc::new(Readiness::new(cluster.clone(), options.tls.clone()));
         let waiters = LeaseWaiters::new(cluster.clone(), leader.clone(), http_stop.clone());
         let node_info = NodeInfoCache::default();
         let history = MetricHistory::default();
@@ -147,6 +143,8 @@ impl Server {
             waiters: waiters.clone(),
             registry: registry.clone(),
             node_info: node_info.clone(),
+            problems: ProblemTracker::default(),
+            node_problems: problems.clone(),
             history: history.clone(),
             streams: StreamBroker::new(leader.clone(), waiting_streams, options.advertise_http.clone()),
             stream_clients: StreamClients::new(http_stop.clone()),
@@ -173,16 +171,24 @@ impl Server {
         tasks.spawn(gateway::orphaned_connections::run(app.clone(), stop.clone()).boxed());
         tasks.spawn(timers::run(cluster.clone(), leader_service, stop.clone()).boxed());
         tasks.spawn(timers::time::run(cluster.clone(), stop.clone()).boxed());
-        tasks.spawn(
-            stop.clone()
-                .run_until_cancelled_owned(timers::stores::run(cluster.clone(), home_store))
-                .boxed(),
-        );
+        let until_stopped =
+            |task: BoxFuture<'static, ()>| tasks.spawn(stop.clone().run_until_cancelled_owned(task));
+        until_stopped(timers::stores::run(cluster.clone(), home_store, problems.clone()).boxed());
+        until_stopped(status::run(app.clone()).boxed());
         if let Some(schedule) = options.backups.clone() {
-            tasks.spawn(backups::run(cluster.clone(), readiness, schedule, stop.clone()).boxed());
+            tasks.spawn(
+                backups::run(
+                    cluster.clone(),
+                    readiness,
+                    schedule,
+                    problems.clone(),
+                    stop.clone(),
+                )
+                .boxed(),
+            );
         }
         if let Some(log) = audit_log {
-            tasks.spawn(log.run(app.node().clone(), stop.clone()).boxed());
+            tasks.spawn(log.run(app.node().clone(), problems, stop.clone()).boxed());
         }
         if let Some(credentials) = options.tls.clone() {
             tasks.spawn(credentials.follow(stop.clone()).boxed());
@@ -262,6 +268,14 @@ impl Server {
         self.tasks.wait().await;
         tracing::info!(node = %self.app.id(), "node stopped");
     }
+}
+
+fn open_audit_log(options: &Options) -> Result<Option<AuditLog>, Error> {
+    let Some(path) = &options.audit_log else {
+        return Ok(None);
+    };
+    let unusable = |error| Error::Options(format!("cannot append to audit-log {}: {error}", path.display()));
+    AuditLog::new(path, &options.data).map(Some).map_err(unusable)
 }
 
 /// Derives the addresses that the options leave out from the ports that were opened.

@@ -33,6 +33,8 @@ pub const RESTART_RESET_MS: u64 = 600_000;
 const RESTART_BACKOFF_MAX_MS: u64 = 60_000;
 /// Time offline after which the machine of an agent counts as lost, unless the agent reports another.
 pub const DEFAULT_HOST_TIMEOUT_MS: u64 = 60_000;
+/// Time for which sessions wait for a machine that has announced its shutdown. Covers the reboot of a slow server.
+pub const SHUTDOWN_WAIT_MS: u64 = 10 * 60_000;
 /// Minimum of that time. An agent needs a few seconds to find another node.
 pub const MIN_HOST_TIMEOUT_MS: u64 = 5_000;
 

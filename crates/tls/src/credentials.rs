@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use regent_types::NodeId;
 use rustls::client::danger::ServerCertVerifier as _;
 use rustls::client::{Resumption, WebPkiServerVerifier};
@@ -51,6 +51,7 @@ pub struct Credentials {
     http_clients: HttpClientAuth,
     http_certificate: Option<Arc<HttpCertificate>>,
     current: ArcSwap<LoadedCredentials>,
+    reload_error: ArcSwapOption<String>,
     check_requested: Notify,
 }
 
@@ -61,6 +62,8 @@ struct LoadedCredentials {
     http: Arc<ServerConfig>,
     http_with_client_auth: Arc<ServerConfig>,
     not_after: i64,
+    /// Expiry of the CA that lasts longest. Nodes ignore it, but browsers and most other clients do not.
+    ca_not_after: i64,
 }
 
 impl fmt::Debug for Credentials {
@@ -85,6 +88,7 @@ impl Credentials {
             http_clients,
             http_certificate: http,
             current: ArcSwap::from_pointee(current),
+            reload_error: ArcSwapOption::empty(),
             check_requested: Notify::new(),
         })
     }
@@ -142,6 +146,32 @@ impl Credentials {
         http.map_or(own, |http| own.min(http.not_after()))
     }
 
+    /// Returns the file of the certificate that expires first, with that time in seconds since 1970, if less than two weeks are left.
+    pub fn expiring(&self) -> Option<(&Path, i64)> {
+        let current = self.current.load();
+        let mut all = vec![
+            (&*self.files.cert, current.not_after),
+            (&*self.files.ca, current.ca_not_after),
+        ];
+        all.extend(
+            self.http_certificate
+                .iter()
+                .map(|http| (&*http.files().cert, http.not_after())),
+        );
+        let first = all.into_iter().min_by_key(|(_, not_after)| *not_after);
+        first.filter(|(_, not_after)| not_after - unix_time() < EXPIRY_WARNING_PERIOD.as_secs().cast_signed())
+    }
+
+    /// Returns true if the node's own certificate has expired, so that neither peers nor agents can connect.
+    pub fn has_expired(&self) -> bool {
+        self.current.load().not_after < unix_time()
+    }
+
+    /// Returns the error of the last check by [`Credentials::follow`].
+    pub fn reload_error(&self) -> Option<Arc<String>> {
+        self.reload_error.load_full()
+    }
+
     /// Loads the files of the node's own certificate if they changed. Returns whether they did.
     pub fn reload(&self) -> Result<bool, Error> {
         let contents = self.files.read()?;
@@ -187,6 +217,9 @@ impl Credentials {
             let Ok((own_result, http_result)) = tokio::task::spawn_blocking(reload).await else {
                 return;
             };
+            let error = own_result.as_ref().and(http_result.as_ref()).err();
+            self.reload_error
+                .store(error.map(|error| Arc::new(error.to_string())));
             own.record(own_result, requested);
             if let Some((log, _)) = &mut http {
                 log.record(http_result, requested);
@@ -262,6 +295,11 @@ impl LoadedCredentials {
         let own = |what: String| Error::certificate(&files.cert, what);
         check_chain(&files.ca, &chain, &roots).map_err(own)?;
         let subject = Subject::read(&chain[0]).map_err(own)?;
+        let authorities = files::certificates(&files.ca, &contents.ca)?;
+        let expiries = authorities
+            .iter()
+            .filter_map(|ca| Some(Subject::read(ca).ok()?.not_after));
+        let ca_not_after = expiries.max().unwrap_or(i64::MAX);
         let named = subject.node().map_err(own)?;
         if named != node {
             return Err(own(format!("is node {named}'s, but this is node {node}")));
@@ -313,6 +351,7 @@ impl LoadedCredentials {
             http: http(None)?,
             http_with_client_auth: http(Some(clients))?,
             not_after: subject.not_after,
+            ca_not_after,
             contents,
         })
     }

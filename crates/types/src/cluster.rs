@@ -30,11 +30,11 @@ pub struct Cluster {
     pub feature_level: u32,
     /// Members of the cluster.
     pub members: Vec<Member>,
-    /// Problems of the cluster with instructions to solve them, as text; empty if there are none.
+    /// Problems that the caller may see, the most severe first.
     #[serde(default)]
-    pub findings: Vec<String>,
+    pub problems: Vec<ClusterProblem>,
     /// Number of machines that can be destroyed now, without the loss of the quorum or of a save. Does not cover the homes that
-    /// are not saved, or that a finding names.
+    /// are not saved, or that a problem names.
     #[serde(default)]
     pub failure_tolerance: usize,
     /// Number of persistent homes that are neither saved nor on shared storage.
@@ -46,6 +46,80 @@ pub struct Cluster {
     /// Stores that a restored cluster has to read before its homes can be used.
     #[serde(default)]
     pub awaited_stores: Vec<StoreId>,
+}
+
+impl Cluster {
+    /// Returns true if an operator has to act.
+    pub fn needs_action(&self) -> bool {
+        self.problems
+            .iter()
+            .any(|problem| problem.severity == Severity::Error)
+    }
+}
+
+/// A lasting fault, or work that is under way.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ClusterProblem {
+    /// Stable name of its kind, such as `node_unreachable`. `docs/operations/problems.md` lists all; later versions add more.
+    pub code: String,
+    /// Urgency.
+    pub severity: Severity,
+    /// `cluster`, or kind and id, such as `node/3`. If many subjects have the problem, this is the first, and the message counts them.
+    pub subject: String,
+    /// Time since which the node that answers has seen it.
+    pub since: Time,
+    /// Description of the fault, for people.
+    pub message: String,
+    /// Steps that end it, for people. With the severity `info`, they are needed only if it lasts.
+    pub action: String,
+}
+
+impl std::fmt::Display for ClusterProblem {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self {
+            code,
+            severity,
+            since,
+            message,
+            action,
+            ..
+        } = self;
+        let condition = if *severity == Severity::Info {
+            "if it lasts"
+        } else {
+            "to do"
+        };
+        write!(
+            f,
+            "{} {code}, since {since}: {message}\n  {condition}: {action}",
+            severity.as_str()
+        )
+    }
+}
+
+/// Urgency of a problem.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// An operator has to act.
+    Error,
+    /// Only a user can fix it, or it may be intended.
+    Warning,
+    /// It is recent, and usually ends without any action.
+    Info,
+}
+
+impl Severity {
+    /// Returns the name used by the API and in metrics.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Error => "error",
+            Self::Warning => "warning",
+            Self::Info => "info",
+        }
+    }
 }
 
 /// A member of the cluster as seen by the node that answers.

@@ -20,11 +20,14 @@ async fn hung_disk_is_reported_and_its_node_hands_over() {
     let tracer = Tracer::attach(node.pid, &dev.path().join("trace"), &flags).unwrap();
     ledger.write_some(&others, 1).await;
 
-    let finding = format!("the disk of node {} hangs", node.id);
+    let problem = format!("the disk of node {} hangs", node.id);
     for asked in 0..3 {
-        eventually("the finding and another leader", || async {
+        eventually("the problem and another leader", || async {
             let cluster = dev.client_of(asked).cluster().await.ok()?;
-            let is_reported = cluster.findings.iter().any(|found| found.contains(&finding));
+            let is_reported = cluster
+                .problems
+                .iter()
+                .any(|found| found.message.contains(&problem));
             (is_reported && cluster.leader? != node.id).then_some(())
         })
         .await;

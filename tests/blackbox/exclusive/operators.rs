@@ -28,7 +28,7 @@ async fn powered_off(fleet: &Fleet) {
     let waiting = fleet.client.session(&"off".parse().unwrap()).await.unwrap();
     assert!(waiting.reason.contains("waiting for the expiry"), "{waiting:?}");
     let status = fleet.dev.cli_output(&["cluster", "status"]);
-    assert!(status.contains("sessions that have lost their agent"), "{status}");
+    assert!(status.contains("session_without_agent"), "{status}");
     fleet.dev.cli_output(&["agent", "lost", id, "--powered-off"]);
     pair.moves().await;
 }

@@ -45,7 +45,7 @@ async fn session_stays_if_its_last_save_fails() {
     for told in [
         &back["reason"],
         &drain["details"],
-        &dev.api(0).get("cluster").await.ok(200)["findings"],
+        &dev.api(0).get("cluster").await.ok(200)["problems"],
     ] {
         assert!(told.to_string().contains("~/d/d/d"), "{told}");
     }
@@ -214,7 +214,10 @@ async fn lost_and_damaged_stores_are_repaired() {
     run(&dev, "home snapshot work first");
     let lost = repository().await;
 
-    on_host(&dev, "mv home-store lost");
+    on_host(
+        &dev,
+        "mkdir new; touch new/new-disk; mv home-store lost; mv -T new home-store",
+    );
     let next = eventually_matches("a new repository", repository, |name| *name != lost).await;
     assert!(
         dev.cli_error(&["home", "revert", "work", "first"])

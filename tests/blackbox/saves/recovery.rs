@@ -52,7 +52,7 @@ pub(crate) async fn last_saves_return(dev: &mut Dev) {
     run(dev, "session create idle --name new --home new --wait");
     assert_eq!(shell(dev, "new", "cat file"), "wednesday\n");
     dev.api(0).get("homes/gone").await.is(404);
-    wait_for(dev, "cluster", |status| status["findings"] == json!([])).await;
+    wait_for(dev, "cluster", |status| status["problems"] == json!([])).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

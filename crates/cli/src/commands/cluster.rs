@@ -3,7 +3,7 @@
 use clap::Subcommand;
 use regent_client::Client;
 use regent_types::auth::CreateToken;
-use regent_types::cluster::{Cluster, Member};
+use regent_types::cluster::{Cluster, ClusterProblem, Member, Severity};
 use regent_types::duration::HumanDuration;
 use regent_types::{NodeId, StoreId};
 
@@ -31,7 +31,11 @@ const REMOVE_INTERVAL: std::time::Duration = std::time::Duration::from_secs(2);
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Show members, leader and problems of the cluster.
-    Status,
+    Status {
+        /// Print only the problems that need an operator, and exit with 1 if there is one.
+        #[arg(long)]
+        check: bool,
+    },
     /// Same as `status`.
     Members,
     /// Create a join token for one new node, and print how to use it.
@@ -135,7 +139,8 @@ fn disk(m: &Member) -> Option<String> {
 pub(crate) async fn run(client: &Client, command: Command, format: Format) -> anyhow::Result<()> {
     match command {
         // Also works without a quorum.
-        Command::Status | Command::Members => show(&client.cluster().await?, format),
+        Command::Status { check: false } | Command::Members => show(&client.cluster().await?, format),
+        Command::Status { check: true } => check(&client.cluster().await?, format),
         Command::Add { expires_in } => add(client, expires_in, format).await,
         Command::Promote { id } => show(&client.promote_member(id).await?, format),
         Command::Remove { id, force: true } => show(&client.force_remove_member(id).await?, format),
@@ -157,7 +162,27 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
     }
 }
 
-/// Repeats the request until other stores have the saves of the node, and shows new findings meanwhile.
+fn check(cluster: &Cluster, format: Format) -> anyhow::Result<()> {
+    let printed = match format {
+        Format::Json | Format::Yaml => output::document(format, cluster),
+        Format::Table | Format::Name => {
+            let mut errors = cluster
+                .problems
+                .iter()
+                .filter(|problem| problem.severity == Severity::Error);
+            errors.try_for_each(show_problem)
+        }
+    };
+    // First, because a closed output counts as a success.
+    anyhow::ensure!(!cluster.needs_action(), "the cluster needs an operator");
+    printed
+}
+
+fn show_problem(problem: &ClusterProblem) -> anyhow::Result<()> {
+    Ok(problem.to_string().lines().try_for_each(output::line)?)
+}
+
+/// Repeats the request until other stores have the saves of the node, and shows each new problem.
 async fn remove(client: &Client, id: NodeId) -> anyhow::Result<Cluster> {
     let mut shown = Vec::new();
     loop {
@@ -165,14 +190,15 @@ async fn remove(client: &Client, id: NodeId) -> anyhow::Result<Cluster> {
         if !cluster.home_stores.contains(&id) {
             return Ok(cluster);
         }
-        for finding in cluster
-            .findings
-            .iter()
-            .filter(|finding| !shown.contains(*finding))
-        {
-            output::note(finding);
+        let messages: Vec<_> = cluster
+            .problems
+            .into_iter()
+            .map(|problem| problem.message)
+            .collect();
+        for message in messages.iter().filter(|message| !shown.contains(*message)) {
+            output::note(message);
         }
-        shown = cluster.findings;
+        shown = messages;
         tokio::time::sleep(REMOVE_INTERVAL).await;
     }
 }
@@ -222,6 +248,7 @@ fn show(cluster: &Cluster, format: Format) -> anyhow::Result<()> {
         Format::Json | Format::Yaml => output::document(format, cluster),
         Format::Name => output::records(format, &cluster.members, &COLUMNS, row),
         Format::Table => {
+            output::line(tolerance(cluster))?;
             output::line(format!(
                 "cluster {}, leader {}, term {}, as node {} sees it",
                 or_dash(cluster.cluster_id.as_ref()),
@@ -230,14 +257,10 @@ fn show(cluster: &Cluster, format: Format) -> anyhow::Result<()> {
                 cluster.node
             ))?;
             output::records(format, &cluster.members, &COLUMNS, row)?;
-            output::line(tolerance(cluster))?;
-            if cluster.findings.is_empty() {
+            if cluster.problems.is_empty() {
                 output::line("no problems found")?;
             }
-            for finding in &cluster.findings {
-                output::line(format!("! {finding}"))?;
-            }
-            Ok(())
+            cluster.problems.iter().try_for_each(show_problem)
         }
     }
 }

@@ -92,7 +92,7 @@ pub(crate) async fn run(context: Arc<NodeContext>) {
                 .iter()
                 .filter(|alarm| !known.iter().any(|old| old.is_same_problem(alarm)))
             {
-                tracing::warn!(node = %context.node, "{alarm}; {}", alarm.remedy());
+                tracing::warn!(node = %context.node, "{alarm}; repair that, or raise --election-timeout on all nodes");
             }
             known = alarms;
             if context.must_yield_to_others() && context.leader_state() == LeaderState::Leading {

@@ -464,6 +464,7 @@ fn capabilities(reported: api::Capabilities) -> record::AgentFields {
     };
     record::AgentFields {
         is_low_on_disk: None,
+        is_shutting_down: None,
         problem: None,
         isolation: reported.isolation.and_then(|isolation| match isolation {
             api::Isolation::None => Some(record::Isolation::None),

@@ -8,15 +8,14 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use axum::response::Response;
 use regent_raft::View;
+use regent_state::Permission;
 use regent_state::operation::AuditedRequest;
-use regent_state::record::{Isolation, Restored};
-use regent_state::{Permission, State};
-use regent_types::cluster::{Cluster, Member, Transfer};
+use regent_state::record::Restored;
+use regent_types::cluster::{Cluster, ClusterProblem, Member, Transfer};
 use regent_types::{Revision, StoreId, Time};
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
-use super::{findings, tolerance};
 use crate::api::error::{ApiError, Result};
 use crate::api::openapi::{ReadProblems, WriteProblems};
 use crate::api::query::{Consistency, Name, NoQuery, Query, Read};
@@ -24,17 +23,18 @@ use crate::api::response;
 use crate::app::AppState;
 use crate::cluster::REQUEST_DEADLINE;
 use crate::leader::client::LeaderChangeError;
+use crate::problems::Readers;
 use crate::request::{ReadRequest, WriteRequest};
+use crate::status::{self, tolerance};
 
 /// Time that this node waits to learn the new leader after a successful transfer.
 const NEW_LEADER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of agents that one finding names.
-const MAX_NAMED_AGENTS: usize = 5;
 
 /// Get the cluster status
 ///
 /// Returns the members, the leader, the replication progress of each member, and detected problems. This is the
-/// view of the node that answers; it works without a quorum. Operators also see the problems of agents and sessions.
+/// view of the node that answers; it works without a quorum. Users see the problems of the quorum, and of their own sessions
+/// and homes.
 #[utoipa::path(get, path = "/api/v1/cluster", tag = "cluster", operation_id = "getCluster",
     params(Read),
     responses((status = 200, description = "The cluster as this node sees it", body = Cluster), ReadProblems))]
@@ -46,11 +46,23 @@ pub(super) async fn get(request: ReadRequest, Query(read): Query<Read>) -> Resul
             ..read
         })
         .await?;
-    let body = if snapshot.may(Permission::ListSessions(None)) {
-        cluster_status(request.app(), &snapshot.view)
-    } else {
-        public_status(request.app(), &snapshot.view)
-    };
+    let state = &snapshot.view.state;
+    let is_operator = snapshot.may(Permission::ListSessions(None));
+    // The checks read all agents and homes, so users get the result of the last ones.
+    if is_operator {
+        status::check(request.app(), state);
+    }
+    let problems = request.app().problems().list(|readers| match readers {
+        Readers::All => true,
+        Readers::Operators => is_operator,
+        Readers::OfSession(name) => state
+            .session(name)
+            .is_some_and(|one| snapshot.may(Permission::ReadSession(one))),
+        Readers::OfHome(id) => state
+            .home(id)
+            .is_some_and(|home| snapshot.may(Permission::ExportHome(home))),
+    });
+    let body = describe(request.app(), &snapshot.view, problems);
     Ok(response::json(StatusCode::OK, snapshot.revision(), &body))
 }
 
@@ -127,32 +139,22 @@ pub(super) async fn give_up_store(
     Ok(response::json(StatusCode::OK, done.revision, &status))
 }
 
-/// Returns this node's view of the cluster, for operators.
+/// Returns this node's view of the cluster after a change by an operator.
 pub(super) fn cluster_status(app: &AppState, view: &View) -> Cluster {
-    let mut status = public_status(app, view);
-    status.findings.extend(tolerance::findings(app, &view.state));
-    status.findings.extend(unfetched_key(app, &view.state));
-    status
-        .findings
-        .extend(findings::of_sessions(&view.state, app.node().cluster_now()));
-    status
+    status::check(app, &view.state);
+    let problems = app.problems().list(|readers| match readers {
+        Readers::All | Readers::Operators | Readers::OfSession(_) => true,
+        // Only admins may read the homes of deleted users.
+        Readers::OfHome(id) => view.state.home(id).is_some_and(|home| home.user_id.is_some()),
+    });
+    describe(app, view, problems)
 }
 
-/// Returns this node's view of the cluster, without the problems of agents and sessions.
-fn public_status(app: &AppState, view: &View) -> Cluster {
+fn describe(app: &AppState, view: &View, problems: Vec<ClusterProblem>) -> Cluster {
     let base = view.state.revision_base();
     let status = app.node().status();
     let node_info = |id| app.node_info().of(id);
-    let mut findings = findings::find(&status, &view.state, node_info);
     let frozen_until = view.state.leases_frozen(app.node().cluster_now()).map(Time);
-    if let Some(until) = frozen_until {
-        findings.push(format!(
-            "this cluster was restored and grants no leases and accepts no agents until {until}, because lease holders of \
-             the previous cluster may still be active. Sessions cannot be reached until then. If all nodes of that cluster and \
-             all its lease holders have stopped, run `regent cluster unfreeze --old-cluster-is-dead`"
-        ));
-    }
-    findings.extend(shared_without_isolation(&view.state));
     Cluster {
         cluster_id: status.cluster_id,
         former_cluster_ids: view.state.former_clusters().to_vec(),
@@ -161,7 +163,7 @@ fn public_status(app: &AppState, view: &View) -> Cluster {
         leader: status.leader,
         term: status.term,
         feature_level: view.state.feature_level(),
-        findings,
+        problems,
         failure_tolerance: tolerance::failure_tolerance(app, &view.state),
         unsaved_homes: tolerance::unsaved_homes(&view.state),
         awaited_stores: view.state.awaited_stores().map(|(id, _)| id.clone()).collect(),
@@ -187,40 +189,6 @@ fn public_status(app: &AppState, view: &View) -> Cluster {
             })
             .collect(),
     }
-}
-
-/// Returns a warning if only the nodes have the recovery key.
-fn unfetched_key(app: &AppState, state: &State) -> Option<String> {
-    if !state.has_unfetched_key() || app.options().dev {
-        return None;
-    }
-    let warning = "only the nodes have the recovery key, so no backup and no save could be opened after their loss: an admin \
-                   must run `regent cluster recovery-key`, and keep its output outside of the cluster";
-    Some(warning.to_owned())
-}
-
-/// Returns a warning if sessions of different users share an agent without isolation.
-fn shared_without_isolation(state: &State) -> Option<String> {
-    let shared = state.agents().values().filter(|agent| {
-        let live = state
-            .sessions_of_agent(&agent.id)
-            .filter(|session| !session.state.kind().is_final());
-        let mut users = live.map(|session| &session.user);
-        agent.allocated.sessions > 1
-            && agent.optional.isolation == Some(Isolation::None)
-            && users.next().is_some_and(|first| users.any(|user| user != first))
-    });
-    let names: Vec<&str> = shared
-        .take(MAX_NAMED_AGENTS)
-        .map(|agent| agent.id.as_str())
-        .collect();
-    (!names.is_empty()).then(|| {
-        format!(
-            "sessions of different users run without isolation on agent {}, and can read each other's files and the agent's \
-             token; unless these users trust each other, use --isolation sandbox",
-            names.join(", ")
-        )
-    })
 }
 
 /// Returns the record of a restore: the origin of the cluster's state.

@@ -5,7 +5,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use regent_state::supported_level;
-use regent_types::cluster::Version;
+use regent_types::cluster::{Severity, Version};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -102,6 +102,14 @@ pub(super) async fn health(State(app): State<AppState>) -> Response {
         reasons.push(format!("node {} is unreachable", member.id));
     }
     reasons.extend(cluster.alarms.iter().map(ToString::to_string));
+    // This needs no token, so it has only the codes.
+    let errors = app
+        .problems()
+        .list(|_| true)
+        .into_iter()
+        .filter(|problem| problem.severity == Severity::Error);
+    reasons.extend(errors.map(|problem| format!("{}; see `regent cluster status`", problem.code)));
+    reasons.dedup();
     let status = match (is_ready, reasons.is_empty()) {
         (true, true) => "ok",
         (true, false) => "degraded",

@@ -17,15 +17,18 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 
-use regent_raft::{Alarm, ClusterStatus};
+use regent_raft::ClusterStatus;
 use regent_state::supported_level;
+use regent_types::cluster::Severity;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::error::{ApiError, Result};
 use crate::app::AppState;
 use crate::auth::fair_queue::FairQueue;
 use crate::leader::node_info;
+use crate::problems::ProblemCode;
 use crate::request::authenticate::ClientAddress;
+use crate::status::tolerance::failure_tolerance;
 
 /// Histogram buckets in seconds: from a local read to several elections.
 const BUCKETS: [f64; 14] = [
@@ -119,7 +122,8 @@ fn sample(app: &AppState) {
     for removed in state.members().values().filter(|member| !member.is_live()) {
         metrics::gauge!("regent_member_reachable", "member" => removed.id.to_string()).set(f64::NAN);
     }
-    alarms(&status);
+    sample_timing(&status);
+    count_problems(app);
     if app.options().memory.is_none() {
         sample_disk(&app.options().data);
     }
@@ -162,24 +166,36 @@ fn sample(app: &AppState) {
         statuses.into_iter(),
         state.commands().values().map(|c| c.state.as_str()),
     );
-    for (name, value) in super::save_status::gauges(state, app.node().cluster_now()) {
+    for (name, value) in crate::status::saves::gauges(state, app.node().cluster_now()) {
         gauge(name, value);
     }
+    gauge("regent_failure_tolerance", failure_tolerance(app, state) as u64);
     gauge("regent_leases", state.leases().len() as u64);
     gauge("regent_events", state.events().len() as u64);
     gauge("regent_idempotency_keys", state.idempotency_count() as u64);
 }
 
-fn alarms(status: &ClusterStatus) {
+fn sample_timing(status: &ClusterStatus) {
     #[allow(clippy::cast_precision_loss)] // offsets are far below 2^53 ms
     metrics::gauge!("regent_clock_offset_seconds").set(status.clock_offset_ms as f64 / 1_000.0);
     metrics::gauge!("regent_log_running_sync_seconds").set(status.running_sync);
-    set_counts(
-        "regent_alarms",
-        "kind",
-        Alarm::KINDS.into_iter(),
-        status.alarms.iter().map(Alarm::kind),
-    );
+}
+
+/// Uses the result of the last periodic check. Sets each possible series, because a gauge keeps its last value.
+fn count_problems(app: &AppState) {
+    let mut counts = BTreeMap::new();
+    for code in ProblemCode::ALL {
+        counts.extend([Severity::Info, code.spec().severity].map(|severity| ((*code, severity), 0)));
+    }
+    for problem in &*app.problems().all() {
+        *counts
+            .entry((problem.finding.code, problem.severity))
+            .or_default() += 1;
+    }
+    for ((code, severity), count) in counts {
+        metrics::gauge!("regent_problems", "code" => code.spec().name, "severity" => severity.as_str())
+            .set(as_f64(count));
+    }
 }
 
 /// Measures the data directory and the free disk space. Files that disappear during the scan are ignored.

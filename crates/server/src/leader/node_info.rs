@@ -1,7 +1,8 @@
-//! Program version, supported feature level and disk space of a node.
+//! Program version, supported feature level, disk space and problems of a node.
 //!
 //! Nodes exchange this as JSON, so that different versions can read it.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use regent_state::{faults, supported_level};
@@ -21,6 +22,9 @@ pub(crate) struct NodeInfo {
     /// Equal for nodes that fail together; see [`machine`].
     #[serde(default)]
     pub(crate) machine: String,
+    /// Messages of its own problems, by their codes.
+    #[serde(default)]
+    pub(crate) problems: BTreeMap<String, String>,
 }
 
 impl NodeInfo {
@@ -30,6 +34,7 @@ impl NodeInfo {
         Self {
             version: version(),
             machine: machine(),
+            problems: BTreeMap::new(),
             supported_level: supported_level(),
             disk_free: disk
                 .as_ref()

@@ -18,6 +18,7 @@ use super::protocol::{LeaderResponse, NodeRequest, decode, encode};
 use super::service::LeaderService;
 use crate::agents::registry::ConnectionRegistry;
 use crate::agents::waiting_streams::WaitingStreams;
+use crate::problems::NodeProblems;
 use crate::stores::{HomeStore, remote};
 
 /// Timeout for handling one request of another node. The caller retries after that.
@@ -37,6 +38,7 @@ pub(crate) struct RequestHandler {
     /// `None` for a simulated node, whose disk is in memory.
     data_dir: Option<PathBuf>,
     home_store: Option<Arc<HomeStore>>,
+    problems: NodeProblems,
 }
 
 impl RequestHandler {
@@ -46,6 +48,7 @@ impl RequestHandler {
         streams: WaitingStreams,
         data_dir: Option<PathBuf>,
         home_store: Option<Arc<HomeStore>>,
+        problems: NodeProblems,
     ) -> Self {
         Self {
             leader,
@@ -53,6 +56,7 @@ impl RequestHandler {
             streams,
             data_dir,
             home_store,
+            problems,
         }
     }
 
@@ -80,7 +84,10 @@ impl RequestHandler {
             NodeRequest::Transfer(to) => leader.transfer(to, deadline).await,
             NodeRequest::Promote(id) => leader.promote(id, deadline).await,
             NodeRequest::NodeInfo => {
-                let info = NodeInfo::of_this_node(self.data_dir.as_deref());
+                let info = NodeInfo {
+                    problems: self.problems.report(),
+                    ..NodeInfo::of_this_node(self.data_dir.as_deref())
+                };
                 Ok(LeaderResponse::NodeInfo(info.to_json()))
             }
             NodeRequest::ProbeAgent(agent, epoch) => {

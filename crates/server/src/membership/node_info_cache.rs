@@ -33,6 +33,11 @@ impl NodeInfoCache {
         (received_at.elapsed() < MAX_AGE).then(|| info.clone())
     }
 
+    /// Returns the machine that a node has last reported, however long ago.
+    pub(crate) fn last_machine_of(&self, node: NodeId) -> Option<String> {
+        self.0.lock().get(&node).map(|(_, info)| info.machine.clone())
+    }
+
     fn is_due(&self, node: NodeId) -> bool {
         let entries = self.0.lock();
         let asked = entries.get(&node);

@@ -58,7 +58,10 @@ impl<T> Cached<T> {
         // Concurrent callers share one fetch.
         if last.end <= asked && last.rested <= asked + FETCH_INTERVAL * (FETCH_BURST - 1) {
             match fetch.await {
-                Ok(value) => *self.value.lock() = Some((Instant::now(), Arc::new(value))),
+                Ok(value) => {
+                    *self.value.lock() = Some((Instant::now(), Arc::new(value)));
+                    last.error.clear();
+                }
                 Err(error) => {
                     tracing::warn!(%error, "failed to reach identity provider; retrying at a later sign-in");
                     last.error = error;
@@ -69,6 +72,11 @@ impl<T> Cached<T> {
             last.rested = last.rested.max(last.end) + FETCH_INTERVAL;
         }
         self.younger_than(MAX_AGE).ok_or_else(|| last.error.clone())
+    }
+
+    /// Returns the error of the last fetch.
+    pub(super) async fn last_error(&self) -> Option<String> {
+        Some(self.last_fetch.lock().await.error.clone()).filter(|error| !error.is_empty())
     }
 
     fn younger_than(&self, age: Duration) -> Option<Arc<T>> {

@@ -84,6 +84,13 @@ impl Provider {
             .ok_or_else(|| refused("the JWT is neither an ID token nor an access token"))
     }
 
+    /// Fetches the keys if they are old or if the last attempt has failed. Returns the error.
+    pub(crate) async fn check(&self) -> Option<String> {
+        let has_succeeded = self.keys.last_error().await.is_none();
+        drop(self.keys.get(|_| has_succeeded, self.fetch_keys()).await);
+        self.keys.last_error().await
+    }
+
     async fn fetch_keys(&self) -> std::result::Result<Keys, String> {
         let url = match (&self.spec.keys, &self.spec.jwks_url) {
             (Some(keys), _) => return Keys::parse(keys),

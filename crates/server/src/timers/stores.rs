@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{manifests, mirrors};
 use crate::cluster::ClusterHandle;
 use crate::leader::node_info::machine;
+use crate::problems::{NodeProblems, ProblemCode};
 use crate::recovery::encryption;
 use crate::stores::HomeStore;
 
@@ -25,6 +26,8 @@ const FOLDER_INTERVAL: Duration = Duration::from_secs(2);
 const BUCKET_INTERVAL: Duration = Duration::from_secs(15);
 /// Interval of the search for unknown repositories.
 const LIST_INTERVAL: Duration = Duration::from_mins(10);
+/// The same while there are some, so that the problem ends soon after their deletion.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(20);
 /// Timeout of a check, also on a disk that hangs.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time after which a store that fails counts as offline. Homes without another mirror are then uploaded again.
@@ -37,9 +40,10 @@ const MAX_UNKNOWN: usize = 10;
 const MAX_REVIEWED: usize = 500;
 
 /// Runs until it is dropped.
-pub(crate) async fn run(cluster: ClusterHandle, store: Option<Arc<HomeStore>>) {
+pub(crate) async fn run(cluster: ClusterHandle, store: Option<Arc<HomeStore>>, problems: NodeProblems) {
     let mut watch = Watch {
         cluster: &cluster,
+        problems,
         failing_since: BTreeMap::new(),
         next_list: Instant::now(),
     };
@@ -71,6 +75,7 @@ pub(crate) async fn run(cluster: ClusterHandle, store: Option<Arc<HomeStore>>) {
 
 struct Watch<'a> {
     cluster: &'a ClusterHandle,
+    problems: NodeProblems,
     failing_since: BTreeMap<NodeId, Instant>,
     next_list: Instant,
 }
@@ -134,6 +139,11 @@ impl Watch<'_> {
         })
         .await;
         let checked = checked.unwrap_or_else(|_| Err("it does not answer".to_owned()));
+        let fault = checked
+            .as_ref()
+            .err()
+            .map(|error| format!("its store {} is offline: {error}", store.location));
+        self.problems.set(ProblemCode::StoreOffline, fault);
         let is_offline = self.fails_for_long(self.cluster.id(), checked.is_err());
         let mut own = Store {
             id: recorded.map_or_else(
@@ -175,8 +185,13 @@ impl Watch<'_> {
         if self.next_list <= Instant::now()
             && let Ok(Some(unknown)) = timeout(CHECK_TIMEOUT, self.unknown(store, &own.id)).await
         {
+            let interval = if unknown.is_empty() {
+                LIST_INTERVAL
+            } else {
+                RECHECK_INTERVAL
+            };
+            self.next_list = Instant::now() + interval;
             own.unknown = unknown;
-            self.next_list = Instant::now() + LIST_INTERVAL;
         }
         own
     }

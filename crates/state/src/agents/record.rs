@@ -120,6 +120,16 @@ impl Agent {
         self.optional.machine.is_some() && !(is_persistent && self.optional.home_storage.is_some())
     }
 
+    /// Returns true if it has connected before, and is neither cordoned nor drained.
+    pub fn is_in_service(&self) -> bool {
+        self.protocol != 0 && self.scheduling == Scheduling::Eligible
+    }
+
+    /// Returns true from the announced shutdown of its machine until it has started again.
+    pub fn is_shutting_down(&self) -> bool {
+        self.optional.is_shutting_down.is_some()
+    }
+
     /// Returns true if it is being drained.
     pub fn is_draining(&self) -> bool {
         matches!(self.scheduling, Scheduling::Draining { .. })
@@ -184,6 +194,8 @@ optional_fields! {
         is_low_on_disk: bool = FIRST_LEVEL,
         /// Boot id of its machine. Only agents that can save homes report it.
         machine: String = FIRST_LEVEL,
+        /// See [`Agent::is_shutting_down`].
+        is_shutting_down: bool = FIRST_LEVEL,
     }
 }
 

@@ -328,7 +328,7 @@ impl Simulation {
         let _runtime = self.cluster.members[0].machine.handle().map(Handle::enter);
         let mut alarms = node.status().alarms.into_iter();
         match alarms.find(|alarm| !matches!(alarm, Alarm::Clock { .. })) {
-            Some(alarm) => self.require(false, &format!("{alarm}; {}", alarm.remedy())),
+            Some(alarm) => self.require(false, &format!("{alarm}; raise --election-timeout")),
             None => Ok(()),
         }
     }

@@ -502,10 +502,10 @@ pub fn new_session(template: &str) -> CreateSession {
     serde_json::from_value(serde_json::json!({ "template": TemplateName::new(template).unwrap() })).unwrap()
 }
 
-/// Returns the findings of a cluster, except those about free disk space.
-pub fn findings(cluster: &regent_types::cluster::Cluster) -> Vec<&String> {
-    let all = cluster.findings.iter();
-    all.filter(|found| !found.contains("free of")).collect()
+/// Returns the problems of a cluster, except those about free disk space.
+pub fn problems(cluster: &regent_types::cluster::Cluster) -> Vec<&regent_types::cluster::ClusterProblem> {
+    let all = cluster.problems.iter();
+    all.filter(|found| found.code != "disk_low").collect()
 }
 
 /// Creates an empty file that the sessions of all users can write to.

@@ -43,7 +43,7 @@ use std::process::Command;
 use std::sync::LazyLock;
 
 pub use dev::{
-    AgentEntry, Dev, DevFile, NodeEntry, create_shared_file, findings, free_address, new_session, restrict,
+    AgentEntry, Dev, DevFile, NodeEntry, create_shared_file, free_address, new_session, problems, restrict,
     session_state,
 };
 pub use process::{end_processes_mentioning, is_alive, lifeline, processes_mentioning, send};

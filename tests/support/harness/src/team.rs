@@ -68,7 +68,7 @@ impl Team {
             team.start_node(n);
         }
         team.wait_for("cluster status", |status| {
-            status["findings"].to_string().contains("cluster recovery-key")
+            status["problems"].to_string().contains("cluster recovery-key")
         })
         .await;
         team.recovery_key = team.run("cluster recovery-key");
@@ -161,7 +161,7 @@ impl Team {
     pub async fn protected(&self) {
         self.wait_for("cluster status", |status| {
             status["failureTolerance"] == 1
-                && status["findings"] == serde_json::json!([])
+                && status["problems"] == serde_json::json!([])
                 && status["homeStores"][MACHINES - 1].is_number()
         })
         .await;

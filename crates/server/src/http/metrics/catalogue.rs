@@ -30,10 +30,16 @@ pub(super) const METRICS: &[(&str, Kind, &[&str], &str)] = &[
         "1 if this node can reach the member",
     ),
     (
-        "regent_alarms",
+        "regent_problems",
         Gauge,
-        &["kind"],
-        "Problems that need attention, as in /health: clock, digest_split, diverged, hung_disk, slow_disk or slow_network",
+        &["code", "severity"],
+        "Problems of the cluster as this node sees them, as in its status",
+    ),
+    (
+        "regent_failure_tolerance",
+        Gauge,
+        &[],
+        "Machines that can fail without stopping writes or losing saves",
     ),
     (
         "regent_clock_offset_seconds",

@@ -61,7 +61,7 @@ impl State {
     }
 
     /// Returns the disk quota of a user if her repositories have reached their limit.
-    fn quota_at_limit(&self, payer: Option<UserId>) -> Option<u64> {
+    pub fn quota_at_limit(&self, payer: Option<UserId>) -> Option<u64> {
         let user = self.users().values().find(|user| Some(user.id) == payer)?;
         let quota = user.quota.optional.disk?.max(MIN_REPOSITORY_BYTES);
         (sum(self.paid_by(payer)) >= quota.saturating_mul(STORE_QUOTA_FACTOR)).then_some(quota)

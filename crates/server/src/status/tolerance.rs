@@ -1,17 +1,19 @@
 //! Computes how many machines the cluster can lose, and explains what keeps that number down.
 //!
 //! The number is the smaller of two: for the quorum, and for the saves of homes. A cluster on one machine tolerates no loss, and
-//! that is no finding.
+//! that is no problem.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use regent_state::record::HomeState;
 use regent_state::{State, StoreMap};
 
+use super::members::is_healthy;
 use crate::app::AppState;
+use crate::problems::{Finding, ProblemCode};
 
 /// Returns the number of machines that can be destroyed now.
-pub(super) fn failure_tolerance(app: &AppState, state: &State) -> usize {
+pub(crate) fn failure_tolerance(app: &AppState, state: &State) -> usize {
     let members = app.node().status().members;
     let voters = members.iter().filter(|member| member.voter).count();
     let of_quorum = quorum_tolerance(voters, voters_by_machine(app).into_values().collect());
@@ -20,7 +22,7 @@ pub(super) fn failure_tolerance(app: &AppState, state: &State) -> usize {
 }
 
 /// Returns the number of persistent homes that no failure tolerance covers.
-pub(super) fn unsaved_homes(state: &State) -> usize {
+pub(crate) fn unsaved_homes(state: &State) -> usize {
     let persistent = state
         .homes()
         .values()
@@ -31,59 +33,54 @@ pub(super) fn unsaved_homes(state: &State) -> usize {
         .count()
 }
 
-/// Returns the reasons why the loss of one machine can destroy saves.
-pub(super) fn findings(app: &AppState, state: &State) -> Vec<String> {
-    let mut found = Vec::new();
+/// Returns the reason why the loss of one machine can destroy saves.
+pub(super) fn lack_of_mirrors(app: &AppState, state: &State) -> Option<Finding> {
     let stores = reachable_stores(app, state);
-    let machines: BTreeSet<_> = state.stores().map(|(_, store)| &store.machine).collect();
-    if stores.can_protect() {
-        let homes = state
-            .all_saves()
-            .values()
-            .filter(|saves| stores.depends_on_one_machine(saves));
-        if let homes @ 1.. = homes.count() {
-            found.push(format!(
-                "{homes} homes have saves that only one machine can serve. The nodes copy them as soon as a store on another \
-                 machine has room; they wait ten minutes for one that is offline. Switch off no machine until then"
-            ));
-        }
-    } else if machines.len() == 1 && voters_by_machine(app).len() > 1 {
-        found.push(
-            "all saves are on one machine, and are lost with it: give a node on another machine a --home-store, or use a bucket"
-                .to_owned(),
-        );
+    if !stores.can_protect() {
+        let machines: BTreeSet<_> = state.stores().map(|(_, store)| &store.machine).collect();
+        let could_protect = machines.len() == 1 && voters_by_machine(app).len() > 1;
+        return could_protect.then(|| {
+            Finding::of_cluster(
+                ProblemCode::SingleStore,
+                "all saves are on one machine, and are lost with it",
+            )
+        });
     }
-
-    let now = app.node().cluster_now();
-    for member in state.members().values().filter(|member| member.is_live()) {
-        if member.optional.leaves_until.is_some_and(|until| now < until.0) {
-            let remaining = state.repositories_to_move(member.id, now);
-            found.push(format!("node {} is being removed: other stores are copying or checking {remaining} of its repositories; `regent cluster remove` must keep running", member.id));
-        }
+    let homes = state
+        .all_saves()
+        .values()
+        .filter(|saves| stores.depends_on_one_machine(saves))
+        .count();
+    if homes == 0 {
+        return None;
     }
-    found
+    let message = format!(
+        "{homes} homes have saves that only one machine can serve. The nodes copy them as soon as a store on another machine has \
+         room; they wait ten minutes for one that is offline"
+    );
+    Some(Finding::of_cluster(ProblemCode::MirrorsMissing, message))
 }
 
 fn reachable_stores<'a>(app: &AppState, state: &'a State) -> StoreMap<'a> {
     let mut stores = state.store_map(app.node().cluster_now());
-    for member in app
-        .node()
-        .status()
-        .members
-        .iter()
-        .filter(|member| !member.reachable)
-    {
-        stores.distrust(member.id);
+    for member in app.node().status().members {
+        let info = app.node_info().of(member.id);
+        let has_failed =
+            info.is_none_or(|info| info.problems.contains_key(ProblemCode::StoreOffline.spec().name));
+        if !member.reachable || has_failed {
+            stores.distrust(member.id);
+        }
     }
     stores
 }
 
-/// Counts the reachable voters of each machine.
+/// Counts the healthy voters of each machine.
 fn voters_by_machine(app: &AppState) -> BTreeMap<String, usize> {
+    let status = app.node().status();
     let mut voters = BTreeMap::new();
-    for member in app.node().status().members {
+    for member in &status.members {
         if member.voter
-            && member.reachable
+            && is_healthy(app, &status, member)
             && let Some(info) = app.node_info().of(member.id)
         {
             *voters.entry(info.machine).or_default() += 1;

@@ -1,0 +1,149 @@
+//! Finds the problems of agents. An agent is healthy if one of its replicas leads, and has passed its own checks.
+
+use regent_state::State;
+use regent_state::record::{Agent, Exit, Isolation};
+use regent_types::Time;
+
+use crate::problems::{Finding, MAX_FINDINGS, ProblemCode, Readers};
+
+/// Sessions of an agent that are named.
+const MAX_NAMED: usize = 10;
+/// Remaining lifetime in milliseconds below which a token is a problem. Short-lived ones get a quarter of their lifetime.
+const EXPIRY_NOTICE_MS: u64 = 14 * 24 * 3_600_000;
+
+type Check<'a> = &'a dyn Fn(&State, &Agent) -> Option<Finding>;
+
+/// `now` is cluster time.
+pub(super) fn find(state: &State, now: u64) -> Vec<Finding> {
+    let checks: [Check<'_>; 6] = [
+        &offline,
+        &|_, agent| without_leader(agent),
+        &unhealthy,
+        &|state, agent| expiring_token(state, agent, now),
+        &|_, agent| unfinished_drain(agent, now),
+        &shared_without_isolation,
+    ];
+    let mut found = Vec::new();
+    for check in checks {
+        found.extend(
+            state
+                .agents()
+                .values()
+                .filter_map(|agent| check(state, agent))
+                .take(MAX_FINDINGS),
+        );
+    }
+    let is_missed = |finding: &Finding| finding.code == ProblemCode::AgentOffline && !finding.is_announced;
+    if found.iter().any(is_missed) && state.replacement_is_paused() {
+        let message = "more than half of the agents are offline, so no session is replaced automatically";
+        found.push(Finding::of_cluster(ProblemCode::ReplacementsPaused, message));
+    }
+    found
+}
+
+fn offline(state: &State, agent: &Agent) -> Option<Finding> {
+    let is_expected = agent.allocated.sessions > 0 || agent.is_in_service();
+    if agent.is_online() || !is_expected {
+        return None;
+    }
+    let cause = if agent.is_shutting_down() {
+        "its machine was shut down"
+    } else {
+        &agent.offline_reason
+    };
+    let mut message = format!(
+        "agent {} has been offline since {} ({cause})",
+        agent.id,
+        Time::from(agent.offline_since)
+    );
+    if let count @ 1.. = agent.allocated.sessions {
+        let live = state
+            .sessions_of_agent(&agent.id)
+            .filter(|session| !session.state.is_final());
+        let names: Vec<_> = live
+            .take(MAX_NAMED)
+            .map(|session| session.name.as_str())
+            .collect();
+        message = format!(
+            "{message}; sessions that cannot be reached: {count} ({})",
+            names.join(", ")
+        );
+    }
+    Some(Finding {
+        is_announced: agent.is_shutting_down(),
+        ..Finding::new(ProblemCode::AgentOffline, &agent.id, message)
+    })
+}
+
+fn without_leader(agent: &Agent) -> Option<Finding> {
+    if !agent.is_online() || agent.leading().is_some() {
+        return None;
+    }
+    let message = format!(
+        "no replica of agent {} leads, so it executes no commands",
+        agent.id
+    );
+    Some(Finding::new(ProblemCode::AgentWithoutLeader, &agent.id, message))
+}
+
+fn unhealthy(state: &State, agent: &Agent) -> Option<Finding> {
+    let problem = agent.problem()?;
+    let mut message = format!("agent {} gets no new sessions: {problem}", agent.id);
+    if agent.is_broken() {
+        return Some(Finding::new(ProblemCode::AgentUnhealthy, &agent.id, message));
+    }
+    let halted = state.sessions_of_agent(&agent.id).filter(|session| {
+        session.state.is_final() && !session.is_deleted() && session.history().exit == Some(Exit::OutOfDisk)
+    });
+    let names: Vec<_> = halted
+        .take(MAX_NAMED)
+        .map(|session| format!("{} of {}", session.name, session.user))
+        .collect();
+    if !names.is_empty() {
+        message = format!(
+            "{message}. These sessions have used too much disk space: {}",
+            names.join(", ")
+        );
+    }
+    Some(Finding::new(ProblemCode::AgentDiskLow, &agent.id, message))
+}
+
+fn expiring_token(state: &State, agent: &Agent, now: u64) -> Option<Finding> {
+    let token = state.token(&agent.leading()?.token)?;
+    let end = token.expires_at?.0;
+    let notice = EXPIRY_NOTICE_MS.min(end.saturating_sub(token.created_at.0) / 4);
+    if now + notice < end {
+        return None;
+    }
+    let message = format!("the token of agent {} expires at {}", agent.id, Time(end));
+    Some(Finding::new(ProblemCode::AgentTokenExpiring, &agent.id, message))
+}
+
+fn unfinished_drain(agent: &Agent, now: u64) -> Option<Finding> {
+    let sessions = agent.allocated.sessions;
+    let has_time = agent.drain_deadline().is_some_and(|deadline| now < deadline.0);
+    if !agent.is_draining() || !agent.is_online() || sessions == 0 || has_time {
+        return None;
+    }
+    let message = format!(
+        "agent {} is being drained and still has {sessions} sessions",
+        agent.id
+    );
+    Some(Finding::new(ProblemCode::DrainUnfinished, &agent.id, message))
+}
+
+fn shared_without_isolation(state: &State, agent: &Agent) -> Option<Finding> {
+    if agent.optional.isolation != Some(Isolation::None) || agent.allocated.sessions < 2 {
+        return None;
+    }
+    let mut live = state
+        .sessions_of_agent(&agent.id)
+        .filter(|session| !session.state.is_final());
+    let first = live.next()?;
+    live.find(|other| other.user != first.user)?;
+    let message = format!(
+        "sessions of different users run without isolation on agent {}, and can read each other's files and the agent's token",
+        agent.id
+    );
+    Some(Finding::new(ProblemCode::NoIsolation, &agent.id, message).shown_to(Readers::All))
+}

@@ -1,0 +1,82 @@
+//! Checks the resources of this node that no other task watches: certificates, file descriptors and identity providers.
+
+use std::time::Duration;
+
+use regent_tls::Credentials;
+use regent_types::Time;
+use rustix::process::{Resource, getrlimit};
+
+use crate::app::AppState;
+use crate::problems::ProblemCode;
+
+/// Part of the file descriptors, in percent, from which their number is a problem.
+const MAX_OPEN_PERCENT: u64 = 80;
+/// Interval of the check of providers. It sends requests only if the cached keys are due for a refresh.
+const PROVIDER_INTERVAL: Duration = Duration::from_secs(30);
+
+pub(super) fn check(app: &AppState) {
+    let problems = app.node_problems();
+    if let Some(tls) = &app.options().tls {
+        problems.set(ProblemCode::CertificateExpiring, expiring_certificate(tls));
+        problems.set(ProblemCode::CertificateUnusable, unusable_certificate(app, tls));
+    }
+    // A simulated node must not depend on its process.
+    if app.options().memory.is_none() {
+        problems.set(ProblemCode::OpenFilesLow, lack_of_descriptors());
+    }
+}
+
+fn expiring_certificate(tls: &Credentials) -> Option<String> {
+    let (file, seconds) = tls.expiring()?;
+    let end = Time(seconds.max(0).cast_unsigned() * 1_000);
+    Some(format!(
+        "the certificate {} is valid only until {end}",
+        file.display()
+    ))
+}
+
+fn unusable_certificate(app: &AppState, tls: &Credentials) -> Option<String> {
+    if let Some(error) = tls.reload_error() {
+        return Some(format!(
+            "it still uses its old certificates, and would not start again: {error}"
+        ));
+    }
+    let name = app.options().session_domain.as_ref()?.wildcard();
+    (!tls.http_certificate_covers(&name)?)
+        .then(|| format!("its certificate for browsers lacks the name {name}"))
+}
+
+fn lack_of_descriptors() -> Option<String> {
+    const DESCRIPTORS: &str = "/proc/self/fd";
+    let limit = getrlimit(Resource::Nofile).current?;
+    // Since Linux 6.2, the size of the folder is their number.
+    let open = match std::fs::metadata(DESCRIPTORS).ok()?.len() {
+        0 => std::fs::read_dir(DESCRIPTORS).map_or(limit, |entries| entries.count() as u64),
+        open => open,
+    };
+    (open * 100 > limit.saturating_mul(MAX_OPEN_PERCENT))
+        .then(|| format!("it has {open} of at most {limit} open files"))
+}
+
+/// Runs until it is dropped.
+pub(super) async fn check_providers(app: &AppState) {
+    loop {
+        tokio::time::sleep(PROVIDER_INTERVAL).await;
+        let view = app.node().view();
+        let mut errors = Vec::new();
+        for record in view.state.providers().values() {
+            if let Ok(provider) = app.providers().get(&view.state, record)
+                && let Some(error) = provider.check().await
+            {
+                errors.push(format!(
+                    "it cannot reach identity provider {}: {error}",
+                    record.name
+                ));
+            }
+        }
+        app.node_problems().set(
+            ProblemCode::ProviderUnreachable,
+            (!errors.is_empty()).then(|| errors.join("; ")),
+        );
+    }
+}

@@ -1,0 +1,89 @@
+//! Finds the sessions that are stuck between two states.
+
+use std::ops::Bound;
+use std::sync::Arc;
+
+use regent_state::record::{self, Note, Session};
+use regent_state::{SessionFilter, State};
+use regent_types::session::SessionState;
+
+use crate::problems::{Finding, MAX_FINDINGS, ProblemCode, Readers};
+
+/// Time in milliseconds after which a queued or unready session is a problem.
+const LONG_WAIT_MS: u64 = 5 * 60_000;
+
+/// `now` is cluster time.
+pub(super) fn find(state: &State, now: u64) -> Vec<Finding> {
+    let has_waited = |since: record::Timestamp| since.0.saturating_add(LONG_WAIT_MS) <= now;
+    let mut found = waiting(state, ProblemCode::SessionWithoutAgent, |session| {
+        session.generation > 0
+    });
+    found.extend(waiting(state, ProblemCode::SessionQueued, |session| {
+        session.generation == 0 && has_waited(session.created_at)
+    }));
+
+    // No idle timeout ends these.
+    let unready = in_state(state, SessionState::Starting).filter(
+        |session| matches!(session.state, record::SessionState::Running { since, .. } if has_waited(since)),
+    );
+    for session in unready.take(MAX_FINDINGS) {
+        found.push(finding(
+            ProblemCode::SessionNotReady,
+            session,
+            "does not become ready",
+        ));
+    }
+
+    let stopping =
+        in_state(state, SessionState::Terminating).chain(in_state(state, SessionState::Restarting));
+    let delayed = stopping.filter(|session| {
+        matches!(
+            session.note.as_deref(),
+            Some(Note::Retrying { .. } | Note::StopDelayed)
+        )
+    });
+    for session in delayed.take(MAX_FINDINGS) {
+        found.push(finding(
+            ProblemCode::SessionNotStopping,
+            session,
+            &format!("does not stop: {}", session.message()),
+        ));
+    }
+    found
+}
+
+fn waiting(state: &State, code: ProblemCode, is_selected: impl Fn(&Session) -> bool) -> Vec<Finding> {
+    let mut found = Vec::new();
+    for session in state
+        .waiting_sessions()
+        .filter(|session| is_selected(session))
+        .take(MAX_FINDINGS)
+    {
+        // The current reason needs a pass over all agents. The others get that of their last attempt.
+        let current = if found.is_empty() {
+            state.waiting_reason(session)
+        } else {
+            None
+        };
+        let reason = current.as_deref().unwrap_or(&session.reason);
+        let previous = session.host_grant().and_then(|grant| state.agent(&grant.agent));
+        found.push(Finding {
+            is_announced: previous.is_some_and(|agent| agent.is_shutting_down()),
+            ..finding(code, session, &format!("has no agent: {reason}"))
+        });
+    }
+    found
+}
+
+fn in_state(state: &State, kind: SessionState) -> impl Iterator<Item = &Arc<Session>> {
+    let filter = SessionFilter {
+        state: Some(kind),
+        ..SessionFilter::default()
+    };
+    state.find_sessions(filter, (Bound::Unbounded, Bound::Unbounded))
+}
+
+fn finding(code: ProblemCode, session: &Session, fault: &str) -> Finding {
+    let name = &session.name;
+    Finding::new(code, name, format!("session {name} {fault}")).shown_to(Readers::OfSession(name.clone()))
+}
