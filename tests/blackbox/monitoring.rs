@@ -92,11 +92,11 @@ async fn every_metric_exists_and_a_dead_node_raises_alerts() {
     })
     .await;
     eventually("an alert for the unreachable member", || async {
-        prometheus.fires("RegentMemberUnreachable").await?.then_some(())
+        prometheus.fires("RegentProblem").await?.then_some(())
     })
     .await;
     dev.restart_node((leader + 1) % 3);
-    for alert in ["RegentNodeDown", "RegentMemberUnreachable"] {
+    for alert in ["RegentNodeDown", "RegentProblem"] {
         eventually("the end of the alert", || async {
             (!prometheus.fires(alert).await?).then_some(())
         })
@@ -169,10 +169,10 @@ fn every_alert_has_a_runbook() {
 fn every_alert_fires_only_when_it_should() {
     require_programs(&["prometheus", "promtool"]);
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/blackbox/monitoring");
-    let tests = ["rules.yml", "long-rules.yml"].map(|file| folder.join(file));
+    let tests = folder.join("rules.yml");
     let checked = Command::new("promtool")
         .args(["test", "rules"])
-        .args(&tests)
+        .arg(&tests)
         .output()
         .unwrap();
     assert!(
@@ -181,7 +181,7 @@ fn every_alert_fires_only_when_it_should() {
         String::from_utf8_lossy(&checked.stdout),
         String::from_utf8_lossy(&checked.stderr)
     );
-    let tests = tests.map(|file| std::fs::read_to_string(file).unwrap()).concat();
+    let tests = std::fs::read_to_string(tests).unwrap();
     let rules = std::fs::read_to_string(Path::new(DEPLOY).join("prometheus/regent-rules.yml")).unwrap();
     for alert in rules
         .lines()

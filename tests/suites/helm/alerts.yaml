@@ -6,7 +6,7 @@ tests:
       - {series: 'up{namespace="regent", job="demo-regent", instance="a"}', values: 0x30}
       - {series: 'regent_raft_is_leader{namespace="regent", job="demo-regent"}', values: 0x30}
       - {series: 'regent_raft_is_leader{namespace="other", job="demo-regent"}', values: 1x30}
-      - {series: 'regent_alarms{namespace="regent", job="other-regent", kind="clock"}', values: 1x30}
+      - {series: 'regent_problems{namespace="regent", job="other-regent", code="disk_hung", severity="error"}', values: 1x30}
       - {series: 'up{namespace="regent", job="database"}', values: 0x30}
       - {series: 'process_open_fds{namespace="regent", job="database"}', values: 9x30}
       - {series: 'process_max_fds{namespace="regent", job="database"}', values: 9x30}
