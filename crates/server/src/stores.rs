@@ -35,6 +35,8 @@ use crate::ids;
 
 /// File with the id of the store.
 const ID_FILE: &str = "regent-store-id";
+/// File with which an operator confirms that an empty folder replaces a lost store.
+const NEW_DISK_FILE: &str = "new-disk";
 /// File with which a store that has failed shows that it takes writes again.
 const PROBE_FILE: &str = "regent-store-probe";
 /// Number of files whose hashes are remembered as checked. Helpers read a pack in several parts.
@@ -187,25 +189,45 @@ impl HomeStore {
         })
     }
 
-    /// Reads the id of the store. An empty store gets a new one, so the cluster notices that its repositories are lost.
+    /// Returns false if the store has no file with its id: it is new, lost or not mounted.
+    pub(crate) async fn has_id_file(&self) -> bool {
+        !matches!(
+            self.objects.head(&ID_FILE.into()).await,
+            Err(object_store::Error::NotFound { .. })
+        )
+    }
+
+    /// Returns true if an operator has confirmed that the folder is on a new disk. Uses up that confirmation.
+    pub(crate) async fn take_confirmation(&self) -> bool {
+        self.objects.delete(&NEW_DISK_FILE.into()).await.is_ok()
+    }
+
+    /// Gives the store a new id, so the cluster notices that the repositories of an earlier one are lost.
+    pub(crate) async fn create_id(&self) -> Result<(), String> {
+        let id = format!("{:032x}\n", u128::from_le_bytes(ids::random()));
+        self.add(&ID_FILE.into(), id.into())
+            .await
+            .map_err(|error| error.to_string())?;
+        if self.folder.is_none() {
+            tokio::time::sleep(SETTLE_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Reads the id of the store.
     pub(crate) async fn check(&self) -> Result<StoreId, String> {
-        let path = Path::from(ID_FILE);
-        let read = async {
-            let text = self.get(&path, None).await?;
-            if !text.is_empty() {
-                return Ok(text);
-            }
-            self.add(
-                &path,
-                format!("{:032x}\n", u128::from_le_bytes(ids::random())).into(),
-            )
-            .await?;
-            if self.folder.is_none() {
-                tokio::time::sleep(SETTLE_INTERVAL).await;
-            }
-            self.get(&path, None).await
-        };
-        let text = read.await.map_err(|error| error.to_string())?;
+        let text = self
+            .get(&ID_FILE.into(), None)
+            .await
+            .map_err(|error| error.to_string())?;
+        if text.is_empty() {
+            // No file may go to the disk below a mount point.
+            *self.id.lock() = None;
+            return Err(format!(
+                "its file {ID_FILE} is missing, so its disk may not be mounted. If the disk is new, create the empty file \
+                 {NEW_DISK_FILE} in that folder"
+            ));
+        }
         let id = StoreId::new(String::from_utf8_lossy(&text).trim())
             .map_err(|error| format!("{ID_FILE}: {error}"))?;
         *self.id.lock() = Some(id.clone());

@@ -34,6 +34,8 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 const OFFLINE_TIMEOUT: Duration = Duration::from_mins(1);
 /// A store counts as full if a few files of the usual size no longer fit.
 const ROOM_BYTES: u64 = 16 << 20;
+/// Id in the record of a store that could never be read.
+const UNKNOWN_ID: &str = "unknown";
 /// Number of unknown repositories that are named.
 const MAX_UNKNOWN: usize = 10;
 /// Number of repositories in one entry of the log.
@@ -135,7 +137,7 @@ impl Watch<'_> {
 
     async fn describe(&mut self, store: &HomeStore, recorded: Option<&Store>) -> Store {
         let checked = timeout(CHECK_TIMEOUT, async {
-            Ok((store.check().await?, store.is_full(ROOM_BYTES).await))
+            Ok((self.identify(store).await?, store.is_full(ROOM_BYTES).await))
         })
         .await;
         let checked = checked.unwrap_or_else(|_| Err("it does not answer".to_owned()));
@@ -147,7 +149,7 @@ impl Watch<'_> {
         let is_offline = self.fails_for_long(self.cluster.id(), checked.is_err());
         let mut own = Store {
             id: recorded.map_or_else(
-                || StoreId::new("unknown").expect("a valid id"),
+                || StoreId::new(UNKNOWN_ID).expect("a valid id"),
                 |old| old.id.clone(),
             ),
             location: store.location.clone(),
@@ -194,6 +196,24 @@ impl Watch<'_> {
             own.unknown = unknown;
         }
         own
+    }
+
+    /// Returns the id of the store, and creates it for a new one. A folder that has lost its id is probably not mounted.
+    async fn identify(&self, store: &HomeStore) -> Result<StoreId, String> {
+        let checked = store.check().await;
+        if checked.is_ok() || store.has_id_file().await {
+            return checked;
+        }
+        // A node that has just started may not have applied its record yet.
+        let view = self.cluster.read().await.map_err(|error| error.to_string())?;
+        let had_id = view.state.stores().any(|(node, old)| {
+            node == self.cluster.id() && old.location == store.location && old.id.as_str() != UNKNOWN_ID
+        });
+        if store.folder.is_some() && had_id && !store.take_confirmation().await {
+            return checked;
+        }
+        store.create_id().await?;
+        store.check().await
     }
 
     fn is_unused(&self, store: &StoreId) -> bool {
