@@ -179,6 +179,10 @@ impl Runtime for DockerRuntime {
         &[TemplateKind::Image, TemplateKind::Regent]
     }
 
+    fn is_local(&self) -> bool {
+        self.backend.engine_info.socket.is_some()
+    }
+
     fn is_shared(&self) -> bool {
         true
     }

@@ -251,6 +251,10 @@ impl Runtime for ProcessRuntime {
         Box::pin(self.state.blocking(Engine::homes))
     }
 
+    fn is_local(&self) -> bool {
+        true
+    }
+
     fn home_access(&self) -> Option<&dyn HomeAccess> {
         Some(self)
     }

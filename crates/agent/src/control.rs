@@ -69,6 +69,14 @@ pub struct InitialState {
     pub parallel: Option<NonZeroUsize>,
 }
 
+/// Extent of a shutdown.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Shutdown {
+    /// Sessions keep running.
+    Agent,
+    Machine,
+}
+
 /// State machine of the session with the control plane.
 #[derive(Debug)]
 pub struct Controller {
@@ -82,7 +90,7 @@ pub struct Controller {
     connection: Liveness,
     welcomed: bool,
     /// Set before the agent exits. No command starts after that.
-    shutting_down: bool,
+    shutdown: Option<Shutdown>,
     runs: RunTable,
     inventory: SessionInventory,
     /// Reason why this machine cannot start sessions.
@@ -107,7 +115,7 @@ impl Controller {
             granted: None,
             connection: Liveness::Disconnected,
             welcomed: false,
-            shutting_down: false,
+            shutdown: None,
             runs: RunTable::new(known.parallel.map_or(MAX_PARALLEL, NonZeroUsize::get)),
             inventory: SessionInventory::default(),
             problem: None,
@@ -254,6 +262,10 @@ impl Controller {
         exit: Exit,
         last_output: Option<String>,
     ) {
+        // The program has not failed. After the boot it counts as missing, and starts again.
+        if self.shutdown == Some(Shutdown::Machine) {
+            return;
+        }
         let keep = self.tracks_exits();
         self.inventory
             .record_exit(session, start_id, (exit, last_output), keep);
@@ -351,7 +363,7 @@ impl Controller {
         details: String,
     ) -> Option<SessionRef> {
         let busy = self.runs.running_for(&session).is_some() || self.runs.halting.contains(&session);
-        if busy || self.shutting_down || !self.may_act(now) || self.has_exited(&session, start_id) {
+        if busy || self.shutdown.is_some() || !self.may_act(now) || self.has_exited(&session, start_id) {
             return None;
         }
         self.runs.halting.insert(session.clone());
@@ -449,10 +461,19 @@ impl Controller {
     /// Stops starting commands, because the agent is about to exit. The control plane delivers queued
     /// commands again.
     pub fn prepare_shutdown(&mut self) {
-        self.shutting_down = true;
+        self.shutdown.get_or_insert(Shutdown::Agent);
         self.runs.drop_queued();
         if let Some(leadership) = &mut self.leadership {
             leadership.prepare_shutdown();
+        }
+    }
+
+    /// Like [`Controller::prepare_shutdown`], and tells the control plane that the machine shuts down.
+    pub fn announce_machine_shutdown(&mut self) {
+        self.shutdown = Some(Shutdown::Machine);
+        self.prepare_shutdown();
+        if self.is_up() {
+            self.heartbeat();
         }
     }
 
@@ -638,7 +659,7 @@ impl Controller {
     }
 
     fn handle_command(&mut self, now: Millis, command: CommandFrame) {
-        if !self.leads() || self.shutting_down {
+        if !self.leads() || self.shutdown.is_some() {
             tracing::debug!(command = %command.command_id, "ignored command: not leading or shutting down");
             return;
         }
@@ -689,7 +710,7 @@ impl Controller {
 
     /// Starts queued commands, oldest first, except for sessions with a running command.
     fn start_queued(&mut self, now: Millis) {
-        if !self.may_act(now) || self.shutting_down {
+        if !self.may_act(now) || self.shutdown.is_some() {
             return;
         }
         while let Some(command) = self.runs.start_next(|command| self.inventory.is_blocked(command)) {
@@ -743,6 +764,7 @@ impl Controller {
             problem: self.problem.clone().or_else(|| self.shortage.clone()),
             low_on_disk: self.problem.is_none() && self.shortage.is_some(),
             disk: self.disk,
+            shutting_down: self.shutdown == Some(Shutdown::Machine),
         }));
         self.effects.push_back(Effect::Ping);
     }

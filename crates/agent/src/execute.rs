@@ -43,7 +43,7 @@ use crate::logs::SessionLogs;
 use crate::saves::Saves;
 use regent_runtime::fence::{Fence, FenceError};
 use regent_runtime::saved_logs::SavedLogs;
-use regent_runtime::{Exit, Observed, Runtime, RuntimeError, SessionRef, run_blocking};
+use regent_runtime::{Exit, FULL_GRACE, Observed, Runtime, RuntimeError, SessionRef, run_blocking};
 
 /// Maximum duration of an action, also if the control plane sets no deadline. Later commands for the session
 /// wait for it, and an engine may never answer.
@@ -326,6 +326,14 @@ impl Executor {
                 tracing::warn!(session = %session.session, error = error_chain(&error), "failed to remove remains of exited session");
             }
         }
+    }
+
+    /// Stops a session with its whole grace period, and keeps its log. Needs no lease, because the machine is about to end it.
+    pub(crate) async fn stop_with_machine(&self, session: &SessionRef) -> Result<(), RuntimeError> {
+        let stop = self.runtime.stop(session, FULL_GRACE);
+        self.logs
+            .save_during(&session.session, session.start_id, stop)
+            .await
     }
 
     /// Ends the program of a session that is unhealthy or too large. Needs no journal entry, because no command requested it.

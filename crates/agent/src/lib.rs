@@ -27,6 +27,7 @@ pub mod fuzzing;
 mod health;
 mod host_lease;
 mod logs;
+mod machine_shutdown;
 mod memory_limit;
 mod options;
 mod saves;

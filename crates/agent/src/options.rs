@@ -11,6 +11,7 @@ use regent_types::agent::Capacity;
 use regent_types::cidr::Cidr;
 use regent_types::frame::ReleaseOnDisconnect;
 use regent_types::{AgentId, Cpu, LeaseName, Memory, ReplicaName};
+use tokio_util::sync::CancellationToken;
 
 use crate::control::leadership::Candidacy;
 use crate::memory_limit::memory_limit;
@@ -66,6 +67,8 @@ pub struct Options {
     /// Stops all sessions when the agent exits, as `regent dev` does. Otherwise they keep running and the
     /// next start adopts them.
     pub stop_sessions_on_exit: bool,
+    /// Cancel this when the machine shuts down. The agent then stops its sessions, saves their homes, and exits.
+    pub machine_shutdown: CancellationToken,
 }
 
 impl Options {
@@ -90,6 +93,7 @@ impl Options {
             allowed_networks: Vec::new(),
             parallel: None,
             stop_sessions_on_exit: false,
+            machine_shutdown: CancellationToken::new(),
         }
     }
 

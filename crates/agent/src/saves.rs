@@ -25,10 +25,13 @@ use regent_runtime::{Runtime, RuntimeError, StartSpec};
 use regent_types::save::{ConnectionKey, HomeWork};
 use regent_types::{AgentId, FencingToken, HomeId, Revision, UserName};
 use tokio::sync::{Semaphore, watch};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
 
+use self::helper::Uploads;
+use self::jobs::Ran;
 use self::notes::Notes;
 use crate::options::Options;
 
@@ -39,6 +42,10 @@ const MAX_JOBS_EACH: usize = 2;
 const REQUEST_TIMEOUT: Duration = Duration::from_mins(1);
 /// Delay before a due job that could not begin is requested again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Attempts of the save before a shutdown. The first can conflict with the commit of an interrupted job.
+const LAST_SAVE_ATTEMPTS: usize = 3;
+/// Time for which a shutdown waits for the control plane.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Workers that save and restore the homes of one agent.
 pub(crate) struct Saves {
@@ -56,6 +63,8 @@ pub(crate) struct Saves {
     notes: Notes,
     /// Lets restores that have lacked room run one at a time. Two that fit only alone would otherwise both fail again.
     cramped: tokio::sync::Mutex<()>,
+    /// Cancelled once no more workers may start.
+    closed: CancellationToken,
     workers: Mutex<BTreeMap<HomeId, Worker>>,
     slots: Mutex<BTreeMap<SlotKey, Weak<Semaphore>>>,
 }
@@ -93,6 +102,7 @@ impl Saves {
             key: Mutex::default(),
             notes: Notes::new(&options.data),
             cramped: tokio::sync::Mutex::default(),
+            closed: CancellationToken::new(),
             workers: Mutex::default(),
             slots: Mutex::default(),
         }))
@@ -134,6 +144,43 @@ impl Saves {
             () = ended => {}
         }
         self.workers.lock().clear();
+    }
+
+    /// Ends all workers, and saves each of their homes once more. Gives up if this process does not lead.
+    pub(crate) async fn save_all(&self) {
+        self.closed.cancel();
+        let workers = std::mem::take(&mut *self.workers.lock());
+        let saves = workers.into_values().map(|(work, task)| async move {
+            task.abort();
+            drop(task.await);
+            let mut work = work.borrow().clone();
+            // Asks for a save although none is due. A job that is due comes first anyway.
+            work.due = None;
+            work.start_id = None;
+            let _slot = self.slot(Lane::Awaited, &work.user).await;
+            let mut uploads = Uploads::default();
+            for _ in 0..LAST_SAVE_ATTEMPTS {
+                if self.run_job(&work, true, &mut uploads).await == Ran::Done {
+                    return;
+                }
+                sleep(RETRY_INTERVAL).await;
+            }
+            tracing::warn!(home = %work.home_id, "failed to save the home; its files stay on this machine");
+        });
+        tokio::select! {
+            _ = futures::future::join_all(saves) => {}
+            () = self.lost_lead() => tracing::info!("not leading; making no last saves"),
+        }
+    }
+
+    /// Returns once this process has not led for longer than a reconnect takes.
+    async fn lost_lead(&self) {
+        let mut leading = self.leading.subscribe();
+        while leading.wait_for(Option::is_none).await.is_ok()
+            && timeout(RECONNECT_TIMEOUT, leading.wait_for(Option::is_some))
+                .await
+                .is_ok()
+        {}
     }
 
     /// Fails if the home of a start is only partly restored, was deleted outside of Regent, or is older than `origin`.
@@ -180,6 +227,9 @@ impl Saves {
     /// Updates the workers. Those of homes that have left the list end, together with their jobs.
     fn assign(self: &Arc<Self>, list: Vec<HomeWork>) {
         let mut workers = self.workers.lock();
+        if self.closed.is_cancelled() {
+            return;
+        }
         let mut old = std::mem::take(&mut *workers);
         for work in list {
             let worker = old.remove(&work.home_id).unwrap_or_else(|| {

@@ -40,6 +40,7 @@ use crate::execute::{Executor, Recovered, Takeover};
 use crate::finding::{Finding, Report};
 use crate::health::HealthChecks;
 use crate::host_lease::HostLease;
+use crate::machine_shutdown;
 use crate::options::Options;
 use crate::saves::Saves;
 use crate::self_check::{self, Checked};
@@ -281,6 +282,8 @@ impl AgentService {
 
     async fn serve(&mut self, shutdown: &CancellationToken) -> Result<(), Error> {
         self.attempt = Some(self.connect_after(Duration::ZERO));
+        let machine_shutdown = self.options.machine_shutdown.clone();
+        let mut is_announced = false;
         loop {
             // Tokio's timers stop during suspend, but the session's clock does not. Timers may therefore fire
             // late after a resume. Each check reads the clock again.
@@ -290,6 +293,10 @@ impl AgentService {
             });
             tokio::select! {
                 biased;
+                () = machine_shutdown.cancelled(), if !is_announced => {
+                    is_announced = true;
+                    self.stop_with_machine(shutdown.clone());
+                }
                 () = shutdown.cancelled(), if self.shutdown_deadline.is_none() => {
                     self.shutdown_deadline = Some(Instant::now() + SHUTDOWN_TIMEOUT);
                     self.session.prepare_shutdown();
@@ -322,6 +329,23 @@ impl AgentService {
                 return Ok(());
             }
         }
+    }
+
+    /// Stops the sessions of this machine in the background, and then the agent.
+    fn stop_with_machine(&mut self, exit: CancellationToken) {
+        if !self.runtime.is_local() {
+            return exit.cancel();
+        }
+        self.session.announce_machine_shutdown();
+        // The stops would make them fail. Without an outcome, they are delivered again after the boot.
+        self.cancel_commands.cancel();
+        let executor = self.executor.clone();
+        let runtime = self.runtime.clone();
+        let data = self.options.data.clone();
+        self.spawn(async move {
+            machine_shutdown::run(&executor, &*runtime, &data).await;
+            exit.cancel();
+        });
     }
 
     /// Releases the lease, so that the next replica does not have to wait for its expiry.

@@ -1,4 +1,5 @@
-//! `regent agent run`: runs one replica of an agent until it receives a shutdown signal. Its sessions continue to run.
+//! `regent agent run`: runs one replica of an agent until it receives a shutdown signal. Its sessions continue to run, unless
+//! SIGUSR1 says that the machine shuts down.
 
 pub(crate) mod config;
 mod join;
@@ -13,6 +14,7 @@ use regent_agent::{HOST_TIMEOUT, LEASE_TTL, Options, machine_capacity};
 use regent_types::agent::Capacity;
 use regent_types::duration::HumanDuration;
 use regent_types::lease::{MAX_TTL_MS, MIN_TTL_DEV_MS};
+use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use crate::global_options::trust;
@@ -32,6 +34,7 @@ const MAX_HOME_STORAGE_BYTES: usize = 64;
 pub(crate) async fn run(config: AgentConfig) -> anyhow::Result<ExitCode> {
     crate::server::raise_open_file_limit();
     let mut shutdown = ShutdownSignals::new()?;
+    let mut machine_signal = signal(SignalKind::user_defined1())?;
     let lifeline = Lifeline::parse(config.lifeline.as_deref())?;
     // Exchanging a join token waits until the cluster can be reached.
     let options = tokio::select! {
@@ -41,8 +44,12 @@ pub(crate) async fn run(config: AgentConfig) -> anyhow::Result<ExitCode> {
     };
     let runtime = runtimes::open(&config, &options.agent_id, &options.data, lifeline).await?;
     let stop = CancellationToken::new();
+    let machine_shutdown = options.machine_shutdown.clone();
     let mut agent = std::pin::pin!(regent_agent::run(options, runtime, stop.clone()));
     tokio::select! {
+        // SIGTERM follows SIGUSR1 closely.
+        biased;
+        _ = machine_signal.recv() => machine_shutdown.cancel(),
         result = &mut agent => return result.map(|()| ExitCode::SUCCESS).context("the agent stopped"),
         () = shutdown.received() => stop.cancel(),
         () = lifeline.ended() => match config.runtime.unwrap_or_default() {
@@ -129,6 +136,7 @@ async fn options(config: &AgentConfig) -> anyhow::Result<Options> {
         allowed_networks: config.allow_network.clone(),
         disk_reserve: config.disk_reserve.map(|size| size.0),
         parallel: config.parallel,
+        machine_shutdown: CancellationToken::new(),
         stop_sessions_on_exit: config.lifeline.is_some()
             && config.runtime.unwrap_or_default() != RuntimeKind::Process,
     })

@@ -248,6 +248,11 @@ pub trait Runtime: Send + Sync + 'static {
         false
     }
 
+    /// Returns whether the sessions run on the agent's machine, and so end with it.
+    fn is_local(&self) -> bool {
+        false
+    }
+
     /// Returns the deadlines that the watchdogs of exclusive sessions read, or `None` if this runtime cannot run such sessions.
     fn deadlines(&self) -> Option<&Deadlines> {
         None

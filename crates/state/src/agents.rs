@@ -192,7 +192,11 @@ fn describe(mut agent: Agent, op: &RegisterAgent, by_operator: bool) -> Agent {
         agent.metadata.clone_from(&op.metadata);
     }
     if takes(false, op.optional == AgentFields::default()) {
-        agent.optional.clone_from(&op.optional);
+        // An agent registers before it connects, and its sessions must not move in between.
+        agent.optional = AgentFields {
+            is_shutting_down: agent.optional.is_shutting_down,
+            ..op.optional.clone()
+        };
     }
     agent
 }
@@ -319,6 +323,7 @@ pub(crate) fn connected(txn: &mut Txn<'_>, op: &AgentConnected) -> Applied {
     if let Some(token) = token {
         agent.boot_id.clone_from(&op.boot_id);
         agent.is_silent = false;
+        agent.optional.is_shutting_down = None;
         agent.leader = Some((op.replica.clone(), token));
         agent.offline_reason.clear();
     }
@@ -563,7 +568,11 @@ pub(crate) fn host_leases_expired(txn: &mut Txn<'_>, expired: &[(AgentId, bool)]
     }
     for (id, has_failed) in expired {
         hosts::complete_stops(txn, id);
-        let may_leave = *has_failed && !txn.state().replacement_is_paused();
+        let is_announced = txn
+            .state()
+            .agent(id)
+            .is_some_and(|agent| agent.is_shutting_down());
+        let may_leave = *has_failed && !is_announced && !txn.state().replacement_is_paused();
         hosts::place_exclusive(txn, id, may_leave);
     }
 }
@@ -616,6 +625,14 @@ pub(crate) fn health(
     agent.optional.is_low_on_disk = is_low_on_disk.then_some(true);
     let reason = problem.map_or("it can start sessions again", |_| "it cannot start sessions");
     txn.put_with_reason(EventKind::AgentUpdated, agent, reason);
+    Ok(Outcome::Done)
+}
+
+/// Lets the sessions of an agent wait for the reboot of its machine. Its next leading connection ends that.
+pub(crate) fn shutting_down(txn: &mut Txn<'_>, id: &AgentId, epoch: Epoch) -> Applied {
+    let mut agent = find_led_by(txn, id, epoch)?;
+    agent.optional.is_shutting_down = Some(true);
+    txn.put_with_reason(EventKind::AgentUpdated, agent, "its machine is shutting down");
     Ok(Outcome::Done)
 }
 

@@ -407,6 +407,8 @@ pub enum Operation {
     StoreRead(StoreId),
     /// Ends the wait for a store that is lost.
     GiveUpStore(StoreId),
+    /// Records that the machine of an agent shuts down. Contains the epoch of its leading connection.
+    AgentShuttingDown(AgentId, Epoch),
 }
 
 impl Operation {
@@ -505,6 +507,7 @@ impl Operation {
             Self::AdoptManifest(manifest) => sessions::homes::adopt_manifest(txn, manifest),
             Self::StoreRead(store) => homes::saves::stores::awaited::read(txn, store),
             Self::GiveUpStore(store) => homes::saves::stores::awaited::give_up(txn, store),
+            Self::AgentShuttingDown(agent, epoch) => agents::shutting_down(txn, agent, *epoch),
             Self::ReviewHome(id) => sessions::transfers::review(txn, *id),
             Self::RequestSave(path, request) => sessions::homes::request_save(txn, path, request),
             Self::ReportMirror(op) => homes::saves::stores::mirrors::report(txn, op),
@@ -648,6 +651,7 @@ impl Operation {
             | Self::AdoptManifest(_)
             | Self::StoreRead(_)
             | Self::GiveUpStore(_)
+            | Self::AgentShuttingDown(..)
             | Self::UndeleteHome(..)
             | Self::ReviewRepositories(_)
             | Self::RetireMember { .. }

@@ -180,6 +180,9 @@ pub struct Heartbeat {
     /// `true` if the problem is only that little disk space is left. Sessions whose files are there can then start.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub low_on_disk: bool,
+    /// `true` if its machine is shutting down. Its sessions then wait ten minutes for it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shutting_down: bool,
     /// Use of its disk, for metrics.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk: Option<DiskReport>,

@@ -9,7 +9,7 @@ use regent_types::lease::MAX_TTL_MS;
 use regent_types::{AgentId, Epoch, FencingToken, NodeId, ReplicaName, Revision, TokenId};
 
 use crate::level::FIRST_LEVEL;
-use crate::limits::{DEFAULT_HOST_TIMEOUT_MS, MIN_HOST_TIMEOUT_MS};
+use crate::limits::{DEFAULT_HOST_TIMEOUT_MS, MIN_HOST_TIMEOUT_MS, SHUTDOWN_WAIT_MS};
 use crate::record::Audience;
 use crate::store::optional::optional_fields;
 use crate::store::record::Record;
@@ -112,7 +112,15 @@ impl Agent {
 
     /// Returns the earliest time at which its movable sessions are replaced.
     pub(crate) fn host_lost_at(&self) -> Option<Timestamp> {
-        (!self.is_online() && !self.is_lost).then(|| self.offline_since.plus(self.host_timeout()))
+        if self.is_online() || self.is_lost {
+            return None;
+        }
+        let reboot = if self.is_shutting_down() {
+            SHUTDOWN_WAIT_MS
+        } else {
+            0
+        };
+        Some(self.offline_since.plus(self.host_timeout().max(reboot)))
     }
 
     /// Returns true if it can save and restore a home. A move must never touch the persistent homes of a shared storage.

@@ -528,6 +528,9 @@ fn has_leader(state: &State, agent: &Agent) -> bool {
 
 /// Returns why the agent is unsuitable, apart from its capacity. The most fundamental reason comes first.
 fn unsuitability<'a>(state: &State, agent: &'a Agent, wanted: &'a Placement) -> Option<Obstacle<'a>> {
+    if agent.is_shutting_down() {
+        return Some(Obstacle::Offline("its machine was shut down"));
+    }
     if agent.connections.is_empty() {
         return Some(Obstacle::Offline(&agent.offline_reason));
     }

@@ -157,6 +157,7 @@ fn name(request: &Request) -> &'static str {
         Op::AdoptManifest(_) => "AdoptManifest",
         Op::StoreRead(_) => "StoreRead",
         Op::GiveUpStore(_) => "GiveUpStore",
+        Op::AgentShuttingDown(..) => "AgentShuttingDown",
         Op::Prune => "Prune",
         Op::Campaign(_) => "Campaign",
         Op::Withdraw { .. } => "Withdraw",
@@ -199,7 +200,7 @@ fn name(request: &Request) -> &'static str {
 }
 
 /// Number of operations in [`name`].
-const VARIANTS: usize = 83;
+const VARIANTS: usize = 84;
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {

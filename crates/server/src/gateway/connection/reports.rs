@@ -249,6 +249,12 @@ impl Connection {
     fn on_health(&mut self, heartbeat: Heartbeat, epoch: Epoch, state: &State) {
         let (agent, problem) = (self.params.agent.clone(), heartbeat.problem.map(limits::cut));
         self.effects.extend(heartbeat.disk.map(Effect::RecordDisk));
+        if heartbeat.shutting_down && state.agent(&agent).is_some_and(|known| !known.is_shutting_down()) {
+            self.report(
+                ReportSubject::Agent,
+                Operation::AgentShuttingDown(agent.clone(), epoch),
+            );
+        }
         if state
             .agent(&agent)
             .is_some_and(|known| known.optional.problem != problem)

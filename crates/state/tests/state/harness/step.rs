@@ -1111,6 +1111,10 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
             )
         }
         "move" => (Operation::MoveSession(action()), true),
+        "shutting-down" => {
+            let agent = agent(step.arg(0));
+            (Operation::AgentShuttingDown(agent.clone(), leading(&agent)), true)
+        }
         "store-read" => (Operation::StoreRead(step.arg(0).parse().unwrap()), true),
         "give-up-store" => (Operation::GiveUpStore(step.arg(0).parse().unwrap()), false),
         "adopt-tombstone" => {
