@@ -22,6 +22,8 @@ use regent_types::image::ImageReference;
 use regent_types::{ClusterId, FencingToken};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::broadcast;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::exit_tracker::ExitTracker;
 use crate::names::Scope;
@@ -53,6 +55,9 @@ pub(crate) struct Backend {
     pub(crate) connecting: Mutex<Vec<Weak<str>>>,
     /// The test of isolation was requested, and has not passed yet. Locked during the test.
     pub(crate) is_probe_due: tokio::sync::Mutex<bool>,
+    pub(crate) rule_keeper: Mutex<Option<RuleKeeper>>,
+    /// Time and error of the last test that a check of the machine has run in vain.
+    pub(crate) failed_probe: Mutex<Option<(Instant, String)>>,
     /// Result of `Tool::Limits`.
     pub(crate) default_limits: tokio::sync::OnceCell<[Option<i64>; 3]>,
     /// The agent is exiting. Each creation of a container holds this for reading.
@@ -81,6 +86,8 @@ impl Backend {
             connecting: Mutex::default(),
             is_probe_due: tokio::sync::Mutex::default(),
             default_limits: tokio::sync::OnceCell::new(),
+            rule_keeper: Mutex::default(),
+            failed_probe: Mutex::default(),
             is_closed: Arc::default(),
             freezes: Mutex::default(),
             relays: Mutex::default(),
@@ -149,6 +156,13 @@ impl Backend {
         })?;
         Ok(())
     }
+}
+
+/// The running tool that restores the agent's firewall rule. Dropping this ends it.
+pub(crate) struct RuleKeeper {
+    /// Cancelled once it has missed the rule, or has ended.
+    pub(crate) disturbed: CancellationToken,
+    pub(crate) _task: AbortOnDropHandle<()>,
 }
 
 /// Properties of the engine that affect container configuration.

@@ -3,6 +3,9 @@
 //! While Docker 20.10 creates any network, its firewall is briefly open. So the agent also adds a rule of its own for the networks
 //! of users. That rule does not apply to the networks of the test.
 //!
+//! A reload of the firewall can remove that rule and those of the engine. A tool that keeps running restores the rule, and the test is
+//! repeated. Only a restart of the engine restores its own rules, so the agent is unhealthy until then.
+//!
 //! An engine with a full disk cannot run the test, but its agent must still delete sessions. So the agent then starts, and
 //! repeats the test. The same applies if it cannot add the rule.
 //!
@@ -10,6 +13,7 @@
 
 use std::fs::File;
 use std::io;
+use std::time::{Duration, Instant};
 
 use bollard::errors::Error;
 use bollard::models::{Ipam, IpamConfig, NetworkCreateRequest, NetworkDisconnectRequest};
@@ -23,23 +27,60 @@ use crate::tools::Tool;
 const SUBNETS: u8 = 16;
 /// Number of failed tests that show the fault. A single one may have met the creation of a network.
 const ATTEMPTS: u8 = 3;
+/// Interval between the tests of an unhealthy agent. Each starts several containers.
+const RETRY_INTERVAL: Duration = Duration::from_secs(15);
 
 impl Backend {
+    /// Like [`Backend::require_isolation`], but repeats a failed test only after [`RETRY_INTERVAL`].
+    pub(crate) async fn check_isolation(&self) -> Result<(), RuntimeError> {
+        let recent = self
+            .failed_probe
+            .lock()
+            .clone()
+            .filter(|(at, _)| at.elapsed() < RETRY_INTERVAL);
+        let error = if let Some((_, error)) = recent {
+            error
+        } else {
+            let Err(error) = self.require_isolation().await else {
+                return Ok(());
+            };
+            let cause = std::error::Error::source(&error)
+                .map(ToString::to_string)
+                .unwrap_or_default();
+            let error = format!("{error}: {cause}");
+            *self.failed_probe.lock() = Some((Instant::now(), error.clone()));
+            error
+        };
+        Err(RuntimeError::Engine {
+            what: "the test of the firewall has failed".to_owned(),
+            retryable: true,
+            source: error.into(),
+        })
+    }
+
     /// Runs the test if it is due. The error is retryable unless the test has shown the fault.
     pub(crate) async fn require_isolation(&self) -> Result<(), RuntimeError> {
         let mut is_due = self.is_probe_due.lock().await;
+        *is_due |= self
+            .rule_keeper
+            .lock()
+            .as_ref()
+            .is_some_and(|keeper| keeper.disturbed.is_cancelled());
         for _ in 0..ATTEMPTS {
-            *is_due = *is_due
-                && Box::pin(self.probe()).await.map_err(engine_error(
-                    "the agent cannot separate the networks of users, so only `network: none` works until its operator repairs that",
-                ))?;
+            if !*is_due {
+                break;
+            }
+            let failed = engine_error(
+                "the agent cannot separate the networks of users; if the firewall was reloaded, restart Docker",
+            );
+            *is_due = Box::pin(self.probe()).await.map_err(failed)?;
         }
         if *is_due {
             return Err(RuntimeError::Engine {
                 what: "the Docker engine does not separate networks, so users would reach each other"
                     .to_owned(),
                 retryable: false,
-                source: "restart the engine with its firewall, that is without --iptables=false".into(),
+                source: "restart Docker with its firewall, that is without --iptables=false".into(),
             });
         }
         Ok(())
@@ -54,7 +95,8 @@ impl Backend {
             run_blocking(move || File::create(path).and_then(|file| file.lock().map(|()| file))).await?;
         let names = ["server", "client"].map(|side| format!("regent-probe.{id}.{side}"));
         let test = async {
-            self.run_tool::<()>(&Tool::Separate, "host").await?;
+            let keeper = self.run_tool::<()>(&Tool::Separate, "host").await?.watch();
+            *self.rule_keeper.lock() = Some(keeper);
             for name in &names {
                 self.remove_probe_network(name).await?;
                 self.create_probe_network(name).await?;

@@ -191,6 +191,10 @@ impl Runtime for DockerRuntime {
         Some(&self.backend.engine_info.deadlines.as_ref()?.deadlines)
     }
 
+    fn check(&self, _: bool) -> BoxFuture<'_, Result<(), RuntimeError>> {
+        Box::pin(self.backend.check_isolation())
+    }
+
     fn set_cluster(&self, cluster: &ClusterId) {
         self.backend.join(cluster);
     }
@@ -234,6 +238,8 @@ impl Runtime for DockerRuntime {
                 }
             }
             self.backend.try_remove_unused_networks(token).await?;
+            // Its end would cause another test.
+            self.backend.rule_keeper.lock().take();
             let helpers = self.backend.transient_containers(None).await;
             for id in helpers.map_err(engine_error("cannot list the helpers"))? {
                 self.backend

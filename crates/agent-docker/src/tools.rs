@@ -1,7 +1,7 @@
 //! Small programs that the agent runs in containers of their own, because it may not be on the engine's machine.
 //!
 //! A tool gets its task as an argument, prints one line of JSON, and exits when its input ends. The engine then removes it.
-//! Only [`Tool::Forget`] has a second step.
+//! Only [`Tool::Forget`] and [`Tool::Separate`] have a second step.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -19,15 +19,19 @@ use rustix::process::{Resource, Signal, getrlimit};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
-use crate::backend::{Backend, CALL_TIMEOUT};
+use crate::backend::{Backend, CALL_TIMEOUT, RuleKeeper};
 use crate::names::{BRIDGE_PREFIX, REGENT_PATH, RELAY_FOLDER};
 
 /// Port of [`Tool::Listen`].
 const PORT: u16 = 8080;
 /// Timeout of [`Tool::Connect`]. The kernel accepts a connection on the same machine within microseconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
+/// Longest time for which the rule of [`Tool::Separate`] is missing.
+const RULE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Tool {
@@ -39,7 +43,7 @@ pub(crate) enum Tool {
     Filter(Vec<Rule>, ConnectionLimit, Cidr),
     /// Lists the tracked connections of this subnet. [`Answer::forget`] then deletes them.
     Forget(Cidr),
-    /// Adds the rule that separates the networks of users to the machine.
+    /// Adds the rule that separates the networks of users to the machine. If the rule disappears, adds it again and prints another line.
     Separate,
     /// Keeps the files that all sessions mount open. The kernel then grants no lease on them, which would block the next open.
     Hold,
@@ -68,6 +72,22 @@ pub(crate) struct Answer<T> {
 }
 
 impl Answer<()> {
+    /// Keeps [`Tool::Separate`] running until the result is dropped.
+    pub(crate) fn watch(mut self) -> RuleKeeper {
+        let disturbed = CancellationToken::new();
+        let notice = disturbed.clone();
+        let task = tokio::spawn(async move {
+            while self.pipe.read_u8().await.is_ok() {
+                notice.cancel();
+            }
+            notice.cancel();
+        });
+        RuleKeeper {
+            disturbed,
+            _task: AbortOnDropHandle::new(task),
+        }
+    }
+
     /// Deletes the connections that [`Tool::Forget`] has listed, except those of the `kept` addresses.
     pub(crate) async fn forget(mut self, kept: &[IpAddr]) -> Result<(), Error> {
         self.pipe
@@ -166,7 +186,11 @@ fn answer(tool: Tool) -> io::Result<Value> {
             io::stdin().read_line(&mut kept)?;
             json!(connections.forget(&serde_json::from_str::<Vec<_>>(&kept)?)?)
         }
-        Tool::Separate => json!(firewall::separate_bridges(BRIDGE_PREFIX)?),
+        Tool::Separate => {
+            firewall::separate_bridges(BRIDGE_PREFIX)?;
+            std::thread::spawn(keep_separate);
+            Value::Null
+        }
         Tool::Hold => {
             let files = fs::read_dir(RELAY_FOLDER)?.map(|entry| fs::File::open(entry?.path()));
             json!(files.collect::<io::Result<Vec<_>>>().map(std::mem::forget)?)
@@ -177,6 +201,16 @@ fn answer(tool: Tool) -> io::Result<Value> {
         }
         Tool::Kill(container) => json!(kill_processes(&container)?),
     })
+}
+
+/// Runs until the agent no longer reads.
+fn keep_separate() -> io::Result<()> {
+    loop {
+        std::thread::sleep(RULE_CHECK_INTERVAL);
+        if !firewall::are_bridges_separate().unwrap_or(false) {
+            print(firewall::separate_bridges(BRIDGE_PREFIX).map(|()| Value::Null))?;
+        }
+    }
 }
 
 fn kill_processes(container: &str) -> io::Result<()> {

@@ -114,6 +114,11 @@ pub fn separate_bridges(prefix: &'static str) -> io::Result<()> {
     commit(&[(Chain::Arriving, vec![Step::IsBetween(prefix), Step::Drop])]).map(drop)
 }
 
+/// Returns false if the table of [`separate_bridges`] is missing, as after a reload of the firewall.
+pub fn are_bridges_separate() -> io::Result<bool> {
+    nftables::has_table()
+}
+
 fn commit(rules: &[(Chain, Vec<Step>)]) -> io::Result<OwnedFd> {
     nftables::replace(rules).map_err(|error| {
         let advice = if error.kind() == io::ErrorKind::PermissionDenied {

@@ -150,7 +150,7 @@ async fn no_session_gets_a_network_without_the_agents_rule() {
     ] {
         let text = format!("{refused:?}");
         assert!(
-            text.contains("nftables") && text.contains("network: none"),
+            text.contains("nftables") && text.contains("cannot separate"),
             "{text}"
         );
     }

@@ -17,9 +17,11 @@ const TABLE: &[u8] = b"regent\0";
 /// Size of `struct nlmsghdr`.
 pub(super) const HEADER_BYTES: usize = 16;
 // Types of messages.
+const ERROR: u16 = 2;
 const BATCH_BEGIN: u16 = 16;
 const BATCH_END: u16 = 17;
 const NEW_TABLE: u16 = 0xa00;
+const GET_TABLE: u16 = 0xa01;
 const NEW_CHAIN: u16 = 0xa03;
 const NEW_RULE: u16 = 0xa06;
 const DELETE_RULES: u16 = 0xa08;
@@ -147,13 +149,28 @@ pub(super) fn replace(rules: &[(Chain, Vec<Step>)]) -> io::Result<OwnedFd> {
     // The kernel reports errors first. So this acknowledgement is the first reply only after a success.
     batch.extend([message(NEW_TABLE, ACK, &[table()]), message(BATCH_END, 0, &[])].concat());
     let socket = socket()?;
-    rustix::net::send(&socket, &batch, SendFlags::empty())?;
+    request(&socket, &batch)?;
+    Ok(socket)
+}
+
+/// Returns whether Regent's table exists.
+pub(super) fn has_table() -> io::Result<bool> {
+    match request(&socket()?, &message(GET_TABLE, 0, &[attribute(1, TABLE)])) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        answered => answered.map(|()| true),
+    }
+}
+
+/// Sends messages, and fails if the first reply is an error.
+fn request(socket: &OwnedFd, messages: &[u8]) -> io::Result<()> {
+    rustix::net::send(socket, messages, SendFlags::empty())?;
     let mut reply = [0; HEADER_BYTES + 4];
-    rustix::net::recv(&socket, &mut reply, RecvFlags::DONTWAIT)?;
+    rustix::net::recv(socket, &mut reply, RecvFlags::DONTWAIT)?;
+    let kind = u16::from_ne_bytes([reply[4], reply[5]]);
     let [.., a, b, c, d] = reply;
     match i32::from_ne_bytes([a, b, c, d]) {
-        0 => Ok(socket),
-        errno => Err(io::Error::from_raw_os_error(-errno)),
+        errno if kind == ERROR && errno != 0 => Err(io::Error::from_raw_os_error(-errno)),
+        _ => Ok(()),
     }
 }
 
