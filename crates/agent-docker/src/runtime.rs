@@ -64,6 +64,7 @@ impl DockerRuntime {
             .info()
             .await
             .map_err(|source| connect_error(&options.host, source))?;
+        require_supported(&docker, &options.host).await?;
         let fence = {
             let data = options.data.clone();
             tokio::task::spawn_blocking(move || Fence::open(&data)).await
@@ -133,6 +134,27 @@ impl DockerRuntime {
             }
         })
     }
+}
+
+/// Refuses engines that have Docker's API, but cannot run sessions.
+async fn require_supported(docker: &Docker, host: &str) -> Result<(), RuntimeError> {
+    let version = docker
+        .version()
+        .await
+        .map_err(|source| connect_error(host, source))?;
+    let mut components = version.components.iter().flatten();
+    let why = if components.any(|component| component.name.starts_with("Podman")) {
+        "it is Podman, which sets up networks differently"
+    } else if version.os.is_some_and(|os| os != "linux") {
+        "it does not run Linux containers"
+    } else {
+        return Ok(());
+    };
+    Err(RuntimeError::Engine {
+        what: format!("the engine at {host} cannot run sessions"),
+        retryable: false,
+        source: format!("{why}; use Docker Engine, or `--runtime process --isolation sandbox`").into(),
+    })
 }
 
 fn dial(host: &str) -> Result<Docker, bollard::errors::Error> {
