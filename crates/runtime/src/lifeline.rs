@@ -72,6 +72,8 @@ impl ProcessId {
             Ok(pidfd) => Some(pidfd),
             Err(rustix::io::Errno::SRCH) => return Ok(None),
             Err(rustix::io::Errno::NOSYS) => None,
+            // Kernels differ in their error for a pid that names only a process group or a thread.
+            Err(_) if !self.check()? => return Ok(None),
             Err(errno) => return Err(errno.into()),
         };
         // Comparing the start time now proves that the pidfd refers to the right process.
