@@ -41,6 +41,7 @@ pub(crate) async fn share_deadlines(
         return Err(io::Error::other("the Docker engine has no init"));
     }
     let data = data.to_owned();
+    regent_runtime::deadlines::require_machine_clock()?;
     let deadlines = run_blocking(move || Deadlines::create(data.canonicalize()?.join("deadlines"))).await?;
     let source = match path_outside_of_own_container(docker, deadlines.folder()).await? {
         Some(path) => path,

@@ -140,6 +140,7 @@ impl Watchdog {
         set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
         set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?;
         let token = FencingToken(token.parse().map_err(io::Error::other)?);
+        regent_runtime::deadlines::require_machine_clock()?;
         let deadlines = Deadlines::open(folder.to_owned())?;
         let invalid = || {
             io::Error::other(format!(

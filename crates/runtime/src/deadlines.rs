@@ -27,6 +27,28 @@ pub fn now() -> u64 {
     now.tv_sec.unsigned_abs() * 1_000 + now.tv_nsec.unsigned_abs() / 1_000_000
 }
 
+/// Fails if a time namespace shifts the boot clock of this process. Its deadlines would then differ from those of the machine.
+pub fn require_machine_clock() -> io::Result<()> {
+    let offsets = match fs::read_to_string("/proc/self/timens_offsets") {
+        // This kernel has no time namespaces.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        read => read?,
+    };
+    // Linux 5.6 prints the number of the clock.
+    let is_unshifted = |line: &str| {
+        matches!(
+            line.split_whitespace().collect::<Vec<_>>()[..],
+            ["boottime" | "7", "0", "0"]
+        )
+    };
+    if offsets.lines().any(is_unshifted) {
+        return Ok(());
+    }
+    Err(io::Error::other(
+        "a time namespace gives the boot clock an offset; exclusive sessions need the clock of the machine",
+    ))
+}
+
 /// Time until which the sessions of one grant may run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Deadline {
