@@ -15,7 +15,7 @@ use reqwest::header::HeaderValue;
 use tokio::net::TcpStream;
 
 use crate::Error;
-use crate::connect::{parse_server, proxy_of, proxy_settings};
+use crate::connect::{Resolver, parse_server, proxy_of, proxy_settings};
 
 /// Default timeout of one call, including all retries. Longer than a failover of the cluster and than the deadline of a
 /// node for one write (10 s).
@@ -118,6 +118,7 @@ impl Client {
         let http = reqwest::Client::builder()
             .tls_backend_preconfigured(ClientConfig::clone(&tls))
             .connect_timeout(CONNECT_TIMEOUT)
+            .dns_resolver(Arc::new(Resolver))
             .proxy(proxy_settings(proxies.clone()))
             .redirect(reqwest::redirect::Policy::none())
             .user_agent(concat!("regent/", env!("CARGO_PKG_VERSION")))

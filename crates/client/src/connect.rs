@@ -3,8 +3,21 @@
 
 use regent_dial::{Proxies, Proxy};
 use reqwest::Url;
+use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 
 use crate::Error;
+
+/// [`regent_dial::resolve`] for reqwest.
+pub(crate) struct Resolver;
+
+impl Resolve for Resolver {
+    fn resolve(&self, name: Name) -> Resolving {
+        Box::pin(async move {
+            let addresses: Addrs = Box::new(regent_dial::resolve(name.as_str()).await?.into_iter());
+            Ok(addresses)
+        })
+    }
+}
 
 /// Returns the proxy for a server, if there is one.
 pub(crate) fn proxy_of(proxies: &Proxies, server: &Url) -> Result<Option<Proxy>, Error> {

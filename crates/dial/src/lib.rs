@@ -5,6 +5,7 @@
 //! of one family share the timeout. [`Proxies`] decides which connections use a proxy.
 
 mod proxy;
+mod resolver;
 
 use std::error::Error;
 use std::io;
@@ -13,13 +14,13 @@ use std::time::Duration;
 
 use http::Uri;
 use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::client::legacy::connect::dns::GaiResolver;
 use hyper_util::rt::TokioIo;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 use tower::{Service, ServiceExt as _};
 
 pub use proxy::{Proxies, Proxy, UnsupportedProxy};
+pub use resolver::{is_lookup_pending, resolve};
 
 /// Silence on a connection after which TCP checks that the other host still answers.
 const KEEPALIVE_TIME: Duration = Duration::from_mins(1);
@@ -42,7 +43,7 @@ pub fn detect_vanished_host(socket: &impl AsFd) -> io::Result<()> {
 
 /// Connects to `address`, given as `host:port`. The timeout starts after name resolution.
 pub async fn connect(address: &str, timeout: Duration) -> io::Result<TcpStream> {
-    open(connector(GaiResolver::new(), timeout), address).await
+    open(connector(resolver::Resolver, timeout), address).await
 }
 
 fn connector<R>(resolver: R, timeout: Duration) -> HttpConnector<R> {

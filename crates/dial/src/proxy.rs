@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use http::Uri;
 use http::header::HeaderValue;
-use hyper_util::client::legacy::connect::dns::GaiResolver;
 use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::client::proxy::matcher::Matcher;
 use tokio::net::TcpStream;
@@ -111,7 +110,10 @@ impl Proxy {
 
     /// Opens a tunnel to `address`, given as `host:port`.
     pub async fn connect(&self, address: &str, timeout: Duration) -> io::Result<TcpStream> {
-        let mut tunnel = Tunnel::new(self.uri.clone(), crate::connector(GaiResolver::new(), timeout));
+        let mut tunnel = Tunnel::new(
+            self.uri.clone(),
+            crate::connector(crate::resolver::Resolver, timeout),
+        );
         if let Some(auth) = &self.auth {
             tunnel = tunnel.with_auth(auth.clone());
         }
