@@ -12,9 +12,8 @@ use regent_types::{Code, LeaseName};
 
 use crate::backoff::FullJitter;
 use crate::request::ApiRequest;
-use crate::send::{
-    ATTEMPT_TIMEOUT, INITIAL_BACKOFF, MAX_BACKOFF, MAX_ROUNDS_WITHOUT_CONNECTION, new_idempotency_key,
-};
+use crate::retries::{INITIAL_BACKOFF, MAX_BACKOFF, MAX_ROUNDS_WITHOUT_CONNECTION};
+use crate::send::{ATTEMPT_TIMEOUT, new_idempotency_key};
 use crate::{Client, Error, clock};
 
 /// Maximum time that one request waits at a node. The client leaves a frozen node only after this time and

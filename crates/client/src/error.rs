@@ -69,13 +69,6 @@ impl Error {
             .find_map(|cause| regent_tls::explain(cause.downcast_ref::<std::io::Error>()?))
     }
 
-    /// Returns whether no connection was established, for another reason than TLS. Errors of other servers are more
-    /// useful to the user.
-    pub(crate) fn is_refused_connection(&self) -> bool {
-        matches!(self, Self::Unreachable { source, .. } if source.is_connect())
-            && self.tls_failure().is_none()
-    }
-
     /// Returns whether the same call may succeed later.
     pub fn is_retryable(&self) -> bool {
         match self {

@@ -8,7 +8,8 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 
 use crate::Client;
 use crate::request::ApiRequest;
-use crate::send::{ApiResponse, AttemptError};
+use crate::retries::AttemptError;
+use crate::send::ApiResponse;
 
 /// Delay before the next server is asked too. Longer than a normal read, which takes one round trip to the node and one
 /// between the nodes.
@@ -40,7 +41,7 @@ impl Client {
             match (finished, last_failure.take()) {
                 (Some((server, Err(failure))), earlier) if failure.is_retryable => {
                     last_failure = Some(match earlier {
-                        Some(earlier) if failure.error.is_refused_connection() => earlier,
+                        Some(earlier) if earlier.1.usefulness() > failure.usefulness() => earlier,
                         _ => (server, failure),
                     });
                 }

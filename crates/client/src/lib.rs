@@ -87,6 +87,7 @@ mod program;
 mod providers;
 mod raw;
 mod request;
+mod retries;
 mod saves;
 mod send;
 mod sessions;

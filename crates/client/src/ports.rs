@@ -1,15 +1,15 @@
 //! Connections to ports and programs of sessions.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use regent_types::exec::check_query_size;
 use regent_types::stream::ExecRequest;
 use regent_types::{Code, Problem, SessionName};
 use tokio_tungstenite::tungstenite::protocol::WebSocketConfig;
 
-use crate::backoff::FullJitter;
 use crate::program::{self, Output, ProgramInput, ProgramOutput};
-use crate::send::{INITIAL_BACKOFF, MAX_BACKOFF};
+use crate::retries::{AttemptError, Effect, Retries};
+use crate::send::classify_error_response;
 use crate::websocket::{NodeStream, WebSocketError};
 use crate::{Client, Error};
 
@@ -25,13 +25,10 @@ impl Client {
     /// [`Code::PortUnreachable`] if nothing listens.
     pub async fn connect_port(&self, session: &SessionName, port: u16) -> Result<NodeStream, Error> {
         let path = format!("/api/v1/sessions/{session}/ports/{port}");
-        let mut attempts = Attempts::new(self);
-        loop {
-            let opened = self.connect_stream_within(attempts.server(), &path, OPEN_TIMEOUT);
-            if let Some(stream) = attempts.finish(opened.await).await? {
-                return Ok(stream);
-            }
-        }
+        let path = &path;
+        let open =
+            |server: String| async move { self.connect_stream_within(&server, path, OPEN_TIMEOUT).await };
+        self.open_on_any(Effect::None, open).await
     }
 
     /// Starts a program in a session, through any node. Wakes a hibernated session first. The program ends when both halves
@@ -72,14 +69,12 @@ impl Client {
             .map_err(|detail| Error::Problem(Box::new(Problem::new(Code::InvalidRequest, detail))))?;
         let path = format!("/api/v1/sessions/{session}/exec?{query}");
         let config = WebSocketConfig::default();
-        let mut attempts = Attempts::new(self);
-        attempts.starts_program = true;
-        loop {
-            let opened = self.open_websocket_within(attempts.server(), &path, config, OPEN_TIMEOUT);
-            if let Some(socket) = attempts.finish(opened.await).await? {
-                return Ok(program::split(socket));
-            }
-        }
+        let path = &path;
+        let open = |server: String| async move {
+            self.open_websocket_within(&server, path, config, OPEN_TIMEOUT)
+                .await
+        };
+        self.open_on_any(Effect::Repeated, open).await.map(program::split)
     }
 
     /// Runs a program without input in a session, and returns its exit code and output.
@@ -107,93 +102,48 @@ impl Client {
         let (_input, output) = self.exec(session, &request).await?;
         output.collect().await
     }
-}
 
-/// Attempts to open a WebSocket on one server after the other. Further rounds follow while the cluster has no leader.
-struct Attempts<'a> {
-    client: &'a Client,
-    first: usize,
-    finished: usize,
-    started: Instant,
-    backoff: FullJitter,
-    /// Error of a server that had no leader in this round. It explains more than those of unreachable servers.
-    no_leader: Option<Problem>,
-    /// Whether a request starts a program. After a lost response, another attempt could start it twice.
-    starts_program: bool,
-}
-
-impl<'a> Attempts<'a> {
-    fn new(client: &'a Client) -> Self {
-        Self {
-            client,
-            first: client.preferred(),
-            finished: 0,
-            started: Instant::now(),
-            backoff: FullJitter::new(INITIAL_BACKOFF, MAX_BACKOFF),
-            no_leader: None,
-            starts_program: false,
-        }
-    }
-
-    fn server(&self) -> &'a str {
-        self.client.server_url(self.first + self.finished)
-    }
-
-    fn unknown_outcome(&self, error: &dyn std::fmt::Display) -> Error {
-        let detail = format!(
-            "the program may have been started through {}: {error}",
-            self.server()
-        );
-        Error::Problem(Box::new(Problem::new(Code::OutcomeUnknown, detail)))
-    }
-
-    /// Returns what was opened, or `None` if the next server must be tried.
-    async fn finish<T>(&mut self, opened: Result<T, WebSocketError>) -> Result<Option<T>, Error> {
-        let server = self.server();
-        let error = match opened {
-            Ok(opened) => {
-                self.client.prefer(self.first + self.finished);
-                return Ok(Some(opened));
-            }
-            Err(WebSocketError::Refused { status, body }) => match serde_json::from_str::<Problem>(&body) {
-                Ok(problem) => Error::Problem(Box::new(problem)),
-                // A load balancer answers for a node that failed.
-                Err(_) if self.starts_program && status.is_server_error() => {
-                    return Err(self.unknown_outcome(&format!("HTTP status {status}")));
+    /// Opens a WebSocket on one server after the other.
+    async fn open_on_any<T, F>(&self, effect: Effect, open: impl Fn(String) -> F) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, WebSocketError>>,
+    {
+        let mut retries = Retries::of_stream(self, effect);
+        loop {
+            let server = retries.server();
+            let url = self.server_url(server).to_string();
+            let mut failure = match open(url.clone()).await {
+                Ok(opened) => {
+                    self.prefer(server);
+                    return Ok(opened);
                 }
-                Err(_) => Error::UnexpectedResponse {
-                    server: server.to_owned(),
-                    status: status.as_u16(),
-                    body,
-                },
-            },
-            Err(error @ (WebSocketError::Lost(_) | WebSocketError::TimedOut)) if self.starts_program => {
-                return Err(self.unknown_outcome(&error));
-            }
-            Err(error) => Error::Problem(Box::new(Problem::new(
-                Code::NotServing,
-                format!("cannot connect to {server}: {error}"),
-            ))),
-        };
-        self.finished += 1;
-        let may_have_started =
-            self.starts_program && matches!(&error, Error::Problem(problem) if problem.status == 504);
-        if !error.is_retryable() || may_have_started {
-            return Err(error);
-        }
-        if matches!(error.code(), Some(Code::NoLeader | Code::NoQuorum)) {
-            self.no_leader = error.problem().cloned();
-        }
-        if self.finished.is_multiple_of(self.client.server_count()) {
-            let Some(no_leader) = self.no_leader.take() else {
-                return Err(error);
+                Err(error) => classify(&url, &error),
             };
-            let delay = self.backoff.next_delay();
-            if self.started.elapsed() + delay >= self.client.timeout() {
-                return Err(Error::Problem(Box::new(no_leader)));
+            if effect == Effect::Repeated
+                && failure.maybe_applied
+                && matches!(failure.error.code(), None | Some(Code::NotServing))
+            {
+                let detail = format!("the program may have been started: {}", failure.error);
+                failure.error = Error::Problem(Box::new(Problem::new(Code::OutcomeUnknown, detail)));
             }
-            tokio::time::sleep(delay).await;
+            retries.failed(failure, 1).await?;
         }
-        Ok(None)
+    }
+}
+
+fn classify(server: &str, error: &WebSocketError) -> AttemptError {
+    let is_sent = match error {
+        WebSocketError::Refused { status, body } => {
+            return classify_error_response(server, *status, body.as_bytes());
+        }
+        WebSocketError::Lost(_) | WebSocketError::TimedOut => true,
+        WebSocketError::Failed(_) | WebSocketError::Malformed(_) => false,
+    };
+    let detail = format!("cannot connect to {server}: {error}");
+    AttemptError {
+        error: Error::Problem(Box::new(Problem::new(Code::NotServing, detail))),
+        is_retryable: true,
+        maybe_applied: is_sent,
+        connected: is_sent || regent_dial::is_lookup_pending(error),
     }
 }

@@ -1,10 +1,6 @@
-//! Sends requests, and retries them on other servers.
-//!
-//! Invariant: a request is repeated only if the cluster cannot apply it twice. That is the case if the earlier
-//! attempts were certainly not applied (no connection, 503), if the request is idempotent, or if it carries an
-//! idempotency key.
+//! Sends requests over HTTP, and classifies their errors for `retries`.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
@@ -14,21 +10,12 @@ use reqwest::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, ETAG, HeaderMap, IF_M
 use reqwest::{Method, StatusCode};
 use serde::de::DeserializeOwned;
 
-use crate::backoff::FullJitter;
 use crate::request::{ApiRequest, RetryPolicy};
+use crate::retries::{AttemptError, Effect, Retries};
 use crate::{Client, Consistency, Error};
 
 /// Timeout of an attempt on one server. Short enough that a frozen server leaves time for the next one.
 pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(6);
-/// No retry starts in the last part (1/20) of a call's timeout. It would probably time out, and replace the cluster's answer
-/// by an unknown outcome.
-const MIN_ATTEMPT_PART: u32 = 20;
-/// Gives up after this number of consecutive rounds in which no server accepted a connection.
-pub(crate) const MAX_ROUNDS_WITHOUT_CONNECTION: usize = 4;
-/// Maximum delay after the first round over all servers. Doubles with each round.
-pub(crate) const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
-/// Maximum delay between later rounds.
-pub(crate) const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// Number of characters of an unexpected response in an error message.
 const MAX_QUOTED_CHARS: usize = 200;
 
@@ -56,18 +43,6 @@ impl ApiResponse {
     }
 }
 
-/// A failed attempt on one server.
-pub(crate) struct AttemptError {
-    pub(crate) error: Error,
-    /// True if another attempt may succeed.
-    pub(crate) is_retryable: bool,
-    /// True if the cluster may have applied the request.
-    pub(crate) maybe_applied: bool,
-    /// True if the server accepted the connection. With TLS 1.3, a server rejects a missing client certificate only
-    /// after the connection is established; that counts as not connected.
-    pub(crate) connected: bool,
-}
-
 impl Client {
     /// Sends a request and parses the body of the response.
     pub(crate) async fn fetch<T: DeserializeOwned>(&self, request: ApiRequest) -> Result<T, Error> {
@@ -76,25 +51,19 @@ impl Client {
 
     /// Sends a request to one server after the other until one succeeds or returns a permanent error.
     pub(crate) async fn send(&self, request: ApiRequest) -> Result<ApiResponse, Error> {
-        let started = Instant::now();
         let key = (request.retry_policy == RetryPolicy::WithIdempotencyKey).then(new_idempotency_key);
-        let count = self.server_count();
-        let first = self.preferred();
-        let mut backoff = FullJitter::new(INITIAL_BACKOFF, MAX_BACKOFF);
-        let mut maybe_applied = false;
-        let mut attempts_without_connection = 0;
-        // Latest attempt that failed for another reason than a refused connection. Its error explains more.
-        let mut last_informative: Option<(usize, Error)> = None;
-        let mut attempt = 0;
+        let effect = match request.retry_policy {
+            _ if request.method == Method::GET => Effect::None,
+            RetryPolicy::Idempotent | RetryPolicy::WithIdempotencyKey => Effect::Once,
+            RetryPolicy::OnlyIfNotApplied => Effect::Repeated,
+        };
+        let mut retries = Retries::new(self, effect);
         loop {
-            let server = (first + attempt) % count;
-            let timeout = self
-                .timeout()
-                .saturating_sub(started.elapsed())
-                .min(ATTEMPT_TIMEOUT + request.duration);
+            let server = retries.server();
+            let timeout = retries.remaining_time().min(ATTEMPT_TIMEOUT + request.duration);
             let (server, attempts, result) = if request.method == Method::GET {
                 let (server, result) = self.hedged(&request, server, timeout).await;
-                (server, count, result)
+                (server, self.server_count(), result)
             } else {
                 let result = self.attempt(&request, server, key.as_deref(), timeout).await;
                 (server, 1, result)
@@ -107,48 +76,14 @@ impl Client {
                 Err(failure) => failure,
             };
             // An earlier attempt has deleted the record.
-            if maybe_applied && request.method == Method::DELETE && is_not_found(&failure.error) {
+            if retries.maybe_applied() && request.method == Method::DELETE && is_not_found(&failure.error) {
                 return Ok(ApiResponse {
                     server: self.server_name(server).to_owned(),
                     headers: HeaderMap::new(),
                     body: b"null".to_vec(),
                 });
             }
-            // A read changes nothing, so its outcome is never unknown.
-            maybe_applied |= failure.maybe_applied && request.method != Method::GET;
-            attempts_without_connection = if failure.connected {
-                0
-            } else {
-                attempts_without_connection + attempts
-            };
-            let no_server_runs = attempts_without_connection >= count * MAX_ROUNDS_WITHOUT_CONNECTION;
-            let delay = if (attempt + attempts) % count == 0 {
-                backoff.next_delay()
-            } else {
-                Duration::ZERO
-            };
-            let min_attempt = self.timeout() / MIN_ATTEMPT_PART;
-            let timed_out = started.elapsed() + delay + min_attempt >= self.timeout();
-            let must_not_repeat = maybe_applied && request.retry_policy == RetryPolicy::OnlyIfNotApplied;
-            if !failure.is_retryable || no_server_runs || timed_out || must_not_repeat {
-                let of_this_round = last_informative.filter(|(at, _)| at + count > attempt);
-                let error = match of_this_round {
-                    Some((_, error)) if failure.error.is_refused_connection() => error,
-                    _ => failure.error,
-                };
-                return Err(with_outcome_of_all_attempts(error, maybe_applied));
-            }
-            tracing::debug!(
-                server = %self.pool.servers[server],
-                attempt,
-                error = %failure.error,
-                "request failed; trying the next server"
-            );
-            if !failure.error.is_refused_connection() {
-                last_informative = Some((attempt, failure.error));
-            }
-            attempt += attempts;
-            tokio::time::sleep(delay).await;
+            retries.failed(failure, attempts).await?;
         }
     }
 
@@ -166,7 +101,9 @@ impl Client {
         if let Some(id) = last_event_id {
             builder = builder.header("Last-Event-ID", id);
         }
-        self.response_head(builder, server, ATTEMPT_TIMEOUT).await
+        self.response_head(builder, server, ATTEMPT_TIMEOUT)
+            .await
+            .map_err(|failure| failure.error)
     }
 
     /// Downloads a response as a stream of chunks, from the first server that succeeds. The stream has no timeout.
@@ -183,10 +120,9 @@ impl Client {
         request: &ApiRequest,
         timeout: Duration,
     ) -> Result<BoxStream<'static, Result<Bytes, Error>>, Error> {
-        let first = self.preferred();
-        let mut last_error = None;
-        for attempt in 0..self.server_count() {
-            let server = (first + attempt) % self.server_count();
+        let mut retries = Retries::of_stream(self, Effect::None);
+        loop {
+            let server = retries.server();
             match self
                 .response_head(self.build(request, server, None)?, server, timeout)
                 .await
@@ -198,12 +134,9 @@ impl Client {
                         .map_err(move |error| client.transport_error(error).error)
                         .boxed());
                 }
-                Err(error) if error.is_refused_connection() => last_error = last_error.or(Some(error)),
-                Err(error) if error.is_retryable() => last_error = Some(error),
-                Err(error) => return Err(error),
+                Err(failure) => retries.failed(failure, 1).await?,
             }
         }
-        Err(last_error.expect("a client has at least one server"))
     }
 
     /// Waits for the status and headers of a response whose body can take any time.
@@ -212,13 +145,17 @@ impl Client {
         builder: reqwest::RequestBuilder,
         server: usize,
         timeout: Duration,
-    ) -> Result<reqwest::Response, Error> {
-        let Ok(result) = tokio::time::timeout(timeout, self.successful_response(builder, server)).await
-        else {
+    ) -> Result<reqwest::Response, AttemptError> {
+        let response = tokio::time::timeout(timeout, self.successful_response(builder, server)).await;
+        response.unwrap_or_else(|_| {
             let detail = format!("{} did not answer within {timeout:?}", self.server_name(server));
-            return Err(Error::Problem(Box::new(Problem::new(Code::NotServing, detail))));
-        };
-        result.map_err(|failure| failure.error)
+            Err(AttemptError {
+                error: Error::Problem(Box::new(Problem::new(Code::NotServing, detail))),
+                is_retryable: true,
+                maybe_applied: true,
+                connected: true,
+            })
+        })
     }
 
     /// Sends a request once to one server. Indexes beyond the last server start over with the first.
@@ -319,7 +256,7 @@ impl Client {
         AttemptError {
             is_retryable: true,
             maybe_applied: sent,
-            connected: sent && error.tls_failure().is_none(),
+            connected: (sent && error.tls_failure().is_none()) || regent_dial::is_lookup_pending(&error),
             error,
         }
     }
@@ -330,7 +267,7 @@ pub(crate) fn new_idempotency_key() -> String {
     format!("{:032x}", rand::random::<u128>())
 }
 
-fn classify_error_response(server: &str, status: StatusCode, body: &[u8]) -> AttemptError {
+pub(crate) fn classify_error_response(server: &str, status: StatusCode, body: &[u8]) -> AttemptError {
     match serde_json::from_slice::<Problem>(body) {
         Ok(problem) => AttemptError {
             is_retryable: matches!(
@@ -354,30 +291,6 @@ fn classify_error_response(server: &str, status: StatusCode, body: &[u8]) -> Att
                     .collect(),
             },
         },
-    }
-}
-
-/// Adjusts the error of the last attempt: it may report that nothing was applied although an earlier attempt was.
-fn with_outcome_of_all_attempts(error: Error, maybe_applied: bool) -> Error {
-    match error {
-        Error::Unreachable { servers, source, .. } => Error::Unreachable {
-            servers,
-            maybe_applied,
-            source,
-        },
-        Error::Problem(problem) if maybe_applied && problem.status == 503 => {
-            Error::Problem(Box::new(Problem {
-                request_id: problem.request_id.clone(),
-                ..Problem::new(
-                    Code::OutcomeUnknown,
-                    format!(
-                        "an earlier attempt may have been applied; the last one failed: {}",
-                        problem.detail
-                    ),
-                )
-            }))
-        }
-        other => other,
     }
 }
 

@@ -23,7 +23,8 @@ use crate::acquire::AcquiredLease;
 use crate::backoff::FullJitter;
 use crate::guard::LeaseGuard;
 use crate::request::ApiRequest;
-use crate::send::{ATTEMPT_TIMEOUT, INITIAL_BACKOFF, MAX_BACKOFF, new_idempotency_key};
+use crate::retries::{INITIAL_BACKOFF, MAX_BACKOFF};
+use crate::send::{ATTEMPT_TIMEOUT, new_idempotency_key};
 use crate::{Client, Error, clock};
 
 /// Each server gets this part of the TTL (1/4) to release the lease, before the next one is asked.
