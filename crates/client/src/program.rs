@@ -4,6 +4,7 @@ use bytes::Bytes;
 use futures::stream::{SplitSink, SplitStream};
 use futures::{SinkExt as _, StreamExt as _};
 use regent_types::exec::{Channel, ExecStatus, TerminalSize};
+use tokio_tungstenite::tungstenite::error::ProtocolError;
 use tokio_tungstenite::tungstenite::{self, Message};
 
 use crate::error::Error;
@@ -11,6 +12,7 @@ use crate::websocket::WebSocket;
 
 /// Maximum output that is collected in memory, in bytes. The program in a session is not trusted.
 const MAX_COLLECTED: usize = 64 << 20;
+const NODE_LEFT: &str = "the node has closed it, as it does at a restart. That ends the program, but not its session; start it again";
 
 /// Sends input to a program. All methods fail with [`Error::Program`] if the connection is broken.
 #[derive(Debug)]
@@ -129,5 +131,12 @@ impl ProgramOutput {
 }
 
 fn broken(error: &tungstenite::Error) -> Error {
-    Error::Program(format!("the connection to the program broke: {error}"))
+    let cause = match error {
+        tungstenite::Error::Io(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => {
+            NODE_LEFT.to_owned()
+        }
+        tungstenite::Error::Protocol(ProtocolError::ResetWithoutClosingHandshake) => NODE_LEFT.to_owned(),
+        other => other.to_string(),
+    };
+    Error::Program(format!("the connection to the program broke: {cause}"))
 }
