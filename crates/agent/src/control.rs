@@ -26,8 +26,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::num::NonZeroUsize;
 
 use regent_types::frame::{
-    Ack, AgentFrame, CommandFrame, DiskReport, Empty, Heartbeat, HeldLease, Hello, HomeSize, Homes, PROTOCOL,
-    ServerFrame, Welcome,
+    Ack, AgentFrame, CommandFrame, DiskReport, Empty, Heartbeat, HeldLease, Hello, HomeSize, Homes, Members,
+    PROTOCOL, ServerFrame, Welcome,
 };
 use regent_types::{ClusterId, FencingToken, SessionName, stream};
 use serde::Deserialize as _;
@@ -175,6 +175,8 @@ impl Controller {
             })),
             // Nodes request streams only from the leader. A deposed one answers, too: it changes nothing.
             ServerFrame::StreamOpen(request) => self.effects.push_back(Effect::OpenStream(Box::new(request))),
+            // The caller chooses the node.
+            ServerFrame::Members(_) => {}
             ServerFrame::Ping(_) => self.send(AgentFrame::Pong(Empty {})),
             ServerFrame::Shutdown(reason) => {
                 self.reconnect(format!("node is shutting down: {}", reason.reason));
@@ -571,7 +573,7 @@ impl Controller {
         let leases: Vec<HeldLease> = leadership.map(Leadership::held_leases).unwrap_or_default();
         self.send(AgentFrame::Hello(Hello {
             protocol: PROTOCOL,
-            features: vec![stream::FEATURE.to_owned()],
+            features: vec![stream::FEATURE.to_owned(), Members::FEATURE.to_owned()],
             replica,
             runtime_id: self.runtime_id.clone(),
             boot_id: self.boot_id.clone(),
@@ -598,6 +600,7 @@ impl Controller {
             | ServerFrame::Superseded(_)
             | ServerFrame::Ping(_)
             | ServerFrame::StreamOpen(_)
+            | ServerFrame::Members(_)
             | ServerFrame::Shutdown(_) => {}
         }
         self.apply_leadership(now);

@@ -28,6 +28,7 @@ mod health;
 mod host_lease;
 mod logs;
 mod machine_shutdown;
+mod members;
 mod memory_limit;
 mod options;
 mod saves;

@@ -19,7 +19,7 @@ use regent_types::agent::{Capabilities, RegisterAgent};
 use regent_types::duration::HumanDuration;
 use regent_types::frame::{CommandFrame, Reason, ServerFrame};
 use regent_types::{ClusterId, FencingToken, SessionName};
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -41,6 +41,7 @@ use crate::finding::{Finding, Report};
 use crate::health::HealthChecks;
 use crate::host_lease::HostLease;
 use crate::machine_shutdown;
+use crate::members;
 use crate::options::Options;
 use crate::saves::Saves;
 use crate::self_check::{self, Checked};
@@ -130,7 +131,9 @@ struct AgentService {
     events: BoxStream<'static, RuntimeEvent>,
     /// Deadline for running commands, set when the agent starts to shut down.
     shutdown_deadline: Option<Instant>,
-    server: usize,
+    /// URL of the node that the agent is connected to, or tries next.
+    server: String,
+    members: watch::Sender<Vec<String>>,
     registered: bool,
     /// Cluster id that the runtime uses to find its sessions, once it is known.
     cluster: Option<ClusterId>,
@@ -156,6 +159,10 @@ impl AgentService {
     ) -> Result<Self, Error> {
         let client = Client::with_trust(&options.servers, Some(options.token.clone()), &options.trust)?
             .with_timeout(REGISTER_TIMEOUT);
+        // Spreads agents over the nodes.
+        let mut given = client.servers();
+        let server = given.swap_remove(rand::random_range(0..given.len()));
+        let members = members::follow(&client, options.data.join("members.json")).await;
         let host_lease = (runtime.deadlines().cloned()).map(|deadlines| {
             HostLease::spawn(
                 client.clone(),
@@ -205,22 +212,7 @@ impl AgentService {
         if let Some(saves) = executor.saves.clone() {
             tokio::spawn(saves.run(ended.clone().cancelled_owned()));
         }
-        let recovered = {
-            let executor = executor.clone();
-            let alone = replica.is_none();
-            let recover = move || {
-                if alone {
-                    return executor.recover(&found);
-                }
-                // The leader may be executing unfinished journal entries. The takeover recovers them.
-                let highest = executor.highest()?;
-                Ok(Recovered {
-                    highest,
-                    outcomes: Vec::new(),
-                })
-            };
-            run_blocking(recover).await?
-        };
+        let recovered = recover(executor.clone(), &options, found).await?;
         let cluster = membership.as_ref().map(|known| known.origin().clone());
         let session = Controller::new(InitialState {
             replica,
@@ -262,8 +254,8 @@ impl AgentService {
             permit,
             events,
             shutdown_deadline: None,
-            // Spreads agents over the nodes.
-            server: rand::random_range(0..options.servers.len().max(1)),
+            server,
+            members,
             registered: false,
             cluster,
             has_led: false,
@@ -453,7 +445,7 @@ impl AgentService {
     /// Returns the address of the node that the agent is connected to, or tries next.
     fn server_address(&self) -> NodeAddress {
         NodeAddress {
-            server: self.options.servers[self.server % self.options.servers.len()].clone(),
+            server: self.server.clone(),
             client: self.client.clone(),
             agent: self.options.agent_id.clone(),
             replica: self.options.replica.clone(),
@@ -538,6 +530,11 @@ impl AgentService {
                 }
                 if let (ServerFrame::Welcome(welcome), Some(saves)) = (&frame, &self.executor.saves) {
                     saves.set_key(welcome.key.clone());
+                }
+                if let ServerFrame::Members(members) = &frame
+                    && self.session.is_up()
+                {
+                    self.members.send_replace(members.urls.clone());
                 }
                 self.session.frame(now, frame);
                 self.has_led |= self.session.leads();
@@ -926,16 +923,32 @@ impl AgentService {
         if connected_at.is_some_and(|at| leads || at.elapsed() >= STABLE_CONNECTION) {
             self.backoff.reset();
         }
-        let server = &self.options.servers[self.server % self.options.servers.len()];
         let mut wait = self.backoff.next_delay();
         // Also after its guard has expired: the TTL restarts when the cluster has a quorum again.
         if let Some(patience) = self.session.patience() {
             wait = wait.min(Duration::from_millis(patience / 2));
         }
-        tracing::warn!(%server, reason, wait_ms = wait.as_millis(), "not connected; retrying");
-        self.server += 1;
+        tracing::warn!(server = %self.server, reason, wait_ms = wait.as_millis(), "not connected; retrying");
+        let servers = self.client.servers();
+        let next = servers
+            .iter()
+            .rposition(|server| *server == self.server)
+            .map_or(0, |index| index + 1);
+        self.server.clone_from(&servers[next % servers.len()]);
         self.attempt = Some(self.connect_after(wait));
     }
+}
+
+/// Reads the fence and the journal at the start.
+async fn recover(executor: Executor, options: &Options, found: Vec<Observed>) -> Result<Recovered, Error> {
+    if options.replica.is_none() {
+        return Ok(run_blocking(move || executor.recover(&found)).await?);
+    }
+    // The leader may be executing unfinished journal entries. The takeover recovers them.
+    Ok(Recovered {
+        highest: run_blocking(move || executor.highest()).await?,
+        outcomes: Vec::new(),
+    })
 }
 
 /// Waits for the future, or forever if there is none.

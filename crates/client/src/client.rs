@@ -3,8 +3,8 @@
 //! Clones share one connection pool. The methods for each resource are in the file of that resource.
 
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use regent_dial::Proxies;
@@ -52,9 +52,10 @@ pub(crate) struct ServerPool {
     pub(crate) http: reqwest::Client,
     tls: Arc<ClientConfig>,
     proxies: Proxies,
-    pub(crate) servers: Vec<Url>,
-    /// Names of the servers in error messages, with their proxies.
-    pub(crate) names: Vec<String>,
+    /// The servers that the caller has given.
+    given: Vec<Url>,
+    /// Further members of the cluster. Their indexes follow those of the given ones.
+    learned: Mutex<Vec<Url>>,
     /// Index of the server that answered last. The next call starts with it.
     preferred: AtomicUsize,
 }
@@ -99,13 +100,9 @@ impl Client {
             ));
         }
         let proxies = Proxies::from_env();
-        let names = servers.iter().map(|server| {
-            Ok(match proxy_of(&proxies, server)? {
-                Some(proxy) => format!("{} through the proxy {proxy}", display_name(server)),
-                None => display_name(server),
-            })
-        });
-        let names = names.collect::<Result<_, Error>>()?;
+        for server in &servers {
+            proxy_of(&proxies, server)?;
+        }
         // Installs the process-wide default, because other libraries in this process may need one. This client does
         // not.
         regent_tls::install_provider();
@@ -129,8 +126,8 @@ impl Client {
                 http,
                 tls,
                 proxies,
-                servers,
-                names,
+                given: servers,
+                learned: Mutex::default(),
                 preferred: AtomicUsize::new(0),
             }),
             token: token.map(|token| bearer(&token)).transpose()?,
@@ -173,15 +170,17 @@ impl Client {
     /// first.
     #[must_use]
     pub fn with_single_server(&self, server: usize) -> Self {
-        let name = self.server_name(server).to_owned();
-        let server = self.pool.servers[server % self.pool.servers.len()].clone();
+        self.with_only(self.server_url(server))
+    }
+
+    pub(crate) fn with_only(&self, server: Url) -> Self {
         Self {
             pool: Arc::new(ServerPool {
                 http: self.pool.http.clone(),
                 tls: self.pool.tls.clone(),
                 proxies: self.pool.proxies.clone(),
-                servers: vec![server],
-                names: vec![name],
+                given: vec![server],
+                learned: Mutex::default(),
                 preferred: AtomicUsize::new(0),
             }),
             ..self.clone()
@@ -209,9 +208,22 @@ impl Client {
         }
     }
 
-    /// Returns the URLs of all servers in the order in which they were given.
+    /// Returns the URLs of all servers: the given ones in their order, and then the learned ones.
     pub fn servers(&self) -> Vec<String> {
-        self.pool.servers.iter().map(display_name).collect()
+        self.pool
+            .given
+            .iter()
+            .chain(&*self.learned())
+            .map(display_name)
+            .collect()
+    }
+
+    pub(crate) fn given(&self) -> &[Url] {
+        &self.pool.given
+    }
+
+    pub(crate) fn learned(&self) -> MutexGuard<'_, Vec<Url>> {
+        self.pool.learned.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn proxies(&self) -> &Proxies {
@@ -220,17 +232,27 @@ impl Client {
 
     /// Returns the number of servers, which is at least one.
     pub(crate) fn server_count(&self) -> usize {
-        self.pool.servers.len()
+        self.pool.given.len() + self.learned().len()
     }
 
     /// Returns the name of a server for error messages. Indexes beyond the last server start over with the first.
-    pub(crate) fn server_name(&self, server: usize) -> &str {
-        &self.pool.names[server % self.pool.names.len()]
+    pub(crate) fn server_name(&self, server: usize) -> String {
+        let url = self.server_url(server);
+        match proxy_of(self.proxies(), &url) {
+            Ok(Some(proxy)) => format!("{} through the proxy {proxy}", display_name(&url)),
+            Ok(None) | Err(_) => display_name(&url),
+        }
     }
 
     /// Returns the URL of a server. Indexes beyond the last server start over with the first.
-    pub(crate) fn server_url(&self, server: usize) -> &str {
-        self.pool.servers[server % self.pool.servers.len()].as_str()
+    pub(crate) fn server_url(&self, server: usize) -> Url {
+        let given = &self.pool.given;
+        let learned = self.learned();
+        let index = server % (given.len() + learned.len());
+        given
+            .get(index)
+            .unwrap_or_else(|| &learned[index - given.len()])
+            .clone()
     }
 
     /// Returns the index of the server that answered last.
@@ -240,7 +262,7 @@ impl Client {
 
     /// Starts the next call with this server, because it answered.
     pub(crate) fn prefer(&self, server: usize) {
-        let server = server % self.pool.servers.len();
+        let server = server % self.server_count();
         self.pool.preferred.store(server, Ordering::Relaxed);
     }
 
@@ -250,7 +272,7 @@ impl Client {
     }
 }
 
-fn display_name(server: &Url) -> String {
+pub(crate) fn display_name(server: &Url) -> String {
     server.as_str().trim_end_matches('/').to_owned()
 }
 

@@ -147,7 +147,7 @@ impl EventStream {
             }
         };
         self.backoff.reset();
-        let server = || self.client.server_name(self.server).to_owned();
+        let server = || self.client.server_name(self.server);
         let messages = parser.feed(&chunk).map_err(|_| Error::UnexpectedResponse {
             server: server(),
             status: 200,

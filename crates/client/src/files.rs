@@ -58,7 +58,7 @@ impl Client {
         self.session(session).await?;
         let server = self.preferred() % self.server_count();
         let request = files(Method::PUT, session, path).query(source.map(|name| ("source", name.to_owned())));
-        let url = request.url(&self.pool.servers[server])?;
+        let url = request.url(&self.server_url(server))?;
         let mut builder = self.pool.http.put(url).body(Body::wrap_stream(archive));
         if let Some(token) = &self.token {
             builder = builder.header(AUTHORIZATION, token);

@@ -259,7 +259,7 @@ impl LeaseWatch {
                 Some(Ok(leader)) => leader,
                 Some(Err(source)) => {
                     return Some(Err(Error::InvalidResponse {
-                        server: self.client.server_name(self.client.preferred()).to_owned(),
+                        server: self.client.server_name(self.client.preferred()),
                         source,
                     }));
                 }

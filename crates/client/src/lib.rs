@@ -81,6 +81,7 @@ mod hedge;
 mod homes;
 mod leases;
 mod logs;
+mod members;
 pub mod page;
 mod ports;
 mod program;

@@ -15,7 +15,7 @@ impl Client {
     /// # Errors
     /// [`Error::Unreachable`] if the server does not answer.
     pub async fn get_text(&self, path: &str) -> Result<(u16, String), Error> {
-        let server = &self.pool.servers[0];
+        let server = &self.server_url(0);
         let url = server
             .join(path)
             .map_err(|error| Error::Configuration(format!("{path:?} is not a valid URL path: {error}")))?;

@@ -78,7 +78,7 @@ impl Client {
             // An earlier attempt has deleted the record.
             if retries.maybe_applied() && request.method == Method::DELETE && is_not_found(&failure.error) {
                 return Ok(ApiResponse {
-                    server: self.server_name(server).to_owned(),
+                    server: self.server_name(server),
                     headers: HeaderMap::new(),
                     body: b"null".to_vec(),
                 });
@@ -183,7 +183,7 @@ impl Client {
             .await
             .map_err(|error| self.transport_error(error))?;
         Ok(ApiResponse {
-            server: self.server_name(server).to_owned(),
+            server: self.server_name(server),
             headers,
             body: body.into(),
         })
@@ -195,7 +195,7 @@ impl Client {
         server: usize,
         idempotency_key: Option<&str>,
     ) -> Result<reqwest::RequestBuilder, Error> {
-        let url = request.url(&self.pool.servers[server])?;
+        let url = request.url(&self.server_url(server))?;
         let mut builder = self.pool.http.request(request.method.clone(), url);
         if request.method == Method::GET && request.is_api {
             builder = match self.consistency {
@@ -242,14 +242,16 @@ impl Client {
             .bytes()
             .await
             .map_err(|error| self.transport_error(error))?;
-        Err(classify_error_response(self.server_name(server), status, &body))
+        Err(classify_error_response(&self.server_name(server), status, &body))
     }
 
     /// Classifies an error of the connection. The server may have received the request unless the connection failed.
     fn transport_error(&self, source: reqwest::Error) -> AttemptError {
         let sent = !source.is_connect();
         let error = Error::Unreachable {
-            servers: self.pool.names.clone(),
+            servers: (0..self.server_count())
+                .map(|server| self.server_name(server))
+                .collect(),
             maybe_applied: sent,
             source: source.without_url(),
         };

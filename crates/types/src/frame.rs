@@ -54,6 +54,8 @@ pub enum ServerFrame {
     Shutdown(Reason),
     /// Open a byte stream to a session.
     StreamOpen(StreamOpenFrame),
+    /// Addresses of all nodes, at first and after each change. Only for agents with [`Members::FEATURE`].
+    Members(Members),
 }
 
 /// Frame from an agent to the control plane.
@@ -132,6 +134,18 @@ pub struct Welcome {
     /// Secret of this connection. The agent needs it to begin jobs on homes.
     #[serde(default)]
     pub key: ConnectionKey,
+}
+
+/// Payload of `members`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Members {
+    /// Base URLs of their REST APIs.
+    pub urls: Vec<String>,
+}
+
+impl Members {
+    /// Feature in `hello` with which an agent asks for this frame.
+    pub const FEATURE: &str = "members";
 }
 
 /// Payload of `hello`.

@@ -64,6 +64,13 @@ async fn drain_survives_a_partition() {
         .parse()
         .unwrap();
     let _proxy = Proxy::start(&network, 0, proxy.parse().unwrap(), node, LinkDelay::default());
+    // Otherwise the agents learn the address behind the proxy.
+    dev.kill_node(0);
+    dev.file.nodes[0]
+        .command
+        .push(format!("--advertise-http=http://{proxy}"));
+    dev.restart_node(0);
+    eventually("the node", async || dev.client().readyz().await.ok()).await;
     set(
         &mut dev.file.agents[0].command,
         "--servers",

@@ -105,6 +105,7 @@ impl Renewer {
 
     fn send(&mut self, now: u64) {
         let seq = self.guard.record_sent(now);
+        self.schedule.set_servers(self.client.server_count());
         let server = self.schedule.next_server(now, seq, &self.guard);
         let timeout =
             Duration::from_millis(self.guard.ttl_ms()).clamp(MIN_RENEWAL_TIMEOUT, MAX_RENEWAL_TIMEOUT);

@@ -42,6 +42,12 @@ impl RenewalSchedule {
         }
     }
 
+    /// Follows a change of the number of servers.
+    pub(super) fn set_servers(&mut self, servers: usize) {
+        self.servers = servers;
+        self.asked = self.asked.min(servers);
+    }
+
     /// Returns the time at which the next renewal is due.
     pub(super) fn next_due(&self, guard: &LeaseGuard) -> u64 {
         if self.asked == 0 {

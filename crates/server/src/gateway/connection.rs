@@ -22,7 +22,8 @@ use std::collections::BTreeMap;
 
 use regent_state::{Rejection, State};
 use regent_types::frame::{
-    AgentFrame, CLOSE_SUPERSEDED, Empty, Envelope, FrameError, Hello, PROTOCOL, Reason, ServerFrame, Welcome,
+    AgentFrame, CLOSE_SUPERSEDED, Empty, Envelope, FrameError, Hello, Members, PROTOCOL, Reason, ServerFrame,
+    Welcome,
 };
 use regent_types::{CommandId, Epoch, FencingToken, LeaseName, ReplicaName, Revision, Time, stream};
 
@@ -106,6 +107,8 @@ pub(super) struct Connection {
     held: BTreeMap<LeaseName, leases::HeldLease>,
     malformed: u32,
     supports_streams: bool,
+    /// Addresses of the members that the agent knows. `None` if it has not asked for them.
+    members: Option<Vec<String>>,
     streamspace: Streamspace,
     /// The agent reconnects only after a `shutdown` frame. True for StreamSpace's Docker agent, which exits and
     /// is restarted. Its Kubernetes agent would exit permanently.
@@ -144,6 +147,7 @@ impl Connection {
             held: BTreeMap::new(),
             malformed: 0,
             supports_streams: false,
+            members: None,
             streamspace: Streamspace::default(),
             wants_shutdown: false,
             effects: Vec::new(),
@@ -313,6 +317,11 @@ impl Connection {
             self.params.replica = replica;
         }
         self.supports_streams = hello.features.iter().any(|feature| feature == stream::FEATURE);
+        self.members = hello
+            .features
+            .iter()
+            .any(|feature| feature == Members::FEATURE)
+            .then(Vec::new);
         self.phase = ConnectionPhase::Joining {
             protocol: PROTOCOL,
             first: None,
@@ -561,6 +570,19 @@ impl Connection {
             self.send(&ServerFrame::Ping(Empty {}), wall);
         } else {
             self.effects.push(Effect::Ping);
+        }
+    }
+
+    /// Sends the addresses of the members if they have changed.
+    pub(super) fn send_members(&mut self, state: &State, wall: Time) {
+        let (Some(known), ConnectionPhase::Joined { .. }) = (&mut self.members, &self.phase) else {
+            return;
+        };
+        let live = state.members().values().filter(|member| member.is_live());
+        let urls: Vec<_> = live.map(|member| member.http.clone()).collect();
+        if *known != urls {
+            known.clone_from(&urls);
+            self.send(&ServerFrame::Members(Members { urls }), wall);
         }
     }
 

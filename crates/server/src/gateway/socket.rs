@@ -177,7 +177,10 @@ impl ConnectionDriver {
                 biased;
                 reason = guard.woken() => match reason {
                     WakeReason::StateChanged => self.refresh(),
-                    WakeReason::Close(reason) => self.connection.disconnect_agent(&reason, wall_now()),
+                    WakeReason::Close(reason) => {
+                        self.connection.send_members(&node.view().state, wall_now());
+                        self.connection.disconnect_agent(&reason, wall_now());
+                    }
                     // Reading is paused, usually because too many reports of this agent are in flight. Its answer
                     // to a ping would not be read, so it counts as alive.
                     WakeReason::Probe if !self.connection.wants_frames() => guard.record_activity(),

@@ -71,7 +71,7 @@ const AGENT_FRAME_TYPES: [&str; 13] = [
     "lease_release",
 ];
 
-const SERVER_FRAME_TYPES: [&str; 11] = [
+const SERVER_FRAME_TYPES: [&str; 12] = [
     "welcome",
     "command",
     "superseded",
@@ -83,6 +83,7 @@ const SERVER_FRAME_TYPES: [&str; 11] = [
     "ping",
     "shutdown",
     "stream_open",
+    "members",
 ];
 
 impl Envelope {

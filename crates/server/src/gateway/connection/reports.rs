@@ -40,6 +40,7 @@ impl Connection {
                     .increment(1);
             }
             AgentFrame::Heartbeat(heartbeat) => {
+                self.send_members(state, wall);
                 self.on_capacity(&heartbeat, epoch, state);
                 if token.is_some() {
                     self.on_health(heartbeat, epoch, state);

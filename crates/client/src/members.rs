@@ -1,0 +1,89 @@
+//! Learns the addresses of the members, so that a client outlives the nodes that it was given.
+//!
+//! The given addresses always stay. A member is added only after it has answered, because a client behind a proxy would otherwise
+//! wait for addresses that it can never reach. Invariant: a client that was given `https` sends its token to no `http` address.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use futures::future::join_all;
+use reqwest::Url;
+
+use crate::Client;
+use crate::client::display_name;
+use crate::connect::parse_server;
+
+/// More members than a cluster can have.
+const MAX_MEMBERS: usize = 16;
+
+impl Client {
+    /// Adds those of these members to the servers that answer within `timeout`, and forgets the learned ones that are no longer
+    /// members. Applies to all clones of this client. Returns false if a member has not answered.
+    pub async fn learn_members(&self, urls: &[String], timeout: Duration) -> bool {
+        let checks = self.acceptable(urls).into_iter().map(|url| async move {
+            if self.learned().contains(&url) {
+                return Some(url);
+            }
+            let mut stranger = self.with_only(url.clone()).with_timeout(timeout);
+            stranger.token = None;
+            stranger.version().await.ok().map(|_| url)
+        });
+        let checked = join_all(checks).await;
+        *self.learned() = checked.iter().flatten().cloned().collect();
+        checked.iter().all(Option::is_some)
+    }
+
+    /// Returns the URLs that [`Client::learn_members`] has added.
+    pub fn learned_members(&self) -> Vec<String> {
+        self.learned().iter().map(display_name).collect()
+    }
+
+    /// Continues with the [learned members](Client::learned_members) of an earlier client.
+    pub fn restore_members(&self, urls: &[String]) {
+        *self.learned() = self.acceptable(urls);
+    }
+
+    fn acceptable(&self, urls: &[String]) -> Vec<Url> {
+        let given = self.given();
+        // On another machine, the loopback address of a member leads to a stranger.
+        let is_like_given = |url: &Url| {
+            given
+                .iter()
+                .all(|own| own.scheme() == url.scheme() && (is_loopback(own) || !is_loopback(url)))
+        };
+        let parsed = urls
+            .iter()
+            .take(MAX_MEMBERS)
+            .filter_map(|url| parse_server(url).ok());
+        parsed
+            .filter(|url| !given.contains(url) && is_like_given(url))
+            .collect()
+    }
+}
+
+fn is_loopback(url: &Url) -> bool {
+    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+    host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn learned_members_are_like_the_given_ones() {
+        let client = Client::new(["http://a:1"], None).unwrap();
+        let members = [
+            "http://a:1",
+            "http://b:1",
+            "https://c:1",
+            "http://127.0.0.1:1",
+            "http://[::1]:1",
+            "",
+        ];
+        client.restore_members(&members.map(str::to_owned));
+        assert_eq!(client.servers(), ["http://a:1", "http://b:1"]);
+        client.restore_members(&[]);
+        assert_eq!(client.servers(), ["http://a:1"]);
+    }
+}
