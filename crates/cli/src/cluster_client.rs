@@ -1,9 +1,11 @@
 //! Connects commands to the cluster: API client, passwords, and hints for common connection errors.
 
 use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
 use regent_client::Client;
+use regent_types::Time;
 
 use crate::contexts::{Context, Contexts};
 use crate::global_options::{GlobalOptions, parse_urls, trust};
@@ -12,6 +14,10 @@ use crate::usage_error::UsageError;
 use crate::{output, secrets};
 
 const DEFAULT_URL: &str = "http://127.0.0.1:8000";
+/// Interval at which commands update the members of a stored login.
+pub(crate) const MEMBERS_INTERVAL: Duration = Duration::from_hours(1);
+/// Longest delay of a command by each step of that.
+const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns a client for the cluster. Flags and variables override the stored context.
 pub(crate) fn connect(global: &GlobalOptions) -> anyhow::Result<Client> {
@@ -19,11 +25,42 @@ pub(crate) fn connect(global: &GlobalOptions) -> anyhow::Result<Client> {
     client(&context, api_token().or_else(|| stored_token(&context)))
 }
 
+/// Updates the members in the stored context, unless that was done within `interval`. The command does not depend on it.
+pub(crate) async fn refresh_members(global: &GlobalOptions, interval: Duration) -> anyhow::Result<()> {
+    let Some(context) = selected(&mut Contexts::load()?, global)?.cloned() else {
+        return Ok(());
+    };
+    let now = SystemTime::UNIX_EPOCH.elapsed()?;
+    let is_recent = context
+        .members_checked_at
+        .is_some_and(|at| now.abs_diff(Duration::from_millis(at.0)) < interval);
+    if is_recent || context.login.is_none() {
+        return Ok(());
+    }
+    let client = client(&context, stored_token(&context))?.with_timeout(MEMBERS_TIMEOUT);
+    let urls: Vec<_> = client
+        .cluster()
+        .await?
+        .members
+        .into_iter()
+        .map(|member| member.http)
+        .collect();
+    client.learn_members(&urls, MEMBERS_TIMEOUT).await;
+    Contexts::update(|stored| {
+        if let Some(current) = selected(stored, global)?.filter(|current| current.urls == context.urls) {
+            current.members = client.learned_members();
+            current.members_checked_at = Some(Time(now.as_secs() * 1_000));
+        }
+        Ok(())
+    })
+}
+
 /// Returns a client for a single node. A node that is not in the context gets no stored token.
 pub(crate) fn connect_to(url: &str, global: &GlobalOptions) -> anyhow::Result<Client> {
     let (mut context, urls) = (resolve(global)?, parse_urls(url)?);
     let stored = stored_token(&context).filter(|_| context.has_all(&urls));
     context.urls = urls;
+    context.members.clear();
     client(&context, api_token().or(stored))
 }
 
@@ -58,7 +95,10 @@ pub(crate) fn unknown_context(name: &str) -> UsageError {
 /// Overrides a context with flags and variables. It must be empty or selected for the same options.
 pub(crate) fn with_options(mut context: Context, global: &GlobalOptions) -> anyhow::Result<Context> {
     let absolute = |file: &Option<PathBuf>| file.as_ref().map(std::path::absolute).transpose();
-    context.urls = global.urls()?.unwrap_or(context.urls);
+    if let Some(urls) = global.urls()? {
+        context.urls = urls;
+        context.members.clear();
+    }
     if context.urls.is_empty() {
         (context.urls, context.login) = (vec![DEFAULT_URL.to_owned()], None);
     }
@@ -72,7 +112,9 @@ pub(crate) fn with_options(mut context: Context, global: &GlobalOptions) -> anyh
 pub(crate) fn client(context: &Context, token: Option<String>) -> anyhow::Result<Client> {
     let (cert, key) = (context.cert_file.as_ref(), context.key_file.as_ref());
     let trust = trust(context.ca_file.as_ref(), cert, key)?;
-    Ok(Client::with_trust(&context.urls, token, &trust)?)
+    let client = Client::with_trust(&context.urls, token, &trust)?;
+    client.restore_members(&context.members);
+    Ok(client)
 }
 
 fn stored_token(context: &Context) -> Option<String> {

@@ -1,7 +1,7 @@
 //! Stored logins: one context per cluster, in a private file. Other clients read it too; docs/login.md has the format.
 //!
 //! Invariants: [`Contexts::select`] never returns a context for a URL that the context lacks, so a stored token reaches only
-//! the nodes of its login. Nodes and agents never read the file.
+//! the nodes of its login, and the members that these name. Nodes and agents never read the file.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -29,6 +29,11 @@ pub(crate) struct Contexts {
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Context {
     pub(crate) urls: Vec<String>,
+    /// Further members that have answered, and the time at which the cluster was last asked for them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) members: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) members_checked_at: Option<Time>,
     pub(crate) ca_file: Option<PathBuf>,
     pub(crate) cert_file: Option<PathBuf>,
     pub(crate) key_file: Option<PathBuf>,

@@ -162,6 +162,16 @@ async fn send_request(command: Command, global: &GlobalOptions) -> anyhow::Resul
         }
         command => command,
     };
+    if global.url.is_none() {
+        // A removal may be that of the only known node.
+        let is_removal = matches!(command, Command::Cluster(cluster::Command::Remove { .. }));
+        let interval = if is_removal {
+            Duration::ZERO
+        } else {
+            cluster_client::MEMBERS_INTERVAL
+        };
+        let _ = cluster_client::refresh_members(global, interval).await;
+    }
     let client = cluster_client::connect(global)?;
     match command {
         Command::Session(command) => commands::session::run(&client, command, format).await,

@@ -77,6 +77,7 @@ pub(crate) async fn login(args: LoginArgs, global: &GlobalOptions) -> anyhow::Re
         })?;
         output::note(&format!("logged in to {name} as {user} until {expires_at}"));
         cluster_client::note_overrides(&context);
+        let _ = cluster_client::refresh_members(global, std::time::Duration::ZERO).await;
     }
     match global.output {
         Format::Json | Format::Yaml => output::document(global.output, &login),
