@@ -160,13 +160,16 @@ async fn send_request(command: Command, global: &GlobalOptions) -> anyhow::Resul
         Command::Cluster(cluster::Command::ReadStore(args)) => {
             return recovery::store::read(args, format).await;
         }
+        Command::Cluster(cluster::Command::AdminToken { data }) => {
+            return cluster::admin_token(&data, format).await;
+        }
         command => command,
     };
     if global.url.is_none() {
         // A removal may be that of the only known node.
         let is_removal = matches!(command, Command::Cluster(cluster::Command::Remove { .. }));
         let interval = if is_removal {
-            Duration::ZERO
+            std::time::Duration::ZERO
         } else {
             cluster_client::MEMBERS_INTERVAL
         };

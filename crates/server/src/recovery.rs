@@ -1,5 +1,6 @@
 //! Offline operations on data directories, backups and stores, for `regent cluster restore`, `recover` and `read-store`.
 
+pub mod admin_token;
 pub mod encryption;
 pub mod store;
 

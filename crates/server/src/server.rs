@@ -31,6 +31,7 @@ use crate::membership::reconciler::MembershipReconciler;
 use crate::options::{Limits, Options};
 use crate::problems::{NodeProblems, ProblemTracker};
 use crate::readiness::Readiness;
+use crate::recovery::admin_token;
 use crate::relay::broker::StreamBroker;
 use crate::relay::clients::StreamClients;
 use crate::sign_in::Providers;
@@ -175,6 +176,9 @@ impl Server {
             |task: BoxFuture<'static, ()>| tasks.spawn(stop.clone().run_until_cancelled_owned(task));
         until_stopped(timers::stores::run(cluster.clone(), home_store, problems.clone()).boxed());
         until_stopped(status::run(app.clone()).boxed());
+        if options.memory.is_none() {
+            until_stopped(admin_token::serve(cluster.clone(), options.data.clone()).boxed());
+        }
         if let Some(schedule) = options.backups.clone() {
             tasks.spawn(
                 backups::run(

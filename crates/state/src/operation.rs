@@ -409,6 +409,8 @@ pub enum Operation {
     GiveUpStore(StoreId),
     /// Records that the machine of an agent shuts down. Contains the epoch of its leading connection.
     AgentShuttingDown(AgentId, Epoch),
+    /// Creates a token of an admin with this id and hash, for a person who can write the data folder of a node.
+    RecoverAdmin(TokenId, [u8; 32]),
 }
 
 impl Operation {
@@ -508,6 +510,7 @@ impl Operation {
             Self::StoreRead(store) => homes::saves::stores::awaited::read(txn, store),
             Self::GiveUpStore(store) => homes::saves::stores::awaited::give_up(txn, store),
             Self::AgentShuttingDown(agent, epoch) => agents::shutting_down(txn, agent, *epoch),
+            Self::RecoverAdmin(id, hash) => tokens::recover_admin(txn, id, *hash),
             Self::ReviewHome(id) => sessions::transfers::review(txn, *id),
             Self::RequestSave(path, request) => sessions::homes::request_save(txn, path, request),
             Self::ReportMirror(op) => homes::saves::stores::mirrors::report(txn, op),
@@ -651,6 +654,7 @@ impl Operation {
             | Self::AdoptManifest(_)
             | Self::StoreRead(_)
             | Self::GiveUpStore(_)
+            | Self::RecoverAdmin(..)
             | Self::AgentShuttingDown(..)
             | Self::UndeleteHome(..)
             | Self::ReviewRepositories(_)

@@ -14,7 +14,7 @@ use crate::agents;
 use crate::limits::MAX_TOKENS;
 use crate::outcome::{Applied, Outcome, Rejection, check_limit};
 use crate::policy::Permission;
-use crate::record::{ApiToken, JoinScope, Subject, TokenFields, User};
+use crate::record::{ApiToken, JoinScope, Role, Subject, TokenFields, User};
 use crate::store::tables::{EventKind, RecordKind};
 use crate::store::txn::Txn;
 
@@ -57,10 +57,20 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateToken) -> Applied {
 pub(crate) fn insert_for_admin(
     txn: &mut Txn<'_>,
     admin: &UserName,
-    (id, hash): &(TokenId, [u8; 32]),
+    secret: &(TokenId, [u8; 32]),
     description: &str,
 ) {
-    let token = ApiToken {
+    let token = admin_token(txn, admin, secret, description);
+    txn.put(EventKind::TokenCreated, token);
+}
+
+fn admin_token(
+    txn: &Txn<'_>,
+    admin: &UserName,
+    (id, hash): &(TokenId, [u8; 32]),
+    description: &str,
+) -> ApiToken {
+    ApiToken {
         id: id.clone(),
         hash: *hash,
         subject: Subject::User(admin.clone()),
@@ -70,8 +80,27 @@ pub(crate) fn insert_for_admin(
         created_at: txn.now(),
         expires_at: None,
         optional: TokenFields::default(),
-    };
-    txn.put(EventKind::TokenCreated, token);
+    }
+}
+
+/// Creates a token of the oldest local admin. It counts against no limit, because only an admin could make room.
+pub(crate) fn recover_admin(txn: &mut Txn<'_>, id: &TokenId, hash: [u8; 32]) -> Applied {
+    txn.authorize(Permission::ActAsCluster)?;
+    let state = txn.state();
+    state.require_absent::<ApiToken>(id)?;
+    if state.token_by_hash(&hash).is_some() {
+        return Err(Rejection::WrongState("this token exists already".to_owned()));
+    }
+    let admins = state
+        .users()
+        .values()
+        .filter(|user| user.role == Role::Admin && user.optional.account.is_none());
+    let admin = admins.min_by_key(|user| user.id).map(|user| user.name.clone());
+    let admin = admin.ok_or_else(|| Rejection::WrongState("the cluster has no local admin".to_owned()))?;
+    let reason = "made by `regent cluster admin-token`";
+    let token = admin_token(txn, &admin, &(id.clone(), hash), reason);
+    txn.put_with_reason(EventKind::TokenCreated, token, reason);
+    Ok(Outcome::Done)
 }
 
 /// Creates a token without checking permissions.

@@ -1,5 +1,8 @@
 //! `regent cluster`: status, members and leadership of a cluster. Backups are in [`crate::recovery`].
 
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
 use clap::Subcommand;
 use regent_client::Client;
 use regent_types::auth::CreateToken;
@@ -69,6 +72,15 @@ pub(crate) enum Command {
     /// Print the key that opens all backups, and the saves of all homes.
     #[command(after_help = RECOVERY_KEY_HELP)]
     RecoveryKey,
+    /// Print a new token of an admin, on the machine of a running node.
+    #[command(
+        after_help = "Needs no login, but the right to write the data folder. The audit log records it."
+    )]
+    AdminToken {
+        /// Data folder of the node.
+        #[arg(long, value_name = "DIR")]
+        data: PathBuf,
+    },
     /// Write a backup of the complete cluster state to a file.
     Backup(BackupArgs),
     /// Create a new single-node cluster from a backup.
@@ -156,9 +168,24 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
             }
         }
         Command::Backup(args) => recovery::backup(client, args, format).await,
-        Command::Restore(_) | Command::Recover(_) | Command::ReadStore(_) => {
+        Command::Restore(_) | Command::Recover(_) | Command::ReadStore(_) | Command::AdminToken { .. } => {
             unreachable!("handled without a cluster")
         }
+    }
+}
+
+/// Needs no connection to the cluster.
+pub(crate) async fn admin_token(data: &Path, format: Format) -> anyhow::Result<()> {
+    let folder = data.display();
+    anyhow::ensure!(
+        regent_server::has_log(data),
+        "{folder} is not the data folder of a node, or you may not read it; try sudo"
+    );
+    let token = regent_server::recovery::admin_token::request(data).await;
+    let token = token.with_context(|| format!("cannot get a token through {folder}"))?;
+    match format {
+        Format::Json | Format::Yaml => output::document(format, &serde_json::json!({ "token": token })),
+        Format::Table | Format::Name => Ok(output::line(token)?),
     }
 }
 

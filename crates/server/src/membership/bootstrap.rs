@@ -93,4 +93,15 @@ async fn initialise(cluster: &ClusterHandle, options: &Options) {
             Err(error) => tracing::debug!(%error, "failed to initialise the cluster; retrying"),
         }
     }
+    if let Some(token) = &options.bootstrap_token
+        && node
+            .view()
+            .state
+            .token_by_hash(&ids::secret_hash(token.trim()))
+            .is_none()
+    {
+        tracing::warn!(
+            "ignoring --bootstrap-token-file, because the cluster exists; `regent cluster admin-token` creates a token"
+        );
+    }
 }

@@ -106,6 +106,10 @@ undelete-home mine name=other
 adopt-tombstone 7
 store-read one
 give-up-store two
+recover-admin t10
+agent dev3
+connect dev3
+shutting-down dev3
 ";
 
 /// Returns the name of the operation. The compiler enforces that new operations are added here.
@@ -158,6 +162,7 @@ fn name(request: &Request) -> &'static str {
         Op::StoreRead(_) => "StoreRead",
         Op::GiveUpStore(_) => "GiveUpStore",
         Op::AgentShuttingDown(..) => "AgentShuttingDown",
+        Op::RecoverAdmin(..) => "RecoverAdmin",
         Op::Prune => "Prune",
         Op::Campaign(_) => "Campaign",
         Op::Withdraw { .. } => "Withdraw",
@@ -200,7 +205,7 @@ fn name(request: &Request) -> &'static str {
 }
 
 /// Number of operations in [`name`].
-const VARIANTS: usize = 84;
+const VARIANTS: usize = 85;
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {

@@ -783,6 +783,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 optional: AgentFields {
                     machine: step.raw("machine").map(str::to_owned),
                     is_low_on_disk: None,
+                    is_shutting_down: None,
                     problem: None,
                     isolation: None,
                     runs: step
@@ -1115,6 +1116,10 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
             let agent = agent(step.arg(0));
             (Operation::AgentShuttingDown(agent.clone(), leading(&agent)), true)
         }
+        "recover-admin" => (
+            Operation::RecoverAdmin(step.arg(0).parse().unwrap(), [9; 32]),
+            true,
+        ),
         "store-read" => (Operation::StoreRead(step.arg(0).parse().unwrap()), true),
         "give-up-store" => (Operation::GiveUpStore(step.arg(0).parse().unwrap()), false),
         "adopt-tombstone" => {
