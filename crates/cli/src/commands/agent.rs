@@ -1,9 +1,13 @@
 //! `regent agent`: manages the agents of a cluster. `regent agent run` is in [`crate::agent`].
 
+use std::time::Instant;
+
 use clap::Subcommand;
-use regent_client::Client;
+use regent_client::{Client, SessionFilter};
+use regent_types::Code;
 use regent_types::agent::{Agent, AgentStatus, Capacity, DrainAgent, RegisterAgent, SchedulingState};
 use regent_types::duration::HumanDuration;
+use regent_types::session::Session;
 use regent_types::{AgentId, Cpu, Memory, ReplicaName, UserName};
 
 use crate::output::{self, Format, or_dash};
@@ -220,10 +224,20 @@ async fn drain(
     deadline: Option<HumanDuration>,
     wait: bool,
 ) -> anyhow::Result<Agent> {
-    let (mut agent, mut shown) = (
-        client.drain_agent(id, &DrainAgent { deadline }).await?,
-        Vec::new(),
-    );
+    let began = Instant::now();
+    let live = SessionFilter {
+        agent: Some(id.clone()),
+        live: Some(true),
+        ..SessionFilter::default()
+    };
+    let mut at_deadline = if wait && deadline.is_some() {
+        client.all_sessions(&live).await?
+    } else {
+        Vec::new()
+    };
+    let mut agent = client.drain_agent(id, &DrainAgent { deadline }).await?;
+    let mut shown = Vec::new();
+    let is_early = || deadline.is_some_and(|deadline| began.elapsed() < deadline.duration());
     if let Some(count @ 1..) = agent.drain.as_ref().map(|drain| drain.unsaved_homes) {
         output::note(&format!(
             "homes that are not saved and stay on agent {id}: {count}. Saves need --home-store on a node, and a template without `save: false`"
@@ -249,7 +263,42 @@ async fn drain(
             .filter(|line| !shown.contains(*line))
             .for_each(|line| output::note(line));
         tokio::time::sleep(POLL_INTERVAL).await;
-        (agent, shown) = (client.agent(id).await?, lines);
+        shown = lines;
+        agent = client.agent(id).await?;
+        // Sessions that leave before the deadline have moved, or were ended by their owners.
+        if is_early() && agent.allocated.sessions as usize != at_deadline.len() {
+            let remaining = client.all_sessions(&live).await?;
+            if is_early() {
+                at_deadline = remaining;
+            }
+        }
     }
+    require_moved(client, &at_deadline).await?;
     Ok(agent)
+}
+
+/// Fails if a drain has ended one of these sessions, or has left it without an agent.
+async fn require_moved(client: &Client, sessions: &[Session]) -> anyhow::Result<()> {
+    let mut count = 0;
+    for before in sessions {
+        let now = match client.session(&before.name).await {
+            Err(error) if error.code() == Some(Code::SessionNotFound) => continue,
+            found => found?,
+        };
+        if now.id == before.id && (now.state.is_final() || now.agent_id.is_none()) {
+            output::note(&format!(
+                "session {} of {} is {}: {}",
+                now.name,
+                now.user,
+                now.state.as_str(),
+                now.reason
+            ));
+            count += 1;
+        }
+    }
+    anyhow::ensure!(
+        count == 0,
+        "the agent is drained, but {count} of its sessions could not move; once there is room, `regent session restart` starts the ended ones"
+    );
+    Ok(())
 }
