@@ -162,7 +162,7 @@ pub(super) fn exited(
             .filter(|text| failed && text.len() <= MAX_JSON);
     }
     if restart::has_run_long(&session.state, txn.now()) {
-        history.restarts_in_a_row = 0;
+        history.end_row();
     }
     let decision = if session.options.is_exclusive() && matches!(exit, Some(Exit::Fenced | Exit::Unknown)) {
         restart::Decision::After(restart_backoff(history.restarts_in_a_row))
@@ -170,13 +170,16 @@ pub(super) fn exited(
         // Its files are still there, so it would fail again.
         restart::Decision::End
     } else {
-        restart::decide(&session.options.optional, failed, history.restarts_in_a_row)
+        restart::decide(&session.options.optional, failed, &history)
     };
     if matches!(decision, restart::Decision::After(_)) {
         history.restarts = history.restarts.saturating_add(1);
         history.restarts_in_a_row = history.restarts_in_a_row.saturating_add(1);
+        if !failed {
+            history.optional.excused_restarts = Some(history.restarts_in_a_row);
+        }
     }
-    let in_a_row = history.restarts_in_a_row;
+    let in_a_row = history.failures_in_a_row();
     session.optional.history = (history != History::default()).then(|| Arc::new(history));
     match (decision, session.agent.clone()) {
         (restart::Decision::After(0), Some(agent)) => {

@@ -238,7 +238,10 @@ pub struct History {
 
 optional_fields! {
     /// Optional fields of [`History`].
-    HistoryFields {}
+    HistoryFields {
+        /// Restarts in a row up to the last exit with 0. They lengthen the backoff, but do not count against `maxRestarts`.
+        excused_restarts: u32 = FIRST_LEVEL,
+    }
 }
 
 /// Grant of `host/{id}` under which an exclusive session was started.

@@ -240,7 +240,7 @@ pub(crate) fn restart(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
         // A session in its backoff has counted this restart already.
         let is_counted = matches!(session.state, SessionState::Restarting { .. });
         history.restarts = history.restarts.saturating_add((!is_counted).into());
-        history.restarts_in_a_row = 0;
+        history.end_row();
         session.optional.history = Some(Arc::new(history));
     }
     claim::take(txn, &mut session, home);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::limits::{DEFAULT_MAX_RESTARTS, RESTART_RESET_MS, restart_backoff};
-use crate::record::{OptionFields, RestartPolicy, Session, SessionState, Timestamp};
+use crate::record::{History, OptionFields, RestartPolicy, Session, SessionState, Timestamp};
 
 /// Consequence of an exit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -16,8 +16,8 @@ pub(super) enum Decision {
     GiveUp,
 }
 
-/// Decides about an exit that follows `in_a_row` restarts.
-pub(super) fn decide(options: &OptionFields, failed: bool, in_a_row: u32) -> Decision {
+/// Decides about an exit.
+pub(super) fn decide(options: &OptionFields, failed: bool, history: &History) -> Decision {
     let is_covered = match options.restart.unwrap_or(RestartPolicy::Never) {
         RestartPolicy::Never => false,
         RestartPolicy::OnFailure => failed,
@@ -25,10 +25,23 @@ pub(super) fn decide(options: &OptionFields, failed: bool, in_a_row: u32) -> Dec
     };
     if !is_covered {
         Decision::End
-    } else if failed && in_a_row >= options.max_restarts.unwrap_or(DEFAULT_MAX_RESTARTS) {
+    } else if failed && history.failures_in_a_row() >= options.max_restarts.unwrap_or(DEFAULT_MAX_RESTARTS) {
         Decision::GiveUp
     } else {
-        Decision::After(restart_backoff(in_a_row))
+        Decision::After(restart_backoff(history.restarts_in_a_row))
+    }
+}
+
+impl History {
+    /// Returns the number of restarts since the program has last run for long, or has exited with 0.
+    pub(super) fn failures_in_a_row(&self) -> u32 {
+        self.restarts_in_a_row
+            .saturating_sub(self.optional.excused_restarts.unwrap_or_default())
+    }
+
+    pub(super) fn end_row(&mut self) {
+        self.restarts_in_a_row = 0;
+        self.optional.excused_restarts = None;
     }
 }
 
@@ -40,7 +53,7 @@ pub(super) fn has_run_long(state: &SessionState, now: Timestamp) -> bool {
 /// Begins a new row of failures, because the last run has ended in another way.
 pub(super) fn forget_failures(session: &mut Session) {
     if let Some(history) = &mut session.optional.history {
-        Arc::make_mut(history).restarts_in_a_row = 0;
+        Arc::make_mut(history).end_row();
     }
 }
 
@@ -53,6 +66,17 @@ mod tests {
             restart: Some(policy),
             ..OptionFields::default()
         }
+    }
+
+    fn decide(options: &OptionFields, failed: bool, restarts_in_a_row: u32) -> Decision {
+        super::decide(
+            options,
+            failed,
+            &History {
+                restarts_in_a_row,
+                ..History::default()
+            },
+        )
     }
 
     #[test]
