@@ -50,16 +50,16 @@ pub(crate) fn account(state: &State, source: &Provider, claims: &Value) -> Resul
         )));
     }
     let index = matching_rule(spec, claims).ok_or_else(|| {
+        let of_rules = spec.rules.iter().flat_map(|rule| rule.claims.keys());
+        let cause = of_rules
+            .filter(|name| missing.contains(name.as_str()))
+            .find_map(|name| required(spec, claims, name).err());
+        let advice = cause.unwrap_or_else(|| "ask an admin".to_owned());
         refused(format!(
-            "no rule of provider {provider} matches the claims; ask an admin"
+            "no rule of provider {provider} matches the claims; {advice}"
         ))
     })?;
-    let required = |name: &str| {
-        let text = texts(claim(claims, name))
-            .next()
-            .filter(|text| !missing.contains(name) && (1..=MAX_CLAIM_BYTES).contains(&text.len()));
-        text.ok_or_else(|| refused(format!("the claim {name} is missing, unverified or too long; an admin can run `regent provider test {provider}`")))
-    };
+    let required = |name| required(spec, claims, name).map_err(refused);
     let groups: BTreeSet<_> = (spec
         .groups_claim
         .iter()
@@ -98,6 +98,25 @@ pub(crate) fn account(state: &State, source: &Provider, claims: &Value) -> Resul
         role: validate::role(rule.role)?,
         groups,
     })
+}
+
+/// Returns the text of a claim, or the reason why it cannot be used.
+fn required(spec: &ProviderSpec, claims: &Value, name: &str) -> std::result::Result<String, String> {
+    let Some(text) = texts(claim(claims, name)).next().filter(|text| !text.is_empty()) else {
+        return Err(format!(
+            "the claim {name} is missing; an admin can add its scope to `scopes`, or use another claim"
+        ));
+    };
+    if text.len() > MAX_CLAIM_BYTES {
+        return Err(format!("the claim {name} is longer than {MAX_CLAIM_BYTES} bytes"));
+    }
+    if !missing(spec, claims).contains(name) {
+        return Ok(text);
+    }
+    if VERIFIED.iter().any(|name| !claims[name].is_null()) {
+        return Err("the provider says that the email address is unverified; verify it there".to_owned());
+    }
+    Err("the provider sends no `email_verified`; if its users cannot choose their addresses, an admin can set `trustEmail: true`".to_owned())
 }
 
 /// Returns the end of an account's access if no rule matches. Claims that were left out for their size prove nothing.
