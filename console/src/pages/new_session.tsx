@@ -99,7 +99,7 @@ function SessionForm({ template }: { template: Template }) {
             <Field label="Region" name="region" placeholder="any" />
             <Field label="Labels of the agent" name="labels" placeholder="any" hint="Such as disk=ssd, gpu=yes" />
           </div>
-          {spec.allowEnv !== false && (
+          {(spec.allowEnv ?? spec.allowExec) !== false && (
             <fieldset>
               <legend>Environment variables</legend>
               {Array.from({ length: variables }, (_, n) => (

@@ -131,10 +131,10 @@ pub struct ManifestSpec {
     /// the registry of `baseImage`, except the repositories of templates that are locked or reserved for others].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allowed_images: Vec<String>,
-    /// Let users replace `args` for their sessions [default: true].
+    /// Let users replace `args` for their sessions [default: as `allowExec`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allow_args: Option<bool>,
-    /// Let users set environment variables for their sessions [default: true].
+    /// Let users set environment variables for their sessions [default: as `allowExec`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allow_env: Option<bool>,
     /// Let users start programs in their sessions and copy files. Operators always can [default: true].

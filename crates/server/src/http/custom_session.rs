@@ -110,12 +110,12 @@ impl Customization {
             (
                 "args",
                 "allowArgs",
-                self.args.is_some() && spec.allow_args == Some(false),
+                self.args.is_some() && spec.allow_args.or(spec.allow_exec) == Some(false),
             ),
             (
                 "env",
                 "allowEnv",
-                !self.env.is_empty() && spec.allow_env == Some(false),
+                !self.env.is_empty() && spec.allow_env.or(spec.allow_exec) == Some(false),
             ),
         ] {
             if is_forbidden {
