@@ -185,6 +185,9 @@ impl VerifiedAccount {
             user.quota = self.account.optional.quota.unwrap_or_default();
         }
         let new = &mut user.optional.account.insert(self.account.clone()).optional;
+        let names = old.claimed_name.as_ref().zip(new.claimed_name.as_ref());
+        let has_new_name = names.is_some_and(|(old, new)| !old.eq_ignore_ascii_case(new));
+        new.is_renamed = old.is_renamed.or(has_new_name.then_some(true));
         let rules: BTreeSet<_> = old.rules.into_iter().chain(new.rules.take()).flatten().collect();
         new.rules = Some(Vec::from_iter(rules));
         (new.granted_role, new.max_role) = (Some(self.role), old.max_role);
@@ -202,7 +205,8 @@ impl VerifiedAccount {
             (other.subject.is_empty() || other.issuer != own.issuer) && other.link_name() == own.link_name()
         });
         if let Some((user, other)) = namesakes.next() {
-            if other.issuer == own.issuer && namesakes.next().is_none() {
+            if other.issuer == own.issuer && other.optional.is_renamed.is_none() && namesakes.next().is_none()
+            {
                 return Ok(user.clone());
             }
             // A new user would look as if all files were lost.

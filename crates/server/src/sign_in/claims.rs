@@ -84,6 +84,7 @@ pub(crate) fn account(state: &State, source: &Provider, claims: &Value) -> Resul
         rules: Some(vec![rule_hash(spec, index)]),
         granted_role: None,
         max_role: None,
+        is_renamed: None,
         quota: rule.quota.map(|quota| validate::quota("", &quota)).transpose()?,
     };
     Ok(VerifiedAccount {

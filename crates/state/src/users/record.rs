@@ -107,6 +107,8 @@ optional_fields! {
         granted_role: Role = FIRST_LEVEL,
         /// Highest role that an admin allows.
         max_role: Role = FIRST_LEVEL,
+        /// True once the claimed name has changed. Its user may have chosen that of another person.
+        is_renamed: bool = FIRST_LEVEL,
     }
 }
 
