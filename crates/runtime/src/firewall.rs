@@ -24,7 +24,7 @@ pub const DNS_PORT: u16 = 53;
 /// Networks that no rule can open.
 const LOOPBACK: [&str; 2] = ["0.0.0.0/8", "127.0.0.0/8"];
 /// Networks that are not part of the internet (RFC 6890).
-const PRIVATE: [&str; 15] = [
+const PRIVATE: [&str; 16] = [
     "0.0.0.0/8",
     "10.0.0.0/8",
     "100.64.0.0/10",
@@ -35,6 +35,7 @@ const PRIVATE: [&str; 15] = [
     "172.16.0.0/12",
     "192.0.0.0/24",
     "192.168.0.0/16",
+    "198.18.0.0/15",
     "224.0.0.0/3",
     "::/127",
     "64:ff9b:1::/48",
