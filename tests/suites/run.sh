@@ -21,6 +21,7 @@
 #   machines     homes on three separate machines, which are drained, rebooted, damaged, destroyed and replaced
 #   openapi      validates the OpenAPI document; generated requests, and generated clients in Python and TypeScript
 #   pauses       the first tier beside two busy loops, while its processes are stopped again and again; only nightly
+#   proxies      nginx and Caddy as deploy/ ships them, while nodes fail; takes REGENT_TEST_BINARY
 #   python       the Python client and its adapters against a real cluster; takes REGENT_TEST_BINARY too
 #   readme       the two commands of the README, with the default features; only nightly
 #   release      packages the program, then installs and starts each file; lints the workflows. Takes REGENT_TEST_BINARY, or
@@ -110,6 +111,7 @@ select_covered() {
       covers=(crates/server/src/{api/openapi,http,streams} crates/types/src tests/suites/openapi)
       packages='utoipa|utoipa-gen'
       ;;
+    proxies) covers=(deploy/proxy tests/suites/proxies) ;;
     python)
       covers=(clients/{python,vectors} crates/server/src/streams/{exec,files,log,port}
         crates/types/src/{event,exec,lease,problem,session})
@@ -308,6 +310,14 @@ suite_streams() {
   export REGENT_TEST_AUTOBAHN=$autobahn/bin/python
   export PATH="$jupyter/bin:$editor/bin:$PATH"
   run_tests 2 'test(/^suites::streams::/) or test(/^session_(failover::|programs::programs_run)/)'
+}
+
+suite_proxies() {
+  install_packages caddy iproute2 iptables nginx openssl python3 util-linux
+  [ -n "${REGENT_TEST_BINARY-}" ] || build
+  # All processes and networks of the test end with its namespaces.
+  REGENT_TEST_BINARY=$(realpath "${REGENT_TEST_BINARY:-target/debug/regent}") \
+    unshare --net --pid --mount-proc --kill-child /usr/bin/python3 -Bu tests/suites/proxies/cases.py
 }
 
 suite_console() {
