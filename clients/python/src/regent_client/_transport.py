@@ -62,6 +62,7 @@ class Transport:
         """Asks one node after the other until one succeeds, the error is permanent, or the timeout is over."""
         deadline = now() + self.timeout
         maybe_applied, rounds_without_connection = False, 0
+        answer: ApiError | None = None
         for delay in backoff():
             failures = []
             for node in self.nodes():
@@ -73,6 +74,9 @@ class Transport:
                         raise
                     log.debug("request to %s failed: %s", self.urls[node], error)
                     failures.append(error)
+                    # The answer of a node has a code, and explains more than that of a proxy.
+                    if isinstance(error, ApiError) and (error.code or answer is None or not answer.code):
+                        answer = error
                     self.preferred = (node + 1) % len(self.urls)
                     if now() >= deadline or (maybe_applied and kind == "once"):
                         deadline = 0
@@ -85,11 +89,12 @@ class Transport:
             if now() + delay >= deadline or rounds_without_connection == MAX_ROUNDS_WITHOUT_CONNECTION:
                 break
             await asyncio.sleep(delay)
+        if answer and answer not in failures:
+            failures.insert(0, answer)
         reasons = "; ".join(map(str, failures))
         if maybe_applied:
             raise errors._outcome_unknown(f"the request may have been applied: {reasons}")
-        answers = [error for error in failures if isinstance(error, ApiError)]
-        raise answers[-1] if answers else Unreachable(f"no node answered; check the URLs: {reasons}")
+        raise answer or Unreachable(f"no node answered; check the URLs: {reasons}")
 
     def nodes(self) -> list[int]:
         return [(self.preferred + offset) % len(self.urls) for offset in range(len(self.urls))]
