@@ -134,6 +134,19 @@ func isRetryable(err error) bool {
 		hasCode(err, "busy", "leases_frozen")
 }
 
+// usefulness ranks errors: the answer of a node explains more than that of a proxy, and both more than a failed connection.
+func usefulness(err error) int {
+	var response *Error
+	switch {
+	case !errors.As(err, &response):
+		return 0
+	case response.Code == "":
+		return 1
+	default:
+		return 2
+	}
+}
+
 // request is a call about one lease. It must be safe to repeat.
 type request struct {
 	lease string
@@ -160,7 +173,7 @@ type reply struct {
 func (c *Client) send(ctx context.Context, r request) (reply, error) {
 	backoff := initialBackoff
 	node := int(c.preferred.Load())
-	var last error
+	var cause error
 	for attempts := 1; ctx.Err() == nil; attempts++ {
 		answer, err := c.attempt(ctx, r, node)
 		if !isRetryable(err) {
@@ -174,17 +187,19 @@ func (c *Client) send(ctx context.Context, r request) (reply, error) {
 		if ctx.Err() != nil {
 			break
 		}
-		last = err
+		if usefulness(err) >= usefulness(cause) {
+			cause = err
+		}
 		if attempts == len(c.urls) {
-			c.logger.Warn("request failed on all nodes; retrying", "lease", r.lease, "error", err)
+			c.logger.Warn("request failed on all nodes; retrying", "lease", r.lease, "error", cause)
 		}
 		if attempts%len(c.urls) == 0 {
 			sleep(ctx, mathrand.N(backoff))
 			backoff = min(2*backoff, maxBackoff)
 		}
 	}
-	if last != nil {
-		return reply{}, fmt.Errorf("%w; last error: %w", ctx.Err(), last)
+	if cause != nil {
+		return reply{}, fmt.Errorf("%w; an attempt failed: %w", ctx.Err(), cause)
 	}
 	return reply{}, ctx.Err()
 }

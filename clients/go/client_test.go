@@ -287,3 +287,37 @@ func TestReadmeShowsTheExamples(t *testing.T) {
 		}
 	}
 }
+
+func TestAnswerOfANodeOutranksLaterErrors(t *testing.T) {
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	var attempts atomic.Int64
+	elector, _ := scripted(t, func(w http.ResponseWriter, request *http.Request) {
+		w.Header().Set("Connection", "close")
+		switch attempts.Add(1) {
+		case 1:
+			http.Error(w, `{"code": "no_quorum", "detail": "no quorum"}`, http.StatusServiceUnavailable)
+		case 2:
+			http.Error(w, "error of a proxy", http.StatusBadGateway)
+		case 3:
+			panic(http.ErrAbortHandler)
+		default:
+			cancel()
+		}
+	})
+	if _, err := elector.Campaign(ctx); !hasCode(err, "no_quorum") {
+		t.Fatal("Campaign returned", err)
+	}
+}
+
+// The first attempt times out, and a later one uses its connection.
+func TestSlowDNSOnlyDelaysARequest(t *testing.T) {
+	elector, _ := scripted(t, func(w http.ResponseWriter, _ *http.Request) { grant(w, 7, false) })
+	transport := elector.client.http.Transport.(*http.Transport)
+	dial := transport.DialContext
+	transport.DialContext = func(ctx context.Context, network, address string) (net.Conn, error) {
+		sleep(ctx, 2500*time.Millisecond)
+		return dial(ctx, network, address)
+	}
+	must(elector.Leader(t.Context()))
+}
