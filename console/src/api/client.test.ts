@@ -11,7 +11,7 @@ function failOnce(code: string | null) {
   return fetch;
 }
 
-afterEach(() => vi.unstubAllGlobals());
+afterEach(() => vi.unstubAllGlobals().useRealTimers());
 
 test.each(['outcome_unknown', null])('a change that must happen once is not repeated after %s', async (code) => {
   const fetch = failOnce(code);
@@ -35,4 +35,13 @@ test('a change with an id is repeated', async () => {
   const fetch = failOnce(null);
   await request('/sessions/web?id=7', { method: 'DELETE' });
   expect(fetch).toHaveBeenCalledTimes(2);
+});
+
+test.each([
+  ['GET', 'no_quorum', 'no_quorum'],
+  ['POST', null, 'may or may not'],
+])('a %s that first fails with %s reports "%s"', async (method, code, expected) => {
+  vi.useFakeTimers();
+  failOnce(code).mockImplementation(async () => new Response('', { status: 502 }));
+  await Promise.all([expect(request('/sessions', { method })).rejects.toThrow(expected), vi.runAllTimersAsync()]);
 });

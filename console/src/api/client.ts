@@ -12,6 +12,7 @@ const HEADERS_TIMEOUT_MS = 15_000;
 const MAX_BACKOFF_MS = 2_000;
 /** Errors of a node without contact to the cluster. The request was not executed. */
 const NOT_EXECUTED = ['no_leader', 'no_quorum', 'not_serving'];
+const OUTCOME_UNKNOWN = 'The change may or may not have happened. Check the result before you try again.';
 
 /** API token of this tab. */
 export const token = signal<string | null>(null);
@@ -57,6 +58,9 @@ export async function request(path: string, call: Call = {}): Promise<Response> 
   // Without a key or an id, a repeated change could hit a new record of the same name.
   const once = !['GET', 'POST'].includes(call.method ?? 'GET') && !/[?&]id=/.test(path);
   const deadline = Date.now() + RETRY_MS;
+  // Latest refusal of a node. It explains more than a later error of a proxy or of the network.
+  let notExecuted: ApiProblem | undefined;
+  let maybeApplied = false;
   for (let attempt = 0; ; attempt++) {
     const node = nodes.current.value;
     let failure: Error;
@@ -75,10 +79,13 @@ export async function request(path: string, call: Call = {}): Promise<Response> 
       failure = new Error('No node answers. Check your network, or ask an operator.');
     }
     nodes.failed(node);
-    if (once && !(failure instanceof ApiProblem && NOT_EXECUTED.includes(failure.code))) {
-      throw new Error('The change may or may not have happened. Check the result before you try again.');
+    if (failure instanceof ApiProblem && NOT_EXECUTED.includes(failure.code)) notExecuted = failure;
+    else if (init.method !== 'GET') maybeApplied = true;
+    if (once && maybeApplied) throw new Error(OUTCOME_UNKNOWN);
+    if (Date.now() > deadline) {
+      const cause = notExecuted ?? failure;
+      throw maybeApplied ? new Error(`${OUTCOME_UNKNOWN} Cause: ${cause.message}`) : cause;
     }
-    if (Date.now() > deadline) throw failure;
     // The second node usually works, so the first retry does not wait.
     if (attempt > 0) await pause(Math.random() * Math.min(MAX_BACKOFF_MS, 100 * 2 ** attempt), call.signal);
   }
