@@ -1,5 +1,6 @@
 // Runs commands in a session. The first byte of each message names its channel.
-import { openSocket } from '../api/client';
+import { openSocket, pause } from '../api/client';
+import { nodes } from '../api/nodes';
 import { bytes, visible } from '../text';
 
 const STDIN = 0;
@@ -11,6 +12,10 @@ const RESIZE = 4;
 const MAX_OUTPUT = 8 * 2 ** 20;
 /** Characters of its error message. */
 const MAX_ERROR = 500;
+/** Few, because browsers hide why a WebSocket was refused, and the reason may be permanent. */
+const MAX_ATTEMPTS = 4;
+const MAX_BACKOFF_MS = 500;
+const CONNECTION_LOST = 'The connection to the session was lost.';
 
 export interface ExitStatus {
   exitCode?: number;
@@ -70,8 +75,20 @@ export class Execution {
   }
 }
 
-/** Runs a command and returns what it printed. Fails if the command does. */
-export function run(session: string, command: string[]): Promise<string> {
+/** Runs a command that changes nothing, and returns what it printed. Repeats it after a lost connection. */
+export async function runReadOnly(session: string, command: string[]): Promise<string> {
+  for (let attempt = 1; ; attempt++) {
+    const node = nodes.current.value;
+    const output = await run(session, command);
+    if (output !== null) return output;
+    if (attempt === MAX_ATTEMPTS) throw new Error(CONNECTION_LOST);
+    nodes.failed(node);
+    await pause(Math.random() * MAX_BACKOFF_MS);
+  }
+}
+
+/** Returns what a command printed, or `null` if the connection was lost. Fails if the command does. */
+function run(session: string, command: string[]): Promise<string | null> {
   return new Promise((resolve, reject) => {
     const texts = ['', ''];
     const decoders = [new TextDecoder(), new TextDecoder()];
@@ -85,8 +102,9 @@ export function run(session: string, command: string[]): Promise<string> {
         texts[+isError] += decoders[+isError]!.decode(data, { stream: true });
       },
       end: (status) => {
-        if (status?.exitCode === 0) resolve(texts[0]!);
-        else reject(new Error(visible(texts[1]!.trim().slice(0, MAX_ERROR)) || status?.error || 'The connection to the session was lost.'));
+        if (!status) resolve(null);
+        else if (status.exitCode === 0) resolve(texts[0]!);
+        else reject(new Error(visible(texts[1]!.trim().slice(0, MAX_ERROR)) || status.error || CONNECTION_LOST));
       },
     });
   });

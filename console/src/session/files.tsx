@@ -7,7 +7,7 @@ import { attempt, tell } from '../ui/dialog';
 import { download as save } from '../ui/download';
 import { Ago } from '../ui/show';
 import { Table, type Column } from '../ui/table';
-import { run } from './exec';
+import { runReadOnly } from './exec';
 import { pack, receive, unpack } from './tar';
 
 /** Prints the folder, and then the type, size, time and name of each entry. Works with busybox and coreutils. */
@@ -48,7 +48,7 @@ export function Files({ session, shown }: { session: Session; shown: boolean }) 
 
   const list = async (path: string) => {
     try {
-      const found = parseList(await run(session.name, ['sh', '-c', LIST, 'list', path]));
+      const found = parseList(await runReadOnly(session.name, ['sh', '-c', LIST, 'list', path]));
       setFolder(found.folder);
       if (!path) setHome(found.folder);
       setEntries(found.entries);
