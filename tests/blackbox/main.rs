@@ -8,6 +8,7 @@
 mod agent_outage;
 mod architecture;
 mod audit;
+mod bad_days;
 mod cli;
 mod connections;
 mod console;

@@ -153,10 +153,7 @@ async fn reject_removal_that_breaks_quorum(dev: &mut Dev) {
     for node in [leader, other] {
         wait_for_voters(&dev.client_of(node), &remaining).await;
     }
-    assert!(
-        dev.cli_output(&["cluster", "status"])
-            .contains("! with two voters")
-    );
+    assert!(dev.cli_output(&["cluster", "status"]).contains("two_voters"));
     // The removed node exits when it returns.
     dev.restart_node(dead);
     let (name, pid) = (format!("node-{dead}"), dev.file.nodes[dead].pid);
@@ -167,7 +164,7 @@ fn data_of(dev: &Dev, id: u64) -> PathBuf {
     dev.path().join(format!("joined-{id}"))
 }
 
-async fn join_token(client: &Client, what: &str) -> String {
+pub(crate) async fn join_token(client: &Client, what: &str) -> String {
     let request = CreateToken {
         join: Some(what.to_owned()),
         expires_in: Some(HumanDuration(60_000)),
@@ -181,7 +178,7 @@ async fn join_token(client: &Client, what: &str) -> String {
 }
 
 /// Starts a node that joins the cluster. Returns its index in `dev`.
-fn add_node(dev: &mut Dev, id: u64, token: Option<&str>, folder: &std::path::Path) -> usize {
+pub(crate) fn add_node(dev: &mut Dev, id: u64, token: Option<&str>, folder: &std::path::Path) -> usize {
     let command = join_command(dev, id, token, folder);
     let http = format!("http://{}", value(&command, "--http"));
     let index = dev.file.nodes.len();
@@ -196,7 +193,7 @@ fn add_node(dev: &mut Dev, id: u64, token: Option<&str>, folder: &std::path::Pat
     index
 }
 
-fn join_command(dev: &Dev, id: u64, token: Option<&str>, folder: &std::path::Path) -> Vec<String> {
+pub(crate) fn join_command(dev: &Dev, id: u64, token: Option<&str>, folder: &std::path::Path) -> Vec<String> {
     let servers: Vec<&str> = dev.file.nodes.iter().map(|node| node.http.as_str()).collect();
     let mut command = vec![regent().to_owned(), "server".to_owned()];
     command.extend(timeouts::LONG_ELECTION.map(str::to_owned));

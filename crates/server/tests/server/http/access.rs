@@ -31,7 +31,7 @@ async fn template_secrets_stay_out_of_sessions() {
     assert_eq!(commands.body["commands"][0]["action"], "start_session");
     assert!(!format!("{created:?} {session:?} {commands:?}").contains("hunter2"));
 
-    put_template(&node, json!({ "allowArgs": false, "allowEnv": false })).await;
+    put_template(&node, json!({ "allowExec": false })).await;
     assert_eq!(create("args", json!([])).await.is(400).fields(), ["args"]);
     assert_eq!(create("env", json!({ "A": "b" })).await.is(400).fields(), ["env"]);
     create("tags", json!([])).await.is(202);

@@ -364,3 +364,17 @@ pub(super) fn saves(world: &World) -> &Saves {
 fn target(world: &World) -> &str {
     saves(world).target().map_or("", |target| target.agent.as_str())
 }
+
+#[test]
+fn sessions_wait_ten_minutes_after_an_announced_shutdown() {
+    let mut world = start();
+    run(
+        &mut world,
+        "agent a machine=a host-timeout=1m; shutting-down a; disconnect a; advance 9m; timers",
+    );
+    // The agent registers before it connects.
+    run(&mut world, "agent a machine=a host-timeout=1m; timers");
+    assert!(saves(&world).target().is_none());
+    run(&mut world, "advance 1m; timers");
+    assert_eq!(target(&world), "b");
+}
