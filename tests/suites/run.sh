@@ -21,6 +21,7 @@
 #   machines     homes on three separate machines, which are drained, rebooted, damaged, destroyed and replaced
 #   openapi      validates the OpenAPI document; generated requests, and generated clients in Python and TypeScript
 #   pauses       the first tier beside two busy loops, while its processes are stopped again and again; only nightly
+#   problems     the table of faults: the status names each one, and its advice ends it
 #   proxies      nginx and Caddy as deploy/ ships them, while nodes fail; takes REGENT_TEST_BINARY
 #   python       the Python client and its adapters against a real cluster; takes REGENT_TEST_BINARY too
 #   readme       the two commands of the README, with the default features; only nightly
@@ -111,6 +112,7 @@ select_covered() {
       covers=(crates/server/src/{api/openapi,http,streams} crates/types/src tests/suites/openapi)
       packages='utoipa|utoipa-gen'
       ;;
+    problems) covers=(crates/server/src/{problems,status} crates/dial/src/resolver crates/agent-docker/src/probe tests/suites/problems) ;;
     proxies) covers=(deploy/proxy tests/suites/proxies) ;;
     python)
       covers=(clients/{python,vectors} crates/server/src/streams/{exec,files,log,port}
@@ -310,6 +312,12 @@ suite_streams() {
   export REGENT_TEST_AUTOBAHN=$autobahn/bin/python
   export PATH="$jupyter/bin:$editor/bin:$PATH"
   run_tests 2 'test(/^suites::streams::/) or test(/^session_(failover::|programs::programs_run)/)'
+}
+
+suite_problems() {
+  install_packages busybox-static docker.io iproute2 iptables libfaketime nftables python3 strace util-linux
+  # The mounts of a failed test end with this namespace.
+  unshare --mount tests/run.sh --profile suites --test-threads 6 --success-output immediate --filterset 'test(/^suites::problems::/)'
 }
 
 suite_proxies() {

@@ -11,5 +11,6 @@ mod faults;
 mod kubernetes;
 mod machines;
 mod openapi;
+mod problems;
 mod saves;
 mod streams;
