@@ -6,6 +6,8 @@ use std::time::Duration;
 use regent_client::Client;
 use regent_client::backoff::FullJitter;
 use regent_runtime::{files, run_blocking};
+use regent_types::ClusterId;
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -15,44 +17,67 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_mins(1);
 
-/// Returns the channel for the addresses that the nodes announce. A task follows it until it is dropped.
-pub(crate) async fn follow(client: &Client, file: PathBuf) -> watch::Sender<Vec<String>> {
+/// The cluster of the agent's connection, and the addresses of its members.
+pub(crate) type Announcement = Option<(ClusterId, Vec<String>)>;
+
+#[derive(Serialize, Deserialize)]
+struct MembersFile {
+    /// Value of `--servers`. An operator who changes it may want the agent to leave these members, as after a restore.
+    given: Vec<String>,
+    learned: Vec<String>,
+}
+
+/// Returns the channel for the announcements of the nodes. A task follows it until it is dropped.
+pub(crate) async fn follow(client: &Client, file: PathBuf) -> watch::Sender<Announcement> {
+    let given = client.servers();
     let path = file.clone();
     // The given addresses suffice without the file.
-    let stored: Vec<String> = run_blocking(move || files::read_json(&path))
-        .await
-        .ok()
-        .flatten()
-        .unwrap_or_default();
-    client.restore_members(&stored);
-    let (sender, announced) = watch::channel(stored);
-    tokio::spawn(learn(client.clone(), file, announced));
+    if let Ok(Some(stored)) = run_blocking(move || files::read_json::<MembersFile>(&path)).await
+        && stored.given == given
+    {
+        client.restore_members(&stored.learned);
+    }
+    let (sender, announced) = watch::channel(None);
+    tokio::spawn(learn(client.clone(), given, file, announced));
     sender
 }
 
-async fn learn(client: Client, file: PathBuf, mut announced: watch::Receiver<Vec<String>>) {
+async fn learn(
+    client: Client,
+    given: Vec<String>,
+    file: PathBuf,
+    mut announced: watch::Receiver<Announcement>,
+) {
     let mut backoff = FullJitter::new(INITIAL_BACKOFF, MAX_BACKOFF);
+    let mut delay = Duration::MAX;
     loop {
-        let urls = announced.borrow_and_update().clone();
-        let before = client.learned_members();
-        let is_complete = client.learn_members(&urls, ANSWER_TIMEOUT).await;
-        let learned = client.learned_members();
-        if learned != before {
-            tracing::info!(?learned, "learned the members of the cluster");
-            let file = file.clone();
-            if let Err(error) = run_blocking(move || files::write_json(&file, &learned)).await {
-                tracing::warn!(%error, "failed to store the members; keeping them in memory");
-            }
-        }
-        let delay = if is_complete {
-            Duration::MAX
-        } else {
-            backoff.next_delay()
-        };
         match timeout(delay, announced.changed()).await {
             Ok(Ok(())) => backoff.reset(),
             Ok(Err(_)) => return,
             Err(_) => {}
+        }
+        let Some((cluster, urls)) = announced.borrow_and_update().clone() else {
+            continue;
+        };
+        let before = client.learned_members();
+        let is_complete = client.learn_members(&cluster, &urls, ANSWER_TIMEOUT).await;
+        delay = if is_complete {
+            Duration::MAX
+        } else {
+            backoff.next_delay()
+        };
+
+        let learned = client.learned_members();
+        if learned != before {
+            tracing::info!(?learned, "learned the members of the cluster");
+            let file = file.clone();
+            let content = MembersFile {
+                given: given.clone(),
+                learned,
+            };
+            if let Err(error) = run_blocking(move || files::write_json(&file, &content)).await {
+                tracing::warn!(%error, "failed to store the members; keeping them in memory");
+            }
         }
     }
 }

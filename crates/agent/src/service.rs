@@ -133,7 +133,7 @@ struct AgentService {
     shutdown_deadline: Option<Instant>,
     /// URL of the node that the agent is connected to, or tries next.
     server: String,
-    members: watch::Sender<Vec<String>>,
+    members: watch::Sender<members::Announcement>,
     registered: bool,
     /// Cluster id that the runtime uses to find its sessions, once it is known.
     cluster: Option<ClusterId>,
@@ -534,7 +534,11 @@ impl AgentService {
                 if let ServerFrame::Members(members) = &frame
                     && self.session.is_up()
                 {
-                    self.members.send_replace(members.urls.clone());
+                    self.members.send_replace(
+                        self.session
+                            .cluster()
+                            .map(|id| (id.clone(), members.urls.clone())),
+                    );
                 }
                 self.session.frame(now, frame);
                 self.has_led |= self.session.leads();

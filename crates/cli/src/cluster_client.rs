@@ -38,14 +38,10 @@ pub(crate) async fn refresh_members(global: &GlobalOptions, interval: Duration) 
         return Ok(());
     }
     let client = client(&context, stored_token(&context))?.with_timeout(MEMBERS_TIMEOUT);
-    let urls: Vec<_> = client
-        .cluster()
-        .await?
-        .members
-        .into_iter()
-        .map(|member| member.http)
-        .collect();
-    client.learn_members(&urls, MEMBERS_TIMEOUT).await;
+    let cluster = client.cluster().await?;
+    let id = cluster.cluster_id.context("the cluster is not formed yet")?;
+    let urls: Vec<_> = cluster.members.into_iter().map(|member| member.http).collect();
+    client.learn_members(&id, &urls, MEMBERS_TIMEOUT).await;
     Contexts::update(|stored| {
         if let Some(current) = selected(stored, global)?.filter(|current| current.urls == context.urls) {
             current.members = client.learned_members();

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use futures::future::join_all;
+use regent_types::ClusterId;
 use reqwest::Url;
 
 use crate::Client;
@@ -17,16 +18,16 @@ use crate::connect::parse_server;
 const MAX_MEMBERS: usize = 16;
 
 impl Client {
-    /// Adds those of these members to the servers that answer within `timeout`, and forgets the learned ones that are no longer
-    /// members. Applies to all clones of this client. Returns false if a member has not answered.
-    pub async fn learn_members(&self, urls: &[String], timeout: Duration) -> bool {
+    /// Adds those of these members to the servers that answer for `cluster` within `timeout`, and forgets the learned ones that are
+    /// no longer members. Applies to all clones of this client. Returns false if a member has not answered.
+    pub async fn learn_members(&self, cluster: &ClusterId, urls: &[String], timeout: Duration) -> bool {
         let checks = self.acceptable(urls).into_iter().map(|url| async move {
             if self.learned().contains(&url) {
                 return Some(url);
             }
             let mut stranger = self.with_only(url.clone()).with_timeout(timeout);
             stranger.token = None;
-            stranger.version().await.ok().map(|_| url)
+            (stranger.version().await.ok()?.cluster_id? == *cluster).then_some(url)
         });
         let checked = join_all(checks).await;
         *self.learned() = checked.iter().flatten().cloned().collect();
@@ -45,11 +46,12 @@ impl Client {
 
     fn acceptable(&self, urls: &[String]) -> Vec<Url> {
         let given = self.given();
-        // On another machine, the loopback address of a member leads to a stranger.
+        // On another machine, the loopback address of a member leads to a stranger. And a given one may be a tunnel, which the
+        // token must not leave.
         let is_like_given = |url: &Url| {
             given
                 .iter()
-                .all(|own| own.scheme() == url.scheme() && (is_loopback(own) || !is_loopback(url)))
+                .all(|own| own.scheme() == url.scheme() && is_loopback(own) == is_loopback(url))
         };
         let parsed = urls
             .iter()
@@ -83,6 +85,9 @@ mod tests {
         ];
         client.restore_members(&members.map(str::to_owned));
         assert_eq!(client.servers(), ["http://a:1", "http://b:1"]);
+        let tunnel = Client::new(["http://localhost:1"], None).unwrap();
+        tunnel.restore_members(&client.servers());
+        assert_eq!(tunnel.servers().len(), 1);
         client.restore_members(&[]);
         assert_eq!(client.servers(), ["http://a:1"]);
     }

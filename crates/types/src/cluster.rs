@@ -227,6 +227,9 @@ pub struct Version {
     pub protocol: u32,
     /// Highest feature level that the node supports.
     pub feature_level: u32,
+    /// Id of its cluster, once that is formed. Clients check it before they send a token to a new address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_id: Option<ClusterId>,
 }
 
 /// Response to `GET /cluster/history`: metrics of the node that answers.

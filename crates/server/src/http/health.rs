@@ -138,10 +138,11 @@ pub(super) async fn health(State(app): State<AppState>) -> Response {
 #[utoipa::path(get, path = "/version", tag = "health", operation_id = "getVersion",
     security(()),
     responses((status = 200, description = "The version", body = Version)))]
-pub(super) async fn version() -> Json<Version> {
+pub(super) async fn version(State(app): State<AppState>) -> Json<Version> {
     Json(Version {
         version: node_info::version(),
         protocol: regent_types::frame::PROTOCOL,
         feature_level: supported_level(),
+        cluster_id: app.node().cluster_id(),
     })
 }
