@@ -25,6 +25,9 @@ pub(crate) const MAX_FINDINGS: usize = 1_000;
 const MAX_SEPARATE: usize = 3;
 /// Further subjects that the entry for many problems names.
 const MAX_NAMED: usize = 10;
+/// Number of outages of one node or agent that is an error, however short each is, and the pause that ends such a series.
+const MAX_OUTAGES: u32 = 10;
+const QUIET_INTERVAL: Duration = Duration::from_mins(5);
 
 /// A fault as one check sees it.
 #[derive(Debug, Clone)]
@@ -112,18 +115,24 @@ impl TrackedProblem {
 #[derive(Default)]
 pub(crate) struct ProblemTracker {
     problems: Mutex<Arc<[TrackedProblem]>>,
+    /// Number of the recent outages of each subject, and the start of the last one.
+    outages: Mutex<BTreeMap<(ProblemCode, String), (u32, Instant)>>,
     /// Highest applied index of all members at the last two periodic checks, the older one first.
     applied: Mutex<[u64; 2]>,
 }
 
 impl ProblemTracker {
     /// Replaces the problems. Those with the same code and subject as before keep their age.
-    pub(crate) fn update(&self, findings: Vec<Finding>, now: Instant, time: Time) {
+    pub(crate) fn update(&self, mut findings: Vec<Finding>, now: Instant, time: Time) {
         let mut current = self.problems.lock();
         let known: BTreeMap<_, _> = current
             .iter()
             .map(|old| ((old.finding.code, old.finding.id.clone()), old))
             .collect();
+        let new = findings
+            .iter()
+            .filter(|one| !known.contains_key(&(one.code, one.id.clone())));
+        findings.extend(self.recurring(new, now));
         let mut problems = Vec::new();
         for finding in findings {
             let old = known.get(&(finding.code, finding.id.clone()));
@@ -137,6 +146,40 @@ impl ProblemTracker {
         }
         problems.sort_by_key(|problem| (problem.severity, problem.finding.code, problem.first_seen));
         *current = problems.into();
+    }
+
+    /// Counts new outages. A process that keeps crashing would otherwise never outlast its grace period.
+    fn recurring<'a>(&self, new: impl Iterator<Item = &'a Finding>, now: Instant) -> Vec<Finding> {
+        use ProblemCode::{AgentOffline, AgentUnhealthy, AgentWithoutLeader, NodeUnreachable};
+
+        let mut outages = self.outages.lock();
+        outages.retain(|_, (_, last)| now - *last < QUIET_INTERVAL);
+        for finding in new.filter(|one| {
+            matches!(
+                one.code,
+                NodeUnreachable | AgentOffline | AgentWithoutLeader | AgentUnhealthy
+            )
+        }) {
+            let (count, last) = outages
+                .entry((finding.code, finding.id.clone()))
+                .or_insert((0, now));
+            *count += 1;
+            *last = now;
+        }
+        let mut found = Vec::new();
+        for ((code, id), (count, _)) in outages.iter().filter(|(_, (count, _))| *count >= MAX_OUTAGES) {
+            let spec = code.spec();
+            let message = format!(
+                "{} {id} has had the problem {} {count} times in a row",
+                spec.subject, spec.name
+            );
+            found.push(Finding::new(
+                ProblemCode::ProblemRecurs,
+                format!("{}/{id}", spec.name),
+                message,
+            ));
+        }
+        found
     }
 
     /// Returns all problems, ordered by severity, code and age.
@@ -248,6 +291,21 @@ mod tests {
         assert_eq!(errors_after(601, &[]), 0);
         assert_eq!(errors_after(602, &[&offline(1)]), 0);
         assert_eq!(tracker.list(|_| false), []);
+    }
+
+    #[test]
+    fn series_of_short_outages_is_an_error_until_it_ends() {
+        let tracker = ProblemTracker::default();
+        let mut now = Instant::now();
+        for _ in 0..MAX_OUTAGES {
+            assert!(tracker.all().is_empty());
+            tracker.update(vec![offline(1)], now, Time(0));
+            now += Duration::from_secs(30);
+            tracker.update(Vec::new(), now, Time(0));
+        }
+        assert_eq!(tracker.all()[0].severity, Severity::Error);
+        tracker.update(Vec::new(), now + QUIET_INTERVAL, Time(0));
+        assert!(tracker.all().is_empty());
     }
 
     #[test]

@@ -41,6 +41,7 @@ pub(crate) async fn run(app: AppState) {
 pub(crate) fn check(app: &AppState, state: &State) {
     let now = app.node().cluster_now();
     let mut found = members::find(app, state);
+    found.extend(tolerance::crowded_machine(app));
     found.extend(saves::find(app, state));
     // A frozen cluster refuses all agents, which explains their problems and those of sessions.
     if let Some(until) = state.leases_frozen(now).map(Time) {

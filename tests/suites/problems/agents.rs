@@ -1,7 +1,7 @@
 //! Faults of agents, sessions and homes.
 
 use regent_harness::docker::Engine;
-use regent_harness::{Dev, eventually_matches};
+use regent_harness::eventually_matches;
 use serde_json::json;
 
 use super::{follow, healthy, named, single, start};
@@ -54,7 +54,7 @@ async fn no_replica_can_take_over() {
 async fn read_only_agent() {
     let dev = single().await;
     on_host(&dev, "mount --bind -o ro agent-dev agent-dev");
-    named(&dev.client(), "agent_unhealthy", "repair the machine").await;
+    named(&dev.client(), "agent_unhealthy", "agent dev").await;
     on_host(&dev, "umount --lazy agent-dev");
     healthy(&dev.client()).await;
 }
@@ -128,10 +128,11 @@ async fn file_that_cannot_be_saved_is_a_warning_for_its_owner() {
 #[ignore = "needs root: tests/suites/run.sh problems"]
 async fn reload_of_the_firewall() {
     let engine = Engine::start();
-    let dev = Dev::start_with_env(
-        &["--nodes", "1", "--runtime", "docker"],
-        &[("DOCKER_HOST", &engine.host)],
-    );
+    let mut dev = single().await;
+    run(&dev, "agent cordon dev");
+    dev.add_agent("docker", &["--runtime", "docker", "--docker-host", &engine.host])
+        .await;
+    dev.agent_online(&dev.file.agents[1].id).await;
     apply(&dev, json!({ "baseImage": "regent-test:1" })).await;
     run(&dev, "session create idle --name s --wait");
     on_host(&dev, "nft flush ruleset");

@@ -63,13 +63,15 @@ codes! {
          --old-cluster-is-dead`";
     TwoVoters, "two_voters", "cluster", Error, MAINTENANCE,
         "add a third node with `regent cluster add`";
+    VotersShareMachine, "voters_share_machine", "cluster", Warning, RESTART,
+        "give each voter a machine of its own";
     VersionsDiffer, "versions_differ", "cluster", Error, MAINTENANCE,
         "finish the upgrade on all nodes";
     RecoveryKeyNotKept, "recovery_key_not_kept", "cluster", Error, NONE,
         "run `regent cluster recovery-key` as an admin, and keep its output outside of the cluster";
     NodeUnreachable, "node_unreachable", "node", Error, RESTART,
-        "start the node, or repair its network or its `--advertise-peer`; if its machine or its data is lost, run `regent \
-         cluster remove {id}`, and add another node with `regent cluster add`";
+        "start the node and read its log, or repair its network or its `--advertise-peer`; if its machine or its data is lost, \
+         run `regent cluster remove {id}`, and add another node with `regent cluster add`";
     NodeNotServing, "node_not_serving", "node", Error, RESTART,
         "read the log of the node, and check that the peer ports of all nodes are reachable in both directions";
     NodeLagging, "node_lagging", "node", Error, RESTART,
@@ -110,8 +112,8 @@ codes! {
     ManifestsOutdated, "manifests_outdated", "node", Error, RESTART,
         "repair the store, so that the node can read and write its folder `manifests`";
     UnknownRepositories, "unknown_repositories", "node", Error, RESTART,
-        "if the cluster was restored without `--recovery-key-file`, restore it again with that; otherwise check them with \
-         `regent cluster read-store`, and delete those that are no longer needed";
+        "check them with `regent cluster read-store`, and delete those that are no longer needed; but if the cluster was \
+         restored without `--recovery-key-file`, restore it again with that";
     StoreAwaited, "store_awaited", "store", Error, RESTART,
         "start a node with it as `--home-store`; if it is lost or unreadable, run `regent cluster give-up-store {id}`";
     SingleStore, "single_store", "cluster", Error, RESTART,
@@ -124,7 +126,7 @@ codes! {
     AgentWithoutLeader, "agent_without_leader", "agent", Error, RESTART,
         "read the logs of its replicas; repair their data folder or their engine";
     AgentUnhealthy, "agent_unhealthy", "agent", Error, RESTART,
-        "repair the machine; the agent checks it again without a restart";
+        "remove the cause that the message names; the agent notices that, and need not be restarted";
     AgentDiskLow, "agent_disk_low", "agent", Error, NONE,
         "free some space on the machine; `regent home list --agent {id}` shows its homes";
     AgentTokenExpiring, "agent_token_expiring", "agent", Error, NONE,
@@ -144,11 +146,19 @@ codes! {
     SessionNotReady, "session_not_ready", "session", Warning, NONE,
         "read `regent session logs {id}`, and correct the program or the readiness check of its template";
     HomeUnprotected, "home_unprotected", "home", Error, RESTART,
-        "repair its agent or the stores; the next save follows automatically";
+        "remove the cause that the message names; the next save follows automatically";
+    SavesLate, "saves_late", "home", Error, MAINTENANCE,
+        "check the load and the log of its agent; if the home is only large, use `saveExclude` or raise `saveInterval` in its \
+         template";
+    SavesDamaged, "saves_damaged", "home", Error, RESTART,
+        "bring back a missing store; otherwise export what is needed from the saves that `regent home history` marks, and \
+         delete them";
     HomeNotFullySaved, "home_not_fully_saved", "home", Warning, NONE,
         "its owner can delete what is named; a template can leave files out with `saveExclude`";
     HomeUnknown, "home_unknown", "home", Warning, NONE,
         "give it to its owner with `regent home assign`, or run `regent home delete`";
+    ProblemRecurs, "problem_recurs", "problem", Error, NONE,
+        "read the log of its subject, which may keep crashing or losing its network; this ends five minutes after the last time";
     HiddenProblems, "hidden_problems", "cluster", Error, NONE,
         "ask an admin to run `regent cluster status`";
 }

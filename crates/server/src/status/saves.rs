@@ -1,6 +1,6 @@
 //! Finds the problems of stores and homes, and computes the gauges of saves.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use regent_state::record::{Folder, Home, HomeState, Saves, Store};
 use regent_state::{State, WAITS_FOR_STORES};
@@ -81,16 +81,15 @@ fn of_homes(state: &State) -> Vec<Finding> {
             Finding::new(code, id, format!("{} {fault}", name(home))).shown_to(Readers::OfHome(home.id)),
         );
     };
-    let (warnings, errors): (Vec<_>, Vec<_>) =
-        unprotected(state).partition(|(saves, _)| is_for_owner(state, saves));
-    for (code, homes) in [
-        (ProblemCode::HomeUnprotected, errors),
-        (ProblemCode::HomeNotFullySaved, warnings),
-    ] {
-        for (saves, why) in homes.iter().take(MAX_FINDINGS) {
-            if let Some(home) = state.home(&saves.id) {
-                add(code, home, &format!("is not protected: {why}"));
-            }
+    let mut counts = BTreeMap::<_, usize>::new();
+    for (saves, why) in unprotected(state) {
+        let code = code_of(state, saves);
+        let count = counts.entry(code).or_default();
+        *count += 1;
+        if *count <= MAX_FINDINGS
+            && let Some(home) = state.home(&saves.id)
+        {
+            add(code, home, &format!("is not protected: {why}"));
         }
     }
     let unknown = state
@@ -107,14 +106,34 @@ fn of_homes(state: &State) -> Vec<Finding> {
     found
 }
 
-/// Returns true if a home is unprotected because of its files or its owner's quota, and not because of a machine.
-fn is_for_owner(state: &State, saves: &Saves) -> bool {
-    if saves.obstacle().is_none() {
-        return state.lack_of_protection(saves).is_none();
+/// Returns the kind of an unprotected home's problem. The faults of machines come first, so that no odd file hides one.
+fn code_of(state: &State, saves: &Saves) -> ProblemCode {
+    let latest = saves.history.latest.as_ref();
+    let has_lost_agent = saves.is_abandoned || state.agent(&saves.writer).is_none_or(|agent| agent.is_lost);
+    if has_lost_agent
+        || latest.is_some_and(|save| !state.is_intact(save))
+        || state.failed_rescue(saves).is_some()
+    {
+        return ProblemCode::HomeUnprotected;
     }
-    let has_skipped_files = saves.history.latest.as_ref().is_some_and(|save| save.is_partial);
-    let owner = state.home(&saves.id).and_then(|home| home.user_id);
-    has_skipped_files || state.quota_at_limit(owner).is_some()
+    if saves.obstacle().is_some() {
+        // Saves that only skip a file stay on time.
+        let skips_files = latest.is_some_and(|save| save.is_partial) && !saves.jobs.is_late;
+        let owner = state.home(&saves.id).and_then(|home| home.user_id);
+        let is_for_owner = skips_files || state.quota_at_limit(owner).is_some();
+        return if is_for_owner {
+            ProblemCode::HomeNotFullySaved
+        } else {
+            ProblemCode::HomeUnprotected
+        };
+    }
+    if saves.jobs.is_late {
+        ProblemCode::SavesLate
+    } else if saves.history.named().any(|one| !state.is_intact(&one.save)) {
+        ProblemCode::SavesDamaged
+    } else {
+        ProblemCode::HomeNotFullySaved
+    }
 }
 
 pub(crate) fn inexact(saves: &Saves) -> Option<String> {

@@ -33,6 +33,24 @@ pub(crate) fn unsaved_homes(state: &State) -> usize {
         .count()
 }
 
+/// Returns a warning if a cluster on several machines would lose its quorum with one of them.
+pub(super) fn crowded_machine(app: &AppState) -> Option<Finding> {
+    let by_machine = voters_by_machine(app);
+    let most = *by_machine.values().max()?;
+    let voters = app
+        .node()
+        .status()
+        .members
+        .iter()
+        .filter(|member| member.voter)
+        .count();
+    if by_machine.len() < 2 || most < 2 || most * 2 < voters {
+        return None;
+    }
+    let message = format!("{most} of {voters} voters are on one machine, so its loss stops the cluster");
+    Some(Finding::of_cluster(ProblemCode::VotersShareMachine, message))
+}
+
 /// Returns the reason why the loss of one machine can destroy saves.
 pub(super) fn lack_of_mirrors(app: &AppState, state: &State) -> Option<Finding> {
     let stores = reachable_stores(app, state);
