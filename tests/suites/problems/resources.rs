@@ -135,10 +135,10 @@ async fn identity_provider_is_down() {
     let dev = single().await;
     let address = free_address();
     let provider = json!({
-        "issuer": format!("http://{address}"), "jwksUrl": format!("http://{address}/keys"), "audiences": ["regent"],
+        "issuer": format!("http://{address}"), "jwksUrl": format!("http://{address}/keys"), "audiences": ["regent"], "userClaim": "sub",
         "rules": [{ "claims": { "sub": "job" }, "role": "user" }],
     });
-    dev.api(0).put("identity-providers/ci", provider).await.ok(201);
+    dev.api(0).put("identity-providers/ci", provider).await.ok(200);
     named(&dev.client(), "provider_unreachable", "provider ci").await;
     let key = json!({ "kty": "RSA", "n": "z".repeat(344), "e": "AQAB" });
     dev.write_secret("keys", &json!({ "keys": [key] }).to_string());
@@ -202,6 +202,24 @@ async fn foreign_repository() {
     restart(&mut dev, 0, "", "");
     named(&dev.client(), "unknown_repositories", "15-20-31").await;
     on_host(&dev, "rmdir home-store/15-*");
+    healthy(&dev.client()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root: tests/suites/run.sh problems"]
+async fn repository_vanishes() {
+    let dev = with_save().await;
+    on_host(&dev, "rm -r home-store/[0-9]*");
+    named(&dev.client(), "saves_damaged", "home s of admin").await;
+    let history = dev.json(&["home", "history", "s"]);
+    for save in history
+        .as_array()
+        .unwrap()
+        .iter()
+        .filter(|save| save["atRisk"] == true)
+    {
+        run(&dev, &format!("home delete s@{}", save["name"].as_str().unwrap()));
+    }
     healthy(&dev.client()).await;
 }
 

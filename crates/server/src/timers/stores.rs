@@ -3,7 +3,7 @@
 //! The leader also marks the stores of unreachable members as offline, and gives repositories other stores. Invariant: a
 //! repository that the log does not know is only reported, never deleted.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,10 +24,8 @@ use crate::stores::HomeStore;
 /// Intervals of the checks. Requests to a bucket can cost money.
 const FOLDER_INTERVAL: Duration = Duration::from_secs(2);
 const BUCKET_INTERVAL: Duration = Duration::from_secs(15);
-/// Interval of the search for unknown repositories.
-const LIST_INTERVAL: Duration = Duration::from_mins(10);
-/// The same while there are some, so that the problem ends soon after their deletion.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(20);
+/// Interval of the search for unknown and missing repositories. It lists one folder.
+const LIST_INTERVAL: Duration = Duration::from_secs(45);
 /// Timeout of a check, also on a disk that hangs.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time after which a store that fails counts as offline. Homes without another mirror are then uploaded again.
@@ -187,12 +185,7 @@ impl Watch<'_> {
         if self.next_list <= Instant::now()
             && let Ok(Some(unknown)) = timeout(CHECK_TIMEOUT, self.unknown(store, &own.id)).await
         {
-            let interval = if unknown.is_empty() {
-                LIST_INTERVAL
-            } else {
-                RECHECK_INTERVAL
-            };
-            self.next_list = Instant::now() + interval;
+            self.next_list = Instant::now() + LIST_INTERVAL;
             own.unknown = unknown;
         }
         own
@@ -230,6 +223,12 @@ impl Watch<'_> {
         let before = self.cluster.node().view();
         let listed = store.repositories().await.ok()?;
         let after = self.cluster.read().await.ok()?;
+        // The disk may have been unmounted during the list.
+        if store.check().await.as_ref() != Ok(own) {
+            return None;
+        }
+        self.report_missing(own, &listed.iter().collect(), [&before.state, &after.state])
+            .await;
         let mut unknown = Vec::new();
         for id in listed {
             let records = [&before, &after].map(|view| view.state.repository(&id));
@@ -248,6 +247,32 @@ impl Watch<'_> {
         }
         unknown.truncate(MAX_UNKNOWN);
         Some(unknown)
+    }
+
+    /// Starts the repair of the mirrors that the log had before and after a list, but the store has not.
+    async fn report_missing(
+        &self,
+        own: &StoreId,
+        listed: &BTreeSet<&RepositoryId>,
+        [before, after]: [&State; 2],
+    ) {
+        let expects = |state: &State, id| {
+            let repository = state.repository(id).filter(|one| one.delete_at.is_none());
+            repository
+                .and_then(|one| one.mirrors.get(own))
+                .is_some_and(|mirror| mirror.has(1))
+        };
+        for id in after.repositories().keys() {
+            if !listed.contains(id) && expects(before, id) && expects(after, id) {
+                let report = ReportMirror {
+                    repository: id.clone(),
+                    store: own.clone(),
+                    ticket: before.revision(),
+                    result: MirrorResult::Damaged,
+                };
+                self.propose(Operation::ReportMirror(report)).await;
+            }
+        }
     }
 
     fn fails_for_long(&mut self, node: NodeId, fails: bool) -> bool {
