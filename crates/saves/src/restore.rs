@@ -85,7 +85,7 @@ pub(crate) fn run(home: &Home, job: &Job, save: Id, keeps_owners: bool) -> Resul
     let growth = Amount {
         bytes: needed
             .bytes
-            .saturating_sub(before.bytes + before.entries * BLOCK_BYTES as u64),
+            .saturating_sub(before.used_bytes + before.entries * BLOCK_BYTES as u64),
         files: needed.files.saturating_sub(before.entries),
     };
     restore.require_room(growth)?;

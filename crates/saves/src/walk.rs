@@ -100,7 +100,6 @@ impl Home {
         let fingerprint = (!walk.has_missed && top()? == before).then_some(sum);
         Ok(Scan {
             fingerprint,
-            bytes: walk.home.budget.bytes,
             entries: walk.home.budget.entries as u64,
             changed_at,
             skipped: walk.skipped,
@@ -113,8 +112,7 @@ impl Home {
 pub(crate) struct Scan {
     /// Sum of all stamps. `None` if a rename may have hidden an entry.
     pub(crate) fingerprint: Option<u128>,
-    pub(crate) bytes: u64,
-    /// Like `bytes`, but without holes and further names of a file.
+    /// Size of all files, without holes and further names of a file.
     pub(crate) used_bytes: u64,
     pub(crate) entries: u64,
     /// Latest change time of any entry.
