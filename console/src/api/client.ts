@@ -175,7 +175,8 @@ export function pause(ms: number, signal?: AbortSignal): Promise<void> {
 
 async function fetchHeaders(url: string, init: RequestInit, outer?: AbortSignal): Promise<Response> {
   const timeout = new AbortController();
-  const timer = setTimeout(() => timeout.abort(), HEADERS_TIMEOUT_MS);
+  // A node answers an upload only after its end.
+  const timer = init.body instanceof Blob ? undefined : setTimeout(() => timeout.abort(), HEADERS_TIMEOUT_MS);
   try {
     return await fetch(url, { ...init, signal: outer ? AbortSignal.any([outer, timeout.signal]) : timeout.signal });
   } finally {
