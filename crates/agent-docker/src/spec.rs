@@ -210,7 +210,7 @@ fn host_config(
         privileged: Some(false),
         cap_drop: Some(vec!["ALL".to_owned()]),
         cap_add: Some(capabilities),
-        security_opt: Some(vec!["no-new-privileges:true".to_owned()]),
+        security_opt: Some(vec!["no-new-privileges".to_owned()]),
         readonly_rootfs: Some(security.read_only_root_filesystem),
         tmpfs: security.read_only_root_filesystem.then_some(tmpfs),
         ipc_mode: Some("private".to_owned()),
@@ -392,7 +392,7 @@ mod tests {
         assert_eq!(host.privileged, Some(false));
         assert_eq!(host.cap_drop.unwrap(), ["ALL"]);
         assert_eq!(host.cap_add.unwrap(), [""; 0]);
-        assert_eq!(host.security_opt.unwrap(), ["no-new-privileges:true"]);
+        assert_eq!(host.security_opt.unwrap(), ["no-new-privileges"]);
         assert!(
             host.network_mode
                 .unwrap()
