@@ -11,6 +11,7 @@
 #   consensus    simulated clusters on slow disks and networks, and broken rules that the simulation must detect
 #   console      the web console in a real browser; makes the screenshots in docs/images
 #   docker       the agent's runtime on a real engine; homes, saves and limits of containers
+#   docker_new   the suite `docker` on Docker 28 or later; only nightly
 #   electors     candidates in Rust, Go and Python compete for one lease under faults
 #   engines      the agent on Docker; compose, Swarm and systemd as deploy/ ships them
 #   failover     exclusive sessions under faults of machines, networks and nodes
@@ -213,6 +214,13 @@ suite_docker() {
   install_packages busybox-static docker.io gcc iproute2 iptables libc6-dev nftables procps python3 runsc util-linux
   # The longest tests of the runtime are in the suite `engines`.
   run_tests 4 'test(/^suites::docker::/) or (binary(docker) and not test(/^suites::/))'
+}
+
+suite_docker_new() {
+  tests/support/docker/download.sh target/docker-new
+  export REGENT_TEST_DOCKER_BIN=$PWD/target/docker-new/bin
+  "$REGENT_TEST_DOCKER_BIN/dockerd" --version
+  suite_docker
 }
 
 suite_engines() {

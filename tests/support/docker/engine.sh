@@ -7,6 +7,7 @@
 # machine nor changes it. A second namespace accepts connections on port 80: at 192.0.2.2 (outside.test), which stands for
 # the internet, and at some private addresses. One of them is the name server.
 # The runtime `runsc` is gVisor, if that is installed.
+# REGENT_TEST_DOCKER_BIN selects a newer engine from download.sh. It keeps images in containerd, the default since Docker 29.
 #
 # All files of the engine are below DIR. The script creates the test images and prints the address of the engine. The
 # engine ends when the script's standard input is closed, and therefore also when the test is killed. Commands on
@@ -25,6 +26,10 @@ done
 [ -x /bin/busybox ] || die "busybox-static is not installed"
 [ "$(id -u)" = 0 ] || die "starting an engine requires root"
 PATH=/usr/sbin:/usr/bin:/sbin:/bin
+if [ -n "${REGENT_TEST_DOCKER_BIN-}" ]; then
+  [ -x "$REGENT_TEST_DOCKER_BIN/dockerd" ] || die "$REGENT_TEST_DOCKER_BIN has no dockerd"
+  PATH=$REGENT_TEST_DOCKER_BIN:$PATH
+fi
 [ -n "${REGENT_TEST_OWN_NETWORK-}" ] || REGENT_TEST_OWN_NETWORK=1 exec unshare --net "$0" "$@"
 ip link set lo up
 # Fewer open files than a test nests folders, so that the engine fails to delete them on every machine.
@@ -66,6 +71,7 @@ while True:
 start() {
   local flags
   read -ra flags <<< "${REGENT_TEST_DOCKER_FLAGS:---bridge none}"
+  [ -z "${REGENT_TEST_DOCKER_BIN-}" ] || flags+=(--feature containerd-snapshotter=true)
   dockerd --host "$DOCKER_HOST" --data-root "$dir/data" --exec-root "$dir/exec" --pidfile "$dir/pid" \
     "${flags[@]}" --dns 10.9.0.1 --add-runtime "runsc=$dir/runsc" --group "${REGENT_TEST_DOCKER_GROUP:-docker}" \
     --shutdown-timeout 3 < /dev/null >> "$dir/log" 2>&1 &
