@@ -33,6 +33,8 @@
 #   simulation   broken rules that the simulation needs many seeds to detect; only nightly
 #   streams      the shipped templates, in a real browser and also behind nginx and Caddy; transfers of a GiB
 #   team         follows docs/team.md on three machines with systemd, and in a real browser; takes REGENT_TEST_BINARY
+#   vm           the deb on Debian 13 in qemu: limits, upgrade, firewall, reboot and power cut; only nightly. Takes
+#                REGENT_TEST_BINARY, and names from tests/suites/vm/cases as REGENT_TEST_CASES
 # shellcheck disable=SC2016,SC2030,SC2031 # Each suite sets its variables only in its own subshell.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -439,6 +441,14 @@ suite_team() {
     touch "$tools/complete"
   fi
   tests/suites/team/run.sh "${REGENT_TEST_BINARY:-target/debug/regent}" "$tools"
+}
+
+suite_vm() {
+  install_packages binutils busybox-static e2fsprogs iproute2 jq mmdebstrap openssh-client procps qemu-system-x86 systemd util-linux
+  [ -n "${REGENT_TEST_BINARY-}" ] || build
+  local cases
+  read -ra cases <<< "${REGENT_TEST_CASES-}"
+  tests/suites/vm/run.sh "${REGENT_TEST_BINARY:-target/debug/regent}" "${cases[@]}"
 }
 
 # Installs Go from conda-forge into target/go, because Debian's is too old. The race detector needs a C compiler.
