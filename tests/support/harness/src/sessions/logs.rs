@@ -79,14 +79,20 @@ impl Scenarios {
         );
         self.start("flood", &script, SessionState::Running).await;
         let mut follow = self.command(1, &["logs", "-f", "flood"]);
-        let mut client = follow.stdout(Stdio::piped()).spawn().unwrap();
+        let mut client = follow
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap();
         let mut lines = BufReader::new(client.stdout.take().unwrap())
             .lines()
             .map(Result::unwrap);
         assert_eq!(lines.next().unwrap(), "0");
         let script = format!("touch {folder}/go; until [ -e {folder}/done ]; do sleep 0.05; done");
         assert_eq!(self.exec(0, "flood", &["sh", "-c", &script]).0, 0);
-        let (mut last, mut is_told) = (0, false);
+        let mut last = 0;
+        let mut is_told = false;
+        let mut unmarked_gaps = Vec::new();
         while last < LINES {
             let line = lines.next().unwrap();
             let Ok(number) = line.split(' ').next().unwrap().parse() else {
@@ -94,14 +100,19 @@ impl Scenarios {
                 is_told = true;
                 continue;
             };
-            assert!(
-                number == last + 1 || (is_told && number > last),
-                "{number} follows {last}"
-            );
-            (last, is_told) = (number, false);
+            assert!(number > last, "{number} follows {last}");
+            if number > last + 1 && !is_told {
+                unmarked_gaps.push(last..number);
+            }
+            last = number;
+            is_told = false;
         }
         client.kill().unwrap();
-        client.wait().unwrap();
+
+        // If the stream ends during a rotation, the client reconnects and reports the gap on stderr.
+        let warnings = String::from_utf8(client.wait_with_output().unwrap().stderr).unwrap();
+        let reported = warnings.matches("lines may be missing").count();
+        assert!(unmarked_gaps.len() <= reported, "{unmarked_gaps:?}: {warnings}");
     }
 
     /// Checks that a log has no gap or repetition while its session is woken, and its agent and its node are killed.
