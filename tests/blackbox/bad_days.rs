@@ -27,7 +27,6 @@ pub(crate) async fn sessions_outlast_a_shutdown(dev: &mut Dev, mut spec: serde_j
 
     let agent = dev.file.agents[0].pid;
     send(agent, Signal::USR1);
-    send(agent, Signal::TERM);
     until("the end of the agent", || (!is_alive(agent)).then_some(())).await;
     wait_for(dev, "cluster", |status| {
         status["problems"].to_string().contains("was shut down")

@@ -47,7 +47,7 @@ pub(crate) async fn run(config: AgentConfig) -> anyhow::Result<ExitCode> {
     let machine_shutdown = options.machine_shutdown.clone();
     let mut agent = std::pin::pin!(regent_agent::run(options, runtime, stop.clone()));
     tokio::select! {
-        // SIGTERM follows SIGUSR1 closely.
+        // If both signals are pending, SIGUSR1 wins.
         biased;
         _ = machine_signal.recv() => machine_shutdown.cancel(),
         result = &mut agent => return result.map(|()| ExitCode::SUCCESS).context("the agent stopped"),
