@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use regent_harness::network::Network;
-use regent_harness::{Dev, eventually, processes_mentioning, require_namespaces, send};
+use regent_harness::{Dev, eventually, processes_mentioning, require_namespaces, send, until};
 use rustix::process::Signal;
 use serde_json::json;
 
@@ -71,6 +71,11 @@ async fn drain_survives_a_partition() {
         .push(format!("--advertise-http=http://{proxy}"));
     dev.restart_node(0);
     eventually("the node", async || dev.client().readyz().await.ok()).await;
+    // The node changes its address in the log only after its start. The first agent then learns it.
+    until("the address of the proxy", || {
+        dev.path().join("agent-dev/members.json").exists().then_some(())
+    })
+    .await;
     set(
         &mut dev.file.agents[0].command,
         "--servers",
