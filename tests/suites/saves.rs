@@ -240,7 +240,7 @@ async fn only_an_admin_ends_the_wait_for_unreadable_manifests() {
     in_manifest(&dev, "monday").await;
 }
 
-/// D7: each attempt uploaded the same files again.
+/// Regression: each attempt uploaded the same files again.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and restic"]
 async fn retry_reuses_the_packs_of_the_failed_save() {
@@ -307,7 +307,11 @@ async fn full_store_stops_the_drain_and_not_the_session() {
         (&told["state"], &told["generation"]),
         (&json!("running"), &json!(1))
     );
-    assert_eq!(dev.api(0).metric("regent_home_stores_full", "").await, 1);
+    // A write fails at once, but the node records a full store only at its next check.
+    eventually("the metric of full stores", async || {
+        (dev.api(0).metric("regent_home_stores_full", "").await == 1).then_some(())
+    })
+    .await;
     std::fs::remove_file(filler).unwrap();
     runs_on(&dev, "s", "dev-2").await;
     assert_eq!(shell(&dev, "s", "cksum large"), sum);
