@@ -196,6 +196,20 @@ async fn missing_claims_are_taken_only_from_safe_sources() {
     );
 }
 
+/// The error listed three possible causes, and did not name `trustEmail`.
+#[tokio::test]
+async fn refusal_names_the_fault_of_the_email_claim() {
+    let (node, issuer) = start().await;
+    for (changes, expected) in [
+        (json!({ "email_verified": null }), "`trustEmail: true`"),
+        (json!({ "email_verified": false }), "verify it there"),
+        (json!({ "email": null }), "the claim email is missing"),
+    ] {
+        let refusal = exchange(&node, &issuer.jwt(changes)).await.ok(401);
+        assert!(refusal.to_string().contains(expected), "{refusal}");
+    }
+}
+
 #[tokio::test]
 async fn refused_secret_is_omitted_or_explained() {
     let (node, issuer) = start().await;
