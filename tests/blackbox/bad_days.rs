@@ -1,19 +1,29 @@
 //! Ordinary events that did harm: a reboot, a node from an old copy, new members, a lost token and a drain without room.
 
-use regent_harness::{Dev, eventually, is_alive, regent_command, send, until};
+use std::process::Command;
+
+use regent_client::ProgramEvent;
+use regent_harness::tls::Cluster;
+use regent_harness::{
+    Dev, eventually, is_alive, new_session, regent, regent_command, require_namespaces, send, session_state,
+    until,
+};
+use regent_types::session::SessionState;
+use regent_types::stream::ExecRequest;
 use rustix::process::Signal;
 use serde_json::json;
 
 use crate::homes::{run, shell};
 use crate::membership::{add_node, join_token};
 use crate::saves::{apply, exported, on_host, wait_for};
+use crate::tls::online;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn shutdown_of_the_machine_stops_and_saves_processes() {
     sessions_outlast_a_shutdown(&mut Dev::single(), json!({})).await;
 }
 
-/// O6: a reboot killed programs in their handlers, and made no last save.
+/// Regression: a reboot killed programs in their handlers, and made no last save.
 pub(crate) async fn sessions_outlast_a_shutdown(dev: &mut Dev, mut spec: serde_json::Value) {
     let program = "cd; trap 'sleep 3; echo done >> life; exit 1' TERM; touch ready; sleep 1000 & wait";
     spec["command"] = json!(["sh", "-c", program]);
@@ -47,7 +57,7 @@ pub(crate) async fn sessions_outlast_a_shutdown(dev: &mut Dev, mut spec: serde_j
     run(dev, "session wake asleep --wait");
 }
 
-/// O1: it stayed behind for good, and could still vote.
+/// Regression: it stayed behind for good, and could still vote.
 #[tokio::test(flavor = "multi_thread")]
 async fn node_from_an_older_copy_stops_for_good() {
     let mut dev = Dev::start();
@@ -86,7 +96,7 @@ async fn node_from_an_older_copy_stops_for_good() {
     run(&dev, "agent uncordon dev");
 }
 
-/// O10: they kept calling the node that they were given.
+/// Regression: they kept calling the node that they were given.
 #[tokio::test(flavor = "multi_thread")]
 async fn agent_and_login_outlive_their_only_node() {
     let mut dev = Dev::single();
@@ -123,7 +133,6 @@ async fn agent_and_login_outlive_their_only_node() {
     .await;
 }
 
-/// O11.
 #[tokio::test(flavor = "multi_thread")]
 async fn data_folder_gives_an_admin_token_and_leaves_an_event() {
     let mut dev = Dev::single();
@@ -156,7 +165,6 @@ async fn data_folder_gives_an_admin_token_and_leaves_an_event() {
     assert!(event.contains("token.created"), "{event}");
 }
 
-/// O13 and O15.
 #[tokio::test(flavor = "multi_thread")]
 async fn ended_sessions_are_reported_truthfully() {
     let dev = Dev::single();
@@ -176,4 +184,46 @@ async fn ended_sessions_are_reported_truthfully() {
         error.contains("session stays of admin is terminated") && !error.contains("flaky"),
         "{error}"
     );
+}
+
+/// The error was that of rustls about `close_notify`.
+#[tokio::test(flavor = "multi_thread")]
+async fn exec_names_the_restart_of_its_node() {
+    let mut cluster = Cluster::new(1);
+    cluster.start_all();
+    cluster.ready(0).await;
+    let client = cluster.client();
+    let agent = cluster.start_agent(&client).await;
+    online(&client, &agent).await;
+    let session = client.create_session(&new_session("sleep")).await.unwrap();
+    session_state(&client, &session.name, SessionState::Running).await;
+    let request = ExecRequest {
+        command: ["sh", "-c", "echo; sleep 1000"].map(str::to_owned).into(),
+        ..ExecRequest::default()
+    };
+    let (_input, mut output) = client.exec(&session.name, &request).await.unwrap();
+    assert!(matches!(output.next().await, Ok(ProgramEvent::Stdout(_))));
+
+    send(cluster.pid(0), Signal::TERM);
+    let error = output.next().await.unwrap_err().to_string();
+    assert!(error.contains("as it does at a restart"), "{error}");
+}
+
+/// Docker 29.5 gives each container a time namespace. With an offset, a watchdog would misread the deadlines of its agent.
+#[test]
+#[ignore = "needs root"]
+fn watchdog_refuses_a_boot_clock_with_an_offset() {
+    require_namespaces();
+    let folder = tempfile::tempdir().unwrap();
+    // Without an offset, the watchdog gets as far as the missing deadline.
+    for (seconds, expected) in [("0", "is not valid on this machine"), ("-1", "an offset")] {
+        let output = Command::new("unshare")
+            .args(["--time", "--fork", "--boottime", seconds, regent()])
+            .args(["internal", "guard", "sandbox", ".", "1", "permit", "true"])
+            .current_dir(&folder)
+            .output()
+            .unwrap();
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && error.contains(expected), "{error}");
+    }
 }
