@@ -49,7 +49,7 @@ def main():
         until("the page of the session", lambda: send(SESSION, port, "GET", "/").status == 200)
 
     list(background.map(slow_and_failing_programs_do_no_harm, PROXIES.values()))
-    for fault, role in ((cut_off, "follower"), (cut_off, "leader"), (frozen, "leader"), (powerless, "follower")):
+    for fault, role in itertools.product((cut_off, frozen, powerless), ("follower", "leader")):
         requests_avoid_a_failed_node(fault, role)
     requests_in_flight_are_not_repeated()
     status_works_without_a_quorum()
