@@ -13,7 +13,7 @@ const CHECKSUM: &str = "find . -type f -perm /400 | sort | xargs sha256sum; stat
 /// Checksums of each home: in its snapshot `first`, and now.
 type Homes = BTreeMap<String, [String; 2]>;
 
-/// D1, D2: a drain put homes on the machine of their only save, and each lost machine took a third of the snapshots.
+/// Regression: a drain put homes on the machine of their only save, and each lost machine took a third of the snapshots.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, restic and minutes"]
 async fn homes_outlive_each_machine() {
@@ -42,7 +42,7 @@ async fn homes_outlive_each_machine() {
     verify(&team, &homes).await;
 }
 
-/// D2: the removal of a healthy node lost its snapshots. D3: one flipped bit made a home unrestorable.
+/// Regression: the removal of a healthy node lost its snapshots. One flipped bit made a home unrestorable.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, restic and minutes"]
 async fn damage_is_repaired_before_a_node_leaves() {
@@ -133,7 +133,7 @@ async fn repair_survives_old_disks_full_stores_and_power_cuts() {
     verify(&team, &homes).await;
 }
 
-/// D5: a restored cluster ignored the later saves, and then deleted them.
+/// Regression: a restored cluster ignored the later saves, and then deleted them.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, restic and minutes"]
 async fn restore_waits_for_the_store_with_the_last_saves() {
@@ -201,7 +201,7 @@ async fn start(count: usize) -> (Team, Homes) {
     let mut homes = Homes::new();
     for name in (0..count).map(|n| format!("home{n}")) {
         team.run(&format!("session create idle --name {name} --home {name} --wait"));
-        // D7: this file stopped all saves.
+        // Regression: this file stopped all saves.
         team.shell(&name, "echo x > locked; chmod 0 locked");
         let sums = ["first", "second"].map(|snapshot| {
             let sum = team.shell(

@@ -110,7 +110,7 @@ fn start(
     if lookup.send_if_modified(|lookup| !std::mem::replace(&mut lookup.is_running, true)) {
         let sender = lookup.clone();
         let host = host.to_owned();
-        // Not a task of the runtime, whose end would wait for it.
+        // Use a separate thread, because a runtime waits for its blocking tasks when it shuts down.
         let spawned = std::thread::Builder::new().spawn(move || {
             sender.send_replace(Lookup {
                 is_running: false,
@@ -128,7 +128,7 @@ mod tests {
 
     use super::*;
 
-    /// O9: each attempt began another lookup, and gave it up before its answer.
+    /// Regression: each attempt began another lookup, and gave it up before its answer.
     #[tokio::test]
     async fn late_answer_serves_the_next_caller() {
         let addresses = vec![SocketAddr::from(([192, 0, 2, 1], 0))];

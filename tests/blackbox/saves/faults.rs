@@ -245,7 +245,7 @@ async fn agent_reaches_only_its_own_repositories() {
     let (own, other) = (as_agent("dev"), as_agent("dev-2"));
     let home = dev.json(&["home", "describe", "work"])["id"].clone();
     let ask = json!({ "homeId": home, "periodic": true });
-    // D15: any token of the agent got the password.
+    // Regression: any token of the agent got the password.
     own.post("agents/dev/homes/jobs", ask.clone()).await.is(403);
     let (repository, last) = last_save(&dev);
     let before = applied_index(&dev).await;

@@ -6,7 +6,7 @@ use super::faults::create;
 use super::{exported, on_host, runs_on, snapshot, start, wait_for};
 use crate::homes::{run, shell};
 
-/// D4: the files on a disk that was mounted again became the latest save.
+/// Regression: the files on a disk that was mounted again became the latest save.
 #[tokio::test(flavor = "multi_thread")]
 async fn older_disk_is_rescued_and_not_used() {
     let dev = start(json!({ "command": ["sleep", "1000"] })).await;
@@ -32,7 +32,7 @@ async fn older_disk_is_rescued_and_not_used() {
     );
 }
 
-/// D9: a file that was deleted this morning needed an admin with restic.
+/// Regression: a file that was deleted this morning needed an admin with restic.
 #[tokio::test(flavor = "multi_thread")]
 async fn owner_fetches_a_deleted_file_without_a_session() {
     let dev = start(json!({ "command": ["sleep", "1000"] })).await;
@@ -76,7 +76,7 @@ async fn owner_fetches_a_deleted_file_without_a_session() {
     assert_eq!(exported(&dev, "work", "cat a/z"), "draft\n");
 }
 
-/// D3: one damaged pack cost all files.
+/// Regression: one damaged pack cost all files.
 #[tokio::test(flavor = "multi_thread")]
 async fn owner_gets_the_files_that_are_not_damaged() {
     let mut dev = start(json!({})).await;
@@ -134,7 +134,7 @@ async fn sessions_leave_a_lost_machine_without_an_operator() {
     }
 }
 
-/// D16: a user who had lost access to an agent could still export her home, and read her last output.
+/// Regression: a user who had lost access to an agent could still export her home, and read her last output.
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_access_to_the_agent_ends_all_reads() {
     let dev = start(json!({ "command": ["sh", "-c", "echo secret | tee file; exit 1"] })).await;

@@ -1,4 +1,4 @@
-//! Homes after a restore from a backup that is older than their saves (D5).
+//! Homes after a restore from a backup that is older than their saves.
 
 use regent_harness::{Dev, eventually, require_programs};
 use serde_json::json;

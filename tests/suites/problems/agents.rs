@@ -123,7 +123,7 @@ async fn file_that_cannot_be_saved_is_a_warning_for_its_owner() {
     healthy(&anna).await;
 }
 
-/// O3. The test runs in the network namespace of its engine.
+/// The test runs in the network namespace of its engine.
 #[tokio::test]
 #[ignore = "needs root: tests/suites/run.sh problems"]
 async fn reload_of_the_firewall() {

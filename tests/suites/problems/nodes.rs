@@ -79,7 +79,6 @@ async fn lost_quorum() {
     healthy(&dev.client()).await;
 }
 
-/// O4.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root: tests/suites/run.sh problems"]
 async fn mistyped_peer_address() {
@@ -214,7 +213,7 @@ async fn restore_without_its_store() {
     healthy(&dev.client()).await;
 }
 
-/// O9. The first name server is dead, which costs each lookup 5 s, and the second answers after 2.5 s.
+/// The first name server is dead, which costs each lookup 5 s, and the second answers after 2.5 s.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root: tests/suites/run.sh problems"]
 async fn slow_dns_keeps_no_process_out() {

@@ -47,7 +47,7 @@ async fn few_descriptors_left() {
     healthy(&dev.client()).await;
 }
 
-/// O2. The client keeps its connection beyond the expiry.
+/// The client keeps its connection beyond the expiry.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root: tests/suites/run.sh problems"]
 async fn certificate_with_a_minute_left() {
@@ -151,7 +151,6 @@ async fn identity_provider_is_down() {
     healthy(&dev.client()).await;
 }
 
-/// O5.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root: tests/suites/run.sh problems"]
 async fn store_is_not_mounted() {

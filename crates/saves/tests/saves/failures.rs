@@ -123,7 +123,7 @@ fn restore_leaves_the_reserve_of_the_disk() {
     }
 }
 
-/// D7. A walk does not open the file, so only the pass meets the error.
+/// A walk does not open the file, so only the pass meets the error.
 #[test]
 #[ignore = "needs extended attributes in the temporary folder"]
 fn file_that_fails_when_it_is_read_costs_no_other() {

@@ -210,7 +210,7 @@ fn folder_that_was_excluded_later_keeps_its_new_files() {
     assert_eq!(caller.sh("ls ../other/c"), "new\nold\n");
 }
 
-/// D13: each job read one index file for each earlier save, so homes were uploaded again after 200 saves.
+/// Regression: each job read one index file for each earlier save, so homes were uploaded again after 200 saves.
 #[test]
 #[ignore = "needs restic"]
 fn many_saves_share_a_merged_index() {
@@ -232,7 +232,7 @@ fn many_saves_share_a_merged_index() {
     caller.sh("restic --no-cache --no-lock check --read-data; restic --no-cache --no-lock dump latest /33 | grep 33");
 }
 
-/// D12: a file with ten names counted ten times.
+/// Regression: a file with ten names counted ten times.
 #[test]
 fn size_counts_no_holes_and_no_further_names() {
     let caller = Caller::new("head -c 100000 /dev/urandom > a; ln a b; ln a c; truncate -s 1M holes");

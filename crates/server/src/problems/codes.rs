@@ -21,7 +21,7 @@ pub(crate) struct Spec {
     pub(crate) severity: Severity,
     /// Time for which a new problem has the severity `info`.
     pub(crate) grace: Duration,
-    /// Remedy, in which `{id}` stands for the id of the subject.
+    /// Remedy. `{id}` is replaced by the id of the subject.
     pub(crate) action: &'static str,
 }
 

@@ -128,7 +128,7 @@ async fn linked_users_keep_their_ids() {
     assert_eq!(id(&new, "5", "Иван").await, ivan);
     assert_ne!(id(&new, "6", "Иван").await, ivan);
 
-    // O19: she would have got the account of a colleague.
+    // Regression: she would have got the account of a colleague.
     assert_eq!(id(&new, "7", "mallory").await, id(&new, "7", "newhire").await);
     link(json!({ "user": "mallory", "byName": true })).await.is(200);
     sign_in(&node, &new, "8", "newhire").await.is(401);

@@ -2,7 +2,7 @@
 
 use super::moves::{run, start};
 
-/// D14: an agent claimed a temporary home by reporting its id under another name.
+/// Regression: an agent claimed a temporary home by reporting its id under another name.
 #[test]
 fn agent_cannot_claim_the_home_of_another_session() {
     for kind in ["", "replace"] {
@@ -24,7 +24,7 @@ fn agent_cannot_claim_the_home_of_another_session() {
     }
 }
 
-/// D15: a new machine got the homes of a deleted agent by choosing its name.
+/// Regression: a new machine got the homes of a deleted agent by choosing its name.
 #[test]
 fn reused_name_needs_a_token_for_that_agent() {
     let mut world = start();
@@ -40,7 +40,7 @@ fn reused_name_needs_a_token_for_that_agent() {
     run(&mut world, "token one join=a ttl=1h; enrol e2 agent=a token=one");
 }
 
-/// D16: the host timeout moved the home to an agent where its owner could read it.
+/// Regression: the host timeout moved the home to an agent where its owner could read it.
 #[test]
 fn only_an_operator_frees_a_home_on_a_forbidden_agent() {
     let mut world = start();

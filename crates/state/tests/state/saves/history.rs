@@ -3,7 +3,7 @@
 use super::moves::{run, saves, settle, start, start_with};
 use crate::harness::world::World;
 
-/// D6: one busy file sent the whole home back to its first save.
+/// Regression: one busy file sent the whole home back to its first save.
 #[test]
 fn loss_restores_an_inexact_save_and_says_so() {
     let mut world = start();
@@ -53,7 +53,7 @@ fn home_without_a_complete_store_gets_its_newest_whole_save() {
     assert!(reason(&world).contains("later ones are lost"));
 }
 
-/// D8: looking through the daily snapshots deleted them.
+/// Regression: looking through the daily snapshots deleted them.
 #[test]
 fn owner_can_revert_to_each_day_in_turn() {
     let mut world = start();
@@ -79,7 +79,7 @@ fn owner_can_revert_to_each_day_in_turn() {
     }
 }
 
-/// D10: `home delete` destroyed a home and all its snapshots within seconds.
+/// Regression: `home delete` destroyed a home and all its snapshots within seconds.
 #[test]
 fn trash_drops_only_a_folder_that_two_machines_have_saved() {
     for (mut world, keeps_folder) in [(start(), true), (super::mirrors::mirrored(), false)] {
@@ -110,7 +110,7 @@ fn trash_drops_only_a_folder_that_two_machines_have_saved() {
     }
 }
 
-/// D11: after the loss of a machine, people waited for an operator.
+/// Regression: after the loss of a machine, people waited for an operator.
 #[test]
 fn session_returns_by_itself_only_if_its_home_was_protected() {
     for (kind, last_job, returns) in [

@@ -28,28 +28,28 @@ fn any_machine_can_be_lost_while_the_status_says_so() {
     assert!(losses >= seeds() / 3, "only {losses} losses");
 }
 
-/// D1: both copies of a home were on one machine.
+/// Regression: both copies of a home were on one machine.
 #[test]
 #[should_panic(expected = "depends on machine")]
 fn copies_on_one_machine_are_found() {
     search(HomeFault::MachinesIgnored);
 }
 
-/// D4: a disk that was mounted again replaced newer saves.
+/// Regression: a disk that was mounted again replaced newer saves.
 #[test]
 #[should_panic(expected = "back in time")]
 fn outdated_folder_is_found() {
     search(HomeFault::AnyFolderTrusted);
 }
 
-/// D5: a restored cluster ignored the saves after its backup.
+/// Regression: a restored cluster ignored the saves after its backup.
 #[test]
 #[should_panic(expected = "the restore has changed the saves")]
 fn restore_that_ignores_later_saves_is_found() {
     search(HomeFault::ManifestsIgnored);
 }
 
-/// D8: each revert deleted an earlier save.
+/// Regression: each revert deleted an earlier save.
 #[test]
 #[should_panic(expected = "lost a recent save")]
 fn revert_that_shortens_the_history_is_found() {
