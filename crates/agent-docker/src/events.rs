@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use bollard::models::EventMessage;
 use bollard::query_parameters::EventsOptionsBuilder;
-use futures::StreamExt as _;
+use futures::TryStreamExt as _;
 use regent_client::backoff::FullJitter;
 use regent_runtime::{RuntimeError, RuntimeEvent};
 use regent_types::Time;
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -24,6 +25,8 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// Interval of comparing containers without an event. A connection over a network can be lost without an error.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(30);
+/// Events that can wait for their handler. A stop of the engine causes one for each container.
+const EVENT_QUEUE_CAPACITY: usize = 4096;
 /// Container events that matter for sessions.
 const ACTIONS: [&str; 5] = ["start", "die", "destroy", "oom", "health_status"];
 /// Maximum length of a health check's output in a reason, in characters.
@@ -79,30 +82,50 @@ async fn follow_stream(backend: &Arc<Backend>, was_unavailable: &mut bool, backo
         }
     }
     backoff.reset();
+
+    // The end of the stream cancels the handling of its events. With systemd's socket, a call to a stopping engine does not fail,
+    // but waits for the next engine. The containers that the stop has ended would then count as programs that exited.
+    let (sender, queued) = mpsc::channel(EVENT_QUEUE_CAPACITY);
+    let read = async {
+        while let Some(event) = events.try_next().await? {
+            // Fails after an error of the handler, when only the end of the stream matters.
+            let _ = sender.send(event).await;
+        }
+        Ok::<(), bollard::errors::Error>(())
+    };
+    let handle = async {
+        let error = handle_events(backend, queued).await;
+        // The comparison after reconnecting finds whatever could not be read now.
+        tracing::warn!(%error, "failed to read the state of a session; reconnecting");
+        engine_time(backend).await.is_some()
+    };
+    let is_same_engine = tokio::select! {
+        biased;
+        // The engine may restart and respond again before the next call, so every interruption counts as a restart. A session
+        // that exits during a mere connection loss is then started again instead of reported as ended. That is the smaller error.
+        ended = read => {
+            if let Err(error) = ended {
+                tracing::warn!(%error, "event stream of the Docker engine failed; reconnecting");
+            }
+            false
+        }
+        responds = handle => responds,
+    };
+    if !is_same_engine {
+        note_unavailable(was_unavailable);
+    }
+}
+
+/// Handles events, and compares the containers regularly. Returns the first error.
+async fn handle_events(backend: &Arc<Backend>, mut events: mpsc::Receiver<EventMessage>) -> RuntimeError {
     let mut compare = tokio::time::interval_at(Instant::now() + COMPARE_INTERVAL, COMPARE_INTERVAL);
     loop {
         let handled = tokio::select! {
-            event = events.next() => match event {
-                Some(Ok(event)) => handle_event(backend, event).await,
-                // The engine may restart and respond again before the next call, so every interruption counts as a
-                // restart. A session that exits during a mere connection loss is then started again instead of reported
-                // as ended. That is the smaller error.
-                Some(Err(error)) => {
-                    tracing::warn!(%error, "event stream of the Docker engine failed; reconnecting");
-                    note_unavailable(was_unavailable);
-                    return;
-                }
-                None => {
-                    note_unavailable(was_unavailable);
-                    return;
-                }
-            },
+            Some(event) = events.recv() => handle_event(backend, event).await,
             _ = compare.tick() => backend.report_missed_exits(false).await,
         };
-        // The comparison after reconnecting finds whatever could not be read now.
         if let Err(error) = handled {
-            tracing::warn!(%error, "failed to read the state of a session; reconnecting");
-            return;
+            return error;
         }
     }
 }

@@ -162,6 +162,45 @@ async fn delay_requests(proxy: UnixListener, engine: String, path: String, delay
     }
 }
 
+/// Regression: systemd's socket kept a call waiting until the next engine answered, and the sessions failed with signal 15.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn restart_behind_an_activation_socket_is_not_an_exit() {
+    let engine = Engine::start();
+    let agent = TestAgent::new(&engine, "activated");
+    let socket = agent.data.path().join("activation.sock");
+    let listener = UnixListener::bind(&socket).unwrap();
+    let target = engine.host.trim_start_matches("unix://").to_owned();
+    tokio::spawn(async move {
+        while let Ok((mut client, _)) = listener.accept().await {
+            let mut server = loop {
+                match UnixStream::connect(&target).await {
+                    Ok(server) => break server,
+                    Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
+                }
+            };
+            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut client, &mut server).await });
+        }
+    });
+    let host = format!("unix://{}", socket.display());
+    let runtime = agent
+        .open_with(DockerOptions {
+            host,
+            ..agent.options()
+        })
+        .await;
+    runtime
+        .start(&spec(&agent.id, "activated-1", SLEEP))
+        .await
+        .unwrap();
+
+    let mut events = runtime.watch();
+    engine.control("stop TERM");
+    engine.control("start");
+    let event = next(&mut events).await;
+    assert!(matches!(event, RuntimeEvent::Restarted { .. }), "{event:?}");
+}
+
 /// Containers end when their engine stops. The runtime must reconnect and report that the control plane has to start
 /// the sessions again.
 #[tokio::test(flavor = "multi_thread")]
