@@ -51,7 +51,9 @@ class AsyncProcess:
             except (ClientError, OSError) as error:
                 raise StreamError(f"the connection to the program broke: {error!r}") from error
             if message.type != WSMsgType.BINARY:
-                raise StreamError("the connection to the program ended before its exit code")
+                raise StreamError(
+                    "the connection to the program ended before its exit code, as it does when a node restarts"
+                )
             if not message.data:
                 continue
             channel, data = message.data[0], message.data[1:]
