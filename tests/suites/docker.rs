@@ -128,7 +128,7 @@ async fn shutdown_of_the_machine_stops_and_saves_containers() {
     crate::bad_days::sessions_outlast_a_shutdown(&mut dev, json!({ "baseImage": "regent-test:1" })).await;
 }
 
-/// D4, with a disk that has only the volumes.
+/// The disk with the volumes returns to an earlier state, and the data folder of the agent does not.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and Docker: tests/suites/run.sh docker"]
 async fn older_volumes_are_rescued_and_not_used() {

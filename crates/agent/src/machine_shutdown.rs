@@ -65,9 +65,17 @@ async fn stop_all(executor: &Executor, runtime: &dyn Runtime) {
         .into_iter()
         .filter(|one| !matches!(one.state, ObservedState::Exited(_)));
     let stops = live.map(|one| async move {
-        let session = SessionRef { session: one.session, start_id: one.start_id, token: highest.max(one.token) };
+        let session = SessionRef {
+            session: one.session,
+            start_id: one.start_id,
+            token: highest.max(one.token),
+        };
         if let Err(error) = executor.stop_with_machine(&session).await {
-            tracing::warn!(session = %session.session, error = error_chain(&error), "failed to stop session; the machine will kill it");
+            tracing::warn!(
+                session = %session.session,
+                error = error_chain(&error),
+                "failed to stop session; the machine will kill it"
+            );
         }
     });
     join_all(stops).await;
