@@ -309,6 +309,8 @@ load_images() {
   mkdir "$dir/archive"
   tar --numeric-owner --owner 0 --group 0 -C "$image" -c . > "$dir/archive/layer.tar"
   import_image regent-test:1 '{}'
+  import_image regent-test-user:number '{ "User": "4321" }'
+  import_image regent-test-user:name '{ "User": "user" }'
   # Process 1 of a container ignores SIGTERM unless it sets a trap.
   import_image pause:1 '{ "Entrypoint": ["/bin/sh", "-c", "trap \"exit 0\" TERM INT; sleep 2147483647 & wait"] }'
   "$root/tests/support/docker/add-root-init.sh" "$image"
@@ -378,7 +380,7 @@ start_node() {
 }
 
 # Creates volumes that can each be used by one claim. Reusing them would need a cleanup pod per claim, which slows
-# tests.
+# tests. Root owns them, and Kubernetes applies `fsGroup` to them, as to the disks of a cloud.
 make_volumes() {
   local number
   mkdir -p "$dir/volumes"
@@ -388,11 +390,13 @@ make_volumes() {
   "provisioner": "kubernetes.io/no-provisioner", "volumeBindingMode": "WaitForFirstConsumer" }
 END
   for number in {001..250}; do
-    mkdir -m 0777 "$dir/volumes/$number"
+    mkdir "$dir/volumes/$number"
     api api/v1/persistentvolumes -d @- > /dev/null <<END
 { "apiVersion": "v1", "kind": "PersistentVolume", "metadata": { "name": "volume-$number" },
   "spec": { "capacity": { "storage": "1Gi" }, "accessModes": ["ReadWriteOnce"], "storageClassName": "manual",
-    "persistentVolumeReclaimPolicy": "Retain", "hostPath": { "path": "$dir/volumes/$number" } } }
+    "persistentVolumeReclaimPolicy": "Retain", "local": { "path": "$dir/volumes/$number" },
+    "nodeAffinity": { "required": { "nodeSelectorTerms": [
+      { "matchExpressions": [{ "key": "kubernetes.io/hostname", "operator": "In", "values": ["$node"] }] }] } } } }
 END
   done
 }
