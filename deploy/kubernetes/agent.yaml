@@ -61,10 +61,18 @@ metadata:
   name: regent-agent
   namespace: "regent-sessions"
 rules:
-  # Each session is a Deployment. `watch` detects a deletion by another client.
+  # Each session is a StatefulSet. `watch` detects a deletion by another client.
   - apiGroups: [apps]
-    resources: [deployments]
+    resources: [statefulsets]
     verbs: [get, list, watch, create, patch, delete]
+  # Variables of sessions. Kubernetes deletes them with their StatefulSets.
+  - apiGroups: [""]
+    resources: [secrets]
+    verbs: [create]
+  # Reasons why a pod waits.
+  - apiGroups: [""]
+    resources: [events]
+    verbs: [list]
   # Ports of sessions.
   - apiGroups: [""]
     resources: [services]
@@ -121,6 +129,8 @@ metadata:
     app.kubernetes.io/name: regent-agent
 spec:
   replicas: 3
+  # A new replica must have connected before a roll-out stops the next one.
+  minReadySeconds: 10
   selector:
     matchLabels:
       app.kubernetes.io/name: regent-agent

@@ -2,11 +2,12 @@
 
 use std::process::{Command, Output, Stdio};
 
-use regent_harness::require_programs;
+use regent_harness::{eventually, require_programs, session_state};
 use regent_types::SessionName;
+use regent_types::session::SessionState;
 use serde_json::{Value, json};
 
-use crate::engines::cluster::{Target, creator_of_home};
+use crate::engines::cluster::{Target, TestCluster, creator_of_home};
 use crate::engines::scenarios;
 
 /// Shell script that runs until SIGTERM and then exits immediately.
@@ -77,8 +78,8 @@ impl Target for Namespace {
             &self.name,
             "--kubernetes-home-size",
             "1Gi",
-            "--kubernetes-run-as-user",
-            "1000",
+            "--kubernetes-pod-template",
+            "spec: {securityContext: {runAsUser: 1000}}",
         ]
         .map(str::to_owned)
         .to_vec()
@@ -93,7 +94,7 @@ impl Target for Namespace {
 
     fn endless_start(&self) -> Value {
         json!({
-            "baseImage": "regent-test:1", "nodeSelector": { "regent.dev/no": "such-node" },
+            "baseImage": "regent-test:1", "podTemplate": { "spec": { "nodeSelector": { "regent.dev/no": "such-node" } } },
             "defaultResources": { "cpu": "10m", "memory": "16Mi" }
         })
     }
@@ -130,7 +131,7 @@ impl Target for Namespace {
     }
 
     fn leftovers(&self, session: &SessionName) -> Vec<String> {
-        let all = self.objects_of("deployments,replicasets,pods,services,networkpolicies", session);
+        let all = self.objects_of("statefulsets,pods,services,networkpolicies", session);
         let name = |object: &Value| format!("{} {}", object["kind"], object["metadata"]["name"]);
         all["items"].as_array().unwrap().iter().map(name).collect()
     }
@@ -252,4 +253,98 @@ async fn service_account_token_logs_in() {
         let error = client.login_with_jwt(&refused).await.unwrap_err();
         assert_eq!(error.code(), Some(regent_types::Code::Unauthenticated), "{error}");
     }
+}
+
+/// Runs PostgreSQL, and appends an id of this run to a file. It goes on writing for a while after SIGTERM.
+const DATABASE: &str = r"
+    cd; PATH=$(echo /usr/lib/postgresql/*/bin):$PATH; run=$(cat /proc/sys/kernel/random/uuid)
+    [ -e key ] || ssh-keygen -q -t ed25519 -N '' -f key
+    [ -e db ] || initdb --no-sync db
+    while :; do echo $run >> writers; sleep 0.2; done &
+    postgres -D db -k /tmp -h '*' &
+    trap 'pg_ctl -D db stop; sleep 8; exit 0' TERM
+    wait $!
+";
+
+#[tokio::test]
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
+async fn key_and_database_survive_wake_eviction_and_new_session() {
+    require_programs(&["ssh-keygen", "pg_ctlcluster"]);
+    let namespace = Namespace::new("database");
+    let cluster = TestCluster::with_single_agent(&namespace, &["--kubernetes-allow", "host-path=/*"]).await;
+    // The programs come from this machine.
+    let folders = ["usr", "lib", "lib64"];
+    let template = json!({
+        "baseImage": "regent-test:1", "command": ["sh", "-c", DATABASE], "ports": [{ "containerPort": 5432 }],
+        "persistentHome": true, "stopTimeout": "1m",
+        // It would end the session if it ran during the eviction.
+        "healthCheck": { "tcp": {}, "interval": "1s", "failures": 2, "startPeriod": "5m" },
+        "volumeMounts": folders.map(|name| json!({ "name": name, "mountPath": format!("/{name}"), "readOnly": true })),
+        "podTemplate": { "spec": { "volumes": folders.map(|name| json!({ "name": name, "hostPath": { "path": format!("/{name}") } })) } },
+    });
+    cluster.create_template("database", template).await;
+    let cli = |line: &str| cluster.dev.cli_output(&line.split(' ').collect::<Vec<_>>());
+    let reaches =
+        async |name: &str, state| session_state(&cluster.client, &name.parse().unwrap(), state).await;
+    let check_run = async |name: &str, number: u32| {
+        let session = reaches(name, SessionState::Running).await;
+        let script = "cd; ssh-keygen -y -f key > /dev/null; uniq writers | wc -l
+            PATH=$(echo /usr/lib/postgresql/*/bin):$PATH; until pg_isready -q -h /tmp; do sleep 0.1; done
+            PGOPTIONS=--client-min-messages=error psql -h /tmp -qAt postgres -c 'create table if not exists runs (); insert into runs default values' -c 'select count(*) from runs'";
+        let counts = cluster
+            .dev
+            .cli_output(&["session", "exec", name, "--", "sh", "-ec", script]);
+        assert_eq!(
+            counts.trim(),
+            format!("{number}\n{number}"),
+            "changes of the writer, and rows"
+        );
+        session
+    };
+
+    cli("session create database --name first");
+    check_run("first", 1).await;
+    cli("session hibernate first");
+    reaches("first", SessionState::Hibernated).await;
+    cli("session wake first");
+    assert_eq!(check_run("first", 2).await.restarts, 0);
+
+    let pod = namespace.kubectl(&["get", "pods", "-o", "jsonpath={.items[0].metadata.name}"]);
+    let eviction = json!({ "apiVersion": "policy/v1", "kind": "Eviction", "metadata": { "name": pod } });
+    let file = cluster.dev.write_secret("eviction.json", &eviction.to_string());
+    let path = format!("/api/v1/namespaces/{}/pods/{pod}/eviction", namespace.name);
+    namespace.kubectl(&["create", "--raw", &path, "-f", file.to_str().unwrap()]);
+    reaches("first", SessionState::Starting).await;
+    let evicted = check_run("first", 3).await;
+    assert_eq!(evicted.restarts, 1);
+    assert!(
+        evicted.reason.starts_with("restarted: its pod was evicted"),
+        "{}",
+        evicted.reason
+    );
+
+    // The session ends at once, while its pod still writes.
+    namespace.kubectl(&["delete", "statefulsets", "--all", "--wait=false"]);
+    reaches("first", SessionState::Failed).await;
+    cli("session create database --name second");
+    check_run("second", 4).await;
+}
+
+#[tokio::test]
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
+async fn waiting_session_is_in_the_status_and_can_be_deleted() {
+    let namespace = Namespace::new("waits");
+    let cluster = TestCluster::with_single_agent(&namespace, &[]).await;
+    cluster.create_template("slow", namespace.endless_start()).await;
+    let name = cluster.create_sessions("slow", 1).await.remove(0).name;
+    eventually("the problem", async || {
+        let problems = cluster.client.cluster().await.unwrap().problems;
+        problems
+            .into_iter()
+            .find(|problem| problem.code == "session_waiting" && problem.message.contains("unschedulable"))
+    })
+    .await;
+    cluster.dev.cli_output(&["session", "delete", name.as_str()]);
+    session_state(&cluster.client, &name, SessionState::Terminated).await;
+    assert_eq!(namespace.leftovers(&name), [""; 0]);
 }

@@ -182,6 +182,7 @@ build() { tests/run.sh --test blackbox --no-run; }
 install_packages() { tests/support/install.sh "$@"; }
 
 suite_kubernetes() {
+  install_packages openssh-client postgresql
   tests/support/kubernetes/cluster.sh install
   tests/run.sh --no-run
   tests/support/kubernetes/cluster.sh run -- \

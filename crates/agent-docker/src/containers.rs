@@ -163,6 +163,7 @@ impl SessionContainer {
                 .map(|port| format!("http://{}/", SocketAddr::new(address(inspected), port))),
             started_at_ms: self.started_at().parse::<Time>().ok().map(|time| time.0),
             metadata,
+            scheduling: regent_runtime::Scheduling::default(),
         }
     }
 }

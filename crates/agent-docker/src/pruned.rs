@@ -61,5 +61,6 @@ pub(crate) fn to_observed(spec: StartSpec) -> Observed {
         url: None,
         started_at_ms: None,
         metadata: BTreeMap::new(),
+        scheduling: regent_runtime::Scheduling::default(),
     }
 }

@@ -1,23 +1,22 @@
 //! Requests to the Kubernetes API server: connection, timeouts and errors.
 
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::time::Duration;
 
 use futures::io::AsyncBufRead;
 use k8s_openapi::NamespaceResourceScope;
-use k8s_openapi::api::apps::v1::Deployment;
-use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolumeClaim, Pod, Service};
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::core::v1::{ConfigMap, Event, PersistentVolumeClaim, Pod, Secret, Service};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::api::{
     Api, ApiResource, AttachParams, DeleteParams, DynamicObject, ListParams, LogParams, Patch, PatchParams,
-    PostParams,
 };
 use kube::client::{ClientBuilder, Connection};
 use kube::config::{Config, KubeConfigOptions, Kubeconfig};
 use kube::core::{Request, Status};
 use kube::{Client, Resource};
 use regent_runtime::RuntimeError;
-use serde::Deserialize as _;
 use serde_json::Value;
 use tower::util::MapRequestLayer;
 
@@ -31,6 +30,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// Duration of one watch request in seconds. The server ends it then, and the runtime starts the next one.
 pub(crate) const WATCH_SECONDS: u32 = 20;
+/// Objects in one response. A longer list takes several requests, so that each stays within its timeout.
+pub(crate) const PAGE_SIZE: u32 = 250;
 
 /// Reason why a request failed.
 #[derive(Debug, thiserror::Error)]
@@ -112,6 +113,11 @@ async fn send<T>(request: impl Future<Output = kube::Result<T>>) -> Result<T, Ap
         Ok(Err(error)) => Err(ApiError::Failed(error)),
         Err(_) => Err(ApiError::Timeout),
     }
+}
+
+/// Removes the record of which client wrote each field. It takes most of the memory of an object.
+pub(crate) fn drop_managed_fields(object: &mut DynamicObject) {
+    object.metadata.managed_fields = None;
 }
 
 /// Client for one namespace.
@@ -217,8 +223,8 @@ impl NamespaceClient {
         }
     }
 
-    pub(crate) fn deployments(&self) -> ResourceClient {
-        self.resource::<Deployment>()
+    pub(crate) fn stateful_sets(&self) -> ResourceClient {
+        self.resource::<StatefulSet>()
     }
 
     pub(crate) fn services(&self) -> ResourceClient {
@@ -235,6 +241,34 @@ impl NamespaceClient {
 
     pub(crate) fn pods(&self) -> ResourceClient {
         self.resource::<Pod>()
+    }
+
+    pub(crate) fn secrets(&self) -> ResourceClient {
+        self.resource::<Secret>()
+    }
+
+    /// Returns the message of the newest event of each object, by its uid. `fields` is a field selector. Kubernetes reports pulls,
+    /// volumes and rejected pods only in events.
+    pub(crate) async fn last_events(&self, fields: &str) -> BTreeMap<String, String> {
+        let listed = self
+            .resource::<Event>()
+            .list_pages(ListParams::default().fields(fields))
+            .await;
+        let mut events = listed
+            .inspect_err(|error| tracing::warn!(%error, "failed to read why a session waits"))
+            .unwrap_or_default();
+        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+        // The times have whole seconds. Within one, the server's order by name is that of the first occurrences.
+        events.sort_by_cached_key(|event| text(&event.data["lastTimestamp"]));
+        events
+            .iter()
+            .map(|event| {
+                (
+                    text(&event.data["involvedObject"]["uid"]),
+                    text(&event.data["message"]),
+                )
+            })
+            .collect()
     }
 
     pub(crate) fn config_maps(&self) -> ResourceClient {
@@ -290,10 +324,23 @@ pub(crate) struct ResourceClient {
 impl ResourceClient {
     /// Lists objects by label selector.
     pub(crate) async fn list(&self, selector: &str) -> Result<Vec<DynamicObject>, RuntimeError> {
-        let listed = send(self.api.list(&ListParams::default().labels(selector))).await;
-        let listed =
-            listed.map_err(|error| error.with_context(format!("cannot list {}", self.resource.plural)))?;
-        Ok(listed.items)
+        self.list_pages(ListParams::default().labels(selector)).await
+    }
+
+    async fn list_pages(&self, mut params: ListParams) -> Result<Vec<DynamicObject>, RuntimeError> {
+        params.limit = Some(PAGE_SIZE);
+        let mut objects = Vec::new();
+        loop {
+            let page = send(self.api.list(&params)).await;
+            let mut page =
+                page.map_err(|error| error.with_context(format!("cannot list {}", self.resource.plural)))?;
+            page.items.iter_mut().for_each(drop_managed_fields);
+            objects.append(&mut page.items);
+            params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
+            if params.continue_token.is_none() {
+                return Ok(objects);
+            }
+        }
     }
 
     /// Returns an object, or `None` if it does not exist.
@@ -304,15 +351,16 @@ impl ResourceClient {
 
     /// Creates an object, and fails if it exists. A server-side apply would overwrite it instead.
     pub(crate) async fn create(&self, object: &Value) -> Result<DynamicObject, ApiError> {
-        let params = PostParams {
-            field_manager: Some(MANAGER.to_owned()),
-            ..PostParams::default()
-        };
-        send(async {
-            let object = DynamicObject::deserialize(object).map_err(kube::Error::SerdeError)?;
-            self.api.create(&params, &object).await
-        })
-        .await
+        // Without strict validation, the server would drop a misspelt field of a pod template. kube has no parameter for it.
+        let url = format!(
+            "{}?fieldManager={MANAGER}&fieldValidation=Strict",
+            self.api.resource_url()
+        );
+        let request = http::Request::post(url)
+            .header(http::header::CONTENT_TYPE, "application/json")
+            .body(object.to_string().into_bytes())
+            .map_err(|error| ApiError::Failed(kube::Error::HttpError(error)))?;
+        send(self.api.clone().into_client().request(request)).await
     }
 
     /// Applies a JSON merge patch.
@@ -329,7 +377,7 @@ impl ResourceClient {
         send(self.api.delete(name, params)).await.map(|_| ())
     }
 
-    /// Returns kind and name of an object for messages, such as `Deployment regent-1`.
+    /// Returns kind and name of an object for messages, such as `StatefulSet regent-1`.
     pub(crate) fn display_name(&self, name: &str) -> String {
         format!("{} {name}", self.resource.kind)
     }

@@ -1,24 +1,21 @@
-//! State that all actions share: options, API client, fence and scope. Also reads sessions and performs takeovers.
+//! State that all actions share: options, API client, fence and scope. Also reads sessions.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
-use futures::stream::{self, StreamExt, TryStreamExt};
-use kube::ResourceExt;
 use kube::api::DynamicObject;
 use parking_lot::Mutex;
+use regent_runtime::fence::FenceError;
 use regent_runtime::{Observed, RuntimeError, RuntimeEvent, SessionRef, StartId};
 use regent_types::{FencingToken, SessionName};
-use serde_json::json;
 use tokio::sync::broadcast;
-use tokio_util::task::TaskTracker;
 
-use crate::api::{NamespaceClient, ResourceClient};
+use crate::api::NamespaceClient;
 use crate::fence::ConfigMapFence;
 use crate::forward::PortForwarder;
-use crate::names::{Scope, token_of};
+use crate::names::Scope;
 use crate::options::KubernetesOptions;
 use crate::pods::PodStatus;
 use crate::record::SessionRecord;
@@ -29,10 +26,8 @@ const EVENT_BUFFER: usize = 1024;
 /// Change notifications buffered for a waiting action. An action that falls further behind reads the state again.
 const CHANGE_BUFFER: usize = 256;
 /// Interval at which a waiting action reads the state without a notification. Notifications can be missed, and only
-/// Deployments and pods cause any.
+/// StatefulSets and pods cause any.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Objects that a takeover updates in parallel.
-const PARALLEL_ADOPTIONS: usize = 8;
 
 /// State of one agent in one namespace, shared by all actions.
 #[derive(Debug)]
@@ -43,13 +38,11 @@ pub(crate) struct Backend {
     fence: ConfigMapFence,
     /// Selects the objects of this agent and cluster. Set when the agent joins a cluster.
     scope: OnceLock<Scope>,
-    /// Highest token with which this process acted, or zero. A replica that never acted must not write.
+    /// Highest token with which this process acted, or zero if it never acted or was deposed. It must not write then.
     highest_used_token: AtomicU64,
     /// Sessions that this process started or woke. Their exits are reported even if they happen before the monitor's
     /// first review of all sessions.
     started_here: Mutex<BTreeMap<SessionName, StartId>>,
-    /// Requests that create a Deployment. The API server may complete one even if its caller is cancelled.
-    pub(crate) creations: TaskTracker,
     pub(crate) events: broadcast::Sender<RuntimeEvent>,
     changes: broadcast::Sender<SessionName>,
 }
@@ -64,7 +57,6 @@ impl Backend {
             scope: OnceLock::new(),
             highest_used_token: AtomicU64::new(0),
             started_here: Mutex::default(),
-            creations: TaskTracker::new(),
             events: broadcast::channel(EVENT_BUFFER).0,
             changes: broadcast::channel(CHANGE_BUFFER).0,
         }
@@ -87,12 +79,19 @@ impl Backend {
     /// Rejects a fencing token older than the highest one seen, and raises the fence to a newer one.
     pub(crate) async fn check_fence(&self, token: FencingToken) -> Result<&Scope, RuntimeError> {
         let scope = self.scope()?;
-        self.fence.check(scope, token).await?;
+        let checked = self.fence.check(scope, token).await;
+        if let Err(RuntimeError::Fence(FenceError::Fenced { .. })) = checked {
+            // Fails if this process already leads under a newer token.
+            let _ =
+                self.highest_used_token
+                    .compare_exchange(token.0, 0, Ordering::Relaxed, Ordering::Relaxed);
+        }
+        checked?;
         self.highest_used_token.fetch_max(token.0, Ordering::Relaxed);
         Ok(scope)
     }
 
-    /// Returns the token for writes of the watch, which no command requested, or `None` if this process never acted.
+    /// Returns the token for writes of the watch, which no command requested, or `None` if this process does not lead.
     pub(crate) fn watch_token(&self) -> Option<FencingToken> {
         Some(FencingToken(self.highest_used_token.load(Ordering::Relaxed))).filter(|token| token.0 > 0)
     }
@@ -128,18 +127,32 @@ impl Backend {
         let _ = self.events.send(event);
     }
 
-    /// Reads the Deployment and pods of a session, or returns `None` without a Deployment.
+    /// Reads the StatefulSet and pods of a session, or returns `None` without a StatefulSet.
     ///
-    /// Reads the Deployment first. If a later write at its resource version succeeds, the phase has not changed since
+    /// Reads the StatefulSet first. If a later write at its resource version succeeds, the phase has not changed since
     /// the pods were read.
     pub(crate) async fn workload(&self, session: &SessionName) -> Result<Option<Workload>, RuntimeError> {
-        let scope = self.scope()?;
-        let name = scope.object(session);
-        let Some(deployment) = self.client.deployments().get(&name).await? else {
+        let name = self.scope()?.object(session);
+        self.with_pods(self.client.stateful_sets().get(&name).await?)
+            .await
+    }
+
+    /// Like [`Backend::workload`], for an action that relies on the result: no former leader can change the session afterwards.
+    pub(crate) async fn marked_workload(
+        &self,
+        session: &SessionRef,
+    ) -> Result<Option<Workload>, RuntimeError> {
+        let name = self.scope()?.object(&session.session);
+        self.with_pods(self.client.stateful_sets().mark(&name, session.token).await?)
+            .await
+    }
+
+    async fn with_pods(&self, stateful_set: Option<DynamicObject>) -> Result<Option<Workload>, RuntimeError> {
+        let Some(stateful_set) = stateful_set else {
             return Ok(None);
         };
-        let record = SessionRecord::read(&deployment)?;
-        let pods = self.pods(session).await?;
+        let record = SessionRecord::read(&stateful_set)?;
+        let pods = self.pods(&record.session).await?;
         Ok(Some(Workload { record, pods }))
     }
 
@@ -166,28 +179,43 @@ impl Backend {
         let Some(scope) = self.scope.get() else {
             return Ok(Vec::new());
         };
-        // Pods come first: an exit is stored in the Deployment before its pod is deleted, so one of the lists shows it.
+        // Pods come first: an exit is stored in the StatefulSet before its pod is deleted, so one of the lists shows it.
         let pods = self.client.pods().list(&scope.selector()).await?;
-        let deployments = self.client.deployments().list(&scope.selector()).await?;
-        let start_timeout = u64::try_from(self.options.start_timeout.as_millis()).unwrap_or(u64::MAX);
-        let now = now_ms();
-        Ok(workload::group(deployments.iter(), pods.iter())
-            .values()
-            .filter(|workload| workload.is_listed(now, start_timeout))
-            .map(|workload| workload.to_observed(&self.client.namespace))
-            .collect())
+        let stateful_sets = self.client.stateful_sets().list(&scope.selector()).await?;
+        let mut workloads = workload::group(stateful_sets.iter(), pods.iter());
+
+        // A session may have started between the two lists. With its older pod, it would look interrupted.
+        if workloads.values().any(Workload::is_interrupted) {
+            let pods = self.client.pods().list(&scope.selector()).await?;
+            for (session, newer) in workload::group(stateful_sets.iter(), pods.iter()) {
+                if workloads[&session].is_interrupted() {
+                    workloads.insert(session, newer);
+                }
+            }
+        }
+        workloads.retain(|_, workload| !workload.record.is_being_deleted);
+        Ok(self.describe(&workloads).await)
     }
 
-    /// Raises the fence and then writes the token to all objects. This changes their resource versions, so the API
-    /// server rejects writes that a former leader bases on an earlier read.
-    pub(crate) async fn take_over(&self, token: FencingToken) -> Result<(), RuntimeError> {
-        let selector = self.check_fence(token).await?.selector();
-        tokio::try_join!(
-            adopt(self.client.deployments(), &selector, token),
-            adopt(self.client.services(), &selector, token),
-            adopt(self.client.policies(), &selector, token),
-        )?;
-        Ok(())
+    /// Describes sessions to the agent. Adds Kubernetes' warning to each session whose pod is not replaced.
+    async fn describe(&self, workloads: &BTreeMap<SessionName, Workload>) -> Vec<Observed> {
+        let mut warnings = BTreeMap::new();
+        if workloads
+            .values()
+            .any(|workload| workload.stalled_object().is_some())
+        {
+            warnings = self.client.last_events("type=Warning").await;
+        }
+        let describe = |workload: &Workload| {
+            let mut observed = workload.to_observed(&self.client.namespace);
+            if let Some(warning) = workload.stalled_object().and_then(|uid| warnings.get(uid))
+                && let Some(condition) = &mut observed.scheduling.waits_for
+            {
+                *condition = format!("{condition} ({warning})");
+            }
+            observed
+        };
+        workloads.values().map(describe).collect()
     }
 }
 
@@ -211,28 +239,4 @@ impl ChangeWaiter {
         };
         let _ = tokio::time::timeout(POLL_INTERVAL, changed).await;
     }
-}
-
-/// Writes the token to all selected objects that have an older one.
-async fn adopt(resource: ResourceClient, selector: &str, token: FencingToken) -> Result<(), RuntimeError> {
-    let found = resource.list(selector).await?;
-    stream::iter(found)
-        .map(|object| {
-            let resource = &resource;
-            async move {
-                let is_older =
-                    |object: &DynamicObject| token_of(object.metadata.annotations.as_ref()) < token;
-                let mut decide = |object: &DynamicObject| Ok(is_older(object).then(|| json!({})));
-                resource.change(&object.name_any(), token, &mut decide).await
-            }
-        })
-        .buffer_unordered(PARALLEL_ADOPTIONS)
-        .try_for_each(|_| async { Ok(()) })
-        .await
-}
-
-fn now_ms() -> u64 {
-    SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }

@@ -26,7 +26,7 @@ use crate::names::{self, Scope, annotation, label, token_of};
 #[derive(Debug, Clone)]
 pub(crate) struct ConfigMapFence {
     config_maps: ResourceClient,
-    deployments: ResourceClient,
+    stateful_sets: ResourceClient,
     name: String,
     agent: AgentId,
 }
@@ -35,7 +35,7 @@ impl ConfigMapFence {
     pub(crate) fn new(client: &NamespaceClient, agent: &AgentId) -> Self {
         Self {
             config_maps: client.config_maps(),
-            deployments: client.deployments(),
+            stateful_sets: client.stateful_sets(),
             name: names::fence(agent),
             agent: agent.clone(),
         }
@@ -86,12 +86,12 @@ impl ConfigMapFence {
         Err(self.too_many_conflicts())
     }
 
-    /// Creates the `ConfigMap` again after another client deleted it, with the highest token found on Deployments.
+    /// Creates the `ConfigMap` again after another client deleted it, with the highest token found on StatefulSets.
     async fn restore(&self, scope: &Scope, key: &str) -> Result<(), RuntimeError> {
-        let deployments = self.deployments.list(&scope.selector()).await?;
-        let highest = deployments
+        let stateful_sets = self.stateful_sets.list(&scope.selector()).await?;
+        let highest = stateful_sets
             .iter()
-            .map(|deployment| token_of(deployment.metadata.annotations.as_ref()))
+            .map(|stateful_set| token_of(stateful_set.metadata.annotations.as_ref()))
             .max()
             .unwrap_or_default();
         tracing::warn!(

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use crate::api::ResourceClient;
 use crate::names::{annotation, token_of};
 
-/// Maximum number of attempts for a write that conflicts with others. The Deployment controller writes a few times
+/// Maximum number of attempts for a write that conflicts with others. The StatefulSet controller writes a few times
 /// while a pod starts; more conflicts in a row mean that another client keeps changing the object.
 pub(crate) const MAX_ATTEMPTS: usize = 16;
 
@@ -25,7 +25,16 @@ pub(crate) const MAX_ATTEMPTS: usize = 16;
 pub(crate) type Decide<'a, T> = dyn FnMut(&DynamicObject) -> Result<T, RuntimeError> + Send + 'a;
 
 impl ResourceClient {
-    /// Changes an object. `decide` returns the patch, or `None` to leave the object unchanged. Returns the resulting
+    /// Returns an object that no former leader can change any more, or `None` if it does not exist.
+    pub(crate) async fn mark(
+        &self,
+        name: &str,
+        token: FencingToken,
+    ) -> Result<Option<DynamicObject>, RuntimeError> {
+        self.change(name, token, &mut |_| Ok(None)).await
+    }
+
+    /// Changes an object. `decide` returns the patch, or `None` to only [mark](Self::mark) the object. Returns the resulting
     /// object, or `None` if it does not exist.
     pub(crate) async fn change(
         &self,
@@ -38,8 +47,10 @@ impl ResourceClient {
                 return Ok(None);
             };
             check_token(&object.metadata, token)?;
-            let Some(mut patch) = decide(&object)? else {
-                return Ok(Some(object));
+            let mut patch = match decide(&object)? {
+                Some(patch) => patch,
+                None if token_of(object.metadata.annotations.as_ref()) < token => json!({}),
+                None => return Ok(Some(object)),
             };
             patch["metadata"]["resourceVersion"] = json!(object.metadata.resource_version);
             patch["metadata"]["annotations"][annotation::TOKEN] = token.to_string().into();
@@ -88,7 +99,7 @@ impl ResourceClient {
         Err(self.too_many_conflicts(name))
     }
 
-    fn too_many_conflicts(&self, name: &str) -> RuntimeError {
+    pub(crate) fn too_many_conflicts(&self, name: &str) -> RuntimeError {
         RuntimeError::Engine {
             what: format!("cannot change {}", self.display_name(name)),
             retryable: true,
@@ -123,7 +134,7 @@ mod tests {
     use super::*;
     use crate::api::NamespaceClient;
 
-    /// API server with one Deployment. Another client changes it just before each of the first `conflicts` writes.
+    /// API server with one StatefulSet. Another client changes it just before each of the first `conflicts` writes.
     #[derive(Default)]
     struct Server {
         version: u64,
@@ -135,7 +146,7 @@ mod tests {
     impl Server {
         fn object(&self) -> Value {
             json!({
-                "apiVersion": "apps/v1", "kind": "Deployment",
+                "apiVersion": "apps/v1", "kind": "StatefulSet",
                 "metadata": {
                     "name": "d", "uid": "u", "resourceVersion": self.version.to_string(),
                     "annotations": { annotation::TOKEN: self.token.to_string() },
@@ -172,7 +183,7 @@ mod tests {
         }
     }
 
-    fn deployments(server: &Arc<Mutex<Server>>) -> ResourceClient {
+    fn stateful_sets(server: &Arc<Mutex<Server>>) -> ResourceClient {
         let server = Arc::clone(server);
         let service = service_fn(move |request: Request<Body>| {
             let server = Arc::clone(&server);
@@ -186,7 +197,7 @@ mod tests {
                 Ok::<_, Infallible>(answer.unwrap())
             }
         });
-        NamespaceClient::for_test(Client::new(service, "ns")).deployments()
+        NamespaceClient::for_test(Client::new(service, "ns")).stateful_sets()
     }
 
     fn server(token: u64, conflicts: u64) -> Arc<Mutex<Server>> {
@@ -204,9 +215,9 @@ mod tests {
     #[tokio::test]
     async fn change_is_retried_at_the_current_version() {
         let server = server(5, 2);
-        let deployments = deployments(&server);
+        let stateful_sets = stateful_sets(&server);
         let mut decide = |_: &DynamicObject| Ok(Some(scale_to_zero()));
-        deployments
+        stateful_sets
             .change("d", FencingToken(7), &mut decide)
             .await
             .unwrap();
@@ -224,13 +235,13 @@ mod tests {
     #[tokio::test]
     async fn write_after_a_takeover_is_rejected() {
         let server = server(5, 1);
-        let deployments = deployments(&server);
+        let stateful_sets = stateful_sets(&server);
         let take_over = |server: &Arc<Mutex<Server>>| server.lock().unwrap().token = 9;
         let mut decide = |_: &DynamicObject| {
             take_over(&server);
             Ok(Some(scale_to_zero()))
         };
-        let late = deployments.change("d", FencingToken(7), &mut decide);
+        let late = stateful_sets.change("d", FencingToken(7), &mut decide);
         let fenced = |error: &RuntimeError| {
             matches!(
                 error,
@@ -251,7 +262,7 @@ mod tests {
             take_over(&server);
             Ok(true)
         };
-        let late = deployments.remove("d", FencingToken(7), &params, &mut decide);
+        let late = stateful_sets.remove("d", FencingToken(7), &params, &mut decide);
         assert!(fenced(&late.await.unwrap_err()));
         assert_eq!(server.lock().unwrap().writes, Vec::<Value>::new());
     }
@@ -259,9 +270,9 @@ mod tests {
     #[tokio::test]
     async fn endless_conflicts_return_a_retryable_error() {
         let server = server(5, u64::MAX);
-        let deployments = deployments(&server);
+        let stateful_sets = stateful_sets(&server);
         let mut decide = |_: &DynamicObject| Ok(Some(scale_to_zero()));
-        let error = deployments
+        let error = stateful_sets
             .change("d", FencingToken(7), &mut decide)
             .await
             .unwrap_err();

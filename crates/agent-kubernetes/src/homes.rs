@@ -1,45 +1,125 @@
 //! Homes of the Kubernetes runtime: one claim for each, named after its id and cluster.
 //!
-//! No Deployment owns a claim, so Kubernetes never deletes one together with a session. Claims need no fencing token: ids are
-//! never reused, so a former leader can only repeat what the log has decided.
+//! No StatefulSet owns a claim, so Kubernetes never deletes one together with a session.
+//!
+//! Invariant: at most one pod uses a home. A StatefulSet keeps that within a session, and `wait_until_home_is_free` between sessions.
 
 use kube::ResourceExt as _;
-use kube::api::{DeleteParams, DynamicObject};
+use kube::api::{DeleteParams, DynamicObject, Preconditions};
 use regent_runtime::stamps::HomeStamp;
-use regent_runtime::{HomeReport, RuntimeError, StartSpec};
+use regent_runtime::{HomeReport, RuntimeError, SessionRef, StartSpec};
 use regent_types::{FencingToken, HomeId, Revision};
-use serde_json::json;
+use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use crate::backend::Backend;
+use crate::fenced_write::MAX_ATTEMPTS;
 use crate::manifests;
-use crate::names::annotation;
+use crate::names::{annotation, label};
+use crate::pods::PodStatus;
+use crate::record::SessionRecord;
 use crate::start::create_error;
 
 impl Backend {
     /// Creates the home of a start if it is missing and the start allows that.
     pub(crate) async fn ensure_home(&self, spec: &StartSpec) -> Result<(), RuntimeError> {
-        let (scope, claims) = (self.scope()?, self.client.claims());
-        let name = scope.home(spec.home.id);
-        if claims
-            .get(&name)
-            .await?
-            .is_some_and(|claim| claim.metadata.deletion_timestamp.is_none())
-        {
+        let existing = self.mark_home(spec.home.id, spec.token).await?;
+        if existing.is_some() && !spec.home.may_create {
             return Ok(());
         }
-        let mut claim = manifests::claim(scope, &self.options, &spec.new_home()?);
-        if let Some(limit) = spec.disk {
-            claim["spec"]["resources"]["requests"]["storage"] =
-                regent_types::Memory(limit.bytes).to_string().into();
+        let scope = self.scope()?;
+        let claims = self.client.claims();
+        let name = scope.home(spec.home.id);
+        let wanted = manifests::claim(scope, &self.options, spec)?;
+        if let Some(existing) = existing {
+            if !is_outdated_request(&existing, &wanted) {
+                return Ok(());
+            }
+            self.delete_claim(&existing, spec.token).await?;
         }
-        match claims.create(&claim).await {
+        match claims.create(&wanted).await {
+            Ok(_) => Ok(()),
             Err(error) if !error.is_already_exists() => Err(create_error(
                 error,
                 &claims.display_name(&name),
                 &spec.session_ref(),
             )),
-            _ => Ok(()),
+            // Another call has just created it.
+            Err(_) if self.mark_home(spec.home.id, spec.token).await?.is_some() => Ok(()),
+            Err(_) => Err(RuntimeError::Waiting {
+                condition: format!("the deletion of the former claim {name}"),
+            }),
         }
+    }
+
+    /// Changes the version of a claim, so that a former leader can no longer delete it. Returns `None` if the home does not exist.
+    /// The tokens on claims are never compared, because several agents can share them.
+    pub(crate) async fn mark_home(
+        &self,
+        home: HomeId,
+        token: FencingToken,
+    ) -> Result<Option<DynamicObject>, RuntimeError> {
+        let name = self.scope()?.home(home);
+        let claims = self.client.claims();
+        let patch = json!({ "metadata": { "annotations": { annotation::TOKEN: token.to_string() } } });
+        match claims.patch(&name, patch).await {
+            Ok(claim) => Ok(claim.metadata.deletion_timestamp.is_none().then_some(claim)),
+            Err(error) if error.is_not_found() => Ok(None),
+            Err(error) => Err(error.with_context(format!("cannot annotate {}", claims.display_name(&name)))),
+        }
+    }
+
+    /// Waits until no other StatefulSet has a pod on the home of a session, or can create one.
+    pub(crate) async fn wait_until_home_is_free(
+        &self,
+        session: &SessionRef,
+        own: &SessionRecord,
+    ) -> Result<(), RuntimeError> {
+        let deadline = Instant::now() + self.options.wait.first;
+        let mut changes = self.change_waiter(&session.session);
+        while let Some(condition) = self.other_user_of_home(session, own).await? {
+            if Instant::now() >= deadline {
+                return Err(RuntimeError::Waiting { condition });
+            }
+            changes.wait().await;
+        }
+        Ok(())
+    }
+
+    async fn other_user_of_home(
+        &self,
+        session: &SessionRef,
+        own: &SessionRecord,
+    ) -> Result<Option<String>, RuntimeError> {
+        let scope = self.scope()?;
+        let selector = scope.home_selector(own.notes.home);
+        let stateful_sets = self.client.stateful_sets();
+        for mut other in stateful_sets.list(&selector).await? {
+            let name = other.name_any();
+            if name == own.name {
+                continue;
+            }
+            // The token of this agent would lock another agent out of its own StatefulSet.
+            if other.labels().get(label::AGENT) == Some(&scope.agent_label()) {
+                let Some(marked) = stateful_sets.mark(&name, session.token).await? else {
+                    continue;
+                };
+                other = marked;
+            }
+            if may_create_pod(&other) {
+                return Ok(Some(format!(
+                    "the end of StatefulSet {name}, which uses the same home"
+                )));
+            }
+        }
+
+        // No further pod can appear now, so this list is complete.
+        let pods = self.client.pods().list(&selector).await?;
+        let other = pods
+            .iter()
+            .map(PodStatus::read)
+            .find(|pod| pod.owner.as_ref() != Some(&own.uid));
+        Ok(other.map(|pod| pod.end_condition()))
     }
 
     pub(crate) async fn homes(&self) -> Result<Vec<HomeReport>, RuntimeError> {
@@ -82,14 +162,56 @@ impl Backend {
 
     /// Deletes the claim of a home. Kubernetes completes that once no pod uses it.
     pub(crate) async fn remove_home(&self, home: HomeId, token: FencingToken) -> Result<(), RuntimeError> {
-        let (name, claims) = (self.check_fence(token).await?.home(home), self.client.claims());
-        match claims.delete(&name, &DeleteParams::default()).await {
+        let name = self.scope()?.home(home);
+        let claims = self.client.claims();
+        for _ in 0..MAX_ATTEMPTS {
+            let Some(claim) = claims.get(&name).await? else {
+                return self.check_fence(token).await.map(drop);
+            };
+            if self.delete_claim(&claim, token).await? {
+                return Ok(());
+            }
+        }
+        Err(claims.too_many_conflicts(&name))
+    }
+
+    /// Deletes a claim as it was read. Returns false if it has changed since.
+    async fn delete_claim(&self, claim: &DynamicObject, token: FencingToken) -> Result<bool, RuntimeError> {
+        // After the read, so that its version is older than the mark of any later leader.
+        self.check_fence(token).await?;
+        let name = claim.name_any();
+        let claims = self.client.claims();
+        let unchanged = Preconditions {
+            resource_version: claim.resource_version(),
+            uid: claim.uid(),
+        };
+        match claims
+            .delete(&name, &DeleteParams::default().preconditions(unchanged))
+            .await
+        {
+            Err(error) if error.is_conflict() => Ok(false),
             Err(error) if !error.is_not_found() => {
                 Err(error.with_context(format!("cannot delete {}", claims.display_name(&name))))
             }
-            _ => Ok(()),
+            _ => Ok(true),
         }
     }
+}
+
+/// Returns whether a claim never had a volume, and asks for another size or class than `wanted`. Such a claim has no files, and
+/// Kubernetes does not allow to correct it.
+fn is_outdated_request(claim: &DynamicObject, wanted: &Value) -> bool {
+    let sources = ["volumeName", "dataSource", "dataSourceRef", "selector"];
+    let is_empty = sources.iter().all(|source| claim.data["spec"][source].is_null());
+    let request = claim.annotations().get(annotation::REQUEST);
+    is_empty
+        && request.is_some_and(|request| wanted["metadata"]["annotations"][annotation::REQUEST] != *request)
+}
+
+/// Returns whether a StatefulSet wants a pod, or its controller has not seen yet that it wants none.
+fn may_create_pod(stateful_set: &DynamicObject) -> bool {
+    let observed = stateful_set.data["status"]["observedGeneration"].as_i64();
+    stateful_set.data["spec"]["replicas"] != 0 || observed < stateful_set.metadata.generation
 }
 
 fn stamp_of(claim: &DynamicObject, stamp: HomeStamp) -> Revision {

@@ -1,23 +1,28 @@
-//! Builds the Kubernetes objects of a session: Deployment, Service, network policy and `PersistentVolumeClaim`
-//! ("claim"). Pure. `pod_template` builds the pod template of the Deployment.
+//! Builds the Kubernetes objects of a session: StatefulSet, Secret, Service, network policy and claim. `pod_spec` builds the pod,
+//! and `pod_template` patches it.
 
 use std::collections::BTreeMap;
 
-use regent_runtime::{HomeReport, StartSpec};
+use regent_runtime::{RuntimeError, StartSpec};
+use regent_types::Memory;
 use regent_types::template::Network;
 use serde_json::{Value, json};
 
-use crate::names::{Labels, Scope, annotation, label};
+use crate::names::{self, Labels, Scope, annotation, label};
 use crate::options::KubernetesOptions;
-use crate::pod_template::{self, Port};
+use crate::pod_spec::{self, Port};
+use crate::pod_template;
 use crate::policies;
 use crate::record::{SessionPhase, SessionRecord};
 
-#[derive(Debug)]
+/// Bound of the number at the end of a pod's name. Kubernetes stores it in 32 bits.
+const MAX_ORDINAL: u64 = 1_000_000_000;
+
 pub(crate) struct SessionManifests {
-    /// Name of the Deployment.
+    /// Name of the StatefulSet.
     pub(crate) name: String,
-    pub(crate) deployment: Value,
+    pub(crate) stateful_set: Value,
+    secret: Value,
     /// `None` if the session has no port, because a Service needs at least one.
     service: Option<Value>,
     /// `None` if the session has no network.
@@ -28,10 +33,11 @@ impl SessionManifests {
     /// Builds the objects. The error text says which part of the start request is invalid or not allowed.
     pub(crate) fn new(scope: &Scope, options: &KubernetesOptions, spec: &StartSpec) -> Result<Self, String> {
         let name = scope.object(&spec.session);
-        let ports = pod_template::ports(spec)?;
+        let ports = pod_spec::ports(spec)?;
         let mut session_labels = scope.labels();
         session_labels.insert(label::SESSION, spec.session.to_string());
         session_labels.insert(label::START, spec.start_id.to_string());
+        session_labels.insert(label::HOME, spec.home.id.to_string());
         let annotations = annotations(scope, spec);
 
         let metadata = json!({ "name": name, "labels": session_labels, "annotations": annotations });
@@ -44,15 +50,31 @@ impl SessionManifests {
                 "spec": { "type": "ClusterIP", "selector": session_labels, "ports": ports },
             })
         });
-        let pod = pod_template::pod(options, spec, &ports, &scope.home(spec.home.id))?;
-        let mut deployment_annotations = annotations.clone();
-        let (phase, starting) = SessionPhase::Starting.annotation();
+        let secret = json!({
+            "apiVersion": "v1", "kind": "Secret", "metadata": metadata,
+            "immutable": true, "stringData": pod_spec::variables(options, spec)?,
+        });
+
+        let variables = names::new_variables();
+        let pod = json!({
+            "metadata": {
+                "labels": pod_labels(scope, spec, &session_labels),
+                "annotations": without(annotation::TOKEN, &annotations),
+            },
+            "spec": pod_spec::pod(options, spec, &ports)?,
+        });
+        let mut pod = pod_template::apply(options, spec, &pod)?;
+        pod_spec::attach(&mut pod, &scope.home(spec.home.id), &variables);
+
+        let mut stateful_set_annotations = annotations.clone();
+        let (phase, created) = SessionPhase::Created.annotation();
         let ready_timeout = spec
             .port
             .as_ref()
             .map_or(0, |port| port.ready_timeout.as_millis());
-        deployment_annotations.extend([
-            (phase, starting.to_owned()),
+        stateful_set_annotations.extend([
+            (phase, created.to_owned()),
+            (annotation::VARIABLES, variables),
             (annotation::STARTED_TOKEN, spec.token.to_string()),
             (annotation::READY_TIMEOUT, ready_timeout.to_string()),
             (
@@ -60,32 +82,35 @@ impl SessionManifests {
                 serde_json::to_string(&spec.notes()).map_err(|error| error.to_string())?,
             ),
         ]);
-        let deployment = json!({
-            "apiVersion": "apps/v1", "kind": "Deployment",
-            "metadata": { "name": name, "labels": session_labels, "annotations": deployment_annotations },
+        let stateful_set = json!({
+            "apiVersion": "apps/v1", "kind": "StatefulSet",
+            "metadata": { "name": name, "labels": session_labels, "annotations": stateful_set_annotations },
             "spec": {
-                "replicas": SessionPhase::Starting.replicas(),
+                "replicas": SessionPhase::Created.replicas(),
                 "revisionHistoryLimit": 0,
-                // A rolling update would run two pods that write to the same home.
-                "strategy": { "type": "Recreate" },
+                "updateStrategy": { "type": "OnDelete" },
+                // The default policy can wait for a pod to be ready before it scales down.
+                "podManagementPolicy": "Parallel",
+                // Gives the pod of each start another name. A delayed `exec` could otherwise reach a later session of this name.
+                "ordinals": { "start": spec.start_id.revision.0 % MAX_ORDINAL },
                 "selector": { "matchLabels": session_labels },
-                // Values that change, such as token and phase, must not be in the pod template: Kubernetes replaces the
-                // pod after each change of it.
-                "template": {
-                    "metadata": {
-                        "labels": pod_labels(scope, spec, &session_labels),
-                        "annotations": without(annotation::TOKEN, &annotations),
-                    },
-                    "spec": pod,
-                },
+                "template": pod,
             },
         });
         Ok(Self {
             name,
-            deployment,
+            stateful_set,
+            secret,
             service,
             policy,
         })
+    }
+
+    /// Returns the manifest of the Secret with the variables. An earlier call may have created its owner, and chosen its name.
+    pub(crate) fn secret(&self, owner: &SessionRecord) -> Value {
+        let mut secret = with_owner(&self.secret, owner);
+        secret["metadata"]["name"] = owner.variables.as_str().into();
+        secret
     }
 
     /// Returns the manifest of the network policy, or `None` if the session has no network.
@@ -99,29 +124,43 @@ impl SessionManifests {
     }
 }
 
-/// Returns the manifest of a home's claim.
-pub(crate) fn claim(scope: &Scope, options: &KubernetesOptions, home: &HomeReport) -> Value {
+/// Returns the manifest of a new home's claim, or an error if this start must not create one.
+pub(crate) fn claim(
+    scope: &Scope,
+    options: &KubernetesOptions,
+    spec: &StartSpec,
+) -> Result<Value, RuntimeError> {
+    let home = spec.new_home()?;
+    let size = spec
+        .disk
+        .map_or(options.home_size.clone(), |limit| Memory(limit.bytes).to_string());
     let annotations = json!({ annotation::USER: home.user, annotation::HOME: json!(home).to_string() });
     let mut claim = json!({
         "apiVersion": "v1", "kind": "PersistentVolumeClaim",
         "metadata": { "name": scope.home(home.home_id), "labels": scope.labels(), "annotations": annotations },
         "spec": {
             "accessModes": ["ReadWriteOnce"],
-            "resources": { "requests": { "storage": options.home_size } },
+            "resources": { "requests": { "storage": size } },
         },
     });
-    if let Some(class) = &options.storage_class {
+    if let Some(class) = spec
+        .container
+        .storage_class
+        .as_ref()
+        .or(options.storage_class.as_ref())
+    {
         claim["spec"]["storageClassName"] = class.as_str().into();
     }
-    claim
+    claim["metadata"]["annotations"][annotation::REQUEST] = claim["spec"].to_string().into();
+    Ok(claim)
 }
 
-/// Makes the Deployment the owner of an object, so that Kubernetes deletes both together. `blockOwnerDeletion` stays
+/// Makes the StatefulSet the owner of an object, so that Kubernetes deletes both together. `blockOwnerDeletion` stays
 /// false: it may require an additional permission, and a stop waits for the deletion itself.
 fn with_owner(object: &Value, owner: &SessionRecord) -> Value {
     let mut object = object.clone();
     object["metadata"]["ownerReferences"] = json!([{
-        "apiVersion": "apps/v1", "kind": "Deployment", "name": owner.name, "uid": owner.uid,
+        "apiVersion": "apps/v1", "kind": "StatefulSet", "name": owner.name, "uid": owner.uid,
         "controller": false, "blockOwnerDeletion": false,
     }]);
     object
@@ -136,9 +175,6 @@ fn pod_labels(scope: &Scope, spec: &StartSpec, session_labels: &Labels) -> Label
         Network::Outbound => None,
         Network::None => Some((label::NETWORK, label::NO_NETWORK.to_owned())),
     });
-    if spec.container.security.runtime.is_some() {
-        labels.insert(label::DIRECT, "true".to_owned());
-    }
     labels
 }
 
@@ -164,62 +200,49 @@ fn without(removed: &str, annotations: &BTreeMap<&'static str, String>) -> BTree
 mod tests {
     use std::time::Duration;
 
-    use k8s_openapi::api::apps::v1::Deployment;
-    use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Service};
-    use k8s_openapi::api::networking::v1::NetworkPolicy;
     use regent_runtime::PortSpec;
-    use regent_types::template::{ManifestPort, ManifestToleration};
-    use regent_types::{AgentId, ClusterId, FencingToken};
-    use serde::Serialize;
-    use serde::de::DeserializeOwned;
+    use regent_types::FencingToken;
+    use regent_types::template::ManifestPort;
 
     use super::*;
-    use crate::test_spec::{options, spec};
-
-    fn scope() -> Scope {
-        Scope {
-            agent: AgentId::new("k8s").unwrap(),
-            cluster: ClusterId::new("c1").unwrap(),
-        }
-    }
+    use crate::test_spec::{options, scope, spec};
 
     fn manifests(spec: &StartSpec) -> SessionManifests {
         SessionManifests::new(&scope(), &options(), spec).unwrap()
     }
 
-    fn deployment(spec: &StartSpec) -> Value {
-        manifests(spec).deployment
+    fn stateful_set(spec: &StartSpec) -> Value {
+        manifests(spec).stateful_set
     }
 
     fn container(spec: &StartSpec) -> Value {
-        deployment(spec)["spec"]["template"]["spec"]["containers"][0].clone()
+        stateful_set(spec)["spec"]["template"]["spec"]["containers"][0].clone()
     }
 
     fn record(spec: &StartSpec) -> SessionRecord {
-        let mut deployment = deployment(spec);
-        deployment["metadata"]["uid"] = "u1".into();
-        SessionRecord::parse(&serde_json::from_value(deployment).unwrap()).unwrap()
+        let mut stateful_set = stateful_set(spec);
+        stateful_set["metadata"]["uid"] = "u1".into();
+        SessionRecord::parse(&serde_json::from_value(stateful_set).unwrap()).unwrap()
     }
 
     #[test]
-    fn deployment_stores_the_start_parameters() {
+    fn stateful_set_stores_the_start_parameters() {
         let record = record(&spec());
         assert_eq!(record.session, spec().session);
         assert_eq!(
             (record.start_id, record.started_token, record.replicas),
-            (spec().start_id, FencingToken(7), 1)
+            (spec().start_id, FencingToken(7), 0)
         );
-        assert_eq!(record.phase, SessionPhase::Starting);
+        assert_eq!(record.phase, SessionPhase::Created);
         assert_eq!(record.notes, spec().notes());
         assert_eq!(record.metadata["cpuLimit"], "250m");
         assert_eq!(record.metadata["memoryLimit"], "67108864");
-        let deployment = deployment(&spec());
+        let stateful_set = stateful_set(&spec());
         assert_eq!(
-            deployment["metadata"]["annotations"][annotation::USER],
+            stateful_set["metadata"]["annotations"][annotation::USER],
             "Alice@example.com"
         );
-        // A change of the pod template would restart the pod, so the template must not contain the token.
-        let pod = &deployment["spec"]["template"];
+        let pod = &stateful_set["spec"]["template"];
         assert_eq!(pod["metadata"]["annotations"].get(annotation::TOKEN), None);
         assert_eq!(pod["spec"]["automountServiceAccountToken"], false);
         assert_eq!(pod["spec"]["enableServiceLinks"], false);
@@ -227,27 +250,16 @@ mod tests {
         assert_eq!(resources["limits"], resources["requests"]);
     }
 
-    /// The API server silently ignores unknown fields.
     #[test]
-    fn manifests_have_known_fields_only() {
-        fn check<K: DeserializeOwned + Serialize>(object: &Value) {
-            let typed: K = serde_json::from_value(object.clone()).unwrap();
-            assert_eq!(serde_json::to_value(typed).unwrap(), *object);
-        }
+    fn variables_are_only_in_the_secret() {
         let mut spec = spec();
-        spec.port = Some(PortSpec {
-            container_port: Some(3000),
-            ready_timeout: Duration::ZERO,
-        });
-        spec.container.tolerations = vec![ManifestToleration::default()];
-        spec.container.image_pull_secrets = vec!["registry".to_owned()];
-        spec.container.security.read_only_root_filesystem = true;
-        let manifests = manifests(&spec);
-        let owner = record(&spec);
-        check::<Deployment>(&manifests.deployment);
-        check::<Service>(&manifests.service(&owner).unwrap());
-        check::<NetworkPolicy>(&manifests.policy(&owner).unwrap());
-        check::<PersistentVolumeClaim>(&claim(&scope(), &options(), &spec.new_home().unwrap()));
+        spec.env
+            .insert("PASSWORD".to_owned(), "open $(sesame)".to_owned());
+        assert!(!stateful_set(&spec).to_string().contains("sesame"));
+        assert_eq!(
+            manifests(&spec).secret["stringData"]["PASSWORD"],
+            "open $(sesame)"
+        );
     }
 
     #[test]
@@ -286,7 +298,8 @@ mod tests {
         spec.container.ports = vec![port(80, "carrier pigeon")];
         assert!(
             SessionManifests::new(&scope(), &options(), &spec)
-                .unwrap_err()
+                .err()
+                .unwrap()
                 .contains("CARRIER PIGEON")
         );
     }

@@ -1,4 +1,4 @@
-//! Detects exits and problems of sessions by comparing their current state with what was reported before.
+//! Detects exits and replaced pods of sessions by comparing their current state with what was reported before.
 //!
 //! Pure: it receives watch events and the time, and returns [`Finding`]s. Invariant: findings result only from this
 //! comparison, never from a single event. A change that was missed during an interrupted watch is therefore found in
@@ -9,29 +9,26 @@ use std::time::Duration;
 
 use kube::api::{ApiResource, DynamicObject};
 use kube::runtime::watcher::Event;
-use regent_runtime::{Exit, RuntimeEvent, StartId};
+use regent_runtime::{Exit, RuntimeEvent, Scheduling, StartId};
 use regent_types::{FencingToken, SessionName};
 use tokio::time::Instant;
 
 use crate::object_cache::ObjectCache;
 use crate::pods::ContainerStatus;
-use crate::problem::{Problem, ProblemKind};
 use crate::record::{SessionPhase, SessionRecord};
 use crate::workload::{Workload, session_of};
 
-/// Time for which a problem must last before it is reported. The watches of Deployments and pods are not synchronized,
-/// and a pod that is replaced immediately needs no report.
-const PROBLEM_REPORT_DELAY: Duration = Duration::from_secs(3);
+/// Time within which a start or wake in progress stores that its container runs.
+const RECORD_DELAY: Duration = Duration::from_secs(3);
 
 /// Result of a review that the caller has to act on.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Finding {
     /// An event to report to the agent.
     Report(RuntimeEvent),
-    /// The session exited, and its Deployment does not say so yet. Repeated until it does.
-    RecordExit(SessionName, StartId),
-    /// The session runs, but its start or wake was interrupted before it could store that. Repeated until it is stored.
-    RecordRunning(SessionName, StartId),
+    /// The pod of the session has changed. Repeated while the StatefulSet does not record the change. The two watches are not
+    /// synchronized, so the caller must read the session again.
+    Review(SessionName, StartId),
 }
 
 /// Cached objects of all sessions, and the status that was reported for each.
@@ -41,6 +38,8 @@ pub(crate) struct SessionMonitor {
     reported: BTreeMap<SessionName, ReportedStatus>,
     /// Whether all sessions were reviewed at least once. Earlier exits are reported by `list`.
     has_reviewed_all: bool,
+    /// Token under which this process leads.
+    pub(crate) token: Option<FencingToken>,
 }
 
 /// Status that was reported for one start of a session.
@@ -49,13 +48,12 @@ struct ReportedStatus {
     start_id: StartId,
     token: FencingToken,
     is_exit_reported: bool,
-    /// Whether a start or stop is in progress. If the Deployment disappears meanwhile, that action handles it, so no
+    /// Whether a start or stop is in progress. If the StatefulSet disappears meanwhile, that action handles it, so no
     /// exit is reported.
     is_removal_expected: bool,
-    /// Problem that was reported and is not resolved.
-    problem: Option<Problem>,
-    /// Problem that was not reported yet, and the time since which it lasts.
-    pending_problem: Option<(Problem, Instant)>,
+    scheduling: Scheduling,
+    /// Reason for the eviction of the recorded pod. Kubernetes deletes it with the pod.
+    disruption: Option<String>,
     /// Time since which the container runs although the phase still is `Starting` or `Waking`.
     running_since: Option<Instant>,
 }
@@ -67,8 +65,11 @@ impl ReportedStatus {
             token: record.started_token,
             is_exit_reported: false,
             is_removal_expected: false,
-            problem: None,
-            pending_problem: None,
+            scheduling: Scheduling {
+                waits_for: None,
+                replacements: record.replacements.clone(),
+            },
+            disruption: None,
             running_since: None,
         }
     }
@@ -90,46 +91,28 @@ impl ReportedStatus {
         }))
     }
 
-    /// Returns the text to report: a new problem that has lasted long enough, or the recovery from the reported one.
-    fn update_problem(&mut self, now: Instant, current: Option<Problem>) -> Option<String> {
-        let Some(current) = current else {
-            self.pending_problem = None;
-            return self.problem.take().map(|_| "recovered".to_owned());
-        };
-        let is_reported = |reported: &Problem| reported.kind == current.kind;
-        if self.problem.as_ref().is_some_and(is_reported) {
-            self.pending_problem = None;
-            return None;
+    /// Follows the pods of a started session. Returns true if they need a review.
+    fn update_pods(&mut self, workload: &Workload) -> bool {
+        if let Some(recorded) = workload.pods.iter().find(|pod| pod.uid == workload.record.pod) {
+            self.disruption.clone_from(&recorded.disruption);
         }
-        match &self.pending_problem {
-            Some((pending, since)) if pending.kind == current.kind => {
-                if now - *since < PROBLEM_REPORT_DELAY {
-                    return None;
-                }
-                self.pending_problem = None;
-                let text = current.to_string();
-                self.problem = Some(current);
-                Some(text)
-            }
-            _ => {
-                self.pending_problem = Some((current, now));
-                None
-            }
-        }
+        let previous = std::mem::replace(&mut self.scheduling, workload.scheduling());
+        previous != self.scheduling || workload.pod_change().is_some()
     }
 }
 
 impl SessionMonitor {
-    pub(crate) fn new(deployments: ApiResource, pods: ApiResource) -> Self {
+    pub(crate) fn new(stateful_sets: ApiResource, pods: ApiResource) -> Self {
         Self {
-            cache: ObjectCache::new(deployments, pods),
+            cache: ObjectCache::new(stateful_sets, pods),
             reported: BTreeMap::new(),
             has_reviewed_all: false,
+            token: None,
         }
     }
 
-    /// Applies an event of the Deployment watch. Returns the session that changed.
-    pub(crate) fn apply_deployment(&mut self, event: &Event<DynamicObject>) -> Option<SessionName> {
+    /// Applies an event of the StatefulSet watch. Returns the session that changed.
+    pub(crate) fn apply_stateful_set(&mut self, event: &Event<DynamicObject>) -> Option<SessionName> {
         if let Event::Delete(last) = event
             && let Ok(record) = SessionRecord::parse(last)
             && let Some(reported) = self.reported.get_mut(&record.session)
@@ -137,7 +120,7 @@ impl SessionMonitor {
             // The last state of the deleted object may be the first one that shows the phase `Stopping`.
             reported.is_removal_expected |= record.phase == SessionPhase::Stopping;
         }
-        self.cache.apply_deployment(event);
+        self.cache.apply_stateful_set(event);
         changed_session(event)
     }
 
@@ -147,13 +130,17 @@ impl SessionMonitor {
         changed_session(event)
     }
 
+    /// Returns the reason for which Kubernetes has evicted the last pod of a session.
+    pub(crate) fn disruption(&self, session: &SessionName) -> Option<String> {
+        self.reported.get(session)?.disruption.clone()
+    }
+
     /// Reviews one session, or all of them. The first review always covers all. Of the exits that are already recorded
     /// then, it reports only those for which `is_started_here` returns true, because `list` reports the others.
     pub(crate) fn review(
         &mut self,
         session: Option<&SessionName>,
         now: Instant,
-        namespace: &str,
         is_started_here: impl Fn(&SessionName, StartId) -> bool,
     ) -> Vec<Finding> {
         if !self.cache.is_loaded() {
@@ -169,7 +156,7 @@ impl SessionMonitor {
         for session in sessions {
             let workload = workloads.remove(&session);
             let reports_recorded_exit = |start_id| !is_first || is_started_here(&session, start_id);
-            findings.extend(self.review_session(&session, workload, now, namespace, reports_recorded_exit));
+            findings.extend(self.review_session(&session, workload, now, reports_recorded_exit));
         }
         findings
     }
@@ -179,10 +166,9 @@ impl SessionMonitor {
         session: &SessionName,
         workload: Option<Workload>,
         now: Instant,
-        namespace: &str,
         reports_recorded_exit: impl Fn(StartId) -> bool,
     ) -> Vec<Finding> {
-        // A Deployment that another client is deleting counts as removed, even if its pod still exists.
+        // A StatefulSet that another client is deleting counts as removed, even if its pod still exists.
         let workload = workload.filter(|workload| {
             !workload.record.is_being_deleted || workload.record.phase == SessionPhase::Stopping
         });
@@ -202,29 +188,30 @@ impl SessionMonitor {
         if reported.start_id != record.start_id {
             *reported = ReportedStatus::new(record);
         }
-        reported.is_removal_expected =
-            matches!(record.phase, SessionPhase::Starting | SessionPhase::Stopping);
+        reported.is_removal_expected = matches!(
+            record.phase,
+            SessionPhase::Created | SessionPhase::Starting | SessionPhase::Stopping
+        );
         let mut findings = Vec::new();
         match (&record.phase, workload.container()) {
             (SessionPhase::Exited(exit), _) => {
                 let finding = reported.report_exit(session, exit.exit);
-                findings
-                    .extend(finding.filter(|_| !exit.is_halted && reports_recorded_exit(record.start_id)));
+                // A halt that a former leader has sent can arrive after the list of the takeover.
+                let is_known = exit.is_halted && self.token.is_none_or(|own| own <= record.token);
+                if !is_known && reports_recorded_exit(record.start_id) {
+                    findings.extend(finding);
+                }
             }
             (
                 SessionPhase::Starting | SessionPhase::Started | SessionPhase::Waking,
                 Some(ContainerStatus::Exited(exit)),
             ) => {
                 findings.extend(reported.report_exit(session, exit.exit));
-                findings.push(Finding::RecordExit(session.clone(), record.start_id));
+                findings.push(Finding::Review(session.clone(), record.start_id));
             }
-            (SessionPhase::Started, container) if record.replicas > 0 => {
-                let problem = problem_of(container, record.pod_creation_error.as_deref());
-                if let Some(reason) = reported.update_problem(now, problem) {
-                    findings.push(Finding::Report(RuntimeEvent::Changed {
-                        observed: Box::new(workload.to_observed(namespace)),
-                        reason,
-                    }));
+            (SessionPhase::Started, _) if record.replicas > 0 => {
+                if reported.update_pods(&workload) {
+                    findings.push(Finding::Review(session.clone(), record.start_id));
                 }
             }
             (
@@ -232,14 +219,14 @@ impl SessionMonitor {
                 Some(ContainerStatus::Ready | ContainerStatus::NotReady),
             ) => {
                 let since = *reported.running_since.get_or_insert(now);
-                // An action that is still in progress would have stored the phase by then.
-                if now - since >= record.ready_timeout + PROBLEM_REPORT_DELAY {
-                    findings.push(Finding::RecordRunning(session.clone(), record.start_id));
+                if now - since >= record.ready_timeout + RECORD_DELAY {
+                    findings.push(Finding::Review(session.clone(), record.start_id));
                 }
                 return findings;
             }
             (
-                SessionPhase::Starting
+                SessionPhase::Created
+                | SessionPhase::Starting
                 | SessionPhase::Started
                 | SessionPhase::Waking
                 | SessionPhase::Hibernated
@@ -247,8 +234,6 @@ impl SessionMonitor {
                 _,
             ) => {
                 reported.is_exit_reported = false;
-                reported.problem = None;
-                reported.pending_problem = None;
             }
         }
         reported.running_since = None;
@@ -264,20 +249,9 @@ fn changed_session(event: &Event<DynamicObject>) -> Option<SessionName> {
     }
 }
 
-/// Returns the problem of a session that should run.
-fn problem_of(container: Option<ContainerStatus>, pod_creation_error: Option<&str>) -> Option<Problem> {
-    match (container, pod_creation_error) {
-        (Some(ContainerStatus::Ready | ContainerStatus::Exited(_)), _) => None,
-        (Some(ContainerStatus::NotReady), _) => Some(Problem::new(ProblemKind::PortClosed, None)),
-        (Some(ContainerStatus::Blocked(blocker)), _) => Some(blocker.problem),
-        (None, Some(error)) => Some(Problem::new(ProblemKind::PodNotCreated, Some(error))),
-        (Some(ContainerStatus::Creating) | None, _) => Some(Problem::new(ProblemKind::PodMissing, None)),
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use k8s_openapi::api::apps::v1::Deployment;
+    use k8s_openapi::api::apps::v1::StatefulSet;
     use k8s_openapi::api::core::v1::Pod;
     use serde_json::{Value, json};
 
@@ -290,25 +264,25 @@ mod tests {
     }
 
     impl Scenario {
-        fn new(deployments: Vec<DynamicObject>, pods: Vec<DynamicObject>) -> Self {
+        fn new(stateful_sets: Vec<DynamicObject>, pods: Vec<DynamicObject>) -> Self {
             let mut scenario = Self {
                 monitor: SessionMonitor::new(
-                    ApiResource::erase::<Deployment>(&()),
+                    ApiResource::erase::<StatefulSet>(&()),
                     ApiResource::erase::<Pod>(&()),
                 ),
                 start: Instant::now(),
             };
-            scenario.load(deployments, pods);
+            scenario.load(stateful_sets, pods);
             scenario
         }
 
         /// Replays the list with which a new watch begins.
-        fn load(&mut self, deployments: Vec<DynamicObject>, pods: Vec<DynamicObject>) {
-            self.monitor.apply_deployment(&Event::Init);
-            for deployment in deployments {
-                self.monitor.apply_deployment(&Event::InitApply(deployment));
+        fn load(&mut self, stateful_sets: Vec<DynamicObject>, pods: Vec<DynamicObject>) {
+            self.monitor.apply_stateful_set(&Event::Init);
+            for stateful_set in stateful_sets {
+                self.monitor.apply_stateful_set(&Event::InitApply(stateful_set));
             }
-            self.monitor.apply_deployment(&Event::InitDone);
+            self.monitor.apply_stateful_set(&Event::InitDone);
             self.monitor.apply_pod(&Event::Init);
             for pod in pods {
                 self.monitor.apply_pod(&Event::InitApply(pod));
@@ -323,37 +297,35 @@ mod tests {
 
         fn review_with(&mut self, second: u64, is_started_here: bool) -> Vec<String> {
             let now = self.start + Duration::from_secs(second);
-            let findings = self.monitor.review(None, now, "ns", |_, _| is_started_here);
+            let findings = self.monitor.review(None, now, |_, _| is_started_here);
             findings
                 .into_iter()
                 .map(|finding| match finding {
                     Finding::Report(RuntimeEvent::Exited { exit, .. }) => format!("{exit:?}"),
-                    Finding::Report(RuntimeEvent::Changed { reason, .. }) => reason,
                     Finding::Report(other) => format!("{other:?}"),
-                    Finding::RecordExit(session, _) => format!("record the exit of {session}"),
-                    Finding::RecordRunning(session, _) => format!("record that {session} runs"),
+                    Finding::Review(..) => "review".to_owned(),
                 })
                 .collect()
         }
     }
 
-    fn deployment(phase: &SessionPhase) -> DynamicObject {
-        let mut deployment = json!({
+    fn stateful_set(phase: &SessionPhase) -> DynamicObject {
+        let mut stateful_set = json!({
             "metadata": {
                 "name": "d", "uid": "u",
                 "labels": { label::SESSION: "s", label::START: "1-1" },
-                "annotations": { annotation::SESSION: "s", annotation::STARTED_TOKEN: "5" },
+                "annotations": { annotation::SESSION: "s", annotation::STARTED_TOKEN: "5", annotation::POD: "p" },
             },
             "spec": { "selector": {}, "template": {} },
         });
         let patch = phase.patch();
-        deployment["spec"]["replicas"] = patch["spec"]["replicas"].clone();
+        stateful_set["spec"]["replicas"] = patch["spec"]["replicas"].clone();
         for (name, value) in patch["metadata"]["annotations"].as_object().unwrap() {
             if !value.is_null() {
-                deployment["metadata"]["annotations"][name] = value.clone();
+                stateful_set["metadata"]["annotations"][name] = value.clone();
             }
         }
-        serde_json::from_value(deployment).unwrap()
+        serde_json::from_value(stateful_set).unwrap()
     }
 
     fn pod(container: &Value) -> DynamicObject {
@@ -363,7 +335,7 @@ mod tests {
             .unwrap()
             .extend(container.as_object().unwrap().clone());
         serde_json::from_value(json!({
-            "metadata": { "name": "p", "labels": { label::SESSION: "s", label::START: "1-1" } },
+            "metadata": { "name": "p", "uid": "p", "labels": { label::SESSION: "s", label::START: "1-1" } },
             "status": { "phase": "Running", "containerStatuses": [status] },
         }))
         .unwrap()
@@ -379,9 +351,9 @@ mod tests {
         }))
     }
 
-    /// Returns a Deployment that already stores the exit.
+    /// Returns a StatefulSet that already stores the exit.
     fn recorded_exit() -> DynamicObject {
-        deployment(&SessionPhase::Exited(crate::record::ExitRecord {
+        stateful_set(&SessionPhase::Exited(crate::record::ExitRecord {
             exit: Exit::Code(7),
             message: String::new(),
             is_halted: false,
@@ -390,15 +362,19 @@ mod tests {
 
     #[test]
     fn exit_is_reported_once_and_recorded_until_stored() {
-        let mut scenario = Scenario::new(vec![deployment(&SessionPhase::Started)], vec![ready()]);
+        let mut scenario = Scenario::new(vec![stateful_set(&SessionPhase::Started)], vec![ready()]);
         assert!(scenario.review(0).is_empty());
         scenario.monitor.apply_pod(&Event::Apply(exited()));
-        assert_eq!(scenario.review(1), ["Code(7)", "record the exit of s"]);
-        assert_eq!(scenario.review(2), ["record the exit of s"]);
-        scenario.monitor.apply_deployment(&Event::Apply(recorded_exit()));
+        assert_eq!(scenario.review(1), ["Code(7)", "review"]);
+        assert_eq!(scenario.review(2), ["review"]);
+        scenario
+            .monitor
+            .apply_stateful_set(&Event::Apply(recorded_exit()));
         assert!(scenario.review(3).is_empty());
         scenario.monitor.apply_pod(&Event::Delete(exited()));
-        scenario.monitor.apply_deployment(&Event::Delete(recorded_exit()));
+        scenario
+            .monitor
+            .apply_stateful_set(&Event::Delete(recorded_exit()));
         assert!(
             scenario.review(4).is_empty(),
             "the removal was reported as a second exit"
@@ -407,7 +383,7 @@ mod tests {
 
     #[test]
     fn reboot_of_the_node_is_not_reported_as_an_exit() {
-        let mut scenario = Scenario::new(vec![deployment(&SessionPhase::Started)], vec![ready()]);
+        let mut scenario = Scenario::new(vec![stateful_set(&SessionPhase::Started)], vec![ready()]);
         scenario.review(0);
         let lost = json!({ "exitCode": 255, "reason": "Unknown", "startedAt": "2026-01-01T00:00:00Z" });
         let rebooted = pod(&json!({ "state": { "running": {} }, "lastState": { "terminated": lost } }));
@@ -426,21 +402,23 @@ mod tests {
 
     #[test]
     fn deletion_by_another_client_is_reported_and_a_stop_is_not() {
-        let started = deployment(&SessionPhase::Started);
+        let started = stateful_set(&SessionPhase::Started);
         let mut scenario = Scenario::new(vec![started.clone()], vec![ready()]);
         scenario.review(0);
         let mut deleting = started.clone();
         deleting.metadata.deletion_timestamp = serde_json::from_value(json!("2026-01-01T00:00:00Z")).unwrap();
-        scenario.monitor.apply_deployment(&Event::Apply(deleting));
+        scenario.monitor.apply_stateful_set(&Event::Apply(deleting));
         assert_eq!(scenario.review(1), ["Removed"]);
-        scenario.monitor.apply_deployment(&Event::Delete(started.clone()));
+        scenario
+            .monitor
+            .apply_stateful_set(&Event::Delete(started.clone()));
         assert!(scenario.review(2).is_empty());
 
         let mut scenario = Scenario::new(vec![started.clone()], vec![ready()]);
         scenario.review(0);
         scenario
             .monitor
-            .apply_deployment(&Event::Delete(deployment(&SessionPhase::Stopping)));
+            .apply_stateful_set(&Event::Delete(stateful_set(&SessionPhase::Stopping)));
         assert!(scenario.review(1).is_empty());
 
         // The watch was interrupted and missed the deletion. The list of the next watch shows it.
@@ -451,45 +429,34 @@ mod tests {
     }
 
     #[test]
-    fn lasting_problem_is_reported_once_and_then_its_recovery() {
-        let waiting = |reason: &str, message: &str| {
-            pod(&json!({ "ready": false, "state": { "waiting": { "reason": reason, "message": message } } }))
-        };
-        let mut scenario = Scenario::new(vec![deployment(&SessionPhase::Started)], vec![ready()]);
+    fn reason_of_an_eviction_outlives_the_pod() {
+        let mut scenario = Scenario::new(vec![stateful_set(&SessionPhase::Started)], vec![ready()]);
         scenario.review(0);
-        scenario.monitor.apply_pod(&Event::Delete(ready()));
-        assert!(scenario.review(1).is_empty());
-        scenario.monitor.apply_pod(&Event::Apply(ready()));
-        assert!(
-            scenario.review(2).is_empty(),
-            "a pod that is replaced immediately is not a problem"
+        let mut evicted = exited();
+        evicted.data["status"]["reason"] = "Evicted".into();
+        evicted.data["status"]["message"] = "low on memory".into();
+        scenario.monitor.apply_pod(&Event::Apply(evicted.clone()));
+        assert_eq!(scenario.review(1), ["review"], "an eviction is not an exit");
+        scenario.monitor.apply_pod(&Event::Delete(evicted));
+        assert_eq!(scenario.review(2), ["review"]);
+        assert_eq!(
+            scenario
+                .monitor
+                .disruption(&SessionName::new("s").unwrap())
+                .unwrap(),
+            "low on memory"
         );
-        scenario
-            .monitor
-            .apply_pod(&Event::Apply(waiting("ErrImagePull", "no route to host")));
-        assert!(scenario.review(3).is_empty() && scenario.review(5).is_empty());
-        assert_eq!(scenario.review(6), ["cannot pull image \"i\": no route to host"]);
-        scenario
-            .monitor
-            .apply_pod(&Event::Apply(waiting("ImagePullBackOff", "back-off")));
-        assert!(
-            scenario.review(20).is_empty(),
-            "the back-off was reported as another problem"
-        );
-        scenario.monitor.apply_pod(&Event::Apply(ready()));
-        assert_eq!(scenario.review(21), ["recovered"]);
-        assert!(scenario.review(22).is_empty());
     }
 
     #[test]
     fn starting_and_hibernated_sessions_have_no_findings() {
-        let mut scenario = Scenario::new(vec![deployment(&SessionPhase::Starting)], vec![]);
+        let mut scenario = Scenario::new(vec![stateful_set(&SessionPhase::Starting)], vec![]);
         for second in 0..10 {
             assert!(scenario.review(second).is_empty());
         }
         scenario
             .monitor
-            .apply_deployment(&Event::Apply(deployment(&SessionPhase::Hibernated)));
+            .apply_stateful_set(&Event::Apply(stateful_set(&SessionPhase::Hibernated)));
         for second in 10..20 {
             assert!(scenario.review(second).is_empty());
         }
@@ -498,12 +465,12 @@ mod tests {
     #[test]
     fn running_session_is_recorded_after_an_interrupted_start() {
         for phase in [SessionPhase::Starting, SessionPhase::Waking] {
-            let mut scenario = Scenario::new(vec![deployment(&phase)], vec![ready()]);
+            let mut scenario = Scenario::new(vec![stateful_set(&phase)], vec![ready()]);
             assert!(scenario.review(0).is_empty() && scenario.review(2).is_empty());
-            assert_eq!(scenario.review(3), ["record that s runs"]);
+            assert_eq!(scenario.review(3), ["review"]);
             scenario
                 .monitor
-                .apply_deployment(&Event::Apply(deployment(&SessionPhase::Started)));
+                .apply_stateful_set(&Event::Apply(stateful_set(&SessionPhase::Started)));
             assert!(scenario.review(4).is_empty());
         }
     }

@@ -17,6 +17,10 @@ pub(crate) const MANAGER: &str = "regent-agent";
 pub(crate) const CONTAINER: &str = "session";
 /// Name of the home volume in a session's pod.
 pub(crate) const HOME_VOLUME: &str = "home";
+/// Beginning of the names of the Secrets with the variables of sessions.
+const VARIABLES_PREFIX: &str = "regent-variables-";
+/// Maximum length of the name of a StatefulSet. Kubernetes appends eleven characters, and uses the result as a label.
+const MAX_STATEFUL_SET_NAME: usize = MAX_LABEL - 11;
 
 /// Labels of an object, or those that a selector matches.
 pub(crate) type Labels = BTreeMap<&'static str, String>;
@@ -28,6 +32,7 @@ pub(crate) mod label {
     pub(crate) const CLUSTER: &str = "regent.dev/cluster";
     pub(crate) const SESSION: &str = "regent.dev/session";
     pub(crate) const START: &str = "regent.dev/start";
+    pub(crate) const HOME: &str = "regent.dev/home";
     /// Hash of the owner of a session, on its pods.
     pub(crate) const USER: &str = "regent.dev/user";
     /// [`NO_NETWORK`] or [`PUBLIC_NETWORK`] on the pods of sessions with restricted connections.
@@ -46,12 +51,20 @@ pub(crate) mod annotation {
     pub(crate) const USER: &str = "regent.dev/user";
     /// [`HomeReport`](regent_runtime::HomeReport) as JSON, on a claim.
     pub(crate) const HOME: &str = "regent.dev/home";
+    /// Specification of a claim as JSON, without the defaults that Kubernetes adds.
+    pub(crate) const REQUEST: &str = "regent.dev/request";
     pub(crate) const TEMPLATE: &str = "regent.dev/template";
     /// Highest fencing token with which the object was changed or adopted.
     pub(crate) const TOKEN: &str = "regent.dev/token";
     /// Fencing token with which the session was started.
     pub(crate) const STARTED_TOKEN: &str = "regent.dev/started-token";
     pub(crate) const PHASE: &str = "regent.dev/phase";
+    /// Name of the Secret with the variables of a session.
+    pub(crate) const VARIABLES: &str = "regent.dev/variables";
+    /// Uid of the pod that was last seen running. Absent while that pod is being replaced.
+    pub(crate) const POD: &str = "regent.dev/pod";
+    /// [`Replacements`](regent_runtime::Replacements) as JSON.
+    pub(crate) const REPLACEMENTS: &str = "regent.dev/replacements";
     /// [`ExitRecord`](crate::record::ExitRecord) as JSON.
     pub(crate) const EXIT: &str = "regent.dev/exit";
     /// [`StartNotes`](regent_runtime::StartNotes) as JSON.
@@ -118,11 +131,24 @@ impl Scope {
         format!("{},{}={session}", self.selector(), label::SESSION)
     }
 
-    /// Returns the name of a session's Deployment, Service and network policy.
+    /// Returns a label selector for the StatefulSets and pods that use a home, including those of other agents.
+    pub(crate) fn home_selector(&self, home: HomeId) -> String {
+        format!(
+            "{}={},{}={home}",
+            label::CLUSTER,
+            self.cluster_label(),
+            label::HOME
+        )
+    }
+
+    /// Returns the name of a session's StatefulSet, Service and network policy.
     pub(crate) fn object(&self, session: &SessionName) -> String {
         // The prefix is required: the name of a Service must start with a letter, but that of a session can start with
         // a digit.
-        dns_label(&self.shared_object(&format!("regent-{session}")), MAX_LABEL)
+        dns_label(
+            &self.shared_object(&format!("regent-{session}")),
+            MAX_STATEFUL_SET_NAME,
+        )
     }
 
     /// Returns the name of an object that all sessions share. Only names of sessions start with `regent-`.
@@ -135,6 +161,25 @@ impl Scope {
     pub(crate) fn home(&self, home: HomeId) -> String {
         dns_label(&format!("home-{home}-{}", self.cluster), MAX_LABEL)
     }
+}
+
+/// Returns a new name for the Secret with the variables of a session. The agent may not read Secrets, so it could not tell one of
+/// an earlier StatefulSet from its own.
+pub(crate) fn new_variables() -> String {
+    format!("{VARIABLES_PREFIX}{:016x}", rand::random::<u64>())
+}
+
+/// Returns whether a Secret belongs to a session of any agent or cluster.
+pub(crate) fn is_secret_of_session(name: &str) -> bool {
+    name.starts_with(VARIABLES_PREFIX)
+}
+
+/// Returns whether a claim is a home of any cluster, or an ephemeral volume, which is named after the pod of its session.
+pub(crate) fn is_claim_of_session(name: &str) -> bool {
+    let is_home = name
+        .strip_prefix("home-")
+        .is_some_and(|id| id.starts_with(|c: char| c.is_ascii_digit()));
+    is_home || name.starts_with("regent-")
 }
 
 /// Returns the name of the `ConfigMap` that holds an agent's fence.

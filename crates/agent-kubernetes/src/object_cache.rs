@@ -1,4 +1,4 @@
-//! Cache of the agent's Deployments and pods, kept current by watch events.
+//! Cache of the agent's StatefulSets and pods, kept current by watch events.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,20 +15,20 @@ use crate::workload::{Workload, group};
 
 #[derive(Debug)]
 pub(crate) struct ObjectCache {
-    deployments: Writer<DynamicObject>,
+    stateful_sets: Writer<DynamicObject>,
     pods: Writer<DynamicObject>,
 }
 
 impl ObjectCache {
-    pub(crate) fn new(deployments: ApiResource, pods: ApiResource) -> Self {
+    pub(crate) fn new(stateful_sets: ApiResource, pods: ApiResource) -> Self {
         Self {
-            deployments: Writer::new(deployments),
+            stateful_sets: Writer::new(stateful_sets),
             pods: Writer::new(pods),
         }
     }
 
-    pub(crate) fn apply_deployment(&mut self, event: &Event<DynamicObject>) {
-        self.deployments.apply_watcher_event(event);
+    pub(crate) fn apply_stateful_set(&mut self, event: &Event<DynamicObject>) {
+        self.stateful_sets.apply_watcher_event(event);
     }
 
     pub(crate) fn apply_pod(&mut self, event: &Event<DynamicObject>) {
@@ -37,8 +37,8 @@ impl ObjectCache {
 
     /// Returns whether the first list of both kinds is complete.
     pub(crate) fn is_loaded(&self) -> bool {
-        let (deployments, pods) = (self.deployments.as_reader(), self.pods.as_reader());
-        let loaded = futures::future::join(deployments.wait_until_ready(), pods.wait_until_ready());
+        let (stateful_sets, pods) = (self.stateful_sets.as_reader(), self.pods.as_reader());
+        let loaded = futures::future::join(stateful_sets.wait_until_ready(), pods.wait_until_ready());
         loaded.now_or_never().is_some()
     }
 
@@ -48,8 +48,11 @@ impl ObjectCache {
             let label = object.labels().get(label::SESSION);
             label.is_some_and(|name| session.is_none_or(|session| session.as_str() == name))
         };
-        let deployments = self.deployments.as_reader().state_filter(is_selected);
+        let stateful_sets = self.stateful_sets.as_reader().state_filter(is_selected);
         let pods = self.pods.as_reader().state_filter(is_selected);
-        group(deployments.iter().map(Arc::as_ref), pods.iter().map(Arc::as_ref))
+        group(
+            stateful_sets.iter().map(Arc::as_ref),
+            pods.iter().map(Arc::as_ref),
+        )
     }
 }

@@ -1,9 +1,12 @@
 //! Configuration of the Kubernetes runtime.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
+use regent_runtime::WaitTimes;
 use regent_types::AgentId;
+use serde_json::{Map, Value};
+
+use crate::permissions::Permission;
 
 /// Options of [`KubernetesRuntime`](crate::KubernetesRuntime).
 #[derive(Debug, Clone)]
@@ -18,7 +21,7 @@ pub struct KubernetesOptions {
     pub context: Option<String>,
     /// Namespace of the sessions [default: the namespace of the context or of the pod].
     pub namespace: Option<String>,
-    /// Storage class of homes [default: the default class of the Kubernetes cluster].
+    /// Storage class of homes if the template sets none [default: the default class of the Kubernetes cluster].
     pub storage_class: Option<String>,
     /// Size of a home as a Kubernetes quantity, such as `10Gi`.
     pub home_size: String,
@@ -27,16 +30,16 @@ pub struct KubernetesOptions {
     /// Whether pods comply with the `restricted` pod security standard. Otherwise they comply with `baseline`, which
     /// allows a program to be root in its container.
     pub restricted: bool,
-    /// User id of a session if its template sets none [default: the user of the image].
-    pub run_as_user: Option<u32>,
+    /// Patch of the pods of all sessions, with `metadata` and `spec`. The patch of a template is applied after it.
+    pub pod_template: Map<String, Value>,
+    /// Objects and privileges that the patched pods may use.
+    pub permissions: Vec<Permission>,
     /// Capabilities that templates may request, such as `NET_BIND_SERVICE`.
     pub allowed_capabilities: Vec<String>,
     /// Runtime classes that templates may request, such as `gvisor`.
     pub allowed_runtimes: Vec<String>,
-    /// Timeout for a container to run after a start or wake.
-    pub start_timeout: Duration,
-    /// `Always`, `IfNotPresent` or `Never` [default: Kubernetes decides by the tag of the image].
-    pub image_pull_policy: Option<String>,
+    /// Times for which one call waits for a slow start.
+    pub wait: WaitTimes,
 }
 
 impl KubernetesOptions {
@@ -52,13 +55,11 @@ impl KubernetesOptions {
             home_size: "10Gi".to_owned(),
             home_path: "/config".to_owned(),
             restricted: true,
-            run_as_user: None,
+            pod_template: Map::new(),
+            permissions: Vec::new(),
             allowed_capabilities: Vec::new(),
             allowed_runtimes: Vec::new(),
-            // Shorter than the control plane's start timeout of three minutes, so that the user sees the reason that
-            // Kubernetes reports and not a timeout.
-            start_timeout: Duration::from_secs(150),
-            image_pull_policy: None,
+            wait: WaitTimes::default(),
         }
     }
 }

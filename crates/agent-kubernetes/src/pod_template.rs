@@ -1,362 +1,253 @@
-//! The pod of a session: container, ports, environment, volumes and resource limits.
+//! Applies the `podTemplate` of the agent and then that of the template to the pod of a session.
 //!
-//! The number of processes is not limited here, because a pod cannot request such a limit. Set `podPidsLimit` in the
-//! configuration of the kubelet.
+//! Invariant: a patch changes nothing that Regent relies on, and the resulting pod has only what the agent's settings permit. The
+//! first is checked here, the second in `permissions` and `security`. Malformed values are left for the API server to reject.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Component, Path};
 
-use regent_runtime::StartSpec;
-use regent_runtime::names::{MAX_LABEL, dns_label};
-use serde_json::{Value, json};
+use regent_runtime::{StartSpec, requested_user};
+use regent_types::template::Network;
+use serde_json::{Map, Value, json};
 
-use crate::names::{CONTAINER, HOME_VOLUME};
+use crate::merge::{self, containers_mut, fields, items};
+use crate::names::{CONTAINER, HOME_VOLUME, label};
 use crate::options::KubernetesOptions;
-use crate::security;
+use crate::{permissions, security};
 
-/// Prefix of the template's volumes, which prevents a collision with `HOME_VOLUME`.
-const VOLUME_PREFIX: &str = "volume-";
+/// Fields of the pod that come from other keys of a template, with those keys.
+const POD_FIELDS: [(&str, &str); 2] = [
+    ("/restartPolicy", "restart"),
+    ("/terminationGracePeriodSeconds", "stopTimeout"),
+];
+/// The same for the session's container. Quotas and placement count its limits.
+const CONTAINER_FIELDS: [(&str, &str); 8] = [
+    ("/image", "baseImage"),
+    ("/command", "command"),
+    ("/args", "args"),
+    ("/ports", "ports"),
+    ("/readinessProbe", "healthCheck"),
+    ("/restartPolicy", "restart"),
+    ("/resources/limits/cpu", "defaultResources"),
+    ("/resources/limits/memory", "defaultResources"),
+];
 
-/// A port of the container.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Port {
-    number: u16,
-    protocol: String,
-}
+/// Returns the patched pod template. The error text says what is not allowed.
+pub(crate) fn apply(options: &KubernetesOptions, spec: &StartSpec, base: &Value) -> Result<Value, String> {
+    let mut pod = base.clone();
+    patch(&mut pod, &options.pod_template)?;
+    let default_runtime = pod["spec"]["runtimeClassName"].clone();
 
-impl Port {
-    /// Returns a unique, short name. Port names in templates can be too long or repeat.
-    fn name(&self) -> String {
-        format!("{}-{}", self.protocol.to_ascii_lowercase(), self.number)
-    }
-
-    pub(crate) fn to_service_port(&self) -> Value {
-        json!({ "name": self.name(), "port": self.number, "targetPort": self.number, "protocol": self.protocol })
-    }
-
-    fn to_container_port(&self) -> Value {
-        json!({ "name": self.name(), "containerPort": self.number, "protocol": self.protocol })
-    }
-}
-
-/// Returns the session's ports without duplicates. The port of the session's URL comes first.
-pub(crate) fn ports(spec: &StartSpec) -> Result<Vec<Port>, String> {
-    let first = spec.port.as_ref().and_then(|port| port.container_port);
-    let mut ports: Vec<Port> = Vec::new();
-    for port in &spec.container.ports {
-        let protocol = match port.protocol.to_ascii_uppercase() {
-            protocol if protocol.is_empty() => "TCP".to_owned(),
-            protocol => protocol,
-        };
-        if !matches!(protocol.as_str(), "TCP" | "UDP" | "SCTP") {
-            return Err(format!(
-                "port {} has the unknown protocol {protocol:?}: use TCP, UDP or SCTP",
-                port.container_port
-            ));
-        }
-        let port = Port {
-            number: port.container_port,
-            protocol,
-        };
-        if port.number > 0 && !ports.contains(&port) {
-            ports.push(port);
-        }
-    }
-    if let Some(number) = first {
-        match ports.iter().position(|port| port.number == number) {
-            Some(index) => ports[..=index].rotate_right(1),
-            None => ports.insert(
-                0,
-                Port {
-                    number,
-                    protocol: "TCP".to_owned(),
-                },
-            ),
-        }
-    }
-    Ok(ports)
-}
-
-/// Returns the pod specification. The error text says which part of the template is invalid or not allowed.
-pub(crate) fn pod(
-    options: &KubernetesOptions,
-    spec: &StartSpec,
-    ports: &[Port],
-    claim: &str,
-) -> Result<Value, String> {
-    if spec.exclusive.is_some() {
-        return Err(
-            "Kubernetes cannot run exclusive sessions: use an agent for processes or Docker".to_owned(),
+    // The template's own keys take precedence over the agent's patch too.
+    let requested = &spec.container.security;
+    if let Some(user) = requested_user(requested) {
+        merge::apply(
+            &mut pod["spec"],
+            &json!({ "securityContext": { "runAsUser": user } }),
         );
     }
-    let image = spec.image.as_deref().filter(|image| !image.is_empty());
-    let image = image.ok_or("the template has no image")?;
-    let contexts = security::contexts(options, &spec.container.security)?;
-    let (volumes, mounts) = volumes(options, spec, claim)?;
-    let mut container = json!({
-        "name": CONTAINER,
-        "image": image,
-        "env": environment(options, spec)?,
-        "ports": ports.iter().map(Port::to_container_port).collect::<Vec<_>>(),
-        "volumeMounts": mounts,
-        "securityContext": contexts.container,
-        "resources": resources(spec),
-    });
-    if !spec.command.is_empty() {
-        container["command"] = json!([escape(&spec.command)]);
+    if let Some(runtime) = &requested.runtime {
+        pod["spec"]["runtimeClassName"] = runtime.as_str().into();
     }
-    if !spec.args.is_empty() {
-        container["args"] = spec.args.iter().map(|arg| escape(arg)).collect();
+    patch(&mut pod, &spec.container.pod_template)?;
+
+    // Added containers are as confined as that of the session, unless the patch says otherwise.
+    for container in containers_mut(&mut pod).filter(|container| container["name"] != CONTAINER) {
+        let mut confined = json!({ "securityContext": security::container_context() });
+        merge::apply(&mut confined, container);
+        *container = confined;
     }
-    if let Some(policy) = &options.image_pull_policy {
-        container["imagePullPolicy"] = policy.as_str().into();
+
+    permissions::check(options, &pod)?;
+    security::check(options, &pod)?;
+    if permissions::bypasses_network_policies(&pod) && spec.network != Network::Outbound {
+        return Err("network policies do not apply to a pod on another network: the template must set `network: outbound`".to_owned());
     }
-    if let Some(port) = ports.first().filter(|port| port.protocol == "TCP") {
-        container["readinessProbe"] =
-            json!({ "tcpSocket": { "port": port.number }, "periodSeconds": 1, "timeoutSeconds": 1 });
+    let runtime = &pod["spec"]["runtimeClassName"];
+    if *runtime != default_runtime && !options.allowed_runtimes.iter().any(|allowed| runtime == allowed) {
+        return Err(format!(
+            "the template requests runtime {runtime}, which this agent does not allow (kubernetes-allow-runtime)"
+        ));
     }
-    let secrets: Vec<Value> = spec
-        .container
-        .image_pull_secrets
-        .iter()
-        .map(|name| json!({ "name": name }))
-        .collect();
-    let mut pod = json!({
-        "containers": [container],
-        "volumes": volumes,
-        "securityContext": contexts.pod,
-        // Sessions get no access to the Kubernetes API and no environment variables of other Services.
-        "automountServiceAccountToken": false,
-        "enableServiceLinks": false,
-        "terminationGracePeriodSeconds": spec.grace().as_secs(),
-        "nodeSelector": spec.container.node_selector,
-        "tolerations": tolerations(spec),
-        "imagePullSecrets": secrets,
-    });
-    if let Some(class) = security::runtime_class(options, &spec.container.security)? {
-        pod["runtimeClassName"] = class.into();
+    if !runtime.is_null() {
+        pod["metadata"]["labels"][label::DIRECT] = "true".into();
     }
     Ok(pod)
 }
 
-/// Returns equal requests and limits, so that a session's resources do not depend on the load of its node.
-fn resources(spec: &StartSpec) -> Value {
-    let mut amounts = BTreeMap::new();
-    if let Some(milli) = spec.cpu_milli {
-        amounts.insert("cpu", format!("{milli}m"));
-    }
-    if let Some(bytes) = spec.memory_bytes {
-        amounts.insert("memory", bytes.to_string());
-    }
-    json!({ "limits": amounts, "requests": amounts })
+/// Rejects a patch in the agent's settings with which no session could start.
+pub(crate) fn check_settings(options: &KubernetesOptions) -> Result<(), String> {
+    let mut pod = json!({ "spec": {
+        "automountServiceAccountToken": false,
+        "containers": [{ "name": CONTAINER, "volumeMounts": [{ "name": HOME_VOLUME }] }],
+    } });
+    patch(&mut pod, &options.pod_template)?;
+    permissions::check(options, &pod)
 }
 
-fn tolerations(spec: &StartSpec) -> Vec<Value> {
-    let tolerations = spec.container.tolerations.iter().map(|toleration| {
-        let mut value = json!({});
-        for (name, text) in [
-            ("key", &toleration.key),
-            ("operator", &toleration.operator),
-            ("value", &toleration.value),
-            ("effect", &toleration.effect),
-        ] {
-            if !text.is_empty() {
-                value[name] = text.as_str().into();
-            }
-        }
-        // A toleration without a key matches all taints. Kubernetes accepts it only with the operator `Exists`.
-        if toleration.key.is_empty() && toleration.operator.is_empty() {
-            value["operator"] = "Exists".into();
-        }
-        value
-    });
-    tolerations.collect()
-}
-
-fn environment(options: &KubernetesOptions, spec: &StartSpec) -> Result<Vec<Value>, String> {
-    let is_valid = |name: &str| {
-        name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
-            && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_')
-    };
-    if let Some(name) = spec.env.keys().find(|name| !is_valid(name)) {
+/// Applies one patch, unless it changes a part that Regent relies on.
+fn patch(pod: &mut Value, patch: &Map<String, Value>) -> Result<(), String> {
+    let before = pod.clone();
+    merge::apply(pod, &patch.clone().into());
+    if let Some(key) = patch
+        .keys()
+        .find(|key| !["metadata", "spec"].contains(&key.as_str()))
+    {
         return Err(format!(
-            "{name:?} is not a valid environment variable name: use letters, digits and _"
+            "podTemplate takes only `metadata` and `spec`, not `{key}`"
         ));
     }
-    let mut env: BTreeMap<&str, String> = spec
-        .env
-        .iter()
-        .map(|(name, value)| (name.as_str(), escape(value)))
-        .collect();
-    let home = spec.container.home_path(&options.home_path);
-    env.entry("HOME").or_insert_with(|| escape(home));
-    // Added last, so that a template cannot override them.
-    env.extend(spec.regent_env());
-    Ok(env
-        .into_iter()
-        .map(|(name, value)| json!({ "name": name, "value": value }))
-        .collect())
+    check_metadata(&before["metadata"], &pod["metadata"])?;
+    check_spec(&before["spec"], &pod["spec"])
 }
 
-/// Escapes dollar signs. Otherwise Kubernetes expands `$(NAME)` in commands, arguments and variables, and changes `$$`
-/// to `$`. Templates work the same in all runtimes.
-fn escape(text: &str) -> String {
-    text.replace('$', "$$")
+fn check_metadata(before: &Value, after: &Value) -> Result<(), String> {
+    const MAPS: [&str; 2] = ["labels", "annotations"];
+    if let Some((key, _)) = fields(after).find(|(key, _)| !MAPS.contains(key)) {
+        return Err(format!(
+            "podTemplate cannot set metadata.{key}, only labels and annotations"
+        ));
+    }
+    for map in MAPS {
+        for (key, _) in fields(&before[map]).chain(fields(&after[map])) {
+            let is_reserved = key.contains("regent.dev/") || key == label::MANAGED_BY;
+            if is_reserved && before[map][key] != after[map][key] {
+                return Err(format!(
+                    "podTemplate cannot change {key}, which is one of Regent's own {map}"
+                ));
+            }
+        }
+    }
+    Ok(())
 }
 
-/// Returns the pod's volumes and the container's mounts.
-fn volumes(
-    options: &KubernetesOptions,
-    spec: &StartSpec,
-    claim: &str,
-) -> Result<(Vec<Value>, Vec<Value>), String> {
-    let home = spec.container.home_path(&options.home_path);
-    let mut volumes = vec![json!({ "name": HOME_VOLUME, "persistentVolumeClaim": { "claimName": claim } })];
-    let mut mounts = vec![json!({ "name": HOME_VOLUME, "mountPath": home })];
-    let (mut paths, mut names) = (BTreeSet::from([home]), BTreeSet::new());
-    for mount in spec.container.other_mounts() {
-        if let Some(path) = &mount.host_path {
-            return Err(format!(
-                "the template mounts host folder {path:?}, which the Kubernetes runtime does not support"
-            ));
-        }
-        if !paths.insert(&mount.mount_path) {
-            return Err(format!(
-                "the template mounts two volumes at {:?}",
-                mount.mount_path
-            ));
-        }
-        let name = dns_label(&format!("{VOLUME_PREFIX}{}", mount.name), MAX_LABEL);
-        mounts.push(json!({ "name": name, "mountPath": mount.mount_path, "readOnly": mount.read_only }));
-        if names.insert(name.clone()) {
-            volumes.push(json!({ "name": name, "emptyDir": {} }));
-        }
+fn check_spec(before: &Value, after: &Value) -> Result<(), String> {
+    check_unchanged(before, after, &POD_FIELDS)?;
+    if items(&after["volumes"]).any(|volume| volume["name"] == HOME_VOLUME) {
+        return Err(format!(
+            "podTemplate cannot define the volume `{HOME_VOLUME}`, which is the home; choose another name"
+        ));
     }
-    if spec.container.security.read_only_root_filesystem && paths.insert("/tmp") {
-        mounts.push(json!({ "name": "tmp", "mountPath": "/tmp" }));
-        volumes.push(json!({ "name": "tmp", "emptyDir": {} }));
+
+    let before = &before["containers"][0];
+    let after = &after["containers"][0];
+    if after["name"] != CONTAINER {
+        return Err(format!("podTemplate cannot remove the container `{CONTAINER}`"));
     }
-    if let Some(bytes) = spec.shm_bytes()
-        && paths.insert("/dev/shm")
-    {
-        mounts.push(json!({ "name": "shm", "mountPath": "/dev/shm" }));
-        volumes.push(
-            json!({ "name": "shm", "emptyDir": { "medium": "Memory", "sizeLimit": bytes.to_string() } }),
+    check_unchanged(before, after, &CONTAINER_FIELDS)?;
+    if before["volumeMounts"][0] != after["volumeMounts"][0] {
+        return Err(
+            "podTemplate cannot change the mount of the home; use `volumeMounts` of the template".to_owned(),
         );
     }
-    if let Some(path) = paths.iter().find(|path| !path.starts_with('/')) {
-        return Err(format!("mount path {path:?} must be absolute"));
+    let mut paths =
+        items(&after["volumeMounts"]).map(|mount| Path::new(mount["mountPath"].as_str().unwrap_or_default()));
+    let home = paths.next();
+    let is_plain =
+        |path: &Path| path.is_absolute() && path.components().all(|part| part != Component::ParentDir);
+    if let Some(path) = paths.find(|path| Some(*path) == home || !is_plain(path)) {
+        return Err(format!(
+            "podTemplate cannot mount a volume at {}, which could hide the home; use another absolute path",
+            path.display()
+        ));
     }
-    Ok((volumes, mounts))
+    let is_own = |variable: &&Value| {
+        variable["name"]
+            .as_str()
+            .is_some_and(|name| name.starts_with("REGENT_"))
+    };
+    let is_changed = |variable: &&Value| !items(&after["env"]).any(|kept| kept == *variable);
+    match items(&before["env"]).filter(is_own).find(is_changed) {
+        Some(variable) => Err(format!(
+            "podTemplate cannot change the variable {}",
+            variable["name"]
+        )),
+        None => Ok(()),
+    }
+}
+
+fn check_unchanged(before: &Value, after: &Value, reserved: &[(&str, &str)]) -> Result<(), String> {
+    for (pointer, key) in reserved {
+        if before.pointer(pointer) != after.pointer(pointer) {
+            let field = pointer[1..].replace('/', ".");
+            return Err(format!(
+                "podTemplate cannot change {field}; use `{key}` of the template"
+            ));
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
-    use regent_types::template::{ManifestMount, ManifestToleration};
-
     use super::*;
-    use crate::test_spec::{options, spec};
+    use crate::test_spec::{options, patched, pod};
 
-    fn pod_of(spec: &StartSpec) -> Result<Value, String> {
-        pod(&options(), spec, &ports(spec)?, "claim")
-    }
-
-    fn container(spec: &StartSpec) -> Value {
-        pod_of(spec).unwrap()["containers"][0].clone()
-    }
-
-    #[test]
-    fn variables_are_not_expanded_and_regent_env_is_protected() {
-        let mut spec = spec();
-        spec.args = vec!["-c".to_owned(), "echo $$ $(REGENT_USER)".to_owned()];
-        assert_eq!(container(&spec).get("command"), None);
-        assert_eq!(
-            container(&spec)["args"],
-            json!(["-c", "echo $$$$ $$(REGENT_USER)"])
-        );
-        spec.command = "sh".to_owned();
-        assert_eq!(container(&spec)["command"], json!(["sh"]));
-        spec.env = BTreeMap::from([("REGENT_USER".to_owned(), "root".to_owned())]);
-        let env = container(&spec)["env"].clone();
-        let users: Vec<&Value> = env
-            .as_array()
-            .unwrap()
-            .iter()
-            .filter(|one| one["name"] == "REGENT_USER")
-            .collect();
-        assert_eq!(
-            users,
-            [&json!({ "name": "REGENT_USER", "value": "Alice@example.com" })]
-        );
-        spec.env = BTreeMap::from([("A=B".to_owned(), String::new())]);
-        pod_of(&spec).unwrap_err();
-    }
-
-    #[test]
-    fn host_paths_and_duplicate_mounts_are_rejected() {
-        let mount = |name: &str, path: &str| ManifestMount {
-            name: name.to_owned(),
-            mount_path: path.to_owned(),
-            read_only: false,
-            host_path: None,
-        };
-        let mut spec = spec();
-        spec.container.mounts = vec![mount("user-home", "/home/user"), mount("Shared Cache", "/cache")];
-        spec.container.security.read_only_root_filesystem = true;
-        let mounts = container(&spec)["volumeMounts"].clone();
-        let paths: Vec<&Value> = mounts
-            .as_array()
-            .unwrap()
-            .iter()
-            .map(|mount| &mount["mountPath"])
-            .collect();
-        assert_eq!(paths, ["/home/user", "/cache", "/tmp", "/dev/shm"]);
-        let shm = json!({ "medium": "Memory", "sizeLimit": "67108864" });
-        assert_eq!(pod_of(&spec).unwrap()["volumes"][3]["emptyDir"], shm);
-        spec.container.mounts[1].host_path = Some("/etc".to_owned());
-        assert!(pod_of(&spec).unwrap_err().contains("/etc"));
-        spec.container.mounts[1] = mount("twice", "/home/user");
-        pod_of(&spec).unwrap_err();
-        spec.container.mounts[1] = mount("relative", "cache");
-        pod_of(&spec).unwrap_err();
-    }
-
-    #[test]
-    fn runtime_class_needs_permission_of_the_agent() {
-        let mut spec = spec();
-        let allowing = KubernetesOptions {
-            allowed_runtimes: vec!["gvisor".to_owned()],
+    fn agent_with(patch: &str) -> KubernetesOptions {
+        KubernetesOptions {
+            pod_template: serde_saphyr::from_str(patch).unwrap(),
             ..options()
-        };
-        let class =
-            |spec: &StartSpec| pod(&allowing, spec, &[], "claim").map(|pod| pod["runtimeClassName"].clone());
-        assert_eq!(class(&spec), Ok(Value::Null));
-        spec.container.security.runtime = Some("gvisor".to_owned());
-        assert_eq!(class(&spec), Ok(json!("gvisor")));
-        assert!(pod_of(&spec).unwrap_err().contains("kubernetes-allow-runtime"));
-        spec.container.security.runtime = Some("kata".to_owned());
-        class(&spec).unwrap_err();
+        }
     }
 
     #[test]
-    fn scheduling_settings_are_copied_to_the_pod() {
-        let mut spec = spec();
-        spec.container.node_selector = BTreeMap::from([("gpu".to_owned(), "yes".to_owned())]);
-        spec.container.image_pull_secrets = vec!["registry".to_owned()];
-        spec.container.tolerations = vec![
-            ManifestToleration {
-                key: "gpu".to_owned(),
-                ..ManifestToleration::default()
-            },
-            ManifestToleration::default(),
-        ];
-        let pod = pod_of(&spec).unwrap();
-        assert_eq!(pod["nodeSelector"], json!({ "gpu": "yes" }));
-        assert_eq!(pod["imagePullSecrets"], json!([{ "name": "registry" }]));
-        assert_eq!(
-            pod["tolerations"],
-            json!([{ "key": "gpu" }, { "operator": "Exists" }])
+    fn template_takes_precedence_over_the_agent() {
+        let agent = agent_with(
+            "spec: {nodeSelector: {a: agent, b: agent, c: agent}, securityContext: {runAsUser: 1}}",
         );
-        spec.image = None;
-        pod_of(&spec).unwrap_err();
+        let mut spec = patched("spec: {nodeSelector: {b: template, c: null}}");
+        spec.container.security.run_as_user = Some(2);
+        let pod = pod(&agent, &spec).unwrap();
+        assert_eq!(
+            pod["spec"]["nodeSelector"],
+            json!({ "a": "agent", "b": "template" })
+        );
+        assert_eq!(pod["spec"]["securityContext"]["runAsUser"], 2);
+    }
+
+    #[test]
+    fn template_cannot_leave_the_runtime_of_the_agent() {
+        let agent = agent_with("spec: {runtimeClassName: gvisor}");
+        assert_eq!(
+            pod(&agent, &patched("{}")).unwrap()["metadata"]["labels"][label::DIRECT],
+            "true"
+        );
+        pod(&agent, &patched("spec: {runtimeClassName: null}")).unwrap_err();
+    }
+
+    #[test]
+    fn patch_cannot_change_what_regent_relies_on() {
+        for patch in [
+            "metadata: null",
+            "metadata: {labels: 1}",
+            "metadata: {labels: {regent.dev/network: null}}",
+            "metadata: {labels: {regent.dev/user: other}}",
+            "metadata: {labels: {regent.dev/direct: 'true'}}",
+            "metadata: {labels: {app.kubernetes.io/managed-by: me}}",
+            "metadata: {annotations: {regent.dev/token: '9'}}",
+            "metadata: {finalizers: [forever]}",
+            "spec: []",
+            "spec: {terminationGracePeriodSeconds: 0}",
+            "spec: {containers: null}",
+            "spec: {volumes: [{name: home, emptyDir: {}}]}",
+            "spec: {containers: [{name: session, image: other}]}",
+            "spec: {containers: [{name: session, resources: null}]}",
+            "spec: {containers: [{name: session, volumeMounts: [{name: other, mountPath: /config}]}]}",
+            "spec: {containers: [{name: session, volumeMounts: [{name: other, mountPath: /config/}]}]}",
+            "spec: {containers: [{name: session, volumeMounts: [{name: other, mountPath: /a/../config}]}]}",
+            "spec: {containers: [{name: session, env: [{name: REGENT_USER, value: root}]}]}",
+        ] {
+            let error = pod(&options(), &patched(patch)).unwrap_err();
+            assert!(error.starts_with("podTemplate cannot"), "{patch}: {error}");
+        }
+    }
+
+    #[test]
+    fn wrong_patch_of_the_agent_is_found_at_its_start() {
+        check_settings(&agent_with(
+            "spec: {containers: [{name: session, volumeMounts: [{name: a, mountPath: /a}]}]}",
+        ))
+        .unwrap();
+        check_settings(&agent_with("nodeSelector: {a: b}")).unwrap_err();
+        check_settings(&agent_with("spec: {imagePullSecrets: [{name: registry}]}")).unwrap_err();
     }
 }

@@ -3,12 +3,14 @@
 //! The exit of a container ends the session. The end of a pod does not, because Kubernetes creates another one.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use kube::api::DynamicObject;
 use regent_runtime::{Exit, StartId};
 use serde::Deserialize;
 use serde_json::Value;
 
+use crate::merge::items;
 use crate::names::{CONTAINER, label};
 use crate::problem::{Problem, ProblemKind};
 use crate::record::ExitRecord;
@@ -17,6 +19,12 @@ use crate::record::ExitRecord;
 const SIGNAL_BASE: i32 = 128;
 /// Highest standard signal on Linux. Higher codes count as exit codes, not as real-time signals.
 const MAX_SIGNAL: i32 = 31;
+
+/// Seconds after the end of its grace period at which a pod counts as stuck. A working kubelet has killed it long before.
+const STUCK_SECONDS: i64 = 30;
+
+/// Part of the message of a kubelet that could not read a Secret in time. Its reason is the same as for a missing Secret.
+const SLOW_API_ERROR: &str = "failed to sync";
 
 /// Waiting reasons that do not resolve without a change of the template or the cluster.
 const PERMANENT_WAIT_REASONS: [&str; 3] = [
@@ -71,19 +79,24 @@ pub(crate) struct Blocker {
 
 /// Status of one pod of a session.
 #[derive(Debug, Clone)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(crate) struct PodStatus {
     pub(crate) name: String,
     pub(crate) uid: Option<String>,
     pub(crate) start_id: Option<StartId>,
-    created_at: Option<Time>,
+    /// Uid of its StatefulSet.
+    pub(crate) owner: Option<String>,
     pub(crate) is_being_deleted: bool,
     /// Grace period of the deletion in seconds.
     pub(crate) deletion_grace: Option<i64>,
-    /// Whether Kubernetes evicted the pod, rejected it on its node or lost it with the node. A pod of a Deployment
-    /// never fails because of its program, since its containers are always restarted.
-    has_failed: bool,
+    /// Whether Kubernetes has ended the pod. A pod never ends because of its program, since its containers are always restarted.
+    is_evicted: bool,
+    /// Reason that Kubernetes gives for an eviction.
+    pub(crate) disruption: Option<String>,
+    /// Whether its machine has stopped reporting on it. The program may still run there.
+    pub(crate) is_unreachable: bool,
     /// Whether no container of the pod runs or will run again: the pod is being deleted and its container has exited,
-    /// or the pod has failed. Kubernetes does not delete evicted pods.
+    /// or the pod has failed.
     pub(crate) is_finished: bool,
     pub(crate) container: ContainerStatus,
     /// Whether the agent connects to the address of the pod, and not through the API server.
@@ -104,15 +117,21 @@ impl PodStatus {
         let phase = status["phase"].as_str();
         let is_terminated = matches!(phase, Some("Failed" | "Succeeded"));
         let has_exited = !containers.is_empty() && containers.iter().all(in_state("terminated"));
+        let disruption = condition(status, "DisruptionTarget", "True").unwrap_or(status);
         let start_id = pod.labels().get(label::START);
         Self {
             name: pod.name_any(),
             uid: pod.uid(),
             start_id: start_id.and_then(|number| number.parse().ok()),
-            created_at: pod.creation_timestamp(),
+            owner: pod.owner_references().first().map(|owner| owner.uid.clone()),
             is_being_deleted,
             deletion_grace: pod.metadata.deletion_grace_period_seconds,
-            has_failed: phase == Some("Failed"),
+            // A kubelet that evicts a pod can report the exit of its container before the phase.
+            is_evicted: is_terminated
+                || status["reason"] == "Evicted"
+                || disruption["reason"] == "TerminationByKubelet",
+            disruption: text(&disruption["message"]),
+            is_unreachable: !is_terminated && is_unreachable(pod),
             is_finished: is_terminated && !containers.iter().any(in_state("running"))
                 || is_being_deleted && has_exited,
             container: container_status(status, containers),
@@ -121,25 +140,76 @@ impl PodStatus {
             node: text(&pod.data["spec"]["nodeName"]),
         }
     }
+
+    /// Returns the condition of a session that needs this pod to be gone. It completes "waiting for".
+    pub(crate) fn end_condition(&self) -> String {
+        let name = &self.name;
+        match &self.node {
+            Some(node) if self.is_unreachable => format!(
+                "machine {node}, which does not report on pod {name}. The pod may still write to the home; an operator must \
+                 repair the machine, or switch it off and run `kubectl delete node {node}`"
+            ),
+            Some(_) | None => format!("pod {name} to stop"),
+        }
+    }
 }
 
-/// Returns the pod that currently runs this start: the newest one that is neither being deleted nor failed.
+/// Returns the pod that currently runs this start, unless it is being deleted or was evicted.
 pub(crate) fn current(pods: &[PodStatus], start_id: StartId) -> Option<&PodStatus> {
     pods.iter()
-        .filter(|pod| pod.start_id == Some(start_id) && !pod.is_being_deleted && !pod.has_failed)
-        .max_by_key(|pod| pod.created_at.as_ref())
+        .find(|pod| pod.start_id == Some(start_id) && !pod.is_being_deleted && !pod.is_evicted)
+}
+
+fn is_unreachable(pod: &DynamicObject) -> bool {
+    // The deletion timestamp is the end of the grace period.
+    let end = pod.metadata.deletion_timestamp.as_ref();
+    if end.is_some_and(|end| end.0.as_second() + STUCK_SECONDS < Timestamp::now().as_second()) {
+        return true;
+    }
+    // A kubelet changes both conditions together, except for a readiness gate. The controller of nodes changes only the first.
+    let status = &pod.data["status"];
+    let is_marked =
+        condition(status, "Ready", "False").is_some_and(|ready| ready["reason"] != "ReadinessGatesNotReady");
+    is_marked && condition(status, "ContainersReady", "True").is_some()
+}
+
+fn condition<'a>(status: &'a Value, kind: &str, value: &str) -> Option<&'a Value> {
+    items(&status["conditions"]).find(|condition| condition["type"] == kind && condition["status"] == value)
+}
+
+/// Returns the problem of an init container, which keeps the session's container from starting.
+fn init_blocker(container: &Value) -> Option<Blocker> {
+    if container["ready"] == true {
+        return None;
+    }
+    match status_of(container) {
+        ContainerStatus::Blocked(blocker) => Some(blocker),
+        ContainerStatus::Exited(ExitRecord { exit, message, .. }) if exit != Exit::Code(0) => {
+            let name = container["name"].as_str().unwrap_or_default().to_owned();
+            Some(Blocker {
+                problem: Problem::new(ProblemKind::InitContainerFailed { name, exit }, Some(&message)),
+                is_permanent: true,
+                is_failed_pull: false,
+            })
+        }
+        ContainerStatus::Exited(_)
+        | ContainerStatus::Ready
+        | ContainerStatus::NotReady
+        | ContainerStatus::Creating => None,
+    }
 }
 
 fn container_status(status: &Value, containers: &[Value]) -> ContainerStatus {
     if let Some(container) = containers.iter().find(|container| container["name"] == CONTAINER) {
-        return status_of(container);
+        let own = status_of(container);
+        if own == ContainerStatus::Creating
+            && let Some(blocker) = items(&status["initContainerStatuses"]).find_map(init_blocker)
+        {
+            return ContainerStatus::Blocked(blocker);
+        }
+        return own;
     }
-    let conditions = status["conditions"].as_array();
-    let unschedulable = conditions
-        .into_iter()
-        .flatten()
-        .find(|condition| condition["type"] == "PodScheduled" && condition["status"] == "False");
-    match unschedulable {
+    match condition(status, "PodScheduled", "False") {
         Some(condition) => ContainerStatus::Blocked(Blocker {
             problem: Problem::new(
                 ProblemKind::Unschedulable,
@@ -191,12 +261,18 @@ fn status_of(container: &Value) -> ContainerStatus {
                 },
                 message,
             ),
-            is_permanent: PERMANENT_WAIT_REASONS.contains(&reason)
-                || message
-                    .is_some_and(|message| PERMANENT_CREATE_ERRORS.iter().any(|text| message.contains(text))),
+            is_permanent: is_permanent(reason, message.unwrap_or_default()),
             is_failed_pull: false,
         }),
     }
+}
+
+fn is_permanent(reason: &str, message: &str) -> bool {
+    if message.contains(SLOW_API_ERROR) {
+        return false;
+    }
+    PERMANENT_WAIT_REASONS.contains(&reason)
+        || PERMANENT_CREATE_ERRORS.iter().any(|text| message.contains(text))
 }
 
 /// Reads a terminated state. Returns `None` if the container was created and never started.

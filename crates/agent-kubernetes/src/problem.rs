@@ -1,25 +1,18 @@
-//! Problems that keep a session's pod from running or responding.
-//!
-//! Two problems of the same kind count as one, even if their messages differ: the kubelet alternates between a failed
-//! image pull and its back-off, and the scheduler's message contains a changing number of nodes.
+//! Problems that keep a session's pod from running.
 
 use std::fmt;
 
+use regent_runtime::Exit;
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Problem {
-    pub(crate) kind: ProblemKind,
+    kind: ProblemKind,
     /// Message of the Kubernetes component that reported the problem.
     message: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ProblemKind {
-    /// The program runs, but does not accept connections on the session's port.
-    PortClosed,
-    /// The pod was deleted or lost, and Kubernetes has not replaced it yet.
-    PodMissing,
-    /// Kubernetes cannot create the pod, for example because of a quota.
-    PodNotCreated,
     /// No node can run the pod.
     Unschedulable,
     ImagePull {
@@ -27,6 +20,10 @@ pub(crate) enum ProblemKind {
     },
     /// The program does not exist in the image or cannot be executed.
     ProgramNotExecutable,
+    InitContainerFailed {
+        name: String,
+        exit: Exit,
+    },
     /// Any other reason for which the kubelet keeps a container waiting, such as `CreateContainerConfigError`.
     Waiting {
         reason: String,
@@ -51,12 +48,10 @@ impl Problem {
 impl fmt::Display for ProblemKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::PortClosed => f.write_str("running, but not accepting connections on its port"),
-            Self::PodMissing => f.write_str("the pod is gone; waiting for Kubernetes to replace it"),
-            Self::PodNotCreated => f.write_str("cannot create the pod"),
             Self::Unschedulable => f.write_str("unschedulable"),
             Self::ImagePull { image } => write!(f, "cannot pull image {image:?}"),
             Self::ProgramNotExecutable => f.write_str("cannot execute the program"),
+            Self::InitContainerFailed { name, exit } => write!(f, "init container {name} {exit}"),
             Self::Waiting { reason } => f.write_str(reason),
         }
     }

@@ -1,6 +1,6 @@
-//! State of a session as stored in its Deployment: phase, exit and start parameters.
+//! State of a session as stored in its StatefulSet: phase, exit and start parameters.
 //!
-//! The Deployment is the only record of a session. Invariant: the phase determines the number of pods, and one patch
+//! The StatefulSet is the only record of a session. Invariant: the phase determines the number of pods, and one patch
 //! writes both. After a crash, another replica can therefore see what was intended.
 
 use std::collections::BTreeMap;
@@ -8,16 +8,18 @@ use std::time::Duration;
 
 use kube::ResourceExt as _;
 use kube::api::DynamicObject;
-use regent_runtime::{Exit, RuntimeError, StartId, StartNotes};
+use regent_runtime::{Exit, Replacements, RuntimeError, StartId, StartNotes};
 use regent_types::{FencingToken, SessionName};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::names::{annotation, label};
+use crate::names::{annotation, label, token_of};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum SessionPhase {
-    /// Created, and not seen running yet. A start that fails in this phase is rolled back.
+    /// Has no pod until its other objects exist and its home is free.
+    Created,
+    /// Not seen running yet. A start that fails in this phase is rolled back.
     Starting,
     /// Was seen running. Later problems are reported, and Kubernetes repairs them.
     Started,
@@ -37,15 +39,16 @@ pub(crate) struct ExitRecord {
     /// Message that Kubernetes reported with the exit.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(crate) message: String,
-    /// Whether a halt ended the program. No event reports such an exit.
+    /// Whether a halt ended the program. The leader that halted it needs no event.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_halted: bool,
 }
 
 impl SessionPhase {
-    /// Returns the annotation value. Existing Deployments carry these values, so they must not change.
+    /// Returns the annotation value. Existing StatefulSets carry these values, so they must not change.
     fn as_str(&self) -> &'static str {
         match self {
+            Self::Created => "created",
             Self::Starting => "starting",
             Self::Started => "started",
             Self::Hibernated => "hibernated",
@@ -57,6 +60,7 @@ impl SessionPhase {
 
     fn parse(phase: &str, exit: Option<&str>) -> Option<Self> {
         Some(match phase {
+            "created" => Self::Created,
             "starting" => Self::Starting,
             "started" => Self::Started,
             "hibernated" => Self::Hibernated,
@@ -77,15 +81,20 @@ impl SessionPhase {
     pub(crate) fn replicas(&self) -> i64 {
         match self {
             Self::Starting | Self::Started | Self::Waking => 1,
-            Self::Hibernated | Self::Exited(_) | Self::Stopping => 0,
+            Self::Created | Self::Hibernated | Self::Exited(_) | Self::Stopping => 0,
         }
     }
 
-    /// Returns the patch that moves a Deployment to this phase.
+    /// Returns the patch that moves a StatefulSet to this phase.
     pub(crate) fn patch(&self) -> Value {
         let exit = match self {
             Self::Exited(exit) => json!(serde_json::to_string(exit).unwrap_or_default()),
-            Self::Starting | Self::Started | Self::Hibernated | Self::Waking | Self::Stopping => Value::Null,
+            Self::Created
+            | Self::Starting
+            | Self::Started
+            | Self::Hibernated
+            | Self::Waking
+            | Self::Stopping => Value::Null,
         };
         json!({
             "metadata": { "annotations": { annotation::PHASE: self.as_str(), annotation::EXIT: exit } },
@@ -93,29 +102,34 @@ impl SessionPhase {
         })
     }
 
-    /// Returns the phase annotation for a new Deployment.
+    /// Returns the phase annotation for a new StatefulSet.
     pub(crate) fn annotation(&self) -> (&'static str, &'static str) {
         (annotation::PHASE, self.as_str())
     }
 }
 
-/// A session as read from its Deployment.
+/// A session as read from its StatefulSet.
 #[derive(Debug, Clone)]
 pub(crate) struct SessionRecord {
-    /// Name of the Deployment.
+    /// Name of the StatefulSet.
     pub(crate) name: String,
     pub(crate) uid: String,
-    /// Resource version at which the Deployment was read.
+    /// Resource version at which the StatefulSet was read.
     pub(crate) version: String,
     pub(crate) session: SessionName,
     pub(crate) start_id: StartId,
     pub(crate) started_token: FencingToken,
     pub(crate) phase: SessionPhase,
     pub(crate) is_being_deleted: bool,
-    /// Requested number of pods. Differs from that of the phase if a user scaled the Deployment.
+    /// Requested number of pods. Differs from that of the phase if a user scaled the StatefulSet.
     pub(crate) replicas: i64,
-    /// Reason why Kubernetes cannot create the pod, such as an exceeded quota.
-    pub(crate) pod_creation_error: Option<String>,
+    /// Token of the last write.
+    pub(crate) token: FencingToken,
+    /// Name of the Secret with the variables.
+    pub(crate) variables: String,
+    /// Uid of the pod that was last seen running, unless its replacement was counted.
+    pub(crate) pod: Option<String>,
+    pub(crate) replacements: Option<Replacements>,
     pub(crate) notes: StartNotes,
     pub(crate) port: Option<u16>,
     /// Timeout for the port to accept connections.
@@ -125,21 +139,21 @@ pub(crate) struct SessionRecord {
 }
 
 impl SessionRecord {
-    /// Reads a Deployment of this agent. Fails if another client removed or changed Regent's labels or annotations.
-    pub(crate) fn read(deployment: &DynamicObject) -> Result<Self, RuntimeError> {
-        Self::parse(deployment).map_err(|reason| RuntimeError::Engine {
+    /// Reads a StatefulSet of this agent. Fails if another client removed or changed Regent's labels or annotations.
+    pub(crate) fn read(stateful_set: &DynamicObject) -> Result<Self, RuntimeError> {
+        Self::parse(stateful_set).map_err(|reason| RuntimeError::Engine {
             what: format!(
-                "cannot read the session from Deployment {}",
-                deployment.name_any()
+                "cannot read the session from StatefulSet {}",
+                stateful_set.name_any()
             ),
             retryable: false,
             source: reason.into(),
         })
     }
 
-    /// Parses a Deployment. The error text names the missing or invalid field.
-    pub(crate) fn parse(deployment: &DynamicObject) -> Result<Self, String> {
-        let meta = &deployment.metadata;
+    /// Parses a StatefulSet. The error text names the missing or invalid field.
+    pub(crate) fn parse(stateful_set: &DynamicObject) -> Result<Self, String> {
+        let meta = &stateful_set.metadata;
         let annotation = |name: &str| {
             let found = meta.annotations.as_ref().and_then(|all| all.get(name));
             found.map(String::as_str)
@@ -149,18 +163,13 @@ impl SessionRecord {
             found.map(String::as_str)
         };
         let invalid = |field: &str| format!("{field} is missing or invalid");
-        let spec = &deployment.data["spec"];
+        let spec = &stateful_set.data["spec"];
         let container = &spec["template"]["spec"]["containers"][0];
         let mut metadata = BTreeMap::new();
         for (name, limit) in [("cpuLimit", "cpu"), ("memoryLimit", "memory")] {
             let limit = container["resources"]["limits"][limit].as_str();
             metadata.insert(name.to_owned(), limit.unwrap_or("unlimited").to_owned());
         }
-        let conditions = deployment.data["status"]["conditions"].as_array();
-        let failure = conditions
-            .into_iter()
-            .flatten()
-            .find(|condition| condition["type"] == "ReplicaFailure" && condition["status"] == "True");
         Ok(Self {
             name: meta.name.clone().ok_or_else(|| invalid("metadata.name"))?,
             uid: meta.uid.clone().ok_or_else(|| invalid("metadata.uid"))?,
@@ -179,8 +188,11 @@ impl SessionRecord {
                 .ok_or_else(|| invalid(annotation::PHASE))?,
             is_being_deleted: meta.deletion_timestamp.is_some(),
             replicas: spec["replicas"].as_i64().unwrap_or(1),
-            pod_creation_error: failure
-                .map(|condition| condition["message"].as_str().unwrap_or_default().to_owned()),
+            token: token_of(meta.annotations.as_ref()),
+            variables: annotation(annotation::VARIABLES).unwrap_or_default().to_owned(),
+            pod: annotation(annotation::POD).map(str::to_owned),
+            replacements: annotation(annotation::REPLACEMENTS)
+                .and_then(|text| serde_json::from_str(text).ok()),
             notes: annotation(annotation::NOTES)
                 .and_then(|text| serde_json::from_str(text).ok())
                 .unwrap_or_default(),
@@ -212,6 +224,7 @@ mod tests {
             is_halted: false,
         };
         for phase in [
+            SessionPhase::Created,
             SessionPhase::Starting,
             SessionPhase::Started,
             SessionPhase::Hibernated,

@@ -24,7 +24,7 @@ use crate::backend::Backend;
 use crate::fence::ConfigMapFence;
 use crate::names::Scope;
 use crate::options::KubernetesOptions;
-use crate::watch;
+use crate::{pod_template, watch};
 
 /// Runs sessions as pods of a Kubernetes cluster. Must be used within a tokio runtime.
 #[derive(Debug)]
@@ -45,6 +45,11 @@ impl KubernetesRuntime {
     }
 
     async fn open(options: KubernetesOptions) -> Result<Self, RuntimeError> {
+        pod_template::check_settings(&options).map_err(|reason| RuntimeError::Engine {
+            what: "cannot use kubernetes-pod-template".to_owned(),
+            retryable: false,
+            source: reason.into(),
+        })?;
         let client = NamespaceClient::connect(&options).await?;
         let fence = ConfigMapFence::new(&client, &options.agent);
         let runtime_id = format!("kubernetes:{}:{}", fence.uid().await?, client.namespace);
@@ -72,7 +77,7 @@ impl Runtime for KubernetesRuntime {
     }
 
     fn template_kinds(&self) -> &'static [TemplateKind] {
-        &[TemplateKind::Image]
+        &[TemplateKind::Image, TemplateKind::Pod]
     }
 
     fn is_shared(&self) -> bool {
@@ -90,7 +95,7 @@ impl Runtime for KubernetesRuntime {
     }
 
     fn take_over(&self, token: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>> {
-        Box::pin(self.backend.take_over(token))
+        Box::pin(async move { self.backend.check_fence(token).await.map(drop) })
     }
 
     fn start<'a>(&'a self, spec: &'a StartSpec) -> BoxFuture<'a, Result<Observed, RuntimeError>> {
@@ -103,10 +108,6 @@ impl Runtime for KubernetesRuntime {
         grace: Duration,
     ) -> BoxFuture<'a, Result<(), RuntimeError>> {
         Box::pin(self.backend.stop(session, grace))
-    }
-
-    fn clean_up(&self, token: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>> {
-        Box::pin(self.backend.remove_unfinished_starts(token))
     }
 
     fn homes(&self) -> BoxFuture<'_, Result<Vec<HomeReport>, RuntimeError>> {

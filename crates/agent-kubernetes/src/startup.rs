@@ -1,190 +1,204 @@
-//! Waits until the pod of a starting session runs, exits or cannot run.
+//! Gives a session its pod, and waits until the container runs, exits or cannot run.
+//!
+//! A pod may wait for a machine, a volume or an image for any time. A call then ends with [`RuntimeError::Waiting`] and leaves the
+//! pod as it is, so that an autoscaler or a pull can go on.
 
 use std::time::Duration;
 
 use regent_runtime::{RuntimeError, RuntimeEvent, SessionRef};
-use regent_types::SessionName;
 use tokio::time::Instant;
 
 use crate::backend::Backend;
 use crate::pods::{Blocker, ContainerStatus};
-use crate::problem::{Problem, ProblemKind};
+use crate::problem::Problem;
 use crate::record::{SessionPhase, SessionRecord};
+use crate::workload::Workload;
 
-/// Time for which a step must last before it is reported as progress. Binding a claim takes about a second, and an
-/// image that the node already has needs no pull.
-const PROGRESS_REPORT_DELAY: Duration = Duration::from_secs(2);
+/// Interval at which a start looks for the reason of its delay. Most starts have finished before the first one.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Timeout for an image pull that keeps failing.
 const PULL_FAILURE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Reason why a session did not start.
-#[derive(Debug)]
-pub(crate) enum StartupError {
-    /// A retry cannot succeed.
-    Permanent(String),
-    /// A retry may succeed.
-    Temporary(String),
-    /// The session was removed or replaced during the start, so there is nothing to roll back.
-    Removed(String),
-    Api(RuntimeError),
-}
-
-impl StartupError {
-    pub(crate) fn into_runtime_error(self, session: &SessionName) -> RuntimeError {
-        let session = session.clone();
-        match self {
-            Self::Permanent(reason) => RuntimeError::InvalidSpec { session, reason },
-            Self::Temporary(reason) | Self::Removed(reason) => RuntimeError::StartFailed { session, reason },
-            Self::Api(error) => error,
-        }
-    }
-}
-
 impl Backend {
-    /// Waits until the container runs and accepts connections on its port. A container that runs but does not accept
-    /// any counts as started after the session's ready timeout. Stores the exit of a container that exits.
-    ///
-    /// Returns an error if the container cannot run, or does not run by `deadline`.
+    /// Moves a session without a pod to a phase with one, as soon as no other pod can use its home.
+    pub(crate) async fn request_pod(
+        &self,
+        session: &SessionRef,
+        record: &SessionRecord,
+        phase: &SessionPhase,
+    ) -> Result<(), RuntimeError> {
+        self.ensure_shared_policies().await?;
+        self.wait_until_home_is_free(session, record).await?;
+        // The StatefulSet exists before this check. Each later leader therefore finds and marks it before it uses the home.
+        self.check_fence(session.token).await?;
+        self.enter_phase(session, record, phase).await
+    }
+
+    /// Waits until the container runs and accepts connections on its port, and stores that. A container that does not accept any
+    /// counts as started after the session's ready timeout. Stores the exit of a container that exits.
     pub(crate) async fn wait_until_running(
         &self,
         session: &SessionRef,
         record: &SessionRecord,
-        deadline: Instant,
-    ) -> Result<(), StartupError> {
-        let removed = |how: &str| Err(StartupError::Removed(format!("it was {how} during the start")));
+    ) -> Result<(), RuntimeError> {
+        // `record` is from the beginning of the call, so it has a pod only if an earlier call requested one.
+        let wait = if record.replicas == 0 {
+            self.options.wait.first
+        } else {
+            self.options.wait.later
+        };
+        let deadline = Instant::now() + wait;
         let mut changes = self.change_waiter(&session.session);
-        let mut progress = ProgressReporter::default();
+        let mut next_report = deadline.min(Instant::now() + PROGRESS_INTERVAL);
+        let mut last_report = String::new();
         let mut running_since = None;
-        let mut pull_failure: Option<Problem> = None;
-        let mut pull_fails_since = None;
+        let mut failures = PullFailures::default();
         loop {
-            let now = Instant::now();
-            let step = match self.workload(&session.session).await {
-                Ok(None) => return removed("removed"),
-                // The API server may be unavailable for a moment while the pod starts.
-                Err(error) if error.is_retryable() => error.to_string(),
-                Err(error) => return Err(StartupError::Api(error)),
-                Ok(Some(workload))
-                    if workload.record.uid != record.uid || workload.record.is_being_deleted =>
-                {
-                    return removed("removed");
-                }
-                Ok(Some(workload)) => match (&workload.record.phase, workload.container()) {
-                    (SessionPhase::Stopping, _) => return removed("stopped"),
-                    (SessionPhase::Exited(_) | SessionPhase::Hibernated, _)
-                    | (_, Some(ContainerStatus::Ready)) => return Ok(()),
-                    (_, Some(ContainerStatus::Exited(_))) => {
-                        let recorded = self.record_exit(&session.session, session.start_id, session.token);
-                        return recorded.await.map(|_| ()).map_err(StartupError::Api);
-                    }
-                    (_, Some(ContainerStatus::NotReady)) => {
-                        if now - *running_since.get_or_insert(now) >= record.ready_timeout {
-                            tracing::debug!(
-                                session = %session.session,
-                                "session is not ready yet; continuing without waiting longer"
-                            );
-                            return Ok(());
-                        }
-                        changes.wait().await;
-                        continue;
-                    }
-                    (
-                        _,
-                        Some(ContainerStatus::Blocked(Blocker {
-                            problem,
-                            is_permanent,
-                            is_failed_pull,
-                        })),
-                    ) => {
-                        if is_permanent {
-                            // During a back-off only the earlier failure contains the cause.
-                            let cause = pull_failure.filter(|_| !is_failed_pull).unwrap_or(problem);
-                            return Err(StartupError::Permanent(cause.to_string()));
-                        }
-                        if is_failed_pull {
-                            pull_failure = Some(problem.clone());
-                        }
-                        if problem.is_image_pull() {
-                            pull_fails_since.get_or_insert(now);
-                        }
-                        // Return a retryable error, so that the control plane decides about the next attempt.
-                        if pull_fails_since.is_some_and(|since| now - since >= PULL_FAILURE_TIMEOUT) {
-                            let cause = pull_failure.unwrap_or(problem);
-                            return Err(StartupError::Temporary(cause.to_string()));
-                        }
-                        problem.to_string()
-                    }
-                    (_, Some(ContainerStatus::Creating)) => {
-                        "pulling the image and creating the container".to_owned()
-                    }
-                    (_, None) => match workload.record.pod_creation_error {
-                        Some(error) => Problem::new(ProblemKind::PodNotCreated, Some(&error)).to_string(),
-                        None => "waiting for the pod".to_owned(),
-                    },
-                },
-            };
-            running_since = None;
-            if now >= deadline {
-                return Err(StartupError::Temporary(step));
+            let workload = self.starting_workload(session, record).await?;
+            if matches!(
+                workload.record.phase,
+                SessionPhase::Exited(_) | SessionPhase::Hibernated
+            ) {
+                return Ok(());
             }
-            if let Some(message) = progress.update(now, step) {
-                self.report(RuntimeEvent::Progress {
-                    session: session.session.clone(),
-                    message,
-                    percent: None,
-                });
+
+            let now = Instant::now();
+            match workload.container() {
+                Some(ContainerStatus::Ready) => return self.mark_started(session, &workload).await,
+                Some(ContainerStatus::NotReady) => {
+                    if now - *running_since.get_or_insert(now) >= record.ready_timeout {
+                        return self.mark_started(session, &workload).await;
+                    }
+                }
+                Some(ContainerStatus::Exited(_)) => {
+                    return self
+                        .record_exit(&session.session, session.start_id, session.token)
+                        .await
+                        .map(drop);
+                }
+                Some(ContainerStatus::Blocked(blocker)) => failures.check(now, session, blocker)?,
+                Some(ContainerStatus::Creating) | None => failures = PullFailures::default(),
+            }
+
+            if now >= next_report
+                && let Some(condition) = self.explain_delay(session, &workload).await?
+            {
+                // A failing pull stays in this call, which measures its timeout.
+                if now >= deadline && failures.since.is_none() {
+                    return Err(RuntimeError::Waiting { condition });
+                }
+                if condition != last_report {
+                    self.report(RuntimeEvent::Progress {
+                        session: session.session.clone(),
+                        message: format!("waiting for {condition}"),
+                        percent: None,
+                    });
+                }
+                last_report = condition;
+                next_report = now + PROGRESS_INTERVAL;
             }
             changes.wait().await;
         }
     }
-}
 
-/// Selects the steps of a start to report: those that last, each once.
-#[derive(Debug, Default)]
-struct ProgressReporter {
-    step: String,
-    since: Option<Instant>,
-    is_reported: bool,
-}
+    /// Reads a session during its start. Fails if it was stopped or removed.
+    async fn starting_workload(
+        &self,
+        session: &SessionRef,
+        record: &SessionRecord,
+    ) -> Result<Workload, RuntimeError> {
+        let workload = match self.workload(&session.session).await {
+            // The pod can start while the API server is unavailable.
+            Err(error) if error.is_retryable() => {
+                return Err(RuntimeError::Waiting {
+                    condition: format!("the API server of Kubernetes: {error}"),
+                });
+            }
+            read => read?,
+        };
+        let is_kept = |current: &SessionRecord| {
+            current.uid == record.uid && !current.is_being_deleted && current.phase != SessionPhase::Stopping
+        };
+        workload
+            .filter(|workload| is_kept(&workload.record))
+            .ok_or_else(|| RuntimeError::StartFailed {
+                session: session.session.clone(),
+                reason: "it was removed during the start".to_owned(),
+            })
+    }
 
-impl ProgressReporter {
-    /// Records the current step. Returns it if it must be reported now.
-    fn update(&mut self, now: Instant, step: String) -> Option<String> {
-        if self.step != step {
-            *self = Self {
-                step,
-                since: Some(now),
-                is_reported: false,
-            };
+    /// Returns the condition for which a session waits, with the event that explains it. Fails if Kubernetes has rejected the pod.
+    async fn explain_delay(
+        &self,
+        session: &SessionRef,
+        workload: &Workload,
+    ) -> Result<Option<String>, RuntimeError> {
+        let Some(condition) = workload.pod_condition() else {
+            return Ok(None);
+        };
+        let record = &workload.record;
+        let fields = match workload.current_pod() {
+            None if workload.pods.is_empty() => {
+                format!("involvedObject.uid={},reason=FailedCreate", record.uid)
+            }
+            // The scheduler only says that the claim is not bound.
+            Some(pod) if pod.node.is_none() => {
+                format!(
+                    "involvedObject.name={},type=Warning",
+                    self.scope()?.home(record.notes.home)
+                )
+            }
+            Some(pod) if pod.container == ContainerStatus::Creating => {
+                format!("involvedObject.uid={}", pod.uid.as_deref().unwrap_or_default())
+            }
+            Some(_) | None => return Ok(Some(condition)),
+        };
+        match self.client.last_events(&fields).await.into_values().next() {
+            // Of the reasons to reject a pod, only a full quota ends by itself.
+            Some(reason) if workload.pods.is_empty() && !reason.contains("exceeded quota") => {
+                Err(RuntimeError::StartFailed {
+                    session: session.session.clone(),
+                    reason,
+                })
+            }
+            Some(event) => Ok(Some(format!("{condition} ({event})"))),
+            None => Ok(Some(condition)),
         }
-        let has_lasted = self
-            .since
-            .is_some_and(|since| now - since >= PROGRESS_REPORT_DELAY);
-        if self.is_reported || !has_lasted {
-            return None;
-        }
-        self.is_reported = true;
-        Some(self.step.clone())
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// Failed pulls of one pod in a row.
+#[derive(Debug, Default)]
+struct PullFailures {
+    since: Option<Instant>,
+    /// Last answer of the registry. During the back-off that follows, the kubelet's message may lack it.
+    cause: Option<Problem>,
+}
 
-    #[test]
-    fn step_is_reported_once_after_the_delay() {
-        let start = Instant::now();
-        let at = |millis| start + Duration::from_millis(millis);
-        let mut progress = ProgressReporter::default();
-        let mut update = |millis, step: &str| progress.update(at(millis), step.to_owned());
-        assert_eq!(update(0, "waiting for the pod"), None);
-        assert_eq!(update(500, "unschedulable"), None);
-        assert_eq!(update(2400, "unschedulable"), None);
-        assert_eq!(update(2500, "unschedulable").as_deref(), Some("unschedulable"));
-        assert_eq!(update(9000, "unschedulable"), None);
-        assert_eq!(update(9100, "pulling"), None);
-        assert_eq!(update(11100, "pulling").as_deref(), Some("pulling"));
+impl PullFailures {
+    /// Returns an error if a start should not wait any longer for a blocked container.
+    fn check(&mut self, now: Instant, session: &SessionRef, blocker: Blocker) -> Result<(), RuntimeError> {
+        if blocker.problem.is_image_pull() {
+            self.since.get_or_insert(now);
+        } else {
+            *self = Self::default();
+        }
+        if blocker.is_failed_pull {
+            self.cause = Some(blocker.problem.clone());
+        }
+
+        let session = session.session.clone();
+        let reason = self.cause.clone().unwrap_or(blocker.problem).to_string();
+        if blocker.is_permanent {
+            return Err(RuntimeError::InvalidSpec { session, reason });
+        }
+        if self
+            .since
+            .is_some_and(|since| now - since >= PULL_FAILURE_TIMEOUT)
+        {
+            return Err(RuntimeError::StartFailed { session, reason });
+        }
+        Ok(())
     }
 }

@@ -2,14 +2,14 @@
 //!
 //! The phase `Stopping` is stored first. The watch then does not report the deletion, and a start that finds an
 //! interrupted removal completes it. The claim of the home stays.
+//!
+//! Invariant: no pod is deleted by force. Only its kubelet, or an operator, can know that a program has ended.
 
 use std::time::Duration;
 
-use futures::future::join_all;
 use kube::ResourceExt;
 use kube::api::{DeleteParams, DynamicObject, Preconditions};
 use regent_runtime::{Exit, FULL_GRACE, RuntimeError, SessionRef};
-use regent_types::FencingToken;
 use tokio::time::Instant;
 
 use crate::backend::{Backend, ChangeWaiter};
@@ -40,15 +40,15 @@ impl Backend {
             message: String::new(),
             is_halted: true,
         });
-        let mut decide = |deployment: &DynamicObject| {
-            let current = SessionRecord::read(deployment)?;
+        let mut decide = |stateful_set: &DynamicObject| {
+            let current = SessionRecord::read(stateful_set)?;
             let is_final = current.uid != record.uid
                 || current.phase == SessionPhase::Stopping
                 || matches!(&current.phase, SessionPhase::Exited(exit) if exit.exit != Exit::Unknown);
             Ok((!is_final).then(|| halted.patch()))
         };
-        let deployments = self.client.deployments();
-        deployments
+        let stateful_sets = self.client.stateful_sets();
+        stateful_sets
             .change(&record.name, session.token, &mut decide)
             .await?;
         let session = SessionRef {
@@ -65,26 +65,6 @@ impl Backend {
         Ok(())
     }
 
-    /// Removes unfinished starts. `list` omits them, but Kubernetes would still run them.
-    pub(crate) async fn remove_unfinished_starts(&self, token: FencingToken) -> Result<(), RuntimeError> {
-        self.creations.close();
-        self.creations.wait().await;
-        let deployments = self.client.deployments().list(&self.scope()?.selector()).await?;
-        let records = deployments
-            .iter()
-            .filter_map(|found| SessionRecord::parse(found).ok());
-        let unfinished = records.filter(|record| record.phase == SessionPhase::Starting);
-        let stops = unfinished.map(async |record| {
-            let session = SessionRef {
-                session: record.session,
-                start_id: record.start_id,
-                token,
-            };
-            self.stop(&session, Duration::ZERO).await
-        });
-        join_all(stops).await.into_iter().collect()
-    }
-
     /// Removes a session at this start or an older one.
     pub(crate) async fn remove_session(
         &self,
@@ -93,9 +73,9 @@ impl Backend {
     ) -> Result<(), RuntimeError> {
         let scope = self.scope()?;
         let name = scope.object(&session.session);
-        let deployments = self.client.deployments();
-        let mut decide = |deployment: &DynamicObject| {
-            let record = SessionRecord::read(deployment)?;
+        let stateful_sets = self.client.stateful_sets();
+        let mut decide = |stateful_set: &DynamicObject| {
+            let record = SessionRecord::read(stateful_set)?;
             if record.start_id > session.start_id {
                 return Err(RuntimeError::StaleStart {
                     session: session.session.clone(),
@@ -106,19 +86,19 @@ impl Backend {
             let is_stopping = record.phase == SessionPhase::Stopping && record.replicas == 0;
             Ok((!is_stopping).then(|| SessionPhase::Stopping.patch()))
         };
-        if let Some(deployment) = deployments.change(&name, session.token, &mut decide).await? {
-            let uid = deployment.uid();
+        if let Some(stateful_set) = stateful_sets.change(&name, session.token, &mut decide).await? {
+            let uid = stateful_set.uid();
             let foreground = DeleteParams::foreground();
             let mut decide =
                 |found: &DynamicObject| Ok(found.uid() == uid && found.metadata.deletion_timestamp.is_none());
-            deployments
+            stateful_sets
                 .remove(&name, session.token, &foreground, &mut decide)
                 .await?;
         }
         Box::pin(self.wait_until_removed(session, grace)).await
     }
 
-    /// Waits until no object of a session is left. Deletes objects that have lost their Deployment.
+    /// Waits until no object of a session is left. Deletes objects that have lost their StatefulSet.
     pub(crate) async fn wait_until_removed(
         &self,
         session: &SessionRef,
@@ -128,11 +108,11 @@ impl Backend {
         let selector = scope.session_selector(&session.session);
         let deadline = deletion_deadline();
         let mut changes = self.change_waiter(&session.session);
-        let deployments = self.client.deployments();
+        let stateful_sets = self.client.stateful_sets();
         let owned = [self.client.services(), self.client.policies()];
         loop {
             // Read the owner first. If it does not exist, the objects read afterwards have no owner.
-            let owner = deployments.get(&scope.object(&session.session)).await?;
+            let owner = stateful_sets.get(&scope.object(&session.session)).await?;
             if owner
                 .as_ref()
                 .is_some_and(|owner| owner.metadata.deletion_timestamp.is_none())
@@ -143,11 +123,11 @@ impl Backend {
                 });
             }
             let mut pods = self.pods(&session.session).await?;
-            let mut left = self.display_names(&pods);
+            let mut left = Vec::new();
             left.extend(
                 owner
                     .iter()
-                    .map(|owner| deployments.display_name(&owner.name_any())),
+                    .map(|owner| stateful_sets.display_name(&owner.name_any())),
             );
             for resource in &owned {
                 for object in resource.list(&selector).await? {
@@ -161,9 +141,13 @@ impl Backend {
                     }
                 }
             }
-            // Skip pods of a newer start. Its Deployment may have been created after the read above.
+            // The other objects only wait for the pods.
+            if !pods.is_empty() {
+                left = describe(&pods);
+            }
+            // Skip pods of a newer start. Its StatefulSet may have been created after the read above.
             pods.retain(|pod| pod.start_id.is_none_or(|start_id| start_id <= session.start_id));
-            self.shorten_grace(&pods, grace, owner.is_none()).await?;
+            self.shorten_grace(session, &pods, grace).await?;
             if left.is_empty() {
                 return Ok(());
             }
@@ -187,8 +171,8 @@ impl Backend {
             if pods.is_empty() {
                 return Ok(());
             }
-            self.shorten_grace(&pods, grace, false).await?;
-            self.wait_or_time_out(session, self.display_names(&pods), deadline, &mut changes)
+            self.shorten_grace(session, &pods, grace).await?;
+            self.wait_or_time_out(session, describe(&pods), deadline, &mut changes)
                 .await?;
         }
     }
@@ -214,24 +198,25 @@ impl Backend {
         Ok(())
     }
 
-    /// Shortens the grace period of pods that are being deleted. Also deletes other pods if `is_ownerless` is set;
-    /// otherwise their Deployment would replace them.
+    /// Shortens the grace period of pods that are being deleted. Also deletes pods that were orphaned.
     async fn shorten_grace(
         &self,
+        session: &SessionRef,
         pods: &[PodStatus],
         grace: Duration,
-        is_ownerless: bool,
     ) -> Result<(), RuntimeError> {
         let grace = i64::try_from(grace.max(MIN_GRACE_PERIOD).as_secs()).unwrap_or(i64::MAX);
         for pod in pods {
             let needs_request = if pod.is_being_deleted {
                 pod.deletion_grace > Some(grace)
             } else {
-                is_ownerless
+                pod.owner.is_none()
             };
             if !needs_request {
                 continue;
             }
+            // Pods carry no token, and this one may belong to a later leader.
+            self.check_fence(session.token).await?;
             let mut params = DeleteParams::default();
             // A first request would also extend the pod's own grace period.
             if pod.is_being_deleted {
@@ -253,11 +238,12 @@ impl Backend {
         }
         Ok(())
     }
+}
 
-    fn display_names(&self, pods: &[PodStatus]) -> Vec<String> {
-        let client = self.client.pods();
-        pods.iter().map(|pod| client.display_name(&pod.name)).collect()
-    }
+fn describe(pods: &[PodStatus]) -> Vec<String> {
+    pods.iter()
+        .map(|pod| format!("waiting for {}", pod.end_condition()))
+        .collect()
 }
 
 /// Returns the deadline of a deletion. It allows for the full termination grace period, because a kubelet that is

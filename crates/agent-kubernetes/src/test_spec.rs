@@ -3,15 +3,34 @@
 use std::collections::BTreeMap;
 
 use regent_runtime::{ContainerSpec, StartSpec};
-use regent_types::{AgentId, FencingToken, SessionName, StartId, TemplateName, UserName};
+use regent_types::{AgentId, ClusterId, FencingToken, SessionName, StartId, TemplateName, UserName};
+use serde_json::Value;
 
+use crate::manifests::SessionManifests;
+use crate::names::Scope;
 use crate::options::KubernetesOptions;
 
 pub(crate) fn options() -> KubernetesOptions {
-    KubernetesOptions {
-        run_as_user: Some(1000),
-        ..KubernetesOptions::new(AgentId::new("k8s").unwrap(), "/nowhere")
+    KubernetesOptions::new(AgentId::new("k8s").unwrap(), "/nowhere")
+}
+
+pub(crate) fn scope() -> Scope {
+    Scope {
+        agent: AgentId::new("k8s").unwrap(),
+        cluster: ClusterId::new("c1").unwrap(),
     }
+}
+
+/// Returns the pod template of a start.
+pub(crate) fn pod(options: &KubernetesOptions, spec: &StartSpec) -> Result<Value, String> {
+    Ok(SessionManifests::new(&scope(), options, spec)?.stateful_set["spec"]["template"].take())
+}
+
+/// Returns a start whose template has this patch in YAML.
+pub(crate) fn patched(patch: &str) -> StartSpec {
+    let mut spec = spec();
+    spec.container.pod_template = serde_saphyr::from_str(patch).unwrap();
+    spec
 }
 
 pub(crate) fn spec() -> StartSpec {

@@ -10,8 +10,11 @@ use regent_runtime::{Runtime, RuntimeError, StartId, usage};
 use regent_types::SessionName;
 use regent_types::observe::SessionUsage;
 use regent_types::stream::ExecRequest;
+use serde_json::Value;
 
 use crate::backend::Backend;
+use crate::merge::items;
+use crate::names::HOME_VOLUME;
 
 /// Prints two readings, separated by an empty line. Each line begins with the name of its file.
 const SCRIPT: &str = r#"PATH=$PATH:/bin:/usr/bin; cd /sys/fs/cgroup
@@ -55,19 +58,20 @@ impl Backend {
         runtime: &dyn Runtime,
         target: &DiskTarget,
     ) -> Result<DiskUsage, RuntimeError> {
-        let deployment = self
+        let stateful_set = self
             .client
-            .deployments()
+            .stateful_sets()
             .get(&self.scope()?.object(&target.session))
             .await?;
-        let container = deployment
-            .as_ref()
-            .map(|found| &found.data["spec"]["template"]["spec"]["containers"][0]);
-        // The home is the first one.
-        let mounts = container
-            .and_then(|container| container["volumeMounts"].as_array())
-            .into_iter()
-            .flatten();
+        let stateful_set = stateful_set.map(|found| found.data).unwrap_or_default();
+        let pod = &stateful_set["spec"]["template"]["spec"];
+        // Other volumes, such as a shared dataset, do not count against the limit of the session. The home is the first mount.
+        let is_own = |name: &Value| {
+            name == HOME_VOLUME
+                || items(&pod["volumes"])
+                    .any(|volume| volume["name"] == *name && volume["emptyDir"].is_object())
+        };
+        let mounts = items(&pod["containers"][0]["volumeMounts"]).filter(|mount| is_own(&mount["name"]));
         let paths = mounts.filter_map(|mount| mount["mountPath"].as_str());
         let paths = paths
             .filter(|path| !["/dev/shm", "/tmp"].contains(path))

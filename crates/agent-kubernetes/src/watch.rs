@@ -1,11 +1,11 @@
-//! Watches the agent's Deployments and pods. Wakes waiting actions, reports exits and problems, and stores the outcome
+//! Watches the agent's StatefulSets and pods. Wakes waiting actions, reports exits and replaced pods, and stores the outcome
 //! of sessions that no action waits for.
 //!
 //! An interrupted watch is restarted with exponential backoff, and lists all objects first if it missed changes. The
-//! monitor derives exits and problems from the current state, so it needs no information about the interruption. Only a
+//! monitor derives exits and replaced pods from the current state, so it needs no information about the interruption. Only a
 //! process that has acted under a fencing token writes, and only with that token; a standby replica just reads.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,18 +13,19 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use kube::runtime::WatchStreamExt as _;
 use kube::runtime::watcher::{self, Event, watcher};
-use regent_runtime::{Exit, RuntimeError, RuntimeEvent, SessionRef, StartId};
+use regent_runtime::{Exit, ObservedState, RuntimeError, RuntimeEvent, SessionRef, StartId};
 use regent_types::SessionName;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
-use crate::api::WATCH_SECONDS;
+use crate::api::{PAGE_SIZE, WATCH_SECONDS, drop_managed_fields};
 use crate::backend::Backend;
 use crate::monitor::{Finding, SessionMonitor};
 use crate::names::label;
+use crate::record::SessionPhase;
 use crate::stop::MIN_GRACE_PERIOD;
 
-/// Interval of reviewing all sessions. Detects problems that last, and retries failed writes.
+/// Interval of reviewing all sessions. Detects stuck pods, and retries failed writes.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Watches until `stopped` is cancelled.
@@ -32,22 +33,31 @@ pub(crate) async fn run(backend: Arc<Backend>, stopped: CancellationToken) {
     let Ok(scope) = backend.scope() else { return };
     let config = watcher::Config::default()
         .labels(&format!("{},{}", scope.selector(), label::SESSION))
+        .page_size(PAGE_SIZE)
         .timeout(WATCH_SECONDS);
-    let (deployments, pods) = (backend.client.deployments(), backend.client.pods());
-    let mut monitor = SessionMonitor::new(deployments.resource, pods.resource);
-    let mut deployments = watcher(deployments.api, config.clone()).default_backoff().boxed();
-    let mut pods = watcher(pods.api, config).default_backoff().boxed();
+    let (stateful_sets, pods) = (backend.client.stateful_sets(), backend.client.pods());
+    let mut monitor = SessionMonitor::new(stateful_sets.resource, pods.resource);
+    let mut stateful_sets = watcher(stateful_sets.api, config.clone())
+        .modify(drop_managed_fields)
+        .default_backoff()
+        .boxed();
+    let mut pods = watcher(pods.api, config)
+        .modify(drop_managed_fields)
+        .default_backoff()
+        .boxed();
     let mut review = interval(REVIEW_INTERVAL);
     review.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut writes = FuturesUnordered::new();
     // Sessions with a write in progress. There is at most one per session, which bounds `writes`.
     let mut writing = BTreeSet::new();
+    // Sessions that need a review, which begins when their previous one has ended.
+    let mut due = BTreeMap::new();
     loop {
         let changed = tokio::select! {
             () = stopped.cancelled() => return,
-            Some(event) = deployments.next() => {
+            Some(event) = stateful_sets.next() => {
                 let event = log_interruption(event);
-                let Some(session) = event.and_then(|event| monitor.apply_deployment(&event)) else { continue };
+                let Some(session) = event.and_then(|event| monitor.apply_stateful_set(&event)) else { continue };
                 Some(session)
             }
             Some(event) = pods.next() => {
@@ -65,34 +75,43 @@ pub(crate) async fn run(backend: Arc<Backend>, stopped: CancellationToken) {
             backend.notify_change(session);
         }
         let is_started_here = |session: &SessionName, start_id| backend.is_started_here(session, start_id);
-        let namespace = &backend.client.namespace;
-        for finding in monitor.review(changed.as_ref(), Instant::now(), namespace, is_started_here) {
-            let to_record = match finding {
-                Finding::RecordExit(session, start_id) | Finding::RecordRunning(session, start_id) => {
-                    Some((session, start_id))
+        monitor.token = backend.watch_token();
+        for finding in monitor.review(changed.as_ref(), Instant::now(), is_started_here) {
+            match finding {
+                Finding::Review(session, start_id) => {
+                    due.insert(session, start_id);
                 }
                 Finding::Report(event) => {
-                    let exited = exited_session(&event);
+                    due.extend(exited_session(&event));
                     backend.report(event);
-                    exited
                 }
-            };
-            if let Some((session, start_id)) = to_record
-                && let Some(token) = backend.watch_token()
-                && writing.insert(session.clone())
-            {
-                let session = SessionRef {
-                    session,
-                    start_id,
-                    token,
-                };
-                writes.push(record_outcome(&backend, session));
+            }
+        }
+
+        let Some(token) = monitor.token else {
+            due.clear();
+            continue;
+        };
+        for (session, start_id) in std::mem::take(&mut due) {
+            if writing.insert(session.clone()) {
+                let disruption = monitor.disruption(&session);
+                writes.push(review_session(
+                    &backend,
+                    SessionRef {
+                        session,
+                        start_id,
+                        token,
+                    },
+                    disruption,
+                ));
+            } else {
+                due.insert(session, start_id);
             }
         }
     }
 }
 
-/// Returns the session whose exit an event reports, unless its Deployment was removed.
+/// Returns the session whose exit an event reports, unless its StatefulSet was removed.
 fn exited_session(event: &RuntimeEvent) -> Option<(SessionName, StartId)> {
     match event {
         RuntimeEvent::Exited {
@@ -105,6 +124,7 @@ fn exited_session(event: &RuntimeEvent) -> Option<(SessionName, StartId)> {
             (*exit != Exit::Removed).then(|| (session.clone(), *start_id))
         }
         RuntimeEvent::Changed { .. }
+        | RuntimeEvent::Rescheduled(_)
         | RuntimeEvent::Progress { .. }
         | RuntimeEvent::Lagged
         | RuntimeEvent::Restarted { .. } => None,
@@ -118,15 +138,9 @@ fn log_interruption<K>(event: Result<Event<K>, watcher::Error>) -> Option<Event<
         .ok()
 }
 
-/// Stores that a session exited or runs. After an exit, also ends a container that Kubernetes has already restarted.
-/// Returns the session's name.
-async fn record_outcome(backend: &Backend, session: SessionRef) -> SessionName {
-    let recorded = backend.record_exit(&session.session, session.start_id, session.token);
-    let result = match recorded.await {
-        Ok(true) => backend.wait_until_pods_finished(&session, MIN_GRACE_PERIOD).await,
-        Ok(false) => backend.mark_started_if_running(&session).await,
-        Err(error) => Err(error),
-    };
+/// Brings the record of a session up to date. Returns the session's name.
+async fn review_session(backend: &Backend, session: SessionRef, disruption: Option<String>) -> SessionName {
+    let result = record_changes(backend, &session, disruption.as_deref()).await;
     let session = session.session;
     match result {
         Ok(()) => {}
@@ -139,4 +153,31 @@ async fn record_outcome(backend: &Backend, session: SessionRef) -> SessionName {
         }
     }
     session
+}
+
+async fn record_changes(
+    backend: &Backend,
+    session: &SessionRef,
+    disruption: Option<&str>,
+) -> Result<(), RuntimeError> {
+    backend.check_fence(session.token).await?;
+    if backend
+        .record_exit(&session.session, session.start_id, session.token)
+        .await?
+    {
+        // Ends a container that the kubelet has already restarted.
+        return backend.wait_until_pods_finished(session, MIN_GRACE_PERIOD).await;
+    }
+    let Some(workload) = backend.record_pod_change(session, disruption).await? else {
+        return Ok(());
+    };
+    if workload.record.phase == SessionPhase::Started {
+        backend.report(RuntimeEvent::Rescheduled(Box::new(
+            workload.to_observed(&backend.client.namespace),
+        )));
+    } else if workload.state() == ObservedState::Running {
+        // Completes a start or wake that was interrupted.
+        backend.mark_started(session, &workload).await?;
+    }
+    Ok(())
 }

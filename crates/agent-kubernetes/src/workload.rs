@@ -1,10 +1,10 @@
-//! A session's Deployment together with its pods.
+//! A session's StatefulSet together with its pods.
 
 use std::collections::BTreeMap;
 
 use kube::ResourceExt;
 use kube::api::DynamicObject;
-use regent_runtime::{Exit, Observed, ObservedState};
+use regent_runtime::{Exit, Observed, ObservedState, Scheduling};
 use regent_types::SessionName;
 
 use crate::names::label;
@@ -18,22 +18,31 @@ pub(crate) struct Workload {
     pub(crate) pods: Vec<PodStatus>,
 }
 
-/// Groups Deployments and pods by session. Skips Deployments that cannot be parsed.
+/// Step of the replacement of a pod.
+#[derive(Debug)]
+pub(crate) enum PodChange {
+    /// The pod that ran the session is gone, or is being stopped.
+    Lost,
+    /// The pod with this uid runs the session.
+    Running(String),
+}
+
+/// Groups StatefulSets and pods by session. Skips StatefulSets that cannot be parsed.
 pub(crate) fn group<'a>(
-    deployments: impl Iterator<Item = &'a DynamicObject>,
+    stateful_sets: impl Iterator<Item = &'a DynamicObject>,
     pods: impl Iterator<Item = &'a DynamicObject>,
 ) -> BTreeMap<SessionName, Workload> {
     let mut workloads = BTreeMap::new();
-    for deployment in deployments {
-        match SessionRecord::parse(deployment) {
+    for stateful_set in stateful_sets {
+        match SessionRecord::parse(stateful_set) {
             Ok(record) => {
                 let pods = Vec::new();
                 workloads.insert(record.session.clone(), Workload { record, pods });
             }
             Err(reason) => tracing::error!(
-                deployment = deployment.name_any(),
+                stateful_set = stateful_set.name_any(),
                 reason,
-                "skipping Deployment with invalid labels or annotations"
+                "skipping StatefulSet with invalid labels or annotations"
             ),
         }
     }
@@ -69,27 +78,74 @@ impl Workload {
             // The removal was interrupted. Its pod is being deleted, so the session cannot run again.
             SessionPhase::Stopping => ObservedState::Exited(Exit::Unknown),
             SessionPhase::Hibernated => ObservedState::Hibernated,
+            SessionPhase::Created => ObservedState::Starting,
             SessionPhase::Starting | SessionPhase::Started | SessionPhase::Waking => match self.container() {
                 Some(ContainerStatus::Exited(exit)) => ObservedState::Exited(exit.exit),
                 _ if self.record.replicas == 0 => ObservedState::Hibernated,
+                _ if self.pod_condition().is_some() => ObservedState::Starting,
                 _ => ObservedState::Running,
             },
         }
     }
 
-    /// Returns whether `list` includes the session. Omits a session if its program has not run yet, because its start
-    /// may still be in progress, but for at most `start_timeout_ms` after its creation.
-    pub(crate) fn is_listed(&self, now_ms: u64, start_timeout_ms: u64) -> bool {
-        let is_abandoned = self
-            .record
-            .created_at_ms
-            .is_none_or(|created| now_ms.saturating_sub(created) > start_timeout_ms);
-        let has_run = match self.container() {
-            Some(ContainerStatus::Exited(_) | ContainerStatus::Ready | ContainerStatus::NotReady) => true,
-            Some(ContainerStatus::Creating | ContainerStatus::Blocked(_)) | None => false,
+    /// Returns whether the program has run, and Kubernetes has to run it again.
+    pub(crate) fn is_interrupted(&self) -> bool {
+        self.record.phase == SessionPhase::Started && self.state() == ObservedState::Starting
+    }
+
+    /// Returns the uid of the object whose events explain an interruption, if its status does not.
+    pub(crate) fn stalled_object(&self) -> Option<&str> {
+        if !self.is_interrupted() {
+            return None;
+        }
+        match self.current_pod() {
+            None if self.pods.is_empty() => Some(&self.record.uid),
+            Some(pod) if pod.container == ContainerStatus::Creating => pod.uid.as_deref(),
+            Some(_) | None => None,
+        }
+    }
+
+    /// Returns why the session has no running container, or `None` if it has one. It completes "waiting for".
+    pub(crate) fn pod_condition(&self) -> Option<String> {
+        let Some(pod) = self.current_pod() else {
+            return Some(match self.pods.first() {
+                Some(former) => former.end_condition(),
+                None => format!("StatefulSet {} to create its pod", self.record.name),
+            });
         };
-        !self.record.is_being_deleted
-            && (self.record.phase != SessionPhase::Starting || has_run || is_abandoned)
+        match &pod.container {
+            _ if pod.is_unreachable => Some(pod.end_condition()),
+            ContainerStatus::Creating => Some("its pod to start".to_owned()),
+            ContainerStatus::Blocked(blocker) => Some(format!("its pod: {}", blocker.problem)),
+            ContainerStatus::Ready | ContainerStatus::NotReady | ContainerStatus::Exited(_) => None,
+        }
+    }
+
+    /// Returns the change of the session's pod that its StatefulSet does not record yet.
+    pub(crate) fn pod_change(&self) -> Option<PodChange> {
+        if self.record.phase != SessionPhase::Started
+            || self.record.replicas == 0
+            || self.record.is_being_deleted
+        {
+            return None;
+        }
+        let current = self.current_pod().and_then(|pod| pod.uid.clone());
+        match &self.record.pod {
+            Some(recorded) if Some(recorded) != current.as_ref() => Some(PodChange::Lost),
+            None if self.state() == ObservedState::Running => current.map(PodChange::Running),
+            Some(_) | None => None,
+        }
+    }
+
+    pub(crate) fn scheduling(&self) -> Scheduling {
+        let waits_for = match self.state() {
+            ObservedState::Starting => self.pod_condition(),
+            ObservedState::Running | ObservedState::Hibernated | ObservedState::Exited(_) => None,
+        };
+        Scheduling {
+            waits_for,
+            replacements: self.record.replacements.clone(),
+        }
     }
 
     /// Describes the session to the agent.
@@ -122,6 +178,7 @@ impl Workload {
             started_at_ms: record.created_at_ms,
             metadata,
             notes: record.notes.clone(),
+            scheduling: self.scheduling(),
         }
     }
 }

@@ -381,7 +381,7 @@ impl Engine {
         Ok(
             match self.inspect(&folder)?.map(|inspection| inspection.observed.state) {
                 Some(ObservedState::Exited(exit)) => Some((launch.spec.token, exit)),
-                Some(ObservedState::Running | ObservedState::Hibernated) => None,
+                Some(ObservedState::Starting | ObservedState::Running | ObservedState::Hibernated) => None,
                 // A start of an earlier agent was listed as running, and then failed.
                 None => Some((launch.spec.token, Exit::Unknown)),
             },

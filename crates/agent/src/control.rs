@@ -45,7 +45,7 @@ use self::runs::{RunStatus, RunTable};
 pub use crate::clock::Millis;
 use crate::execute::action::{CommandScope, WAITS_FOR, mark_ready};
 use crate::execute::journal::{Outcome, RunKey};
-use regent_runtime::{Exit, HomeReport, Observed, SessionRef, StartId};
+use regent_runtime::{Exit, HomeReport, Observed, ObservedState, SessionRef, StartId};
 
 /// Minimum interval between progress reports of one command.
 const PROGRESS_INTERVAL: Millis = 1_000;
@@ -296,7 +296,10 @@ impl Controller {
             .iter()
             .filter(|one| may_act && self.runs.running_for(&one.session).is_none());
         for one in self.inventory.confirm_unexpected(idle) {
-            tracing::warn!(session = %one.session, start = %one.start_id, "found an unexpected session; reporting it");
+            // A start that waits has no command between two runs. Only the control plane knows whether another one follows.
+            if one.state != ObservedState::Starting {
+                tracing::warn!(session = %one.session, start = %one.start_id, "found an unexpected session; reporting it");
+            }
             self.send(AgentFrame::Status(report::session(one)));
         }
         !self.inventory.unexpected.is_empty()
@@ -409,6 +412,17 @@ impl Controller {
         if self.may_act(now) && self.inventory.is_live(&observed.session, observed.start_id) {
             self.send(report::changed(observed, reason));
         }
+    }
+
+    /// Reports a session that its backend has interrupted, or runs again. Returns true if that is new, so that the caller
+    /// restarts the checks of the session.
+    pub fn rescheduled(&mut self, now: Millis, observed: &Observed) -> bool {
+        let is_busy = self.runs.running_for(&observed.session).is_some();
+        if is_busy || !self.may_act(now) || !self.inventory.record_scheduling(observed) {
+            return false;
+        }
+        self.send(report::rescheduled(observed));
+        true
     }
 
     /// Reports progress of the command that is running for this session.

@@ -282,6 +282,7 @@ impl Executor {
             .min(MAX_ACTION_DURATION);
         let outcome = match tokio::time::timeout(within, self.act(&action, command)).await {
             Ok(Ok(result)) => Outcome::Completed { result },
+            Ok(Err(RuntimeError::Waiting { condition })) => Outcome::Waiting { condition },
             Ok(Err(error)) => Outcome::Failed {
                 retryable: error.is_retryable(),
                 is_home_missing: matches!(error, RuntimeError::HomeNotFound { .. }),

@@ -68,9 +68,10 @@ const REGISTER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for running commands to finish and be recorded when the agent exits. The next start determines the
 /// outcome of the others.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout of a takeover. After that the replica releases the lease, because another replica may reach the
-/// engine.
+/// Timeout of a first takeover. After that the replica releases the lease, because another replica may reach the engine. It doubles
+/// with each failure in a row, because all replicas may have a slow engine with many sessions to list.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_TAKEOVER_TIMEOUT: Duration = Duration::from_mins(5);
 /// Grace period of a session that takes too much disk space. It may go on writing for that long.
 const DISK_GRACE: Duration = Duration::from_secs(2);
 /// Capacity of the queue for task results. Tasks wait if it is full.
@@ -138,6 +139,7 @@ struct AgentService {
     /// Cluster id that the runtime uses to find its sessions, once it is known.
     cluster: Option<ClusterId>,
     has_led: bool,
+    takeover_timeout: Duration,
     auth_failures: u32,
     backoff: FullJitter,
     attempt: Option<ConnectAttempt>,
@@ -259,6 +261,7 @@ impl AgentService {
             registered: false,
             cluster,
             has_led: false,
+            takeover_timeout: TAKEOVER_TIMEOUT,
             auth_failures: 0,
             backoff: FullJitter::new(INITIAL_BACKOFF, MAX_BACKOFF),
             attempt: None,
@@ -581,12 +584,14 @@ impl AgentService {
                 self.session.halt_finished(boot_ms(), &halted);
             }
             TaskResult::TookOver(token, Ok(Takeover { found, outcomes })) => {
+                self.takeover_timeout = TAKEOVER_TIMEOUT;
                 if token >= self.session.highest_token() {
                     self.health.adopt(&found);
                 }
                 self.session.taken_over(boot_ms(), token, &found, outcomes);
             }
             TaskResult::TookOver(token, Err(reason)) => {
+                self.takeover_timeout = MAX_TAKEOVER_TIMEOUT.min(self.takeover_timeout * 2);
                 self.session.takeover_failed(boot_ms(), token, &reason);
             }
             TaskResult::Exited(session, start_id, exit, output) => {
@@ -602,7 +607,7 @@ impl AgentService {
                             self.engine_restarted("sessions disappeared without an exit status");
                         }
                         ObservedState::Exited(exit) => self.exited(one.session, one.start_id, exit),
-                        ObservedState::Running | ObservedState::Hibernated => {}
+                        ObservedState::Starting | ObservedState::Running | ObservedState::Hibernated => {}
                     }
                 }
             }
@@ -610,12 +615,30 @@ impl AgentService {
     }
 
     fn handle_check(&mut self, checked: Checked) {
-        if let Ok(Some(found)) = &checked
-            && self.session.sessions_listed(boot_ms(), found)
-        {
-            self.doubt.notify_one();
+        if let Ok(Some(found)) = &checked {
+            if self.session.sessions_listed(boot_ms(), found) {
+                self.doubt.notify_one();
+            }
+            // Makes up for events that arrived during a command, or without a connection.
+            for one in found {
+                self.rescheduled(one);
+            }
         }
         self.session.set_problem(checked.err());
+    }
+
+    /// Suspends the checks of a session that its backend has interrupted. They begin with a new start period when it runs again.
+    fn rescheduled(&mut self, observed: &Observed) {
+        if !self.session.rescheduled(boot_ms(), observed) {
+            return;
+        }
+        match &observed.scheduling.waits_for {
+            Some(condition) => {
+                tracing::info!(session = %observed.session, condition, "session was interrupted; waiting");
+                self.health.pause(&observed.session);
+            }
+            None => self.health.resume(&observed.session, false),
+        }
     }
 
     fn handle_runtime_event(&mut self, event: RuntimeEvent) {
@@ -633,6 +656,7 @@ impl AgentService {
                 tracing::info!(session = %observed.session, reason, "session changed");
                 self.session.changed(boot_ms(), *observed, reason);
             }
+            RuntimeEvent::Rescheduled(observed) => self.rescheduled(&observed),
             RuntimeEvent::Progress {
                 session,
                 message,
@@ -692,6 +716,7 @@ impl AgentService {
                 Action::parse(&self.options.agent_id, command).ok(),
                 result[WAITS_FOR].is_null(),
             ),
+            Outcome::Waiting { .. } => return,
             Outcome::Failed { .. } => (None, false),
         };
         if let (Some(Action::Start(spec)), Outcome::Completed { result }) = (&mut completed, outcome) {
@@ -848,6 +873,7 @@ impl AgentService {
                 Outcome::Completed { .. } => {
                     tracing::info!("completed");
                 }
+                Outcome::Waiting { condition } => tracing::info!(condition, "waiting"),
                 Outcome::Failed { error, retryable, .. } => {
                     execute.record("otel.status_description", error);
                     tracing::warn!(error, retryable, "failed");
@@ -894,14 +920,12 @@ impl AgentService {
 
     fn take_over(&mut self, token: FencingToken) {
         let (executor, result_sender) = (self.executor.clone(), self.result_sender.clone());
+        let timeout = self.takeover_timeout;
         self.spawn(async move {
-            let taken = tokio::time::timeout(TAKEOVER_TIMEOUT, executor.take_over(token)).await;
+            let taken = tokio::time::timeout(timeout, executor.take_over(token)).await;
             let taken = match taken {
                 Ok(taken) => taken.map_err(|error| error_chain(&error)),
-                Err(_) => Err(format!(
-                    "takeover timed out after {} ms",
-                    TAKEOVER_TIMEOUT.as_millis()
-                )),
+                Err(_) => Err(format!("takeover timed out after {} ms", timeout.as_millis())),
             };
             // Fails only while the agent is exiting.
             let _ = result_sender.send(TaskResult::TookOver(token, taken)).await;

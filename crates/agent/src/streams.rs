@@ -341,6 +341,7 @@ fn code_of(error: &RuntimeError, target: &StreamTarget) -> Code {
         | RuntimeError::StaleAssignment { .. }
         | RuntimeError::HomeNotFound { .. }
         | RuntimeError::StartFailed { .. }
+        | RuntimeError::Waiting { .. }
         | RuntimeError::StopIncomplete { .. }
         | RuntimeError::Io { .. }
         | RuntimeError::Engine { .. } => Code::AgentUnreachable,

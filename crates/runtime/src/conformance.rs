@@ -557,7 +557,7 @@ async fn exited(
     let news = |event: &RuntimeEvent| {
         !matches!(
             event,
-            RuntimeEvent::Progress { .. } | RuntimeEvent::Changed { .. }
+            RuntimeEvent::Progress { .. } | RuntimeEvent::Changed { .. } | RuntimeEvent::Rescheduled(_)
         )
     };
     let mut exits = events.filter(|event| std::future::ready(news(event)));

@@ -68,6 +68,9 @@ pub enum RuntimeError {
     /// The start failed and was rolled back. A retry may succeed.
     #[error("failed to start session {session}: {reason}")]
     StartFailed { session: SessionName, reason: String },
+    /// The start or wake goes on in the backend. Repeat the call to wait for it, or stop the session.
+    #[error("waiting for {condition}")]
+    Waiting { condition: String },
     /// Parts of the session still exist after a stop.
     #[error("failed to stop session {session}: {left}")]
     StopIncomplete {
@@ -127,6 +130,7 @@ impl RuntimeError {
             Self::Fence(error) => error.is_retryable(),
             Self::PortUnreachable { .. }
             | Self::StartFailed { .. }
+            | Self::Waiting { .. }
             | Self::StopIncomplete { .. }
             | Self::Io { .. } => true,
             Self::Engine { retryable, .. } => *retryable,

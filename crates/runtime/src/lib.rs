@@ -8,6 +8,7 @@
 //!   an older start are rejected.
 //! - A start uses the home with its id, and creates it only if the command allows that.
 //! - A failed start leaves nothing behind but its home.
+//! - Work without a time limit, such as a pull, does not fail a start. The start returns [`RuntimeError::Waiting`].
 //! - A halt ends the program. A stop also removes its log and other remains.
 //! - Only `remove_home` deletes a home.
 //! - A session that ended with its machine is listed with [`Exit::Unknown`], so that it starts again.
@@ -63,11 +64,11 @@ pub use blocking::run_blocking;
 pub use error::RuntimeError;
 pub use regent_types::StartId;
 pub use regent_types::agent::TemplateKind;
-pub use regent_types::frame::{Exclusive, Exit, HomeReport};
+pub use regent_types::frame::{Exclusive, Exit, HomeReport, Replacements};
 pub use spec::{
     ContainerSpec, ENV_GENERATION, ENV_SESSION, ENV_TOKEN, FULL_GRACE, HibernateMode, HomeSpec,
-    OOM_SCORE_ADJ, PortSpec, READY_TIMEOUT, SessionCheck, SessionRef, StartNotes, StartSpec, home_owner,
-    requested_capabilities, requested_user,
+    OOM_SCORE_ADJ, PortSpec, READY_TIMEOUT, SessionCheck, SessionRef, StartNotes, StartSpec, WaitTimes,
+    home_owner, requested_capabilities, requested_user,
 };
 
 /// Backend that runs an agent's sessions.
@@ -119,6 +120,8 @@ impl std::str::FromStr for RuntimeKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "state", content = "exit", rename_all = "lowercase")]
 pub enum ObservedState {
+    /// The backend runs the program as soon as it can. See [`Scheduling::waits_for`].
+    Starting,
     /// The program is running.
     Running,
     /// The session is paused, or stopped until a wake.
@@ -132,6 +135,7 @@ impl ObservedState {
     pub fn require_running(self, session: &SessionName, action: &'static str) -> Result<(), RuntimeError> {
         let state = match self {
             Self::Running => return Ok(()),
+            Self::Starting => "does not run yet".to_owned(),
             Self::Hibernated => "is hibernated".to_owned(),
             Self::Exited(exit) => exit.to_string(),
         };
@@ -169,6 +173,18 @@ pub struct Observed {
     /// Details for users, such as applied limits (`cpuLimit`, `memoryLimit`) and the log
     /// file (`log`).
     pub metadata: BTreeMap<String, String>,
+    /// Empty unless the backend has a scheduler of its own.
+    #[serde(skip)]
+    pub scheduling: Scheduling,
+}
+
+/// State of a session in a backend that places and replaces programs by itself, as Kubernetes does.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Scheduling {
+    /// Reason for [`ObservedState::Starting`]. It completes "waiting for".
+    pub waits_for: Option<String>,
+    /// Restarts that the backend has made during this start.
+    pub replacements: Option<Replacements>,
 }
 
 /// Event that no command has caused.
@@ -192,6 +208,8 @@ pub enum RuntimeEvent {
         /// Reason for users.
         reason: String,
     },
+    /// The [`Scheduling`] of a started session may have changed.
+    Rescheduled(Box<Observed>),
     /// Progress of a start that takes long.
     Progress {
         /// Name of the session.

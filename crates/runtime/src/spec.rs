@@ -7,7 +7,7 @@ use regent_types::cidr::Cidr;
 use regent_types::duration::HumanDuration;
 use regent_types::frame::{Exclusive, HomeReport, StartSession};
 use regent_types::template::{
-    self, HealthCheck, Manifest, ManifestMount, ManifestPort, ManifestSecurity, ManifestToleration, Network,
+    self, HealthCheck, Manifest, ManifestMount, ManifestPort, ManifestSecurity, Network,
 };
 use regent_types::{AgentId, FencingToken, HomeId, SessionName, StartId, TemplateName, UserId, UserName};
 use serde::{Deserialize, Serialize};
@@ -36,6 +36,35 @@ const START_AS_ROOT_SET: &str = "start-as-root";
 
 /// Makes the kernel kill sessions before the agent when the machine runs out of memory.
 pub const OOM_SCORE_ADJ: i64 = 500;
+
+/// Times after which a start or wake returns [`Waiting`](crate::RuntimeError::Waiting). Until then it occupies one of the agent's
+/// slots, and a stop of the session waits for it.
+#[derive(Debug, Clone, Copy)]
+pub struct WaitTimes {
+    /// For the call that begins the work. Most starts finish within it.
+    pub first: Duration,
+    /// For later calls.
+    pub later: Duration,
+}
+
+impl WaitTimes {
+    /// Returns the same time for all calls.
+    pub fn always(time: Duration) -> Self {
+        Self {
+            first: time,
+            later: time,
+        }
+    }
+}
+
+impl Default for WaitTimes {
+    fn default() -> Self {
+        Self {
+            first: Duration::from_secs(10),
+            later: Duration::ZERO,
+        }
+    }
+}
 
 /// Home of a start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -107,12 +136,11 @@ pub struct ContainerSpec {
     pub security: ManifestSecurity,
     /// Requested size of `/dev/shm` in bytes. See [`StartSpec::shm_bytes`].
     pub shm_bytes: Option<u64>,
-    /// Labels that a Kubernetes node must have.
-    pub node_selector: BTreeMap<String, String>,
-    /// Taints of Kubernetes nodes that the session tolerates.
-    pub tolerations: Vec<ManifestToleration>,
-    /// Names of the secrets for pulling the image.
-    pub image_pull_secrets: Vec<String>,
+    /// Patch of the pod on Kubernetes.
+    #[serde(default)]
+    pub pod_template: serde_json::Map<String, serde_json::Value>,
+    /// Storage class of a new home on Kubernetes.
+    pub storage_class: Option<String>,
 }
 
 impl ContainerSpec {
@@ -302,9 +330,8 @@ impl StartSpec {
                 mounts: spec.volume_mounts,
                 security: spec.security,
                 shm_bytes: spec.shm_size.map(|size| size.0),
-                node_selector: spec.node_selector,
-                tolerations: spec.tolerations,
-                image_pull_secrets: spec.image_pull_secrets,
+                pod_template: spec.pod_template,
+                storage_class: spec.storage_class,
             },
             health_check,
         })

@@ -9,8 +9,10 @@
 /// Time until a start command must have been sent to an agent that is online. Gateways send immediately, so this only
 /// catches lost ones.
 pub const SEND_TIMEOUT_MS: u64 = 60_000;
-/// Time limit of a start, which may pull images and bind volumes. `StreamSpace` agents allow 120 s.
+/// Time limit of one run of a start. `StreamSpace` agents allow 120 s. A start that waits for longer takes several runs.
 pub const START_TIMEOUT_MS: u64 = 180_000;
+/// Pause between the runs of a start or wake that waits. Each run takes three entries of the log.
+pub const WAIT_INTERVAL_MS: u64 = 5_000;
 /// Time limit of hibernation: a signal, or a stop of the program.
 pub const HIBERNATE_TIMEOUT_MS: u64 = STOP_TIMEOUT_MS;
 /// Time limit of waking. On some platforms waking is a start.

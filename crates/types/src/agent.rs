@@ -91,6 +91,8 @@ pub enum TemplateKind {
     Image,
     /// Templates with `regent` as their command. Requires an image that contains it.
     Regent,
+    /// Templates with a `podTemplate` or a `storageClass`.
+    Pod,
     /// A kind of a newer version.
     #[serde(other)]
     Unknown,
@@ -104,7 +106,7 @@ pub struct Capabilities {
     /// Separation of the agent's sessions [default: none].
     #[serde(default, deserialize_with = "lenient::or_unknown")]
     pub isolation: Option<Isolation>,
-    /// Kinds of templates that the agent can start [default: all].
+    /// Kinds of templates that the agent can start [default: all except `pod`].
     pub runs: Option<Vec<TemplateKind>>,
     /// Time after which the agent's machine counts as lost if the agent is offline [default: `60s`].
     pub host_timeout: Option<HumanDuration>,

@@ -18,7 +18,8 @@ use crate::{ClusterId, Epoch, FencingToken, LeaseName, NodeId, ReplicaName, Sess
 pub use command::{CommandFrame, Exclusive, RemoveHome, SessionTarget, StartSession, StopSession};
 pub use parse::{Envelope, FrameError};
 pub use report::{
-    Ack, Complete, DiskReport, Exit, FailedFrame, HomeReport, HomeSize, Homes, Progress, SessionReport,
+    Ack, Complete, DiskReport, Exit, FailedFrame, HomeReport, HomeSize, Homes, Progress, Replacements,
+    SessionReport,
 };
 
 /// Version of the protocol that this crate implements.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use crate::cidr::Cidr;
 use crate::duration::HumanDuration;
@@ -227,15 +227,14 @@ pub struct ManifestSpec {
     /// Security settings of containers. Ignored for processes, except that they reject `runtime`.
     #[serde(default, skip_serializing_if = "ManifestSecurity::is_default")]
     pub security: ManifestSecurity,
-    /// Kubernetes only: labels that the node of the pod must have.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub node_selector: BTreeMap<String, String>,
-    /// Kubernetes only: tolerations of the pod.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub tolerations: Vec<ManifestToleration>,
-    /// Kubernetes only: names of the secrets for pulling the image.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub image_pull_secrets: Vec<String>,
+    /// Patch of the pod, with `metadata` and `spec` as in Kubernetes. The session's container is named `session`. Only agents for
+    /// Kubernetes take such a template, and only operators can read this field.
+    #[serde(default, skip_serializing_if = "Map::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Object))]
+    pub pod_template: Map<String, Value>,
+    /// Storage class of new homes. Only agents for Kubernetes take such a template [default: that of the agent].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub storage_class: Option<String>,
 }
 
 fn default_resources<'de, D: Deserializer<'de>>(from: D) -> Result<Resources, D::Error> {
@@ -381,25 +380,6 @@ impl ManifestSecurity {
     fn is_default(&self) -> bool {
         *self == Self::default()
     }
-}
-
-/// A toleration for the taints of Kubernetes nodes, as in the `tolerations` of a pod.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(rename_all = "camelCase")]
-pub struct ManifestToleration {
-    /// Key of the taint; empty matches all keys.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub key: String,
-    /// Operator: `Equal` (default) or `Exists`.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub operator: String,
-    /// Value of the taint, for `Equal`.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub value: String,
-    /// Effect of the taint: `NoSchedule`, `PreferNoSchedule` or `NoExecute`; empty matches all effects.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub effect: String,
 }
 
 /// Remote desktop settings in the format of StreamSpace.

@@ -5,7 +5,6 @@ use regent_runtime::conformance::{Target, check, check_containment};
 use regent_runtime::{HibernateMode, Runtime, StartSpec};
 use regent_types::SessionName;
 
-use crate::exits_only::ExitsOnly;
 use crate::namespace::{EVENT_TIMEOUT, SERVE_PORTS, SLEEP, TestNamespace, shell, with_port};
 
 struct Conformance<'a>(&'a TestNamespace);
@@ -13,9 +12,7 @@ struct Conformance<'a>(&'a TestNamespace);
 impl Target for Conformance<'_> {
     fn open(&self) -> Box<dyn Runtime> {
         let handle = tokio::runtime::Handle::current();
-        Box::new(ExitsOnly(tokio::task::block_in_place(|| {
-            handle.block_on(self.0.open())
-        })))
+        Box::new(tokio::task::block_in_place(|| handle.block_on(self.0.open())))
     }
 
     fn sleeper(&self, session: SessionName) -> StartSpec {

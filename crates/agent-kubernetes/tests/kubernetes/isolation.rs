@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::apps::v1::Deployment;
+use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::networking::v1::{NetworkPolicy, NetworkPolicyPeer};
 use k8s_openapi::api::node::v1::RuntimeClass;
@@ -99,7 +99,7 @@ async fn no_pod_is_created_without_the_shared_policies() {
             assert!(format!("{error:?}").contains(reason), "{error:?}");
         }
         assert_eq!(
-            namespace.only::<Deployment>().await.spec.unwrap().replicas,
+            namespace.only::<StatefulSet>().await.spec.unwrap().replicas,
             Some(0)
         );
     };

@@ -9,10 +9,13 @@
 )]
 
 mod conformance;
-mod exits_only;
+mod homes;
 mod isolation;
+mod late_calls;
 mod namespace;
 mod permissions;
+mod pod_templates;
 mod programs;
 mod sessions;
 mod shared_namespace;
+mod waiting;

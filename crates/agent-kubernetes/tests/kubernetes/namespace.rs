@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use k8s_openapi::NamespaceResourceScope;
-use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
+use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use k8s_openapi::api::authentication::v1::{TokenRequest, TokenRequestSpec};
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolumeClaim, Pod, Service, ServiceAccount};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
@@ -20,12 +20,14 @@ use kube::{Client, Config, Resource, ResourceExt};
 use regent_agent_kubernetes::{KubernetesOptions, KubernetesRuntime};
 use regent_harness::eventually;
 use regent_runtime::exec::StartedProgram;
-use regent_runtime::{ContainerSpec, PortSpec, Runtime as _, RuntimeEvent, StartSpec};
+use regent_runtime::{
+    ContainerSpec, Observed, PortSpec, Runtime as _, RuntimeError, RuntimeEvent, StartSpec,
+};
 use regent_types::stream::ExecRequest;
 use regent_types::template::ManifestPort;
 use regent_types::{AgentId, ClusterId, FencingToken, SessionName, StartId, TemplateName, UserName};
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 /// Timeout of events. Only a failing test reaches it.
 pub(crate) const EVENT_TIMEOUT: Duration = Duration::from_mins(2);
@@ -100,8 +102,9 @@ impl TestNamespace {
             kubeconfig: Some(self.kubeconfig.path().to_owned()),
             namespace: Some(self.name.clone()),
             home_size: "100Mi".to_owned(),
-            run_as_user: Some(1000),
-            image_pull_policy: Some("IfNotPresent".to_owned()),
+            pod_template: yaml("spec: {securityContext: {runAsUser: 1000}}"),
+            // Most tests call an action only once.
+            wait: regent_runtime::WaitTimes::always(EVENT_TIMEOUT),
             ..KubernetesOptions::new(agent_id(), self.kubeconfig.path().with_extension("data"))
         }
     }
@@ -117,11 +120,33 @@ impl TestNamespace {
         runtime
     }
 
+    /// Returns a runtime whose actions return `Waiting` at the first opportunity.
+    pub(crate) async fn open_impatient(&self) -> KubernetesRuntime {
+        self.open_with(KubernetesOptions {
+            wait: regent_runtime::WaitTimes::always(Duration::ZERO),
+            ..self.options()
+        })
+        .await
+    }
+
+    /// Runs a shell script in which `kubectl` acts on this namespace as an administrator. Returns its output.
+    pub(crate) fn administer(&self, script: &str) -> String {
+        let script = format!(
+            r#"kubectl() {{ command kubectl --kubeconfig "$REGENT_TEST_KUBECONFIG" -n {} "$@"; }}; {script}"#,
+            self.name
+        );
+        let output = std::process::Command::new("sh")
+            .args(["-ec", &script])
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    }
+
     /// Lists the objects of a session that still exist.
     pub(crate) async fn leftovers(&self, session: &SessionName) -> Vec<String> {
         let mut left = Vec::new();
-        left.extend(labelled::<Deployment>(self, session).await);
-        left.extend(labelled::<ReplicaSet>(self, session).await);
+        left.extend(labelled::<StatefulSet>(self, session).await);
         left.extend(labelled::<Pod>(self, session).await);
         left.extend(labelled::<Service>(self, session).await);
         left.extend(labelled::<PersistentVolumeClaim>(self, session).await);
@@ -318,6 +343,40 @@ pub(crate) async fn exec(runtime: &KubernetesRuntime, spec: &StartSpec, script: 
         .exec(&spec.session, spec.start_id, &request)
         .await
         .unwrap()
+}
+
+/// Runs a shell script in a session, and returns its output. Each of its commands must succeed.
+pub(crate) async fn output(runtime: &KubernetesRuntime, spec: &StartSpec, script: &str) -> String {
+    let mut program = exec(runtime, spec, &format!("set -e; {script}")).await;
+    let mut text = String::new();
+    while let Some(piece) = program.output.next().await {
+        text.push_str(&String::from_utf8_lossy(&piece.unwrap().1));
+    }
+    assert_eq!(program.exit.await, Ok(0), "{}: {text}", spec.session);
+    text.trim().to_owned()
+}
+
+/// Repeats an action until it waits for a condition that contains `text`. Any result other than waiting fails the test.
+pub(crate) async fn waits_for(text: &str, action: impl AsyncFn() -> Result<Observed, RuntimeError>) {
+    eventually(text, async || match action().await {
+        Err(RuntimeError::Waiting { condition }) => {
+            eprintln!("waiting for {condition}");
+            condition.contains(text).then_some(())
+        }
+        other => panic!("{other:?}"),
+    })
+    .await;
+}
+
+pub(crate) fn yaml(text: &str) -> Map<String, Value> {
+    serde_saphyr::from_str(text).unwrap()
+}
+
+/// Returns a start request for a session that sleeps, with a `podTemplate`.
+pub(crate) fn patched(name: &str, patch: &str) -> StartSpec {
+    let mut spec = shell(session(name), SLEEP);
+    spec.container.pod_template = yaml(patch);
+    spec
 }
 
 /// Waits for an event that `select` accepts, and ignores others.

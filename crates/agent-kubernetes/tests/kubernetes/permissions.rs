@@ -17,8 +17,8 @@ async fn role_grants_only_what_the_agent_needs() {
     let agent = namespace.agent().await;
     let here = namespace.name.as_str();
     for (verb, group, resource) in [
-        ("create", "apps", "deployments"),
-        ("patch", "apps", "deployments"),
+        ("create", "apps", "statefulsets"),
+        ("patch", "apps", "statefulsets"),
         ("patch", "", "persistentvolumeclaims"),
         ("delete", "", "persistentvolumeclaims"),
         ("create", "networking.k8s.io", "networkpolicies"),
@@ -43,13 +43,13 @@ async fn role_grants_only_what_the_agent_needs() {
         (here, "create", "", "pods/attach"),
         (here, "list", "", "configmaps"),
         (here, "delete", "", "configmaps"),
-        (here, "deletecollection", "apps", "deployments"),
+        (here, "deletecollection", "apps", "statefulsets"),
         (here, "create", "", "serviceaccounts/token"),
         (here, "create", "rbac.authorization.k8s.io", "rolebindings"),
         (here, "delete", "", "namespaces"),
         ("", "list", "", "nodes"),
         ("", "list", "", "persistentvolumes"),
-        ("default", "list", "apps", "deployments"),
+        ("default", "list", "apps", "statefulsets"),
         ("kube-system", "get", "", "configmaps"),
         ("kube-system", "list", "", "pods"),
     ] {

@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use k8s_openapi::api::apps::v1::Deployment;
+use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use kube::ResourceExt as _;
 use kube::api::{DeleteParams, ListParams};
-use regent_agent_kubernetes::KubernetesOptions;
 use regent_harness::docker::OUT_OF_MEMORY_ATTEMPTS;
 use regent_harness::eventually;
 use regent_runtime::{Exit, ObservedState, Runtime as _, RuntimeError, RuntimeEvent, StartSpec};
@@ -42,7 +41,7 @@ async fn exit_cause_is_reported_and_stored() {
     kill_container(&namespace, &killed.session).await;
     assert_eq!(exit_of(&mut events, &killed).await, Exit::Signal(9));
 
-    // The exits are stored in the Deployments, so they are still known after the pods are deleted. `list` sorts by name.
+    // The exits are stored in the StatefulSets, so they are still known after the pods are deleted. `list` sorts by name.
     eventually("the pod to be deleted", async || {
         let of_session = ListParams::default().labels("regent.dev/session=out-of-memory");
         let pods = namespace.api::<Pod>().list(&of_session).await.unwrap();
@@ -123,55 +122,9 @@ async fn failed_pull_names_the_image() {
     assert_eq!(namespace.leftovers(&spec.session).await, Vec::<String>::new());
 }
 
-/// Regression: a pod that was waiting for a node or an image ran after its agent had been deleted.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
-async fn clean_up_removes_only_cancelled_starts() {
-    let namespace = TestNamespace::new("cancelled").await;
-    let runtime = namespace.open().await;
-    let started = runtime.start(&shell(session("runs"), SLEEP)).await.unwrap();
-    let mut spec = shell(session("waits"), SLEEP);
-    spec.container
-        .node_selector
-        .insert("regent.dev/nowhere".to_owned(), "yes".to_owned());
-    let has_pod = async || (namespace.all::<Pod>().await.len() == 2).then_some(());
-    tokio::select! {
-        ended = runtime.start(&spec) => panic!("{ended:?}"),
-        () = eventually("the waiting pod", has_pod) => {}
-    }
-    runtime.clean_up(spec.token).await.unwrap();
-    assert_eq!(namespace.leftovers(&spec.session).await, Vec::<String>::new());
-    assert_eq!(runtime.list().await.unwrap(), [started]);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
-async fn unschedulable_session_reports_why_and_leaves_nothing() {
-    let namespace = TestNamespace::new("nodes").await;
-    let options = KubernetesOptions {
-        // Long enough for the scheduler of a busy machine to report the reason.
-        start_timeout: Duration::from_secs(20),
-        ..namespace.options()
-    };
-    let runtime = namespace.open_with(options).await;
-    let mut spec = shell(session("nowhere"), SLEEP);
-    spec.container
-        .node_selector
-        .insert("regent.dev/nowhere".to_owned(), "yes".to_owned());
-    let error = runtime.start(&spec).await.unwrap_err();
-    let text = error.to_string();
-    assert!(matches!(error, RuntimeError::StartFailed { .. }), "{error:?}");
-    assert!(
-        text.contains("0/1 nodes") && text.contains("didn't match"),
-        "{text}"
-    );
-    assert_eq!(namespace.leftovers(&spec.session).await, Vec::<String>::new());
-    assert!(runtime.list().await.unwrap().is_empty());
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
-async fn deleted_pod_is_replaced_and_deleted_deployment_reported() {
+async fn deleted_pod_and_deleted_stateful_set_are_reported() {
     let namespace = TestNamespace::new("others").await;
     let runtime = namespace.open().await;
     let mut events = runtime.watch();
@@ -185,22 +138,24 @@ async fn deleted_pod_is_replaced_and_deleted_deployment_reported() {
         .delete(&pod, &DeleteParams::default().grace_period(1))
         .await
         .unwrap();
-    eventually("another pod", async || {
-        let listed = runtime.list().await.unwrap();
-        let now = listed[0]
-            .metadata
-            .get("node")
-            .and_then(|_| listed[0].metadata.get("podIP"));
-        (listed[0].state == ObservedState::Running && now.is_some() && listed[0].metadata["pod"] != pod)
-            .then_some(())
+    let replacements = event(&mut events, |event| match event {
+        RuntimeEvent::Rescheduled(observed) if observed.state == ObservedState::Running => {
+            observed.scheduling.replacements.clone()
+        }
+        RuntimeEvent::Exited { .. } => panic!("{event:?}"),
+        _ => None,
     })
     .await;
+    assert_eq!(
+        (replacements.count, &*replacements.reason),
+        (1, "its pod was deleted")
+    );
 
-    // Deleting the Deployment ends the session.
-    let deployment = namespace.only::<Deployment>().await.name_any();
+    // Deleting the StatefulSet ends the session.
+    let stateful_set = namespace.only::<StatefulSet>().await.name_any();
     namespace
-        .api::<Deployment>()
-        .delete(&deployment, &DeleteParams::background())
+        .api::<StatefulSet>()
+        .delete(&stateful_set, &DeleteParams::background())
         .await
         .unwrap();
     assert_eq!(
@@ -245,10 +200,9 @@ async fn hibernated_session_keeps_its_home() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
-async fn service_exposes_the_port_and_a_closed_port_is_reported() {
+async fn service_exposes_the_port_and_a_closed_port_is_no_failure() {
     let namespace = TestNamespace::new("port").await;
     let runtime = namespace.open().await;
-    let mut events = runtime.watch();
     let serves = shell(session("9-serves"), "exec httpd -f -p 8080 -h /tmp");
     let serves = with_port(serves, 8080, Duration::from_mins(1));
     let observed = runtime.start(&serves).await.unwrap();
@@ -275,14 +229,6 @@ async fn service_exposes_the_port_and_a_closed_port_is_reported() {
     let closed = with_port(shell(session("closed"), SLEEP), 8080, Duration::from_secs(1));
     let observed = runtime.start(&closed).await.unwrap();
     assert_eq!(observed.state, ObservedState::Running);
-    let reason = event(&mut events, |event| match event {
-        RuntimeEvent::Changed { observed, reason } if observed.session == closed.session => {
-            Some(reason.clone())
-        }
-        _ => None,
-    });
-    let reason = reason.await;
-    assert!(reason.contains("not accepting connections"), "{reason}");
 }
 
 #[tokio::test]

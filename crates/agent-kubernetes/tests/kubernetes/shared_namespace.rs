@@ -2,21 +2,20 @@
 
 use std::time::Duration;
 
-use k8s_openapi::api::apps::v1::Deployment;
-use k8s_openapi::api::core::v1::{ConfigMap, Service};
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::core::v1::ConfigMap;
 use kube::ResourceExt as _;
-use kube::api::{DeleteParams, Patch, PatchParams};
+use kube::api::DeleteParams;
 use regent_agent_kubernetes::KubernetesRuntime;
 use regent_runtime::fence::FenceError;
 use regent_runtime::{PortSpec, Runtime as _, RuntimeError, RuntimeEvent, SessionRef, StartSpec};
 use regent_types::{ClusterId, FencingToken};
-use serde_json::json;
 
 use crate::namespace::{GRACE, SLEEP, TestNamespace, event, session, shell};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
-async fn takeover_marks_objects_and_fences_the_old_leader() {
+async fn takeover_changes_no_session_and_fences_the_old_leader() {
     let namespace = TestNamespace::new("takeover").await;
     let before = namespace.open().await;
     let mut spec = shell(session("with-port"), SLEEP);
@@ -26,26 +25,11 @@ async fn takeover_marks_objects_and_fences_the_old_leader() {
     });
     let started = before.start(&spec).await.unwrap();
     before.start(&shell(session("without"), SLEEP)).await.unwrap();
-    // The former leader has passed the fence and read these objects. Its patches follow after the takeover.
-    let read: Vec<Deployment> = namespace.all().await;
 
     let after = namespace.open().await;
     assert_eq!(before.runtime_id(), after.runtime_id());
     after.take_over(FencingToken(9)).await.unwrap();
-    let mut tokens = Vec::new();
-    tokens.extend(tokens_of(&namespace.all::<Deployment>().await));
-    tokens.extend(tokens_of(&namespace.all::<Service>().await));
-    assert_eq!(tokens, ["9"; 3], "two Deployments and a Service");
-    for deployment in read {
-        let late = Patch::Merge(json!({
-            "metadata": { "resourceVersion": deployment.metadata.resource_version }, "spec": { "replicas": 0 },
-        }));
-        let sent = namespace
-            .api::<Deployment>()
-            .patch(&deployment.name_any(), &PatchParams::default(), &late)
-            .await;
-        assert!(matches!(sent, Err(kube::Error::Api(status)) if status.is_conflict()));
-    }
+    assert_eq!(tokens_of(&namespace.all::<StatefulSet>().await), ["7"; 2]);
     let error = before.stop(&spec.session_ref(), GRACE).await.unwrap_err();
     assert!(
         matches!(
@@ -66,7 +50,7 @@ async fn takeover_marks_objects_and_fences_the_old_leader() {
         token: FencingToken(9),
         ..spec.session_ref()
     };
-    after.stop(&adopted, GRACE).await.unwrap();
+    after.hibernate(&adopted).await.unwrap();
 
     // A deleted fence is restored from the tokens of existing sessions.
     let fence = namespace.only::<ConfigMap>().await.name_any();
@@ -112,7 +96,7 @@ async fn clusters_sharing_a_namespace_are_isolated() {
     ours.start(&newer).await.unwrap();
     // Tokens are compared per cluster, so the lower one is valid here.
     theirs.start(&spec).await.unwrap();
-    assert_eq!(namespace.all::<Deployment>().await.len(), 2);
+    assert_eq!(namespace.all::<StatefulSet>().await.len(), 2);
     ours.stop(&newer.session_ref(), GRACE).await.unwrap();
     assert_eq!(theirs.list().await.unwrap().len(), 1);
     theirs.stop(&spec.session_ref(), GRACE).await.unwrap();

@@ -125,5 +125,6 @@ pub(crate) fn describe(
         url: launch.port.map(|port| format!("http://{address}:{port}/")),
         started_at_ms: running.map(|running| running.started_at_ms),
         metadata,
+        scheduling: regent_runtime::Scheduling::default(),
     }
 }

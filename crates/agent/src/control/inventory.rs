@@ -16,7 +16,7 @@ use crate::clock::Millis;
 use crate::execute::action::{ActionKind, home_of};
 use crate::execute::condition::first_condition;
 use crate::logs::LAST_OUTPUT;
-use regent_runtime::{Exit, Observed, ObservedState, StartId};
+use regent_runtime::{Exit, Observed, ObservedState, Scheduling, StartId};
 
 /// Sessions of this agent.
 #[derive(Debug, Default)]
@@ -32,6 +32,8 @@ pub(crate) struct SessionInventory {
     pub(crate) unexpected: BTreeSet<StartId>,
     /// Last known condition of live starts, or `None` for those that are ready. The control plane may have lost that report.
     pub(crate) waits_for: BTreeMap<StartId, Option<String>>,
+    /// Scheduling of live sessions as it was last reported. A missing entry means the default.
+    scheduling: BTreeMap<SessionName, Scheduling>,
 }
 
 impl SessionInventory {
@@ -43,6 +45,22 @@ impl SessionInventory {
     /// Returns whether this start of a session is running or hibernated.
     pub(crate) fn is_live(&self, session: &SessionName, start_id: StartId) -> bool {
         self.live.get(session).is_some_and(|(live, _)| *live == start_id)
+    }
+
+    /// Records the scheduling of a live session. Returns true if it has changed, which also ends the session's readiness.
+    pub(crate) fn record_scheduling(&mut self, one: &Observed) -> bool {
+        let should_run = matches!(one.state, ObservedState::Starting | ObservedState::Running);
+        if !should_run || !self.is_live(&one.session, one.start_id) {
+            return false;
+        }
+        let previous = self
+            .scheduling
+            .insert(one.session.clone(), one.scheduling.clone());
+        if previous.unwrap_or_default() == one.scheduling {
+            return false;
+        }
+        self.waits_for.remove(&one.start_id);
+        true
     }
 
     /// Returns the unexpected sessions of a list that the previous one showed, too. Remembers the others.
@@ -105,13 +123,20 @@ impl SessionInventory {
                     .get(&one.start_id)
                     .cloned()
                     .unwrap_or_else(|| Some(first.to_owned()));
-                session.ready = session.waits_for.is_none();
             }
+            session.ready = one.state == ObservedState::Running && session.waits_for.is_none();
             session.last_output = self.exited.last_output(&one.session).cloned();
             sessions.push(self.with_cause(session));
         }
         let live: BTreeSet<_> = self.live.values().map(|(start_id, _)| start_id).collect();
         self.waits_for.retain(|start_id, _| live.contains(start_id));
+        // `hello` has just reported these interruptions, so their end must be reported too. Other changes stay unrecorded until the
+        // next list, which also restarts the checks of their sessions.
+        self.scheduling
+            .retain(|session, _| self.live.contains_key(session));
+        for one in found.iter().filter(|one| one.state == ObservedState::Starting) {
+            self.record_scheduling(one);
+        }
         sessions
     }
 
@@ -140,6 +165,7 @@ impl SessionInventory {
             return;
         }
         self.live.remove(session);
+        self.scheduling.remove(session);
         self.waits_for.remove(&start_id);
         if track_exit {
             self.exited.record(session, start_id, exit, last_output);
@@ -158,6 +184,7 @@ impl SessionInventory {
         };
         if let Some((live, _)) = self.live.get(&session).filter(|(live, _)| *live <= start_id) {
             self.waits_for.remove(live);
+            self.scheduling.remove(&session);
         }
         match ActionKind::from_name(&command.action) {
             // A later session has the name.

@@ -8,6 +8,7 @@ use regent_types::session::SessionState;
 use serde_json::Value;
 
 use crate::execute::action;
+use crate::execute::condition::first_condition;
 use crate::execute::journal::{Outcome, RunKey};
 use regent_runtime::{Exit, Observed, ObservedState, StartId};
 
@@ -29,6 +30,15 @@ pub(crate) fn outcome(key: RunKey, outcome: Outcome) -> AgentFrame {
             error,
             retryable,
             home_missing: is_home_missing,
+            waiting: false,
+        }),
+        Outcome::Waiting { condition } => AgentFrame::Failed(FailedFrame {
+            command_id: key.command,
+            run: Some(key.run),
+            error: condition,
+            retryable: true,
+            home_missing: false,
+            waiting: true,
         }),
     }
 }
@@ -57,6 +67,17 @@ pub(crate) fn changed(one: Observed, reason: String) -> AgentFrame {
     })
 }
 
+/// Returns the frame that reports a session which its backend has interrupted, or runs again.
+pub(crate) fn rescheduled(one: &Observed) -> AgentFrame {
+    let mut report = session(one);
+    report.metadata = action::result_of(one)["metadata"].take();
+    if let Some(condition) = first_condition(one) {
+        report.waits_for = Some(condition.to_owned());
+    }
+    report.ready = report.waits_for.is_none();
+    AgentFrame::Status(report)
+}
+
 /// Returns the frame that reports a running session as ready, unless it `waits_for` a condition.
 pub(crate) fn readiness(session_id: SessionName, start_id: StartId, waits_for: Option<String>) -> AgentFrame {
     AgentFrame::Status(SessionReport {
@@ -81,12 +102,15 @@ pub(crate) fn session(one: &Observed) -> SessionReport {
         home_id: Some(one.notes.home),
         token: Some(one.token),
         url: one.url.clone(),
+        waits_for: one.scheduling.waits_for.clone(),
+        replacements: one.scheduling.replacements.clone(),
         ..in_state(one.session.clone(), one.start_id, one.state)
     }
 }
 
 fn in_state(session_id: SessionName, start_id: StartId, state: ObservedState) -> SessionReport {
     let (state, exit) = match state {
+        ObservedState::Starting => (SessionState::Starting, None),
         ObservedState::Running => (SessionState::Running, None),
         ObservedState::Hibernated => (SessionState::Hibernated, None),
         ObservedState::Exited(exit @ Exit::Code(0)) => (SessionState::Terminated, Some(exit)),
@@ -106,5 +130,6 @@ fn in_state(session_id: SessionName, start_id: StartId, state: ObservedState) ->
         last_output: None,
         ready: false,
         waits_for: None,
+        replacements: None,
     }
 }

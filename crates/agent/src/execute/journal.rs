@@ -61,6 +61,11 @@ pub enum Outcome {
         /// Result reported to the control plane.
         result: serde_json::Value,
     },
+    /// The start or wake goes on, and the next run continues to wait for it.
+    Waiting {
+        /// Completes "waiting for".
+        condition: String,
+    },
     /// The action failed.
     Failed {
         /// Reason for users.

@@ -24,7 +24,7 @@ pub fn resolve(intent: &Intent, found: &[Observed]) -> Option<Outcome> {
     };
     match ActionKind::from_name(&intent.action) {
         // The start succeeded, even if the program has exited since.
-        Some(ActionKind::Start) => same.map(done),
+        Some(ActionKind::Start) => same.filter(|one| one.state != ObservedState::Starting).map(done),
         Some(ActionKind::Hibernate) => same
             .filter(|one| one.state == ObservedState::Hibernated)
             .map(done),
@@ -64,6 +64,7 @@ mod tests {
             started_at_ms: None,
             metadata: BTreeMap::new(),
             notes: regent_runtime::StartNotes::default(),
+            scheduling: regent_runtime::Scheduling::default(),
         }
     }
 

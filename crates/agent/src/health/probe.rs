@@ -114,7 +114,8 @@ async fn opened<T>(request: impl Future<Output = Result<T, RuntimeError>>) -> Re
         | RuntimeError::InvalidSpec { .. }
         | RuntimeError::StaleAssignment { .. }
         | RuntimeError::HomeNotFound { .. }
-        | RuntimeError::StartFailed { .. } => ProbeError::Failed(error_chain(&error)),
+        | RuntimeError::StartFailed { .. }
+        | RuntimeError::Waiting { .. } => ProbeError::Failed(error_chain(&error)),
         RuntimeError::NotFound { .. } | RuntimeError::StaleStart { .. } => ProbeError::Gone,
         RuntimeError::StartNotFound { .. }
         | RuntimeError::WrongState { .. }

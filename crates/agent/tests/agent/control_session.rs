@@ -81,6 +81,7 @@ fn observed(session: &str, state: ObservedState) -> Observed {
         started_at_ms: None,
         metadata: BTreeMap::new(),
         notes: regent_runtime::StartNotes::default(),
+        scheduling: regent_runtime::Scheduling::default(),
     }
 }
 

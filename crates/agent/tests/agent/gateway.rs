@@ -366,6 +366,7 @@ impl FakeRuntime {
             started_at_ms: None,
             metadata: BTreeMap::new(),
             notes: regent_runtime::StartNotes::default(),
+            scheduling: regent_runtime::Scheduling::default(),
         };
         self.sessions.lock().unwrap().insert(session, observed);
     }

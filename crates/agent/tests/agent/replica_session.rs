@@ -128,6 +128,7 @@ fn here(session: &str, state: ObservedState) -> Observed {
         started_at_ms: None,
         metadata: BTreeMap::new(),
         notes: regent_runtime::StartNotes::default(),
+        scheduling: regent_runtime::Scheduling::default(),
     }
 }
 

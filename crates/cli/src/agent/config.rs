@@ -297,7 +297,7 @@ pub(crate) struct AgentConfig {
     )]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) docker_pull: Option<PullPolicy>,
-    /// Timeout of an image pull, including retries [default: 150s].
+    /// Give up an image pull that makes no progress or keeps failing for this long [default: 150s].
     #[arg(long, value_name = "DURATION", help_heading = "Docker runtime")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) docker_pull_timeout: Option<HumanDuration>,
@@ -319,7 +319,7 @@ pub(crate) struct AgentConfig {
     #[arg(long, value_name = "NAME", help_heading = "Kubernetes runtime")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) kubernetes_namespace: Option<String>,
-    /// Storage class of home directories [default: of the cluster].
+    /// Storage class of home directories if the template sets none [default: of the cluster].
     #[arg(long, value_name = "NAME", help_heading = "Kubernetes runtime")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) kubernetes_storage_class: Option<String>,
@@ -343,10 +343,19 @@ pub(crate) struct AgentConfig {
     )]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) kubernetes_pod_security: Option<PodSecurity>,
-    /// User ID of containers if the template sets none [default: of the image].
-    #[arg(long, value_name = "UID", help_heading = "Kubernetes runtime")]
+    /// Patch of the pods of all sessions, such as `{spec: {nodeSelector: {pool: sessions}}}`.
+    ///
+    /// The `podTemplate` of a template is applied after it.
+    #[arg(long, value_name = "YAML", help_heading = "Kubernetes runtime")]
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) kubernetes_run_as_user: Option<u32>,
+    pub(crate) kubernetes_pod_template: Option<String>,
+    /// Permission for pod templates, such as `claim=datasets`; repeatable [default: none].
+    ///
+    /// One of `secret=NAME`, `claim=NAME`, `service-account=NAME`, `host-path=PATH`, `volume=TYPE`, `host-namespaces` and
+    /// `privileged`. A final `*` matches any rest.
+    #[arg(long, value_name = "PERMISSION", help_heading = "Kubernetes runtime")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) kubernetes_allow: Vec<String>,
     /// Linux capability that templates may request, or `start-as-root` for those of `security.startAsRoot`; repeatable
     /// [default: none].
     #[arg(
@@ -360,14 +369,6 @@ pub(crate) struct AgentConfig {
     #[arg(long, value_name = "NAME", help_heading = "Kubernetes runtime")]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) kubernetes_allow_runtime: Vec<String>,
-    /// Timeout for a container to start [default: 150s].
-    #[arg(long, value_name = "DURATION", help_heading = "Kubernetes runtime")]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) kubernetes_start_timeout: Option<HumanDuration>,
-    /// When to pull images: `Always`, `IfNotPresent` or `Never` [default: depends on the tag].
-    #[arg(long, value_name = "POLICY", help_heading = "Kubernetes runtime")]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) kubernetes_image_pull_policy: Option<String>,
     /// Set by the global option `--ca-file`.
     #[arg(skip)]
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -394,6 +395,7 @@ impl Settings for AgentConfig {
         "docker-allow-capability",
         "docker-allow-runtime",
         "docker-subnet-pool",
+        "kubernetes-allow",
         "kubernetes-allow-capability",
         "kubernetes-allow-runtime",
     ];

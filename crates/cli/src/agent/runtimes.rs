@@ -252,7 +252,6 @@ pub(crate) mod docker {
 #[cfg(feature = "kubernetes")]
 mod kubernetes {
     use regent_agent_kubernetes::{KubernetesOptions, KubernetesRuntime};
-    use regent_types::duration::HumanDuration;
 
     use super::*;
     use crate::agent::config::PodSecurity;
@@ -262,6 +261,15 @@ mod kubernetes {
         agent: &AgentId,
         data: &Path,
     ) -> anyhow::Result<Arc<dyn Runtime>> {
+        let pod_template = serde_saphyr::from_str(config.kubernetes_pod_template.as_deref().unwrap_or("{}"))
+            .map_err(|error| {
+                UsageError(format!(
+                    "kubernetes-pod-template is not an object in YAML: {error}"
+                ))
+            })?;
+        let permissions: Result<_, String> =
+            config.kubernetes_allow.iter().map(|text| text.parse()).collect();
+        let permissions = permissions.map_err(|error| UsageError(format!("kubernetes-allow: {error}")))?;
         let defaults = KubernetesOptions::new(agent.clone(), data);
         let options = KubernetesOptions {
             kubeconfig: config.kubernetes_kubeconfig.clone(),
@@ -277,13 +285,10 @@ mod kubernetes {
                 .clone()
                 .unwrap_or(defaults.home_path.clone()),
             restricted: config.kubernetes_pod_security != Some(PodSecurity::Baseline),
-            run_as_user: config.kubernetes_run_as_user,
+            pod_template,
+            permissions,
             allowed_capabilities: config.kubernetes_allow_capability.clone(),
             allowed_runtimes: config.kubernetes_allow_runtime.clone(),
-            start_timeout: config
-                .kubernetes_start_timeout
-                .map_or(defaults.start_timeout, HumanDuration::duration),
-            image_pull_policy: config.kubernetes_image_pull_policy.clone(),
             ..defaults
         };
         let runtime = KubernetesRuntime::connect(options).await;

@@ -240,7 +240,8 @@ async fn drain(
     let is_early = || deadline.is_some_and(|deadline| began.elapsed() < deadline.duration());
     if let Some(count @ 1..) = agent.drain.as_ref().map(|drain| drain.unsaved_homes) {
         output::note(&format!(
-            "homes that are not saved and stay on agent {id}: {count}. Saves need --home-store on a node, and a template without `save: false`"
+            "homes that are not saved and stay on agent {id}: {count}. Saves need an agent for processes or Docker, --home-store on \
+             a node, and a template without `save: false`"
         ));
     }
     while wait && agent.drain.as_ref().is_none_or(|drain| !drain.complete) {

@@ -460,6 +460,7 @@ fn capabilities(reported: api::Capabilities) -> record::AgentFields {
         api::TemplateKind::Command => Some(record::TemplateKind::Command),
         api::TemplateKind::Image => Some(record::TemplateKind::Image),
         api::TemplateKind::Regent => Some(record::TemplateKind::Regent),
+        api::TemplateKind::Pod => Some(record::TemplateKind::Pod),
         api::TemplateKind::Unknown => None,
     };
     record::AgentFields {

@@ -107,7 +107,7 @@ pub fn bodies() -> Vec<Vec<u8>> {
         (
             12,
             r#"{"metadata":{"name":"t"},"spec":{"baseImage":"i:1","command":["sleep"],"args":["1"],"ports":[{"containerPort":80}],
-            "env":[{"name":"A","value":"b"}],"volumeMounts":[{"name":"v","mountPath":"/v"}],"nodeSelector":{"a":"b"}}}"#,
+            "env":[{"name":"A","value":"b"}],"volumeMounts":[{"name":"v","mountPath":"/v"}],"podTemplate":{"spec":{}}}}"#,
         ),
         (13, r#"{"to":2}"#),
     ]

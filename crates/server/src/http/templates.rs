@@ -361,7 +361,7 @@ fn check(manifest: &Manifest) -> Result<()> {
         .security
         .runtime
         .as_deref()
-        .is_some_and(|name| !is_runtime_name(name))
+        .is_some_and(|name| !is_object_name(name))
     {
         let message = format!(
             "must be a name such as runsc: up to {MAX_RUNTIME_BYTES} letters, digits, `.`, `_` or `-`"
@@ -404,6 +404,7 @@ fn check(manifest: &Manifest) -> Result<()> {
         check_text(&format!("{field}.value"), &env.value)?;
     }
     super::template_ports::check(spec)?;
+    check_pod(spec)?;
     for (n, mount) in spec.volume_mounts.iter().enumerate() {
         if !mount.mount_path.starts_with('/') {
             return Err(ApiError::field(
@@ -417,6 +418,36 @@ fn check(manifest: &Manifest) -> Result<()> {
         Some(check) => check_health_check(check, !spec.ports.is_empty()),
         None => Ok(()),
     }
+}
+
+/// Checks the outline of the settings for Kubernetes. The agent checks the resulting pod, because it has the permissions.
+fn check_pod(spec: &api::ManifestSpec) -> Result<()> {
+    if spec.base_image.is_empty() && (!spec.pod_template.is_empty() || spec.storage_class.is_some()) {
+        return Err(ApiError::field(
+            "spec.baseImage",
+            "is required with `podTemplate` and `storageClass`",
+        ));
+    }
+    if spec
+        .storage_class
+        .as_deref()
+        .is_some_and(|name| !is_object_name(name))
+    {
+        return Err(ApiError::field(
+            "spec.storageClass",
+            "must be the name of a storage class",
+        ));
+    }
+    for (key, value) in &spec.pod_template {
+        if !matches!(key.as_str(), "metadata" | "spec") || !value.is_object() {
+            return Err(ApiError::field(
+                "spec.podTemplate",
+                "takes only the objects `metadata` and `spec`, as a pod has them",
+            ));
+        }
+        validate::json("spec.podTemplate", value)?;
+    }
+    Ok(())
 }
 
 fn check_health_check(check: &HealthCheck, has_ports: bool) -> Result<()> {
@@ -491,7 +522,7 @@ pub(super) fn check_image(field: &str, image: &str) -> Result<()> {
         .map_err(|error| ApiError::field(field, error.to_string()))
 }
 
-fn is_runtime_name(name: &str) -> bool {
+fn is_object_name(name: &str) -> bool {
     name.len() <= MAX_RUNTIME_BYTES
         && name.starts_with(|c: char| c.is_ascii_alphanumeric())
         && name
@@ -525,6 +556,7 @@ pub(super) fn view(record: &record::Template, shows_secrets: bool) -> Option<api
     let mut manifest: Manifest = serde_json::from_str(&record.manifest.text).ok()?;
     manifest.spec.icon = record.optional.icon.as_deref().unwrap_or_default().into();
     if !shows_secrets {
+        manifest.spec.pod_template.clear();
         for variable in &mut manifest.spec.env {
             variable.value.clear();
         }

@@ -141,6 +141,8 @@ codes! {
         "bring its agent back, or make room on another one";
     SessionNotStopping, "session_not_stopping", "session", Error, RESTART,
         "read the log of its agent";
+    SessionWaiting, "session_waiting", "session", Error, LOAD_PEAK,
+        "remove the cause that the message names; the session continues by itself";
     SessionQueued, "session_queued", "session", Warning, NONE,
         "end other sessions, add an agent, or run `regent session delete {id}`";
     SessionNotReady, "session_not_ready", "session", Warning, NONE,

@@ -22,8 +22,20 @@ pub(super) fn find(state: &State, now: u64) -> Vec<Finding> {
         session.generation == 0 && has_waited(session.created_at)
     }));
 
+    let starting = in_state(state, SessionState::Starting).chain(in_state(state, SessionState::Waking));
+    for session in starting
+        .filter(|session| session.waits_for_platform())
+        .take(MAX_FINDINGS)
+    {
+        found.push(finding(
+            ProblemCode::SessionWaiting,
+            session,
+            &format!("does not run: {}", session.message()),
+        ));
+    }
+
     // No idle timeout ends these.
-    let unready = in_state(state, SessionState::Starting).filter(
+    let unready = in_state(state, SessionState::Starting).filter(|session| !session.waits_for_platform()).filter(
         |session| matches!(session.state, record::SessionState::Running { since, .. } if has_waited(since)),
     );
     for session in unready.take(MAX_FINDINGS) {

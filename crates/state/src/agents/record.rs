@@ -102,6 +102,14 @@ impl Agent {
         self.protocol == 2
     }
 
+    /// Returns true if its sessions are pods, and their homes are claims.
+    pub(crate) fn runs_pods(&self) -> bool {
+        self.optional
+            .runs
+            .as_ref()
+            .is_some_and(|kinds| kinds.contains(&TemplateKind::Pod))
+    }
+
     /// Returns the time offline, in milliseconds, after which its machine counts as lost.
     pub fn host_timeout(&self) -> u64 {
         let reported = self.optional.host_timeout;
@@ -229,6 +237,8 @@ pub enum TemplateKind {
     Image,
     /// By its command `regent`, without an image.
     Regent,
+    /// As a pod of Kubernetes.
+    Pod,
 }
 
 impl Correct for TemplateKind {}

@@ -14,8 +14,8 @@ use super::{delete_if_stray, failure, finish, next_run};
 use crate::faults::{self, Fault};
 use crate::level::FIRST_LEVEL;
 use crate::limits::{
-    ACK_TIMEOUT_MS, ACK_TIMEOUT_V2_MS, MAX_AUTOMATIC_RUNS, MAX_STOP_RUNS, MAX_UNANSWERED, backoff,
-    bounded_json, cut, stop_backoff,
+    ACK_TIMEOUT_MS, ACK_TIMEOUT_V2_MS, MAX_AUTOMATIC_RUNS, MAX_STOP_RUNS, MAX_UNANSWERED, WAIT_INTERVAL_MS,
+    backoff, bounded_json, cut, stop_backoff,
 };
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
@@ -50,6 +50,8 @@ optional_fields! {
         waits_for: String = FIRST_LEVEL,
         /// A start has failed because its home is not on the agent.
         is_home_missing: bool = FIRST_LEVEL,
+        /// A start or wake is still under way. The error completes "waiting for".
+        is_waiting: bool = FIRST_LEVEL,
     }
 }
 
@@ -201,7 +203,20 @@ pub(crate) fn failed(
         hosts::replace_home(txn, &session, &command.agent);
         return Ok(command.into());
     }
+    let may_wait = matches!(command.action, Action::StartSession | Action::WakeSession);
+    if optional.is_waiting == Some(true) && may_wait && effects::is_wanted(txn.state(), &command) {
+        return Ok(continue_waiting(txn, &command, error).into());
+    }
     Ok(fail(txn, &command, error, retryable).into())
+}
+
+/// Schedules the next run of a command that waits, for example for a machine. This is not a retry, so it has no limit. A stop of
+/// the session ends the wait between two runs.
+fn continue_waiting(txn: &mut Txn<'_>, command: &Command, condition: &str) -> Arc<Command> {
+    let not_before = txn.now().after(WAIT_INTERVAL_MS);
+    let command = txn.put(EventKind::CommandStatus, next_run(command, not_before));
+    effects::waiting(txn, &command, condition, not_before);
+    command
 }
 
 /// Handles a command that a reconciler found to be overdue.

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use arcstr::ArcStr;
 use regent_types::frame::Exclusive;
 use regent_types::session::SessionState as StateKind;
 
@@ -166,6 +167,23 @@ pub(crate) fn resending(txn: &mut Txn<'_>, command: &Command, not_before: Deadli
         session
             .state
             .set_deadline(Some(not_before.after(SEND_TIMEOUT_MS)));
+    });
+}
+
+/// Handles a command that waits for a condition, and runs again at `not_before`.
+pub(crate) fn waiting(txn: &mut Txn<'_>, command: &Command, condition: &str, not_before: Deadline) {
+    let Some(session) = waiting_session(txn.state(), command) else {
+        return;
+    };
+    update(txn, &session, |session| {
+        session
+            .state
+            .set_deadline(Some(not_before.after(SEND_TIMEOUT_MS)));
+        session.note = Some(Box::new(Note::Waiting(cut(condition.to_owned()))));
+        // Any other reason is an earlier report of progress, which the note replaces.
+        if !session.restarted {
+            session.reason = ArcStr::new();
+        }
     });
 }
 

@@ -104,6 +104,9 @@ pub(super) fn start_generation(
     if matches!(cause, StartCause::Missing) {
         restart::forget_failures(&mut session);
     }
+    if let Some(history) = &mut session.optional.history {
+        Arc::make_mut(history).optional.replacements = None;
+    }
     if session.options.is_exclusive() {
         exclusive::bind(txn, &mut session, &agent);
     }
@@ -382,6 +385,22 @@ pub(super) fn running(txn: &mut Txn<'_>, mut session: Session, reason: &str, wai
     };
     set_state(txn, &mut session, state, reason);
     session.note = waits_for.map(|condition| Box::new(Note::NotReady(cut(condition.to_owned()))));
+    txn.put(kind, session);
+}
+
+/// Marks a running session as not ready, because its platform waits for a condition before the program runs again.
+pub(super) fn interrupted(txn: &mut Txn<'_>, mut session: Session, condition: &str) {
+    let state = SessionState::Running {
+        since: txn.now(),
+        is_ready: false,
+    };
+    let kind = if state.kind() == session.state.kind() {
+        EventKind::SessionUpdated
+    } else {
+        EventKind::SessionState
+    };
+    session.state = state;
+    session.note = Some(Box::new(Note::Waiting(cut(condition.to_owned()))));
     txn.put(kind, session);
 }
 

@@ -446,6 +446,7 @@ enum Obstacle<'a> {
     },
     NeedsImage,
     NeedsCommand,
+    NeedsKubernetes,
     /// Contains the setting of the template.
     CannotEnforce(&'static str),
     NoWatchdog,
@@ -500,6 +501,7 @@ impl fmt::Display for Obstacle<'_> {
             Self::NoWatchdog => {
                 f.write_str("`exclusive` needs --isolation sandbox, or a Docker engine on the agent's machine")
             }
+            Self::NeedsKubernetes => f.write_str("`podTemplate` and `storageClass` need an agent for Kubernetes"),
             Self::HostLeaseRevoked => f.write_str("its host lease was revoked and has not expired yet"),
             Self::NameHasVolume => f.write_str("it keeps another home under this session name; choose another name"),
             Self::HomeStorage => {
@@ -557,9 +559,12 @@ fn incompatibility(agent: &Agent, needs: Needs) -> Option<Obstacle<'static>> {
     if needs.container_runtime && isolation != Some(Isolation::Container) {
         return Some(Obstacle::CannotEnforce("security.runtime"));
     }
+    if needs.optional.pod.is_some() && !agent.runs_pods() {
+        return Some(Obstacle::NeedsKubernetes);
+    }
     let can_start = |kind: &TemplateKind| match kind {
         TemplateKind::Command => needs.has_command,
-        TemplateKind::Image => needs.has_image,
+        TemplateKind::Image | TemplateKind::Pod => needs.has_image,
         TemplateKind::Regent => needs.is_regent,
     };
     if agent.optional.runs.as_ref()?.iter().any(can_start) {

@@ -102,6 +102,11 @@ impl Session {
         }
     }
 
+    /// Returns true if its platform cannot run the program yet. No deadline ends that.
+    pub fn waits_for_platform(&self) -> bool {
+        matches!(self.note.as_deref(), Some(Note::Waiting(_)))
+    }
+
     /// Returns the resources that count against its owner's quota and its agent's capacity.
     pub fn taken(&self) -> Usage {
         if self.state.is_final() {
@@ -241,6 +246,8 @@ optional_fields! {
     HistoryFields {
         /// Restarts in a row up to the last exit with 0. They lengthen the backoff, but do not count against `maxRestarts`.
         excused_restarts: u32 = FIRST_LEVEL,
+        /// Restarts that the platform has made by itself during the current start. They are part of `restarts`.
+        replacements: u32 = FIRST_LEVEL,
     }
 }
 
@@ -723,6 +730,8 @@ pub enum Note {
     },
     /// The program runs, but is not ready. Contains the condition, which completes "waiting for".
     NotReady(String),
+    /// The platform cannot run the program yet. Contains the condition, such as a machine or an image.
+    Waiting(String),
 }
 
 impl fmt::Display for Note {
@@ -740,7 +749,7 @@ impl fmt::Display for Note {
                 write!(f, "retrying: {action} failed: {error} (next run: {run})")
             }
             Self::StopBlocked { by } => write!(f, "stop is queued behind {by}"),
-            Self::NotReady(condition) => write!(f, "waiting for {condition}"),
+            Self::NotReady(condition) | Self::Waiting(condition) => write!(f, "waiting for {condition}"),
             Self::StopDelayed => f.write_str("the agent has not stopped it yet"),
             Self::CleanupFailed { agent, error } => {
                 write!(f, "cleanup on agent {agent} failed: {error}")

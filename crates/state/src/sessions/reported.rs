@@ -67,6 +67,10 @@ optional_fields! {
         is_ready: bool = FIRST_LEVEL,
         /// Condition that keeps the program from being ready.
         waits_for: String = FIRST_LEVEL,
+        /// Restarts that the platform has made by itself during this start.
+        replacements: u32 = FIRST_LEVEL,
+        /// Cause of the last of them.
+        replacement_reason: String = FIRST_LEVEL,
     }
 }
 
@@ -125,6 +129,7 @@ impl SessionSummary {
             && reason.is_empty()
             && metadata.is_empty()
             && optional.exit.is_none()
+            && optional.replacements.is_none()
             && start.is(self.started, self.generation)
             && url.as_deref() == self.url.as_deref()
     }

@@ -2,7 +2,10 @@
 //!
 //! Reports count only if they come from the agent's leading connection and are about the current start. While a
 //! session waits for a command, only the command's outcome changes its state; a report can add a URL and a reason. A program
-//! that the agent should not have is stopped. A program that has become ready stays so until it starts again.
+//! that the agent should not have is stopped. A program that has become ready stays so until it starts again, or until its
+//! platform interrupts it.
+
+use std::sync::Arc;
 
 use regent_types::{AgentId, Epoch};
 use serde::{Deserialize, Serialize};
@@ -52,6 +55,33 @@ pub(crate) fn apply_report(txn: &mut Txn<'_>, session: &Session, report: &Report
     if !report.start.is_last_of(session) {
         return false;
     }
+    let counted = count_replacements(txn, session, report);
+    let is_changed = apply_state(txn, counted.as_deref().unwrap_or(session), report);
+    is_changed || counted.is_some()
+}
+
+/// Adds the new restarts by the platform to those of a session. Returns the session if there are any.
+fn count_replacements(
+    txn: &mut Txn<'_>,
+    session: &Session,
+    report: &ReportedSession,
+) -> Option<Arc<Session>> {
+    let total = report.optional.replacements?;
+    let mut history = session.history();
+    let new = total.saturating_sub(history.optional.replacements.unwrap_or_default());
+    if new == 0 || !session.state.has_program() {
+        return None;
+    }
+    history.restarts = history.restarts.saturating_add(new);
+    history.optional.replacements = Some(total);
+    let cause = report.optional.replacement_reason.as_deref().unwrap_or_default();
+    Some(lifecycle::update(txn, session, |session| {
+        session.optional.history = Some(Arc::new(history));
+        session.reason = cut(format!("restarted: {cause}")).into();
+    }))
+}
+
+fn apply_state(txn: &mut Txn<'_>, session: &Session, report: &ReportedSession) -> bool {
     let with_details = || session.with_details(report.url.as_deref(), Some(&report.metadata));
     match (report.state, &session.state) {
         // Ended, or decided by a stop command, or about to start.
@@ -96,6 +126,16 @@ pub(crate) fn apply_report(txn: &mut Txn<'_>, session: &Session, report: &Report
             lifecycle::running(txn, with_details(), &session.reason, None);
             true
         }
+        (ReportedState::Starting, SessionState::Running { .. }) if report.optional.waits_for.is_some() => {
+            lifecycle::interrupted(
+                txn,
+                with_details(),
+                report.optional.waits_for.as_deref().unwrap_or_default(),
+            );
+            true
+        }
+        // Each run of a waiting command ends with its condition, so its progress adds nothing.
+        (ReportedState::Starting, _) if session.waits_for_platform() => false,
         (ReportedState::Hibernated, SessionState::Running { .. }) => {
             lifecycle::hibernated(txn, with_details(), "hibernated according to its agent");
             true

@@ -243,6 +243,9 @@ pub(crate) fn restart(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
         history.end_row();
         session.optional.history = Some(Arc::new(history));
     }
+    if session.waits_for_platform() {
+        cancel_wait(txn, &session);
+    }
     claim::take(txn, &mut session, home);
     let cause = StartCause::Restarted(if is_empty {
         "restarted with an empty home"
@@ -252,6 +255,16 @@ pub(crate) fn restart(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
     let session = lifecycle::start_generation(txn, session, agent, op.command.clone(), cause);
     let command = (!session.state.is_restoring()).then(|| op.command.clone());
     Ok(Outcome::SessionAction { session, command })
+}
+
+/// Cancels the start or wake that a session waits for, so that its next start is not queued behind it.
+fn cancel_wait(txn: &mut Txn<'_>, session: &Session) {
+    for action in [Action::StartSession, Action::WakeSession] {
+        if let Some(command) = commands::open_command(txn.state(), session, &action) {
+            let cancelled = commands::cancelled(txn, "the session was restarted");
+            commands::finish(txn, &command, cancelled);
+        }
+    }
 }
 
 /// Rejects a request for a start that would end the session, because its owner has lost access.
@@ -265,7 +278,7 @@ fn require_restartable(txn: &Txn<'_>, session: &Session) -> Result<(), Rejection
     if session.is_deleted() {
         return Err(wrong_state(session, "it was deleted; create a new session"));
     }
-    if session.state.is_settled() {
+    if session.state.is_settled() || session.waits_for_platform() {
         return Ok(());
     }
     if !session.state.is_final() {

@@ -180,6 +180,8 @@ optional_fields! {
     NeedsFields {
         /// Set if it has `network: public`, and does not just get that as the default.
         public_network: bool = FIRST_LEVEL,
+        /// Set if it has a `podTemplate` or a `storageClass`.
+        pod: bool = FIRST_LEVEL,
     }
 }
 
@@ -194,6 +196,7 @@ impl From<&ManifestSpec> for Needs {
             container_runtime: spec.security.runtime.is_some(),
             optional: NeedsFields {
                 public_network: (spec.network == Some(Network::Public)).then_some(true),
+                pod: (!spec.pod_template.is_empty() || spec.storage_class.is_some()).then_some(true),
             },
         }
     }

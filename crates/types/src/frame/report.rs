@@ -67,6 +67,9 @@ pub struct FailedFrame {
     /// `true` if a start has failed because its home is not on the agent.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub home_missing: bool,
+    /// `true` if a start or wake is still under way, and `error` says what it waits for. The command runs again without limit.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub waiting: bool,
 }
 
 /// Payload of `status`, and a session in `hello`.
@@ -112,9 +115,22 @@ pub struct SessionReport {
     /// `true` if the program has become ready since the result of its start or wake.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ready: bool,
-    /// Condition that keeps the program from being ready. It completes "waiting for".
+    /// Condition that keeps the program from being ready. It completes "waiting for". With the state `starting`, a session that
+    /// was running becomes `starting` again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waits_for: Option<String>,
+    /// Restarts by the platform; absent if there were none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replacements: Option<Replacements>,
+}
+
+/// Restarts that the platform has made by itself, as Kubernetes does when it replaces an evicted pod.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replacements {
+    /// Number within one start. It is a total, so that a repeated report counts nothing twice.
+    pub count: u32,
+    /// Cause of the last one, for users.
+    pub reason: String,
 }
 
 /// Payload of `homes`.

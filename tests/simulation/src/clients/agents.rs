@@ -212,6 +212,7 @@ impl TargetState {
                     started_at_ms: None,
                     metadata: BTreeMap::new(),
                     notes: spec.notes(),
+                    scheduling: regent_runtime::Scheduling::default(),
                 };
                 self.sessions.insert(target.session.clone(), observed);
                 ObservedState::Running

@@ -132,7 +132,7 @@ impl Connection {
                 waits_for: result["waitsFor"]
                     .as_str()
                     .map(|text| limits::cut(text.to_owned())),
-                is_home_missing: None,
+                ..OutcomeFields::default()
             },
         };
         self.report(subject, completed);
@@ -149,6 +149,7 @@ impl Connection {
                 retryable,
                 optional: OutcomeFields {
                     is_home_missing: failed.home_missing.then_some(true),
+                    is_waiting: failed.waiting.then_some(true),
                     waits_for: None,
                 },
             },
@@ -188,7 +189,8 @@ impl Connection {
         let is_ready = state
             .session(&status.session_id)
             .is_some_and(|session| session.state.kind() == SessionState::Running);
-        if is_ready && (status.ready || status.waits_for.is_some()) {
+        let is_uninterrupted = status.state == SessionState::Running && status.replacements.is_none();
+        if is_ready && is_uninterrupted && (status.ready || status.waits_for.is_some()) {
             return;
         }
         let subject = ReportSubject::Session(status.session_id.clone());
@@ -406,6 +408,13 @@ pub(crate) fn reported(report: SessionReport) -> ReportedSession {
             last_output: report.last_output.map(Into::into),
             is_ready: report.ready.then_some(true),
             waits_for: report.waits_for.map(limits::cut),
+            replacements: report
+                .replacements
+                .as_ref()
+                .map(|replacements| replacements.count),
+            replacement_reason: report
+                .replacements
+                .map(|replacements| limits::cut(replacements.reason)),
         },
     }
 }

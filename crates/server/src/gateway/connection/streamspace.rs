@@ -183,6 +183,7 @@ impl Connection {
             error,
             retryable,
             home_missing: false,
+            waiting: false,
         };
         self.on_failed(failed, epoch, state);
     }

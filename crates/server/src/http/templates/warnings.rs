@@ -13,7 +13,7 @@ use utoipa::{PartialSchema as _, ToSchema as _};
 use crate::api::error::{ApiError, Result};
 
 /// Keys that restrict a session or supply its secrets, here or in Kubernetes.
-const PROTECTIVE: [&str; 22] = [
+const PROTECTIVE: [&str; 23] = [
     "allowArgs",
     "allowEnv",
     "allowExec",
@@ -27,6 +27,7 @@ const PROTECTIVE: [&str; 22] = [
     "isolation",
     "network",
     "nodeSelector",
+    "podTemplate",
     "readOnly",
     "readOnlyRootFilesystem",
     "runAsUser",
@@ -40,6 +41,17 @@ const PROTECTIVE: [&str; 22] = [
 /// Beginnings of other keys of this kind, such as `allowUsers` and `securityContext`.
 const PROTECTIVE_PREFIXES: [&str; 8] = [
     "allow", "deny", "disable", "network", "runas", "runtime", "save", "security",
+];
+/// Fields of a pod without which a session would run in the wrong place, or lose files.
+const POD_FIELDS: [&str; 8] = [
+    "affinity",
+    "imagePullSecrets",
+    "initContainers",
+    "nodeSelector",
+    "priorityClassName",
+    "serviceAccountName",
+    "tolerations",
+    "volumes",
 ];
 /// Objects in which any key may restrict a session.
 const STRICT_PATHS: [&str; 3] = ["spec.parameters", "spec.security", "spec.volumeMounts"];
@@ -99,6 +111,12 @@ fn check_keys(path: &str, value: &Value, schema: &Value, warnings: &mut Vec<Stri
             check_keys(&field, value, schema, warnings)?;
             continue;
         }
+        if path == "spec" && POD_FIELDS.contains(&key.as_str()) {
+            return Err(ApiError::field(
+                field,
+                "is a field of a pod; move it to spec.podTemplate.spec",
+            ));
+        }
         let hint = match field.as_str() {
             "spec.defaultResources.limits" | "spec.defaultResources.requests" => {
                 check_keys(&field, value, schema, warnings)?;
@@ -116,6 +134,9 @@ fn check_keys(path: &str, value: &Value, schema: &Value, warnings: &mut Vec<Stri
                 "; a session reserves as much as it may use".to_owned()
             }
             "spec.capabilities" => "; Linux capabilities belong in spec.security.capabilities".to_owned(),
+            _ if path.starts_with("spec.defaultResources") && key.contains('/') => {
+                "; request it in spec.podTemplate".to_owned()
+            }
             _ => closest(&key, known.keys().map(String::as_str))
                 .map_or_else(String::new, |known| format!("; did you mean `{known}`?")),
         };
@@ -197,7 +218,7 @@ mod tests {
     #[test]
     fn key_without_effect_gives_a_warning() {
         for (more, expected) in [
-            (r#""nodeSelector":{"any":"key"},"healthCheck":null"#, ""),
+            (r#""podTemplate":{"spec":{"any":"key"}},"healthCheck":null"#, ""),
             (r#""kasmvnc":{"enabled":true}"#, "spec.kasmvnc has no effect"),
             (
                 r#""comand":[]"#,
@@ -217,7 +238,7 @@ mod tests {
             ),
             (
                 r#""defaultResources":{"limits":{"gpu/a":1}}"#,
-                "spec.defaultResources.limits.gpu/a has no effect",
+                "spec.defaultResources.limits.gpu/a has no effect; request it in spec.podTemplate",
             ),
         ] {
             assert_eq!(reviewed(more).unwrap().1, expected);
@@ -248,6 +269,15 @@ mod tests {
         ] {
             assert!(reviewed(more).unwrap_err().contains("may protect"), "{more}");
         }
+    }
+
+    #[test]
+    fn field_of_a_pod_points_to_the_pod_template() {
+        assert!(
+            reviewed(r#""volumes":[]"#)
+                .unwrap_err()
+                .contains("spec.podTemplate.spec")
+        );
     }
 
     #[test]

@@ -39,7 +39,10 @@ impl State {
     /// Returns a home with its saves, or the reason why it has none.
     pub fn require_saved(&self, home: &Home) -> Result<SavedHome, Rejection> {
         self.saved_home(home.id).ok_or_else(|| {
-            let why = if self.stores().next().is_none() {
+            let agent = home.files.agent().and_then(|id| self.agent(id));
+            let why = if agent.is_some_and(|agent| agent.runs_pods()) {
+                "it is a claim in Kubernetes; copy its files with `regent session cp`, or ask an operator for a volume snapshot"
+            } else if self.stores().next().is_none() {
                 "the cluster has no store; an operator can start the nodes with --home-store"
             } else if home.state != HomeState::Persistent || !matches!(home.files, Files::Created(_)) {
                 "run a session in it first"

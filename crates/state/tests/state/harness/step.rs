@@ -1191,6 +1191,8 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                             code => regent_state::record::Exit::Code(code.parse().unwrap()),
                         }),
                         last_output: None,
+                        replacements: step.raw("replacements").map(|count| count.parse().unwrap()),
+                        replacement_reason: step.raw("replacements").map(|_| "evicted".to_owned()),
                         home: None,
                         is_ready: step.flag("ready").then_some(true),
                         waits_for: outcome(step).waits_for,
@@ -1548,6 +1550,7 @@ fn outcome(step: &Step<'_>) -> OutcomeFields {
     OutcomeFields {
         waits_for: step.raw("waits-for").map(|_| step.text("waits-for", "")),
         is_home_missing: step.flag("home-missing").then_some(true),
+        is_waiting: step.flag("waiting").then_some(true),
     }
 }
 

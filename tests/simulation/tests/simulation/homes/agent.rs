@@ -265,6 +265,7 @@ impl Agent {
             url: None,
             started_at_ms: None,
             metadata: BTreeMap::new(),
+            scheduling: regent_runtime::Scheduling::default(),
         };
         Ok(Ok(result_of(
             self.sessions.entry(spec.session.clone()).or_insert(one),
