@@ -19,7 +19,7 @@ use regent_runtime::fence::{Fence, FenceError};
 use regent_runtime::{RuntimeError, RuntimeEvent};
 use regent_types::cidr::Cidr;
 use regent_types::image::ImageReference;
-use regent_types::{ClusterId, FencingToken};
+use regent_types::{ClusterId, FencingToken, SessionName};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
@@ -28,6 +28,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::exit_tracker::ExitTracker;
 use crate::names::Scope;
 use crate::options::DockerOptions;
+use crate::pulls::Pull;
 
 /// Timeout of one call to the engine. Calls that stop a container add its grace period.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -62,6 +63,8 @@ pub(crate) struct Backend {
     pub(crate) default_limits: tokio::sync::OnceCell<[Option<i64>; 3]>,
     /// The agent is exiting. Each creation of a container holds this for reading.
     pub(crate) is_closed: Arc<tokio::sync::RwLock<bool>>,
+    /// Pulls for which no start is waiting at the moment.
+    pub(crate) pulls: Mutex<HashMap<SessionName, Pull>>,
     /// Relays by container id.
     pub(crate) relays: Mutex<HashMap<String, RelaySlot>>,
     /// Locks by container id. A freeze holds one for writing.
@@ -90,6 +93,7 @@ impl Backend {
             failed_probe: Mutex::default(),
             is_closed: Arc::default(),
             freezes: Mutex::default(),
+            pulls: Mutex::default(),
             relays: Mutex::default(),
             network_reservations: tokio::sync::Mutex::default(),
         }

@@ -14,7 +14,7 @@ use futures::StreamExt as _;
 use regent_client::backoff::FullJitter;
 use regent_types::image::ImageReference;
 use serde::Deserialize;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::backend::CALL_TIMEOUT;
 use crate::error::{is_missing, message, status};
@@ -66,20 +66,27 @@ pub(crate) async fn ensure(
         None => None,
     };
     progress(format!("pulling {image}"), None);
-    let deadline = Instant::now() + options.pull_timeout;
-    // A registry may take long to send the first byte. The deadline limits the whole pull instead.
+    let mut retry_deadline = None;
+    // A registry may take long to send the first byte.
     let docker = docker.clone().with_timeout(options.pull_timeout + CALL_TIMEOUT);
     let mut backoff = FullJitter::new(INITIAL_BACKOFF, MAX_BACKOFF);
     loop {
-        let attempt = pull(&docker, image, credentials.clone(), &progress);
-        let error = match tokio::time::timeout_at(deadline, attempt).await {
-            Ok(Ok(())) => return Ok(()),
-            Ok(Err(error)) => error,
-            Err(_) => {
+        let error = match pull(
+            &docker,
+            image,
+            credentials.clone(),
+            options.pull_timeout,
+            &progress,
+        )
+        .await
+        {
+            Ok(()) => return Ok(()),
+            Err(Error::RequestTimeoutError) => {
                 let seconds = options.pull_timeout.as_secs();
-                let reason = format!("image {image} was not pulled within {seconds} s");
+                let reason = format!("the pull of image {image} made no progress within {seconds} s");
                 return use_existing_or(exists, image, ImageError::Temporary(reason));
             }
+            Err(error) => error,
         };
         let reason = message(&error);
         tracing::warn!(%image, error = reason, "failed to pull image");
@@ -88,6 +95,7 @@ pub(crate) async fn ensure(
             return use_existing_or(exists, image, ImageError::Permanent(failure));
         }
         let delay = backoff.next_delay();
+        let deadline = *retry_deadline.get_or_insert(Instant::now() + options.pull_timeout);
         if Instant::now() + delay >= deadline {
             return use_existing_or(exists, image, ImageError::Temporary(failure));
         }
@@ -118,10 +126,12 @@ pub(crate) async fn exists(docker: &Docker, image: &ImageReference) -> Result<bo
     }
 }
 
+/// Pulls an image once. The engine reports each step, so `silence_timeout` without a report means that the pull is stuck.
 async fn pull(
     docker: &Docker,
     image: &ImageReference,
     credentials: Option<DockerCredentials>,
+    silence_timeout: Duration,
     progress: &impl Fn(String, Option<u32>),
 ) -> Result<(), Error> {
     let mut options = CreateImageOptionsBuilder::new().from_image(image.as_str());
@@ -133,7 +143,10 @@ async fn pull(
     // Downloaded and total bytes by layer.
     let mut layers: BTreeMap<String, (u64, u64)> = BTreeMap::new();
     let mut reported = None;
-    while let Some(line) = lines.next().await {
+    while let Some(line) = timeout(silence_timeout, lines.next())
+        .await
+        .map_err(|_| Error::RequestTimeoutError)?
+    {
         let line = line?;
         let (Some(layer), Some(detail)) = (line.id, line.progress_detail) else {
             continue;

@@ -65,6 +65,7 @@ mod options;
 mod ports;
 mod probe;
 mod pruned;
+mod pulls;
 mod readiness;
 mod regent_image;
 pub mod relay;

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
+use regent_runtime::WaitTimes;
 use regent_types::AgentId;
 
 /// When images are pulled before a start.
@@ -42,8 +43,10 @@ pub struct DockerOptions {
     pub allowed_runtimes: Vec<String>,
     /// When images are pulled.
     pub pull: PullPolicy,
-    /// Timeout of an image pull, including retries.
+    /// Time for which a pull may make no progress, or keep failing.
     pub pull_timeout: Duration,
+    /// Times for which one call waits for a slow start.
+    pub wait: WaitTimes,
     /// Registry credentials in the format of `docker login`.
     pub registry_config: Option<PathBuf>,
     /// The `regent` executable. It is the relay in every container, and the program of templates with the command `regent`.
@@ -74,8 +77,7 @@ impl DockerOptions {
             allowed_capabilities: Vec::new(),
             allowed_runtimes: Vec::new(),
             pull: PullPolicy::Missing,
-            // Shorter than the control plane's start timeout of three minutes, so that the user sees the registry's
-            // error and not a timeout.
+            wait: WaitTimes::default(),
             pull_timeout: Duration::from_secs(150),
             registry_config: None,
             regent_executable: regent_executable.into(),

@@ -7,10 +7,7 @@
 use std::time::Duration;
 
 use bollard::query_parameters::{CreateContainerOptionsBuilder, InspectImageOptions};
-use regent_runtime::{
-    FULL_GRACE, HibernateMode, Observed, RuntimeError, RuntimeEvent, SessionRef, StartSpec,
-};
-use regent_types::image::ImageReference;
+use regent_runtime::{FULL_GRACE, HibernateMode, Observed, RuntimeError, SessionRef, StartSpec};
 use regent_types::problem::quoted;
 use regent_types::template::Network;
 use tokio::time::Instant;
@@ -20,7 +17,6 @@ use crate::containers::ContainerPhase;
 use crate::error::{engine_error, is_conflict, is_missing, message, status};
 use crate::exclusive::add_watchdog;
 use crate::gate;
-use crate::images::{self, ImageError};
 use crate::names::{self, ContainerIdentity, REGENT_PATH, Scope, VolumePurpose};
 use crate::spec::{self, ContainerPlan};
 use crate::stop::reject_stale_start;
@@ -214,26 +210,6 @@ impl Backend {
             }
             Err(error) => Err(start_failed(spec, message(&error))),
         }
-    }
-
-    async fn pull_image(&self, spec: &StartSpec, image: &ImageReference) -> Result<(), RuntimeError> {
-        let report_progress = |message: String, percent| {
-            // An error means that there is no subscriber.
-            let _ = self.events.send(RuntimeEvent::Progress {
-                session: spec.session.clone(),
-                message,
-                percent,
-            });
-        };
-        images::ensure(&self.docker, &self.options, image, report_progress)
-            .await
-            .map_err(|error| match error {
-                ImageError::Permanent(reason) => RuntimeError::InvalidSpec {
-                    session: spec.session.clone(),
-                    reason,
-                },
-                ImageError::Temporary(reason) => start_failed(spec, reason),
-            })
     }
 
     /// Starts a created container and waits until it is ready.

@@ -49,6 +49,7 @@ impl Backend {
     }
 
     pub(crate) async fn stop(&self, session: &SessionRef, grace: Duration) -> Result<(), RuntimeError> {
+        self.cancel_pull(session);
         let stopped = self.stop_and_remove(session, grace).await;
         if stopped.is_err() {
             self.report_missed_exit(&session.session).await;

@@ -46,6 +46,8 @@ impl<'a> TestAgent<'a> {
     pub(crate) fn options(&self) -> DockerOptions {
         DockerOptions {
             host: self.engine.host.clone(),
+            // Most tests call `start` only once.
+            wait: regent_runtime::WaitTimes::always(std::time::Duration::from_mins(5)),
             ..DockerOptions::new(self.id.clone(), self.data.path(), regent_harness::regent())
         }
     }

@@ -191,3 +191,38 @@ async fn prune_during_a_pull_only_costs_a_retry() {
     assert!(error.is_retryable(), "{error:?}");
     runtime.start(&spec).await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn pull_with_progress_outlasts_its_calls_and_the_timeout() {
+    let engine = &Engine::start();
+    let registry = Registry::start(None).await;
+    let agent = TestAgent::new(engine, "large");
+    let options = DockerOptions {
+        pull_timeout: Duration::from_secs(8),
+        wait: regent_runtime::WaitTimes::always(Duration::from_secs(1)),
+        ..agent.options()
+    };
+    let runtime = agent.open_with(options).await;
+    let spec = StartSpec {
+        image: Some(registry.image()),
+        ..spec(&agent.id, "large-1", SLEEP)
+    };
+
+    registry.state.slow.store(true, Ordering::SeqCst);
+    for _ in 0..10 {
+        let error = runtime.start(&spec).await.unwrap_err();
+        assert!(
+            matches!(&error, RuntimeError::Waiting { condition } if condition.contains(&registry.image())),
+            "{error}"
+        );
+    }
+    let requests = registry.state.manifests.load(Ordering::SeqCst);
+    registry.state.slow.store(false, Ordering::SeqCst);
+    regent_harness::eventually("the start", async || runtime.start(&spec).await.ok()).await;
+    assert_eq!(
+        registry.state.manifests.load(Ordering::SeqCst),
+        requests,
+        "the pull began again"
+    );
+}

@@ -2,14 +2,17 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use axum::Router;
+use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use futures::{StreamExt as _, stream};
 use sha2::{Digest as _, Sha256};
 
 /// A registry with one image, `app:1`, that contains a shell.
@@ -28,6 +31,8 @@ pub(crate) struct RegistryState {
     pub(crate) failures: AtomicUsize,
     /// Whether manifest requests get no response.
     pub(crate) silent: AtomicBool,
+    /// Whether the layer arrives in small parts, at 100 KiB per second.
+    pub(crate) slow: AtomicBool,
     /// Number of manifest requests received.
     pub(crate) manifests: AtomicUsize,
 }
@@ -59,6 +64,7 @@ impl Registry {
             authorization: password.map(|password| format!("Basic {}", STANDARD.encode(password))),
             failures: AtomicUsize::new(0),
             silent: AtomicBool::new(false),
+            slow: AtomicBool::new(false),
             manifests: AtomicUsize::new(0),
         });
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -146,7 +152,20 @@ async fn get_manifest(
 
 async fn get_blob(State(state): State<Arc<RegistryState>>, Path(name): Path<String>) -> Response {
     match name {
-        name if name == digest(&state.layer) => state.layer.clone().into_response(),
+        name if name == digest(&state.layer) => {
+            let parts: Vec<_> = state
+                .layer
+                .chunks(1024)
+                .map(|part| (part.to_vec(), state.clone()))
+                .collect();
+            let paced = stream::iter(parts).then(async |(part, state)| {
+                if state.slow.load(Ordering::SeqCst) {
+                    tokio::time::sleep(Duration::from_millis(10)).await;
+                }
+                Ok::<_, std::io::Error>(part)
+            });
+            Body::from_stream(paced).into_response()
+        }
         name if name == digest(&state.config) => state.config.clone().into_response(),
         _ => StatusCode::NOT_FOUND.into_response(),
     }
