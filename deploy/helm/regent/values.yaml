@@ -12,15 +12,11 @@ image:
 jobImage: quay.io/curl/curl:8.11.1
 
 nodes:
-  # Number of nodes at the first start: 1, 3 or 5. It cannot change later; use `joined` and `removed`.
+  # Number of nodes at the first start: 1, 3 or 5. It cannot change later; use `ids`.
   replicas: 3
-  # Ids of nodes that join later, such as [4]. Each needs a Secret NAME-ID-join with a join token.
-  joined: []
-  # Ids of first nodes that no longer get a pod, such as [3].
-  removed: []
-  # With OnDelete, you restart joined nodes after an upgrade. Otherwise they restart together with another node, which
-  # can interrupt the quorum.
-  joinedUpdateStrategy: OnDelete
+  # Id of the node in each pod. With [1, 4, 3], node 4 replaces node 2, and a longer list adds pods. A new id needs a join token
+  # in the Secret NAME-join [default: 1 to `replicas`]
+  ids: []
   # `required` never puts two nodes on one machine. Use `preferred` to try Regent on fewer machines.
   antiAffinity: required
   # Claim of each node. Kubernetes refuses later changes of these values.
@@ -42,7 +38,7 @@ nodes:
   env: []
   volumes: []
   volumeMounts: []
-  # Labels of the StatefulSets, and of their pods.
+  # Labels of the StatefulSet, and of its pods.
   labels: {}
   podLabels: {}
   podAnnotations: {}
@@ -89,12 +85,19 @@ sessions:
   keepNamespace: true
   # `restricted`, or `baseline` to allow root inside containers.
   podSecurity: restricted
+  # Patch of the pods of all sessions, such as {spec: {nodeSelector: {pool: sessions}}}.
+  podTemplate: {}
+  # Permissions for this patch and those of templates, such as [claim=datasets, secret=registry, service-account=analyst].
+  allow: []
+  # Largest claim that the namespace accepts, and so the largest disk limit of a session. `null` disables it.
+  maxClaimSize: 100Gi
   # Opens sessions in browsers at https://SESSION.DOMAIN, such as apps.example.org. Needs a wildcard DNS record.
   domain: ""
   # Limits of all sessions together, as under `hard` in a ResourceQuota. `null` disables it.
   resourceQuota:
     pods: 500
     persistentvolumeclaims: 1000
+    requests.storage: 10Ti
     services.loadbalancers: 0
     services.nodeports: 0
   # Limits of each session's container, as in a LimitRange. `null` disables it.
@@ -116,8 +119,8 @@ certificates:
 existingSecrets:
   # Keys: cluster.secret, admin.token, ca.pem
   cluster: ""
-  # One for each node id, such as {1: node-1, 2: node-2, 3: node-3}. Keys: tls.crt, tls.key
-  nodes: {}
+  # One for each pod, such as [regent-0, regent-1, regent-2]. Keys: tls.crt, tls.key
+  nodes: []
   # Replaces the Job that requests the agent's token. Keys: token, ca.pem
   agent: ""
 

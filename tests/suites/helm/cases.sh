@@ -3,6 +3,7 @@
 #
 #   tests/support/kubernetes/cluster.sh run -- tests/suites/helm/cases.sh DIR [CASE...]
 #
+# A CASE is a function below, or the path of a program that uses the release.
 # DIR contains the result of tests/suites/helm/images.sh. Needs helm, coredns and REGENT_TEST_BINARY.
 # shellcheck disable=SC2329 # Cases are called by their names.
 set -euo pipefail
@@ -22,7 +23,7 @@ main() {
   [ $# != 0 ] || set -- records_contain_no_secret upgrade_keeps_writes_and_secrets lost_pod_keeps_writes \
     sessions_are_confined number_of_nodes_cannot_change revision_renews_certificates backups_reach_another_volume \
     second_release_uses_existing_secrets plain_manifests_keep_their_secrets reinstall_keeps_the_cluster \
-    new_agent_id_gets_a_token new_node_replaces_a_lost_claim uninstall_keeps_only_data
+    new_agent_id_gets_a_token each_node_is_replaced_alone uninstall_keeps_only_data
   prepare
   local case
   for case in install_leads_to_a_session "$@"; do
@@ -58,7 +59,7 @@ install_leads_to_a_session() {
 
 records_contain_no_secret() {
   secret sh.helm.release.v1.demo.v1 release | base64 -d | gunzip > record.json
-  secrets | cut -d ' ' -f 2 | jq -r 'del(.revision)[]' > encoded
+  secrets | cut -d ' ' -f 2 | jq -r 'del(.revision, .node)[]' > encoded
   equal "$(grep -cF -f encoded -e 'PRIVATE KEY' -e "$REGENT_TOKEN" record.json)" 0
 }
 
@@ -90,6 +91,8 @@ kill_leader() {
 sessions_are_confined() {
   equal "$(kubectl --namespace "$sessions" get pods -o jsonpath='{..spec.containers[*].resources.limits.ephemeral-storage}')" 10Gi
   refuses 'exceeded quota' kubectl --namespace "$sessions" create service nodeport open --tcp 80
+  refuses 'maximum storage usage per PersistentVolumeClaim is 100Gi' regent session create shell --disk 1Ti --wait
+  equal "$(kubectl --namespace "$sessions" get pods -o jsonpath='{..spec.imagePullSecrets[*].name}')" registry
   # The test cluster enforces no network policies. The default one of the API excludes pods by this label.
   equal "$(uids --all-namespaces pods -l regent.dev/session)" "$session_pod"
 }
@@ -123,7 +126,7 @@ second_release_uses_existing_secrets() {
   kubectl create secret generic own-cluster --from-file=own/{cluster.secret,admin.token,ca/ca.pem}
   kubectl create secret tls own-node --cert=own/node-1/node.pem --key=own/node-1/node.key
   chart install other --set nodes.replicas=1,agent.replicas=1,ingress.enabled=false \
-    --set existingSecrets.cluster=own-cluster,existingSecrets.nodes.1=own-node
+    --set 'existingSecrets.cluster=own-cluster,existingSecrets.nodes={own-node}'
   equal "$(secrets | grep -o '^other[^ ]*')" other-regent-agent-token
   (
     connect other-regent own-cluster
@@ -199,14 +202,35 @@ new_agent_id_gets_a_token() {
   session_survived
 }
 
-new_node_replaces_a_lost_claim() {
-  eventually regent cluster add | kubectl create secret generic "$name-4-join" --from-file=join=/dev/stdin
-  chart upgrade demo --set 'nodes.joined={4},nodes.removed={3}'
-  kubectl delete pvc "data-$name-2"
-  eventually voters_are '[1,2,3,4]'
-  eventually remove_node_3
-  no_write_is_lost
+each_node_is_replaced_alone() {
+  under_load replace_node 1 2 4 1,4,3
+  under_load replace_node 0 1 5 5,4,3
+  under_load replace_node 2 3 6 5,4,6
+  eventually budget_allows_an_eviction
+  refuses 'keep that id' chart upgrade demo --set 'nodes.ids={5,6}'
+  refuses 'keep that id' chart upgrade demo --set 'nodes.ids={1,2,3}'
+  # The new nodes restart without their tokens, one after the other.
+  kubectl delete secret "$name-join"
+  under_load chart upgrade demo --set nodes.podLabels.team=other
   session_survived
+}
+
+# replace_node ORDINAL OLD-ID NEW-ID ALL-IDS: destroys the claim of a node, and follows the guide.
+replace_node() {
+  local pod=$name-$1 before
+  local others=(pods -l "app.kubernetes.io/name=$name,apps.kubernetes.io/pod-index!=$1")
+  before=$(uids "${others[@]}")
+  kubectl delete "pvc/data-$pod" "pod/$pod"
+  eventually kubectl logs "$pod" > /dev/null
+
+  eventually remove_node "$2"
+  helm upgrade demo "$root/deploy/helm/regent" --reuse-values --set "nodes.ids={$4}" > /dev/null
+  kubectl delete "pvc/data-$pod" "pod/$pod"
+  kubectl delete secret "$name-join" --ignore-not-found
+  eventually regent cluster add | kubectl create secret generic "$name-join" "--from-file=join-$3=/dev/stdin"
+  eventually voters_are "$(jq -c sort <<< "[$4]")"
+  eventually is_ready "$pod"
+  equal "$(uids "${others[@]}")" "$before"
 }
 
 uninstall_keeps_only_data() {
@@ -214,7 +238,6 @@ uninstall_keeps_only_data() {
   equal "$(uids --namespace "$sessions" pods)" "$session_pod"
   # The commands of the manual that delete everything.
   kubectl delete pvc,secret,configmap -l "app.kubernetes.io/name=$name"
-  kubectl delete secret "$name-4-join" --ignore-not-found
   kubectl delete namespace "$sessions" --timeout "${patience}s"
   eventually is_left 'configmap/kube-root-ca.crt serviceaccount/default'
 }
@@ -328,7 +351,12 @@ session_survived() {
 }
 
 # An attempt that fails may still have removed the node, so only the result counts.
-remove_node_3() { regent cluster remove 3 > /dev/null || true; voters_are '[1,2,4]'; }
+remove_node() {
+  regent cluster remove "$1" > /dev/null || true
+  equal "$(regent cluster status -o json | jq ".members | any(.id == $1)")" false
+}
+
+budget_allows_an_eviction() { equal "$(kubectl get pdb "$name" -o jsonpath='{.status.disruptionsAllowed}')" 1; }
 agent_is_online() { regent agent get "$1" -o json | jq -e '.replicas | any(.leader)' > /dev/null; }
 voters_are() { equal "$(regent cluster status -o json | jq -c '[.members[] | select(.voter).id] | sort')" "$1"; }
 is_ready() { equal "$(kubectl get pod "$1" -o jsonpath='{.status.containerStatuses[0].ready}')" true; }

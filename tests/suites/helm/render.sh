@@ -41,16 +41,18 @@ diff -u <(sed '1,/^$/d' ../kubernetes/agent.yaml) <(own --show-only templates/ag
 # GitOps tools render the chart again and again, and Helm stores the result. So it must be constant and without secrets.
 diff <(render) <(render)
 render | holds '.[] | select(.kind == "Secret") | (.data // .stringData) == null' \
-  '.[].rules[]? | select(.resources == ["secrets"]) | has("resourceNames")'
+  '.[].rules[]? | select(.resources == ["secrets"] and .verbs != ["create"]) | has("resourceNames")'
 # Regression: only Helm was told to keep the namespace with the homes.
 render | holds '.["Namespace/regent-sessions"].metadata.annotations |
   .["argocd.argoproj.io/sync-options"] == "Prune=false,Delete=false", .["kustomize.toolkit.fluxcd.io/prune"] == "disabled"'
 
-own --set 'nodes.removed={1}' | grep -F 'ordinals: {start: 1}' > /dev/null
-refuses 'leaves a gap' own --set 'nodes.removed={2}'
-refuses 'not one of the first nodes' own --set 'nodes.removed={4}'
-refuses 'never reused' own --set 'nodes.joined={3}'
-refuses 'existingSecrets.nodes.5 is missing' own --set nodes.replicas=5
+# The replacement of a node must restart no other pod.
+workloads() { objects | jq '.["StatefulSet/regent", "Deployment/regent-agent"]'; }
+diff <(render | workloads) <(render --set 'nodes.ids={1,4,3}' | workloads)
+render --set 'nodes.ids={1,2,3,4,5}' | holds 'nodes | .spec.replicas == 5'
+refuses 'would stop most nodes' own --set 'nodes.ids={4}'
+refuses 'keep the order' own --set 'nodes.ids={1,3,4}'
+refuses 'certificate of node 4' own --set nodes.replicas=5
 refuses 'could read the Secrets' own --set sessions.namespace=regent
 refuses 'ingress.host is missing' own --set ingress.enabled=true,ingress.caSecret=ca
 refuses 'ingress.caSecret is missing' own --set ingress.enabled=true,ingress.host=regent.example.org
@@ -62,18 +64,18 @@ release=1st refuses 'starts with a letter' own
 ingress=(--set 'ingress.enabled=true,ingress.host=regent.example.org,ingress.caSecret=ca')
 for text in 2026 true; do
   strings=()
-  for key in existingSecrets.{cluster,nodes.1,nodes.4} nodes.{envSecret,priorityClassName,storage.className} agent.id \
+  for key in existingSecrets.{cluster,'nodes['{0..2}']'} nodes.{envSecret,priorityClassName,storage.className} agent.id \
     ingress.{className,tlsSecret,caSecret} sessions.namespace 'image.pullSecrets[0]'; do
     strings+=(--set-string "$key=$text")
   done
   for secret in "$text" ''; do
     own "${ingress[@]}" "${strings[@]}" --set-string "existingSecrets.agent=$secret" \
-      --set 'nodes.joined={4},ingress.trustedProxies={fd00::}' |
+      --set 'ingress.trustedProxies={fd00::}' |
       holds '.. | objects | (to_entries[] | select(.key | test("[nN]ame(space)?$")).value), .args[]? | type == "string"'
   done
 done
 # A host name cannot end in a number.
-render --namespace 2026 --set 'nodes.joined={4}' | holds '.[] | containers | .args[] | test("[.]2026[,:]") | not'
+render --namespace 2026 | holds '.[] | containers | .args[] | test("[.]2026[,:]") | not'
 
 # Regression: these values rendered, and then the nodes exited or their API was unreachable.
 for domain in example.org regent regent.svc; do
@@ -91,17 +93,16 @@ refuses trustedProxies own "${ingress[@]}" --set 'ingress.trustedProxies={proxy.
 own --set existingSecrets.agent=,agent.id=second |
   holds 'agent | pod | .volumes[0].projected.sources[0].secret.items[0].key == "second.token"'
 
-# Settings of pods reach first nodes, joined nodes and the agent, and add to those of the chart.
-joined='.["StatefulSet/regent-4"]'
-render --values "$here/company.yaml" --set 'nodes.joined={4}' | holds \
+# Settings of pods reach the nodes and the agent, and add to those of the chart.
+render --values "$here/company.yaml" | holds \
   '.[] | select(pod) | .metadata.labels["cost-centre"] == "2026", .spec.template.metadata.labels.team == "platform"' \
   '.[] | pod | values | .affinity | has("nodeAffinity")' \
-  "nodes, $joined, agent"' |
+  'nodes, agent |
     (containers | [.env[].name] == ["POD_NAME", "REGENT_LOG"], .volumeMounts[2].mountPath == "/extra"),
     (pod | .volumes[-1].name == "extra"),
     (pod | .topologySpreadConstraints[] | [.topologyKey, .labelSelector.matchLabels[]])
       == ["zone", .metadata.labels["app.kubernetes.io/name"]]' \
-  "nodes, $joined"' | pod | [.affinity.podAntiAffinity[][].topologyKey] == ["rack", "kubernetes.io/hostname"]'
+  'nodes | pod | [.affinity.podAntiAffinity[][].topologyKey] == ["rack", "kubernetes.io/hostname"]'
 refuses 'the chart sets this label' own --set 'nodes.podLabels.app\.kubernetes\.io/name=other'
 
 render | holds '.[] | containers | .resources.limits | has("memory") and has("ephemeral-storage")' \

@@ -14,7 +14,10 @@ nodes:
 agent:
   replicas: 2
   extraArgs: [--kubernetes-home-size=1Gi, --lease-ttl=15s]
-sessions: {domain: apps.example.org}
+sessions:
+  domain: apps.example.org
+  podTemplate: {spec: {imagePullSecrets: [{name: registry}]}}
+  allow: [secret=registry]
 ingress: {enabled: true, host: regent.example.org, trustedProxies: [192.0.2.0/24]}
 networkPolicy:
   apiFrom: [{ipBlock: {cidr: 198.18.0.0/15}}]

@@ -21,6 +21,8 @@ load() {
       fail "the Secret $secret belongs to a cluster, but $NAME-cluster is missing: restore it"
     fi
     [ "$(cat "/secrets/$secret/revision" 2> /dev/null || echo 0)" -ge "$REVISION" ] || echo "$secret" >> due
+    # A certificate names its node, and a new node can take over the pod.
+    grep -qsx "${node%=*}" "/secrets/$secret/node" || echo "$secret" >> due
   done
 
   if [ -e "$cluster/ca.pem" ]; then
@@ -51,7 +53,8 @@ store() {
   write "$NAME-ingress-ca" Opaque force=true ca.crt=new/ca/ca.pem
   for node in $NODES; do
     files=new/node-${node%=*}
-    write "${node#*=}" kubernetes.io/tls force=true "tls.crt=$files/node.pem" "tls.key=$files/node.key" revision=revision
+    echo "${node%=*}" > node
+    write "${node#*=}" kubernetes.io/tls force=true "tls.crt=$files/node.pem" "tls.key=$files/node.key" revision=revision node=node
   done
 }
 

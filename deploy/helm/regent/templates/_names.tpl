@@ -14,28 +14,20 @@
 {{ .Values.existingSecrets.cluster | default (printf "%s-cluster" (include "regent.name" .)) }}
 {{- end }}
 
-{{/*
-JSON list of all nodes, each with `id`, `pod`, `secret`, `joined` and `removed`. The first nodes stay in the list after
-their removal, so that the pods of the others do not change.
-*/}}
+{{/* JSON list of all nodes in the order of their pods, each with `id`, `pod` and `secret`. */}}
 {{- define "regent.nodes" -}}
-{{- $name := include "regent.name" . -}}
+{{- $own := .Values.existingSecrets -}}
 {{- $nodes := list -}}
-{{- range $ordinal := until (int .Values.nodes.replicas) -}}
-  {{- $id := add1 $ordinal | toString -}}
-  {{- $pod := printf "%s-%d" $name $ordinal -}}
-  {{- $removed := has $id (toStrings $.Values.nodes.removed) -}}
-  {{- $nodes = append $nodes (dict "id" $id "pod" $pod "secret" $pod "joined" false "removed" $removed) -}}
-{{- end -}}
-{{- range $id := toStrings .Values.nodes.joined -}}
-  {{- $set := printf "%s-%s" $name $id -}}
-  {{- $nodes = append $nodes (dict "id" $id "pod" (printf "%s-0" $set) "secret" $set "joined" true "removed" false) -}}
-{{- end -}}
-{{- if .Values.existingSecrets.cluster -}}
-  {{- range $nodes -}}
-    {{- $error := printf "existingSecrets.nodes.%s is missing: name the Secret with the certificate of node %s" .id .id -}}
-    {{- $_ := set . "secret" (get $.Values.existingSecrets.nodes .id | required $error) -}}
+{{- range $ordinal, $id := .Values.nodes.ids | default (untilStep 1 (add1 .Values.nodes.replicas | int) 1) -}}
+  {{- $pod := printf "%s-%d" (include "regent.name" $) $ordinal -}}
+  {{- $secret := $pod -}}
+  {{- if $own.cluster -}}
+    {{- if ge $ordinal (len $own.nodes) -}}
+      {{- fail (printf "existingSecrets.nodes is too short: add the Secret with the certificate of node %v" $id) -}}
+    {{- end -}}
+    {{- $secret = index $own.nodes $ordinal -}}
   {{- end -}}
+  {{- $nodes = append $nodes (dict "id" (int $id | toString) "pod" $pod "secret" $secret) -}}
 {{- end -}}
 {{ toJson $nodes }}
 {{- end }}
@@ -52,15 +44,4 @@ their removal, so that the pods of the others do not change.
   {{- if regexMatch "[^0-9]" $root.Release.Namespace }}{{ $hosts = append $hosts $long }}{{ end -}}
 {{- end -}}
 {{ concat $hosts $root.Values.certificates.extraNames $root.Values.certificates.extraAddresses | join "," }}
-{{- end }}
-
-{{/* Value of `--members`. */}}
-{{- define "regent.members" -}}
-{{- $members := list -}}
-{{- range include "regent.nodes" . | fromJsonArray -}}
-  {{- if not .joined -}}
-    {{- $members = append $members (printf "%s=%s.%s:7000" .id .pod (include "regent.name" $)) -}}
-  {{- end -}}
-{{- end -}}
-{{ join "," $members }}
 {{- end }}

@@ -1,21 +1,13 @@
-{{/* Pod template and claim of a StatefulSet. Takes the root and a joined node, or `false` for the first nodes. */}}
+{{/* Pod template and claim of the nodes. */}}
 {{- define "regent.node" -}}
-{{- $joined := last . -}}
-{{- $ := first . -}}
 {{- $name := include "regent.name" $ -}}
 {{- $values := $.Values.nodes -}}
 selector:
   matchLabels:
     app.kubernetes.io/name: {{ $name }}
-    {{- with $joined }}
-    regent.dev/node: {{ quote .id }}
-    {{- end }}
 template:
   metadata:
     labels: {{- include "regent.labels" (list $name $values.podLabels) | nindent 6 }}
-      {{- with $joined }}
-      regent.dev/node: {{ quote .id }}
-      {{- end }}
     {{- with $values.podAnnotations }}
     annotations: {{- toYaml . | nindent 6 }}
     {{- end }}
@@ -37,26 +29,14 @@ template:
     containers:
       - name: node
         {{- include "regent.image" $ | nindent 8 }}
-        # All settings of the node.
         args:
           - server
-          - --node-id={{ if $joined }}{{ $joined.id }}{{ else }}from-hostname{{ end }}
+          - --config=/etc/regent/$(POD_NAME).toml
           - --data=/data/node
           - --http=0.0.0.0:8000
           - --peer=0.0.0.0:7000
-          {{- if $joined }}
-          # Used by the first start only.
-          - --join=https://{{ $name }}-api:8000
-          - --join-token-file=/etc/regent/join
-          {{- else }}
-          - --members={{ include "regent.members" $ }}
-          {{- end }}
           - --advertise-peer=$(POD_NAME).{{ $name }}:7000
           - --advertise-http=https://$(POD_NAME).{{ $name }}:8000
-          {{- if not $joined }}
-          - --cluster-secret-file=/etc/regent/cluster.secret
-          - --bootstrap-token-file=/etc/regent/admin.token
-          {{- end }}
           {{- with $.Values.sessions.domain }}
           - --session-domain={{ if $.Values.ingress.enabled }}https://{{ end }}{{ . }}
           {{- else }}
@@ -70,8 +50,8 @@ template:
           {{- end }}
           {{- end }}
           # The node reloads these files when they change.
-          - --tls-cert=/etc/regent/{{ if not $joined }}$(POD_NAME)/{{ end }}node.pem
-          - --tls-key=/etc/regent/{{ if not $joined }}$(POD_NAME)/{{ end }}node.key
+          - --tls-cert=/etc/regent/$(POD_NAME)/node.pem
+          - --tls-key=/etc/regent/$(POD_NAME)/node.key
           - --tls-ca=/etc/regent/ca.pem
           {{- with $values.homeStore }}
           - {{ print "--home-store=" . | quote }}
@@ -119,24 +99,14 @@ template:
         projected:
           {{- include "regent.secretMode" $ | nindent 10 }}
           sources:
-            {{- if $joined }}
-            - secret:
-                name: {{ include "regent.clusterSecret" $ | quote }}
-                items: [{key: ca.pem, path: ca.pem}]
-            - secret:
-                name: {{ quote $joined.secret }}
-                items: [{key: tls.crt, path: node.pem}, {key: tls.key, path: node.key}]
-            - secret: {name: {{ $name }}-{{ $joined.id }}-join}
-            {{- else }}
+            - configMap: {name: {{ $name }}-nodes}
+            - secret: {name: {{ $name }}-join, optional: true}
             - secret: {name: {{ include "regent.clusterSecret" $ | quote }}}
             # All pods of a StatefulSet have the same volumes. Each node reads the folder with its pod's name.
             {{- range include "regent.nodes" $ | fromJsonArray }}
-            {{- if not .joined }}
             - secret:
                 name: {{ quote .secret }}
                 items: [{key: tls.crt, path: {{ .pod }}/node.pem}, {key: tls.key, path: {{ .pod }}/node.key}]
-            {{- end }}
-            {{- end }}
             {{- end }}
       {{- with $values.volumes }}
       {{- toYaml . | nindent 6 }}

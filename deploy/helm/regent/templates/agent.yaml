@@ -4,7 +4,7 @@
 {{- $sessions := include "regent.sessionNamespace" . -}}
 {{- $servers := list -}}
 {{- range include "regent.nodes" . | fromJsonArray -}}
-  {{- if not .removed }}{{ $servers = append $servers (printf "https://%s.%s:8000" .pod $name) }}{{ end -}}
+  {{- $servers = append $servers (printf "https://%s.%s:8000" .pod $name) -}}
 {{- end -}}
 {{- if .Values.sessions.createNamespace -}}
 # Sessions have a separate namespace, because the agent can create pods there and a pod can mount every secret of its
@@ -38,10 +38,18 @@ metadata:
   name: {{ $agent }}
   namespace: {{ quote $sessions }}
 rules:
-  # Each session is a Deployment. `watch` detects a deletion by another client.
+  # Each session is a StatefulSet. `watch` detects a deletion by another client.
   - apiGroups: [apps]
-    resources: [deployments]
+    resources: [statefulsets]
     verbs: [get, list, watch, create, patch, delete]
+  # Variables of sessions. Kubernetes deletes them with their StatefulSets.
+  - apiGroups: [""]
+    resources: [secrets]
+    verbs: [create]
+  # Reasons why a pod waits.
+  - apiGroups: [""]
+    resources: [events]
+    verbs: [list]
   # Ports of sessions.
   - apiGroups: [""]
     resources: [services]
@@ -129,6 +137,8 @@ metadata:
   labels: {{- include "regent.labels" (list $agent .Values.agent.labels) | nindent 4 }}
 spec:
   replicas: {{ .Values.agent.replicas }}
+  # A new replica must have connected before a roll-out stops the next one.
+  minReadySeconds: 10
   selector:
     matchLabels:
       app.kubernetes.io/name: {{ $agent }}
@@ -168,6 +178,13 @@ spec:
             - --kubernetes-namespace={{ $sessions }}
             {{- if ne .Values.sessions.podSecurity "restricted" }}
             - --kubernetes-pod-security={{ .Values.sessions.podSecurity }}
+            {{- end }}
+            {{- with .Values.sessions.podTemplate }}
+            {{- /* Kubernetes would expand $(NAME) with the variables of the agent. */}}
+            - {{ toJson . | replace "$" "$$" | print "--kubernetes-pod-template=" | quote }}
+            {{- end }}
+            {{- range .Values.sessions.allow }}
+            - {{ print "--kubernetes-allow=" . | quote }}
             {{- end }}
             - --replica=$(POD_NAME)
             - --servers={{ join "," $servers }}

@@ -13,14 +13,21 @@
 {{- if and .Values.existingSecrets.nodes (not .Values.existingSecrets.cluster) -}}
   {{- fail "existingSecrets.nodes needs the CA of these certificates: set existingSecrets.cluster too" -}}
 {{- end -}}
-{{- range .Values.nodes.joined -}}
-  {{- if le (int .) (int $.Values.nodes.replicas) -}}
-    {{- fail (printf "nodes.joined contains %v, the id of one of the first nodes: ids are never reused, so take the next free one" .) -}}
+{{- range $ordinal, $id := .Values.nodes.ids -}}
+  {{- if and (le (int $id) (int $.Values.nodes.replicas)) (ne (int $id) (add1 $ordinal | int)) -}}
+    {{- fail (printf "nodes.ids moves node %v to another pod, which does not have its claim: keep the order, and replace an id by a new one" $id) -}}
   {{- end -}}
 {{- end -}}
-{{- range .Values.nodes.removed -}}
-  {{- if gt (int .) (int $.Values.nodes.replicas) -}}
-    {{- fail (printf "nodes.removed contains %v, which is not one of the first nodes: take it out of nodes.joined instead" .) -}}
+{{- if and .Values.nodes.ids (le (mul 2 (len .Values.nodes.ids)) (int .Values.nodes.replicas)) -}}
+  {{- fail "nodes.ids would stop most nodes: list the id in each pod, such as [1, 4, 3] or [1, 2, 3, 4]" -}}
+{{- end -}}
+{{- range $file, $settings := (lookup "v1" "ConfigMap" .Release.Namespace (printf "%s-nodes" $name)).data -}}
+  {{- range include "regent.nodes" $ | fromJsonArray -}}
+    {{- $previous := regexFind "[0-9]+" $settings | int -}}
+    {{- $isSamePod := eq $file (print .pod ".toml") -}}
+    {{- if ternary (lt (int .id) $previous) (eq (int .id) $previous) $isSamePod -}}
+      {{- fail (printf "the pod %s has node %d: keep that id at its place in nodes.ids, or replace it by a higher one" (trimSuffix ".toml" $file) $previous) -}}
+    {{- end -}}
   {{- end -}}
 {{- end -}}
 {{- with $domain := .Values.sessions.domain -}}

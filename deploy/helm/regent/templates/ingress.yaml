@@ -9,6 +9,7 @@ nginx.ingress.kubernetes.io/proxy-ssl-secret: {{ .Release.Namespace }}/{{ requir
 nginx.ingress.kubernetes.io/proxy-ssl-verify: "on"
 nginx.ingress.kubernetes.io/proxy-ssl-name: peer.regent.internal
 nginx.ingress.kubernetes.io/proxy-ssl-protocols: TLSv1.2 TLSv1.3
+nginx.ingress.kubernetes.io/proxy-next-upstream: "off"
 nginx.ingress.kubernetes.io/proxy-body-size: "0"
 nginx.ingress.kubernetes.io/proxy-request-buffering: "off"
 nginx.ingress.kubernetes.io/proxy-buffering: "off"

@@ -1,11 +1,5 @@
 {{- $name := include "regent.name" . -}}
-{{- $ordinals := list -}}
-{{- range $ordinal, $node := include "regent.nodes" . | fromJsonArray -}}
-  {{- if not (or .joined .removed) }}{{ $ordinals = append $ordinals $ordinal }}{{ end -}}
-{{- end -}}
-{{- if and $ordinals (ne (sub (last $ordinals) (first $ordinals) | add1 | int) (len $ordinals)) -}}
-  {{- fail "nodes.removed leaves a gap, but a StatefulSet can only lose its first and last pods: also replace the nodes on one side of the gap" -}}
-{{- end -}}
+{{- $nodes := include "regent.nodes" . | fromJsonArray -}}
 # Headless Service that gives each pod a DNS name. Nodes and agents use these names. It includes pods that are not
 # ready, because the nodes must find each other before the cluster can form.
 apiVersion: v1
@@ -45,7 +39,33 @@ spec:
   ports:
     - {name: http, port: 8000{{ if .Values.ingress.enabled }}, appProtocol: https{{ end }}}
 ---
-# The first nodes. The node id is the pod's ordinal plus one. Each node keeps its data in the pod's claim.
+# Settings that differ between the pods. They are not part of the pod template, because a change of that restarts all nodes, and
+# a cluster that is replacing one node needs the others.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $name }}-nodes
+  namespace: {{ quote .Release.Namespace }}
+  labels:
+    app.kubernetes.io/name: {{ $name }}
+data:
+  {{- range $nodes }}
+  {{ .pod }}.toml: |
+    node-id = {{ .id }}
+    {{- if gt (int .id) (int $.Values.nodes.replicas) }}
+    join = "https://{{ $name }}-api:8000"
+    join-token-file = "/etc/regent/join-{{ .id }}"
+    {{- else }}
+    cluster-secret-file = "/etc/regent/cluster.secret"
+    bootstrap-token-file = "/etc/regent/admin.token"
+    [members]
+    {{- range until (int $.Values.nodes.replicas) }}
+    {{ add1 . }} = "{{ $name }}-{{ . }}.{{ $name }}:7000"
+    {{- end }}
+    {{- end }}
+  {{- end }}
+---
+# The nodes. Each keeps its data in the claim of its pod.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -53,11 +73,8 @@ metadata:
   namespace: {{ quote .Release.Namespace }}
   labels: {{- include "regent.labels" (list $name .Values.nodes.labels) | nindent 4 }}
 spec:
-  replicas: {{ len $ordinals }}
-  {{- with first $ordinals }}
-  ordinals: {start: {{ . }}}
-  {{- end }}
+  replicas: {{ len $nodes }}
   serviceName: {{ $name }}
   # The first start needs all nodes at the same time. Updates still replace one pod after the other.
   podManagementPolicy: Parallel
-  {{- include "regent.node" (list . false) | nindent 2 }}
+  {{- include "regent.node" . | nindent 2 }}
