@@ -158,7 +158,11 @@ impl Backend {
 
     /// Returns the current state of a session after an action. Fails if it is at another start.
     pub(crate) async fn observe(&self, session: &SessionRef) -> Result<Observed, RuntimeError> {
-        let workload = self.workload(&session.session).await?;
+        let mut workload = self.workload(&session.session).await?;
+        // The watch may have stored an exit, and so removed the pod, after the StatefulSet was read.
+        if workload.as_ref().is_some_and(Workload::is_interrupted) {
+            workload = self.workload(&session.session).await?;
+        }
         let workload = workload.filter(|workload| !workload.record.is_being_deleted);
         let workload = workload.ok_or_else(|| RuntimeError::NotFound {
             session: session.session.clone(),
