@@ -68,7 +68,8 @@ impl TestCluster {
     /// Starts one node and three replicas of the agent.
     pub(crate) async fn with_replicas(target: &impl Target) -> Self {
         let mut dev = Dev::single();
-        let all = all_flags(target, &[]);
+        // Containers that start together can keep the node from running for seconds.
+        let all = all_flags(target, &["--lease-ttl", "15s"]);
         let all: Vec<&str> = all.iter().map(String::as_str).collect();
         let processes = dev.add_replicas(AGENT, &REPLICAS, &all).await;
         let cluster = Self::ready(target, dev, processes).await;
