@@ -216,14 +216,15 @@ suite_helm() {
 suite_docker() {
   install_packages busybox-static docker.io gcc iproute2 iptables libc6-dev nftables procps python3 runsc util-linux
   # The longest tests of the runtime are in the suite `engines`.
-  run_tests 4 'test(/^suites::docker::/) or (binary(docker) and not test(/^suites::/))'
+  run_tests "${1:-4}" 'test(/^suites::docker::/) or (binary(docker) and not test(/^suites::/))'
 }
 
 suite_docker_new() {
   tests/support/docker/download.sh target/docker-new
   export REGENT_TEST_DOCKER_BIN=$PWD/target/docker-new/bin
   "$REGENT_TEST_DOCKER_BIN/dockerd" --version
-  suite_docker
+  # This engine compresses the image of the agent's program, which keeps a core busy in each test.
+  suite_docker 2
 }
 
 suite_engines() {
