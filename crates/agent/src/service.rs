@@ -6,6 +6,7 @@
 //! through a channel. The only exception is writing the cluster's identity, which happens rarely and must be
 //! durable before any command starts.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -127,6 +128,8 @@ struct AgentService {
     findings: mpsc::Receiver<Report>,
     disk_events: mpsc::Receiver<DiskEvent>,
     checked: mpsc::Receiver<Checked>,
+    /// Sessions with an outcome or an event since the last check. The list of the next check may be older than that.
+    changed_since_check: BTreeSet<SessionName>,
     /// Requests a thorough check of the machine.
     doubt: Arc<Notify>,
     events: BoxStream<'static, RuntimeEvent>,
@@ -240,6 +243,7 @@ impl AgentService {
         Ok(Self {
             client,
             checked,
+            changed_since_check: BTreeSet::new(),
             doubt,
             health,
             disk_events,
@@ -570,6 +574,9 @@ impl AgentService {
                 {
                     self.doubt.notify_one();
                 }
+                if let CommandScope::Session(session) = CommandScope::of(&command) {
+                    self.changed_since_check.insert(session);
+                }
                 self.update_health_check(&command, &outcome);
                 self.session.finished(boot_ms(), &command, outcome);
             }
@@ -615,12 +622,13 @@ impl AgentService {
     }
 
     fn handle_check(&mut self, checked: Checked) {
+        let changed = std::mem::take(&mut self.changed_since_check);
         if let Ok(Some(found)) = &checked {
             if self.session.sessions_listed(boot_ms(), found) {
                 self.doubt.notify_one();
             }
             // Makes up for events that arrived during a command, or without a connection.
-            for one in found {
+            for one in found.iter().filter(|one| !changed.contains(&one.session)) {
                 self.rescheduled(one);
             }
         }
@@ -656,7 +664,10 @@ impl AgentService {
                 tracing::info!(session = %observed.session, reason, "session changed");
                 self.session.changed(boot_ms(), *observed, reason);
             }
-            RuntimeEvent::Rescheduled(observed) => self.rescheduled(&observed),
+            RuntimeEvent::Rescheduled(observed) => {
+                self.rescheduled(&observed);
+                self.changed_since_check.insert(observed.session);
+            }
             RuntimeEvent::Progress {
                 session,
                 message,
