@@ -283,6 +283,15 @@ impl Executor {
         let outcome = match tokio::time::timeout(within, self.act(&action, command)).await {
             Ok(Ok(result)) => Outcome::Completed { result },
             Ok(Err(RuntimeError::Waiting { condition })) => Outcome::Waiting { condition },
+            // A replica with a data folder of its own learns only here that it was deposed. If it leads again, a recorded
+            // failure would be its answer to the same command.
+            Ok(Err(error @ RuntimeError::Fence(FenceError::Fenced { .. }))) => {
+                return Outcome::Failed {
+                    error: error_chain(&error),
+                    retryable: true,
+                    is_home_missing: false,
+                };
+            }
             Ok(Err(error)) => Outcome::Failed {
                 retryable: error.is_retryable(),
                 is_home_missing: matches!(error, RuntimeError::HomeNotFound { .. }),
