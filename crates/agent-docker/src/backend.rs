@@ -19,16 +19,15 @@ use regent_runtime::fence::{Fence, FenceError};
 use regent_runtime::{RuntimeError, RuntimeEvent};
 use regent_types::cidr::Cidr;
 use regent_types::image::ImageReference;
-use regent_types::{ClusterId, FencingToken, SessionName};
+use regent_types::{ClusterId, FencingToken, SessionName, StartId};
 use sha2::{Digest as _, Sha256};
-use tokio::sync::broadcast;
+use tokio::sync::{broadcast, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::exit_tracker::ExitTracker;
 use crate::names::Scope;
 use crate::options::DockerOptions;
-use crate::pulls::Pull;
 
 /// Timeout of one call to the engine. Calls that stop a container add its grace period.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -36,6 +35,14 @@ pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Events buffered for a slow subscriber. A subscriber that falls further behind receives `Lagged`.
 const EVENT_BUFFER: usize = 1024;
+
+/// Pull of an image for one start.
+pub(crate) struct Pull {
+    pub(crate) start_id: StartId,
+    pub(crate) task: AbortOnDropHandle<Result<(), RuntimeError>>,
+    /// Last report of progress.
+    pub(crate) progress: watch::Receiver<String>,
+}
 
 /// State of one agent on one Docker engine, shared by all actions.
 pub(crate) struct Backend {

@@ -3,22 +3,14 @@
 //! A start waits for its pull only briefly. The next run of the start finds the pull here. The engine cancels a pull
 //! when its request is closed, so a stop of the session only has to drop the entry.
 
-use regent_runtime::{RuntimeError, RuntimeEvent, SessionRef, StartId, StartSpec};
+use regent_runtime::{RuntimeError, RuntimeEvent, SessionRef, StartSpec};
 use regent_types::image::ImageReference;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::backend::Backend;
+use crate::backend::{Backend, Pull};
 use crate::images::{self, ImageError};
-
-/// Pull for one start.
-pub(crate) struct Pull {
-    start_id: StartId,
-    task: AbortOnDropHandle<Result<(), ImageError>>,
-    /// Last report of progress.
-    progress: watch::Receiver<String>,
-}
 
 impl Backend {
     /// Makes the image of a start available. Returns [`RuntimeError::Waiting`] while the pull goes on.
@@ -39,11 +31,10 @@ impl Backend {
             self.pulls.lock().insert(session, pull);
             return Err(RuntimeError::Waiting { condition });
         };
-        match joined.unwrap_or_else(|panic| Err(ImageError::Temporary(panic.to_string()))) {
-            Ok(()) => Ok(()),
-            Err(ImageError::Permanent(reason)) => Err(RuntimeError::InvalidSpec { session, reason }),
-            Err(ImageError::Temporary(reason)) => Err(RuntimeError::StartFailed { session, reason }),
-        }
+        joined.map_err(|panic| RuntimeError::StartFailed {
+            session,
+            reason: panic.to_string(),
+        })?
     }
 
     /// Cancels the pull for this start of a session, or for an older one.
@@ -69,7 +60,14 @@ impl Backend {
 
         let docker = self.docker.clone();
         let options = self.options.clone();
-        let task = tokio::spawn(async move { images::ensure(&docker, &options, &image, report).await });
+        let session = spec.session.clone();
+        let task = tokio::spawn(async move {
+            match images::ensure(&docker, &options, &image, report).await {
+                Ok(()) => Ok(()),
+                Err(ImageError::Permanent(reason)) => Err(RuntimeError::InvalidSpec { session, reason }),
+                Err(ImageError::Temporary(reason)) => Err(RuntimeError::StartFailed { session, reason }),
+            }
+        });
         Pull {
             start_id: spec.start_id,
             task: AbortOnDropHandle::new(task),

@@ -10,7 +10,6 @@ use serde_json::Value;
 
 use crate::merge::{containers, fields, items};
 use crate::names::{is_claim_of_session, is_secret_of_session};
-use crate::options::KubernetesOptions;
 
 /// Types of volumes that contain only what the pod's other permissions cover.
 const PLAIN_VOLUMES: [&str; 7] = [
@@ -88,21 +87,21 @@ impl fmt::Display for Permission {
 }
 
 /// Returns an error unless the agent permits all objects, volumes and namespaces that a pod template uses.
-pub(crate) fn check(options: &KubernetesOptions, pod: &Value) -> Result<(), String> {
+pub(crate) fn check(permissions: &[Permission], pod: &Value) -> Result<(), String> {
     let spec = &pod["spec"];
-    check_references(options, spec)?;
+    check_references(permissions, spec)?;
     for volume in items(&spec["volumes"]) {
-        check_volume(options, volume)?;
+        check_volume(permissions, volume)?;
     }
-    check_service_account(options, spec)?;
+    check_service_account(permissions, spec)?;
     if spec["hostPID"] == true || spec["hostIPC"] == true || bypasses_network_policies(pod) {
-        require(options, Kind::HostNamespaces, "")?;
+        require(permissions, Kind::HostNamespaces, "")?;
     }
     Ok(())
 }
 
 /// Returns an error that names the missing setting, unless the agent has a permission.
-pub(crate) fn require(options: &KubernetesOptions, kind: Kind, name: &str) -> Result<(), String> {
+pub(crate) fn require(permissions: &[Permission], kind: Kind, name: &str) -> Result<(), String> {
     let is_of_session = match kind {
         Kind::Secret => is_secret_of_session(name),
         Kind::Claim => is_claim_of_session(name),
@@ -115,7 +114,7 @@ pub(crate) fn require(options: &KubernetesOptions, kind: Kind, name: &str) -> Re
             "podTemplate refers to {name}; such names are reserved for sessions and their homes"
         ));
     }
-    let mut granted = options.permissions.iter().filter(|granted| granted.kind == kind);
+    let mut granted = permissions.iter().filter(|granted| granted.kind == kind);
     if granted.any(|granted| {
         granted
             .name
@@ -150,9 +149,11 @@ pub(crate) fn bypasses_network_policies(pod: &Value) -> bool {
 }
 
 /// Finds Secrets and claims by the names of their fields, at any depth. That includes the credentials of all types of volumes.
-fn check_references(options: &KubernetesOptions, value: &Value) -> Result<(), String> {
-    let require_named =
-        |kind, name: &Value| name.as_str().map_or(Ok(()), |name| require(options, kind, name));
+fn check_references(permissions: &[Permission], value: &Value) -> Result<(), String> {
+    let require_named = |kind, name: &Value| {
+        name.as_str()
+            .map_or(Ok(()), |name| require(permissions, kind, name))
+    };
     for (key, field) in fields(value) {
         match key {
             "claimName" => require_named(Kind::Claim, field)?,
@@ -165,28 +166,28 @@ fn check_references(options: &KubernetesOptions, value: &Value) -> Result<(), St
             }
             _ => {}
         }
-        check_references(options, field)?;
+        check_references(permissions, field)?;
     }
-    items(value).try_for_each(|item| check_references(options, item))
+    items(value).try_for_each(|item| check_references(permissions, item))
 }
 
-fn check_volume(options: &KubernetesOptions, volume: &Value) -> Result<(), String> {
+fn check_volume(permissions: &[Permission], volume: &Value) -> Result<(), String> {
     for (kind, source) in fields(volume) {
         if kind == "hostPath" {
             // The API server rejects `..` in the path.
             require(
-                options,
+                permissions,
                 Kind::HostPath,
                 source["path"].as_str().unwrap_or_default(),
             )?;
         } else if kind != "name" && !PLAIN_VOLUMES.contains(&kind) {
-            require(options, Kind::Volume, kind)?;
+            require(permissions, Kind::Volume, kind)?;
         }
     }
     Ok(())
 }
 
-fn check_service_account(options: &KubernetesOptions, spec: &Value) -> Result<(), String> {
+fn check_service_account(permissions: &[Permission], spec: &Value) -> Result<(), String> {
     // Kubernetes still accepts the older field.
     let names =
         ["serviceAccountName", "serviceAccount"].map(|field| spec[field].as_str().unwrap_or_default());
@@ -201,7 +202,7 @@ fn check_service_account(options: &KubernetesOptions, spec: &Value) -> Result<()
     }
     accounts
         .into_iter()
-        .try_for_each(|name| require(options, Kind::ServiceAccount, name))
+        .try_for_each(|name| require(permissions, Kind::ServiceAccount, name))
 }
 
 #[cfg(test)]
@@ -209,6 +210,7 @@ mod tests {
     use regent_types::template::Network;
 
     use super::*;
+    use crate::options::KubernetesOptions;
     use crate::test_spec::{options, patched, pod};
 
     /// Permissions, each with the `spec` of a patch that needs it.

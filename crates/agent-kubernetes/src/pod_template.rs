@@ -57,7 +57,7 @@ pub(crate) fn apply(options: &KubernetesOptions, spec: &StartSpec, base: &Value)
         *container = confined;
     }
 
-    permissions::check(options, &pod)?;
+    permissions::check(&options.permissions, &pod)?;
     security::check(options, &pod)?;
     if permissions::bypasses_network_policies(&pod) && spec.network != Network::Outbound {
         return Err("network policies do not apply to a pod on another network: the template must set `network: outbound`".to_owned());
@@ -81,7 +81,7 @@ pub(crate) fn check_settings(options: &KubernetesOptions) -> Result<(), String> 
         "containers": [{ "name": CONTAINER, "volumeMounts": [{ "name": HOME_VOLUME }] }],
     } });
     patch(&mut pod, &options.pod_template)?;
-    permissions::check(options, &pod)
+    permissions::check(&options.permissions, &pod)
 }
 
 /// Applies one patch, unless it changes a part that Regent relies on.

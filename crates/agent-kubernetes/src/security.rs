@@ -82,7 +82,7 @@ pub(crate) fn check(options: &KubernetesOptions, pod: &Value) -> Result<(), Stri
             }
         }
         if has_apparmor_annotation || !is_confined(&context) {
-            permissions::require(options, Kind::Privileged, "")?;
+            permissions::require(&options.permissions, Kind::Privileged, "")?;
         }
     }
     Ok(())
