@@ -315,8 +315,14 @@ pub(crate) struct FakeRuntime {
     pub(crate) late_start: Mutex<Option<&'static str>>,
     /// Errors of the next calls of `halt`.
     pub(crate) halt_errors: Mutex<Vec<RuntimeError>>,
-    /// Token below which `halt` is rejected.
+    /// Token below which `start` and `halt` are rejected.
     pub(crate) fence: Mutex<FencingToken>,
+    /// Duration of each takeover.
+    pub(crate) takeover_time: Mutex<Duration>,
+    /// Number of times that `list` has read the sessions.
+    pub(crate) lists: AtomicUsize,
+    /// Delays the answer of `list` while a test holds it.
+    pub(crate) list_answer: tokio::sync::Mutex<()>,
 }
 
 /// Program that exits with its name as the code. If that is no number, it runs until SIGHUP.
@@ -350,6 +356,9 @@ impl FakeRuntime {
             late_start: Mutex::default(),
             halt_errors: Mutex::default(),
             fence: Mutex::default(),
+            takeover_time: Mutex::default(),
+            lists: AtomicUsize::new(0),
+            list_answer: tokio::sync::Mutex::default(),
         })
     }
 
@@ -378,6 +387,14 @@ impl FakeRuntime {
             .keys()
             .map(ToString::to_string)
             .collect()
+    }
+
+    fn check_fence(&self, requested: FencingToken) -> Result<(), FenceError> {
+        let highest = *self.fence.lock().unwrap();
+        if requested < highest {
+            return Err(FenceError::Fenced { requested, highest });
+        }
+        Ok(())
     }
 
     fn change(&self, session: &SessionRef, state: ObservedState) -> Result<Observed, RuntimeError> {
@@ -409,11 +426,14 @@ impl Runtime for FakeRuntime {
     }
 
     fn take_over(&self, _token: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>> {
-        Box::pin(std::future::ready(Ok(())))
+        tokio::time::sleep(*self.takeover_time.lock().unwrap())
+            .map(Ok)
+            .boxed()
     }
 
     fn start<'a>(&'a self, spec: &'a StartSpec) -> BoxFuture<'a, Result<Observed, RuntimeError>> {
         Box::pin(async move {
+            self.check_fence(spec.token)?;
             self.starts.fetch_add(1, Ordering::SeqCst);
             if spec.session.as_str().starts_with("slow") {
                 self.permits.acquire().await.unwrap().forget();
@@ -480,10 +500,7 @@ impl Runtime for FakeRuntime {
 
     fn halt<'a>(&'a self, session: &'a SessionRef, _: Duration) -> BoxFuture<'a, Result<(), RuntimeError>> {
         Box::pin(async move {
-            let (requested, highest) = (session.token, *self.fence.lock().unwrap());
-            if requested < highest {
-                return Err(FenceError::Fenced { requested, highest }.into());
-            }
+            self.check_fence(session.token)?;
             if let Some(error) = self.halt_errors.lock().unwrap().pop() {
                 return Err(error);
             }
@@ -509,7 +526,10 @@ impl Runtime for FakeRuntime {
                     source: "requested by the test".into(),
                 });
             }
-            Ok(self.sessions.lock().unwrap().values().cloned().collect())
+            let found = self.sessions.lock().unwrap().values().cloned().collect();
+            self.lists.fetch_add(1, Ordering::SeqCst);
+            drop(self.list_answer.lock().await);
+            Ok(found)
         })
     }
 

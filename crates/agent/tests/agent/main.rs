@@ -5,6 +5,7 @@
 mod control_session;
 mod gateway;
 mod replica_session;
+mod slow_engine;
 mod survival;
 
 use std::collections::BTreeSet;

@@ -13,6 +13,18 @@ async fn put_template(node: &Node, rules: Value) {
     assert!(node.put("/api/v1/templates/t", manifest).await.status < 300);
 }
 
+#[tokio::test]
+async fn only_operators_see_the_patch_of_a_pod() {
+    let node = Node::start().await;
+    let user = node.user("mal", "user").await;
+    let patch = json!({ "spec": { "serviceAccountName": "payroll" } });
+    put_template(&node, json!({ "baseImage": "web:1", "podTemplate": patch })).await;
+    for path in ["/api/v1/templates", "/api/v1/templates/t"] {
+        assert!(node.get(path).await.is(200).body.to_string().contains("payroll"));
+        assert!(!user.get(path).await.is(200).body.to_string().contains("payroll"));
+    }
+}
+
 /// Regression: `GET /sessions/{name}` showed the secrets of the template to any user who had created a session.
 #[tokio::test]
 async fn template_secrets_stay_out_of_sessions() {

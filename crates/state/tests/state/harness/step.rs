@@ -565,6 +565,7 @@ fn template_kind(name: &str) -> TemplateKind {
     match name {
         "command" => TemplateKind::Command,
         "image" => TemplateKind::Image,
+        "pod" => TemplateKind::Pod,
         "regent" => TemplateKind::Regent,
         other => panic!("unknown kind of template {other:?}"),
     }
