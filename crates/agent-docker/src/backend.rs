@@ -59,8 +59,6 @@ pub(crate) struct Backend {
     pub(crate) own_image: tokio::sync::Mutex<Option<ImageReference>>,
     /// Last result of `Tool::Addresses`, and its time.
     pub(crate) addresses: tokio::sync::Mutex<Option<([Vec<Cidr>; 2], Instant)>>,
-    /// Networks of the containers that are being filtered and connected.
-    pub(crate) connecting: Mutex<Vec<Weak<str>>>,
     /// The test of isolation was requested, and has not passed yet. Locked during the test.
     pub(crate) is_probe_due: tokio::sync::Mutex<bool>,
     pub(crate) rule_keeper: Mutex<Option<RuleKeeper>>,
@@ -93,7 +91,6 @@ impl Backend {
             regent_image: tokio::sync::Mutex::default(),
             own_image: tokio::sync::Mutex::default(),
             addresses: tokio::sync::Mutex::default(),
-            connecting: Mutex::default(),
             is_probe_due: tokio::sync::Mutex::default(),
             default_limits: tokio::sync::OnceCell::new(),
             rule_keeper: Mutex::default(),

@@ -19,14 +19,13 @@ use std::io::{self, Write as _};
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, ExitCode};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bollard::errors::Error;
 use bollard::models::{EndpointSettings, NetworkConnectRequest, NetworkDisconnectRequest};
 use ipnet::IpNet;
 use regent_runtime::RuntimeError;
-use regent_runtime::allowance::Allowance;
 use regent_runtime::exec::{CANNOT_EXECUTE, NOT_FOUND};
 use regent_runtime::firewall::Rule;
 use regent_runtime::watchdog::START_ERROR;
@@ -108,7 +107,6 @@ impl Backend {
         else {
             return Ok(());
         };
-        let network: Arc<str> = network.into();
         let (filter, subnet) = self.filter_tool(&network, allowed).await?;
         let (inside, forget) = (format!("container:{id}"), Tool::Forget(subnet));
         let (tool, tracked) = tokio::join!(
@@ -153,8 +151,8 @@ impl Backend {
         Ok(())
     }
 
-    /// Returns the filter for a container, and its subnet. The container has a slot for as long as `network` exists.
-    async fn filter_tool(&self, network: &Arc<str>, allowed: Vec<Cidr>) -> Result<(Tool, Cidr), Error> {
+    /// Returns the filter for a container, and its subnet.
+    async fn filter_tool(&self, network: &str, allowed: Vec<Cidr>) -> Result<(Tool, Cidr), Error> {
         let mut cached = self.addresses.lock().await;
         let ([closed, name_servers], _) =
             match cached.clone().filter(|(_, at)| at.elapsed() < ADDRESSES_INTERVAL) {
@@ -171,8 +169,6 @@ impl Backend {
         rules.extend(allowed.into_iter().map(Rule::Allow));
         // The engine forwards queries from within the namespace of the container.
         rules.extend(name_servers.into_iter().map(Rule::AllowDns));
-        // Counted before the connected ones, so that a container which connects meanwhile is not missed.
-        let earlier = self.count_connecting(network);
         let network = self.docker.inspect_network(network, None).await?;
         let ranges = network.ipam.and_then(|ipam| ipam.config).unwrap_or_default();
         let mut subnets = ranges
@@ -191,20 +187,7 @@ impl Backend {
         rules.push(Rule::Allow(subnet));
         let pools = self.options.subnet_pools.iter().map(|pool| Cidr((*pool).into()));
         rules.extend(pools.chain(closed).map(Rule::Reject));
-        let slot = earlier + network.containers.map_or(0, |running| running.len());
-        // Earlier starts do not count, because their connections are deleted.
-        let limit = Allowance::of(slot, 0).connections;
-        Ok((Tool::Filter(rules, limit, subnet), subnet))
-    }
-
-    /// Records that a container is about to join a network, and returns the number of others that are.
-    fn count_connecting(&self, network: &Arc<str>) -> usize {
-        let mut connecting = self.connecting.lock();
-        connecting.retain(|other| other.strong_count() > 0);
-        let others = connecting.iter().filter_map(Weak::upgrade);
-        let count = others.filter(|other| other == network).count();
-        connecting.push(Arc::downgrade(network));
-        count
+        Ok((Tool::Filter(rules, self.options.connection_limit, subnet), subnet))
     }
 
     /// Makes a network the only one of a container. Does nothing unless `is_running` describes the container.

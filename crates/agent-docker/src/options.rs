@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use ipnet::Ipv4Net;
 use regent_runtime::WaitTimes;
+use regent_runtime::firewall::ConnectionLimit;
 use regent_types::AgentId;
 
 /// When images are pulled before a start.
@@ -33,6 +34,8 @@ pub struct DockerOptions {
     pub subnet_pools: Vec<Ipv4Net>,
     /// Maximum number of processes per session.
     pub pids_limit: u32,
+    /// Limit of each session with `network: public`.
+    pub connection_limit: ConnectionLimit,
     /// Mount path of the home folder if the template sets none.
     pub home_path: String,
     /// Host folders that templates may mount, including their subfolders.
@@ -72,6 +75,7 @@ impl DockerOptions {
                 Ipv4Net::new_assert(Ipv4Addr::new(172, 28, 0, 0), 14),
             ],
             pids_limit: 512,
+            connection_limit: ConnectionLimit::default(),
             home_path: "/config".to_owned(),
             allowed_binds: Vec::new(),
             allowed_capabilities: Vec::new(),

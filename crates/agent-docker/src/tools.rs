@@ -10,8 +10,7 @@ use std::time::Duration;
 
 use bollard::errors::Error;
 use bollard::models::{ContainerCreateBody, HostConfig};
-use regent_runtime::allowance::ConnectionLimit;
-use regent_runtime::firewall::{self, Rule, TrackedConnections, Uplink};
+use regent_runtime::firewall::{self, ConnectionLimit, Rule, TrackedConnections, Uplink};
 use regent_runtime::lifeline::ProcessId;
 use regent_stream::BoxedDuplex;
 use regent_types::cidr::Cidr;

@@ -18,7 +18,7 @@ pub fn run_internal() -> Option<ExitCode> {
     };
     Some(match (internal.to_str()?, name.to_str()?, rest) {
         ("internal", "shim", [folder]) => shim::main(Path::new(folder)),
-        ("internal", "init", [slot]) => sandbox::init::main(slot.to_str()?.parse().ok()?),
+        ("internal", "init", []) => sandbox::init::main(),
         ("internal", "enter", [mode, home, cwd, program, arguments @ ..]) => {
             enter::main(mode, Path::new(home), cwd, program, arguments)
         }

@@ -14,7 +14,7 @@
 //! DATA/locks/NAME.lock                locked during each action on the session, across processes
 //! DATA/trash/, DATA/homes/.trash/     folders that are being deleted
 //! DATA/deadlines/, DATA/permits/      deadlines and permits of exclusive sessions
-//! DATA/quotas/{shims,slots}/USER.ID/  shims that share the quotas of this user, and their locks
+//! DATA/quotas/USER.ID/                shims that share the quotas of this user
 //! DATA/probe/                         session with which the agent tests its sandbox
 //! ```
 //!

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
+use regent_runtime::firewall::ConnectionLimit;
 use regent_runtime::lifeline::ProcessId;
 
 use crate::cgroup;
@@ -42,6 +43,8 @@ pub struct SandboxOptions {
     pub users: UserIds,
     /// Maximum number of processes and threads of each user.
     pub pids_limit: u64,
+    /// Limit of each session with `network: public`.
+    pub connection_limit: ConnectionLimit,
 }
 
 impl Default for SandboxOptions {
@@ -51,6 +54,7 @@ impl Default for SandboxOptions {
             secrets: Vec::new(),
             users: UserIds::default(),
             pids_limit: DEFAULT_PIDS_LIMIT,
+            connection_limit: ConnectionLimit::default(),
         }
     }
 }

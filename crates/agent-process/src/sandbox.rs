@@ -21,7 +21,6 @@ pub(crate) mod init;
 mod limits;
 pub(crate) mod plan;
 mod quotas;
-mod slots;
 pub(crate) mod view;
 
 use std::fs::{self, File};
@@ -55,8 +54,8 @@ pub(crate) const INTERFACE: &str = "tap0";
 pub(crate) const GATEWAY: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 2);
 /// Timeout of each step of the start.
 const STEP_TIMEOUT: Duration = Duration::from_secs(20);
-/// Maximum number of outgoing connections of a sandbox. Each has buffers in slirp4netns.
-const MAX_CONNECTIONS: u64 = 4096;
+/// Open files of slirp4netns beyond the limit of connections: for UDP ports, and for connections that are closing.
+const SPARE_SLIRP_FILES: u64 = 2048;
 /// Maximum size of the messages of a tool that an error quotes.
 const MAX_MESSAGE_BYTES: u64 = 4096;
 
@@ -71,7 +70,6 @@ pub(crate) struct Sandbox {
     /// Channel to the first process. `None` after that has ended.
     channel: Option<OwnedFd>,
     slirp: Option<Slirp>,
-    _slot: File,
 }
 
 impl Sandbox {
@@ -85,11 +83,9 @@ impl Sandbox {
         output: &mut PipeReader,
     ) -> Result<Self, Failure> {
         let owner = folder_name(&launch.spec.home_owner());
-        let (slot, lock) = slots::lock_lowest(&plan.quotas.join("slots").join(&owner))
-            .map_err(failed("cannot reserve terminals and ports"))?;
         let mut shares = quotas::Shares::new();
         if let User::Mapped(_) = plan.user {
-            let peers = plan.quotas.join("shims").join(&owner);
+            let peers = plan.quotas.join(&owner);
             shares = quotas::enter(plan, &peers, launch.shim)
                 .map_err(failed("cannot create the sandbox: cannot enter a user namespace"))?;
         }
@@ -134,7 +130,7 @@ impl Sandbox {
                 }
             }
             view::mount(&mut bwrap, launch, plan, folder);
-            bwrap.args(["--", view::REGENT, "internal", "init", &slot.to_string()]);
+            bwrap.args(["--", view::REGENT, "internal", "init"]);
             let child = bwrap
                 .stdin(other)
                 .stdout(writer.try_clone()?)
@@ -173,7 +169,6 @@ impl Sandbox {
             status: None,
             channel: Some(channel),
             slirp: slirp.transpose().map_err(failed("cannot start slirp4netns"))?,
-            _slot: lock,
         })
     }
 
@@ -264,6 +259,7 @@ fn process_of(message: &Message<Reply>) -> Option<ProcessId> {
 
 /// Running slirp4netns.
 struct Slirp {
+    max_open_files: u64,
     process: ProcessId,
     /// Receives one byte when the network is up.
     ready: UnixStream,
@@ -309,6 +305,7 @@ impl Slirp {
         let pid = slirp.stderr(OwnedFd::from(output)).spawn()?.id();
         let start = regent_runtime::lifeline::stat(pid)?.starttime;
         Ok(Self {
+            max_open_files: u64::from(plan.connection_limit.open()) + SPARE_SLIRP_FILES,
             process: ProcessId { pid, start },
             ready,
             messages,
@@ -320,7 +317,7 @@ impl Slirp {
         ready.map_err(|error| with_messages(&error, &mut self.messages))?;
         let limit = getrlimit(Resource::Nofile)
             .maximum
-            .map(|limit| limit.min(MAX_CONNECTIONS));
+            .map(|limit| limit.min(self.max_open_files));
         let limit = Rlimit {
             current: limit,
             maximum: limit,

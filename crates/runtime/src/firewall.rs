@@ -8,6 +8,7 @@ mod nftables;
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs as _};
+use std::num::NonZeroU16;
 use std::os::fd::OwnedFd;
 
 use nix::net::if_::InterfaceFlags;
@@ -17,10 +18,11 @@ use serde::{Deserialize, Serialize};
 
 pub use self::conntrack::TrackedConnections;
 use self::nftables::{Chain, Step};
-use crate::allowance::ConnectionLimit;
 
 /// Port of name servers.
 pub const DNS_PORT: u16 = 53;
+/// Number of UDP source ports that the programs behind slirp4netns share. Each takes a port of the machine.
+const UDP_PORTS: u16 = 512;
 /// Networks that no rule can open.
 const LOOPBACK: [&str; 2] = ["0.0.0.0/8", "127.0.0.0/8"];
 /// Networks that are not part of the internet (RFC 6890).
@@ -55,6 +57,31 @@ pub enum Rule {
     Reject(Cidr),
 }
 
+/// Maximum number of connections that a session has open to other hosts. A UDP flow counts as a connection.
+///
+/// The machine tracks all connections in one table, and a closed one for two more minutes. So the limit also bounds the rate of new
+/// ones. It keeps a runaway program from filling that table, but not a user with many sessions.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct ConnectionLimit(pub NonZeroU16);
+
+impl ConnectionLimit {
+    /// Returns the maximum at the same time. That many can also be opened without a delay.
+    pub fn open(self) -> u32 {
+        self.0.get().into()
+    }
+
+    /// Returns the maximum average rate of new connections.
+    fn per_second(self) -> u32 {
+        self.open().div_ceil(32)
+    }
+}
+
+impl Default for ConnectionLimit {
+    fn default() -> Self {
+        Self(NonZeroU16::new(2048).expect("it is not zero"))
+    }
+}
+
 /// Connection of a network namespace to its machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Uplink {
@@ -64,8 +91,6 @@ pub enum Uplink {
     Slirp {
         /// Its address in the session's network.
         gateway: Ipv4Addr,
-        /// Number of source ports to which those of the programs are translated. At least one.
-        udp_ports: u16,
     },
 }
 
@@ -73,41 +98,62 @@ pub enum Uplink {
 ///
 /// Returns the netlink socket, because closing it right away can block for several milliseconds.
 pub fn install(rules: &[Rule], limit: Option<ConnectionLimit>, uplink: Uplink) -> io::Result<OwnedFd> {
-    let accept = |chain, step| (chain, vec![step, Step::Accept]);
     let mut all = check_routes(uplink);
-    all.push(accept(Chain::Output, Step::IsLoopback));
-    // slirp4netns delivers these to the machine.
-    all.extend(LOOPBACK.map(|network| (Chain::Output, vec![Step::IsTo(parse(network)), Step::Reject])));
-    all.extend(limit.into_iter().flat_map(|limit| limit_queries(rules, limit)));
-    all.extend(limit.into_iter().flat_map(limit_connections));
-    all.extend(matches!(uplink, Uplink::Bridge(_)).then(|| accept(Chain::Output, Step::IsReply)));
-    all.extend(rules.iter().map(|rule| {
-        let steps = match *rule {
-            Rule::Allow(network) => vec![Step::IsTo(network), Step::Accept],
-            Rule::AllowDns(network) => vec![Step::IsTo(network), Step::HasPort(DNS_PORT), Step::Accept],
-            Rule::Reject(network) => vec![Step::IsTo(network), Step::Reject],
+    all.extend(filter_output(rules, limit, uplink));
+    all.extend(filter_input(rules, uplink));
+    if let Uplink::Slirp { .. } = uplink {
+        // Tracked loopback connections would take memory outside of the session's limit. A container must track them, because
+        // Docker translates the port of its name server.
+        all.push((Chain::Untracked, vec![Step::IsLoopback, Step::NoTrack]));
+        let share_ports = Step::Masquerade {
+            first_port: u16::MAX - (UDP_PORTS - 1),
+            last_port: u16::MAX,
         };
-        (Chain::Output, steps)
-    }));
-    all.extend([Step::IsLoopback, Step::IsEstablished].map(|step| accept(Chain::Input, step)));
-    if matches!(uplink, Uplink::Bridge(_)) {
-        // The machine still translates the connections of an earlier container with this address.
-        let allowed = rules.iter().filter_map(|rule| match *rule {
-            Rule::Allow(network) => Some(accept(Chain::Input, Step::IsFrom(network))),
-            Rule::AllowDns(_) | Rule::Reject(_) => None,
-        });
-        all.extend(allowed);
-    }
-    all.push((Chain::Input, vec![Step::Drop]));
-    if let Uplink::Slirp { udp_ports, .. } = uplink {
-        let ports = [u16::MAX - (udp_ports - 1), u16::MAX];
-        all.extend([
-            // The entries would take memory outside of the session's limit. Docker needs them for its DNS.
-            (Chain::Untracked, vec![Step::IsLoopback, Step::NoTrack]),
-            (Chain::Translate, vec![Step::IsUdp, Step::Masquerade(ports)]),
-        ]);
+        all.push((Chain::Translate, vec![Step::IsUdp, share_ports]));
     }
     commit(&all)
+}
+
+/// Returns the rules for packets that the session sends.
+fn filter_output(rules: &[Rule], limit: Option<ConnectionLimit>, uplink: Uplink) -> Vec<(Chain, Vec<Step>)> {
+    let mut output = vec![vec![Step::IsLoopback, Step::Accept]];
+    // A loopback address on another interface: slirp4netns would deliver the packet to the machine.
+    for network in LOOPBACK {
+        output.push(vec![Step::IsTo(parse(network)), Step::Reject]);
+    }
+    if let Some(limit) = limit {
+        output.extend(limit_queries(rules, limit));
+        output.extend(limit_connections(limit));
+    }
+    // The machine may connect to a container, although the container may not connect to the machine.
+    if let Uplink::Bridge(_) = uplink {
+        output.push(vec![Step::IsReply, Step::Accept]);
+    }
+    output.extend(rules.iter().map(|rule| match *rule {
+        Rule::Allow(network) => vec![Step::IsTo(network), Step::Accept],
+        Rule::AllowDns(network) => vec![Step::IsTo(network), Step::HasPort(DNS_PORT), Step::Accept],
+        Rule::Reject(network) => vec![Step::IsTo(network), Step::Reject],
+    }));
+    output.into_iter().map(|steps| (Chain::Output, steps)).collect()
+}
+
+/// Returns the rules for packets that the session receives.
+fn filter_input(rules: &[Rule], uplink: Uplink) -> Vec<(Chain, Vec<Step>)> {
+    let mut input = vec![
+        vec![Step::IsLoopback, Step::Accept],
+        vec![Step::IsEstablished, Step::Accept],
+    ];
+    // Only allowed networks may open connections. Other packets can arrive too, because the machine still translates the
+    // connections of an earlier container with this address.
+    if let Uplink::Bridge(_) = uplink {
+        for rule in rules {
+            if let Rule::Allow(network) = *rule {
+                input.push(vec![Step::IsFrom(network), Step::Accept]);
+            }
+        }
+    }
+    input.push(vec![Step::Drop]);
+    input.into_iter().map(|steps| (Chain::Input, steps)).collect()
 }
 
 /// Drops packets between the bridges of the caller's network namespace whose names have this prefix. Needs `CAP_NET_ADMIN`.
@@ -136,9 +182,10 @@ fn check_routes(uplink: Uplink) -> Vec<(Chain, Vec<Step>)> {
     let (neighbours, verdict) = match uplink {
         // A container tracks loopback, so the reset of a rejection would end the connection only there.
         Uplink::Bridge(subnet) => (subnet, Step::Drop),
-        Uplink::Slirp { gateway, .. } => (IpAddr::from(gateway).into(), Step::Reject),
+        Uplink::Slirp { gateway } => (IpAddr::from(gateway).into(), Step::Reject),
     };
-    let [not_neighbour, not_multicast] = [neighbours, parse("224.0.0.0/3")].map(Step::NextHopIsOutside);
+    let not_neighbour = Step::NextHopIsOutside(neighbours);
+    let not_multicast = Step::NextHopIsOutside(parse("224.0.0.0/3"));
     let rules = [
         // Such a packet begins or ends a connection only in the session's own table of tracked connections.
         vec![Step::IsLoopback, Step::IsToOtherHost, Step::Drop],
@@ -149,36 +196,33 @@ fn check_routes(uplink: Uplink) -> Vec<(Chain, Vec<Step>)> {
     rules.map(|steps| (Chain::Untracked, steps)).into()
 }
 
-/// Returns the rules that give each name server a rate of its own, with a full burst. A lost query fails the lookup.
-fn limit_queries(rules: &[Rule], limit: ConnectionLimit) -> Vec<(Chain, Vec<Step>)> {
-    let limit = ConnectionLimit {
-        burst: limit.open,
-        ..limit
-    };
+/// Returns the rules that give each name server a rate of its own. Otherwise lookups would fail while the session is at its limit.
+fn limit_queries(rules: &[Rule], limit: ConnectionLimit) -> Vec<Vec<Step>> {
     let mut all = Vec::new();
     for rule in rules {
         if let Rule::AllowDns(server) = *rule {
-            let query = [Step::IsTo(server), Step::IsUdp, Step::HasPort(DNS_PORT)];
-            let ends = [
-                &[Step::IsFirstPacket, Step::ExceedsRate(limit), Step::Drop][..],
-                &[Step::Accept],
-            ];
-            all.extend(ends.map(|end| (Chain::Output, [&query, end].concat())));
+            let query = vec![Step::IsTo(server), Step::IsUdp, Step::HasPort(DNS_PORT)];
+            let drop_excess = vec![Step::IsFirstPacket, Step::ExceedsRate(limit), Step::Drop];
+            all.push([query.clone(), drop_excess].concat());
+            all.push([query, vec![Step::Accept]].concat());
         }
     }
     all
 }
 
 /// Returns the rules that delay connections beyond the rate, and reject those beyond the number.
-fn limit_connections(limit: ConnectionLimit) -> [(Chain, Vec<Step>); 3] {
+fn limit_connections(limit: ConnectionLimit) -> [Vec<Step>; 3] {
     [
         // slirp4netns can open another connection for each repeated request.
         vec![Step::IsTcpRequest, Step::ExceedsRate(limit), Step::Drop],
         // Before the count, from which the kernel removes ended connections only at a limited rate.
         vec![Step::IsFirstPacket, Step::ExceedsRate(limit), Step::Drop],
-        vec![Step::IsFirstPacket, Step::ExceedsCount(limit.open), Step::Reject],
+        vec![
+            Step::IsFirstPacket,
+            Step::ExceedsCount(limit.open()),
+            Step::Reject,
+        ],
     ]
-    .map(|steps| (Chain::Output, steps))
 }
 
 /// Returns the networks that `network: public` closes on every machine.
@@ -193,25 +237,29 @@ fn parse(network: &str) -> Cidr {
 /// Returns the [`private_networks`], and the other addresses at which the caller's machine receives packets.
 pub fn closed_networks() -> io::Result<Vec<Cidr>> {
     let mut closed = Vec::from(private_networks());
-    let v4 = |address: Option<SockaddrStorage>| Some(address?.as_sockaddr_in()?.ip());
+    let ipv4 = |address: Option<SockaddrStorage>| Some(address?.as_sockaddr_in()?.ip());
     for interface in nix::ifaddrs::getifaddrs()? {
-        let own = v4(interface.address);
-        let broadcast = own.zip(v4(interface.netmask)).map(|(own, mask)| own | !mask);
-        // On the loopback interface, the machine answers for the whole network.
-        if let Some((own, mask)) = own.zip(v4(interface.netmask))
-            && !own.is_loopback()
-            && interface.flags.contains(InterfaceFlags::IFF_LOOPBACK)
-        {
-            closed.push(parse(&format!(
-                "{}/{}",
-                own & mask,
-                mask.to_bits().leading_ones()
-            )));
+        let mut addresses = Vec::<IpAddr>::new();
+        if let Some(own) = ipv4(interface.address) {
+            addresses.push(own.into());
+            if let Some(mask) = ipv4(interface.netmask) {
+                let broadcast = own | !mask;
+                addresses.push(broadcast.into());
+                // On the loopback interface, the machine answers for the whole network.
+                if interface.flags.contains(InterfaceFlags::IFF_LOOPBACK) && !own.is_loopback() {
+                    let prefix = mask.to_bits().leading_ones();
+                    closed.push(parse(&format!("{}/{prefix}", own & mask)));
+                }
+            }
         }
-        let v6 = interface
+        if let Some(own) = interface
             .address
-            .and_then(|address| Some(address.as_sockaddr_in6()?.ip().into()));
-        for address in [own, broadcast].into_iter().flatten().map(IpAddr::from).chain(v6) {
+            .as_ref()
+            .and_then(SockaddrStorage::as_sockaddr_in6)
+        {
+            addresses.push(own.ip().into());
+        }
+        for address in addresses {
             if !closed.iter().any(|network| network.0.contains(&address)) {
                 closed.push(address.into());
             }

@@ -38,7 +38,6 @@ use crate::disk::{DiskSpace, DiskTarget, DiskUsage};
 use crate::exec::{LogStream, StartedProgram};
 use crate::stamps::HomeStamp;
 
-pub mod allowance;
 mod blocking;
 #[cfg(feature = "testing")]
 pub mod conformance;

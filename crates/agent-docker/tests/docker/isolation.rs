@@ -310,7 +310,7 @@ async fn image_cannot_name_another_resource_of_the_engine() {
 /// Regression: one container filled the machine's tables of tracked connections and of neighbours.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and Docker"]
-async fn further_containers_open_fewer_connections() {
+async fn container_opens_a_limited_number_of_connections() {
     const CAUSE_RESET: &str = "from socket import *; import sys
 s = create_connection((sys.argv[1], int(sys.argv[2])))
 s.setsockopt(SOL_SOCKET, SO_BINDTODEVICE, if_nameindex()[-1][1].encode()); s.setsockopt(SOL_SOCKET, SO_DONTROUTE, 1)
@@ -318,7 +318,7 @@ s.send(b'?'); print(s.getsockopt(SOL_SOCKET, SO_ERROR))";
     let engine = &Engine::start();
     let agent = TestAgent::new(engine, "greedy");
     let runtime = agent.open().await;
-    for n in 0..9 {
+    for n in 0..4 {
         let spec = spec(&agent.id, &format!("greedy-{n}"), SLEEP);
         runtime.start(&spec).await.unwrap();
     }
@@ -326,28 +326,10 @@ s.send(b'?'); print(s.getsockopt(SOL_SOCKET, SO_ERROR))";
         ("greedy-0", OPEN_FAST, "delayed\n"),
         ("greedy-1", AVOID_ROUTES, "done\n"),
         ("greedy-2", CAUSE_RESET, "0\n"),
-        ("greedy-7", OPEN_MANY, "2048 refused\n"),
-        ("greedy-8", OPEN_MANY, "1024 refused\n"),
+        ("greedy-3", OPEN_MANY, "2048 refused\n"),
     ] {
         assert_eq!(run_in_network(&agent, name, script), expected);
     }
-}
-
-/// Regression: containers that started at the same time all got the limits of a user's first one.
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs root and Docker"]
-async fn parallel_starts_open_fewer_connections_too() {
-    let engine = &Engine::start();
-    let agent = TestAgent::new(engine, "crowd");
-    let runtime = agent.open().await;
-    let specs: Vec<_> = (0..9)
-        .map(|n| spec(&agent.id, &format!("crowd-{n}"), SLEEP))
-        .collect();
-    futures::future::try_join_all(specs.iter().map(|spec| runtime.start(spec)))
-        .await
-        .unwrap();
-    let opened = |spec: &StartSpec| run_in_network(&agent, spec.session.as_str(), OPEN_MANY);
-    assert!(specs.iter().any(|spec| opened(spec) == "1024 refused\n"));
 }
 
 /// Regression: a server outside reached a container through connections that an earlier one with its address had opened.

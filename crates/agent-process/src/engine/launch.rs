@@ -160,11 +160,7 @@ impl Engine {
         self.trash.discard(&folder.process_file())?;
         let sandbox = self.sandboxes.as_ref().zip(user);
         let sandbox = sandbox
-            .map(|(sandboxes, user)| {
-                let mut plan = sandboxes.plan(&self.options.regent, home.clone(), user)?;
-                plan.recent_starts = sandboxes.starts.add(&spec.home_owner(), Instant::now());
-                io::Result::Ok(plan)
-            })
+            .map(|(sandboxes, user)| sandboxes.plan(&self.options.regent, home.clone(), user))
             .transpose()?;
         if sandbox.is_some() {
             self.trash.discard(&folder.tmp())?;

@@ -4,8 +4,8 @@ use std::fs::OpenOptions;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use regent_runtime::allowance::RecentStarts;
 use regent_runtime::deadlines::Deadlines;
+use regent_runtime::firewall::ConnectionLimit;
 
 use super::plan::View;
 use super::plan::{Plan, User};
@@ -24,7 +24,7 @@ pub(crate) struct Sandboxes {
     quotas: PathBuf,
     view: View,
     pub(crate) deadlines: Deadlines,
-    pub(crate) starts: RecentStarts,
+    connection_limit: ConnectionLimit,
     /// `None` if the agent does not run as root.
     users: Option<UserIds>,
     pids_limit: u64,
@@ -50,7 +50,7 @@ impl Sandboxes {
             quotas: layout.data().join("quotas"),
             view: View::new(&options.shared, &secrets)?,
             deadlines: Deadlines::create(layout.data().join("deadlines"))?,
-            starts: RecentStarts::default(),
+            connection_limit: options.connection_limit,
             users,
             pids_limit: options.pids_limit,
         })
@@ -80,7 +80,7 @@ impl Sandboxes {
             home,
             deadlines: self.deadlines.folder().to_owned(),
             quotas: self.quotas.clone(),
-            recent_starts: 0,
+            connection_limit: self.connection_limit,
             machine_name: std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default(),
             closed_networks: regent_runtime::firewall::closed_networks()?,
             view: self.view.current(),

@@ -10,7 +10,6 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::process::ExitCode;
 
 use nix::sched::CloneFlags;
-use regent_runtime::allowance::Allowance;
 use regent_runtime::firewall::{self, Rule, Uplink};
 use regent_types::template::Network;
 use rustix::fs::Mode;
@@ -24,9 +23,12 @@ use crate::channel::{self, Failure, Reply, failed};
 use crate::layout::LaunchRecord;
 use crate::parent::Parent;
 
-/// Main function of `regent internal init SLOT`.
-pub(crate) fn main(slot: u16) -> ExitCode {
-    let Err(failure) = run(slot) else {
+/// Maximum number of open pseudo-terminals of a sandbox. A machine usually has 3,072 for all of them.
+const MAX_TERMINALS: u16 = 64;
+
+/// Main function of `regent internal init`.
+pub(crate) fn main() -> ExitCode {
+    let Err(failure) = run() else {
         return ExitCode::SUCCESS;
     };
     // Fails if the shim has ended.
@@ -34,11 +36,10 @@ pub(crate) fn main(slot: u16) -> ExitCode {
     ExitCode::FAILURE
 }
 
-fn run(slot: u16) -> Result<(), Failure> {
+fn run() -> Result<(), Failure> {
     let shim = io::stdin();
     let (launch, plan, listener, names) =
         receive_launch().map_err(failed("cannot read the launch record"))?;
-    let allowance = Allowance::of(slot.into(), plan.recent_starts);
     // The shim now connects the network. That needs the namespaces that this process is in at the moment.
     let sockets = dns::listen().map_err(failed("cannot open the sockets for DNS"))?;
     let settings = File::open("/proc/sys").map_err(failed("cannot open the kernel's settings"))?;
@@ -49,9 +50,9 @@ fn run(slot: u16) -> Result<(), Failure> {
         .collect();
     channel::send(&shim, &Reply::Done, &sent).map_err(failed("cannot reach the shim"))?;
     drop((sockets, settings));
-    let _netlink = filter_network(&launch, &plan, allowance)
-        .map_err(failed("cannot filter the network of the sandbox"))?;
-    complete(&launch, &plan, allowance, names).map_err(failed("cannot complete the sandbox"))?;
+    let _netlink =
+        filter_network(&launch, &plan).map_err(failed("cannot filter the network of the sandbox"))?;
+    complete(&launch, &plan, names).map_err(failed("cannot complete the sandbox"))?;
     protect_settings().map_err(failed("cannot protect the kernel's settings"))?;
     channel::receive::<Reply>(&shim).map_err(failed("cannot reach the shim"))?;
     limits::show(&launch).map_err(failed("cannot show the limits"))?;
@@ -83,7 +84,7 @@ fn receive_launch() -> io::Result<(LaunchRecord, Plan, OwnedFd, [OwnedFd; 2])> {
 }
 
 /// Installs the packet filter. Every sandbox needs one, because slirp4netns passes on too much in both directions.
-fn filter_network(launch: &LaunchRecord, plan: &Plan, allowance: Allowance) -> io::Result<OwnedFd> {
+fn filter_network(launch: &LaunchRecord, plan: &Plan) -> io::Result<OwnedFd> {
     let (mut rules, is_public) = (Vec::new(), launch.spec.network == Network::Public);
     if is_public {
         rules.extend(launch.spec.allowed_networks.iter().copied().map(Rule::Allow));
@@ -91,16 +92,13 @@ fn filter_network(launch: &LaunchRecord, plan: &Plan, allowance: Allowance) -> i
     }
     firewall::install(
         &rules,
-        is_public.then_some(allowance.connections),
-        Uplink::Slirp {
-            gateway: GATEWAY,
-            udp_ports: allowance.udp_ports,
-        },
+        is_public.then_some(plan.connection_limit),
+        Uplink::Slirp { gateway: GATEWAY },
     )
 }
 
 /// Fills `/etc`, and lets programs listen on every port.
-fn complete(launch: &LaunchRecord, plan: &Plan, allowance: Allowance, names: [OwnedFd; 2]) -> io::Result<()> {
+fn complete(launch: &LaunchRecord, plan: &Plan, names: [OwnedFd; 2]) -> io::Result<()> {
     rustix::process::umask(Mode::from_raw_mode(0o022));
     raise_oom_score();
     plan.view.seal()?;
@@ -116,7 +114,7 @@ fn complete(launch: &LaunchRecord, plan: &Plan, allowance: Allowance, names: [Ow
             let _ = std::os::unix::fs::lchown(folder, Some(id), Some(id));
         }
     }
-    let terminals = format!("ptmxmode=0666,mode=620,max={}", allowance.terminals);
+    let terminals = format!("ptmxmode=0666,mode=620,max={MAX_TERMINALS}");
     rustix::mount::mount_remount("/dev/pts", MountFlags::NOSUID | MountFlags::NOEXEC, terminals)?;
     fs::write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0")
 }

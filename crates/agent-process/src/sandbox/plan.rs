@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use regent_runtime::firewall::ConnectionLimit;
 use regent_types::cidr::Cidr;
 use serde::{Deserialize, Serialize};
 
@@ -15,19 +16,13 @@ pub(crate) struct Plan {
     /// Home folder on the machine.
     pub(crate) home: PathBuf,
     /// Folder with the deadlines of exclusive sessions.
-    #[serde(default)]
     pub(crate) deadlines: PathBuf,
-    /// Folder in which the shims of each user find each other, and lock their slots.
-    #[serde(default)]
+    /// Folder in which the shims of each user find each other.
     pub(crate) quotas: PathBuf,
-    /// Number of the user's recent starts, which decides the burst of connections.
-    #[serde(default)]
-    pub(crate) recent_starts: usize,
+    pub(crate) connection_limit: ConnectionLimit,
     /// Host name of the machine.
-    #[serde(default)]
     pub(crate) machine_name: String,
     /// Networks that `network: public` closes.
-    #[serde(default)]
     pub(crate) closed_networks: Vec<Cidr>,
     pub(crate) view: View,
     pub(crate) user: User,
@@ -56,7 +51,6 @@ pub(crate) struct View {
     #[serde(skip)]
     pub(super) hidden: Vec<PathBuf>,
     /// Like `mounts`, for the targets of those links at the start of the session.
-    #[serde(default)]
     pub(super) linked: Vec<(PathBuf, PathBuf)>,
     /// Target and path of each symbolic link, such as `/bin` on most systems.
     pub(super) links: Vec<(PathBuf, PathBuf)>,

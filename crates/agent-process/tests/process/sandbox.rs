@@ -12,9 +12,10 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt as _, ready};
 use regent_agent_process::{ProcessRuntime, SandboxOptions};
-use regent_harness::connections::{AVOID_ROUTES, MEASURE_BURST, OPEN_FAST, OPEN_MANY};
+use regent_harness::connections::{AVOID_ROUTES, OPEN_FAST, OPEN_MANY};
 use regent_harness::{require_namespaces, require_programs, require_sandbox};
 use regent_runtime::conformance::{self, Address, Surroundings};
+use regent_runtime::firewall::ConnectionLimit;
 use regent_runtime::{PortSpec, Runtime as _, RuntimeError, StartSpec};
 use regent_types::StartId;
 use regent_types::stream::PortTarget;
@@ -134,18 +135,18 @@ async fn later_mount_is_not_writable() {
 
 #[test]
 #[ignore = "needs root and the sandbox"]
-fn further_sandboxes_get_less_with_root() {
-    on_test_machine(0, further_sandboxes_get_less);
+fn terminals_and_udp_ports_are_limited_with_root() {
+    on_test_machine(0, terminals_and_udp_ports_are_limited);
 }
 
 #[test]
 #[ignore = "needs root and the sandbox"]
-fn further_sandboxes_get_less_without_root() {
-    on_test_machine(4243, further_sandboxes_get_less);
+fn terminals_and_udp_ports_are_limited_without_root() {
+    on_test_machine(4243, terminals_and_udp_ports_are_limited);
 }
 
-/// Regression: seven sandboxes of one user took all UDP ports of the machine, and 24 all terminals.
-async fn further_sandboxes_get_less() {
+/// The kernel counts both only for the whole machine.
+async fn terminals_and_udp_ports_are_limited() {
     const EXHAUST: &str = r#"python3 -c 'from socket import *; import os
 def udp(): s = socket(AF_INET, SOCK_DGRAM); s.bind(("192.0.0.100", 0)); s.settimeout(60); kept.append(s); return s
 kept, ports, terminals, server = [], set(), 0, ("198.51.100.1", 7007)
@@ -168,26 +169,10 @@ except OSError: print(terminals, len(ports))'"#;
     });
     let data = data();
     let runtime = data.open();
-    let mut specs: Vec<_> = (0..11).map(|n| spec(&format!("s{n}"), SLEEP)).collect();
-    specs[9].user = "bob".parse().unwrap();
-    // After so many starts, its burst of connections would end before its ports.
-    specs[10].network = Network::Outbound;
-    for spec in &specs[..10] {
-        runtime.start(spec).await.unwrap();
-    }
-    stop(&runtime, &specs[0]).await;
-    runtime.start(&specs[10]).await.unwrap();
-    for (n, expected) in [
-        (7, "64 512\n"),
-        (8, "16 128\n"),
-        (9, "64 512\n"),
-        (10, "64 512\n"),
-    ] {
-        assert_eq!(run(&runtime, &specs[n], EXHAUST).await, expected, "sandbox {n}");
-    }
-    for spec in &specs[1..] {
-        stop(&runtime, spec).await;
-    }
+    let spec = spec("greedy", SLEEP);
+    runtime.start(&spec).await.unwrap();
+    assert_eq!(run(&runtime, &spec, EXHAUST).await, "64 512\n");
+    stop(&runtime, &spec).await;
 }
 
 /// Regression: one sandbox filled the machine's tables of tracked connections and of neighbours, or took all ports to the name server.
@@ -198,7 +183,7 @@ fn sandbox_opens_a_limited_number_of_connections() {
         let data = data();
         let runtime = data.open();
         for (script, network, expected) in [
-            (OPEN_MANY, Network::Public, "2048 refused\n"),
+            (OPEN_MANY, Network::Public, "1500 refused\n"),
             (OPEN_MANY, Network::Outbound, "unlimited\n"),
             (OPEN_FAST, Network::Public, "delayed\n"),
             (AVOID_ROUTES, Network::Outbound, "done\n"),
@@ -217,29 +202,6 @@ fn sandbox_opens_a_limited_number_of_connections() {
             .args(["-Htn", "state", "time-wait", "dport", "53"])
             .output();
         assert_eq!(String::from_utf8_lossy(&closed.unwrap().stdout), "");
-    });
-}
-
-/// Regression: each start allowed a full burst, so a loop of restarts filled the table of tracked connections.
-#[test]
-#[ignore = "needs root and the sandbox"]
-fn restart_loop_gets_small_bursts_of_connections() {
-    on_test_machine(4245, async || {
-        let data = data();
-        let runtime = data.open();
-        let script = format!("python3 -c '{MEASURE_BURST}' 198.51.100.1");
-        for restart in 0..10 {
-            let spec = StartSpec {
-                network: Network::Public,
-                ..spec("restless", SLEEP)
-            };
-            runtime.start(&spec).await.unwrap();
-            if restart >= 8 {
-                let expected = if restart == 8 { "full\n" } else { "small\n" };
-                assert_eq!(run(&runtime, &spec, &script).await, expected);
-            }
-            stop(&runtime, &spec).await;
-        }
     });
 }
 
@@ -397,6 +359,7 @@ fn data() -> Data {
         shared: vec![data.top().to_owned()],
         secrets: vec![token],
         pids_limit: PIDS_LIMIT,
+        connection_limit: ConnectionLimit(1500.try_into().unwrap()),
         ..SandboxOptions::default()
     });
     data

@@ -1,6 +1,6 @@
 //! Settings of `regent agent run`.
 
-use std::num::{NonZeroU64, NonZeroUsize};
+use std::num::{NonZeroU16, NonZeroU64, NonZeroUsize};
 use std::path::{Path, PathBuf};
 
 use figment::Figment;
@@ -220,6 +220,12 @@ pub(crate) struct AgentConfig {
     #[arg(long, value_name = "CIDR", help_heading = "Network of sessions")]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) allow_network: Vec<Cidr>,
+    /// Maximum number of open connections of a sandbox or container with `network: public` [default: 2048].
+    ///
+    /// A session can open a 32nd of this number per second. Existing sessions get a change when they restart.
+    #[arg(long, value_name = "N", help_heading = "Network of sessions")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) connection_limit: Option<NonZeroU16>,
     /// Separation of sessions from each other and from the agent [default: sandbox].
     ///
     /// The agent tests its sandbox at the start, and exits if the test fails. Containers and pods are always isolated.

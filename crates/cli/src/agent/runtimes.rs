@@ -6,6 +6,7 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use regent_agent_process::{ProcessOptions, ProcessRuntime, SandboxOptions};
 use regent_runtime::Runtime;
+use regent_runtime::firewall::ConnectionLimit;
 use regent_types::AgentId;
 
 use super::config::{AgentConfig, Isolation, RuntimeKind};
@@ -52,11 +53,12 @@ fn sandbox_options(config: &AgentConfig) -> Result<Option<SandboxOptions>, Usage
     if config.isolation.unwrap_or_default() == Isolation::None {
         if config.process_users.is_some()
             || config.process_pids_limit.is_some()
+            || config.connection_limit.is_some()
             || !config.process_share.is_empty()
             || !config.allow_network.is_empty()
         {
             return reject(
-                "allow-network, process-users, process-share and process-pids-limit have no effect with isolation none: remove them",
+                "allow-network, connection-limit, process-users, process-share and process-pids-limit have no effect with isolation none: remove them",
             );
         }
         return Ok(None);
@@ -86,11 +88,19 @@ fn sandbox_options(config: &AgentConfig) -> Result<Option<SandboxOptions>, Usage
         secrets: secrets.cloned().collect(),
         users: config.process_users.unwrap_or_default(),
         pids_limit: config.process_pids_limit.map_or(defaults.pids_limit, u64::from),
+        connection_limit: config
+            .connection_limit
+            .map_or(defaults.connection_limit, ConnectionLimit),
     }))
 }
 
 /// Rejects settings that would have no effect because they belong to another runtime.
 fn reject_settings_of_other_runtimes(config: &AgentConfig, kind: RuntimeKind) -> Result<(), UsageError> {
+    if kind == RuntimeKind::Kubernetes && config.connection_limit.is_some() {
+        return Err(UsageError(
+            "connection-limit has no effect on the runtime kubernetes: remove it".to_owned(),
+        ));
+    }
     let settings = serde_json::to_value(config).unwrap_or_default();
     for other in [RuntimeKind::Process, RuntimeKind::Docker, RuntimeKind::Kubernetes] {
         let prefix = format!("{}-", other.as_str());
@@ -115,6 +125,7 @@ pub(crate) mod docker {
     use ipnet::Ipv4Net;
     use regent_agent_docker::{DockerOptions, DockerRuntime};
     use regent_runtime::fence::Fence;
+    use regent_runtime::firewall::ConnectionLimit;
     use regent_types::ClusterId;
     use regent_types::duration::HumanDuration;
 
@@ -191,6 +202,9 @@ pub(crate) mod docker {
                     .collect::<Result<_, _>>()?,
             },
             pids_limit: config.docker_pids_limit.unwrap_or(defaults.pids_limit),
+            connection_limit: config
+                .connection_limit
+                .map_or(defaults.connection_limit, ConnectionLimit),
             home_path: config
                 .docker_home_path
                 .clone()

@@ -11,7 +11,7 @@ use std::os::fd::OwnedFd;
 use regent_types::cidr::Cidr;
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
 
-use crate::allowance::ConnectionLimit;
+use super::ConnectionLimit;
 
 const TABLE: &[u8] = b"regent\0";
 /// Size of `struct nlmsghdr`.
@@ -101,7 +101,10 @@ pub(super) enum Step {
     IsUdp,
     HasPort(u16),
     /// Changes the source to the address of the interface, and to a port in this range.
-    Masquerade([u16; 2]),
+    Masquerade {
+        first_port: u16,
+        last_port: u16,
+    },
     NoTrack,
     Accept,
     Drop,
@@ -221,11 +224,11 @@ fn encode(chain: Chain, step: Step) -> Vec<u8> {
         ]
         .concat(),
         Step::ExceedsRate(limit) => {
-            let (rate, seconds) = (u64::from(limit.per_second), 1_u64);
+            let (rate, seconds) = (u64::from(limit.per_second()), 1_u64);
             let data = [
                 attribute(1, &rate.to_be_bytes()),
                 attribute(2, &seconds.to_be_bytes()),
-                attribute(3, &limit.burst.to_be_bytes()),
+                attribute(3, &limit.open().to_be_bytes()),
                 attribute(5, &OVER.to_be_bytes()),
             ];
             expression("limit", &data)
@@ -247,7 +250,10 @@ fn encode(chain: Chain, step: Step) -> Vec<u8> {
         }
         Step::HasPort(port) => compare("payload", &[TRANSPORT_HEADER, 2, 2], [port.to_be_bytes(); 2]),
         Step::IsUdp => compare("meta", &[PROTOCOL], [[17]; 2]),
-        Step::Masquerade([first, last]) => [
+        Step::Masquerade {
+            first_port: first,
+            last_port: last,
+        } => [
             load(REGISTER, attribute(1, &first.to_be_bytes())),
             load(REGISTER + 1, attribute(1, &last.to_be_bytes())),
             expression("masq", &[numbers(&[WITH_PORTS, REGISTER, REGISTER + 1])]),

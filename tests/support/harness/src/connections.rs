@@ -13,14 +13,6 @@ s.sendto(b"?", (host, 10000)); s.sendto(b"?", ("127.0.0.1", 9))
 try: create_connection((host, int(sys.argv[2])))
 except ConnectionRefusedError: print(n, "refused")"#;
 
-/// Opens UDP flows until one fails. Prints whether that took a burst of the first slot, or much less.
-pub const MEASURE_BURST: &str = r#"from socket import *; import sys
-s = socket(AF_INET, SOCK_DGRAM)
-for n in range(2000):
-    try: s.sendto(b"?", (sys.argv[1], 10000 + n))
-    except PermissionError: print("small" if n >= 128 else n); break
-else: print("full")"#;
-
 /// Sends to the server through each interface, past the routes. Prints the interfaces that allow it.
 pub const AVOID_ROUTES: &str = r#"from socket import *; import sys
 for _, name in if_nameindex():
