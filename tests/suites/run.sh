@@ -115,7 +115,7 @@ select_covered() {
       covers=(crates/server/src/{api/openapi,http,streams} crates/types/src tests/suites/openapi)
       packages='utoipa|utoipa-gen'
       ;;
-    problems) covers=(crates/server/src/{problems,status} crates/dial/src/resolver crates/agent-docker/src/probe tests/suites/problems) ;;
+    problems) covers=(crates/server/src/{problems,status} crates/dial/src/resolver crates/agent-docker/src/separation tests/suites/problems) ;;
     proxies) covers=(deploy/proxy tests/suites/proxies) ;;
     python)
       covers=(clients/{python,vectors} crates/server/src/streams/{exec,files,log,port}

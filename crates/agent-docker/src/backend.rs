@@ -59,11 +59,8 @@ pub(crate) struct Backend {
     pub(crate) own_image: tokio::sync::Mutex<Option<ImageReference>>,
     /// Last result of `Tool::Addresses`, and its time.
     pub(crate) addresses: tokio::sync::Mutex<Option<([Vec<Cidr>; 2], Instant)>>,
-    /// The test of isolation was requested, and has not passed yet. Locked during the test.
-    pub(crate) is_probe_due: tokio::sync::Mutex<bool>,
-    pub(crate) rule_keeper: Mutex<Option<RuleKeeper>>,
-    /// Time and error of the last test that a check of the machine has run in vain.
-    pub(crate) failed_probe: Mutex<Option<(Instant, String)>>,
+    /// Locked while the rule is added.
+    pub(crate) separation: tokio::sync::Mutex<Separation>,
     /// Result of `Tool::Limits`.
     pub(crate) default_limits: tokio::sync::OnceCell<[Option<i64>; 3]>,
     /// The agent is exiting. Each creation of a container holds this for reading.
@@ -91,10 +88,8 @@ impl Backend {
             regent_image: tokio::sync::Mutex::default(),
             own_image: tokio::sync::Mutex::default(),
             addresses: tokio::sync::Mutex::default(),
-            is_probe_due: tokio::sync::Mutex::default(),
+            separation: tokio::sync::Mutex::default(),
             default_limits: tokio::sync::OnceCell::new(),
-            rule_keeper: Mutex::default(),
-            failed_probe: Mutex::default(),
             is_closed: Arc::default(),
             freezes: Mutex::default(),
             pulls: Mutex::default(),
@@ -164,6 +159,18 @@ impl Backend {
         })?;
         Ok(())
     }
+}
+
+/// State of the firewall rule that separates users.
+#[derive(Default)]
+pub(crate) struct Separation {
+    /// False for a runtime that only cleans up.
+    pub(crate) is_requested: bool,
+    pub(crate) keeper: Option<RuleKeeper>,
+    /// The engine has created a network since the keeper started.
+    pub(crate) is_engine_tested: bool,
+    /// Time and cause, if the last attempt has failed.
+    pub(crate) last_failure: Option<(Instant, String)>,
 }
 
 /// The running tool that restores the agent's firewall rule. Dropping this ends it.

@@ -4,60 +4,40 @@
 //! open files, and its stop would then fail for ever. The cleaner is a container that deletes them without recursion.
 
 use bollard::errors::Error;
-use bollard::models::{ContainerCreateBody, HostConfig};
-use bollard::query_parameters::{CreateContainerOptionsBuilder, RemoveContainerOptionsBuilder};
-use futures::StreamExt as _;
 
 use crate::backend::Backend;
 use crate::error::{is_conflict, status};
-use crate::names::{REGENT_PATH, Scope};
+use crate::helper_containers::{HelperContainer, HelperVolume};
 use crate::volumes::NO_FORCE;
 
-/// Mount path of the volume in the cleaner.
-pub const VOLUME_PATH: &str = "/.regent-volume";
-
 impl Backend {
-    /// Removes a volume with files of a session. Returns a conflict if a container uses it.
-    pub(crate) async fn remove_deep_volume(&self, scope: &Scope, volume: &str) -> Result<(), Error> {
-        let name = format!("{volume}.cleaner");
-        let force = || Some(RemoveContainerOptionsBuilder::new().force(true).build());
-        match self.docker.remove_volume(volume, NO_FORCE).await {
-            Err(error) if status(&error) == Some(500) => {}
-            // The cleaner of an interrupted stop may still use the volume.
-            Err(error) if is_conflict(&error) => {
-                self.docker
-                    .remove_container(&name, force())
-                    .await
-                    .or(Err(error))?;
-            }
-            removed => return removed,
+    /// Removes a volume with files of a session. Returns a conflict if the container of a session uses it.
+    pub(crate) async fn remove_deep_volume(&self, volume: &str) -> Result<(), Error> {
+        let mut removed = self.docker.remove_volume(volume, NO_FORCE).await;
+        // The helper of a save, or the cleaner of an interrupted stop, may still use the volume.
+        if removed.as_ref().is_err_and(is_conflict) {
+            self.remove_helper_of(volume).await?;
+            removed = self.docker.remove_volume(volume, NO_FORCE).await;
         }
+        let has_failed_to_delete_files = removed.as_ref().is_err_and(|error| status(error) == Some(500));
+        if !has_failed_to_delete_files {
+            return removed;
+        }
+
         tracing::warn!(volume, "failed to remove a volume; emptying it first");
-        let cleaner = ContainerCreateBody {
-            image: Some(self.ensure_regent_image(scope).await?.name.to_string()),
-            cmd: Some(
-                [REGENT_PATH, "internal", "empty-volume"]
-                    .map(str::to_owned)
-                    .into(),
-            ),
-            labels: Some(self.transient_labels()),
-            user: Some("0".to_owned()),
-            network_disabled: Some(true),
-            host_config: Some(HostConfig {
-                binds: Some(vec![format!("{volume}:{VOLUME_PATH}")]),
-                cap_drop: Some(vec!["ALL".to_owned()]),
-                cap_add: Some(vec!["DAC_OVERRIDE".to_owned(), "FOWNER".to_owned()]),
-                readonly_rootfs: Some(true),
-                ..HostConfig::default()
+        let cleaner = HelperContainer {
+            arguments: &["empty-volume"],
+            capabilities: &["DAC_OVERRIDE", "FOWNER"],
+            volume: Some(HelperVolume {
+                name: volume,
+                is_writable: true,
             }),
-            ..ContainerCreateBody::default()
+            ..HelperContainer::default()
         };
-        let options = CreateContainerOptionsBuilder::new().name(&name).build();
-        self.create(&self.docker, Some(options), cleaner).await?;
-        self.start_container(&name).await?;
-        // If the cleaner fails, the removal of the volume reports it.
-        self.docker.wait_container(&name, None).next().await;
-        self.docker.remove_container(&name, force()).await?;
+        // Its output ends when it exits. If it has failed, so does the next removal.
+        let mut output = self.start_helper_container(cleaner).await?;
+        tokio::io::copy(&mut output, &mut tokio::io::sink()).await?;
+        self.remove_helper_of(volume).await?;
         self.docker.remove_volume(volume, NO_FORCE).await
     }
 }

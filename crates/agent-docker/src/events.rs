@@ -76,10 +76,6 @@ async fn follow_stream(backend: &Arc<Backend>, was_unavailable: &mut bool, backo
     }
     if std::mem::take(was_unavailable) {
         tracing::info!("the Docker engine responds again");
-        // The engine may have other settings now. The lock is taken while a test runs.
-        if let Ok(mut is_due) = backend.is_probe_due.try_lock() {
-            *is_due = true;
-        }
     }
     backoff.reset();
 

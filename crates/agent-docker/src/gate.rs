@@ -73,7 +73,7 @@ impl Backend {
     /// Completes the starts and wakes of a leader that has ended. Their containers run, so their commands count as done.
     pub(crate) async fn open_gates(&self) -> Result<(), RuntimeError> {
         let Some(scope) = self.scope() else { return Ok(()) };
-        self.require_isolation().await?;
+        self.require_separation().await?;
         for container in self.list_containers(&scope, None).await? {
             if container.phase() == ContainerPhase::Running
                 && let Err(error) = self.open_gate(&container.id).await

@@ -94,7 +94,7 @@ impl Backend {
         let container = found?;
         let host = container.inspected.host_config.as_ref();
         if host.and_then(|host| host.network_mode.as_deref()) != Some("none") {
-            self.require_isolation().await?;
+            self.require_separation().await?;
         }
         let spec = self.hibernated_spec(&scope, session).await?;
         if let Some(spec) = spec.filter(|spec| spec.network != Network::None) {

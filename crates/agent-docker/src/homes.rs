@@ -67,11 +67,8 @@ impl Backend {
         self.wait_for_engine().await?;
         self.check_fence(token).await?;
         let name = self.home_volume(&scope, home).await?;
-        let mut removed = self.remove_deep_volume(&scope, &name).await;
+        let mut removed = self.remove_deep_volume(&name).await;
         if removed.as_ref().is_err_and(is_conflict) {
-            self.remove_helper(&name)
-                .await
-                .map_err(engine_error("cannot remove the helper"))?;
             // The engine keeps a volume for as long as an ended container refers to it.
             for container in self.list_containers(&scope, None).await? {
                 let has_ended = matches!(
@@ -84,7 +81,7 @@ impl Backend {
                     self.stop(&container.session_ref(token), Duration::ZERO).await?;
                 }
             }
-            removed = self.remove_deep_volume(&scope, &name).await;
+            removed = self.remove_deep_volume(&name).await;
         }
         if let Err(error) = removed
             && !is_missing(&error)

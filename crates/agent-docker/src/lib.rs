@@ -11,10 +11,10 @@
 //! | `images`, `regent_image` | pull images; build an image and a volume from the agent's own executable |
 //! | `exclusive` | puts the watchdog between the init and the program of an exclusive session |
 //! | `gate`, `tools` | filter the network of a container before its program runs |
-//! | `probe` | tests that the engine separates networks |
+//! | `separation` | keeps the networks of users apart |
 //! | `relay` | program inside each container that connects the agent to its ports |
 //! | `cleaner` | program that empties a volume which the engine cannot remove |
-//! | `transient` | removes abandoned containers of tools, helpers and cleaners |
+//! | `helper_containers` | runs the agent's executable for `tools`, `saves` and the `cleaner` |
 //! | `events`, `exits`, `exit_tracker` | follow engine events and report the exit of each session once |
 //! | `backend` | state that all of these share |
 //!
@@ -41,7 +41,7 @@
 //! labelled volume that names the stopped run. All replicas therefore see the same state, even without the data folder.
 
 mod backend;
-pub mod cleaner;
+mod cleaner;
 mod containers;
 mod error;
 mod events;
@@ -51,7 +51,7 @@ mod exit_tracker;
 mod exits;
 mod freeze;
 mod gate;
-mod helper;
+mod helper_containers;
 mod hibernate;
 mod homes;
 mod images;
@@ -63,23 +63,24 @@ mod names;
 mod network;
 mod options;
 mod ports;
-mod probe;
 mod pruned;
 mod pulls;
 mod readiness;
 mod regent_image;
 pub mod relay;
 mod runtime;
+mod saves;
+mod separation;
 mod spec;
 mod start;
 mod stop;
 mod tools;
-mod transient;
 mod usage;
 mod volumes;
 
 use std::process::ExitCode;
 
+pub use helper_containers::VOLUME_PATH;
 pub use options::{DockerOptions, PullPolicy};
 pub use runtime::DockerRuntime;
 

@@ -25,11 +25,11 @@ use regent_types::{ClusterId, FencingToken, HomeId, Revision, SessionName};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::backend::EngineInfo;
-use crate::backend::{Backend, CALL_TIMEOUT};
+use crate::backend::{Backend, CALL_TIMEOUT, Separation};
 use crate::containers::ContainerPhase;
 use crate::error::engine_error;
 use crate::options::DockerOptions;
-use crate::{events, exclusive, transient};
+use crate::{events, exclusive, helper_containers};
 
 /// Runs sessions as containers. Must be used within a tokio runtime.
 pub struct DockerRuntime {
@@ -109,7 +109,7 @@ impl DockerRuntime {
         let backend = Arc::new(Backend::new(docker, options, engine_info, fence));
         let stopped = CancellationToken::new();
         tokio::spawn(events::follow(Arc::downgrade(&backend), stopped.clone()));
-        tokio::spawn(transient::sweep(Arc::downgrade(&backend)));
+        tokio::spawn(helper_containers::sweep(Arc::downgrade(&backend)));
         Ok(Self {
             backend,
             runtime_id,
@@ -117,20 +117,15 @@ impl DockerRuntime {
         })
     }
 
-    /// Fails if containers of different users would reach each other. If the test cannot run, each start repeats it.
-    pub fn test_isolation(&self) -> BoxFuture<'_, Result<(), RuntimeError>> {
+    /// Keeps the networks of users apart from now on. Call it before the first start.
+    ///
+    /// A failure is only logged, because the agent of an engine with a full disk must still delete sessions. Each start with a
+    /// network then tries again, and fails with the reason.
+    pub fn separate_users(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            *self.backend.is_probe_due.lock().await = true;
-            match self.backend.require_isolation().await {
-                Err(RuntimeError::Engine {
-                    retryable: true,
-                    source,
-                    ..
-                }) => {
-                    tracing::warn!(error = %source, "failed to ensure that networks are separate; retrying before each session with a network");
-                    Ok(())
-                }
-                tested => tested,
+            self.backend.separation.lock().await.is_requested = true;
+            if let Err(RuntimeError::Engine { source, .. }) = self.backend.require_separation().await {
+                tracing::warn!(error = %source, "failed to separate the networks of users; retrying before each session with a network");
             }
         })
     }
@@ -214,7 +209,7 @@ impl Runtime for DockerRuntime {
     }
 
     fn check(&self, _: bool) -> BoxFuture<'_, Result<(), RuntimeError>> {
-        Box::pin(self.backend.check_isolation())
+        Box::pin(self.backend.check_separation())
     }
 
     fn set_cluster(&self, cluster: &ClusterId) {
@@ -260,9 +255,9 @@ impl Runtime for DockerRuntime {
                 }
             }
             self.backend.try_remove_unused_networks(token).await?;
-            // Its end would cause another test.
-            self.backend.rule_keeper.lock().take();
-            let helpers = self.backend.transient_containers(None).await;
+            // Otherwise the next check would start the keeper of the rule again.
+            *self.backend.separation.lock().await = Separation::default();
+            let helpers = self.backend.helper_containers(None).await;
             for id in helpers.map_err(engine_error("cannot list the helpers"))? {
                 self.backend
                     .remove_by_force(&id)

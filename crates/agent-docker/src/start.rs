@@ -33,7 +33,7 @@ impl Backend {
         self.wait_for_engine().await?;
         self.check_fence(spec.token).await?;
         if spec.network != Network::None {
-            self.require_isolation().await?;
+            self.require_separation().await?;
         }
         let mut deadline = None;
         loop {

@@ -5,11 +5,11 @@
 
 use std::fs;
 use std::io::{self, Write as _};
-use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use bollard::errors::Error;
-use bollard::models::{ContainerCreateBody, HostConfig};
+use bollard::models::HostConfig;
 use regent_runtime::firewall::{self, ConnectionLimit, Rule, TrackedConnections, Uplink};
 use regent_runtime::lifeline::ProcessId;
 use regent_stream::BoxedDuplex;
@@ -23,12 +23,9 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::backend::{Backend, CALL_TIMEOUT, RuleKeeper};
+use crate::helper_containers::HelperContainer;
 use crate::names::{BRIDGE_PREFIX, REGENT_PATH, RELAY_FOLDER};
 
-/// Port of [`Tool::Listen`].
-const PORT: u16 = 8080;
-/// Timeout of [`Tool::Connect`]. The kernel accepts a connection on the same machine within microseconds.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 /// Longest time for which the rule of [`Tool::Separate`] is missing.
 const RULE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -46,10 +43,6 @@ pub(crate) enum Tool {
     Separate,
     /// Keeps the files that all sessions mount open. The kernel then grants no lease on them, which would block the next open.
     Hold,
-    /// Accepts connections.
-    Listen,
-    /// Returns whether it can connect to [`Tool::Listen`] at this address.
-    Connect(IpAddr),
     /// Kills each process of the container with this id. Runs in the machine's PID namespace, where they cannot kill it first.
     Kill(String),
 }
@@ -66,7 +59,6 @@ impl Tool {
 /// A tool that has answered. It ends when this is dropped.
 pub(crate) struct Answer<T> {
     pub(crate) value: T,
-    pub(crate) container: String,
     pipe: BoxedDuplex,
 }
 
@@ -104,40 +96,29 @@ impl Backend {
         tool: &Tool,
         network: &str,
     ) -> Result<Answer<T>, Error> {
-        let capability = match tool {
-            Tool::Filter(..) | Tool::Forget(_) | Tool::Separate => Some("NET_ADMIN"),
-            Tool::Kill(_) => Some("KILL"),
-            Tool::Addresses | Tool::Limits | Tool::Hold | Tool::Listen | Tool::Connect(_) => None,
+        let capabilities: &[&str] = match tool {
+            Tool::Filter(..) | Tool::Forget(_) | Tool::Separate => &["NET_ADMIN"],
+            Tool::Kill(_) => &["KILL"],
+            Tool::Addresses | Tool::Limits | Tool::Hold => &[],
         };
-        let body = ContainerCreateBody {
-            image: Some(self.ensure_own_image().await?.to_string()),
-            cmd: Some(tool.command()),
-            labels: Some(self.transient_labels()),
-            user: Some("0".to_owned()),
-            open_stdin: Some(true),
-            stdin_once: Some(true),
-            host_config: Some(HostConfig {
+        let task = json!(tool).to_string();
+        let helper = HelperContainer {
+            arguments: &["docker-tool", &task],
+            capabilities,
+            volume: None,
+            host: HostConfig {
                 network_mode: Some(network.to_owned()),
                 // An engine with `userns-remap` requires this.
                 userns_mode: (network == "host").then(|| network.to_owned()),
                 // The default runtime may have a network stack of its own.
                 runtime: Some("runc".to_owned()),
-                auto_remove: Some(true),
-                cap_drop: Some(vec!["ALL".to_owned()]),
-                cap_add: capability.map(|name| vec![name.to_owned()]),
                 pid_mode: matches!(tool, Tool::Kill(_)).then(|| "host".to_owned()),
-                readonly_rootfs: Some(true),
                 ..HostConfig::default()
-            }),
-            ..ContainerCreateBody::default()
+            },
         };
-        let container = self.create(&self.docker, None, body).await?.id;
-        let mut pipe = self.start_attached(&container).await?;
-        Ok(Answer {
-            value: read_answer(&mut pipe).await?,
-            container,
-            pipe,
-        })
+        let mut pipe = self.start_helper_container(helper).await?;
+        let value = read_answer(&mut pipe).await?;
+        Ok(Answer { value, pipe })
     }
 }
 
@@ -193,10 +174,6 @@ fn answer(tool: Tool) -> io::Result<Value> {
         Tool::Hold => {
             let files = fs::read_dir(RELAY_FOLDER)?.map(|entry| fs::File::open(entry?.path()));
             json!(files.collect::<io::Result<Vec<_>>>().map(std::mem::forget)?)
-        }
-        Tool::Listen => json!(TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)).map(std::mem::forget)?),
-        Tool::Connect(address) => {
-            json!(TcpStream::connect_timeout(&(address, PORT).into(), CONNECT_TIMEOUT).is_ok())
         }
         Tool::Kill(container) => json!(kill_processes(&container)?),
     })

@@ -43,7 +43,7 @@ impl Backend {
 
     /// Removes a volume of a session. Succeeds if it does not exist.
     pub(crate) async fn remove_volume(&self, session: &SessionName, name: &str) -> Result<(), RuntimeError> {
-        match self.remove_deep_volume(&self.require_scope()?, name).await {
+        match self.remove_deep_volume(name).await {
             Err(error) if !is_missing(&error) => Err(RuntimeError::StopIncomplete {
                 session: session.clone(),
                 left: format!("volume {name}: {}", message(&error)),

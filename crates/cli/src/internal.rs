@@ -52,7 +52,7 @@ pub(crate) fn run(command: Command) -> ExitCode {
         Command::Relay => exit_code(regent_agent_docker::relay::run()),
         #[cfg(feature = "docker")]
         Command::EmptyVolume => exit_code(regent_runtime::files::removal::empty_folder(
-            regent_agent_docker::cleaner::VOLUME_PATH.as_ref(),
+            regent_agent_docker::VOLUME_PATH.as_ref(),
         )),
         #[expect(clippy::disallowed_methods, reason = "the output is a binary protocol")]
         Command::Home { folder } => exit_code(regent_saves::run(&folder, stdin(), stdout())),

@@ -125,21 +125,42 @@ async fn allowed_runtime_runs_a_session_on_gvisor() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and Docker"]
-async fn engine_without_a_firewall_starts_no_session() {
+async fn users_stay_apart_on_an_engine_without_a_firewall() {
     let engine = &Engine::start_with("--bridge none --iptables=false");
     let agent = TestAgent::new(engine, "open");
     let runtime = agent.open().await;
-    let spec = spec(&agent.id, "open-1", SLEEP);
-    for refused in [
-        runtime.test_isolation().await,
-        runtime.start(&spec).await.map(drop),
-    ] {
-        assert!(format!("{refused:?}").contains("--iptables"), "{refused:?}");
+    for (user, name, script) in [(1, "server", PAGE), (1, "own", SLEEP), (2, "other", SLEEP)] {
+        let spec = StartSpec {
+            user_id: regent_types::UserId(user),
+            network: Network::Outbound,
+            ..spec(&agent.id, name, script)
+        };
+        runtime.start(&spec).await.unwrap();
     }
-    assert_eq!(
-        engine.docker(&["network", "ls", "-q", "--filter", "type=custom"]),
-        ""
-    );
+    let address = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
+    let server = engine.docker(&["inspect", "--format", address, &agent.container("server")]);
+    let reaches_server = |name| {
+        let connect = [
+            "exec",
+            &agent.container(name),
+            "nc",
+            "-w",
+            "2",
+            &server,
+            "8080",
+            "-e",
+            "true",
+        ];
+        engine.docker_output(&connect).status.success()
+    };
+    eventually("a connection without the rule", async || {
+        reaches_server("other").then_some(())
+    })
+    .await;
+
+    runtime.separate_users().await;
+    assert!(reaches_server("own"));
+    assert!(!reaches_server("other"));
 }
 
 /// The health check of an image runs before the gate opens.

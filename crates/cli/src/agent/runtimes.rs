@@ -144,7 +144,7 @@ pub(crate) mod docker {
         let options = options(config, agent, data)?;
         let runtime = DockerRuntime::connect(options).await;
         let runtime = runtime.context("the Docker runtime cannot start")?;
-        runtime.test_isolation().await?;
+        runtime.separate_users().await;
         Ok(Arc::new(runtime))
     }
 
