@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use regent_types::cidr::Cidr;
 use regent_types::frame::CommandFrame;
-use regent_types::{AgentId, FencingToken, HomeId, SessionName, StartId};
+use regent_types::{AgentId, FencingToken, HomeId};
 
 use self::action::{Action, ActionKind, CommandScope, mark_ready, result_of};
 use self::journal::{Intent, Journal, Outcome, RunKey};
@@ -43,7 +43,7 @@ use crate::logs::SessionLogs;
 use crate::saves::Saves;
 use regent_runtime::fence::{Fence, FenceError};
 use regent_runtime::saved_logs::SavedLogs;
-use regent_runtime::{Exit, FULL_GRACE, Observed, Runtime, RuntimeError, SessionRef, run_blocking};
+use regent_runtime::{FULL_GRACE, Observed, Runtime, RuntimeError, SessionRef, run_blocking};
 
 /// Maximum duration of an action, also if the control plane sets no deadline. Later commands for the session
 /// wait for it, and an engine may never answer.
@@ -142,19 +142,6 @@ impl Executor {
         &self.logs
     }
 
-    /// Returns the last output of a program that has failed, and the cause of its exit.
-    pub(crate) async fn examine(
-        &self,
-        session: &SessionName,
-        start_id: StartId,
-        exit: Exit,
-    ) -> (Option<String>, Exit) {
-        tokio::join!(
-            self.logs.last_output(session, start_id),
-            self.disk.cause_of(session, start_id, exit)
-        )
-    }
-
     /// Returns the highest fencing token seen. Blocks.
     pub fn highest(&self) -> Result<FencingToken, ExecutorError> {
         Ok(self.fence.highest()?)
@@ -247,13 +234,14 @@ impl Executor {
             started_at_ms: unix_ms(),
         };
         let starts = matches!(action, Action::Start(_));
-        let needs_room = match &action {
-            Action::Start(spec) => Some((spec.session.clone(), Some(spec.user.clone()))),
-            Action::Wake(target) => Some((target.session.clone(), None)),
-            Action::Stop(..) | Action::RemoveHome(..) | Action::Hibernate(_) => None,
+        let may_use_ballast = match &action {
+            // A program that has failed on a full disk would only fill it again, and leave its owner no room to clean up.
+            Action::Start(spec) => !spec.is_automatic_restart,
+            Action::Wake(_) => true,
+            Action::Stop(..) | Action::RemoveHome(..) | Action::Hibernate(_) => false,
         };
-        if let Some(recipient) = needs_room {
-            self.disk.clone().make_room(recipient, command.run > 1).await;
+        if may_use_ballast {
+            self.disk.clone().make_room().await;
         }
         match self.begin(key.clone(), intent.clone(), starts).await {
             Ok(None) => {}

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use regent_runtime::disk::Amount;
 use regent_runtime::{Observed, ObservedState, Runtime, StartId, StartNotes};
 use regent_types::SessionName;
 use regent_types::duration::HumanDuration;
@@ -66,10 +67,10 @@ impl HealthChecks {
     /// Replaces all checks with those of `found`, a list of all sessions.
     pub(crate) fn adopt(&mut self, found: &[Observed]) {
         self.sessions.clear();
-        self.disk.ledger.lock().clear();
+        self.disk.policy.lock().clear();
         for one in found {
             if !matches!(one.state, ObservedState::Exited(_)) {
-                self.insert(&one.session, one.start_id, one.notes.clone(), false);
+                self.insert(&one.session, one.start_id, one.notes.clone(), None);
             }
             if one.state == ObservedState::Running {
                 self.resume(&one.session, false);
@@ -89,7 +90,8 @@ impl HealthChecks {
     pub(crate) fn finished(&mut self, session: &SessionName, completed: Option<&Action>, is_ready: bool) {
         match completed {
             Some(Action::Start(spec)) => {
-                self.insert(session, spec.start_id, spec.notes(), spec.home.may_create);
+                let initial_size = spec.home.may_create.then(Amount::default);
+                self.insert(session, spec.start_id, spec.notes(), initial_size);
                 self.resume(session, is_ready);
             }
             Some(Action::Stop(target, ..)) => {
@@ -105,15 +107,21 @@ impl HealthChecks {
         let checked = self.sessions.get(session);
         if checked.is_some_and(|checked| checked.start_id <= start_id) {
             self.sessions.remove(session);
-            self.disk.ledger.lock().close(session);
+            self.disk.policy.lock().remove(session);
         }
     }
 
-    fn insert(&mut self, session: &SessionName, start_id: StartId, notes: StartNotes, has_new_home: bool) {
+    fn insert(
+        &mut self,
+        session: &SessionName,
+        start_id: StartId,
+        notes: StartNotes,
+        initial_size: Option<Amount>,
+    ) {
         self.disk
-            .ledger
+            .policy
             .lock()
-            .open(Instant::now(), session, start_id, &notes, has_new_home);
+            .add(session, start_id, &notes, initial_size);
         let task = None;
         self.sessions.insert(
             session.clone(),
@@ -132,7 +140,7 @@ impl HealthChecks {
         };
         let cancel = CancellationToken::new();
         checked.task = Some(cancel.clone().drop_guard());
-        self.disk.ledger.lock().activate(session, cancel.clone());
+        self.disk.policy.lock().set_running(session, cancel.clone());
         let (check, has_port) = (checked.notes.health_check.as_ref(), checked.notes.has_port);
         let settings = check.map(|check| check.settings.clone()).unwrap_or_default();
         let probe = Probe {

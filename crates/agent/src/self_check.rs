@@ -76,7 +76,7 @@ async fn check(runtime: &dyn Runtime, data: PathBuf, thorough: bool, lists: bool
         match exclusive.and_then(|()| files::check_writable(&data.join("journal"))) {
             Ok(()) => Ok(true),
             Err(error) if error.kind() != ErrorKind::StorageFull => Err(error.to_string()),
-            Err(_) if Ballast::of(&data).can_relieve() => Ok(false),
+            Err(_) if Ballast::of(&data).can_make_room() => Ok(false),
             Err(error) => Err(format!("{FULL} ({error})")),
         }
     });

@@ -234,7 +234,7 @@ impl AgentService {
         let checks = self_check::run(runtime.clone(), options.data.clone(), doubt.clone(), check_sender);
         tokio::spawn(ended.clone().run_until_cancelled_owned(checks));
         let disk = executor.disk.clone();
-        disk.ledger.lock().reserve = options.disk_reserve;
+        disk.policy.lock().reserve = options.disk_reserve;
         executor.allowed_networks = options.allowed_networks.clone().into();
         let health = HealthChecks::new(runtime.clone(), disk.clone(), finding_sender);
         let (disk_sender, disk_events) = mpsc::channel(RESULT_QUEUE_CAPACITY);
@@ -705,7 +705,7 @@ impl AgentService {
         }
         let (executor, result_sender) = (self.executor.clone(), self.result_sender.clone());
         self.spawn(async move {
-            let (output, exit) = executor.examine(&session, start_id, exit).await;
+            let output = executor.logs().last_output(&session, start_id).await;
             let result = TaskResult::Exited(session, start_id, exit, output);
             // Fails only while the agent is exiting.
             let _ = result_sender.send(result).await;
@@ -895,9 +895,9 @@ impl AgentService {
             if let Outcome::Completed { result } = &outcome
                 && let Some((session, start_id, exit)) = early_exit(&command, result)
             {
-                let (output, exit) = match exit {
-                    Exit::Code(0) => (None, exit),
-                    _ => executor.examine(&session, start_id, exit).await,
+                let output = match exit {
+                    Exit::Code(0) => None,
+                    _ => executor.logs().last_output(&session, start_id).await,
                 };
                 let _ = result_sender
                     .send(TaskResult::Exited(session, start_id, exit, output))

@@ -230,6 +230,8 @@ pub struct StartSpec {
     pub cpu_milli: Option<u64>,
     /// Memory limit in bytes. `None` is unlimited.
     pub memory_bytes: Option<u64>,
+    /// True if the restart policy has caused this start, and not a person.
+    pub is_automatic_restart: bool,
     /// Limit of disk space, which the agent enforces. `None` is unlimited.
     #[serde(default)]
     pub disk: Option<DiskLimit>,
@@ -301,9 +303,10 @@ impl StartSpec {
             env: spec.env.into_iter().map(|one| (one.name, one.value)).collect(),
             cpu_milli: payload.cpu.map(|cpu| cpu.0).filter(|&milli| milli > 0),
             memory_bytes: payload.memory.map(|memory| memory.0).filter(|&bytes| bytes > 0),
+            is_automatic_restart: payload.automatic_restart,
             disk: payload.disk.map(|disk| DiskLimit {
                 bytes: disk.0,
-                tolerated: (payload.create_home || !payload.may_exceed_disk).then_some(0),
+                tolerated: (payload.create_home || payload.automatic_restart).then_some(0),
             }),
             home: HomeSpec {
                 id: payload.home_id,

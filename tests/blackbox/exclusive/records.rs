@@ -111,18 +111,13 @@ async fn session_that_fills_the_disk_is_halted() {
     let status = crate::homes::run(&fleet.dev, "cluster status");
     assert!(status.contains("too much disk space: mal of admin"), "{status}");
 
-    // Regression: the agent did not start on a full disk, and had room for one start only.
-    for round in 0..2 {
-        send(pair.first.agent(), Signal::KILL);
-        pair.first.becomes(AgentStatus::Offline).await;
-        fill(
-            &disk,
-            &fleet.folder_of("filled-first").join(format!("round-{round}")),
-        );
-        pair.first.start_agent();
-        pair.first.becomes(AgentStatus::Online).await;
-        crate::homes::run(&fleet.dev, "session restart mal --wait");
-    }
+    // Regression: the agent did not start on a full disk.
+    send(pair.first.agent(), Signal::KILL);
+    pair.first.becomes(AgentStatus::Offline).await;
+    fill(&disk, &fleet.folder_of("filled-first").join("rest"));
+    pair.first.start_agent();
+    pair.first.becomes(AgentStatus::Online).await;
+    crate::homes::run(&fleet.dev, "session restart mal --wait");
     let clean_up = "cd; chmod 700 hidden; rm -r hidden";
     fleet
         .dev

@@ -80,8 +80,7 @@ fn start(
         memory,
         cpu,
         disk: session.options.optional.disk.map(Memory),
-        // Otherwise a program that fails again and again would get a new margin each time.
-        may_exceed_disk: session.options.optional.disk.is_some() && session.history().restarts_in_a_row == 0,
+        automatic_restart: session.history().restarts_in_a_row > 0,
         home_id,
         create_home,
         home_assignment: (!create_home).then_some(assignment),

@@ -67,9 +67,9 @@ pub struct StartSession {
     /// Limit of disk space [default: none].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk: Option<Memory>,
-    /// A home that exceeds `disk` may keep its size, so that its owner can delete files.
+    /// The restart policy has caused this start. Other starts tolerate a home above `disk`, so that its owner can delete files.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub may_exceed_disk: bool,
+    pub automatic_restart: bool,
     /// Home of the session.
     pub home_id: HomeId,
     /// Create the home if it does not exist. Otherwise the start must fail without it.

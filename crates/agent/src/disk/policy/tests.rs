@@ -1,4 +1,4 @@
-//! Tests of the ledger, on a simulated disk.
+//! Tests of the policy, on a simulated disk.
 
 use super::*;
 
@@ -10,7 +10,7 @@ const SIZE: Amount = Amount {
 };
 
 struct Machine {
-    ledger: Ledger,
+    policy: DiskPolicy,
     now: Instant,
     /// Space of each session, and of `other` programs.
     used: BTreeMap<String, Amount>,
@@ -19,9 +19,9 @@ struct Machine {
 
 impl Machine {
     fn new() -> Self {
-        let (ledger, now) = (Ledger::default(), Instant::now());
+        let (policy, now) = (DiskPolicy::default(), Instant::now());
         let mut machine = Self {
-            ledger,
+            policy,
             now,
             used: BTreeMap::new(),
             measurements: 0,
@@ -44,9 +44,9 @@ impl Machine {
                 ..StartNotes::default()
             },
         );
-        self.ledger
-            .open(self.now, &name, StartId::new(1, 1), &notes, size == 0);
-        self.ledger.activate(&name, CancellationToken::new());
+        let initial_size = (size == 0).then(Amount::default);
+        self.policy.add(&name, StartId::new(1, 1), &notes, initial_size);
+        self.policy.set_running(&name, CancellationToken::new());
     }
 
     fn write(&mut self, name: &str, size: u64) {
@@ -62,25 +62,22 @@ impl Machine {
                 bytes: free.bytes - used.bytes,
                 files: free.files - used.files,
             });
-            let blamed = self
-                .ledger
-                .observe(self.now, vec![DiskSpace { free, size: SIZE }]);
-            for report in self.ledger.above_limits().into_iter().chain(blamed) {
-                self.ledger.close(&report.session);
+            self.policy.record_space(vec![DiskSpace { free, size: SIZE }]);
+            for report in self.policy.halts() {
+                self.policy.remove(&report.session);
                 halted.push(report.session.to_string());
             }
-            while let Some(target) = self.ledger.next(self.now) {
+            let Some(targets) = self.policy.begin_scan(self.now) else {
+                continue;
+            };
+            for target in targets {
                 let total = self.used[target.session.as_str()];
-                self.ledger.record(
-                    self.now,
-                    &target,
-                    Some(DiskUsage {
-                        home_bytes: total.bytes,
-                        total,
-                    }),
-                );
+                let home_bytes = total.bytes;
+                self.policy
+                    .record_usage(&target, Ok(DiskUsage { home_bytes, total }));
                 self.measurements += 1;
             }
+            self.policy.finish_scan(self.now, Duration::ZERO);
         }
         halted
     }
@@ -140,12 +137,12 @@ fn only_the_session_that_grew_most_is_halted() {
     machine.write("slow", 20);
     machine.write("fast", 470);
     assert_eq!(machine.run(60), ["fast"]);
-    assert!(machine.ledger.summary().1.unwrap().contains("less than 50Mi"));
+    assert!(machine.policy.problem().unwrap().contains("less than 50Mi"));
     machine.write("slow", 30);
     assert_eq!(machine.run(3), ["slow"], "it has taken more of the reserve");
     machine.write("fast", 0);
     machine.run(1);
-    assert_eq!(machine.ledger.summary().1, None);
+    assert_eq!(machine.policy.problem(), None);
 }
 
 #[test]
@@ -169,60 +166,4 @@ fn session_that_takes_all_inodes_is_halted() {
     machine.write("bytes", 500);
     machine.used.get_mut("files").unwrap().files = 9_900;
     assert_eq!(machine.run(60), ["files"]);
-}
-
-#[test]
-fn exit_on_a_full_disk_counts_only_after_growth() {
-    let mut machine = Machine::new();
-    machine.start("a", 500, None);
-    machine.run(3);
-    let is_suspect = |free, size| {
-        let free = Amount {
-            bytes: free * MIB,
-            ..SIZE
-        };
-        let total = Amount {
-            bytes: size * MIB,
-            files: 0,
-        };
-        let test = machine.ledger.suspicion(
-            machine.now,
-            &[DiskSpace { free, size: SIZE }],
-            &"a".parse().unwrap(),
-            StartId::new(1, 1),
-        );
-        test.is_some_and(|(_, test)| {
-            test(DiskUsage {
-                home_bytes: total.bytes,
-                total,
-            })
-        })
-    };
-    assert_eq!(
-        [is_suspect(0, 1000), is_suspect(0, 501), is_suspect(100, 900)],
-        [true, false, false]
-    );
-}
-
-#[test]
-fn writer_is_halted_only_after_it_has_failed_a_start() {
-    let mut machine = Machine::new();
-    for name in ["writer", "idle"] {
-        machine.start(name, 2, None);
-    }
-    machine.write("other", 990);
-    for (size, is_retry, halted) in [
-        (2, false, vec![]),
-        (3, false, vec![]),
-        (3, true, vec![]),
-        (4, true, vec!["writer"]),
-    ] {
-        machine.write("writer", size);
-        let size_of = |target: DiskTarget| (target.clone(), machine.used[target.session.as_str()]);
-        let sizes = machine.ledger.active().into_iter().map(size_of).collect();
-        machine
-            .ledger
-            .find_takers(&"neighbour".parse().unwrap(), &sizes, is_retry);
-        assert_eq!(machine.run(3), halted);
-    }
 }
