@@ -81,7 +81,7 @@ select_covered() {
       ;;
     console) covers=(console crates/server/src/{sign_in,http/{console,sign_in},streams/browser} tests/suites/console) ;;
     docker)
-      covers=(crates/agent-docker crates/runtime/src crates/agent/src/{disk,saves} tests/suites/docker
+      covers=(crates/agent-docker crates/{linux,runtime}/src crates/agent/src/{disk,saves} tests/suites/docker
         tests/blackbox/{disk,homes,saves}.rs tests/support/{docker,harness/src/docker})
       packages='bollard|bollard-stubs'
       ;;
@@ -97,7 +97,7 @@ select_covered() {
       ;;
     failover)
       covers=(crates/agent/src/{execute/exclusive,host_lease} crates/agent-docker/src/exclusive crates/agent-process/src/{guard,sandbox.rs,shim}
-        crates/runtime/src/{deadlines,permits,watchdog} crates/state/src/sessions/{exclusive,hosts,lifecycle,placement}
+        crates/linux/src/{deadlines,permits,watchdog} crates/state/src/sessions/{exclusive,hosts,lifecycle,placement}
         tests/blackbox/exclusive tests/suites/failover tests/support/harness/src/{copies,disk})
       ;;
     go) covers=(clients/{go,vectors} crates/server/src/{leases,http/leases} crates/types/src/lease) ;;

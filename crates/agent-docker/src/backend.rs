@@ -14,7 +14,7 @@ use bytes::Bytes;
 use http_body_util::Empty;
 use hyper::client::conn::http2;
 use parking_lot::Mutex;
-use regent_runtime::deadlines::Deadlines;
+use regent_linux::deadlines::Deadlines;
 use regent_runtime::fence::{Fence, FenceError};
 use regent_runtime::{RuntimeError, RuntimeEvent};
 use regent_types::cidr::Cidr;

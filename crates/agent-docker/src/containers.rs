@@ -13,7 +13,7 @@ use bollard::query_parameters::{
     ListContainersOptionsBuilder, RemoveContainerOptionsBuilder, StopContainerOptionsBuilder,
 };
 use futures::{StreamExt as _, TryStreamExt as _};
-use regent_runtime::watchdog::{CHILD_KILLED, FENCED};
+use regent_linux::watchdog::{CHILD_KILLED, FENCED};
 use regent_runtime::{Exit, Observed, ObservedState, RuntimeError, SessionRef, StartId};
 use regent_types::template::DEFAULT_STOP_TIMEOUT;
 use regent_types::{FencingToken, SessionName, Time};
@@ -175,7 +175,7 @@ fn stop_incomplete(session: &SessionName) -> impl Fn(bollard::errors::Error) -> 
     }
 }
 
-/// Decodes the exit code of an exclusive session, as [`regent_runtime::watchdog`] defines it.
+/// Decodes the exit code of an exclusive session, as [`regent_linux::watchdog`] defines it.
 fn exit_of_watchdog(mut state: ContainerState) -> Exit {
     const KILLED: u8 = 128 + 9;
     match state.exit_code.and_then(|code| u8::try_from(code).ok()) {

@@ -13,9 +13,9 @@ use std::{fs, io};
 
 use bollard::Docker;
 use bollard::models::{ContainerCreateBody, ImageConfig, Mount, MountType};
-use regent_runtime::deadlines::Deadlines;
-use regent_runtime::permits::Permits;
-use regent_runtime::watchdog::IN_CONTAINER;
+use regent_linux::deadlines::Deadlines;
+use regent_linux::permits::Permits;
+use regent_linux::watchdog::IN_CONTAINER;
 use regent_runtime::{Exclusive, run_blocking};
 use regent_types::{SessionName, StartId};
 
@@ -41,7 +41,7 @@ pub(crate) async fn share_deadlines(
         return Err(io::Error::other("the Docker engine has no init"));
     }
     let data = data.to_owned();
-    regent_runtime::deadlines::require_machine_clock()?;
+    regent_linux::deadlines::require_machine_clock()?;
     let deadlines = run_blocking(move || Deadlines::create(data.canonicalize()?.join("deadlines"))).await?;
     let source = match path_outside_of_own_container(docker, deadlines.folder()).await? {
         Some(path) => path,

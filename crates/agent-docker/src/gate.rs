@@ -25,10 +25,10 @@ use std::time::{Duration, Instant};
 use bollard::errors::Error;
 use bollard::models::{EndpointSettings, NetworkConnectRequest, NetworkDisconnectRequest};
 use ipnet::IpNet;
+use regent_linux::firewall::Rule;
+use regent_linux::watchdog::START_ERROR;
 use regent_runtime::RuntimeError;
 use regent_runtime::exec::{CANNOT_EXECUTE, NOT_FOUND};
-use regent_runtime::firewall::Rule;
-use regent_runtime::watchdog::START_ERROR;
 use regent_types::cidr::Cidr;
 
 use crate::backend::{Backend, POLL_INTERVAL, RegentImage};

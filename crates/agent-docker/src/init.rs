@@ -8,7 +8,7 @@ use bollard::errors::Error;
 use bollard::models::ContainerCreateBody;
 use bollard::query_parameters::{ContainerArchiveInfoOptions, InspectImageOptions, LogsOptionsBuilder};
 use futures::StreamExt as _;
-use regent_runtime::watchdog::START_ERROR;
+use regent_linux::watchdog::START_ERROR;
 use tokio::time::{Duration, Instant};
 
 use crate::backend::{Backend, POLL_INTERVAL};

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
+use regent_linux::firewall::ConnectionLimit;
 use regent_runtime::WaitTimes;
-use regent_runtime::firewall::ConnectionLimit;
 use regent_types::AgentId;
 
 /// When images are pulled before a start.

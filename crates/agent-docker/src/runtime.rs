@@ -7,7 +7,7 @@ use std::time::Duration;
 use bollard::{API_DEFAULT_VERSION, Docker};
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
-use regent_runtime::deadlines::Deadlines;
+use regent_linux::deadlines::Deadlines;
 use regent_runtime::disk::{DiskSpace, DiskTarget, DiskUsage};
 use regent_runtime::exec::{LogStream, StartedProgram};
 use regent_runtime::fence::{Fence, FenceError};

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use bollard::errors::Error;
 use bollard::models::HostConfig;
-use regent_runtime::firewall::{self, ConnectionLimit, Rule, TrackedConnections, Uplink};
-use regent_runtime::lifeline::ProcessId;
+use regent_linux::firewall::{self, ConnectionLimit, Rule, TrackedConnections, Uplink};
+use regent_linux::lifeline::ProcessId;
 use regent_stream::BoxedDuplex;
 use regent_types::cidr::Cidr;
 use rustix::process::{Resource, Signal, getrlimit};

@@ -6,8 +6,9 @@ use std::time::Duration;
 use bollard::models::{ContainerCpuStats, ContainerInspectResponse, ContainerStatsResponse};
 use bollard::query_parameters::{InspectContainerOptionsBuilder, StatsOptionsBuilder, TopOptionsBuilder};
 use futures::TryStreamExt as _;
+use regent_linux::usage;
 use regent_runtime::disk::{self, DiskSpace, DiskTarget, DiskUsage};
-use regent_runtime::{Runtime, RuntimeError, StartId, usage};
+use regent_runtime::{Runtime, RuntimeError, StartId};
 use regent_types::SessionName;
 use regent_types::observe::SessionUsage;
 

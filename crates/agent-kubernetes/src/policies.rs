@@ -6,7 +6,7 @@
 //! Invariant: the shared policies exist before a pod does, and the agent never deletes them. The policy of a session may
 //! appear after its pod and disappear before it, because a missing one only allows less.
 
-use regent_runtime::firewall::{DNS_PORT, private_networks};
+use regent_linux::firewall::{DNS_PORT, private_networks};
 use regent_runtime::{RuntimeError, StartSpec};
 use regent_types::template::Network;
 use serde_json::{Value, json};

@@ -5,8 +5,9 @@
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use regent_linux::usage;
 use regent_runtime::disk::{self, DiskTarget, DiskUsage};
-use regent_runtime::{Runtime, RuntimeError, StartId, usage};
+use regent_runtime::{Runtime, RuntimeError, StartId};
 use regent_types::SessionName;
 use regent_types::observe::SessionUsage;
 use regent_types::stream::ExecRequest;

@@ -12,7 +12,7 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::process::ExitCode;
 
 use regent_agent_process::{ProcessOptions, ProcessRuntime, run_internal};
-use regent_runtime::lifeline::ProcessId;
+use regent_linux::lifeline::ProcessId;
 use regent_runtime::{ContainerSpec, Runtime, StartSpec};
 use regent_types::{AgentId, FencingToken, SessionName, StartId, TemplateName, UserName};
 

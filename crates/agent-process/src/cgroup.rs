@@ -9,8 +9,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use regent_linux::lifeline::ProcessId;
 use regent_runtime::StartSpec;
-use regent_runtime::lifeline::ProcessId;
 use serde::{Deserialize, Serialize};
 
 /// Period of the CPU quota in microseconds, the kernel's default.

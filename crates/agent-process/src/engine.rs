@@ -18,12 +18,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use regent_linux::files;
+use regent_linux::lifeline::ProcessId;
 use regent_runtime::exec::LogStream;
 use regent_runtime::fence::Fence;
-use regent_runtime::lifeline::ProcessId;
 use regent_runtime::{
     Exit, FULL_GRACE, HibernateMode, Observed, ObservedState, RuntimeError, SessionRef, StartId, StartSpec,
-    files,
 };
 use regent_types::stream::{LogRequest, PortTarget};
 use regent_types::{ClusterId, FencingToken, SessionName};

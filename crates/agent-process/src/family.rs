@@ -9,7 +9,7 @@ use std::io;
 use std::os::unix::fs::DirEntryExt as _;
 use std::path::Path;
 
-use regent_runtime::lifeline::{ProcessId, is_dead, stat};
+use regent_linux::lifeline::{ProcessId, is_dead, stat};
 use rustix::io::Errno;
 use rustix::process::Signal;
 

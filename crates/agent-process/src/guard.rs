@@ -1,8 +1,8 @@
 //! Watchdog of an exclusive session: `regent internal guard PLACE FOLDER TOKEN PERMIT PROGRAM ARGUMENTS`.
 //!
 //! It runs its child while the deadline of the grant `TOKEN` in `FOLDER` lies ahead, and the file `PERMIT` is
-//! [valid](regent_runtime::permits). The runtime places it so that its end kills a PID namespace with all processes of the
-//! session. [`regent_runtime::watchdog`] has the places and the exit codes.
+//! [valid](regent_linux::permits). The runtime places it so that its end kills a PID namespace with all processes of the
+//! session. [`regent_linux::watchdog`] has the places and the exit codes.
 //!
 //! Invariant: a kernel timer that kills this process before the deadline is armed before the child starts. Afterwards the main
 //! thread uses neither the disk nor the standard streams, because a thread that waits for a disk survives SIGKILL.
@@ -20,14 +20,14 @@ use std::time::Duration;
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{SigSet, Signal, kill};
 use nix::unistd::{Pid, getppid};
-use regent_runtime::deadlines::{Deadlines, now};
-use regent_runtime::exec::{CANNOT_EXECUTE, NOT_FOUND};
-use regent_runtime::lifeline::ProcessId;
-use regent_runtime::permits::HeldPermit;
-use regent_runtime::watchdog::{
+use regent_linux::deadlines::{Deadlines, now};
+use regent_linux::lifeline::ProcessId;
+use regent_linux::permits::HeldPermit;
+use regent_linux::watchdog::{
     ABOVE_SANDBOX, Action, CHILD_KILLED, Event, FENCED, IN_CONTAINER, KillSchedule, KillTimer, Plan,
     START_ERROR,
 };
+use regent_runtime::exec::{CANNOT_EXECUTE, NOT_FOUND};
 use regent_types::FencingToken;
 use rustix::process::{DumpableBehavior, set_dumpable_behavior, set_parent_process_death_signal};
 
@@ -140,7 +140,7 @@ impl Watchdog {
         set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
         set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?;
         let token = FencingToken(token.parse().map_err(io::Error::other)?);
-        regent_runtime::deadlines::require_machine_clock()?;
+        regent_linux::deadlines::require_machine_clock()?;
         let deadlines = Deadlines::open(folder.to_owned())?;
         let invalid = || {
             io::Error::other(format!(

@@ -29,8 +29,9 @@ use std::path::{Path, PathBuf};
 use regent_types::SessionName;
 use serde::{Deserialize, Serialize};
 
-use regent_runtime::lifeline::ProcessId;
-use regent_runtime::{Exit, HibernateMode, StartSpec, files};
+use regent_linux::files;
+use regent_linux::lifeline::ProcessId;
+use regent_runtime::{Exit, HibernateMode, StartSpec};
 
 use crate::cgroup::Cgroup;
 use crate::enter::Program;

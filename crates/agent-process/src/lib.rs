@@ -33,10 +33,10 @@ use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, broadcast};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use regent_runtime::deadlines::Deadlines;
+use regent_linux::deadlines::Deadlines;
+use regent_linux::lifeline::{self, ProcessId};
 use regent_runtime::disk::{self, DiskSpace, DiskTarget, DiskUsage};
 use regent_runtime::exec::{LogStream, StartedProgram};
-use regent_runtime::lifeline::{self, ProcessId};
 use regent_runtime::saves::HomeAccess;
 use regent_runtime::stamps::HomeStamp;
 use regent_runtime::{

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
-use regent_runtime::lifeline::ProcessId;
+use regent_linux::lifeline::ProcessId;
 use regent_types::LogTime;
 use regent_types::stream::LogRequest;
 

@@ -3,8 +3,8 @@
 use std::io;
 use std::path::PathBuf;
 
-use regent_runtime::firewall::ConnectionLimit;
-use regent_runtime::lifeline::ProcessId;
+use regent_linux::firewall::ConnectionLimit;
+use regent_linux::lifeline::ProcessId;
 
 use crate::cgroup;
 use crate::users::UserIds;

@@ -11,7 +11,7 @@ use std::process::{ExitStatus, Stdio};
 use std::sync::Weak;
 use std::time::{Duration, Instant};
 
-use regent_runtime::lifeline::poll_for;
+use regent_linux::lifeline::poll_for;
 use regent_types::exec::TerminalSize;
 use regent_types::stream::ExecRequest;
 use rustix::event::{PollFd, PollFlags};

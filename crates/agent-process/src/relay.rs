@@ -12,7 +12,7 @@ use std::os::unix::net::UnixStream;
 use std::sync::{Arc, OnceLock, Weak};
 use std::thread;
 
-use regent_runtime::lifeline::poll_for;
+use regent_linux::lifeline::poll_for;
 use rustix::event::{PollFd, PollFlags};
 
 use crate::channel::{self, Reply};

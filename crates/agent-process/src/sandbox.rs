@@ -33,10 +33,10 @@ use std::process::{Child, Command, ExitStatus};
 use std::time::Duration;
 
 use self::plan::{Plan, User};
-use regent_runtime::files::folder_name;
-use regent_runtime::lifeline::ProcessId;
-use regent_runtime::permits::Permits;
-use regent_runtime::watchdog::ABOVE_SANDBOX;
+use regent_linux::files::folder_name;
+use regent_linux::lifeline::ProcessId;
+use regent_linux::permits::Permits;
+use regent_linux::watchdog::ABOVE_SANDBOX;
 use regent_types::template::Network;
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, prlimit};
 
@@ -303,7 +303,7 @@ impl Slirp {
             .stdin(OwnedFd::from(stdin))
             .stdout(OwnedFd::from(output.try_clone()?));
         let pid = slirp.stderr(OwnedFd::from(output)).spawn()?.id();
-        let start = regent_runtime::lifeline::stat(pid)?.starttime;
+        let start = regent_linux::lifeline::stat(pid)?.starttime;
         Ok(Self {
             max_open_files: u64::from(plan.connection_limit.open()) + SPARE_SLIRP_FILES,
             process: ProcessId { pid, start },

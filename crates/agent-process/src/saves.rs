@@ -16,7 +16,7 @@ use std::time::Instant;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use regent_runtime::lifeline::stat;
+use regent_linux::lifeline::stat;
 use regent_runtime::saves::{Access, FREEZE_TIMEOUT, HELPER_MEMORY_BYTES, HelperSpec, HomeAccess, Thaw};
 use regent_runtime::{RuntimeError, StartId};
 use regent_stream::BoxedDuplex;

@@ -18,9 +18,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use nix::sys::signal::SigSet;
-use regent_runtime::lifeline::{Lifeline, ProcessHandle, ProcessId, stat};
-use regent_runtime::watchdog::FENCED;
-use regent_runtime::{Exit, files};
+use regent_linux::files;
+use regent_linux::lifeline::{Lifeline, ProcessHandle, ProcessId, stat};
+use regent_linux::watchdog::FENCED;
+use regent_runtime::Exit;
 use rustix::process::{Resource, Rlimit, Signal};
 
 use crate::cgroup::{self, Cgroup};

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-use regent_runtime::lifeline::ProcessId;
+use regent_linux::lifeline::ProcessId;
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use crate::cgroup::Cgroup;

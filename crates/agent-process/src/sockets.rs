@@ -16,8 +16,8 @@ use procfs::process::{FDTarget, Process};
 use regent_types::SessionName;
 use regent_types::stream::PortTarget;
 
+use regent_linux::lifeline::ProcessId;
 use regent_runtime::StartId;
-use regent_runtime::lifeline::ProcessId;
 
 /// Socket on which a process of a session listens.
 #[derive(Debug)]

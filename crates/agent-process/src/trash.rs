@@ -11,7 +11,7 @@ use std::process::{Command, ExitCode, Stdio};
 use std::sync::mpsc::{self, SyncSender};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use regent_runtime::files::removal::{empty_folder, open_up};
+use regent_linux::files::removal::{empty_folder, open_up};
 use rustix::process::{Gid, Uid};
 
 use crate::layout::private_folder;

@@ -4,8 +4,9 @@ use std::fs;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use regent_runtime::lifeline::stat;
-use regent_runtime::{RuntimeError, StartId, usage};
+use regent_linux::lifeline::stat;
+use regent_linux::usage;
+use regent_runtime::{RuntimeError, StartId};
 use regent_types::SessionName;
 use regent_types::observe::SessionUsage;
 

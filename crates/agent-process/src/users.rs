@@ -12,7 +12,7 @@ use std::os::unix::fs::{MetadataExt as _, chown, symlink};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use regent_runtime::files;
+use regent_linux::files;
 use regent_types::problem::quoted;
 use rustix::process::{Gid, Uid};
 use serde::{Deserialize, Serialize};

@@ -9,8 +9,8 @@ use serde_json::Value;
 
 use crate::control::membership::ClusterIdentity;
 use crate::execute::journal::Entry;
+use regent_linux::files::from_json;
 use regent_runtime::fence;
-use regent_runtime::files::from_json;
 
 /// Decodes a file. The first byte selects its type, the rest is its content.
 pub fn file(bytes: &[u8]) {

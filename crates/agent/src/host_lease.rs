@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use regent_client::clock::boot_ms;
 use regent_client::guard::{LeaseGuard, validity_ms};
 use regent_client::{Client, Leadership, LeadershipStatus, LossReason};
-use regent_runtime::deadlines::{Deadline, Deadlines};
+use regent_linux::deadlines::{Deadline, Deadlines};
 use regent_runtime::run_blocking;
 use regent_types::frame::{CommandFrame, Exclusive};
 use regent_types::{AgentId, FencingToken, LeaseName};

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use regent_client::Client;
 use regent_client::backoff::FullJitter;
-use regent_runtime::{files, run_blocking};
+use regent_linux::files;
+use regent_runtime::run_blocking;
 use regent_types::ClusterId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;

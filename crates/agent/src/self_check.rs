@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::TryFutureExt as _;
-use regent_runtime::{Observed, Runtime, files, run_blocking};
+use regent_linux::files;
+use regent_runtime::{Observed, Runtime, run_blocking};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 

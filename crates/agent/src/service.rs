@@ -48,8 +48,8 @@ use crate::saves::Saves;
 use crate::self_check::{self, Checked};
 use crate::shutdown;
 use crate::streams::SessionStreams;
-use regent_runtime::deadlines::Deadlines;
-use regent_runtime::files;
+use regent_linux::deadlines::Deadlines;
+use regent_linux::files;
 use regent_runtime::run_blocking;
 use regent_runtime::{
     Exit, FULL_GRACE, HomeReport, Observed, ObservedState, Runtime, RuntimeEvent, SessionRef, StartId,

@@ -173,7 +173,7 @@ pub(crate) async fn run(args: DevArgs) -> anyhow::Result<ExitCode> {
             // Home folders may be too deep or too restricted for the removal of `TempDir`.
             if let Some(Err(error)) = temporary
                 .as_ref()
-                .map(|_| regent_runtime::files::removal::empty_folder(&path))
+                .map(|_| regent_linux::files::removal::empty_folder(&path))
             {
                 output::note(&format!("cannot delete {}: {error}", path.display()));
             }

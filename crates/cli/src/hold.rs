@@ -5,7 +5,7 @@
 //!
 //! - `holder` runs in the `hold` process: it acquires and renews the lease, and reports its validity to the watchdog.
 //! - `watchdog` is a separate process and the parent of the program. It stops the program in time, even if `hold` was
-//!   killed or is frozen. [`regent_runtime::watchdog::Plan`] decides when, `messages` is the protocol between both processes.
+//!   killed or is frozen. [`regent_linux::watchdog::Plan`] decides when, `messages` is the protocol between both processes.
 //! - `launcher` starts the program so that it dies with the watchdog, and `backstop` covers a frozen watchdog.
 //! - `group` signals the program's process group, `terminal` gives it access to the terminal.
 //!

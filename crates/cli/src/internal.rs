@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Subcommand;
-use regent_runtime::lifeline::{Lifeline, ProcessId};
+use regent_linux::lifeline::{Lifeline, ProcessId};
 
 use crate::hold::{launcher, terminal, watchdog};
 use crate::output;
@@ -51,7 +51,7 @@ pub(crate) fn run(command: Command) -> ExitCode {
         #[cfg(feature = "docker")]
         Command::Relay => exit_code(regent_agent_docker::relay::run()),
         #[cfg(feature = "docker")]
-        Command::EmptyVolume => exit_code(regent_runtime::files::removal::empty_folder(
+        Command::EmptyVolume => exit_code(regent_linux::files::removal::empty_folder(
             regent_agent_docker::VOLUME_PATH.as_ref(),
         )),
         #[expect(clippy::disallowed_methods, reason = "the output is a binary protocol")]

@@ -1,6 +1,6 @@
 //! Ends nodes and agents of `regent dev` when `dev` itself has ended.
 
-use regent_runtime::lifeline::{self, ProcessId};
+use regent_linux::lifeline::{self, ProcessId};
 
 use crate::usage_error::UsageError;
 

@@ -13,10 +13,9 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
+use regent_linux::files;
 use regent_types::FencingToken;
 use serde::{Deserialize, Serialize};
-
-use crate::files;
 
 /// Reason why the fence rejected a token.
 #[derive(Debug, thiserror::Error)]

@@ -16,14 +16,14 @@
 //! - Actions with a fencing token older than the highest seen are rejected.
 //! - `list` finds every running session, even if its start was never recorded.
 //!
-//! `conformance` (feature `testing`) tests these rules for any runtime.
+//! `conformance` (feature `testing`) tests these rules for any runtime. The crate `linux` has the tools for implementing them.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
+use regent_linux::deadlines::Deadlines;
 use regent_stream::BoxedDuplex;
 use regent_types::agent::Isolation;
 use regent_types::observe::SessionUsage;
@@ -31,9 +31,7 @@ use regent_types::problem::quoted;
 use regent_types::stream::{ExecRequest, LogRequest, PortTarget};
 use regent_types::{ClusterId, FencingToken, HomeId, Revision, SessionName};
 use serde::{Deserialize, Serialize};
-use tokio::sync::broadcast;
 
-use crate::deadlines::Deadlines;
 use crate::disk::{DiskSpace, DiskTarget, DiskUsage};
 use crate::exec::{LogStream, StartedProgram};
 use crate::stamps::HomeStamp;
@@ -41,26 +39,21 @@ use crate::stamps::HomeStamp;
 mod blocking;
 #[cfg(feature = "testing")]
 pub mod conformance;
-pub mod deadlines;
 pub mod disk;
 pub mod engine_log;
 mod error;
 pub mod exec;
 pub mod fence;
-pub mod files;
-pub mod firewall;
-pub mod lifeline;
 pub mod names;
-pub mod permits;
+mod observed;
 pub mod saved_logs;
 pub mod saves;
 mod spec;
 pub mod stamps;
-pub mod usage;
-pub mod watchdog;
 
 pub use blocking::run_blocking;
 pub use error::RuntimeError;
+pub use observed::{Observed, ObservedState, RuntimeEvent, Scheduling, subscribe};
 pub use regent_types::StartId;
 pub use regent_types::agent::TemplateKind;
 pub use regent_types::frame::{Exclusive, Exit, HomeReport, Replacements};
@@ -115,138 +108,13 @@ impl std::str::FromStr for RuntimeKind {
     }
 }
 
-/// State of a session as the backend reports it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "state", content = "exit", rename_all = "lowercase")]
-pub enum ObservedState {
-    /// The backend runs the program as soon as it can. See [`Scheduling::waits_for`].
-    Starting,
-    /// The program is running.
-    Running,
-    /// The session is paused, or stopped until a wake.
-    Hibernated,
-    /// The program exited. Its folder or container exists until the session is stopped.
-    Exited(Exit),
-}
-
-impl ObservedState {
-    /// Returns an error unless the session is running. `action` completes the sentence "cannot ... session".
-    pub fn require_running(self, session: &SessionName, action: &'static str) -> Result<(), RuntimeError> {
-        let state = match self {
-            Self::Running => return Ok(()),
-            Self::Starting => "does not run yet".to_owned(),
-            Self::Hibernated => "is hibernated".to_owned(),
-            Self::Exited(exit) => exit.to_string(),
-        };
-        let session = session.clone();
-        Err(RuntimeError::WrongState {
-            session,
-            action,
-            state,
-        })
-    }
-}
-
-/// A session that exists in the backend.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Observed {
-    /// Name of the session.
-    pub session: SessionName,
-    /// Id of its start.
-    pub start_id: StartId,
-    /// Parts of its start that the agent needs later.
-    pub notes: StartNotes,
-    /// Fencing token of the session's start.
-    pub token: FencingToken,
-    /// Current state.
-    #[serde(flatten)]
-    pub state: ObservedState,
-    /// Process id of the program, if the backend has one.
-    pub pid: Option<u32>,
-    /// Port that the session serves.
-    pub port: Option<u16>,
-    /// URL of the session.
-    pub url: Option<String>,
-    /// Start time in milliseconds since the Unix epoch, for display only.
-    pub started_at_ms: Option<u64>,
-    /// Details for users, such as applied limits (`cpuLimit`, `memoryLimit`) and the log
-    /// file (`log`).
-    pub metadata: BTreeMap<String, String>,
-    /// Empty unless the backend has a scheduler of its own.
-    #[serde(skip)]
-    pub scheduling: Scheduling,
-}
-
-/// State of a session in a backend that places and replaces programs by itself, as Kubernetes does.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Scheduling {
-    /// Reason for [`ObservedState::Starting`]. It completes "waiting for".
-    pub waits_for: Option<String>,
-    /// Restarts that the backend has made during this start.
-    pub replacements: Option<Replacements>,
-}
-
-/// Event that no command has caused.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum RuntimeEvent {
-    /// A session's program exited or was killed outside of Regent. Not sent for a stop, halt or hibernation.
-    Exited {
-        /// Name of the session.
-        session: SessionName,
-        /// Start that exited.
-        start_id: StartId,
-        /// Fencing token of the session's start.
-        token: FencingToken,
-        /// Exit status.
-        exit: Exit,
-    },
-    /// A running session changed, for example its URL, or became unreachable.
-    Changed {
-        /// Current state of the session.
-        observed: Box<Observed>,
-        /// Reason for users.
-        reason: String,
-    },
-    /// The [`Scheduling`] of a started session may have changed.
-    Rescheduled(Box<Observed>),
-    /// Progress of a start that takes long.
-    Progress {
-        /// Name of the session.
-        session: SessionName,
-        /// Current step, for users.
-        message: String,
-        /// Completed part in percent, if known.
-        percent: Option<u32>,
-    },
-    /// Events were dropped because the receiver was too slow. Call [`Runtime::list`] for the current state.
-    Lagged,
-    /// The engine restarted, and sessions may have ended with it. They count as missing, not as exited: the
-    /// agent reports all sessions again, and the control plane restarts the missing ones.
-    Restarted {
-        /// Reason for the log.
-        reason: String,
-    },
-}
-
-/// Returns the events of a channel for [`Runtime::watch`]. A receiver that falls behind gets [`RuntimeEvent::Lagged`].
-pub fn subscribe(events: &broadcast::Sender<RuntimeEvent>) -> BoxStream<'static, RuntimeEvent> {
-    Box::pin(futures::stream::unfold(
-        events.subscribe(),
-        |mut events| async move {
-            match events.recv().await {
-                Ok(event) => Some((event, events)),
-                Err(broadcast::error::RecvError::Lagged(_)) => Some((RuntimeEvent::Lagged, events)),
-                Err(broadcast::error::RecvError::Closed) => None,
-            }
-        },
-    ))
-}
-
 /// Runs sessions. Every implementation must keep the rules in the module documentation.
 ///
 /// Calls may take long, because a stop waits for its grace period. Callers may run calls for different
 /// sessions in parallel. Dropping a returned future does not undo the action.
 pub trait Runtime: Send + Sync + 'static {
+    // Properties of the backend.
+
     /// Returns the kind of this runtime.
     fn kind(&self) -> RuntimeKind;
 
@@ -270,17 +138,17 @@ pub trait Runtime: Send + Sync + 'static {
         false
     }
 
+    /// Returns whether hibernation removes the log.
+    fn loses_log_in_hibernation(&self) -> bool {
+        false
+    }
+
     /// Returns the deadlines that the watchdogs of exclusive sessions read, or `None` if this runtime cannot run such sessions.
     fn deadlines(&self) -> Option<&Deadlines> {
         None
     }
 
-    /// Checks that this machine can start sessions, whatever their templates are. A `thorough` check may run a program. The error
-    /// is for operators. The agent also checks that [`Runtime::list`] works.
-    fn check(&self, thorough: bool) -> BoxFuture<'_, Result<(), RuntimeError>> {
-        let _ = thorough;
-        Box::pin(async { Ok(()) })
-    }
+    // Life of the agent, from its start to its deletion.
 
     /// Sets the cluster of this agent. The runtime manages only sessions of that cluster. Called before any
     /// action, always with the same cluster.
@@ -295,6 +163,13 @@ pub trait Runtime: Send + Sync + 'static {
     /// replicas calls this when it starts. [`Runtime::take_over`] includes it.
     fn complete_starts(&self) {}
 
+    /// Checks that this machine can start sessions, whatever their templates are. A `thorough` check may run a program. The error
+    /// is for operators. The agent also checks that [`Runtime::list`] works.
+    fn check(&self, thorough: bool) -> BoxFuture<'_, Result<(), RuntimeError>> {
+        let _ = thorough;
+        Box::pin(async { Ok(()) })
+    }
+
     /// Waits for calls that would create objects after the agent has exited, and makes no more of them.
     fn close(&self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::ready(()))
@@ -307,9 +182,25 @@ pub trait Runtime: Send + Sync + 'static {
         Box::pin(std::future::ready(Ok(())))
     }
 
+    // Life of a session.
+
     /// Starts a session. Returns the existing session if this start was already started. Returns the session as exited
     /// if its program exits before its port accepts connections.
     fn start<'a>(&'a self, spec: &'a StartSpec) -> BoxFuture<'a, Result<Observed, RuntimeError>>;
+
+    /// Hibernates a running session, which then uses no CPU time.
+    fn hibernate<'a>(&'a self, session: &'a SessionRef) -> BoxFuture<'a, Result<Observed, RuntimeError>>;
+
+    /// Wakes a hibernated session.
+    fn wake<'a>(&'a self, session: &'a SessionRef) -> BoxFuture<'a, Result<Observed, RuntimeError>>;
+
+    /// Ends the program of a running or hibernated session, but keeps its log where possible. The session
+    /// is then listed as exited, never with [`Exit::Unknown`]. Succeeds if the session has exited or does not exist.
+    fn halt<'a>(
+        &'a self,
+        session: &'a SessionRef,
+        grace: Duration,
+    ) -> BoxFuture<'a, Result<(), RuntimeError>>;
 
     /// Stops a session and removes everything that belongs to it except its home. `grace` limits its
     /// [grace period](StartSpec::grace). Succeeds if the session does not exist.
@@ -318,6 +209,17 @@ pub trait Runtime: Send + Sync + 'static {
         session: &'a SessionRef,
         grace: Duration,
     ) -> BoxFuture<'a, Result<(), RuntimeError>>;
+
+    /// Lists all sessions, sorted by name. Needs no fencing token, because it changes nothing. Takes no
+    /// locks, so sessions that are being started or stopped may appear as exited or be missing. Callers must
+    /// ignore sessions for which they have an action in progress.
+    fn list(&self) -> BoxFuture<'_, Result<Vec<Observed>, RuntimeError>>;
+
+    /// Returns a stream of future events. Sessions started by an earlier agent process send events only after
+    /// the first `list`.
+    fn watch(&self) -> BoxStream<'static, RuntimeEvent>;
+
+    // Homes.
 
     /// Lists the homes that sessions of this agent have created.
     fn homes(&self) -> BoxFuture<'_, Result<Vec<HomeReport>, RuntimeError>>;
@@ -341,24 +243,7 @@ pub trait Runtime: Send + Sync + 'static {
     /// Deletes a home. The caller makes sure that no running or hibernated session uses it. Succeeds if it does not exist.
     fn remove_home(&self, home: HomeId, token: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>>;
 
-    /// Ends the program of a running or hibernated session, but keeps its log where possible. The session
-    /// is then listed as exited, never with [`Exit::Unknown`]. Succeeds if the session has exited or does not exist.
-    fn halt<'a>(
-        &'a self,
-        session: &'a SessionRef,
-        grace: Duration,
-    ) -> BoxFuture<'a, Result<(), RuntimeError>>;
-
-    /// Hibernates a running session, which then uses no CPU time.
-    fn hibernate<'a>(&'a self, session: &'a SessionRef) -> BoxFuture<'a, Result<Observed, RuntimeError>>;
-
-    /// Wakes a hibernated session.
-    fn wake<'a>(&'a self, session: &'a SessionRef) -> BoxFuture<'a, Result<Observed, RuntimeError>>;
-
-    /// Lists all sessions, sorted by name. Needs no fencing token, because it changes nothing. Takes no
-    /// locks, so sessions that are being started or stopped may appear as exited or be missing. Callers must
-    /// ignore sessions for which they have an action in progress.
-    fn list(&self) -> BoxFuture<'_, Result<Vec<Observed>, RuntimeError>>;
+    // Access to a session.
 
     /// Connects to a port of a running session. Changes nothing, so it needs no fencing token.
     ///
@@ -379,11 +264,6 @@ pub trait Runtime: Send + Sync + 'static {
         request: &'a LogRequest,
     ) -> BoxFuture<'a, Result<LogStream, RuntimeError>>;
 
-    /// Returns whether hibernation removes the log.
-    fn loses_log_in_hibernation(&self) -> bool {
-        false
-    }
-
     /// Returns the command with which [`Runtime::exec`] starts the program that copies [files](regent_types::exec::files).
     fn file_program<'a>(
         &'a self,
@@ -399,7 +279,9 @@ pub trait Runtime: Send + Sync + 'static {
         request: &'a ExecRequest,
     ) -> BoxFuture<'a, Result<StartedProgram, RuntimeError>>;
 
-    /// Measures a running session, including the programs that users started in it. Takes about [`usage::INTERVAL`].
+    // Measurements.
+
+    /// Measures a running session, including the programs that users started in it. Takes about [`regent_linux::usage::INTERVAL`].
     fn usage<'a>(
         &'a self,
         session: &'a SessionName,
@@ -416,8 +298,4 @@ pub trait Runtime: Send + Sync + 'static {
     fn disk_space(&self) -> BoxFuture<'_, Vec<DiskSpace>> {
         Box::pin(async { Vec::new() })
     }
-
-    /// Returns a stream of future events. Sessions started by an earlier agent process send events only after
-    /// the first `list`.
-    fn watch(&self) -> BoxStream<'static, RuntimeEvent>;
 }

@@ -10,11 +10,11 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use regent_linux::files;
 use regent_types::stream::LogRequest;
 use regent_types::{LogTime, SessionName};
 
 use crate::StartId;
-use crate::files;
 use crate::run_blocking;
 
 /// Maximum size of a saved log.

@@ -19,8 +19,8 @@ use itertools::Itertools as _;
 use parking_lot::Mutex;
 use rayon::iter::{IntoParallelRefIterator as _, ParallelIterator as _};
 use rayon::{ThreadPool, ThreadPoolBuilder};
-use regent_runtime::disk::{Amount, DiskSpace};
-use regent_runtime::files::removal::{empty_folder, open_up, remove_if_empty};
+use regent_linux::disk::{Amount, DiskSpace};
+use regent_linux::files::removal::{empty_folder, open_up, remove_if_empty};
 use rustic_core::repofile::{Node, NodeType};
 use rustic_core::{DataId, Id, TreeId};
 use rustix::fs::{

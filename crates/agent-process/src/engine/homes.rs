@@ -9,10 +9,11 @@ use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use regent_linux::files;
 use regent_runtime::disk::DiskTarget;
 use regent_runtime::saves::{Access, HelperSpec};
 use regent_runtime::stamps::HomeStamp;
-use regent_runtime::{HomeReport, RuntimeError, StartSpec, files, home_owner};
+use regent_runtime::{HomeReport, RuntimeError, StartSpec, home_owner};
 use regent_types::{FencingToken, HomeId, Revision};
 
 use super::{Engine, io_error};

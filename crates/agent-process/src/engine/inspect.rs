@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::Ipv4Addr;
 
-use regent_runtime::lifeline::ProcessId;
+use regent_linux::lifeline::ProcessId;
 use regent_runtime::{Exit, HibernateMode, Observed, ObservedState, RuntimeError, StartId};
 use regent_types::SessionName;
 

@@ -13,8 +13,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use regent_runtime::lifeline::ProcessId;
-use regent_runtime::{ObservedState, RuntimeError, StartSpec, files};
+use regent_linux::files;
+use regent_linux::lifeline::ProcessId;
+use regent_runtime::{ObservedState, RuntimeError, StartSpec};
 use regent_types::SessionName;
 use regent_types::template::Network;
 

@@ -14,7 +14,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use regent_runtime::firewall::{DNS_PORT, name_servers, resolver_settings};
+use regent_linux::firewall::{DNS_PORT, name_servers, resolver_settings};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::Semaphore;

@@ -4,8 +4,8 @@ use std::fs::OpenOptions;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use regent_runtime::deadlines::Deadlines;
-use regent_runtime::firewall::ConnectionLimit;
+use regent_linux::deadlines::Deadlines;
+use regent_linux::firewall::ConnectionLimit;
 
 use super::plan::View;
 use super::plan::{Plan, User};
@@ -82,7 +82,7 @@ impl Sandboxes {
             quotas: self.quotas.clone(),
             connection_limit: self.connection_limit,
             machine_name: std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default(),
-            closed_networks: regent_runtime::firewall::closed_networks()?,
+            closed_networks: regent_linux::firewall::closed_networks()?,
             view: self.view.current(),
             user,
             pids_limit: self.pids_limit,

@@ -10,7 +10,7 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::process::ExitCode;
 
 use nix::sched::CloneFlags;
-use regent_runtime::firewall::{self, Rule, Uplink};
+use regent_linux::firewall::{self, Rule, Uplink};
 use regent_types::template::Network;
 use rustix::fs::Mode;
 use rustix::mount::MountFlags;

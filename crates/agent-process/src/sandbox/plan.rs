@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use regent_runtime::firewall::ConnectionLimit;
+use regent_linux::firewall::ConnectionLimit;
 use regent_types::cidr::Cidr;
 use serde::{Deserialize, Serialize};
 

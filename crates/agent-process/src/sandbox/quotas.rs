@@ -17,7 +17,7 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 
 use nix::sched::{CloneFlags, setns, unshare};
-use regent_runtime::lifeline::ProcessId;
+use regent_linux::lifeline::ProcessId;
 use rustix::fs::{Mode, OFlags};
 use rustix::process::{Resource, getegid, geteuid};
 

@@ -22,7 +22,7 @@ use nix::sys::signal::{self, Signal};
 use nix::unistd::Pid;
 use regent_agent_process::{ProcessOptions, ProcessRuntime, SandboxOptions};
 use regent_harness::{eventually, require_programs};
-use regent_runtime::lifeline::{Lifeline, ProcessId};
+use regent_linux::lifeline::{Lifeline, ProcessId};
 use regent_runtime::{
     ContainerSpec, Exit, ObservedState, PortSpec, Runtime, RuntimeError, RuntimeEvent, SessionRef, StartSpec,
     conformance,

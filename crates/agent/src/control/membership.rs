@@ -12,7 +12,7 @@ use regent_types::ClusterId;
 use regent_types::frame::Welcome;
 use serde::{Deserialize, Serialize};
 
-use regent_runtime::files;
+use regent_linux::files;
 
 /// Identity of the cluster that a data folder belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

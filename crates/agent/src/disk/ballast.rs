@@ -6,7 +6,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use regent_runtime::files;
+use regent_linux::files;
 use rustix::fs::{FallocateFlags, fallocate};
 
 /// Size of the ballast: ten times what [`files::check_writable`] asks for.

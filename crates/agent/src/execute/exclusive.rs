@@ -1,4 +1,4 @@
-//! Grants and revokes the [permits](regent_runtime::permits) of exclusive sessions around the actions of the runtime.
+//! Grants and revokes the [permits](regent_linux::permits) of exclusive sessions around the actions of the runtime.
 //!
 //! Invariant: a stop completes, and a start gets its permit, only after all earlier watchdogs of that name have ended. The
 //! runtime's word is not enough, because it does not find a program whose records are lost, or which a former leader starts late.
@@ -6,7 +6,7 @@
 use std::io;
 use std::time::Duration;
 
-use regent_runtime::deadlines::Deadlines;
+use regent_linux::deadlines::Deadlines;
 use regent_runtime::{FULL_GRACE, RuntimeError, SessionRef, StartSpec, run_blocking};
 use regent_types::FencingToken;
 

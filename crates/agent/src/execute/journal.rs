@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use regent_types::{CommandId, FencingToken, SessionName};
 use serde::{Deserialize, Serialize};
 
-use regent_runtime::files;
+use regent_linux::files;
 
 /// Maximum age of an entry, in milliseconds. The control plane deletes its own record of a command earlier,
 /// so it cannot redeliver older ones.

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use regent_runtime::{RuntimeError, files, run_blocking};
+use regent_linux::files;
+use regent_runtime::{RuntimeError, run_blocking};
 use regent_saves::protocol::Mark;
 use regent_types::{HomeId, RepositoryId, Revision};
 use serde::{Deserialize, Serialize};

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use regent_agent_process::{ProcessOptions, ProcessRuntime, SandboxOptions};
+use regent_linux::firewall::ConnectionLimit;
 use regent_runtime::Runtime;
-use regent_runtime::firewall::ConnectionLimit;
 use regent_types::AgentId;
 
 use super::config::{AgentConfig, Isolation, RuntimeKind};
@@ -124,8 +124,8 @@ pub(crate) mod docker {
 
     use ipnet::Ipv4Net;
     use regent_agent_docker::{DockerOptions, DockerRuntime};
+    use regent_linux::firewall::ConnectionLimit;
     use regent_runtime::fence::Fence;
-    use regent_runtime::firewall::ConnectionLimit;
     use regent_types::ClusterId;
     use regent_types::duration::HumanDuration;
 

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use futures::stream::{self, BoxStream, SelectAll, StreamExt as _};
 use regent_client::{ProgramEvent, ProgramInput, ProgramOutput};
-use regent_runtime::lifeline::{poll_for, stat};
+use regent_linux::lifeline::{poll_for, stat};
 use regent_types::SessionName;
 use regent_types::duration::HumanDuration;
 use regent_types::exec::{TIMED_OUT, TerminalSize};

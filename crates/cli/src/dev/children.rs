@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use procfs::process::{Process, all_processes};
-use regent_runtime::lifeline::ProcessId;
+use regent_linux::lifeline::ProcessId;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 use tokio::time::Instant;

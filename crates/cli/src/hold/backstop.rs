@@ -1,6 +1,6 @@
 //! Stops the program if the watchdog cannot, because it is frozen or was killed.
 //!
-//! - [`KillTimer`](regent_runtime::watchdog::KillTimer) makes the kernel kill a frozen watchdog before the lease is no longer valid.
+//! - [`KillTimer`](regent_linux::watchdog::KillTimer) makes the kernel kill a frozen watchdog before the lease is no longer valid.
 //! - The kernel then kills the program, by its parent-death signal (`launcher`).
 //! - That signal reaches only one process, so a [`GroupKiller`] kills the rest of the process group.
 

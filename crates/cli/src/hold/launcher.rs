@@ -21,7 +21,7 @@ use anyhow::Context as _;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{SIGKILL, SIGTERM, kill};
-use regent_runtime::watchdog::LEFTOVER_GRACE_MS;
+use regent_linux::watchdog::LEFTOVER_GRACE_MS;
 use rustix::process::{
     Pid, Signal, WaitOptions, getegid, geteuid, getpid, set_parent_process_death_signal, wait,
 };

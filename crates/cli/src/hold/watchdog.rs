@@ -18,7 +18,7 @@ use std::process::{Child, Command, ExitCode};
 use std::time::Duration;
 
 use regent_client::clock::boot_ms;
-use regent_runtime::watchdog::{Action, Event, KillSchedule, KillTimer, Plan};
+use regent_linux::watchdog::{Action, Event, KillSchedule, KillTimer, Plan};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::sockopt::socket_peercred;
 use rustix::process::{Pid, PidfdFlags, Signal, WaitId, WaitIdOptions, getpgid, pidfd_open, waitid};

@@ -6,6 +6,8 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use regent_linux::deadlines::{Deadline, Deadlines, now};
+use regent_linux::lifeline::{ProcessId, stat};
 use regent_types::FencingToken;
 use regent_types::agent::Isolation;
 use regent_types::stream::LogRequest;
@@ -13,8 +15,6 @@ use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
 use super::{EVENT_TIMEOUT, GRACE, Rule, Target, Violation, name, newest, programs};
-use crate::deadlines::{Deadline, Deadlines, now};
-use crate::lifeline::{ProcessId, stat};
 use crate::{Exclusive, Exit, HibernateMode, Observed, ObservedState, Runtime, RuntimeError, StartSpec};
 
 /// Gives the schedule its widest margins: SIGTERM 8 s, SIGKILL 2 s and the kernel's timer 1 s before the deadline.

@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use regent_runtime::files::removal::empty_folder;
+use regent_linux::files::removal::empty_folder;
 use regent_saves::protocol::{self, Job, Mark, Outcome, Reply, Request, Task};
 use tempfile::TempDir;
 

@@ -1,0 +1,18 @@
+//! Tools for the Linux machine of an agent, which several runtimes share. They know nothing of the `Runtime` trait.
+//!
+//! | modules | job |
+//! | --- | --- |
+//! | [`files`] | writes small records durably, and deletes trees that a session has written |
+//! | [`disk`], [`usage`] | measure disk space, and the CPU and memory of a control group |
+//! | [`firewall`] | filters the packets of a session |
+//! | [`lifeline`] | identifies and watches a process, although its pid can be reused |
+//! | [`deadlines`], [`permits`], [`watchdog`] | end an exclusive session before its lease does, also if the agent hangs |
+
+pub mod deadlines;
+pub mod disk;
+pub mod files;
+pub mod firewall;
+pub mod lifeline;
+pub mod permits;
+pub mod usage;
+pub mod watchdog;
