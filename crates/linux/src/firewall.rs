@@ -4,6 +4,8 @@
 //! Invariant: the filter is installed completely or not at all. The namespace of the machine gets only [`separate_bridges`].
 
 mod conntrack;
+mod expressions;
+mod netlink;
 mod nftables;
 
 use std::io;

@@ -7,17 +7,15 @@ use std::os::fd::OwnedFd;
 use regent_types::cidr::Cidr;
 use rustix::net::{RecvFlags, SendFlags};
 
-use super::nftables::{HEADER_BYTES, frame, socket};
+use super::netlink::{
+    self, ALIGNMENT, Family, HEADER_BYTES, Header, NLM_F_DUMP, NLMSG_DONE, NLMSG_ERROR, request, socket,
+};
 
-// Types of messages.
-const ERROR: u16 = 2;
-const DONE: u16 = 3;
-const GET: u16 = 0x101;
-const DELETE: u16 = 0x102;
-/// Flag of a request for all entries.
-const DUMP: u16 = 0x300;
+// Types of messages. The high byte is the subsystem.
+const IPCTNL_MSG_CT_GET: u16 = 0x101;
+const IPCTNL_MSG_CT_DELETE: u16 = 0x102;
 /// `struct nfgenmsg` for IPv4.
-const IPV4: [u8; 4] = [2, 0, 0, 0];
+const IPV4: [u8; 4] = [Family::Ipv4 as u8, 0, 0, 0];
 /// Offset of the source address in an entry. It is the first attribute at each of three levels.
 const SOURCE_OFFSET: usize = 16;
 /// Largest datagram of a dump.
@@ -33,7 +31,9 @@ impl TrackedConnections {
         for_each_entry(&socket()?, |entry| {
             let source = entry.get(SOURCE_OFFSET..).and_then(<[u8]>::first_chunk::<4>);
             let source = IpAddr::from(*source.ok_or(io::ErrorKind::InvalidData)?);
-            entries.extend(network.contains(&source).then(|| (source, entry.to_vec())));
+            if network.contains(&source) {
+                entries.push((source, entry.to_vec()));
+            }
             Ok(())
         })?;
         Ok(Self(entries))
@@ -43,7 +43,11 @@ impl TrackedConnections {
     pub fn forget(&self, kept: &[IpAddr]) -> io::Result<()> {
         let socket = socket()?;
         for (_, entry) in self.0.iter().filter(|(source, _)| !kept.contains(source)) {
-            rustix::net::send(&socket, &frame(DELETE, 0, entry), SendFlags::empty())?;
+            rustix::net::send(
+                &socket,
+                &request(IPCTNL_MSG_CT_DELETE, 0, entry),
+                SendFlags::empty(),
+            )?;
             // Discards the error for an entry that has ended.
             let _ = rustix::net::recv(&socket, &mut [0; HEADER_BYTES], RecvFlags::DONTWAIT);
         }
@@ -52,22 +56,23 @@ impl TrackedConnections {
 }
 
 fn for_each_entry(socket: &OwnedFd, mut visit: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
-    rustix::net::send(socket, &frame(GET, DUMP, &IPV4), SendFlags::empty())?;
+    rustix::net::send(
+        socket,
+        &request(IPCTNL_MSG_CT_GET, NLM_F_DUMP, &IPV4),
+        SendFlags::empty(),
+    )?;
     let mut datagram = vec![0; MAX_DATAGRAM_BYTES];
     loop {
         let (bytes, _) = rustix::net::recv(socket, &mut datagram[..], RecvFlags::empty())?;
         let mut rest = &datagram[..bytes];
-        while let Some(&[a, b, c, d, low, high]) = rest.first_chunk() {
-            let size = u32::from_ne_bytes([a, b, c, d]) as usize;
+        // A datagram contains several messages, each with one connection.
+        while let Some(Header { size, kind }) = Header::parse(rest) {
             let body = rest.get(HEADER_BYTES..size).ok_or(io::ErrorKind::InvalidData)?;
-            if matches!(u16::from_ne_bytes([low, high]), DONE | ERROR) {
-                return match body.first_chunk().map_or(0, |code| i32::from_ne_bytes(*code)) {
-                    0 => Ok(()),
-                    errno => Err(io::Error::from_raw_os_error(-errno)),
-                };
+            if matches!(kind, NLMSG_DONE | NLMSG_ERROR) {
+                return netlink::result_of(body);
             }
             visit(body)?;
-            rest = rest.get(size.next_multiple_of(4)..).unwrap_or_default();
+            rest = rest.get(size.next_multiple_of(ALIGNMENT)..).unwrap_or_default();
         }
     }
 }
