@@ -111,7 +111,8 @@ impl Backend {
         options: Option<CreateContainerOptions>,
         body: ContainerCreateBody,
     ) -> Result<ContainerCreateResponse, Error> {
-        let (docker, is_closed) = (docker.clone(), self.is_closed.clone().read_owned().await);
+        let docker = docker.clone();
+        let is_closed = self.is_closed.clone().read_owned().await;
         if *is_closed {
             // An error would be recorded as the outcome of a command.
             drop(is_closed);

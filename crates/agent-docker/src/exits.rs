@@ -139,7 +139,8 @@ impl Backend {
             return Ok(());
         }
         let containers = self.list_containers(&scope, None).await?;
-        let (mut lost, mut running) = (Vec::new(), BTreeSet::new());
+        let mut lost = Vec::new();
+        let mut running = BTreeSet::new();
         for TrackedContainer { id, identity, .. } in tracked {
             let container = containers.iter().find(|container| container.id == id);
             match container.map(|container| (container, container.phase())) {

@@ -22,7 +22,8 @@ impl Backend {
         let container = self.running_container(session, start_id, "freeze").await.ok()?;
         // The pause would also stop its watchdog.
         names::record(&container.inspected).filter(|record| !record.is_exclusive)?;
-        let (id, given_up_at) = (container.id, Instant::now() + FREEZE_TIMEOUT);
+        let id = container.id;
+        let given_up_at = Instant::now() + FREEZE_TIMEOUT;
         // A waiting writer would block a call that holds the lock and inspects the container.
         let lock = loop {
             match self.freeze_lock(&id).try_write_owned() {
@@ -30,7 +31,8 @@ impl Backend {
                 locked => break locked.ok()?,
             }
         };
-        let ((frozen, is_frozen), (thaw, thawed)) = (oneshot::channel(), oneshot::channel::<()>());
+        let (frozen, is_frozen) = oneshot::channel();
+        let (thaw, thawed) = oneshot::channel::<()>();
         let pause = tokio::spawn(async move {
             let _lock = lock;
             // A hibernation may have come first.

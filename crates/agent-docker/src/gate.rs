@@ -108,7 +108,8 @@ impl Backend {
             return Ok(());
         };
         let (filter, subnet) = self.filter_tool(&network, allowed).await?;
-        let (inside, forget) = (format!("container:{id}"), Tool::Forget(subnet));
+        let inside = format!("container:{id}");
+        let forget = Tool::Forget(subnet);
         let (tool, tracked) = tokio::join!(
             Box::pin(self.run_tool::<()>(&filter, &inside)),
             Box::pin(self.run_tool::<()>(&forget, "host"))

@@ -37,7 +37,8 @@ impl Backend {
         let engine_start = self.engine_start().await;
         for (session, container) in &newest {
             let mut observed = self.observe(container);
-            let (start_id, purpose) = (observed.start_id, VolumePurpose::HaltMarker);
+            let start_id = observed.start_id;
+            let purpose = VolumePurpose::HaltMarker;
             let is_halted = || {
                 volumes
                     .iter()
@@ -62,7 +63,8 @@ impl Backend {
 
     /// Removes a container that a former leader has started too late. Needs no fence: the newer start has replaced it for good.
     async fn remove_replaced(&self, container: &SessionContainer) {
-        let (session, start) = (&container.identity.session, container.identity.start_id);
+        let session = &container.identity.session;
+        let start = container.identity.start_id;
         tracing::warn!(%session, %start, "found the container of a replaced start; removing it");
         if let Err(error) = self.remove_container(session, container, Duration::ZERO).await {
             tracing::warn!(%session, %error, "failed to remove the container; retrying with the next list");

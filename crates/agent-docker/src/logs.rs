@@ -116,7 +116,8 @@ fn restore_line_ends(
         if let Some((time, false)) = previous {
             parts.push(end(time));
         }
-        let (is_complete, is_full) = (text.ends_with(b"\n"), text.len() >= PART_BYTES);
+        let is_complete = text.ends_with(b"\n");
+        let is_full = text.len() >= PART_BYTES;
         parts.push(Ok((time, text)));
         if !is_complete && !is_full && previous == Some((time, true)) {
             parts.push(end(time));

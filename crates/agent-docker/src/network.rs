@@ -47,7 +47,8 @@ impl Backend {
             reason: format!("cannot create network {name}: {reason}"),
         };
         let mut taken = self.routes().await;
-        let (mut last_error, mut mtu) = (String::new(), None);
+        let mut last_error = String::new();
+        let mut mtu = None;
         for _ in 0..CREATE_ATTEMPTS {
             let networks = self.docker.list_networks(None).await;
             for network in networks.map_err(|error| failed(message(&error)))? {

@@ -44,10 +44,8 @@ impl Backend {
         let image = if let Some(image) = &*cached {
             image
         } else {
-            let (program, name) = (
-                self.options.regent_executable.clone(),
-                self.ensure_own_image().await?,
-            );
+            let program = self.options.regent_executable.clone();
+            let name = self.ensure_own_image().await?;
             cached.insert(describe(
                 scope,
                 name,
@@ -103,10 +101,8 @@ impl Backend {
 
     /// Creates the image unless the engine has it. Works before the agent has joined a cluster.
     pub(crate) async fn ensure_own_image(&self) -> Result<ImageReference, Error> {
-        let (mut cached, program) = (
-            self.own_image.lock().await,
-            self.options.regent_executable.clone(),
-        );
+        let mut cached = self.own_image.lock().await;
+        let program = self.options.regent_executable.clone();
         let name = if let Some(name) = &*cached {
             name
         } else {

@@ -63,7 +63,8 @@ async fn serve(request: Request<Incoming>) -> Result<Response<Empty<Bytes>>, Inf
             let mut program = tokio::io::join(EagerReader(input), output);
             tokio::spawn(async move {
                 let agent = hyper::upgrade::on(request).await.map_err(io::Error::other)?;
-                let (mut agent, size) = (TokioIo::new(agent), FRAME_BYTES as usize);
+                let mut agent = TokioIo::new(agent);
+                let size = FRAME_BYTES as usize;
                 tokio::io::copy_bidirectional_with_sizes(&mut agent, &mut program, size, size).await
             });
         }

@@ -16,7 +16,8 @@ const MAX_THREADS: i64 = 4096;
 
 impl Backend {
     pub(crate) async fn start_helper(&self, spec: HelperSpec) -> Result<BoxedDuplex, RuntimeError> {
-        let (scope, home) = (self.require_scope()?, spec.home.home_id);
+        let scope = self.require_scope()?;
+        let home = spec.home.home_id;
         let (volume, exists) = self.own_home(&scope, home).await?;
         match spec.access {
             Access::Write if !exists => self.create_volume(&volume, scope.home_labels(&spec.home)).await?,

@@ -174,10 +174,8 @@ impl Backend {
             Network::Public | Network::Outbound => Some(self.reserve_network(scope, spec).await?),
             Network::None => None,
         };
-        let (planned, home) = (
-            Some(scope.home(spec.home.id)),
-            self.ensure_home(scope, spec).await?,
-        );
+        let planned = Some(scope.home(spec.home.id));
+        let home = self.ensure_home(scope, spec).await?;
         let mounts = plan
             .container
             .host_config

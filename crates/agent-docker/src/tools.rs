@@ -161,7 +161,8 @@ fn answer(tool: Tool) -> io::Result<Value> {
             json!(firewall::install(&rules, Some(limit), Uplink::Bridge(subnet)).map(std::mem::forget)?)
         }
         Tool::Forget(subnet) => {
-            let (connections, mut kept) = (TrackedConnections::of(subnet)?, String::new());
+            let connections = TrackedConnections::of(subnet)?;
+            let mut kept = String::new();
             print(Ok(Value::Null))?;
             io::stdin().read_line(&mut kept)?;
             json!(connections.forget(&serde_json::from_str::<Vec<_>>(&kept)?)?)

@@ -50,10 +50,8 @@ impl Backend {
         target: &DiskTarget,
     ) -> Result<DiskUsage, RuntimeError> {
         let scope = self.require_scope()?;
-        let (home, container) = (
-            self.home_volume(&scope, target.home).await?,
-            scope.container(&target.session, target.start_id),
-        );
+        let home = self.home_volume(&scope, target.home).await?;
+        let container = scope.container(&target.session, target.start_id);
         let inspect = async |size| {
             let options = InspectContainerOptionsBuilder::new().size(size).build();
             match self.docker.inspect_container(&container, Some(options)).await {
@@ -129,7 +127,9 @@ impl Backend {
 
 /// `processes` is `None` if the engine has no `ps`. Threads then count, too.
 fn convert(stats: ContainerStatsResponse, processes: Option<u64>) -> Option<SessionUsage> {
-    let (now, before, memory) = (stats.cpu_stats?, stats.precpu_stats?, stats.memory_stats?);
+    let now = stats.cpu_stats?;
+    let before = stats.precpu_stats?;
+    let memory = stats.memory_stats?;
     let increase = |nanos: fn(&ContainerCpuStats) -> Option<u64>| {
         Some(Duration::from_nanos(nanos(&now)?.saturating_sub(nanos(&before)?)))
     };

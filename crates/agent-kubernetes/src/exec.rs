@@ -49,9 +49,11 @@ impl Backend {
     ) -> Result<StartedProgram, RuntimeError> {
         let workload = self.existing_workload(session, start_id).await?;
         let pod = running_pod(&workload, session, "start a program in")?;
-        let (client, pod) = (&self.client, &pod.name);
+        let client = &self.client;
+        let pod = &pod.name;
         let lacks_shell = || lacks_shell(session, "use a directory, variables or a timeout in");
-        let (mut prologue, mut holder) = (String::new(), None);
+        let mut prologue = String::new();
+        let mut holder = None;
         if let Some(exports) = exports(request) {
             let with_input = ExecRequest {
                 stdin: true,

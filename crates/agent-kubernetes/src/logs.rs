@@ -73,7 +73,8 @@ impl Backend {
     }
 
     async fn pod_log(&self, pod: &str, request: &LogRequest, previous: bool) -> Result<LogStream, ApiError> {
-        let (client, pod) = (self.client.clone(), pod.to_owned());
+        let client = self.client.clone();
+        let pod = pod.to_owned();
         let open = move |request| parts(client.clone(), pod.clone(), request, previous).boxed();
         engine_log::read(open, request, MIN_ROTATION_INTERVAL).await
     }

@@ -37,7 +37,8 @@ impl ObjectCache {
 
     /// Returns whether the first list of both kinds is complete.
     pub(crate) fn is_loaded(&self) -> bool {
-        let (stateful_sets, pods) = (self.stateful_sets.as_reader(), self.pods.as_reader());
+        let stateful_sets = self.stateful_sets.as_reader();
+        let pods = self.pods.as_reader();
         let loaded = futures::future::join(stateful_sets.wait_until_ready(), pods.wait_until_ready());
         loaded.now_or_never().is_some()
     }

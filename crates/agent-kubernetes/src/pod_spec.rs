@@ -186,7 +186,8 @@ fn volumes(options: &KubernetesOptions, spec: &StartSpec) -> Result<(Vec<Value>,
     let home = spec.container.home_path(&options.home_path);
     let mut volumes = Vec::new();
     let mut mounts = vec![json!({ "name": HOME_VOLUME, "mountPath": home })];
-    let (mut paths, mut names) = (BTreeSet::from([home]), BTreeSet::new());
+    let mut paths = BTreeSet::from([home]);
+    let mut names = BTreeSet::new();
     for mount in spec.container.other_mounts() {
         if let Some(path) = &mount.host_path {
             return Err(format!(

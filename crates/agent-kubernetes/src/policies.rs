@@ -66,7 +66,8 @@ fn shared(scope: &Scope) -> [(String, Value); 3] {
         ),
     ]
     .map(|(purpose, network, mut spec)| {
-        let (name, mut pods) = (scope.shared_object(purpose), scope.labels());
+        let name = scope.shared_object(purpose);
+        let mut pods = scope.labels();
         let metadata = json!({ "name": name, "labels": pods });
         pods.extend(network.map(|network| (label::NETWORK, network.to_owned())));
         spec["podSelector"] = json!({ "matchLabels": pods });

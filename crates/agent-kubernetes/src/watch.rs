@@ -35,7 +35,8 @@ pub(crate) async fn run(backend: Arc<Backend>, stopped: CancellationToken) {
         .labels(&format!("{},{}", scope.selector(), label::SESSION))
         .page_size(PAGE_SIZE)
         .timeout(WATCH_SECONDS);
-    let (stateful_sets, pods) = (backend.client.stateful_sets(), backend.client.pods());
+    let stateful_sets = backend.client.stateful_sets();
+    let pods = backend.client.pods();
     let mut monitor = SessionMonitor::new(stateful_sets.resource, pods.resource);
     let mut stateful_sets = watcher(stateful_sets.api, config.clone())
         .modify(drop_managed_fields)

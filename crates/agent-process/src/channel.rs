@@ -156,7 +156,8 @@ pub(crate) fn receive<T: DeserializeOwned>(socket: impl AsFd) -> io::Result<Mess
         &mut control,
         RecvFlags::CMSG_CLOEXEC,
     )?;
-    let (mut descriptors, mut sender) = (Vec::new(), None);
+    let mut descriptors = Vec::new();
+    let mut sender = None;
     for part in control.drain() {
         match part {
             RecvAncillaryMessage::ScmRights(received) => descriptors.extend(received),

@@ -59,7 +59,8 @@ fn serve() -> io::Result<std::convert::Infallible> {
             continue;
         }
         open.fetch_add(1, Ordering::Relaxed);
-        let (response, done) = (Arc::clone(&response), Arc::clone(&open));
+        let response = Arc::clone(&response);
+        let done = Arc::clone(&open);
         let serve = move || {
             // Connection errors are caused by the client and need no handling.
             let _ = serve_connection(client, &response);

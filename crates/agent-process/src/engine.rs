@@ -312,7 +312,8 @@ impl Engine {
     ) -> Result<Route, RuntimeError> {
         let inspection = self.inspect_existing(session, start_id)?;
         inspection.observed.state.require_running(session, "connect to")?;
-        let (PortTarget(requested), launch) = (target, &inspection.launch);
+        let PortTarget(requested) = target;
+        let launch = &inspection.launch;
         let port = requested.or(launch.port);
         let port = port.ok_or_else(|| unreachable(session, target, "its template names no port"))?;
         if launch.sandbox.is_some() {

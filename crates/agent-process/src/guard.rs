@@ -216,7 +216,9 @@ impl Watchdog {
 
     /// Starts a thread that reads the permit and the deadline, at the latest after half of the time until SIGTERM.
     fn read_deadlines(&self, sender: SyncSender<Input>) -> io::Result<()> {
-        let (deadlines, token, term_ms) = (self.deadlines.clone(), self.token, self.schedule.term_ms);
+        let deadlines = self.deadlines.clone();
+        let token = self.token;
+        let term_ms = self.schedule.term_ms;
         let mut terminate_at = self.plan.next_deadline().unwrap_or(0);
         let permit = self.permit.clone();
         let read = move || {

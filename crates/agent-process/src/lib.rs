@@ -217,7 +217,8 @@ impl Runtime for ProcessRuntime {
 
     fn start<'a>(&'a self, spec: &'a StartSpec) -> BoxFuture<'a, Result<Observed, RuntimeError>> {
         Box::pin(async move {
-            let (spec, in_flight) = (spec.clone(), self.state.engine.starts.token());
+            let spec = spec.clone();
+            let in_flight = self.state.engine.starts.token();
             let launched = self.state.blocking(move |engine| {
                 let _in_flight = in_flight;
                 engine.start(&spec)
@@ -353,7 +354,8 @@ impl Runtime for ProcessRuntime {
         start_id: StartId,
         request: &'a LogRequest,
     ) -> BoxFuture<'a, Result<LogStream, RuntimeError>> {
-        let (session, request) = (session.clone(), request.clone());
+        let session = session.clone();
+        let request = request.clone();
         Box::pin(
             self.state
                 .blocking(move |engine| engine.logs(&session, start_id, &request)),
@@ -462,8 +464,10 @@ impl ProcessRuntimeState {
             }
             watched.insert(session.clone(), process);
         }
-        let (weak, stopped) = (Arc::downgrade(self), self.stopped.clone());
-        let (folder, session) = (self.engine.layout.session(session), session.clone());
+        let weak = Arc::downgrade(self);
+        let stopped = self.stopped.clone();
+        let folder = self.engine.layout.session(session);
+        let session = session.clone();
         tokio::spawn(async move {
             let waited = tokio::select! {
                 waited = wait_for_end(process, child) => waited,

@@ -164,8 +164,11 @@ fn open_files(folder: &SessionFolder) -> io::Result<VecDeque<File>> {
 /// Moves the position of the files to the first requested line, and removes files without any.
 fn skip_lines(files: &mut VecDeque<File>, request: &LogRequest) -> io::Result<()> {
     // Places are the index of a file and an offset in it.
-    let (mut starts, mut end, mut last_start) = (Vec::new(), (0, 0), (0, 0));
-    let (mut line, mut in_line) = (Vec::new(), false);
+    let mut starts = Vec::new();
+    let mut end = (0, 0);
+    let mut last_start = (0, 0);
+    let mut line = Vec::new();
+    let mut in_line = false;
     for (index, file) in files.iter().enumerate() {
         let mut lines = BufReader::with_capacity(READ_BYTES, file);
         end = (index, 0);

@@ -230,7 +230,8 @@ impl<'a> Parent<'a> {
                 .stderr(terminal);
             vec![controller]
         } else {
-            let (output, errors) = (relay.output()?, relay.output()?);
+            let output = relay.output()?;
+            let errors = relay.output()?;
             let (reader, writer) = request.stdin.then(Relay::input).transpose()?.unzip();
             command.stdin(reader.map_or_else(Stdio::null, Stdio::from));
             command.stdout(output.0).stderr(errors.0);

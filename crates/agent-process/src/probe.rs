@@ -83,9 +83,7 @@ pub(crate) fn spec() -> StartSpec {
         "sessionId": "probe", "startId": "1-1", "homeId": 1, "user": "probe", "template": "probe",
         "templateManifest": { "metadata": { "name": "probe" }, "spec": { "network": "outbound", "command": ["regent", "internal", "probe"] } },
     });
-    let (agent, start) = (
-        "probe".parse().expect(VALID),
-        serde_json::from_value(start).expect(VALID),
-    );
+    let agent = "probe".parse().expect(VALID);
+    let start = serde_json::from_value(start).expect(VALID);
     StartSpec::of(&agent, start, FencingToken(0)).expect(VALID)
 }

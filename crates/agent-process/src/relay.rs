@@ -51,7 +51,8 @@ impl Relay {
 
     /// Returns the ends of the program and of the agent for the input.
     pub(crate) fn input() -> io::Result<(PipeReader, OwnedFd)> {
-        let ((reader, mut pipe), (mut socket, agent)) = (io::pipe()?, UnixStream::pair()?);
+        let (reader, mut pipe) = io::pipe()?;
+        let (mut socket, agent) = UnixStream::pair()?;
         thread::Builder::new().spawn(move || {
             let mut buffer = vec![0; BUFFER_BYTES];
             while copy_piece(&mut socket, &mut pipe, &mut buffer).is_ok() {}
@@ -61,8 +62,10 @@ impl Relay {
 
     /// Returns the ends of the program and of the agent for an output.
     pub(crate) fn output(&self) -> io::Result<(PipeWriter, OwnedFd)> {
-        let ((pipe, writer), (socket, agent)) = (io::pipe()?, UnixStream::pair()?);
-        let (exited, report) = (self.exited.try_clone()?, self.report.clone());
+        let (pipe, writer) = io::pipe()?;
+        let (socket, agent) = UnixStream::pair()?;
+        let exited = self.exited.try_clone()?;
+        let report = self.report.clone();
         thread::Builder::new().spawn(move || copy_output(pipe, socket, &exited, report))?;
         Ok((writer, agent.into()))
     }
@@ -90,7 +93,9 @@ fn copy_output(
     exited: &PipeReader,
     report: Arc<ExitReport>,
 ) -> io::Result<()> {
-    let (mut report, mut late_bytes, mut buffer) = (Some(report), 0, vec![0; BUFFER_BYTES]);
+    let mut report = Some(report);
+    let mut late_bytes = 0;
+    let mut buffer = vec![0; BUFFER_BYTES];
     loop {
         // The exit comes first, because the kernel checks in this order.
         let mut fds = [exited.as_fd(), pipe.as_fd(), socket.as_fd()]

@@ -269,7 +269,8 @@ struct Slirp {
 
 impl Slirp {
     fn start(plan: &Plan, init: ProcessId) -> io::Result<Self> {
-        let ((ready, stdin), (messages, output)) = (UnixStream::pair()?, UnixStream::pair()?);
+        let (ready, stdin) = UnixStream::pair()?;
+        let (messages, output) = UnixStream::pair()?;
         ready.set_read_timeout(Some(STEP_TIMEOUT))?;
         messages.set_nonblocking(true)?;
         let mut slirp = match plan.user {

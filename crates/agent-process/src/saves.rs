@@ -60,7 +60,8 @@ impl HomeAccess for ProcessRuntime {
 
     fn freeze<'a>(&'a self, session: &'a SessionName, start_id: StartId) -> BoxFuture<'a, Option<Thaw>> {
         Box::pin(async move {
-            let (state, session) = (self.state.clone(), session.clone());
+            let state = self.state.clone();
+            let session = session.clone();
             let mut command = Command::new(&state.engine.options.regent);
             command
                 .args(["internal", "freeze"])
@@ -274,7 +275,8 @@ fn lock_awake(
     session: &SessionName,
     start_id: StartId,
 ) -> io::Result<(SessionLock, ProcessRecord)> {
-    let (lock, folder) = (layout.lock(session)?, layout.session(session));
+    let lock = layout.lock(session)?;
+    let folder = layout.session(session);
     match folder.running()? {
         Some(running) if running.launch.spec.start_id == start_id && !folder.is_hibernated()? => {
             Ok((lock, running))
@@ -291,7 +293,8 @@ fn lock_awake(
 fn activity(running: &ProcessRecord) -> io::Result<u64> {
     let mut hasher = DefaultHasher::new();
     for member in Family::of(running.parent).members()? {
-        let (pid, stat) = (member.process.pid, stat(member.process.pid)?);
+        let pid = member.process.pid;
+        let stat = stat(member.process.pid)?;
         (pid, stat.utime, stat.stime).hash(&mut hasher);
         for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
             let status = fs::read_to_string(thread?.path().join("status"))?;

@@ -188,7 +188,8 @@ impl<'a> Supervisor<'a> {
             cgroups = enter_cgroups(&[launch.shim])?;
             let pid = parent.start_main(writer.as_fd())?.as_raw_pid().unsigned_abs();
             let start = stat(pid).map_err(failed("cannot read /proc"))?.starttime;
-            (program, sandbox) = (ProcessId { pid, start }, None);
+            program = ProcessId { pid, start };
+            sandbox = None;
         }
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let running = ProcessRecord {
@@ -246,7 +247,8 @@ impl<'a> Supervisor<'a> {
                     self.note("terminated, because the process that it was started for has ended");
                 }
                 if is_cut || self.status().is_some() {
-                    (ended_at, next_check) = (Some(now), Some(now));
+                    ended_at = Some(now);
+                    next_check = Some(now);
                     if self.parent.has_children && !self.is_stopping.load(Ordering::SeqCst) {
                         signals::send_term(&family.members()?);
                     }

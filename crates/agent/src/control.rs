@@ -709,7 +709,8 @@ impl Controller {
         let scope = CommandScope::of(&command);
         self.runs
             .drop_if(|queued| CommandScope::of(queued) == scope && self.inventory.is_blocked(queued));
-        let (token, is_blocked) = (command.token, self.inventory.is_blocked(&command));
+        let token = command.token;
+        let is_blocked = self.inventory.is_blocked(&command);
         if token < self.highest {
             self.send(report::outcome(key, stale_token(token, self.highest)));
         } else if self.runs.enqueue(command) {

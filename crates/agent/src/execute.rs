@@ -336,7 +336,8 @@ impl Executor {
 
     /// Ends the program of a session that is unhealthy or too large. Needs no journal entry, because no command requested it.
     pub(crate) async fn halt(&self, session: &SessionRef, grace: Duration) -> Result<(), String> {
-        let (this, token) = (self.clone(), session.token);
+        let this = self.clone();
+        let token = session.token;
         run_blocking(move || this.admit(token))
             .await
             .map_err(|error| error_chain(&error))?;
@@ -361,7 +362,9 @@ impl Executor {
         intent: Intent,
         required: bool,
     ) -> Result<Option<Outcome>, ExecutorError> {
-        let (fence, journal, permit) = (self.fence.clone(), self.journal.clone(), self.permit.clone());
+        let fence = self.fence.clone();
+        let journal = self.journal.clone();
+        let permit = self.permit.clone();
         run_blocking(move || {
             permit.check(intent.token)?;
             fence.admit(intent.token)?;
@@ -379,7 +382,8 @@ impl Executor {
     }
 
     async fn finish(&self, key: RunKey, intent: Intent, outcome: Outcome) -> Outcome {
-        let (fence, journal) = (self.fence.clone(), self.journal.clone());
+        let fence = self.fence.clone();
+        let journal = self.journal.clone();
         let reported = outcome.clone();
         let recorded = run_blocking(move || {
             let failed = matches!(outcome, Outcome::Failed { .. });

@@ -141,7 +141,8 @@ impl HealthChecks {
         let cancel = CancellationToken::new();
         checked.task = Some(cancel.clone().drop_guard());
         self.disk.policy.lock().set_running(session, cancel.clone());
-        let (check, has_port) = (checked.notes.health_check.as_ref(), checked.notes.has_port);
+        let check = checked.notes.health_check.as_ref();
+        let has_port = checked.notes.has_port;
         let settings = check.map(|check| check.settings.clone()).unwrap_or_default();
         let probe = Probe {
             runtime: self.runtime.clone(),
@@ -209,13 +210,16 @@ impl Monitor {
 /// Repeats a check until it is cancelled or the session no longer exists.
 async fn watch_health(monitor: Monitor) {
     let probe = &monitor.probe;
-    let (session, check) = (&probe.session, &probe.check);
+    let session = &probe.session;
+    let check = &probe.check;
     let interval = check.interval.map_or(DEFAULT_INTERVAL, HumanDuration::duration);
     let start_period = check
         .start_period
         .map_or(DEFAULT_START_PERIOD, HumanDuration::duration);
     let limit = check.failures.unwrap_or(DEFAULT_FAILURES).max(1);
-    let (started, mut failures, mut last_error) = (Instant::now(), 0_u32, String::new());
+    let started = Instant::now();
+    let mut failures = 0_u32;
+    let mut last_error = String::new();
     while monitor.sleep(interval.max(MIN_INTERVAL)).await {
         let counts = started.elapsed() >= start_period || monitor.has_passed.load(Ordering::Relaxed);
         match probe.run().await {
@@ -225,7 +229,8 @@ async fn watch_health(monitor: Monitor) {
             }
             Err(ProbeError::Failed(error)) if counts && probe.engine_confirms().await => {
                 tracing::debug!(%session, error, "health check failed");
-                (failures, last_error) = (failures.saturating_add(1), error);
+                failures = failures.saturating_add(1);
+                last_error = error;
             }
             Err(ProbeError::Failed(error) | ProbeError::Inconclusive(error)) => {
                 tracing::debug!(%session, error, "health check failed; not counting it");

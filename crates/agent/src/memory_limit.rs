@@ -13,7 +13,8 @@ use regent_types::Memory;
 /// Returns the limit, or `None` if there is none or it cannot be read.
 pub(crate) fn memory_limit() -> Option<Memory> {
     let process = Process::myself().ok()?;
-    let (mounts, groups) = (process.mountinfo().ok()?, process.cgroups().ok()?);
+    let mounts = process.mountinfo().ok()?;
+    let groups = process.cgroups().ok()?;
     let limits = mounts.iter().flat_map(|mount| {
         groups.0.iter().filter_map(|group| {
             let file = limit_file(mount, group)?;

@@ -120,7 +120,8 @@ impl Saves {
 
     /// Follows the list of work until `ended` completes.
     pub(crate) async fn run(self: Arc<Self>, ended: impl Future<Output = ()>) {
-        let (mut leading, mut seen) = (self.leading.subscribe(), None);
+        let mut leading = self.leading.subscribe();
+        let mut seen = None;
         let follow = async {
             while leading.wait_for(Option::is_some).await.is_ok() {
                 tokio::select! {
@@ -189,7 +190,8 @@ impl Saves {
         spec: &StartSpec,
         origin: Option<Revision>,
     ) -> Result<(), RuntimeError> {
-        let (session, home) = (spec.session.clone(), spec.home.id);
+        let session = spec.session.clone();
+        let home = spec.home.id;
         if let Some(required) = origin
             && self.runtime.home_stamp(home, HomeStamp::Origin).await? < required
         {

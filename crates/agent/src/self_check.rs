@@ -38,7 +38,8 @@ pub(crate) async fn run(
     doubt: Arc<Notify>,
     results: mpsc::Sender<Checked>,
 ) {
-    let (mut listed_at, mut is_healthy) = (Instant::now(), true);
+    let mut listed_at = Instant::now();
+    let mut is_healthy = true;
     loop {
         let pause = if is_healthy { CHECK_INTERVAL } else { MIN_PAUSE };
         let thorough = timeout(pause, doubt.notified()).await.is_ok() || !is_healthy;

@@ -230,7 +230,8 @@ impl AgentService {
         });
         let (result_sender, results) = mpsc::channel(RESULT_QUEUE_CAPACITY);
         let (finding_sender, findings) = mpsc::channel(RESULT_QUEUE_CAPACITY);
-        let ((check_sender, checked), doubt) = (mpsc::channel(1), Arc::<Notify>::default());
+        let (check_sender, checked) = mpsc::channel(1);
+        let doubt = Arc::<Notify>::default();
         let checks = self_check::run(runtime.clone(), options.data.clone(), doubt.clone(), check_sender);
         tokio::spawn(ended.clone().run_until_cancelled_owned(checks));
         let disk = executor.disk.clone();
@@ -581,7 +582,8 @@ impl AgentService {
                 self.session.finished(boot_ms(), &command, outcome);
             }
             TaskResult::Halted(halted, exit, result) => {
-                let (session, start_id) = (&halted.session, halted.start_id);
+                let session = &halted.session;
+                let start_id = halted.start_id;
                 match result {
                     Ok(output) => self.record_exit(session, start_id, exit, output),
                     Err(error) => {
@@ -678,7 +680,8 @@ impl AgentService {
                 self.engine_restarted(&reason);
             }
             RuntimeEvent::Lagged => {
-                let (runtime, result_sender) = (self.runtime.clone(), self.result_sender.clone());
+                let runtime = self.runtime.clone();
+                let result_sender = self.result_sender.clone();
                 self.spawn(async move {
                     match runtime.list().await {
                         // Fails only while the agent is exiting.
@@ -703,7 +706,8 @@ impl AgentService {
         if exit == Exit::Code(0) {
             return self.record_exit(&session, start_id, exit, None);
         }
-        let (executor, result_sender) = (self.executor.clone(), self.result_sender.clone());
+        let executor = self.executor.clone();
+        let result_sender = self.result_sender.clone();
         self.spawn(async move {
             let output = executor.logs().last_output(&session, start_id).await;
             let result = TaskResult::Exited(session, start_id, exit, output);
@@ -777,7 +781,8 @@ impl AgentService {
             return;
         };
         tracing::warn!(session = %target.session, start = %start_id, why, "session {exit}; halting it");
-        let (executor, result_sender) = (self.executor.clone(), self.result_sender.clone());
+        let executor = self.executor.clone();
+        let result_sender = self.result_sender.clone();
         self.spawn(async move {
             // A panic in a runtime must not block later commands for the same session.
             let result = match contain(executor.halt(&target, grace)).await {
@@ -811,7 +816,8 @@ impl AgentService {
                     let found = membership.origin();
                     match &self.cluster {
                         Some(ours) if ours != found => {
-                            let (ours, found) = (ours.clone(), found.clone());
+                            let ours = ours.clone();
+                            let found = found.clone();
                             return Err(Fatal::OtherCluster { ours, found }.into());
                         }
                         Some(_) => {}
@@ -855,8 +861,11 @@ impl AgentService {
     }
 
     fn begin(&mut self, command: Box<CommandFrame>) {
-        let (executor, result_sender) = (self.executor.clone(), self.result_sender.clone());
-        let (id, run, action) = (&command.command_id, command.run, &command.action);
+        let executor = self.executor.clone();
+        let result_sender = self.result_sender.clone();
+        let id = &command.command_id;
+        let run = command.run;
+        let action = &command.action;
         let session = match CommandScope::of(&command) {
             CommandScope::Session(session) => {
                 self.health.pause(&session);
@@ -917,7 +926,8 @@ impl AgentService {
     }
 
     fn list_homes(&self) {
-        let (runtime, result_sender) = (self.runtime.clone(), self.result_sender.clone());
+        let runtime = self.runtime.clone();
+        let result_sender = self.result_sender.clone();
         self.spawn(async move {
             match runtime.homes().await {
                 // Fails only while the agent is exiting.
@@ -930,7 +940,8 @@ impl AgentService {
     }
 
     fn take_over(&mut self, token: FencingToken) {
-        let (executor, result_sender) = (self.executor.clone(), self.result_sender.clone());
+        let executor = self.executor.clone();
+        let result_sender = self.result_sender.clone();
         let timeout = self.takeover_timeout;
         self.spawn(async move {
             let taken = tokio::time::timeout(timeout, executor.take_over(token)).await;

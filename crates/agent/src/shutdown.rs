@@ -52,7 +52,8 @@ pub(crate) async fn after_deletion(
     shutdown: &CancellationToken,
 ) -> Result<(), Error> {
     let ending = async {
-        let (mut passes, mut failures) = (0, 0);
+        let mut passes = 0;
+        let mut failures = 0;
         // Twice, because a cancelled start may be listed only after the first clean-up.
         while passes < 2 {
             match sweep(runtime, token).await {

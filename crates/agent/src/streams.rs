@@ -77,9 +77,11 @@ impl SessionStreams {
     /// is connected to.
     pub(crate) fn open(&self, request: StreamOpenFrame, connected: NodeAddress) {
         let slot = Slot::take(&self.slots, &request.session_id);
-        let (runtime, logs, unreachable) =
-            (self.runtime.clone(), self.logs.clone(), self.unreachable.clone());
-        let (disk, saves) = (self.disk.clone(), self.saves.clone());
+        let runtime = self.runtime.clone();
+        let logs = self.logs.clone();
+        let unreachable = self.unreachable.clone();
+        let disk = self.disk.clone();
+        let saves = self.saves.clone();
         let span = tracing::debug_span!("stream", session = %request.session_id, target = %request.target);
         let serve = async move {
             let timeout = Duration::from_millis(request.timeout_ms);
@@ -175,7 +177,8 @@ async fn open_target(
     saves: Option<Arc<Saves>>,
     request: &StreamOpenFrame,
 ) -> Result<OpenTarget, RuntimeError> {
-    let (session, start_id) = (&request.session_id, request.start_id);
+    let session = &request.session_id;
+    let start_id = request.start_id;
     match &request.target {
         StreamTarget::Port(port) => runtime.open(session, start_id, *port).await.map(OpenTarget::Port),
         StreamTarget::Usage => {

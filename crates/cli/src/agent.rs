@@ -177,7 +177,8 @@ fn lease_settings(config: &AgentConfig) -> Result<(Duration, Option<Duration>), 
         )));
     }
     let ttl = config.lease_ttl.map_or(LEASE_TTL, HumanDuration::duration);
-    let (min, max) = (HumanDuration(MIN_TTL_DEV_MS), HumanDuration(MAX_TTL_MS));
+    let min = HumanDuration(MIN_TTL_DEV_MS);
+    let max = HumanDuration(MAX_TTL_MS);
     if ttl < min.duration() || ttl > max.duration() {
         return Err(UsageError(format!("lease-ttl must be between {min} and {max}")));
     }

@@ -273,11 +273,9 @@ fn write(
     description: String,
 ) -> anyhow::Result<Vec<WrittenFile>> {
     secrets::create_folder(out)?;
-    let (cert, key, ca) = (
-        out.join(format!("{stem}.pem")),
-        out.join(format!("{stem}.key")),
-        out.join("ca.pem"),
-    );
+    let cert = out.join(format!("{stem}.pem"));
+    let key = out.join(format!("{stem}.key"));
+    let ca = out.join("ca.pem");
     secrets::write_all(&[
         (&key, &issued.key, secrets::PRIVATE),
         (&cert, &issued.cert, secrets::PUBLIC),

@@ -53,7 +53,8 @@ pub(crate) async fn refresh_members(global: &GlobalOptions, interval: Duration) 
 
 /// Returns a client for a single node. A node that is not in the context gets no stored token.
 pub(crate) fn connect_to(url: &str, global: &GlobalOptions) -> anyhow::Result<Client> {
-    let (mut context, urls) = (resolve(global)?, parse_urls(url)?);
+    let mut context = resolve(global)?;
+    let urls = parse_urls(url)?;
     let stored = stored_token(&context).filter(|_| context.has_all(&urls));
     context.urls = urls;
     context.members.clear();
@@ -74,7 +75,8 @@ pub(crate) fn selected<'a>(
     stored: &'a mut Contexts,
     global: &GlobalOptions,
 ) -> anyhow::Result<Option<&'a mut Context>> {
-    let (name, urls) = (global.context.as_deref(), global.urls()?);
+    let name = global.context.as_deref();
+    let urls = global.urls()?;
     match (stored.select(name, urls.as_deref()), name) {
         (None, Some(name)) if urls.is_some() => {
             Err(unknown_context(&format!("{name} with the nodes in --url (REGENT_URL)")).into())
@@ -96,7 +98,8 @@ pub(crate) fn with_options(mut context: Context, global: &GlobalOptions) -> anyh
         context.members.clear();
     }
     if context.urls.is_empty() {
-        (context.urls, context.login) = (vec![DEFAULT_URL.to_owned()], None);
+        context.urls = vec![DEFAULT_URL.to_owned()];
+        context.login = None;
     }
     context.ca_file = absolute(&global.ca_file)?.or(context.ca_file);
     context.cert_file = absolute(&global.cert_file)?.or(context.cert_file);
@@ -106,7 +109,8 @@ pub(crate) fn with_options(mut context: Context, global: &GlobalOptions) -> anyh
 
 /// Returns a client with the URLs and TLS settings of a context.
 pub(crate) fn client(context: &Context, token: Option<String>) -> anyhow::Result<Client> {
-    let (cert, key) = (context.cert_file.as_ref(), context.key_file.as_ref());
+    let cert = context.cert_file.as_ref();
+    let key = context.key_file.as_ref();
     let trust = trust(context.ca_file.as_ref(), cert, key)?;
     let client = Client::with_trust(&context.urls, token, &trust)?;
     client.restore_members(&context.members);

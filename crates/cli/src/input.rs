@@ -43,7 +43,9 @@ pub(crate) fn documents(text: &str) -> Vec<String> {
     let mut json = serde_json::Deserializer::from_str(text).into_iter::<IgnoredAny>();
     let json_ends = std::iter::from_fn(|| Some(json.next()?.map(|_| json.byte_offset())));
     let ends = json_ends.collect::<Result<Vec<_>, _>>().unwrap_or_else(|_| {
-        let (mut ends, mut offset, mut has_content) = (Vec::new(), 0, false);
+        let mut ends = Vec::new();
+        let mut offset = 0;
+        let mut has_content = false;
         // YAML forbids the markers at the start of a line inside a document, also in quoted text.
         for line in text.split_inclusive('\n') {
             match line.split(char::is_whitespace).next() {

@@ -99,7 +99,8 @@ pub(crate) fn combine<S: Settings>(
     all: impl Iterator<Item = (String, Result<String, OsString>)>,
     flags: S,
 ) -> Result<S, UsageError> {
-    let (keys, mut variables) = (S::keys(), Variables(Dict::new()));
+    let keys = S::keys();
+    let mut variables = Variables(Dict::new());
     for (name, value) in all {
         let key = name.replace('_', "-");
         if !keys.contains(&key.as_str()) || value.as_ref().is_ok_and(String::is_empty) {

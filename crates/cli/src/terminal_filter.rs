@@ -63,10 +63,8 @@ impl TerminalFilter {
         let Some(permit) = self.permit else {
             return piece.into();
         };
-        let (bytes, mut passed) = (
-            [&std::mem::take(&mut self.partial), piece].concat(),
-            String::new(),
-        );
+        let bytes = [&std::mem::take(&mut self.partial), piece].concat();
+        let mut passed = String::new();
         for chunk in bytes.utf8_chunks() {
             let invalid = (!self.partial.is_empty()).then_some(char::REPLACEMENT_CHARACTER);
             for character in invalid.into_iter().chain(chunk.valid().chars()) {
@@ -92,7 +90,8 @@ impl TerminalFilter {
         } else if self.sequence.is_empty() {
             passed.extend((!self.is_in_string).then_some(character));
         } else {
-            let (length, is_csi) = (self.sequence.len(), self.sequence.starts_with("\x1b["));
+            let length = self.sequence.len();
+            let is_csi = self.sequence.starts_with("\x1b[");
             let is_plain = self
                 .sequence
                 .bytes()

@@ -158,7 +158,8 @@ impl LogReader {
     async fn connect(&mut self) -> Result<BoxStream<'static, Result<Bytes, Error>>, Error> {
         if self.options.follow {
             let session = self.client.session(&self.session).await?;
-            (self.is_last_connection, self.generation) = (session.state.is_final(), session.generation);
+            self.is_last_connection = session.state.is_final();
+            self.generation = session.generation;
         }
         let (tail, since) = match (self.position.reconnect(), self.opened) {
             (Some(time), _) => (None, Some(time.to_string())),

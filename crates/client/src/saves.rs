@@ -76,7 +76,8 @@ impl Client {
         content: Vec<u8>,
     ) -> Result<(), Error> {
         let mut request = file(Method::PUT, agent, repository, name);
-        (request.body, request.content_type) = (Some(content), "application/octet-stream");
+        request.body = Some(content);
+        request.content_type = "application/octet-stream";
         self.send(request).await.map(drop)
     }
 }

@@ -34,7 +34,8 @@ impl Parser {
     pub(crate) fn feed(&mut self, chunk: &[u8]) -> Result<Vec<Message>, MessageTooLong> {
         self.buffer.extend_from_slice(chunk);
         let mut messages = Vec::new();
-        let (mut line_start, mut searched) = (0, self.searched);
+        let mut line_start = 0;
+        let mut searched = self.searched;
         while let Some(length) = self.buffer[searched..].iter().position(|&byte| byte == b'\n') {
             let end = searched + length;
             let line = String::from_utf8_lossy(&self.buffer[line_start..end]).into_owned();
@@ -52,7 +53,8 @@ impl Parser {
 
     fn line(&mut self, line: &str) -> Option<Message> {
         if line.is_empty() {
-            let (id, kind) = (self.id.take(), self.kind.take());
+            let id = self.id.take();
+            let kind = self.kind.take();
             return self.data.take().map(|data| Message { id, kind, data });
         }
         let (field, value) = line.split_once(':').unwrap_or((line, ""));

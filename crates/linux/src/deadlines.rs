@@ -61,7 +61,8 @@ pub struct Deadline {
 impl Deadline {
     /// Returns the content of a file: both numbers and a checksum, always of the same length.
     fn encode(self) -> String {
-        let (until, validity) = (self.valid_until, self.validity_ms);
+        let until = self.valid_until;
+        let validity = self.validity_ms;
         format!("{until:020} {validity:020} {:020}\n", until ^ validity)
     }
 

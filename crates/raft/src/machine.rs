@@ -368,7 +368,9 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotWriter {
     type SnapshotData = SnapshotFile;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot<LeaderId, Membership, SnapshotFile>, io::Error> {
-        let (state, meta, snapshots) = (self.state.clone(), self.meta.clone(), self.snapshots.clone());
+        let state = self.state.clone();
+        let meta = self.meta.clone();
+        let snapshots = self.snapshots.clone();
         let started = std::time::Instant::now();
         let snapshot = self.offload.run(move || snapshots.write(&state, &meta)).await??;
         debug!(last = ?self.meta.last_log_id, elapsed = ?started.elapsed(), "wrote snapshot");

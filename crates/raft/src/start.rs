@@ -116,7 +116,8 @@ async fn start(options: Options, service: Arc<dyn PeerService>) -> Result<Node, 
         offload: log.offload(),
     });
 
-    let (context, clock) = (&parts.context, &parts.clock);
+    let context = &parts.context;
+    let clock = &parts.clock;
     let tasks = context.tasks.clone();
     // Boxed, so that tokio's code for a task is compiled once and not for each of these futures.
     tasks.spawn(listener::run(listener, identity, handler, tasks.clone(), stop).boxed());
@@ -181,7 +182,8 @@ async fn start_raft(
     machine: StateMachine,
     snapshots: &SnapshotPolicy,
 ) -> Result<(), String> {
-    let (context, monitor) = (&parts.context, &parts.monitor);
+    let context = &parts.context;
+    let monitor = &parts.monitor;
     bootstrap::form_cluster(context, &parts.identity_store, monitor).await?;
     let manifest = context
         .identity

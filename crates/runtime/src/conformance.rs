@@ -471,7 +471,8 @@ async fn interrupt<T>(after: Duration, action: BoxFuture<'_, T>) {
 /// Runs second to last, because the fence stays raised.
 async fn take_over(target: &dyn Target) -> Result<(), Violation> {
     let rule = Rule("a takeover fences off the previous leader, and the new leader can manage its sessions");
-    let (before, after) = (target.open(), target.open());
+    let before = target.open();
+    let after = target.open();
     let spec = newest(target.sleeper(name("taken-over")));
     let started = rule.ok(before.start(&spec).await)?;
     let newer = latest(spec.token);

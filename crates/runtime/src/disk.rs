@@ -57,7 +57,8 @@ pub async fn measure_inside(
         ..ExecRequest::default()
     };
     let mut program = runtime.exec(&target.session, target.start_id, &request).await?;
-    let (mut output, mut read) = (Vec::new(), 0);
+    let mut output = Vec::new();
+    let mut read = 0;
     while read < MAX_OUTPUT_BYTES
         && let Some(Ok((channel, bytes))) = program.output.next().await
     {

@@ -46,7 +46,8 @@ impl SavedLogs {
         if log.is_empty() {
             return;
         }
-        let (logs, path) = (self.clone(), self.path(session, start_id));
+        let logs = self.clone();
+        let path = self.path(session, start_id);
         if let Err(error) = run_blocking(move || logs.write(&path, &log)).await {
             tracing::warn!(%session, %error, "failed to save the log of a session");
         }
@@ -59,7 +60,8 @@ impl SavedLogs {
         start_id: StartId,
         request: &LogRequest,
     ) -> Option<Vec<u8>> {
-        let (path, request) = (self.path(session, start_id), request.clone());
+        let path = self.path(session, start_id);
+        let request = request.clone();
         let log = run_blocking(move || {
             // Expired logs are only deleted when another one is saved.
             let age = fs::metadata(&path)
@@ -76,7 +78,8 @@ impl SavedLogs {
 
     /// Returns the latest earlier start of the same session with a saved log.
     pub async fn previous(&self, session: &SessionName, start_id: StartId) -> Option<StartId> {
-        let (logs, session) = (self.clone(), session.clone());
+        let logs = self.clone();
+        let session = session.clone();
         run_blocking(move || {
             logs.starts(&session)
                 .filter(|saved| saved.session == start_id.session && *saved < start_id)

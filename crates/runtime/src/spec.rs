@@ -352,7 +352,8 @@ impl StartSpec {
     /// Returns the start with which a wake runs the program again.
     #[must_use]
     pub fn for_wake(mut self, token: FencingToken) -> Self {
-        (self.token, self.home.may_create) = (token, false);
+        self.token = token;
+        self.home.may_create = false;
         self
     }
 
@@ -369,7 +370,8 @@ impl StartSpec {
 
     /// Returns the description to store with a new home, or an error if this start must not create its home.
     pub fn new_home(&self) -> Result<HomeReport, crate::RuntimeError> {
-        let (session, home) = (self.session.clone(), self.home.id);
+        let session = self.session.clone();
+        let home = self.home.id;
         if !self.home.may_create {
             return Err(crate::RuntimeError::HomeNotFound { session, home });
         }

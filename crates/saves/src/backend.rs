@@ -60,7 +60,8 @@ impl Backend {
 
     /// Returns a whole file, or `None` if it does not exist.
     pub(crate) fn find(&self, kind: FileType, id: &Id) -> Result<Option<Bytes>> {
-        let (name, mut files) = (name_of(kind, id), self.files.lock());
+        let name = name_of(kind, id);
+        let mut files = self.files.lock();
         if !files.contains_key(&name)
             && let Some(content) = self.get(name.clone(), None)?
         {
@@ -147,7 +148,8 @@ impl ReadBackend for Backend {
         offset: u32,
         length: u32,
     ) -> RusticResult<Bytes> {
-        let (end, mut content) = (offset.saturating_add(length), Vec::new());
+        let end = offset.saturating_add(length);
+        let mut content = Vec::new();
         for start in (offset - offset % BLOCK_BYTES..end).step_by(BLOCK_BYTES as usize) {
             let part = offset.saturating_sub(start) as usize..(end - start).min(BLOCK_BYTES) as usize;
             content.extend_from_slice(

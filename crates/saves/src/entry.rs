@@ -102,10 +102,8 @@ pub(crate) fn describe(
     let time = |seconds: i64, nanos: i64| {
         Timestamp::new(seconds.clamp(SECONDS.0, SECONDS.1), nanos.try_into().ok()?).ok()
     };
-    let (mtime, links) = (
-        time(stat.mtime(), stat.mtime_nsec()),
-        if stat.is_dir() { 0 } else { stat.nlink() },
-    );
+    let mtime = time(stat.mtime(), stat.mtime_nsec());
+    let links = if stat.is_dir() { 0 } else { stat.nlink() };
     let meta = Metadata {
         mode: Some(special.fold(type_bits | stat.mode() & 0o777, |mode, (_, restic)| mode | restic)),
         mtime,

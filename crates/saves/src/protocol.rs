@@ -169,7 +169,8 @@ pub fn read<T: DeserializeOwned>(input: &mut impl Read) -> io::Result<(T, Vec<u8
         input.read_exact(&mut length)?;
         checked(u32::from_be_bytes(length)).map(|length| vec![0; length as usize])
     };
-    let (mut json, mut body) = (buffer()?, buffer()?);
+    let mut json = buffer()?;
+    let mut body = buffer()?;
     input.read_exact(&mut json)?;
     input.read_exact(&mut body)?;
     Ok((serde_json::from_slice(&json)?, body))

@@ -53,11 +53,13 @@ impl Repository {
         let options = RepositoryOptions::default().no_cache(true);
         let closed = rustic_core::Repository::new(&options, &RepositoryBackends::new(backend.clone(), None))?;
         // The key file is only for restic. Opening it takes 128 MiB and half a second.
-        let (bytes, mut key) = (Sha512::digest(password), MasterKey::new());
+        let bytes = Sha512::digest(password);
+        let mut key = MasterKey::new();
         key.encrypt = bytes[..32].to_vec();
         key.mac.k = bytes[32..48].to_vec();
         key.mac.r = bytes[48..].to_vec();
-        let (key, config) = (Credentials::Masterkey(key), new_config());
+        let key = Credentials::Masterkey(key);
+        let config = new_config();
         let is_new = may_create && backend.find(FileType::Config, &Id::default())?.is_none();
         let open = if is_new {
             closed
@@ -226,7 +228,8 @@ impl Snapshot {
         path: PathBuf,
         tree: TreeId,
     ) -> impl Iterator<Item = Result<Entry>> + Send + use<> {
-        let (this, mut stack) = (self.clone(), Vec::new());
+        let this = self.clone();
+        let mut stack = Vec::new();
         let mut unread = Some((path, tree));
         let mut next = move || {
             if let Some((folder, tree)) = unread.take() {

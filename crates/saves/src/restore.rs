@@ -67,7 +67,8 @@ pub(crate) fn run(home: &Home, job: &Job, save: Id, keeps_owners: bool) -> Resul
         .filter(|base| before.equals(base) && before.skipped.is_none())
         .map(|base| repository.load(base.save))
         .transpose()?;
-    let (target, known) = (repository.load(save)?, base.as_ref().map(Snapshot::root));
+    let target = repository.load(save)?;
+    let known = base.as_ref().map(Snapshot::root);
     let threads = ThreadPoolBuilder::new().num_threads(THREADS).build();
     let mut restore = Restore {
         threads: threads.map_err(io::Error::other).at(top)?,
@@ -147,7 +148,9 @@ impl Restore<'_> {
     /// Estimates the disk space of the save, without holes and further names of a file.
     fn needed_space(&self) -> Result<Amount> {
         let hole = DataId::from(hash(&vec![0; CHUNK_BYTES]));
-        let (mut budget, mut linked, mut needed) = (self.home.budget, HashSet::new(), Amount::default());
+        let mut budget = self.home.budget;
+        let mut linked = HashSet::new();
+        let mut needed = Amount::default();
         for entry in self.target.entries() {
             let Entry { path, node } = entry?;
             let length = self.target.length(&node)?;
@@ -168,7 +171,8 @@ impl Restore<'_> {
     /// delete the copy, and be chosen again.
     fn require_room(&self, Amount { bytes, files }: Amount) -> Result<()> {
         let space = DiskSpace::of(&self.home.root.path()).at(Path::new(""))?;
-        let (DiskSpace { free, size }, reserve) = (space, space.reserve(self.disk_reserve));
+        let DiskSpace { free, size } = space;
+        let reserve = space.reserve(self.disk_reserve);
         // Without a reserve, a margin would keep a revert from putting back what it has deleted.
         let margin = if reserve.bytes == 0 {
             Amount::default()
@@ -187,7 +191,8 @@ impl Restore<'_> {
         }
         self.budget.add(path, 0)?;
         allow(folder, 0o700).at(path)?;
-        let (wanted, known) = (self.target.folder(wanted)?, self.known(known)?);
+        let wanted = self.target.folder(wanted)?;
+        let known = self.known(known)?;
         for item in fs::read_dir(folder.path()).at(path)? {
             let item = item.at(path)?;
             let path = path.join(item.file_name());
@@ -313,7 +318,8 @@ impl Restore<'_> {
 
     /// Returns the existing entry at a place with its chunks, unless it must be replaced.
     fn reuse(&self, place: &Place<'_>) -> io::Result<Option<(Handle, Vec<DataId>)>> {
-        let (wanted, name) = (place.wanted, place.wanted.name());
+        let wanted = place.wanted;
+        let name = place.wanted.name();
         let Some((handle, stat)) = place.folder.find(&name)? else {
             return Ok(None);
         };
@@ -341,7 +347,9 @@ impl Restore<'_> {
     }
 
     fn read_chunks(&self, file: &Handle, limit: usize) -> io::Result<Vec<DataId>> {
-        let (file, mut chunk, mut ids) = (File::open(file.path())?, Vec::new(), Vec::new());
+        let file = File::open(file.path())?;
+        let mut chunk = Vec::new();
+        let mut ids = Vec::new();
         while ids.len() < limit && (&file).take(CHUNK_BYTES as u64).read_to_end(&mut chunk)? > 0 {
             self.home.pipe.advance(chunk.len()).map_err(io::Error::other)?;
             ids.push(hash(&chunk).into());

@@ -41,7 +41,8 @@ const MAX_NAMED: usize = 3;
 
 /// Returns the base, as exact if the home equals it.
 pub(crate) fn compare(home: &Home, job: &Job) -> Result<Outcome> {
-    let (scan, mark) = (home.scan(|_| {})?, job.base.unwrap_or_default());
+    let scan = home.scan(|_| {})?;
+    let mark = job.base.unwrap_or_default();
     Ok(Outcome {
         mark,
         is_exact: scan.equals(&mark),
@@ -223,10 +224,12 @@ impl Save<'_> {
 
     /// Returns `None` if the changes have become too large.
     fn copy_changes(&self, draft: &Draft) -> Result<Option<Frozen>> {
-        let (mut frozen, mut bytes) = (Frozen::default(), 0);
+        let mut frozen = Frozen::default();
+        let mut bytes = 0;
         for found in self.home.walk() {
             let mut found = found?;
-            let (stamp, size) = (found.entry.stamp(), found.entry.node.meta.size);
+            let stamp = found.entry.stamp();
+            let size = found.entry.node.meta.size;
             if draft.stamps.contains(&stamp) {
                 frozen.unchanged.insert(stamp);
                 continue;

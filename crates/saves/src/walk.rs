@@ -88,13 +88,14 @@ impl Home {
                 .map(|stat| (stat.ctime(), stat.ctime_nsec()))
                 .at(Path::new(""))
         };
-        let (before, mut walk, mut sum, mut changed_at) = (top()?, self.walk(), 0_u128, None);
+        let before = top()?;
+        let mut walk = self.walk();
+        let mut sum = 0_u128;
+        let mut changed_at = None;
         for found in &mut walk {
             let entry = found?.entry;
-            (sum, changed_at) = (
-                sum.wrapping_add(entry.stamp()),
-                changed_at.max(entry.node.meta.ctime),
-            );
+            sum = sum.wrapping_add(entry.stamp());
+            changed_at = changed_at.max(entry.node.meta.ctime);
             visit(&entry);
         }
         let fingerprint = (!walk.has_missed && top()? == before).then_some(sum);

@@ -75,7 +75,8 @@ impl AuditLog {
 
     /// Writes events until `stop` is cancelled. The next start writes those that the last batch has missed.
     pub(crate) async fn run(mut self, node: Node, problems: NodeProblems, stop: CancellationToken) {
-        let (mut complete_at, mut has_failed) = (Instant::now(), false);
+        let mut complete_at = Instant::now();
+        let mut has_failed = false;
         let path = self.path.clone();
         let report = |why: &str| {
             let message = format!("it cannot write its audit log {}: {why}", path.display());
@@ -83,10 +84,12 @@ impl AuditLog {
         };
         let delay = metrics::gauge!("regent_audit_log_delay_seconds");
         loop {
-            let (is_last, view) = (stop.is_cancelled(), node.view());
+            let is_last = stop.is_cancelled();
+            let view = node.view();
             let mut is_behind = !self.is_complete(&view.state);
             if is_behind {
-                let ((sender, mut done), mut log) = (oneshot::channel(), self.clone());
+                let (sender, mut done) = oneshot::channel();
+                let mut log = self.clone();
                 // Not a task of the runtime, whose end would wait for the disk. A failure closes the channel.
                 let _ = std::thread::Builder::new().spawn(move || {
                     let written = log.write(&view.state);
@@ -134,12 +137,15 @@ impl AuditLog {
 
     /// Appends one batch.
     fn write(&mut self, state: &State) -> io::Result<()> {
-        let (mut file, cluster) = (open(&self.path)?, json!(state.cluster_id()));
+        let mut file = open(&self.path)?;
+        let cluster = json!(state.cluster_id());
         let mut next = self.next.map_or_else(|| self.recover(&mut file, &cluster), Ok)?;
-        let (mut lines, floor) = (Vec::new(), state.events_floor());
+        let mut lines = Vec::new();
+        let floor = state.events_floor();
         let has_gap = floor > next.max(self.marked);
         if has_gap {
-            let (from, before) = (next.to_string(), floor.to_string());
+            let from = next.to_string();
+            let before = floor.to_string();
             lines.push(json!({ "cluster": cluster, "time": Time(state.now()), "kind": "audit.gap", "from": from, "before": before }));
         }
         let is_loss = has_gap && next != EventId::default();
@@ -157,7 +163,8 @@ impl AuditLog {
             metrics::counter!("regent_audit_log_gaps_total").increment(1);
             tracing::error!(before = %floor, "the audit log has missed events; look for them on another node");
         }
-        (self.next, self.marked) = (Some(next), floor);
+        self.next = Some(next);
+        self.marked = floor;
         if let Some(last) = texts.last() {
             let new = self.last_line.with_extension("new");
             // Without the copy, events are repeated at worst.

@@ -102,9 +102,11 @@ async fn back_up_if_due(
         return Ok(None);
     };
     let now = regent_raft::time::system::wall_ms();
-    let (directory, keep) = (schedule.folder.clone(), schedule.keep);
+    let directory = schedule.folder.clone();
+    let keep = schedule.keep;
     let newest = {
-        let (directory, cluster_id) = (directory.clone(), cluster_id.clone());
+        let directory = directory.clone();
+        let cluster_id = cluster_id.clone();
         blocking(move || {
             let backups = list(&directory, &cluster_id)?;
             Ok(backups.last().map(|backup| backup.created_at))

@@ -80,7 +80,8 @@ pub(crate) async fn serve(
         };
         let handshake = listener.handshake(raw, from);
         let buffer = large_buffers.start(from.ip());
-        let (service, stop) = (service.clone(), stop.clone());
+        let service = service.clone();
+        let stop = stop.clone();
         connections.spawn(async move {
             let accepted = tokio::select! {
                 accepted = handshake => accepted,

@@ -99,7 +99,8 @@ impl Server {
         // Metrics that are created before the recorder is installed are never recorded.
         http::metrics::install();
         let (http_port, peer_listener) = open_ports(&mut options).await?;
-        let (http_addr, peer_addr) = (options.http, options.peer);
+        let http_addr = options.http;
+        let peer_addr = options.peer;
         set_default_addresses(&mut options);
 
         let leader_service = Arc::new(LeaderService::default());
@@ -127,7 +128,8 @@ impl Server {
         // After the start, which creates the data folder.
         let audit_log = open_audit_log(&options)?;
 
-        let (stop, http_stop) = (CancellationToken::new(), CancellationToken::new());
+        let stop = CancellationToken::new();
+        let http_stop = CancellationToken::new();
         let options = Arc::new(options);
         let leader = LeaderClient::new(node.clone(), handler);
         let cluster = ClusterHandle::new(node.clone(), leader.clone());

@@ -192,10 +192,8 @@ pub(crate) fn assign(
     let home = find_unused(txn, path, |home| Permission::ReadHome(home))?;
     require_not_deleting(&home)?;
     let state = txn.state();
-    let (owner, template) = (
-        state.require::<User>(user)?,
-        state.require::<Template>(&home.template)?,
-    );
+    let owner = state.require::<User>(user)?;
+    let template = state.require::<Template>(&home.template)?;
     let name = name.unwrap_or(&home.name).clone();
     if name != home.name {
         require_chosen(&name, "name")?;
@@ -429,7 +427,8 @@ fn queue_removal(txn: &mut Txn<'_>, agent: &AgentId, home: &Home) {
         .commands_named(&home.session)
         .any(|command| command.payload == payload && command.agent == *agent && !command.state.is_final());
     if !is_queued {
-        let (id, name) = (commands::derived_id(txn), Some(home.session.clone()));
+        let id = commands::derived_id(txn);
+        let name = Some(home.session.clone());
         commands::queue(
             txn,
             NewCommand::new(id, agent.clone(), name, Action::RemoveHome).with(payload),

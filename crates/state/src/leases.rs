@@ -203,7 +203,8 @@ pub(crate) fn expire(
     if decided != txn.meta.leadership && !faults::seeded(Fault::ForeignExpiry) {
         return Err(Rejection::WrongLeadership);
     }
-    let (mut ended, mut expired_hosts) = (0, Vec::new());
+    let mut ended = 0;
+    let mut expired_hosts = Vec::new();
     for (name, place, at) in lapsed {
         ended += u64::from(queue::remove_lapsed(txn, name, *place, *at));
     }
@@ -269,7 +270,8 @@ pub(crate) fn grant_to_connection(
     replica: &ReplicaName,
 ) -> Option<Arc<Lease>> {
     let connection = agent.connections.get(replica)?;
-    let (epoch, ttl_ms) = (connection.epoch, connection.stale_ms);
+    let epoch = connection.epoch;
+    let ttl_ms = connection.stale_ms;
     let owner = Principal::Agent(agent.id.clone());
     let renewed_by = RenewedBy::Gateway(replica.clone(), epoch);
     let name = LeaseName::of_agent(&agent.id);

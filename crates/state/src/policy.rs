@@ -140,7 +140,8 @@ pub(crate) fn owner_may(state: &State, owner: &Principal, permission: Permission
 
 /// Returns why a session must neither start nor be used: its owner has lost access to its template, or to this agent.
 pub(crate) fn exclusion(state: &State, session: &Session, agent: Option<&AgentId>) -> Option<String> {
-    let (name, template) = (&session.user, &session.template);
+    let name = &session.user;
+    let template = &session.template;
     let Some(owner) = state.owner_of(session) else {
         return Some(format!("user {name} was deleted"));
     };
@@ -224,7 +225,8 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
         }
     };
     // Each takes a condition under which the role is not needed, and the action.
-    let (operator, admin) = (at_least(Role::Operator), at_least(Role::Admin));
+    let operator = at_least(Role::Operator);
+    let admin = at_least(Role::Admin);
     let only = |is_permitted: bool, message: &dyn Fn() -> String| {
         if is_permitted {
             Ok(())

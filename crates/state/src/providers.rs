@@ -123,7 +123,8 @@ fn end_access(txn: &mut Txn<'_>, provider: &ProviderName, which: impl Fn(&Provid
 fn sign_out(txn: &mut Txn<'_>, mut user: User, reason: &str) {
     tokens::revoke_all(txn, &Subject::User(user.name.clone()), |_| true);
     if let Some(account) = &mut user.optional.account {
-        (account.optional.rules, account.optional.granted_role) = (None, None);
+        account.optional.rules = None;
+        account.optional.granted_role = None;
     }
     user.role = Role::User;
     crate::users::update(txn, user, reason);
@@ -190,8 +191,10 @@ impl VerifiedAccount {
         new.is_renamed = old.is_renamed.or(has_new_name.then_some(true));
         let rules: BTreeSet<_> = old.rules.into_iter().chain(new.rules.take()).flatten().collect();
         new.rules = Some(Vec::from_iter(rules));
-        (new.granted_role, new.max_role) = (Some(self.role), old.max_role);
-        (user.role, user.groups) = (policy::limited(self.role, old.max_role), self.groups.clone());
+        new.granted_role = Some(self.role);
+        new.max_role = old.max_role;
+        user.role = policy::limited(self.role, old.max_role);
+        user.groups = self.groups.clone();
         Ok(user)
     }
 

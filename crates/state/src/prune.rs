@@ -50,7 +50,8 @@ impl State {
             .find(|(_, name)| !self.copy_may_run(name))
             .cloned();
         let token = index.token_expiry.get_min().cloned();
-        let (key, event) = (self.recorded.oldest(), self.events.first());
+        let key = self.recorded.oldest();
+        let event = self.events.first();
         let oldest = [
             command.map(|(at, id)| (at.plus(ENDED_RETENTION_MS), Expired::Command(id))),
             session

@@ -271,10 +271,8 @@ impl State {
         let due = due.flat_map(OrdMap::values).filter_map(|id| self.head(id));
         let due = due.filter(|command| command.backoff().is_some_and(|not_before| not_before.0 <= now));
         let mut found: Vec<_> = due.take(MAX_DELIVERABLE).cloned().collect();
-        let (before, after) = (
-            ..(leading.epoch, (Revision(0), 0)),
-            (Epoch(leading.epoch.0.saturating_add(1)), (Revision(0), 0))..,
-        );
+        let before = ..(leading.epoch, (Revision(0), 0));
+        let after = (Epoch(leading.epoch.0.saturating_add(1)), (Revision(0), 0))..;
         if let Some(in_flight) = self.index.in_flight.get(agent) {
             let lost = in_flight.range(before).chain(in_flight.range(after));
             let lost = lost.filter_map(|(_, id)| self.head(id));

@@ -120,7 +120,8 @@ impl Search<'_> {
             Timer::HostLost(id) => {
                 let Some(agent) = state.agent(id) else { return };
                 if self.continues_at(self.reachable_since.saturating_add(agent.host_timeout())) {
-                    let (id, changed) = (id.clone(), agent.changed);
+                    let id = id.clone();
+                    let changed = agent.changed;
                     self.push(
                         format!("host {id}"),
                         at,
@@ -133,9 +134,11 @@ impl Search<'_> {
     }
 
     fn drain(&mut self, agent: &Agent) {
-        let (state, id) = (self.state, &agent.id);
+        let state = self.state;
+        let id = &agent.id;
         let late_at = agent.drain_deadline().map(|at| at.0).filter(|at| *at <= self.now);
-        let (mut prefetches, mut sessions) = (0, state.sessions_of_agent(id));
+        let mut prefetches = 0;
+        let mut sessions = state.sessions_of_agent(id);
         let mut is_moving = sessions.any(|session| matches!(session.state, SessionState::Moving { .. }));
         for home in state.saved_homes_on(id).filter(|home| home.saves.writer == *id) {
             match (&home.session, home.saves.target()) {
@@ -172,13 +175,16 @@ impl Search<'_> {
 
     fn review(&mut self, home: &SavedHome) {
         if transfers::next_step(self.state, home).is_some() {
-            let (id, changed) = (home.saves.id, home.saves.changed);
+            let id = home.saves.id;
+            let changed = home.saves.changed;
             self.push(format!("home {id}"), 0, changed, Operation::ReviewHome(id));
         }
     }
 
     fn session(&mut self, at: u64, timer: SessionTimer, session: &Session) {
-        let (name, changed, options) = (&session.name, session.changed, &session.options);
+        let name = &session.name;
+        let changed = session.changed;
+        let options = &session.options;
         let operation = match timer {
             SessionTimer::Overdue if !overdue::is_due(self.state, session, Timestamp(self.now)) => return,
             SessionTimer::Overdue => Operation::SessionOverdue {
@@ -212,7 +218,8 @@ impl Search<'_> {
         if let Some(command) = self.state.command(id)
             && delivery::due(self.state, command, Timestamp(self.now)).is_some()
         {
-            let (id, changed) = (command.id.clone(), command.changed);
+            let id = command.id.clone();
+            let changed = command.changed;
             self.push(
                 format!("command {id}"),
                 at,

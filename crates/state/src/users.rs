@@ -144,7 +144,8 @@ pub(crate) fn set_groups(txn: &mut Txn<'_>, name: &UserName, groups: &BTreeSet<S
         let message = "must not contain `:`, which marks the groups of identity providers";
         return Err(Rejection::invalid("groups", message));
     }
-    let (user, groups) = (find(txn, name)?, groups.clone());
+    let user = find(txn, name)?;
+    let groups = groups.clone();
     if let Some(account) = &user.optional.account {
         return Err(set_by(account, name));
     }

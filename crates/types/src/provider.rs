@@ -106,7 +106,8 @@ fn shown_spec() -> utoipa::openapi::RefOr<utoipa::openapi::Schema> {
 
     let mut schema = <ProviderSpec as utoipa::PartialSchema>::schema();
     if let RefOr::T(Schema::Object(object)) = &mut schema {
-        (object.description, object.additional_properties) = (None, None);
+        object.description = None;
+        object.additional_properties = None;
         object.properties.retain(|name, _| !name.ends_with("Secret"));
     }
     schema

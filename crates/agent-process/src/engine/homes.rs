@@ -40,7 +40,8 @@ impl Engine {
         &self,
         spec: &HelperSpec,
     ) -> Result<(Option<PathBuf>, Option<User>), RuntimeError> {
-        let (report, owner) = (&spec.home, home_owner(&spec.home.user, spec.user_id));
+        let report = &spec.home;
+        let owner = home_owner(&spec.home.user, spec.user_id);
         let missing = RuntimeError::HomeNotFound {
             session: report.session_id.clone(),
             home: report.home_id,
@@ -103,7 +104,8 @@ impl Engine {
         is_persistent: bool,
         note: Result<HomeReport, RuntimeError>,
     ) -> Result<PathBuf, RuntimeError> {
-        let (name, owner) = (self.home_name(id)?, files::folder_name(owner));
+        let name = self.home_name(id)?;
+        let owner = files::folder_name(owner);
         let root = if is_persistent {
             self.layout.homes()
         } else {
@@ -146,11 +148,10 @@ impl Engine {
 
     /// Returns the folders in which a session has files, beginning with its home.
     pub(crate) fn folders_of(&self, target: &DiskTarget) -> Result<Vec<PathBuf>, RuntimeError> {
-        let (session, home) = (target.session.clone(), target.home);
-        let (tmp, found) = (
-            self.layout.session(&session).tmp(),
-            self.find_home(&self.home_name(home)?)?,
-        );
+        let session = target.session.clone();
+        let home = target.home;
+        let tmp = self.layout.session(&session).tmp();
+        let found = self.find_home(&self.home_name(home)?)?;
         let (folder, _) = found.ok_or(RuntimeError::HomeNotFound { session, home })?;
         Ok(vec![folder.join("."), tmp])
     }

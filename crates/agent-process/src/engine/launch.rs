@@ -47,7 +47,8 @@ impl Engine {
             return Err(RuntimeError::InvalidSpec { session, reason });
         }
         self.probe_once()?;
-        let (home, owner) = (self.open_home(spec)?, files::folder_name(&spec.home_owner()));
+        let home = self.open_home(spec)?;
+        let owner = files::folder_name(&spec.home_owner());
         let user = self
             .sandboxes
             .as_ref()

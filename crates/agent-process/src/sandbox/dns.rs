@@ -100,7 +100,8 @@ pub(super) fn serve(sockets: Vec<OwnedFd>) -> io::Result<()> {
 
 /// Relays queries through one port of the machine, so that sandboxes cannot use up the ports. It changes when no query is open.
 async fn relay_datagrams(socket: UdpSocket, number: usize) {
-    let (mut upstream, mut pace) = (Upstream::default(), Pace::default());
+    let mut upstream = Upstream::default();
+    let mut pace = Pace::default();
     loop {
         let mut query = Vec::with_capacity(MAX_DATAGRAM_BYTES);
         let relayed = tokio::select! {
@@ -198,19 +199,22 @@ impl Upstream {
 /// Turns a query into the answer REFUSED (RFC 1035, 4.1.1), so that the resolver asks the next server immediately.
 fn refusal(mut query: Vec<u8>) -> Vec<u8> {
     if let [_, _, flags, code, ..] = &mut query[..] {
-        (*flags, *code) = (*flags | 0x80, 5);
+        *flags = *flags | 0x80;
+        *code = 5;
     }
     query
 }
 
 async fn relay_connections(listener: TcpListener, number: usize) {
-    let (mut in_flight, mut pace) = (VecDeque::<JoinHandle<_>>::new(), Pace::default());
+    let mut in_flight = VecDeque::<JoinHandle<_>>::new();
+    let mut pace = Pace::default();
     let connecting = Arc::new(Semaphore::new(MAX_CONNECTING));
     loop {
         let accepted = listener.accept().await;
         let attempt = connecting.clone().try_acquire_owned();
         let relay = async move {
-            let (client, attempt) = (accepted?.0, attempt.map_err(io::Error::other)?);
+            let client = accepted?.0;
+            let attempt = attempt.map_err(io::Error::other)?;
             let server = TcpStream::connect(server(number)).await?;
             drop(attempt);
             relay_connection(client, server).await
@@ -230,9 +234,12 @@ async fn relay_connections(listener: TcpListener, number: usize) {
 /// Relays until one side closes. Resets the connection to the server, because a close would keep a port of the machine for a minute.
 async fn relay_connection(mut client: TcpStream, mut server: TcpStream) -> io::Result<u64> {
     server.set_zero_linger()?;
-    let ((queries, mut to_client), (answers, mut to_server)) = (client.split(), server.split());
-    let (mut queries, mut answers) = (queries.take(MAX_STREAM_BYTES), answers.take(MAX_STREAM_BYTES));
-    let (mut asking, mut first) = (pin!(tokio::io::copy(&mut queries, &mut to_server)), [0]);
+    let (queries, mut to_client) = client.split();
+    let (answers, mut to_server) = server.split();
+    let mut queries = queries.take(MAX_STREAM_BYTES);
+    let mut answers = answers.take(MAX_STREAM_BYTES);
+    let mut asking = pin!(tokio::io::copy(&mut queries, &mut to_server));
+    let mut first = [0];
     // A client that closes before the first answer may still read.
     let is_asking = tokio::select! {
         _ = &mut asking => false,

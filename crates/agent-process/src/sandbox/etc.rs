@@ -23,11 +23,9 @@ const MAX_INCLUDES: usize = 256;
 /// `names` has the machine's `hosts` and `resolv.conf`.
 pub(super) fn fill(launch: &LaunchRecord, plan: &Plan, names: [OwnedFd; 2]) -> io::Result<()> {
     let (User::Assigned(id) | User::Mapped(id)) = plan.user;
-    let (name, home, host) = (
-        &launch.spec.user,
-        launch.program.home.display(),
-        launch.spec.hostname(),
-    );
+    let name = &launch.spec.user;
+    let home = launch.program.home.display();
+    let host = launch.spec.hostname();
     let shell = crate::enter::default_shell();
     let [hosts, resolver] = names.map(|file| {
         let mut bytes = Vec::new();
@@ -77,7 +75,8 @@ pub(super) fn fill(launch: &LaunchRecord, plan: &Plan, names: [OwnedFd; 2]) -> i
 fn link_rest(machine: &Path, own: &Path) -> io::Result<()> {
     for entry in fs::read_dir(machine)? {
         let entry = entry?;
-        let (source, path) = (entry.path(), own.join(entry.file_name()));
+        let source = entry.path();
+        let path = own.join(entry.file_name());
         // A link keeps its text. Programs take the name of the time zone from that of `localtime`.
         match symlink(fs::read_link(&source).as_ref().unwrap_or(&source), &path) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),

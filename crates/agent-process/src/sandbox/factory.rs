@@ -33,7 +33,8 @@ pub(crate) struct Sandboxes {
 impl Sandboxes {
     /// Checks what can be checked without starting a sandbox. Errors name the remedy.
     pub(crate) fn new(options: &SandboxOptions, layout: &Layout) -> io::Result<Self> {
-        let (bwrap, slirp) = (find("bwrap", "bubblewrap")?, find("slirp4netns", "slirp4netns")?);
+        let bwrap = find("bwrap", "bubblewrap")?;
+        let slirp = find("slirp4netns", "slirp4netns")?;
         if let Err(error) = OpenOptions::new().read(true).write(true).open(TUN) {
             return Err(io::Error::other(format!(
                 "cannot open {TUN}: {error}; load the kernel module tun, and give the device its usual mode 0666"

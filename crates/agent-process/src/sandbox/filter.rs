@@ -71,7 +71,8 @@ fn try_install() -> Result<(), seccompiler::Error> {
         ((libc::SYS_prlimit64, 340), vec![equal(1)?]),
     ]);
     for (calls, errno) in [(forbidden, libc::EPERM), (always(&MISSING), libc::ENOSYS)] {
-        let (mut native, mut i386) = (BTreeMap::new(), BTreeMap::new());
+        let mut native = BTreeMap::new();
+        let mut i386 = BTreeMap::new();
         for ((call, of_i386), conditions) in calls {
             native.extend([call, call | X32].map(|call| (call, conditions.clone())));
             i386.insert(of_i386, conditions);
@@ -83,10 +84,8 @@ fn try_install() -> Result<(), seccompiler::Error> {
             );
         }
         let compile = |rules| {
-            let (action, architecture) = (
-                SeccompAction::Errno(errno.unsigned_abs()),
-                std::env::consts::ARCH.try_into()?,
-            );
+            let action = SeccompAction::Errno(errno.unsigned_abs());
+            let architecture = std::env::consts::ARCH.try_into()?;
             BpfProgram::try_from(SeccompFilter::new(
                 rules,
                 SeccompAction::Allow,

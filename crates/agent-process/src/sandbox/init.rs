@@ -85,7 +85,8 @@ fn receive_launch() -> io::Result<(LaunchRecord, Plan, OwnedFd, [OwnedFd; 2])> {
 
 /// Installs the packet filter. Every sandbox needs one, because slirp4netns passes on too much in both directions.
 fn filter_network(launch: &LaunchRecord, plan: &Plan) -> io::Result<OwnedFd> {
-    let (mut rules, is_public) = (Vec::new(), launch.spec.network == Network::Public);
+    let mut rules = Vec::new();
+    let is_public = launch.spec.network == Network::Public;
     if is_public {
         rules.extend(launch.spec.allowed_networks.iter().copied().map(Rule::Allow));
         rules.extend(plan.closed_networks.iter().copied().map(Rule::Reject));

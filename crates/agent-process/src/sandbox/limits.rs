@@ -17,10 +17,8 @@ const CONTROLLERS: [&str; 4] = ["cpu", "cpuacct", "cpuset", "memory"];
 
 /// Runs in process 1, after the shim has moved that into the session's groups.
 pub(super) fn show(launch: &LaunchRecord) -> io::Result<()> {
-    let (root, groups) = (
-        Path::new(ROOT),
-        fs::read_to_string("/proc/self/cgroup").unwrap_or_default(),
-    );
+    let root = Path::new(ROOT);
+    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     if root.exists() {
         // The agent shares `/sys`.
         return Ok(());

@@ -88,7 +88,8 @@ pub(super) fn enter(plan: &Plan, peers: &Path, shim: ProcessId) -> io::Result<Sh
 }
 
 fn create() -> io::Result<()> {
-    let (user, group) = (geteuid().as_raw(), getegid().as_raw());
+    let user = geteuid().as_raw();
+    let group = getegid().as_raw();
     unshare(CloneFlags::CLONE_NEWUSER)?;
     fs::write("/proc/self/setgroups", "deny")?;
     fs::write("/proc/self/uid_map", format!("{user} {user} 1"))?;

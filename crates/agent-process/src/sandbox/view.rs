@@ -127,7 +127,8 @@ impl View {
     /// Returns the view with those targets of the links that are public now.
     pub(super) fn current(&self) -> Self {
         let target = |link: &PathBuf| {
-            let (source, destination) = (fs::canonicalize(link).ok()?, self.exit_of(link)?);
+            let source = fs::canonicalize(link).ok()?;
+            let destination = self.exit_of(link)?;
             let mut below = self
                 .mounts
                 .iter()

@@ -146,7 +146,8 @@ impl SessionInventory {
             && report.start_id == Some(*start_id)
             && report.exit.is_some()
         {
-            (report.state, report.exit) = (SessionState::Failed, Some(*exit));
+            report.state = SessionState::Failed;
+            report.exit = Some(*exit);
             report.reason = format!("{exit}: {details}");
         }
         report

@@ -58,7 +58,8 @@ pub(crate) fn exit(
 
 /// Returns the frame that reports a change of a running session.
 pub(crate) fn changed(one: Observed, reason: String) -> AgentFrame {
-    let (report, metadata) = (session(&one), action::result_of(&one)["metadata"].take());
+    let report = session(&one);
+    let metadata = action::result_of(&one)["metadata"].take();
     AgentFrame::Status(SessionReport {
         reason,
         metadata,

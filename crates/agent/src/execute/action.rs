@@ -161,7 +161,8 @@ pub fn result_of(observed: &Observed) -> Value {
         result[DISK] = json!(limit);
     }
     if let Some(condition) = first_condition(observed) {
-        (result[WAITS_FOR], result["startId"]) = (condition.into(), json!(observed.start_id));
+        result[WAITS_FOR] = condition.into();
+        result["startId"] = json!(observed.start_id);
     }
     if let ObservedState::Exited(exit) = observed.state {
         result["exit"] = json!(exit);

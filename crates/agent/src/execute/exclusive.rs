@@ -50,7 +50,9 @@ impl Executor {
             }
         }
         self.revoke_permits(&earlier).await?;
-        let (this, permits, start) = (self.clone(), deadlines.permits(), spec.session_ref());
+        let this = self.clone();
+        let permits = deadlines.permits();
+        let start = spec.session_ref();
         let confirm = move || this.admit(start.token).map_err(io::Error::other);
         let grant = move || permits.grant(&start.session, start.start_id, start.token, confirm);
         let granted = run_blocking(grant).await;
@@ -67,7 +69,8 @@ impl Executor {
             left,
         };
         for check in 0..MAX_LOCK_CHECKS {
-            let (permits, last) = (permits.clone(), last.clone());
+            let permits = permits.clone();
+            let last = last.clone();
             let revoked = run_blocking(move || permits.revoke(&last.session, last.start_id)).await;
             if revoked.map_err(|error| incomplete(format!("its permit: {error}")))? {
                 if check > 0 {

@@ -23,7 +23,8 @@ const MAX_ERRORS: usize = 4;
 
 /// Repeats the checks until they pass or are cancelled. Reports changes of their error, and the success.
 pub(super) async fn wait(monitor: Monitor, mut needs_port: bool) {
-    let (began, mut reported) = (Instant::now(), Vec::new());
+    let began = Instant::now();
+    let mut reported = Vec::new();
     while monitor
         .sleep((began.elapsed() / 20).clamp(MIN_INTERVAL, MAX_INTERVAL))
         .await

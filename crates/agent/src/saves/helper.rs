@@ -112,7 +112,9 @@ impl<'a> Helper<'a> {
 
     /// Starts the helper, and serves it until it has done the task.
     pub(super) async fn run(&mut self, task: Task, base: Option<Mark>) -> Result<Outcome, Failure> {
-        let (saves, job, is_background) = (self.saves, self.job, self.is_background);
+        let saves = self.saves;
+        let job = self.job;
+        let is_background = self.is_background;
         let mut thaw = None::<Thaw>;
         let access = match task {
             Task::Save { .. } | Task::Compare => Access::Read,

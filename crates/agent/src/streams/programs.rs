@@ -117,7 +117,9 @@ async fn send_output(
     let mut code = None;
     let mut is_open = true;
     // After the exit: the end of the time for children, the time spent waiting for output, and the pieces of output.
-    let (mut deadline, mut waited, mut pieces) = (None, Duration::ZERO, 0);
+    let mut deadline = None;
+    let mut waited = Duration::ZERO;
+    let mut pieces = 0;
     while is_open || code.is_none() {
         let asked = Instant::now();
         if pieces >= MAX_LATE_PIECES && deadline.is_some_and(|deadline| deadline <= asked) {

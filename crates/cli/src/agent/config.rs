@@ -420,7 +420,8 @@ impl AgentConfig {
     /// A flag for one kind of token overrides the other kinds from the environment: many shells have a `REGENT_TOKEN` for
     /// client commands, which must not conflict with `--token-file`.
     pub(crate) fn load(file: Option<&Path>, flags: Self) -> anyhow::Result<Self> {
-        let (token, token_file) = (flags.token.is_some(), flags.token_file.is_some());
+        let token = flags.token.is_some();
+        let token_file = flags.token_file.is_some();
         let join_token_file = flags.join_token_file.is_some();
         let mut config = load(file, flags)?;
         let has_token = |file: &&Path| {
@@ -429,7 +430,8 @@ impl AgentConfig {
         };
         config.file_with_token = file.filter(has_token).map(Path::to_owned);
         if join_token_file {
-            (config.token, config.token_file) = (None, None);
+            config.token = None;
+            config.token_file = None;
         } else if token_file {
             config.token = None;
         } else if token {

@@ -64,7 +64,8 @@ impl Authority {
 
     /// Opens the CA in a directory.
     pub(super) fn open(folder: &Path) -> anyhow::Result<Self> {
-        let (cert_file, key_file) = (folder.join("ca.pem"), folder.join("ca.key"));
+        let cert_file = folder.join("ca.pem");
+        let key_file = folder.join("ca.key");
         if !key_file.exists() {
             return Err(UsageError(format!(
                 "there is no CA in {}: create one with `regent ca --out {}`",

@@ -139,7 +139,8 @@ fn row(m: &Member) -> Vec<String> {
 
 /// Returns the free disk space in MiB and percent.
 fn disk(m: &Member) -> Option<String> {
-    let (free, total) = (m.disk_free?, m.disk_total.filter(|total| *total > 0)?);
+    let free = m.disk_free?;
+    let total = m.disk_total.filter(|total| *total > 0)?;
     Some(format!(
         "{} MiB ({} %)",
         free >> 20,

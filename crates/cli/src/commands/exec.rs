@@ -149,7 +149,8 @@ async fn execute(args: ExecArgs, global: &GlobalOptions) -> anyhow::Result<u8> {
 
 /// Prints the output of the program and returns its exit code.
 async fn receive(mut events: ProgramOutput, permit: Permit) -> anyhow::Result<u8> {
-    let (mut stdout, mut stderr) = (output::async_stdout(), tokio::io::stderr());
+    let mut stdout = output::async_stdout();
+    let mut stderr = tokio::io::stderr();
     let mut of_stdout = TerminalFilter::new(&output::stdout(), permit);
     let mut of_stderr = TerminalFilter::new(&io::stderr(), permit);
     loop {
@@ -273,7 +274,8 @@ fn signals() -> io::Result<Signals> {
 
 /// Returns the number of a signal that ends this process: the same one twice in a row, or one that the program has outlived.
 async fn last_signal(mut signals: Signals) -> u8 {
-    let (mut last, mut limit) = (0, Duration::MAX);
+    let mut last = 0;
+    let mut limit = Duration::MAX;
     while let Ok(Some((name, number))) = tokio::time::timeout(limit, signals.next()).await {
         if std::mem::replace(&mut last, number) == number {
             break;

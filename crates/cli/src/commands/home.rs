@@ -236,7 +236,8 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
 
 /// Waits until a home has no transfer or `is_done`, and shows the progress of a long one.
 async fn finish(client: &Client, mut home: Home, is_done: impl Fn(&Home) -> bool) -> anyhow::Result<Home> {
-    let (mut shown, mut shown_at) = (String::new(), Instant::now());
+    let mut shown = String::new();
+    let mut shown_at = Instant::now();
     while !is_done(&home) {
         if let Some(error) = home.saves.save_error {
             anyhow::bail!(error);
@@ -250,7 +251,8 @@ async fn finish(client: &Client, mut home: Home, is_done: impl Fn(&Home) -> bool
         );
         if step != shown && shown_at.elapsed() >= NOTE_INTERVAL {
             output::note(&step);
-            (shown, shown_at) = (step, Instant::now());
+            shown = step;
+            shown_at = Instant::now();
         }
         tokio::time::sleep(POLL_INTERVAL).await;
         home = client.home(&home.name, Some(&home.user)).await?;
@@ -269,10 +271,8 @@ async fn save_first(client: &Client, source: &SaveArgs) -> anyhow::Result<()> {
         }
         asked => {
             let asked = asked?;
-            let (was_behind, before) = (
-                asked.saves.saving && asked.session.is_some(),
-                asked.saves.saved_at,
-            );
+            let was_behind = asked.saves.saving && asked.session.is_some();
+            let before = asked.saves.saved_at;
             let home = finish(client, asked, |home| !home.saves.saving).await?;
             anyhow::ensure!(
                 !home.saves.save_lost,
@@ -301,7 +301,8 @@ async fn export(client: &Client, source: &SaveArgs, part: SavePart<'_>) -> anyho
     }
     save_first(client, source).await?;
     let mut archive = client.export_home(part).await?;
-    let (mut bytes, mut shown_at) = (0, Instant::now());
+    let mut bytes = 0;
+    let mut shown_at = Instant::now();
     // A node can report a failure only by breaking the connection, so the error would blame the network.
     let broken = format!(
         "the archive is incomplete: the connection broke, or the save is damaged; see `regent home describe {name}`, and --skip-damaged"
@@ -318,7 +319,8 @@ async fn export(client: &Client, source: &SaveArgs, part: SavePart<'_>) -> anyho
 }
 
 async fn print_key(client: &Client, source: &SaveArgs, format: Format) -> anyhow::Result<()> {
-    let ((name, snapshot), user) = (&source.save, source.user.as_ref());
+    let (name, snapshot) = &source.save;
+    let user = source.user.as_ref();
     if client.home(name, user).await?.saves.saved_at.is_none() {
         save_first(client, source).await?;
     }

@@ -64,7 +64,8 @@ pub(crate) async fn login(args: LoginArgs, global: &GlobalOptions) -> anyhow::Re
         let first = &context.urls[0];
         let host = first.split_once("://").map_or(first.as_str(), |(_, host)| host);
         let name = global.context.clone().or(name).unwrap_or_else(|| host.to_owned());
-        let (user, expires_at) = (&login.user.username, login.expires_at);
+        let user = &login.user.username;
+        let expires_at = login.expires_at;
         context.login = Some(Login {
             user: user.clone(),
             token: login.token.clone(),
@@ -133,7 +134,8 @@ pub(super) async fn device_flow<T>(
         .verification_uri_complete
         .unwrap_or(device.verification_uri);
     output::note(&format!("open {page} and confirm the code {}", device.user_code));
-    let (began, mut interval_ms) = (Instant::now(), device.interval_ms);
+    let began = Instant::now();
+    let mut interval_ms = device.interval_ms;
     while began.elapsed() < Duration::from_millis(device.expires_in_ms) {
         tokio::time::sleep(Duration::from_millis(interval_ms).max(MIN_POLL_INTERVAL)).await;
         match poll(device.device_code.clone()).await {

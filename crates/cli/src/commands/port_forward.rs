@@ -125,7 +125,8 @@ async fn accept(client: &Client, session: &SessionName, listener: TcpListener, p
                 continue;
             }
         };
-        let (client, session) = (client.clone(), session.clone());
+        let client = client.clone();
+        let session = session.clone();
         tokio::spawn(async move {
             if let Err(error) = forward(&client, &session, port, stream).await {
                 output::error(&error.context(format!("connection from {from} to port {port} failed")));

@@ -70,8 +70,10 @@ pub(super) async fn run(
     args: ActionArgs,
     format: Format,
 ) -> anyhow::Result<()> {
-    let (began, is_single) = (Instant::now(), args.names.len() == 1);
-    let (mut accepted, mut errors) = (Vec::new(), Vec::new());
+    let began = Instant::now();
+    let is_single = args.names.len() == 1;
+    let mut accepted = Vec::new();
+    let mut errors = Vec::new();
     for name in &args.names {
         match action.request(client, name).await {
             Ok(response) => accepted.push(response),
@@ -112,7 +114,9 @@ pub(super) async fn run(
 
 /// Waits until a session of `create` runs, and prints it. Also prints one that failed, because a script needs its name.
 pub(super) async fn await_start(client: &Client, session: Session, format: Format) -> anyhow::Result<()> {
-    let (began, mut shutdown, mut latest) = (Instant::now(), ShutdownSignals::new()?, Vec::new());
+    let began = Instant::now();
+    let mut shutdown = ShutdownSignals::new()?;
+    let mut latest = Vec::new();
     // `create --name` has found an existing session.
     if session.state == SessionState::Hibernated {
         client.wake_session(&session.name).await?;
@@ -134,7 +138,8 @@ async fn wait(
     began: Instant,
     sessions: &mut Vec<Session>,
 ) -> anyhow::Result<()> {
-    let (mut reason, mut last_output) = (String::new(), None);
+    let mut reason = String::new();
+    let mut last_output = None;
     let mut note_output = |session: &Session| {
         if let Some(text) = session
             .last_output

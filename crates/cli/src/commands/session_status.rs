@@ -162,7 +162,8 @@ fn fields(s: &Session, usage: &Result<SessionUsage, String>) -> Vec<(&'static st
         (Some(used), limit) => Some(format!("{used} of {limit}")),
         (None, limit) => Some(format!("up to {limit}")),
     };
-    let (used, program) = (usage.as_ref().ok(), s.program.as_ref());
+    let used = usage.as_ref().ok();
+    let program = s.program.as_ref();
     let agent = s.agent_id.as_ref().map(|id| match s.isolation {
         Some(isolation) => format!("{id} (isolation: {})", isolation.as_str()),
         None => id.to_string(),

@@ -80,7 +80,8 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
     match command {
         Command::Apply { file, dry_run } => {
             let report = apply::apply(client, &file, dry_run).await?;
-            let (applied, failures) = (report.applied.len(), report.failures);
+            let applied = report.applied.len();
+            let failures = report.failures;
             match &*report.applied {
                 [] => {}
                 [one] if failures == 0 && !file[0].is_dir() => output::record(format, one, &COLUMNS, row)?,

@@ -99,7 +99,8 @@ impl<W: Write> Archive<W> {
         metadata: &Metadata,
         mut header: Header,
     ) -> anyhow::Result<()> {
-        let (inode, none) = ((metadata.dev(), metadata.ino()), Path::new(""));
+        let inode = (metadata.dev(), metadata.ino());
+        let none = Path::new("");
         if metadata.is_dir() {
             return self.header(header, &name.join(""), none);
         } else if metadata.is_symlink() {
@@ -120,7 +121,8 @@ impl<W: Write> Archive<W> {
         // The file may have been replaced since, also by a link or a pipe.
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let file = File::from(rustix::fs::open(path, flags, Mode::empty()).map_err(io::Error::from)?);
-        let (mut size, mut buffered) = (file.metadata()?.len(), Vec::new());
+        let mut size = file.metadata()?.len();
+        let mut buffered = Vec::new();
         if size <= SMALL_BYTES {
             size = (&file).take(MAX_BUFFERED_BYTES).read_to_end(&mut buffered)? as u64;
             ensure!(size < MAX_BUFFERED_BYTES, "it is far longer than its size says");

@@ -217,7 +217,9 @@ struct Staging<'a> {
 impl Staging<'_> {
     fn add(&mut self, entry: &mut Entry<'_, impl Read>, relative: &Path) -> anyhow::Result<()> {
         let header = entry.header();
-        let (kind, mode, time) = (header.entry_type(), header.mode()?, header.mtime()?.cast_signed());
+        let kind = header.entry_type();
+        let mode = header.mode()?;
+        let time = header.mtime()?.cast_signed();
         let mode = self.destination.mode(relative, mode);
         let staged = self.locate(relative, kind)?;
         if kind.is_dir() {
@@ -340,7 +342,8 @@ fn create_folder(path: &Path) -> io::Result<()> {
 
 fn write_file(content: &mut impl Read, path: &Path) -> io::Result<()> {
     let file = File::create_new(path)?;
-    let (mut piece, mut offset) = (vec![0; HOLE.len()], 0);
+    let mut piece = vec![0; HOLE.len()];
+    let mut offset = 0;
     loop {
         let size = content.read(&mut piece)?;
         if size == 0 {

@@ -141,7 +141,8 @@ fn report_failure(mut watchdog: UnixStream, error: &io::Error) -> u8 {
 /// Creates a PID namespace for the children of this process, and a mount namespace for their `/proc`. Without root, that
 /// needs a user namespace, in which the user keeps its ids.
 fn create_namespaces() -> io::Result<()> {
-    let (user, group) = (geteuid(), getegid());
+    let user = geteuid();
+    let group = getegid();
     if !user.is_root() {
         unshare(CloneFlags::CLONE_NEWUSER)?;
         std::fs::write("/proc/self/setgroups", "deny")?;

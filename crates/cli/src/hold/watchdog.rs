@@ -285,7 +285,8 @@ impl Watchdog {
     /// Returns the terminal, reaps the program and reports its exit code.
     fn finish(mut self) -> io::Result<()> {
         // The number of the group can be reused once the program is reaped.
-        (self.kill_timer, self.group_killer) = (None, None);
+        self.kill_timer = None;
+        self.group_killer = None;
         if let Terminal::BorrowedFrom(owner) = self.terminal {
             return_terminal(self.group, owner);
         }

@@ -45,11 +45,13 @@ pub(crate) async fn run(config: &ServerConfig) -> anyhow::Result<Option<PathBuf>
     }
     let node = required(config.node_id, "node-id")?;
     let data = required(config.data.clone(), "data")?;
-    let (http, peer) = (required(config.http, "http")?, required(config.peer, "peer")?);
+    let http = required(config.http, "http")?;
+    let peer = required(config.peer, "peer")?;
     // Report all configuration errors before the join token is used.
     tls::load(config, node)?;
     secrets::check_folder(&data)?;
-    let (http, peer) = (config.advertised_http(http)?, config.advertised_peer(peer)?);
+    let http = config.advertised_http(http)?;
+    let peer = config.advertised_peer(peer)?;
     let trust = trust(
         config.tls_ca.as_ref(),
         config.tls_cert.as_ref(),

@@ -211,7 +211,8 @@ async fn release(client: Client, lease: LeaseName, token: FencingToken, ttl: Dur
     let request = ApiRequest::post(["leases", lease.as_str(), "release"]).body(&LeaseTokenBody { token });
     let key = new_idempotency_key();
     let mut backoff = FullJitter::new(INITIAL_BACKOFF, MAX_BACKOFF);
-    let (first, count) = (client.preferred(), client.server_count());
+    let first = client.preferred();
+    let count = client.server_count();
     let mut maybe_released = false;
     for attempt in 1.. {
         let timeout = (ttl / RELEASE_TIMEOUT_PART).clamp(MIN_RELEASE_TIMEOUT, ATTEMPT_TIMEOUT);

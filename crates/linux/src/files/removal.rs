@@ -13,7 +13,8 @@ use std::path::Path;
 pub fn empty_folder(top: &Path) -> io::Result<()> {
     // Numbers of the moved folders, which are their names. From a random start, so that a session cannot take them.
     let start = RandomState::new().hash_one(()) / 2;
-    let (mut moved, mut is_empty) = (start..start, false);
+    let mut moved = start..start;
+    let mut is_empty = false;
     while !std::mem::replace(&mut is_empty, true) {
         for entry in fs::read_dir(top)? {
             is_empty = false;

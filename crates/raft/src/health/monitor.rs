@@ -87,7 +87,8 @@ impl Monitor {
                 ServerState::Shutdown => Role::Unknown,
             },
         };
-        let (log_now, wall_ms) = (self.clock.log_now(), system::wall_ms());
+        let log_now = self.clock.log_now();
+        let wall_ms = system::wall_ms();
         let view = context.published.load();
         Report {
             role,

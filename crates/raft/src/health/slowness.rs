@@ -49,14 +49,16 @@ impl NodeContext {
             let Some(speed) = self.speed_of(node) else {
                 continue;
             };
-            let (sync, limit) = (speed.syncs.longest(), self.timing.max_sync());
+            let sync = speed.syncs.longest();
+            let limit = self.timing.max_sync();
             if speed.syncs.running > self.timing.hung_sync() {
                 let running = speed.syncs.running;
                 alarms.push(Alarm::HungDisk { node, running });
             } else if sync > limit {
                 alarms.push(Alarm::SlowDisk { node, sync, limit });
             }
-            let (round_trip, limit) = (speed.round_trip(), self.timing.max_round_trip());
+            let round_trip = speed.round_trip();
+            let limit = self.timing.max_round_trip();
             if round_trip > limit {
                 alarms.push(Alarm::SlowNetwork {
                     node,

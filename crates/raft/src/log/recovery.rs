@@ -49,7 +49,8 @@ pub(super) fn recover(engine: &dyn Engine) -> Result<QueuedState, LogError> {
         if let Some(last) = queued.last
             && entry.log_id.leader_id < last.leader_id
         {
-            let (found, before) = (entry.log_id.leader_id, last.leader_id);
+            let found = entry.log_id.leader_id;
+            let before = last.leader_id;
             return Err(damaged(format!(
                 "the entry at index {index} is from leader {found}, but the previous one from {before}"
             )));

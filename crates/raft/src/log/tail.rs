@@ -83,7 +83,8 @@ impl Tail {
                 .unwrap_or(usize::MAX)
                 .min(self.entries.len())
         };
-        let (from, to) = (position(start), position(end));
+        let from = position(start);
+        let to = position(end);
         let mut bytes = 0;
         let mut taken = Vec::new();
         for entry in self.entries.range(from..to.max(from)) {

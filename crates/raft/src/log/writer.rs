@@ -93,7 +93,8 @@ impl EngineState {
 
 /// Runs until all senders are dropped and all queued writes are done.
 pub(super) fn run(core: &Arc<LogCore>, mut queue: mpsc::Receiver<WriteRequest>, mut state: EngineState) {
-    let (mut purging, mut batches) = (false, 0_u64);
+    let mut purging = false;
+    let mut batches = 0_u64;
     loop {
         let first = if purging {
             match queue.try_recv() {

@@ -173,7 +173,8 @@ impl NodeIdentity {
     /// Checks a client that has already proven that it knows the cluster secret.
     pub(crate) fn check_client(&self, hello: &Hello, their_members: &str) -> Result<(), Refusal> {
         let record = self.record.load();
-        let (here, there) = (NodeId(record.node), NodeId(hello.from));
+        let here = NodeId(record.node);
+        let there = NodeId(hello.from);
         if hello.to != record.node {
             return Err(Refusal::WrongNode {
                 wanted: NodeId(hello.to),

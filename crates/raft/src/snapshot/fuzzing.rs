@@ -59,7 +59,8 @@ fn fix(bytes: &mut [u8]) -> Option<()> {
     bytes[14..18].copy_from_slice(&checksum.to_le_bytes());
     let mut frames: u64 = 0;
     loop {
-        let (raw, packed) = (u32_at(bytes, at)?, u32_at(bytes, at + 4)?);
+        let raw = u32_at(bytes, at)?;
+        let packed = u32_at(bytes, at + 4)?;
         if (raw, packed) == (0, 0) {
             let checksum = crc32fast::hash(&bytes[..at + 8]);
             bytes

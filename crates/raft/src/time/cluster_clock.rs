@@ -51,7 +51,8 @@ impl ClusterClock {
     /// Returns the log time for new entries. Only the leader may call this.
     pub(crate) fn stamp(&self) -> u64 {
         let view = self.context.published.load();
-        let (applied, offset_ms) = (view.state.log_time(), view.state.time_offset());
+        let applied = view.state.log_time();
+        let offset_ms = view.state.time_offset();
         let monotonic = self.started.elapsed();
         let wall = match self.wall_clocks.lock().majority {
             Some(majority) => Some(majority.middle_ms.saturating_add_unsigned(millis(monotonic))),

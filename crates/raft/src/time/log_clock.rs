@@ -46,7 +46,8 @@ impl ClockMajority {
         let closest = clocks
             .windows(voters / 2 + 1)
             .min_by_key(|clocks| clocks[clocks.len() - 1].abs_diff(clocks[0]))?;
-        let (first, last) = (closest[0], closest[closest.len() - 1]);
+        let first = closest[0];
+        let last = closest[closest.len() - 1];
         let spread_ms = last.abs_diff(first);
         (spread_ms <= AGREEMENT_MS).then_some(Self {
             middle_ms: first.saturating_add_unsigned(spread_ms / 2),

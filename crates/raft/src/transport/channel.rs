@@ -264,7 +264,9 @@ impl ChannelTask {
 
     /// Tries to connect once, and returns the address. Returns `None` if all handles were dropped.
     async fn connect(&mut self) -> Option<(String, Result<Connection, ConnectionError>)> {
-        let (identity, peer, purpose) = (self.identity.clone(), self.peer, self.purpose);
+        let identity = self.identity.clone();
+        let peer = self.peer;
+        let purpose = self.purpose;
         let addrs = self.addrs.clone();
         self.reject_while(async move {
             let addr = addrs.current();

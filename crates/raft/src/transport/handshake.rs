@@ -92,7 +92,8 @@ pub(crate) async fn dial(
         let stream = identity.sockets().connect(addr).await?;
         let mut connection = Connection::new(stream, to, HANDSHAKE_MAX_FRAME);
         connection.check_certificate()?;
-        let (cluster, incarnation) = (identity.cluster_name(), identity.incarnation());
+        let cluster = identity.cluster_name();
+        let incarnation = identity.incarnation();
         let hello = encode(&Hello::new(
             purpose,
             cluster,

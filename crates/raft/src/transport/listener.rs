@@ -108,8 +108,11 @@ pub(crate) async fn run(
             tracing::debug!(from = %addr, "rejected peer connection: too many connections from this address");
             continue;
         };
-        let (identity, handler, refused) = (identity.clone(), handler.clone(), refused.clone());
-        let (stop, stream_slots) = (stop.clone(), stream_slots.clone());
+        let identity = identity.clone();
+        let handler = handler.clone();
+        let refused = refused.clone();
+        let stop = stop.clone();
+        let stream_slots = stream_slots.clone();
         tasks.spawn(async move {
             let served = serve(stream, &identity, handler, (slot, place), &stream_slots);
             let error = tokio::select! {
@@ -256,7 +259,8 @@ async fn serve_requests(
             }
             continue;
         };
-        let (handler, responses) = (handler.clone(), responses.clone());
+        let handler = handler.clone();
+        let responses = responses.clone();
         tokio::spawn(async move {
             // A panic must not stop this node: the client may repeat the same request on every node.
             let response = contain(handler.handle(peer, request)).await.unwrap_or_else(|_| {

@@ -224,7 +224,8 @@ impl Peers {
 
     fn connect(&self, id: NodeId, addr: &str) -> Peer {
         let addrs = Arc::new(Addresses::new(addr));
-        let (last_contact, last_response) = (LastContact::new(self.start), LastContact::new(self.start));
+        let last_contact = LastContact::new(self.start);
+        let last_response = LastContact::new(self.start);
         let removed = self.stop.child_token();
         let open = |purpose, times: Vec<Arc<LastContact>>| {
             Channel::spawn(
@@ -257,7 +258,8 @@ impl Peers {
         for (&id, peer) in &**self.map.load() {
             let mut spare = peer.spare.lock();
             if !spare.as_ref().is_some_and(Spare::is_recent) {
-                let (identity, addr) = (self.identity.clone(), peer.addrs.current());
+                let identity = self.identity.clone();
+                let addr = peer.addrs.current();
                 let dialing = async move { dial(&identity, id, &addr, Purpose::Log).await.ok() };
                 *spare = Some(Spare {
                     dialed_at: Instant::now(),

@@ -132,7 +132,8 @@ async fn exits(target: &dyn Target) -> Result<(), Violation> {
 async fn deadlines(target: &dyn Target) -> Result<(), Violation> {
     let rule = Rule("all processes of an exclusive session end before the last deadline of its grant");
     let runtime = target.open();
-    let (ending, _lasting) = (Lease::renew(&*runtime, 5), Lease::renew(&*runtime, 6));
+    let ending = Lease::renew(&*runtime, 5);
+    let _lasting = Lease::renew(&*runtime, 6);
     let woken = script(target, "woken", 6, "sleep 1000 & wait");
     rule.ok(start(&*runtime, &woken).await)?;
     rule.ok(runtime.hibernate(&woken.session_ref()).await)?;

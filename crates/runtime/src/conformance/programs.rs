@@ -154,7 +154,8 @@ pub(super) async fn start(
 
 /// Waits for the end of a program. Returns its outputs and exit code.
 pub(super) async fn end(rule: Rule, mut program: StartedProgram) -> Result<(String, String, i32), Violation> {
-    let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+    let mut stdout = Vec::new();
+    let mut stderr = Vec::new();
     let ended = timeout(EVENT_TIMEOUT, async {
         while let Some(piece) = program.output.next().await {
             match piece.map_err(|error| rule.broken(error.to_string()))? {

@@ -59,7 +59,8 @@ pub(super) async fn homes(target: &dyn Target) -> Result<(), Violation> {
 
     let mut successor = other.clone();
     successor.start_id = StartId::new(50, 50);
-    (successor.home.id, successor.home.may_create) = (HomeId(50), true);
+    successor.home.id = HomeId(50);
+    successor.home.may_create = true;
     rule.equal(
         "starts of a later session of that name",
         count_start(rule, &*runtime, &successor).await?,
@@ -90,7 +91,8 @@ pub(super) async fn homes(target: &dyn Target) -> Result<(), Violation> {
 
 /// Deletes the homes of all earlier tests.
 pub(super) async fn remove_homes(target: &dyn Target) -> Result<(), Violation> {
-    let (rule, runtime) = (Rule("all homes can be listed and deleted"), target.open());
+    let rule = Rule("all homes can be listed and deleted");
+    let runtime = target.open();
     let token = latest(newest(target.sleeper(name("last"))).token);
     for home in rule.ok(runtime.homes().await)? {
         rule.ok(runtime.remove_home(home.home_id, token).await)?;
@@ -135,7 +137,8 @@ pub(super) async fn halts(target: &dyn Target) -> Result<(), Violation> {
 
 pub(super) async fn grace(target: &dyn Target) -> Result<(), Violation> {
     let rule = Rule("a handler for SIGTERM can run programs until the `stopTimeout` of its own start");
-    let (runtime, mut spec) = (target.open(), newest(target.sleeper(name("grace"))));
+    let runtime = target.open();
+    let mut spec = newest(target.sleeper(name("grace")));
     for (timeout, work, log) in [(60, 1, ""), (1, 9, "1 0\n"), (60, 0, "1 0\n")] {
         spec.start_id.revision.0 += 1;
         spec.stop_timeout = Some(Duration::from_secs(timeout));

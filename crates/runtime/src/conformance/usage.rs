@@ -14,10 +14,8 @@ const LOAD: &str = "sleep 1000 & sleep 1000 & x=a; for i in 1 2 3 4 5 6 7 8 9 10
 pub(super) async fn usage(target: &dyn Target) -> Result<(), Violation> {
     let rule = Rule("the usage contains all programs of the session, and nothing else");
     let runtime = target.open();
-    let (idle, busy) = (
-        newest(target.sleeper(name("idle"))),
-        newest(target.sleeper(name("busy"))),
-    );
+    let idle = newest(target.sleeper(name("idle")));
+    let busy = newest(target.sleeper(name("busy")));
     let missing = |error: &RuntimeError| matches!(error, RuntimeError::NotFound { .. });
     let measured = runtime.usage(&idle.session, idle.start_id).await;
     rule.refused("usage of a missing session", measured, missing)?;
@@ -38,7 +36,8 @@ pub(super) async fn usage(target: &dyn Target) -> Result<(), Violation> {
             runtime.usage(&idle.session, idle.start_id),
             runtime.usage(&busy.session, busy.start_id)
         );
-        let (of_idle, of_busy) = (rule.ok(of_idle)?, rule.ok(of_busy)?);
+        let of_idle = rule.ok(of_idle)?;
+        let of_busy = rule.ok(of_busy)?;
         if is_plausible(of_idle, of_busy) {
             break;
         }

@@ -58,7 +58,8 @@ impl ApiError {
 
     /// Creates a 400 error for a field of the body or a parameter of the query, path or headers.
     pub(crate) fn field(field: impl Into<String>, message: impl Into<String>) -> Self {
-        let (field, message) = (field.into(), message.into());
+        let field = field.into();
+        let message = message.into();
         Problem::new(Code::InvalidRequest, format!("{field}: {message}"))
             .field(field, message)
             .into()

@@ -111,7 +111,8 @@ pub(crate) fn resources(field: &str, resources: &Resources) -> Result<(Option<u6
 
 /// Validates a requested limit of disk space.
 pub(crate) fn disk(field: &str, resources: &Resources) -> Result<Option<u64>> {
-    let (field, disk) = (format!("{field}.disk"), resources.disk.map(|disk| disk.0));
+    let field = format!("{field}.disk");
+    let disk = resources.disk.map(|disk| disk.0);
     if disk.is_some_and(|bytes| bytes < regent_state::limits::MIN_DISK) {
         return Err(ApiError::field(field, "must be at least 1Mi"));
     }

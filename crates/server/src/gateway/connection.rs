@@ -372,7 +372,8 @@ impl Connection {
         let ConnectionPhase::Joining { protocol, first } = &mut self.phase else {
             return;
         };
-        let (protocol, first) = (*protocol, first.take());
+        let protocol = *protocol;
+        let first = first.take();
         match result {
             JoinResult::Accepted { epoch, token } => {
                 self.phase = ConnectionPhase::Joined {
@@ -385,7 +386,8 @@ impl Connection {
                 if let (Some(token), true) = (token, self.is_replica()) {
                     self.resume_own_lease(token);
                 }
-                (self.received_at, self.is_silent) = (now, false);
+                self.received_at = now;
+                self.is_silent = false;
                 self.next_ping_at = now + self.params.heartbeat_ms;
                 // The grant counts as the first renewal.
                 self.renewed_at = Some(now);

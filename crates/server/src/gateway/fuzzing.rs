@@ -196,7 +196,8 @@ impl FuzzCluster {
     }
 
     fn perform(&mut self, connection: &mut Connection, effect: Effect) {
-        let (now, wall) = (self.now, Time(self.now));
+        let now = self.now;
+        let wall = Time(self.now);
         match effect {
             Effect::Join(join) => {
                 let joined = self.join(join);

@@ -63,7 +63,8 @@ fn start(
     home_id: HomeId,
 ) -> StartSession {
     let span = |ms: Option<u64>| ms.map(|ms| HumanDuration(ms).to_string()).unwrap_or_default();
-    let (memory, cpu) = (Some(Memory(session.memory)), Some(Cpu(session.cpu)));
+    let memory = Some(Memory(session.memory));
+    let cpu = Some(Cpu(session.cpu));
     // `http/templates.rs` has validated the manifest. Agents require an object here.
     let manifest = serde_json::from_str::<Map<String, Value>>(&session.manifest.text).unwrap_or_default();
     let create_home = command.payload == Payload::CreateHome(home_id);

@@ -106,7 +106,8 @@ pub(super) async fn run(
         .close_reason
         .take()
         .unwrap_or_else(|| "the agent closed its connection".to_owned());
-    let (agent, replica) = (driver.params.agent.clone(), driver.connection.replica().clone());
+    let agent = driver.params.agent.clone();
+    let replica = driver.connection.replica().clone();
     let final_epoch = driver.final_epoch().await;
     if let Some(epoch) = final_epoch {
         release_after_grace(
@@ -423,7 +424,8 @@ impl ConnectionDriver {
 
     async fn on_completion(&mut self, completion: Completion, guard: &ConnectionGuard) {
         let node = self.app.node();
-        let (now, wall) = (boot_ms(), wall_now());
+        let now = boot_ms();
+        let wall = wall_now();
         match completion {
             Completion::Joined(joined) => {
                 self.joining = false;

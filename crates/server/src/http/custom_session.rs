@@ -162,7 +162,8 @@ fn check_choice(request: &WriteRequest, spec: &ManifestSpec, image: &str) -> std
             spec.allowed_images.join(", ")
         ));
     }
-    let (view, caller) = (request.app.node().view(), &request.caller);
+    let view = request.app.node().view();
+    let caller = &request.caller;
     if caller.may(&view.state, Permission::ChangeTemplate) {
         return Ok(());
     }

@@ -53,7 +53,8 @@ impl Streams {
     /// Reserves a stream for the caller, or answers 429.
     pub(super) fn open(&self, caller: &AuthenticatedCaller) -> Result<Permit<'_>> {
         let mut open = self.open.lock();
-        let (has_limits, kind) = (policy::has_limits(caller.role), self.kind);
+        let has_limits = policy::has_limits(caller.role);
+        let kind = self.kind;
         let own = open.get(&caller.principal).copied().unwrap_or_default();
         if has_limits && own >= self.limit_each {
             let detail = format!(

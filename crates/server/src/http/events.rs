@@ -318,7 +318,8 @@ impl Watcher {
         if is_pruned(view.state.events_floor(), self.position.max(self.gaps_until)) {
             return Batch::Pruned;
         }
-        let (mut seen, mut events) = (false, Vec::new());
+        let mut seen = false;
+        let mut events = Vec::new();
         for (id, event) in view.state.events().from(self.position.next()).take(BATCH) {
             seen = true;
             self.position = *id;

@@ -227,7 +227,8 @@ fn check_body<T: Serialize + DeserializeOwned>(body: &[u8], check: impl Fn(&T) -
     check_result(check(&value));
     let text = serde_json::to_vec(&value).expect("a parsed body can be serialized");
     let again: T = bodies_of::parse(&HeaderMap::new(), &text).expect("a serialized body can be parsed");
-    let (value, again) = (json!(value), json!(again));
+    let value = json!(value);
+    let again = json!(again);
     assert_eq!(
         without_fractions(&value),
         without_fractions(&again),

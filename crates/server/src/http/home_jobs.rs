@@ -73,7 +73,8 @@ pub(super) async fn list_work(
     Name(id): Name<AgentId>,
     Query(Seen { seen }): Query<Seen>,
 ) -> Result<Response> {
-    let (app, deadline) = (request.app(), Instant::now() + Duration::from_secs(POLL_SECONDS));
+    let app = request.app();
+    let deadline = Instant::now() + Duration::from_secs(POLL_SECONDS);
     {
         let view = request.view(Read::default()).await?;
         view.authorize(Permission::ConnectAgent(&id))?;
@@ -81,11 +82,13 @@ pub(super) async fn list_work(
     }
     let mut changes = app.work_watch().subscribe(&id);
     loop {
-        let (began, view) = (Instant::now(), app.node().view());
+        let began = Instant::now();
+        let view = app.node().view();
         request
             .caller()
             .revalidate(&view.state, app.node().cluster_now())?;
-        let (homes, revision) = (view.state.home_work(&id), view.revision);
+        let homes = view.state.home_work(&id);
+        let revision = view.revision;
         drop(view);
         let version = format!(
             "{:x}",

@@ -69,14 +69,16 @@ impl Owner {
     responses((status = 200, description = "One page", body = api::HomeList), ReadProblems))]
 pub(super) async fn list(request: ReadRequest, Query(query): Query<ListHomes>) -> Result<Response> {
     let page = Page::new("homes", query.limit, query.cursor.as_deref())?;
-    let (consistency, min_index) = (query.consistency, query.min_index);
+    let consistency = query.consistency;
+    let min_index = query.min_index;
     let snapshot = request
         .view(Read {
             consistency,
             min_index,
         })
         .await?;
-    let (state, is_operator) = (snapshot.state(), snapshot.may(Permission::ListHomes(None)));
+    let state = snapshot.state();
+    let is_operator = snapshot.may(Permission::ListHomes(None));
     let owner = match &query.user {
         None if !is_operator => Some(snapshot.caller.user()?),
         user => user.as_ref(),

@@ -83,7 +83,8 @@ pub(super) async fn delete(
 }
 
 pub(super) fn view(record: &record::LeasePrefix) -> api::LeasePrefix {
-    let (mut users, mut agents) = (Vec::new(), Vec::new());
+    let mut users = Vec::new();
+    let mut agents = Vec::new();
     for holder in &record.holders {
         match holder {
             Principal::User(name) => users.push(name.clone()),

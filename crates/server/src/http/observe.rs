@@ -159,7 +159,8 @@ pub(super) async fn observe(
     let route_metrics = observer.route(&request);
     let in_flight = InFlight::begin(&observer.in_flight);
     let id = request_id(request.headers());
-    let (method, uri) = (request.method().clone(), request.uri().clone());
+    let method = request.method().clone();
+    let uri = request.uri().clone();
     let span = if route_metrics.traced {
         span(route_metrics, &id, request.headers())
     } else {
@@ -206,7 +207,8 @@ pub(super) async fn observe(
 /// Creates the span of a request. It continues the trace of the client if the headers name one (W3C Trace
 /// Context).
 fn span(route_metrics: &RouteMetrics, id: &str, headers: &HeaderMap) -> Span {
-    let (method, route) = (route_metrics.method, &*route_metrics.route);
+    let method = route_metrics.method;
+    let route = &*route_metrics.route;
     let header = |name| headers.get(name).and_then(|value| value.to_str().ok());
     tracing::debug_span!("request", request = id, otel.name = %format_args!("{method} {route}"), otel.kind = "server",
         http.request.method = method, http.route = route, http.response.status_code = Empty, otel.status_code = Empty,

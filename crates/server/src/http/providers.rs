@@ -127,8 +127,10 @@ pub(super) async fn test_provider(
     Query(NoQuery {}): Query<NoQuery>,
     request: WriteRequest,
 ) -> Result<Response> {
-    let (app, view) = (&request.app, request.app.read().await?);
-    let (state, now) = (&view.state, app.node().cluster_now());
+    let app = &request.app;
+    let view = request.app.read().await?;
+    let state = &view.state;
+    let now = app.node().cluster_now();
     request
         .caller
         .revalidate(state, now)?
@@ -136,7 +138,8 @@ pub(super) async fn test_provider(
     let provider = app
         .providers()
         .get(state, find::<record::IdentityProvider>(state, &name)?)?;
-    let (spec, mut shown) = (&provider.spec, Value::Null);
+    let spec = &provider.spec;
+    let mut shown = Value::Null;
     let verified = match request.json()? {
         api::TestProvider::Jwt(jwt) => {
             shown = unverified(jwt.trim());

@@ -53,7 +53,8 @@ fn entries<'a>(session: &Session, events: impl Iterator<Item = &'a Event>) -> Ve
     let mut created = None;
     let mut changes = VecDeque::new();
     let mut previous: Option<&Session> = None;
-    let (mut is_complete, mut shown_state) = (true, None);
+    let mut is_complete = true;
+    let mut shown_state = None;
     for event in events {
         let text = match (&event.record, event.kind) {
             (AnyRecord::Session(then), kind) if then.id == session.id => {

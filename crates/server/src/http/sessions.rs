@@ -306,7 +306,8 @@ pub(super) async fn create(Query(query): Query<CreateQuery>, request: WriteReque
 
 /// Returns the new session, after the wait that the request asks for.
 async fn created_reply(request: &WriteRequest, done: &Committed, wait: Option<Wait>) -> Result<Response> {
-    let (status, created) = (StatusCode::ACCEPTED, done.record::<record::Session>()?);
+    let status = StatusCode::ACCEPTED;
+    let created = done.record::<record::Session>()?;
     if let Some(wait) = wait
         && let Some((view, latest)) = wait.settle(request, created, done.revision).await
     {
@@ -597,7 +598,8 @@ pub(super) fn session_reply(app: &AppState, status: StatusCode, done: &Committed
 
 /// Converts a session, without its address for browsers. `last_activity` is in Unix milliseconds.
 pub(super) fn view(record: &record::Session, last_activity: Option<u64>) -> api::Session {
-    let (state, history) = (record.state.kind(), record.history());
+    let state = record.state.kind();
+    let history = record.history();
     let (users, groups) = names(record.options.optional.shared_with.as_ref());
     let files_left_at = if record.has_temporary_files() {
         record.state.ended_at()

@@ -76,7 +76,8 @@ pub(super) async fn jwt(
     Query(NoQuery {}): Query<NoQuery>,
     request: Anonymous<api::JwtLogin>,
 ) -> Result<Response> {
-    let (app, jwt) = (&request.app, request.body.jwt.trim());
+    let app = &request.app;
+    let jwt = request.body.jwt.trim();
     let work = async {
         let view = app.read().await?;
         require_initialised(&view.state)?;
@@ -111,7 +112,8 @@ pub(super) async fn begin(
     Query(NoQuery {}): Query<NoQuery>,
     request: Anonymous<api::BeginOidcLogin>,
 ) -> Result<Response> {
-    let (app, body) = (&request.app, &request.body);
+    let app = &request.app;
+    let body = &request.body;
     request.admit()?;
     let provider = for_console(app, &body.provider, &body.origin).await?;
     let login = oidc::begin(&provider, &body.origin, app.node().cluster_now()).await?;
@@ -128,7 +130,8 @@ pub(super) async fn finish(
     Query(NoQuery {}): Query<NoQuery>,
     request: Anonymous<api::FinishOidcLogin>,
 ) -> Result<Response> {
-    let (app, flow) = (&request.app, &request.body);
+    let app = &request.app;
+    let flow = &request.body;
     let work = async {
         let provider = for_console(app, &flow.provider, &flow.origin).await?;
         let claims = oidc::finish(&provider, flow, app.node().cluster_now()).await?;
@@ -154,7 +157,8 @@ pub(super) async fn begin_device(
     Query(NoQuery {}): Query<NoQuery>,
     request: Anonymous<api::BeginDeviceLogin>,
 ) -> Result<Response> {
-    let (app, name) = (&request.app, &request.body.provider);
+    let app = &request.app;
+    let name = &request.body.provider;
     request.admit()?;
     let provider = by_name(app, name).await?;
     // The provider stores the codes.
@@ -177,7 +181,8 @@ pub(super) async fn poll_device(
     Query(NoQuery {}): Query<NoQuery>,
     request: Anonymous<api::PollDeviceLogin>,
 ) -> Result<Response> {
-    let (app, body) = (&request.app, &request.body);
+    let app = &request.app;
+    let body = &request.body;
     let work = async {
         let provider = by_name(app, &body.provider).await?;
         app.providers().limiter.admit(

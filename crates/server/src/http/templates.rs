@@ -135,7 +135,8 @@ pub(super) fn find_usable<'a>(
         .template(name)
         .filter(|template| caller.may(state, Permission::UseTemplate(template)));
     usable.ok_or_else(|| {
-        let (noun, name) = (RecordKind::Template, name.to_string());
+        let noun = RecordKind::Template;
+        let name = name.to_string();
         ApiError::from(Rejection::NotFound { noun, name }).at(state.revision())
     })
 }

@@ -121,7 +121,9 @@ impl LeaderState {
     }
 
     fn record_grant(&mut self, lease: &Lease, is_promotion: bool, now: u64) {
-        let (name, token, ttl_ms) = (lease.name.clone(), lease.token, lease.ttl_ms);
+        let name = lease.name.clone();
+        let token = lease.token;
+        let ttl_ms = lease.ttl_ms;
         match lease.renewed_by {
             RenewedBy::Candidacy(..) | RenewedBy::Replica(_) if is_promotion => {
                 self.clock.promote(name, token, ttl_ms, now);

@@ -248,7 +248,8 @@ impl LeaseWaiters {
         &self,
         request: &AcquireRequest,
     ) -> Result<Option<AcquireOutcome>, ClusterError> {
-        let (name, candidate) = (&request.name, &request.candidate);
+        let name = &request.name;
+        let candidate = &request.candidate;
         let cluster = &self.inner.cluster;
         let mut view = cluster.node().view();
         if self.is_queued_here(request) {
@@ -473,7 +474,8 @@ impl Drop for WaiterGuard {
 /// Sends heartbeats while there are waiters, and withdraws candidates without one, until `stop` is cancelled.
 pub(crate) async fn run(waiters: LeaseWaiters, stop: CancellationToken) {
     let mut count = waiters.inner.count.subscribe();
-    let (mut last_sweep, mut abandoned) = (Instant::now(), BTreeSet::new());
+    let mut last_sweep = Instant::now();
+    let mut abandoned = BTreeSet::new();
     loop {
         if *count.borrow() == 0 {
             tokio::select! {

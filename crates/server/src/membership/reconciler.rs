@@ -236,7 +236,8 @@ impl MembershipReconciler {
     /// Updates the member table if this node was restarted with other addresses.
     async fn update_own_address(&self) {
         let view = self.cluster.node().view();
-        let (peer, http) = (&self.options.advertise_peer, &self.options.advertise_http);
+        let peer = &self.options.advertise_peer;
+        let http = &self.options.advertise_http;
         let Some(member) = view.state.member(&self.cluster.id()) else {
             return;
         };

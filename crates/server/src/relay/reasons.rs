@@ -28,7 +28,8 @@ pub(crate) fn is_open(session: &Session, port: Option<PortTarget>) -> bool {
 
 /// Returns the state of a session with its reason.
 pub(crate) fn describe(session: &Session) -> String {
-    let (name, state) = (&session.name, session.state.as_str());
+    let name = &session.name;
+    let state = session.state.as_str();
     match &*session.message() {
         "" => format!("session {name} is {state}"),
         message => format!("session {name} is {state}: {message}"),
@@ -45,7 +46,8 @@ pub(crate) fn agent_offline(
     let agent = state.agent(session.agent.as_ref()?)?;
     let offline_for = Duration::from_millis(now.saturating_sub(agent.offline_since.0));
     (!agent.is_online() && offline_for >= timeout).then(|| {
-        let (id, name) = (&agent.id, &session.name);
+        let id = &agent.id;
+        let name = &session.name;
         let detail = format!("agent {id} of session {name} is offline; try again when it is back");
         Problem::new(Code::AgentUnreachable, detail)
     })

@@ -77,10 +77,8 @@ impl FromRequestParts<AppState> for ClientAddress {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, app: &AppState) -> Result<Self> {
-        let (peer, proxies) = (
-            parts.extensions.get::<ConnectInfo<SocketAddr>>(),
-            &app.options().trusted_proxies,
-        );
+        let peer = parts.extensions.get::<ConnectInfo<SocketAddr>>();
+        let proxies = &app.options().trusted_proxies;
         Ok(Self(peer.map(|peer| {
             network(proxies.client(peer.0.ip(), &parts.headers))
         })))

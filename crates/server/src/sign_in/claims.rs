@@ -39,7 +39,8 @@ pub(crate) fn matching_rule(spec: &ProviderSpec, claims: &Value) -> Option<usize
 
 /// Returns the account that verified claims describe, or the reason why it must not sign in.
 pub(crate) fn account(state: &State, source: &Provider, claims: &Value) -> Result<VerifiedAccount> {
-    let (provider, spec) = (&source.name, &source.spec);
+    let provider = &source.name;
+    let spec = &source.spec;
     let missing = missing(spec, claims);
     if let Some(name) = missing
         .iter()
@@ -74,7 +75,8 @@ pub(crate) fn account(state: &State, source: &Provider, claims: &Value) -> Resul
             "the user has more than {MAX_GROUPS} groups; filter them at the provider"
         )));
     }
-    let (rule, name) = (&spec.rules[index], required(&spec.user_claim)?);
+    let rule = &spec.rules[index];
+    let name = required(&spec.user_claim)?;
     let optional = AccountFields {
         display_name: claims["name"]
             .as_str()

@@ -55,7 +55,8 @@ impl Keys {
         validation.leeway = CLOCK_SKEW_SECONDS;
         validation.reject_tokens_expiring_in_less_than = CLOCK_SKEW_SECONDS;
         let fitting = self.0.iter().filter(|(jwk, key)| {
-            let (id, algorithm) = (&jwk.common.key_id, jwk.common.key_algorithm);
+            let id = &jwk.common.key_id;
+            let algorithm = jwk.common.key_algorithm;
             key.family() == header.alg.family()
                 && algorithm.is_none_or(|algorithm| algorithm == header.alg.into())
                 && (header.kid.is_none() || id.is_none() || *id == header.kid)
@@ -115,7 +116,8 @@ impl signature::Verifier<Vec<u8>> for Verifier {
         let rsa = |algorithm| match self.1.kind() {
             DecodingKeyKind::RsaModulusExponent { n, e } => {
                 // Some providers add a leading zero, which ring refuses.
-                let (n, e) = (n.strip_prefix(&[0]).unwrap_or(n), e.as_slice());
+                let n = n.strip_prefix(&[0]).unwrap_or(n);
+                let e = e.as_slice();
                 let key = algorithms::RsaPublicKeyComponents { n, e };
                 key.verify(algorithm, message, signature).is_ok()
             }

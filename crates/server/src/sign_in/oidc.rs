@@ -35,7 +35,8 @@ struct Client<'a> {
 
 /// Returns the login page of the provider, and the secret for the browser. `now` is the cluster time.
 pub(crate) async fn begin(provider: &Provider, origin: &str, now: u64) -> Result<OidcLogin> {
-    let (client_id, discovery) = (web_client(provider)?.id, discover(provider).await?);
+    let client_id = web_client(provider)?.id;
+    let discovery = discover(provider).await?;
     let url = provider.endpoint(&discovery, "authorization_endpoint");
     let mut url = url.map_err(|reason| provider.unreachable(&reason))?;
     let verifier = format!("{now}.{}", URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>()));
@@ -85,7 +86,8 @@ pub(crate) async fn finish(provider: &Provider, flow: &FinishOidcLogin, now: u64
 
 /// Asks the provider for the codes of a device flow.
 pub(crate) async fn begin_device(provider: &Provider) -> Result<DeviceLogin> {
-    let (client_id, discovery) = (device_client(provider)?.id, discover(provider).await?);
+    let client_id = device_client(provider)?.id;
+    let discovery = discover(provider).await?;
     let endpoint = "device_authorization_endpoint";
     if discovery[endpoint].is_null() {
         return Err(ApiError::field(
@@ -163,7 +165,8 @@ async fn id_token(provider: &Provider, client: Client<'_>, answer: &Value) -> Re
 
 /// Adds the claims of the userinfo endpoint, if the ID token lacks one that the settings use.
 async fn with_userinfo(provider: &Provider, claims: Value, answer: &Value) -> Result<Value> {
-    let (discovery, endpoint) = (discover(provider).await?, "userinfo_endpoint");
+    let discovery = discover(provider).await?;
+    let endpoint = "userinfo_endpoint";
     let is_needed = !provider.spec.skip_userinfo
         && !discovery[endpoint].is_null()
         && !claims::missing(&provider.spec, &claims).is_empty();
@@ -261,7 +264,8 @@ async fn post(
     form: &[(&str, &str)],
 ) -> Result<Value> {
     let unreachable = |reason: String| provider.unreachable(&reason);
-    let (discovery, mut form) = (discover(provider).await?, form.to_vec());
+    let discovery = discover(provider).await?;
+    let mut form = form.to_vec();
     let mut request = provider
         .http
         .post(provider.endpoint(&discovery, endpoint).map_err(unreachable)?);
@@ -294,10 +298,8 @@ fn encode(text: &str) -> String {
 }
 
 fn web_client(provider: &Provider) -> Result<Client<'_>> {
-    let (id, secret) = (
-        provider.spec.client_id.as_deref(),
-        provider.spec.client_secret.as_deref(),
-    );
+    let id = provider.spec.client_id.as_deref();
+    let secret = provider.spec.client_secret.as_deref();
     let id = id.ok_or_else(|| ApiError::field("provider", "has no clientId, so it accepts only JWTs"))?;
     Ok(Client { id, secret })
 }

@@ -179,10 +179,8 @@ pub(super) async fn send(request: RequestBuilder) -> std::result::Result<Value, 
             ));
         }
     }
-    let (status, json) = (
-        response.status(),
-        serde_json::from_slice(&body).unwrap_or(Value::Null),
-    );
+    let status = response.status();
+    let json = serde_json::from_slice(&body).unwrap_or(Value::Null);
     if status.is_success() && json.is_object() || status.is_client_error() && json["error"].is_string() {
         return Ok(json);
     }

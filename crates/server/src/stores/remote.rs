@@ -79,7 +79,8 @@ async fn ask(
 
 /// Returns the handler for a stream of another node, or `None` if the header is no request for a file.
 pub(crate) fn accept(store: &Arc<HomeStore>, header: &[u8]) -> Option<StreamHandler> {
-    let (store, request): (_, FileRequest) = (store.clone(), serde_json::from_slice(header).ok()?);
+    let store = store.clone();
+    let request: FileRequest = serde_json::from_slice(header).ok()?;
     Some(Box::new(move |mut stream| {
         let answer = async move {
             let result = store.serve(&request, receive(&mut stream).await?).await;

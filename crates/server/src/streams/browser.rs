@@ -98,7 +98,9 @@ impl BrowserAccess {
         let wants_page = is_navigation(&request);
         let is_entry = request.uri().path() == ENTRY_PATH;
         let may_log_in = wants_page && !is_entry && !has_api_token(request.headers());
-        let (session, port, uri) = (host.session.clone(), host.port, request.uri().clone());
+        let session = host.session.clone();
+        let port = host.port;
+        let uri = request.uri().clone();
         // Boxed, because this large future would be copied for each request to the API.
         let mut response = match Box::pin(self.serve(host, request)).await {
             Ok(response) => response,

@@ -78,7 +78,8 @@ async fn follow_sessions(app: &AppState) {
             let AnyRecord::Session(session) = &event.record else {
                 continue;
             };
-            let (clients, reason) = (app.stream_clients(), event.reason.as_deref().unwrap_or_default());
+            let clients = app.stream_clients();
+            let reason = event.reason.as_deref().unwrap_or_default();
             let shared = [SessionAccess::Pages, SessionAccess::Ports, SessionAccess::Log];
             if event.kind == EventKind::SessionState {
                 clients.session_changed(session);

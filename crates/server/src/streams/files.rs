@@ -79,7 +79,8 @@ pub(crate) async fn download(
     let purpose = format!("read {path}");
     let target = StreamTarget::Files(vec!["pack".to_owned(), path]);
     let mut program = start(&app, &caller, &name, target, purpose).await?;
-    let (mut archive, mut first) = (Output::default(), Vec::new());
+    let mut archive = Output::default();
+    let mut first = Vec::new();
     while first.len() < FIRST_BYTES {
         let Some(piece) = archive.next(&mut program).await? else {
             archive.check()?;

@@ -30,7 +30,8 @@ pub(crate) fn all(session: &Session) -> Vec<ManifestPort> {
 pub(crate) fn for_browser(session: &Session, number: Option<u16>) -> Result<Option<ManifestPort>> {
     match ManifestPort::find(&all(session), number) {
         Some(port) if port.app_protocol == AppProtocol::Tcp => {
-            let (name, number) = (&session.name, port.container_port);
+            let name = &session.name;
+            let number = port.container_port;
             let detail = format!(
                 "port {number} has `appProtocol: tcp`, so browsers cannot open it; use `regent session port-forward \
                  {name} {number}`"

@@ -147,7 +147,8 @@ pub(super) async fn wait_until_running(
 
 /// Returns the error for a session that has ended.
 pub(crate) fn ended(app: &AppState, session: &Session) -> ApiError {
-    let (state, name) = (describe(session), &session.name);
+    let state = describe(session);
+    let name = &session.name;
     let expires_at = session
         .options
         .max_duration

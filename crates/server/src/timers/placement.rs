@@ -31,7 +31,9 @@ impl Turns {
             .filter_map(|user| queues.remove_entry(user))
             .collect();
         round.extend(queues);
-        let (mut trial, mut placed, mut passed) = (state.clone(), Vec::new(), VecDeque::new());
+        let mut trial = state.clone();
+        let mut placed = Vec::new();
+        let mut passed = VecDeque::new();
         while placed.len() < MAX_PLACED
             && let Some((user, mut queue)) = round.pop_front()
         {

@@ -83,7 +83,8 @@ struct Watch<'a> {
 impl Watch<'_> {
     async fn pass(&mut self, store: Option<&HomeStore>) {
         let node = self.cluster.node();
-        let (view, status) = (node.view(), node.status());
+        let view = node.view();
+        let status = node.status();
         let recorded = |id| {
             view.state
                 .stores()

@@ -128,7 +128,8 @@ fn custom(txn: &mut Txn<'_>, op: &CreateCommand, name: &str) -> Applied {
                 session.state.as_str()
             )));
         }
-        (new.start, new.generation) = (session.start(), session.generation);
+        new.start = session.start();
+        new.generation = session.generation;
     }
     if txn.state().queued(&op.agent) >= MAX_QUEUE {
         return Err(Rejection::Busy(format!(

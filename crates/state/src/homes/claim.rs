@@ -135,7 +135,8 @@ pub(crate) fn select(
 
 /// Selects the home for the restart of a session.
 pub(crate) fn select_again(state: &State, session: &Session, is_empty: bool) -> Result<Claim, Rejection> {
-    let (claim, owner) = (Claim::of(state, session), state.owner_of(session));
+    let claim = Claim::of(state, session);
+    let owner = state.owner_of(session);
     if let Claim::Recorded(home) = &claim
         && !home.is_temporary()
         && state.session_in(home).is_none_or(|user| user.id != session.id)
@@ -156,7 +157,8 @@ pub(crate) fn select_again(state: &State, session: &Session, is_empty: bool) -> 
         state.require_recovered(home)?;
     }
     if let Some(place) = claim.place() {
-        let (is_live, agent) = (!session.state.is_final(), state.agent(place.agent));
+        let is_live = !session.state.is_final();
+        let agent = state.agent(place.agent);
         // The first would find the volume by the name of the session. On the second, the old program may go on writing.
         let keeps_volume =
             agent.is_some_and(|agent| agent.is_streamspace() && (is_live || agent.is_online()));
@@ -174,7 +176,8 @@ pub(crate) fn select_again(state: &State, session: &Session, is_empty: bool) -> 
 fn check_usable(state: &State, home: &Home, session: &Session) -> Result<(), Rejection> {
     require_not_deleting(home)?;
     require_not_trashed(home)?;
-    let (name, template) = (&home.name, &home.template);
+    let name = &home.name;
+    let template = &home.template;
     if *template != session.template {
         return Err(Rejection::WrongState(format!(
             "home {name} belongs to template {template}; choose another home with --home"
@@ -260,7 +263,8 @@ pub(crate) fn for_start(
     session: &mut Session,
     agent: &AgentId,
 ) -> (Payload, Option<String>) {
-    let (state, claim) = (txn.state(), Claim::of(txn.state(), session));
+    let state = txn.state();
+    let claim = Claim::of(txn.state(), session);
     let is_here = |place: &Place<'_>| state.agent(agent).is_some_and(|agent| place.includes(agent));
     let (is_new, note) = match claim.place() {
         Some(place) if is_here(&place) => (!place.is_binding, None),

@@ -65,7 +65,8 @@ pub(crate) fn link(txn: &mut Txn<'_>, op: &LinkAccounts) -> Applied {
         .collect();
     let mut linked = Vec::new();
     for user in selected {
-        let (name, old) = (&user.name, user.optional.account.as_ref());
+        let name = &user.name;
+        let old = user.optional.account.as_ref();
         require_other_admin(state, user)?;
         // At an unrelated provider, the same subject is a stranger.
         let kept = old
@@ -99,11 +100,13 @@ pub(crate) fn link(txn: &mut Txn<'_>, op: &LinkAccounts) -> Applied {
         }
         if old != Some(&account) {
             let mut user = user.clone();
-            (user.password_hash, user.optional.account) = (None, Some(account));
+            user.password_hash = None;
+            user.optional.account = Some(account);
             linked.push(user);
         }
     }
-    let (count, reason) = (linked.len() as u64, format!("linked to an account of {issuer}"));
+    let count = linked.len() as u64;
+    let reason = format!("linked to an account of {issuer}");
     for user in linked {
         sign_out(txn, user, &reason);
     }

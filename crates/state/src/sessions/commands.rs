@@ -224,7 +224,8 @@ pub(crate) fn failed(txn: &mut Txn<'_>, command: &Command, error: &str) {
     let may_run = was_sent(command) && !session.options.is_exclusive();
     if command.action == Action::StartSession && may_run && !is_replaced {
         // Ends what may still run on the agent. The session does not wait for it.
-        let (id, agent) = (derived_id(txn), command.agent.clone());
+        let id = derived_id(txn);
+        let agent = command.agent.clone();
         commands::queue(txn, NewCommand::stop(txn, id, agent, &session));
     }
 }
@@ -234,7 +235,8 @@ pub(crate) fn may_cancel(state: &State, command: &Command) -> Result<(), Rejecti
     let Some(session) = waiting_session(state, command) else {
         return Ok(());
     };
-    let (id, name) = (&command.id, &session.name);
+    let id = &command.id;
+    let name = &session.name;
     if let SessionState::Terminating { previous, .. } = session.state
         && (previous.is_none() || was_sent(command))
     {
@@ -360,7 +362,8 @@ fn cleanup_failed(txn: &mut Txn<'_>, command: &Command, error: &str) {
 impl State {
     /// Returns the condition for the start command of an exclusive session. An outdated command gets a token of no lease.
     pub fn exclusive_start(&self, command: &Command) -> Exclusive {
-        let (session, lease) = (waiting_session(self, command), self.host_lease(&command.agent));
+        let session = waiting_session(self, command);
+        let lease = self.host_lease(&command.agent);
         let grant = session.as_ref().and_then(|session| session.host_grant());
         let grant = grant.filter(|grant| lease.is_some_and(|lease| lease.is_held_under(grant.token)));
         Exclusive {

@@ -57,7 +57,8 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
         Some(template) => with_defaults(op.options.clone(), template),
         None => op.options.clone(),
     };
-    let (tags, options) = (txn.share_tags(&op.tags), txn.share_options(&options));
+    let tags = txn.share_tags(&op.tags);
+    let options = txn.share_options(&options);
     if txn.actor.client().is_none() {
         return Err(Rejection::Forbidden("only users can create sessions".to_owned()));
     }
@@ -164,7 +165,8 @@ fn require_template<'a>(
     owner: &User,
 ) -> Result<&'a Template, Rejection> {
     let template = txn.state().require::<Template>(name)?;
-    let (permission, user) = (Permission::UseTemplate(template), &owner.name);
+    let permission = Permission::UseTemplate(template);
+    let user = &owner.name;
     if owner_may(txn.state(), &Principal::User(user.clone()), permission) {
         Ok(template)
     } else if txn.may(permission) {

@@ -17,10 +17,12 @@ use crate::state::State;
 
 /// Returns the ended sessions to delete so that this one fits, in place of the session of the same name if there is one.
 pub(super) fn select(state: &State, session: &Session) -> Result<Vec<SessionName>, Rejection> {
-    let (index, old) = (&state.index, state.session(&session.name));
+    let index = &state.index;
+    let old = state.session(&session.name);
     let growth = session.bytes().saturating_sub(old.map_or(0, |old| old.bytes()));
     let excess = |used: u64, max: u64| (used + growth).saturating_sub(max).min(growth);
-    let (mut names, mut freed) = (Vec::new(), 0);
+    let mut names = Vec::new();
+    let mut freed = 0;
     // Returns true if a record and these bytes are free, as far as they are needed.
     let mut free = |ended: Option<&OrdSet<(Timestamp, SessionName)>>, is_full: bool, bytes: u64| {
         let ended = ended.into_iter().flatten().take(MAX_EVICTED);

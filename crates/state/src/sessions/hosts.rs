@@ -30,10 +30,8 @@ impl State {
     /// likelier fault, so no session is replaced automatically. Agents that were given up or have never connected do not count.
     pub fn replacement_is_paused(&self) -> bool {
         let counted = || self.agents().values().filter(|agent| !agent.is_lost);
-        let (all, offline) = (
-            counted().count(),
-            counted().filter(|agent| !agent.is_online()).count(),
-        );
+        let all = counted().count();
+        let offline = counted().filter(|agent| !agent.is_online()).count();
         all >= MIN_AGENTS_FOR_PAUSE && offline * 2 > all
     }
 }
@@ -330,10 +328,8 @@ pub(crate) fn blocked_by_machine(state: &State, command: &Command) -> Option<Arc
 /// Places a session again after its start has failed on an unhealthy agent. That is no failure of the session. It waits if its
 /// files are there.
 pub(crate) fn leave_unhealthy(txn: &mut Txn<'_>, session: &Session, agent: &AgentId) {
-    let (id, reason) = (
-        commands::derived_id(txn),
-        format!("agent {agent} cannot start sessions"),
-    );
+    let id = commands::derived_id(txn);
+    let reason = format!("agent {agent} cannot start sessions");
     let is_bound = Claim::of(txn.state(), session)
         .place()
         .is_some_and(|place| place.is_binding);
@@ -363,7 +359,8 @@ fn restorable_home(state: &State, session: &Session) -> Option<SavedHome> {
 /// Starts a session after its agent has not found its home: from the last save, or else with a new home. The previous one is then
 /// left behind, not deleted.
 pub(crate) fn replace_home(txn: &mut Txn<'_>, session: &Session, agent: &AgentId) {
-    let (mut session, id) = (session.clone(), commands::derived_id(txn));
+    let mut session = session.clone();
+    let id = commands::derived_id(txn);
     if let Some(home) = restorable_home(txn.state(), &session) {
         moves::lose_files(txn, &home);
         let reason = format!("restored, because agent {agent} no longer had its current files");

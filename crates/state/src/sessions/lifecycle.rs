@@ -140,7 +140,8 @@ fn restoring(txn: &mut Txn<'_>, mut session: Session, agent: AgentId, cause: Sta
             (EventKind::SessionUpdated, String::new())
         }
     };
-    (session.agent, session.url) = (Some(agent), None);
+    session.agent = Some(agent);
+    session.url = None;
     set_state(txn, &mut session, SessionState::Restoring { is_move }, &reason);
     txn.put(kind, session)
 }
@@ -186,7 +187,8 @@ pub(super) fn exited(
     session.optional.history = (history != History::default()).then(|| Arc::new(history));
     match (decision, session.agent.clone()) {
         (restart::Decision::After(0), Some(agent)) => {
-            let (command, reason) = (commands::derived_id(txn), format!("restarted: {reason}"));
+            let command = commands::derived_id(txn);
+            let reason = format!("restarted: {reason}");
             start_generation(txn, session, agent, command, StartCause::Restarted(&reason));
         }
         (restart::Decision::After(ms), Some(_)) => {
@@ -218,7 +220,8 @@ pub(super) fn end(
     cause: EndCause<'_>,
     reason: &str,
 ) -> Arc<Session> {
-    let (at, mut done) = (txn.now(), &Payload::None);
+    let at = txn.now();
+    let mut done = &Payload::None;
     let state = match cause {
         EndCause::Exited { failed: true } => SessionState::Failed { at },
         EndCause::Exited { failed: false } => SessionState::Terminated { at, command: None },
@@ -375,7 +378,8 @@ pub(super) fn starting(txn: &mut Txn<'_>, mut session: Session, deadline: Option
 /// Marks the program of a session as running from now on. It is ready unless it `waits_for` a condition.
 pub(super) fn running(txn: &mut Txn<'_>, mut session: Session, reason: &str, waits_for: Option<&str>) {
     confirm_home(txn, &mut session);
-    let (since, is_ready) = (txn.now(), waits_for.is_none());
+    let since = txn.now();
+    let is_ready = waits_for.is_none();
     let state = SessionState::Running { since, is_ready };
     let is_new = state.kind() != session.state.kind();
     let kind = if is_new {

@@ -345,10 +345,8 @@ fn is_promised(state: &State, agent: &Agent, session: &Session) -> bool {
         .filter(|(user, _)| *user != session.user_id);
     let oldest = others.flat_map(|(_, queue)| queue.take(MAX_PROMISED_EACH));
     oldest.take(MAX_PROMISED).any(|waiting| {
-        let (cpu, memory) = (
-            session.cpu.saturating_add(waiting.cpu),
-            session.memory.saturating_add(waiting.memory),
-        );
+        let cpu = session.cpu.saturating_add(waiting.cpu);
+        let memory = session.memory.saturating_add(waiting.memory);
         missing_capacity(agent, 2, cpu, memory).is_some()
             && fits(state, waiting, &agent.id)
             && choose_for_waiting(state, waiting, false, 0).is_ok_and(|chosen| chosen == agent.id)

@@ -23,7 +23,8 @@ pub(crate) fn check(state: &State, user: &User, cpu: u64, memory: u64) -> Result
     let Err(_) = check_usage(user, user.used, cpu, memory) else {
         return Ok(());
     };
-    let (mut used, mut names) = (Usage::default(), Vec::new());
+    let mut used = Usage::default();
+    let mut names = Vec::new();
     for session in state.sessions_of_user(&user.name) {
         if !session.state.is_final() && !is_abandoned(state, session) {
             used = used.plus(session.taken());

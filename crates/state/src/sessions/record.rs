@@ -124,7 +124,8 @@ impl Session {
     /// Returns the approximate size of the parts that its owner can enlarge: manifest, tags, placement and lists of names.
     /// A manifest counts even if it is shared in memory, because snapshots contain a copy for each session.
     pub fn bytes(&self) -> u64 {
-        let (placement, options) = (&self.options.placement, &self.options.optional);
+        let placement = &self.options.placement;
+        let options = &self.options.optional;
         let labels = placement.labels.iter().flat_map(|(key, value)| [key, value]);
         let guests = options.shared_with.iter();
         let texts = (labels.chain(&placement.platform).chain(&placement.region))

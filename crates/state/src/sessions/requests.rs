@@ -224,10 +224,8 @@ pub(crate) fn restart(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
     {
         quota::check_disk(txn.state(), owner, &session, &home)?;
     }
-    let (agent, mut session) = (
-        agent_for_restart(txn.state(), &session, &home)?,
-        Session::clone(&session),
-    );
+    let agent = agent_for_restart(txn.state(), &session, &home)?;
+    let mut session = Session::clone(&session);
     if !txn.may(Permission::ActAsCluster) {
         require_admitted(txn.state(), &session, &agent)?;
         if txn.state().agent(&agent).is_some_and(|agent| agent.is_broken()) {
@@ -460,7 +458,8 @@ pub(super) fn find_target(
 ) -> Result<Arc<Session>, Rejection> {
     let session = txn.state().require::<Session>(&op.name)?;
     if let Some(id) = op.optional.id.filter(|id| *id != session.id) {
-        let (noun, name) = (RecordKind::Session, format!("{} with id {id}", op.name));
+        let noun = RecordKind::Session;
+        let name = format!("{} with id {id}", op.name);
         return Err(Rejection::NotFound { noun, name });
     }
     find(txn, &op.name, permission, op.if_match)

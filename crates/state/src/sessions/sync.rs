@@ -53,7 +53,8 @@ fn apply_reports(
 ) -> Vec<Arc<Session>> {
     let sorted: BTreeMap<_, _> = all.iter().map(|report| (&report.name, report)).collect();
     let mut reports = sorted.into_values().peekable();
-    let (mut differing, mut strays) = (Vec::new(), Vec::new());
+    let mut differing = Vec::new();
+    let mut strays = Vec::new();
     let state = txn.state();
     // Both sequences are sorted by name.
     for (name, summary) in state.summaries_of_agent(agent) {

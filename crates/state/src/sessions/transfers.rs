@@ -60,7 +60,8 @@ pub(crate) fn settle(txn: &mut Txn<'_>, id: HomeId) {
             Some(Step::HandOver(agent)) => moves::hand_over(txn, &home, &agent),
             Some(Step::Place(session, reason)) => lifecycle::move_away(txn, &session, &reason),
             Some(Step::Start(session, error)) => {
-                let (writer, command) = (home.saves.writer.clone(), commands::derived_id(txn));
+                let writer = home.saves.writer.clone();
+                let command = commands::derived_id(txn);
                 let reason = error.map_or(session.reason.to_string(), |error| {
                     moves::postpone(txn, &home.saves, MOVE_BACKOFF_MS);
                     format!("started with its unchanged files on agent {writer}, because {error}")

@@ -28,7 +28,8 @@ impl State {
     }
 
     fn check_indexes(&self) -> Result<(), String> {
-        let (mut tables, mut index) = (Tables::default(), Indexes::default());
+        let mut tables = Tables::default();
+        let mut index = Indexes::default();
         for record in self.tables.all() {
             tables.insert_any(record, &mut index);
         }

@@ -21,7 +21,8 @@ impl Txn<'_> {
         let now = self.now();
         let correction = Correction { by_ms, now };
         let state = &mut *self.state;
-        let (tables, index) = (state.tables.clone(), state.index.clone());
+        let tables = state.tables.clone();
+        let index = state.index.clone();
         for &kind in RecordKind::ALL {
             // Each restart of the cluster sets the clock forward. That moves only deadlines, and must not read millions of
             // records that have none.

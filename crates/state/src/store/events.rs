@@ -125,7 +125,8 @@ impl Events {
             let mut new = Event::clone(event);
             change(&mut new);
             if new != **event {
-                let (before, after) = (codec::size(&**event), codec::size(&new));
+                let before = codec::size(&**event);
+                let after = codec::size(&new);
                 self.bytes = self.bytes - before + after;
                 self.recent_sizes.charge(event, before, u64::saturating_sub);
                 self.recent_sizes.charge(&new, after, u64::saturating_add);

@@ -244,7 +244,8 @@ impl RecordReader {
                     bytes: u64::from(length),
                 });
             }
-            let (from, to) = (at + 4, at + 4 + length as usize);
+            let from = at + 4;
+            let to = at + 4 + length as usize;
             if self.pending.len() < to {
                 break;
             }

@@ -70,7 +70,8 @@ async fn send(mut writer: impl AsyncWrite + Unpin) -> anyhow::Result<io::Result<
 
 /// Prints the bytes of the program, and closes standard output after the last one.
 async fn receive(mut reader: impl AsyncRead + Unpin) -> anyhow::Result<()> {
-    let (mut stdout, mut buffer) = (output::async_stdout(), vec![0; CHUNK_BYTES]);
+    let mut stdout = output::async_stdout();
+    let mut buffer = vec![0; CHUNK_BYTES];
     let mut filter = TerminalFilter::new(&output::stdout(), Permit::Text);
     while let size @ 1.. = reader
         .read(&mut buffer)

@@ -38,7 +38,8 @@ pub(super) struct Report {
 
 /// Applies all manifests, and prints errors and warnings. Fails at once only if no request can succeed.
 pub(super) async fn apply(client: &Client, paths: &[PathBuf], dry_run: bool) -> anyhow::Result<Report> {
-    let (mut report, mut documents) = (Report::default(), Vec::new());
+    let mut report = Report::default();
+    let mut documents = Vec::new();
     for path in paths {
         match report.read(path, false, &mut documents) {
             Err(error) if paths.len() == 1 => {
@@ -261,7 +262,8 @@ fn unwrap_manifest(mut value: Value) -> anyhow::Result<Value> {
     let Some(Value::Object(manifest)) = value.get("manifest").cloned() else {
         return Ok(value);
     };
-    let (outer, inner) = (&value["name"], &value["manifest"]["metadata"]["name"]);
+    let outer = &value["name"];
+    let inner = &value["manifest"]["metadata"]["name"];
     ensure!(
         outer == inner,
         "name is {outer}, but manifest.metadata.name is {inner}: set both to the same name"

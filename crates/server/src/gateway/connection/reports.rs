@@ -140,7 +140,8 @@ impl Connection {
 
     pub(super) fn on_failed(&mut self, failed: FailedFrame, epoch: Epoch, state: &State) {
         let (subject, report) = self.command_report(failed.command_id, failed.run, epoch, state);
-        let (error, retryable) = (failed.error, failed.retryable);
+        let error = failed.error;
+        let retryable = failed.retryable;
         self.report(
             subject,
             Operation::CommandFailed {
@@ -194,7 +195,8 @@ impl Connection {
             return;
         }
         let subject = ReportSubject::Session(status.session_id.clone());
-        let (agent, session) = (self.params.agent.clone(), reported(status));
+        let agent = self.params.agent.clone();
+        let session = reported(status);
         self.report(
             subject,
             Operation::ReportSession(ReportSession {
@@ -250,7 +252,8 @@ impl Connection {
 
     /// Reports the health in a heartbeat of the leading replica, if it changed.
     fn on_health(&mut self, heartbeat: Heartbeat, epoch: Epoch, state: &State) {
-        let (agent, problem) = (self.params.agent.clone(), heartbeat.problem.map(limits::cut));
+        let agent = self.params.agent.clone();
+        let problem = heartbeat.problem.map(limits::cut);
         self.effects.extend(heartbeat.disk.map(Effect::RecordDisk));
         if heartbeat.shutting_down && state.agent(&agent).is_some_and(|known| !known.is_shutting_down()) {
             self.report(

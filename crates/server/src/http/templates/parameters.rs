@@ -14,7 +14,8 @@ pub(super) fn check(spec: &ManifestSpec) -> Result<()> {
     )?;
     let mut names: BTreeSet<_> = spec.env.iter().map(|variable| &variable.name).collect();
     for (n, parameter) in spec.parameters.iter().enumerate() {
-        let (name, field) = (&parameter.name, |key| format!("spec.parameters[{n}].{key}"));
+        let name = &parameter.name;
+        let field = |key| format!("spec.parameters[{n}].{key}");
         check_text(&field("name"), name)?;
         if !name.starts_with(|c: char| !c.is_ascii_digit())
             || name.contains(|c: char| !c.is_ascii_alphanumeric() && c != '_')
@@ -62,7 +63,8 @@ pub(in crate::http) fn apply(spec: &mut ManifestSpec, values: &BTreeMap<String, 
         ));
     }
     for parameter in &spec.parameters {
-        let (name, field) = (parameter.name.clone(), format!("parameters.{}", parameter.name));
+        let name = parameter.name.clone();
+        let field = format!("parameters.{}", parameter.name);
         let variable = spec.env.extract_if(.., |variable| variable.name == name).next();
         let value = values
             .get(&name)

@@ -45,7 +45,8 @@ fn page(
 ) -> Response {
     let refresh = reload.map(|seconds| format!("<meta http-equiv=\"refresh\" content=\"{seconds}\">"));
     let refresh = refresh.unwrap_or_default();
-    let (title, detail) = (escape(title), escape(detail));
+    let title = escape(title);
+    let detail = escape(detail);
     let body = format!(
         "<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\">{refresh}\
          <meta name=\"viewport\" content=\"width=device-width\"><title>{session}</title><style>{STYLE}</style></head>\

@@ -36,7 +36,8 @@ impl CommandIndexBuilder {
         if let Some(name) = &mut command.session {
             let mut rank = usize::MAX;
             if let Some((same, found)) = self.ranks.get_key_value(name) {
-                (*name, rank) = (same.clone(), *found);
+                *name = same.clone();
+                rank = *found;
             }
             self.by_session
                 .push((rank, (name.clone(), command.seq), command.id.clone()));
