@@ -71,7 +71,7 @@ fn imports(folder: &Path) -> BTreeMap<Module, BTreeSet<Module>> {
     let used_by = |(module, words): (&Module, &Vec<String>)| {
         let used = paths(words)
             .into_iter()
-            .filter_map(|path| resolve(&sources, &definitions, module, &path));
+            .flat_map(|path| resolve(&sources, &definitions, module, &path));
         let is_ancestor =
             |other: &Module| other.is_empty() || format!("{module}::").starts_with(&format!("{other}::"));
         (module.clone(), used.filter(|other| !is_ancestor(other)).collect())
@@ -134,13 +134,13 @@ fn definitions(sources: &BTreeMap<Module, Vec<String>>) -> BTreeMap<&str, BTreeS
     definitions
 }
 
-/// Returns the module that defines the item at a path, or `None` if the path leads to another crate.
+/// Returns the module that a path names, and the one that defines its item if that is re-exported. Returns none for another crate.
 fn resolve(
     sources: &BTreeMap<Module, Vec<String>>,
     definitions: &BTreeMap<&str, BTreeSet<&Module>>,
     from: &Module,
     path: &str,
-) -> Option<Module> {
+) -> Vec<Module> {
     let mut module = from.clone();
     for (position, name) in path.split("::").enumerate() {
         module = match name {
@@ -148,8 +148,8 @@ fn resolve(
             "super" => module.rsplit_once("::").unwrap_or_default().0.to_owned(),
             "self" => module,
             _ if sources.contains_key(&child(&module, name)) => child(&module, name),
-            _ if position == 0 => return None,
-            // An item, or an inline module of re-exports. A re-exported item counts for the file that defines it.
+            _ if position == 0 => return Vec::new(),
+            // An item, or an inline module of re-exports.
             _ => {
                 let mut defining = definitions.get(name).into_iter().flatten().copied();
                 match (
@@ -157,14 +157,14 @@ fn resolve(
                     defining.next(),
                     defining.next(),
                 ) {
-                    (true, Some(only), None) => return Some(only.clone()),
+                    (true, Some(only), None) => return vec![module, only.clone()],
                     _ if module.is_empty() => module,
-                    _ => return Some(module),
+                    _ => return vec![module],
                 }
             }
         };
     }
-    Some(module)
+    vec![module]
 }
 
 fn child(parent: &str, name: &str) -> Module {

@@ -15,11 +15,11 @@ use crate::save::ConnectionKey;
 use crate::stream::{StreamId, StreamTarget};
 use crate::{ClusterId, Epoch, FencingToken, LeaseName, NodeId, ReplicaName, SessionName, StartId};
 
+pub use crate::home::HomeReport;
 pub use command::{CommandFrame, Exclusive, RemoveHome, SessionTarget, StartSession, StopSession};
 pub use parse::{Envelope, FrameError};
 pub use report::{
-    Ack, Complete, DiskReport, Exit, FailedFrame, HomeReport, HomeSize, Homes, Progress, Replacements,
-    SessionReport,
+    Ack, Complete, DiskReport, Exit, FailedFrame, HomeSize, Homes, Progress, Replacements, SessionReport,
 };
 
 /// Version of the protocol that this crate implements.

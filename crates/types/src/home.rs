@@ -1,4 +1,4 @@
-//! REST bodies of `/homes`.
+//! REST bodies of `/homes`, and homes as agents report them.
 
 use serde::{Deserialize, Serialize};
 
@@ -236,4 +236,20 @@ pub struct UndeleteHome {
     /// New name [default: the one that it had].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<HomeName>,
+}
+
+/// A home that an agent has, with the session that created it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct HomeReport {
+    /// Id of the home.
+    pub home_id: HomeId,
+    /// Name of the session.
+    pub session_id: SessionName,
+    /// Owner of the session.
+    pub user: UserName,
+    /// Template of the session.
+    pub template: TemplateName,
+    /// `true` if it was created as a persistent home.
+    pub persistent: bool,
 }

@@ -7,7 +7,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::frame::HomeReport;
+use crate::home::HomeReport;
 use crate::id::FileName;
 use crate::{HomeId, RepositoryId, Revision, SaveId, SessionName, StartId, UserId, UserName};
 

@@ -5,9 +5,10 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::home::HomeReport;
 use crate::lenient::{self, Fallback};
 use crate::session::SessionState;
-use crate::{CommandId, FencingToken, HomeId, SessionName, StartId, TemplateName, UserName};
+use crate::{CommandId, FencingToken, HomeId, SessionName, StartId};
 
 /// Payload of `ack`. A missing run means the current one, because StreamSpace agents do not know runs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -143,22 +144,6 @@ pub struct Homes {
 impl Homes {
     /// Maximum number of homes in one frame. It keeps the frame below its maximum size.
     pub const MAX: usize = 1_000;
-}
-
-/// A home that an agent has, with the session that created it.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct HomeReport {
-    /// Id of the home.
-    pub home_id: HomeId,
-    /// Name of the session.
-    pub session_id: SessionName,
-    /// Owner of the session.
-    pub user: UserName,
-    /// Template of the session.
-    pub template: TemplateName,
-    /// `true` if it was created as a persistent home.
-    pub persistent: bool,
 }
 
 /// Payload of `home_size`.
