@@ -6,7 +6,8 @@
 //! A renewal overwrites its file in place, so it needs no space on a disk that sessions have filled.
 //!
 //! A container can have the user id that owns a file. It could then take a file lease (`F_SETLEASE`), which blocks each `open`
-//! by others. The kernel refuses that while they have the file open, so readers and the writer keep their last one open.
+//! by others. The kernel refuses a file lease while others have the file open, so readers and the writer keep their last
+//! file open.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -72,6 +73,7 @@ impl Deadline {
             valid_until: numbers.next()??,
             validity_ms: numbers.next()??,
         };
+        // Encoding the numbers again verifies the checksum.
         (deadline.encode() == text).then_some(deadline)
     }
 }
@@ -86,6 +88,7 @@ pub struct Deadlines {
     last_written: KeptFile,
 }
 
+/// File that stays open only to prevent a file lease.
 #[derive(Debug, Clone, Default)]
 struct KeptFile(Arc<Mutex<Option<File>>>);
 

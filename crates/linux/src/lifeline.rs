@@ -279,7 +279,7 @@ pub fn stat(pid: u32) -> io::Result<Stat> {
     })
 }
 
-/// Returns whether a process is a zombie. Its first thread alone can be one while others go on.
+/// Returns whether a process is a zombie. The state is not enough: the first thread can be a zombie while others still run.
 pub fn is_dead(stat: &Stat) -> bool {
     matches!(stat.state, 'Z' | 'X') && stat.num_threads <= 1
 }

@@ -26,12 +26,12 @@ const FOLDER: &str = "permits";
 #[derive(Debug, Clone)]
 pub struct Permits {
     folder: PathBuf,
-    /// Identity of the folder when this process opened it. A missing permit proves nothing in another one.
+    /// Identity of the folder when this process opened it. In a replaced folder, a missing permit proves nothing.
     pub(crate) id: String,
 }
 
 impl Permits {
-    /// Returns the permits that belong to a folder of deadlines. They only tell their paths.
+    /// Returns the permits that belong to a folder of deadlines. The result is only good for [`Permits::path`].
     pub fn next_to(deadlines: &Path) -> Self {
         let folder = deadlines.with_file_name(FOLDER);
         Self {
@@ -100,11 +100,15 @@ impl Permits {
         let path = self.path(session, start);
         let draft = path.with_added_extension(token.to_string());
         let file = File::options().append(true).create(true).open(&draft)?;
-        // The user of a container is not known here.
-        let granted = (file.set_permissions(Permissions::from_mode(0o644)))
-            .and_then(|()| confirm())
-            .and_then(|()| self.require_same_folder())
-            .and_then(|()| ignore(io::ErrorKind::AlreadyExists, fs::hard_link(&draft, path)));
+        let link_draft = || -> io::Result<()> {
+            // Let all users read the permit, because the user of a container is not known here.
+            file.set_permissions(Permissions::from_mode(0o644))?;
+            confirm()?;
+            self.require_same_folder()?;
+            ignore(io::ErrorKind::AlreadyExists, fs::hard_link(&draft, path))
+        };
+        let granted = link_draft();
+        // Remove the draft after a failure, too.
         granted.and(remove(&draft))
     }
 
@@ -119,14 +123,17 @@ impl Permits {
                 continue;
             };
             let path = self.path(session, start);
-            if entry.path() != path {
+            let is_draft = entry.path() != path;
+            if is_draft {
                 remove(&entry.path())?;
             }
             let file = match File::options().write(true).open(&path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 file => file?,
             };
-            // The file stays until its lock is free, so that the next agent process waits, too.
+
+            // A permit that is not empty counts as revoked. The file stays until its lock is free, so
+            // that the next agent process waits, too.
             file.set_len(1)?;
             match file.try_lock() {
                 Ok(()) => remove(&path)?,
@@ -134,7 +141,10 @@ impl Permits {
                 Err(TryLockError::Error(error)) => return Err(error),
             }
         }
-        self.require_same_folder().map(|()| have_ended)
+
+        // The result proves nothing if the folder was replaced in the meantime.
+        self.require_same_folder()?;
+        Ok(have_ended)
     }
 }
 
@@ -150,10 +160,10 @@ impl HeldPermit {
             Self(File::open(path).map_err(|error| refused(format!("is missing ({})", error.kind())))?);
         let locked = permit.0.try_lock();
         locked.map_err(|_| refused("is held by another copy".to_owned()))?;
-        permit
-            .is_valid()
-            .then_some(permit)
-            .ok_or_else(|| refused("was revoked".to_owned()))
+        if !permit.is_valid() {
+            return Err(refused("was revoked".to_owned()));
+        }
+        Ok(permit)
     }
 
     /// Returns false if the permit was revoked, or deleted with the agent's data. May block.

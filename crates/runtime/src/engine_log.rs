@@ -2,6 +2,12 @@
 //!
 //! Engines split long lines, take the times of the two outputs separately, and silently skip files that were rotated away
 //! while a follower was behind. Invariant: each line has one time, times never go back, and [`lost_lines`] marks a gap.
+//!
+//! A follower detects two faults by opening the log a second time:
+//!
+//! - After a jump in the times, it reads the oldest line of the engine. If that line is newer than the last line that was
+//!   returned, the follower marks a gap and continues there.
+//! - After a silence, it reads the newest line of the engine. If that line does not arrive, the follower reopens the log.
 
 use std::io;
 use std::pin::Pin;
@@ -63,11 +69,13 @@ struct Reader<F> {
     open: F,
     parts: Peekable<LogParts>,
     since: Option<LogTime>,
-    /// `None` unless the log is followed. The engine then opens all files at once.
+    /// Minimum time to fill and rotate a file. `None` if the log is not followed: the engine then opens all files at once.
     rotation: Option<Duration>,
     /// Time at which the log was last known to have no gap.
     checked: LogTime,
+    /// Time of the last part that was returned.
     last: Option<LogTime>,
+    /// True if the last part has not ended its line.
     in_line: bool,
     /// Time of the last line that was read before the log was opened again, until a later one arrives.
     repeated_until: Option<LogTime>,
@@ -88,67 +96,88 @@ impl<F: Fn(LogRequest) -> BoxFuture<'static, Result<LogParts, E>>, E> Reader<F> 
                 Ok(part) => part,
                 Err(error) => return Some(Err(error)),
             };
+
             // Engines ignore the fraction of `since`.
             if self.last.is_none() && Some(time) < self.since {
                 continue;
             }
+            // A reopened log repeats lines that were already returned.
             if Some(time) <= self.repeated_until {
                 continue;
             }
             self.repeated_until = None;
+
             // A gap looks like a pause of the program, after which the next line was already waiting.
-            if let Some((last, rotation)) = self.last.zip(self.rotation)
+            if let Some(last) = self.last
+                && let Some(rotation) = self.rotation
                 && (self.checked..asked).contains(&time)
                 && time.unix_ns() - last.unix_ns() >= rotation.as_nanos().cast_signed()
                 && self.restart_if_behind(last).await
             {
-                return Some(Ok(lost_lines(last, std::mem::take(&mut self.in_line)).into()));
+                return Some(Ok(self.mark_gap(last)));
             }
-            let time = *self.last.insert(self.last.map_or(time, |last| last.max(time)));
-            let continues = std::mem::replace(&mut self.in_line, !text.ends_with(b"\n"));
-            return Some(Ok(if continues {
-                text
-            } else {
-                [time.as_str().as_bytes(), b" ", &text].concat().into()
-            }));
+
+            // The two outputs get their times separately, so a time can be earlier than the last.
+            let time = self.last.map_or(time, |last| last.max(time));
+            self.last = Some(time);
+            let continues_line = self.in_line;
+            self.in_line = !text.ends_with(b"\n");
+            if continues_line {
+                return Some(Ok(text));
+            }
+            return Some(Ok([time.as_str().as_bytes(), b" ", &text].concat().into()));
         }
     }
 
     /// Opens the log again if the engine withholds lines, as Docker 20.10 can after a rotation. Returns the mark of a gap.
     async fn resume_if_stalled(&mut self) -> Option<Bytes> {
-        let last = self.rotation.and(self.last)?;
-        let mut tail = (self.open)(LogRequest {
+        // Only a followed log that has returned a line is resumed.
+        let (Some(_), Some(last)) = (self.rotation, self.last) else {
+            return None;
+        };
+
+        let newest_line = LogRequest {
             tail: Some(1),
             ..LogRequest::default()
-        })
-        .await
-        .ok()?;
-        let (newest, _) = tokio::time::timeout(OLDEST_LINE_TIMEOUT, tail.next())
-            .await
-            .ok()??
-            .ok()?;
-        // The line may be on its way.
-        if newest <= last
-            || tokio::time::timeout(STALL_TIMEOUT, Pin::new(&mut self.parts).peek())
-                .await
-                .is_ok()
-        {
+        };
+        let mut tail = (self.open)(newest_line).await.ok()?;
+        let Ok(Some(Ok((newest, _)))) = tokio::time::timeout(OLDEST_LINE_TIMEOUT, tail.next()).await else {
+            return None;
+        };
+        if newest <= last {
             return None;
         }
-        if self.restart_if_behind(last).await {
-            return Some(lost_lines(last, std::mem::take(&mut self.in_line)).into());
+
+        // The engine has a newer line, which may still be on its way.
+        let has_arrived = tokio::time::timeout(STALL_TIMEOUT, Pin::new(&mut self.parts).peek())
+            .await
+            .is_ok();
+        if has_arrived {
+            return None;
         }
-        self.parts = (self.open)(LogRequest {
+
+        if self.restart_if_behind(last).await {
+            return Some(self.mark_gap(last));
+        }
+        let rest = LogRequest {
             follow: true,
             since: Some(last),
             ..LogRequest::default()
-        })
-        .await
-        .ok()?
-        .peekable();
+        };
+        self.parts = (self.open)(rest).await.ok()?.peekable();
         self.repeated_until = Some(last);
-        // The remaining parts of a long line have the same time.
-        std::mem::take(&mut self.in_line).then(|| lost_lines(last, true).into())
+        // The remaining parts of an incomplete line have the time `last`, so they will be skipped as repeated.
+        if self.in_line {
+            return Some(self.mark_gap(last));
+        }
+        None
+    }
+
+    /// Ends the current line, and returns the mark of a gap.
+    fn mark_gap(&mut self, time: LogTime) -> Bytes {
+        let mark = lost_lines(time, self.in_line);
+        self.in_line = false;
+        mark.into()
     }
 
     /// Continues with the oldest line of the engine if that is later than `last`. Returns whether it is.
@@ -162,12 +191,13 @@ impl<F: Fn(LogRequest) -> BoxFuture<'static, Result<LogParts, E>>, E> Reader<F> 
         let Ok(mut parts) = (self.open)(whole).await else {
             return false;
         };
-        let Ok(Some(Ok(oldest))) = tokio::time::timeout(OLDEST_LINE_TIMEOUT, parts.next()).await else {
+        let Ok(Some(Ok((oldest, text)))) = tokio::time::timeout(OLDEST_LINE_TIMEOUT, parts.next()).await
+        else {
             return false;
         };
-        let is_behind = oldest.0 > last;
+        let is_behind = oldest > last;
         if is_behind {
-            self.parts = stream::iter([Ok(oldest)]).chain(parts).boxed().peekable();
+            self.parts = stream::iter([Ok((oldest, text))]).chain(parts).boxed().peekable();
         }
         is_behind
     }

@@ -81,7 +81,7 @@ pub trait ProgramControl: Send + Sync {
 pub fn in_shell(request: &ExecRequest, prologue: &str) -> Vec<String> {
     let mut lines = vec![prologue.to_owned()];
     if request.tty {
-        // Before the process id, so that it cannot undo a later change of the size.
+        // Set the size before printing the process id, so that `stty` cannot undo a later resize.
         let TerminalSize { width, height } = request.size;
         lines.push(format!(
             "stty rows {height} cols {width} >/dev/null 2>&1; export TERM={TERM}"
@@ -89,7 +89,7 @@ pub fn in_shell(request: &ExecRequest, prologue: &str) -> Vec<String> {
     }
     lines.push(r#"echo "$$""#.to_owned());
     if let Some(cwd) = &request.cwd {
-        // Otherwise `cd` would search `CDPATH`, and give `-` a meaning.
+        // Start a relative path with `./`. Without that prefix, `cd` would search `CDPATH`, and give `-` a meaning.
         let start = if cwd.starts_with('/') { "" } else { "./" };
         let cwd = cwd.replace('\'', r"'\''");
         lines.push(format!("cd -P '{start}{cwd}' || exit {CANNOT_EXECUTE}"));

@@ -51,8 +51,10 @@ pub enum FenceError {
 impl FenceError {
     /// Rejects a token that is older than any of the tokens `seen`.
     pub fn check(requested: FencingToken, seen: impl IntoIterator<Item = FencingToken>) -> Result<(), Self> {
-        let newer = seen.into_iter().max().filter(|highest| *highest > requested);
-        newer.map_or(Ok(()), |highest| Err(Self::Fenced { requested, highest }))
+        match seen.into_iter().max() {
+            Some(highest) if highest > requested => Err(Self::Fenced { requested, highest }),
+            _ => Ok(()),
+        }
     }
 
     /// Returns whether the same call may succeed later.
@@ -128,7 +130,7 @@ impl Fence {
                 .write(true)
                 .create(true)
                 .truncate(false)
-                // Locking needs only read permission.
+                // Keep the file private: any user who can read it can take the lock.
                 .mode(0o600)
                 .open(&self.lock_path)?;
             file.lock()?;

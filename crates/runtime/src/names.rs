@@ -16,13 +16,13 @@ const HASH_DIGITS: usize = 16;
 /// Converts a text to a DNS label of at most `max` bytes. Returns valid labels unchanged. Otherwise keeps the
 /// valid characters and appends a hash. `max` must be at least 24.
 pub fn dns_label(text: &str, max: usize) -> String {
-    let kept = text.len() <= max
+    let is_valid = text.len() <= max
         && text.starts_with(|first: char| first.is_ascii_lowercase() || first.is_ascii_digit())
         && !text.ends_with('-')
         && text
             .bytes()
             .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-');
-    if kept {
+    if is_valid {
         return text.to_owned();
     }
     let mut name: String = text
@@ -36,9 +36,8 @@ pub fn dns_label(text: &str, max: usize) -> String {
         })
         .take(max - HASH_DIGITS - 1)
         .collect();
-    let inner = name.trim_matches('-').len();
     name = name.trim_matches('-').to_owned();
-    if inner > 0 {
+    if !name.is_empty() {
         name.push('-');
     }
     let hash = Sha256::digest(text.as_bytes());

@@ -63,14 +63,13 @@ impl SavedLogs {
         let path = self.path(session, start_id);
         let request = request.clone();
         let log = run_blocking(move || {
-            // Expired logs are only deleted when another one is saved.
-            let age = fs::metadata(&path)
-                .ok()?
-                .modified()
-                .ok()?
-                .elapsed()
-                .unwrap_or_default();
-            let log = fs::read(path).ok().filter(|_| age <= RETENTION)?;
+            let saved_at = fs::metadata(&path).ok()?.modified().ok()?;
+            let age = saved_at.elapsed().unwrap_or_default();
+            let log = fs::read(path).ok()?;
+            // An expired log can still exist, because only the next save deletes it.
+            if age > RETENTION {
+                return None;
+            }
             Some(select(&log, &request).to_vec())
         });
         log.await
@@ -105,10 +104,11 @@ impl SavedLogs {
             .mode(0o700)
             .create(&self.folder)?;
         self.prune()?;
+
         let mut text = fs::read(path).unwrap_or_default();
         let last_line = text.split_inclusive(|byte| *byte == b'\n').next_back();
         let last = last_line.and_then(LogTime::of_line);
-        // A repeated stop saves the same lines again.
+        // Skip the lines that the file has already: a repeated stop passes them again.
         let new = log
             .split_inclusive(|byte| *byte == b'\n')
             .skip_while(|line| last.is_some() && LogTime::of_line(line) <= last);
@@ -116,6 +116,7 @@ impl SavedLogs {
             end_line(&mut text);
             text.extend_from_slice(line);
         }
+
         let path_of_copy = path.with_added_extension("new");
         let mut file = fs::OpenOptions::new()
             .write(true)
@@ -155,6 +156,8 @@ pub fn last_lines(log: &[u8], max: usize) -> Vec<u8> {
     if let Some(at) = (start..log.len()).find(is_line_start) {
         return log[at..].to_vec();
     }
+
+    // The last line alone is too long. Keep its time and the end of its text.
     let line = (0..start).rfind(is_line_start).unwrap_or_default();
     let time = log[line..].iter().take(LogTime::LENGTH + 1);
     let text = log[start..].iter().skip(LogTime::LENGTH + 1);

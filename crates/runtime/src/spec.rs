@@ -172,8 +172,9 @@ pub fn requested_capabilities(
 ) -> Result<Vec<String>, String> {
     let normalize = |name: &String| name.to_ascii_uppercase().trim_start_matches("CAP_").to_owned();
     let is_allowed = |name: &str| {
-        let mut allowed = allowed.iter();
-        allowed.any(|one| normalize(one) == name || one == START_AS_ROOT_SET && START_AS_ROOT.contains(&name))
+        let is_listed = allowed.iter().any(|entry| normalize(entry) == name);
+        let allows_start_as_root = allowed.iter().any(|entry| entry == START_AS_ROOT_SET);
+        is_listed || (allows_start_as_root && START_AS_ROOT.contains(&name))
     };
     let mut names: BTreeSet<String> = security.capabilities.iter().map(normalize).collect();
     if let Some(name) = names.iter().find(|name| !is_allowed(name)) {
@@ -300,7 +301,11 @@ impl StartSpec {
             image: Some(spec.base_image).filter(|image| !image.is_empty()),
             command,
             args: words.chain(spec.args).collect(),
-            env: spec.env.into_iter().map(|one| (one.name, one.value)).collect(),
+            env: spec
+                .env
+                .into_iter()
+                .map(|variable| (variable.name, variable.value))
+                .collect(),
             cpu_milli: payload.cpu.map(|cpu| cpu.0).filter(|&milli| milli > 0),
             memory_bytes: payload.memory.map(|memory| memory.0).filter(|&bytes| bytes > 0),
             is_automatic_restart: payload.automatic_restart,

@@ -86,7 +86,7 @@ impl Backend {
             return Ok(block);
         }
         // Another thread may be fetching the same block.
-        let _turn = self.fetching.lock();
+        let _fetching = self.fetching.lock();
         if let Some(block) = cached() {
             return Ok(block);
         }
@@ -103,16 +103,15 @@ impl Backend {
     }
 
     fn put(&self, kind: FileType, id: &Id, content: &[u8]) -> Result<()> {
-        let refused = || {
-            self.pipe
-                .fail(Error::Store(format!("it has refused {}", name_of(kind, id))))
-        };
-        self.pipe
-            .ask(&Request::Put(name_of(kind, id)), content)?
-            .map(drop)
-            .ok_or_else(refused)
+        let reply = self.pipe.ask(&Request::Put(name_of(kind, id)), content)?;
+        if reply.is_none() {
+            let error = Error::Store(format!("it has refused {}", name_of(kind, id)));
+            return Err(self.pipe.fail(error));
+        }
+        Ok(())
     }
 
+    /// Returns the error for a damaged file. Also fails the job, unless the job tolerates damage.
     fn damaged(&self, kind: FileType, id: &Id) -> Error {
         let error = Error::Damaged(format!("{} is missing or was changed", name_of(kind, id)));
         if self.tolerates_damage.load(Ordering::Relaxed) {
@@ -127,7 +126,7 @@ impl ReadBackend for Backend {
         "the store".to_owned()
     }
 
-    /// Only checks and repairs use the sizes.
+    /// Reports each size as 0, because only checks and repairs use the sizes.
     fn list_with_size(&self, kind: FileType) -> RusticResult<Vec<(Id, u32)>> {
         Ok(match kind {
             FileType::Config => vec![(Id::default(), 0)],
@@ -150,13 +149,12 @@ impl ReadBackend for Backend {
     ) -> RusticResult<Bytes> {
         let end = offset.saturating_add(length);
         let mut content = Vec::new();
-        for start in (offset - offset % BLOCK_BYTES..end).step_by(BLOCK_BYTES as usize) {
-            let part = offset.saturating_sub(start) as usize..(end - start).min(BLOCK_BYTES) as usize;
-            content.extend_from_slice(
-                self.block(id, start)?
-                    .get(part)
-                    .ok_or_else(|| self.damaged(kind, id))?,
-            );
+        let first_block_start = offset - offset % BLOCK_BYTES;
+        for block_start in (first_block_start..end).step_by(BLOCK_BYTES as usize) {
+            let from = offset.saturating_sub(block_start) as usize;
+            let to = (end - block_start).min(BLOCK_BYTES) as usize;
+            let block = self.block(id, block_start)?;
+            content.extend_from_slice(block.get(from..to).ok_or_else(|| self.damaged(kind, id))?);
         }
         Ok(content.into())
     }

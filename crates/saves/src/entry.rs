@@ -25,10 +25,11 @@ const MAX_ENTRIES: usize = 5_000_000;
 /// The list of a folder is one blob, which takes about 2 KB of memory for each entry.
 pub(crate) const MAX_FOLDER_ENTRIES: usize = 250_000;
 /// The years 1 and 9999, between which restic can read a time.
-const SECONDS: (i64, i64) = (-62_135_000_000, 253_402_000_000);
+const MIN_SECONDS: i64 = -62_135_000_000;
+const MAX_SECONDS: i64 = 253_402_000_000;
 /// Setuid, setgid and sticky, as Linux and as restic write them.
 const SPECIAL_BITS: [(u32, u32); 3] = [(0o4000, 1 << 23), (0o2000, 1 << 22), (0o1000, 1 << 20)];
-/// The other extended attributes are rights on one machine.
+/// Prefix of the extended attributes that are saved. The others grant rights that apply only to one machine.
 pub(crate) const ATTRIBUTE_PREFIX: &str = "user.";
 
 /// Hash of an entry's path, inode, size and times.
@@ -52,7 +53,7 @@ impl Entry {
     pub(crate) fn stamp(&self) -> Stamp {
         let meta = &self.node.meta;
         let times = [meta.mtime, meta.ctime].map(|time| time.map(Timestamp::as_nanosecond));
-        // A new link can get the inode and the tick of the one that it replaces.
+        // Include the target: a new symbolic link can get the inode and the times of the link that it replaces.
         let target = self
             .node
             .is_symlink()
@@ -68,7 +69,9 @@ impl Entry {
     }
 }
 
-/// Identifies a file that has several names. In an inexact save, two files can have the same inode number.
+/// Identifies a file that has several names. Returns `None` for all other entries.
+///
+/// The inode number is not enough, because two files of an inexact save can have the same number.
 pub(crate) fn identity(node: &Node) -> Option<u128> {
     let meta = &node.meta;
     (meta.links > 1 && !node.is_dir())
@@ -100,14 +103,14 @@ pub(crate) fn describe(
     };
     let special = SPECIAL_BITS.iter().filter(|(linux, _)| stat.mode() & linux != 0);
     let time = |seconds: i64, nanos: i64| {
-        Timestamp::new(seconds.clamp(SECONDS.0, SECONDS.1), nanos.try_into().ok()?).ok()
+        Timestamp::new(seconds.clamp(MIN_SECONDS, MAX_SECONDS), nanos.try_into().ok()?).ok()
     };
     let mtime = time(stat.mtime(), stat.mtime_nsec());
     let links = if stat.is_dir() { 0 } else { stat.nlink() };
     let meta = Metadata {
         mode: Some(special.fold(type_bits | stat.mode() & 0o777, |mode, (_, restic)| mode | restic)),
         mtime,
-        // Otherwise each read would be a change.
+        // With the real access time, each read of a file would change its entry.
         atime: mtime,
         ctime: time(stat.ctime(), stat.ctime_nsec()),
         uid: Some(stat.uid()),
@@ -139,7 +142,7 @@ pub(crate) fn read_attributes(file: &File, node: &mut Node) -> io::Result<()> {
         let name = name
             .to_str()
             .ok_or_else(|| io::Error::other("the name of an extended attribute is not UTF-8"))?;
-        // `rustic_core` does not export this type.
+        // `rustic_core` does not export the type of an attribute, so build it from JSON.
         attributes.push(serde_json::from_value(
             serde_json::json!({ "name": name, "value": null }),
         )?);
@@ -167,7 +170,8 @@ impl Budget {
     }
 
     pub(crate) fn add(&mut self, path: &Path, bytes: u64) -> Result<()> {
-        (self.bytes, self.entries) = (self.bytes.saturating_add(bytes), self.entries + 1);
+        self.bytes = self.bytes.saturating_add(bytes);
+        self.entries += 1;
         let limit = if self.bytes > self.max_bytes {
             format!(
                 "{}, including the holes of sparse files",

@@ -10,7 +10,7 @@ const MAX_CHARS: usize = 300;
 
 pub(crate) type Result<T> = std::result::Result<T, Error>;
 
-/// Contains texts, because it leaves the process as one.
+/// Failure of a job. Causes are texts, because the error leaves the process as a text.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum Error {
     #[error("file {path:?}: {cause}")]

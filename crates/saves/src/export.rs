@@ -18,7 +18,7 @@ use crate::entry::{Budget, Entry, identity, permissions};
 use crate::error::{At as _, Error, Result};
 use crate::pipe::Pipe;
 use crate::protocol::{Job, Outcome, Request};
-use crate::repository::{CHUNK_BYTES, Repository, Snapshot};
+use crate::repository::{CHUNK_BYTES, OpenMode, Repository, Snapshot};
 use crate::walk::Home;
 
 /// The content of each file is padded to a multiple of this size.
@@ -29,7 +29,7 @@ const MAX_LISTED: usize = 10_000;
 const DAMAGE_LIST: &str = "DAMAGED-FILES.txt";
 
 pub(crate) fn run(home: &Home, job: &Job, save: Id, form: ExportForm) -> Result<Outcome> {
-    let repository = Repository::open(&home.pipe, &job.password, false)?;
+    let repository = Repository::open(&home.pipe, &job.password, OpenMode::Existing)?;
     if form == ExportForm::IntactFiles {
         repository.tolerate_damage();
     }
@@ -58,9 +58,10 @@ fn find(snapshot: &Snapshot, path: &str) -> Result<Option<Node>> {
     let missing = || Error::at(Path::new(path), "this save has no such file or folder");
     let mut found = None::<Node>;
     for name in path.split('/').filter(|name| !matches!(*name, "" | ".")) {
-        let folder = found
-            .map_or(Some(snapshot.root()), |node| node.subtree)
-            .ok_or_else(missing)?;
+        let folder = match found {
+            None => snapshot.root(),
+            Some(parent) => parent.subtree.ok_or_else(missing)?,
+        };
         let node = snapshot
             .folder(folder)?
             .into_iter()
@@ -137,9 +138,10 @@ impl<W: Write> Archive<'_, W> {
         let mut damaged = Vec::new();
         let mut last = PathBuf::from(".");
         for entry in entries {
-            // A store that fails is no damage.
+            // Stop if the store has failed, instead of listing the remaining files as damaged.
             self.pipe.advance(0)?;
             let Ok(entry) = entry else {
+                // The previous entry is a folder that cannot be read.
                 damaged.push(format!("{}/\n", last.display()));
                 continue;
             };
@@ -170,6 +172,8 @@ impl<W: Write> Archive<'_, W> {
     fn append(&mut self, Entry { path, node }: Entry) -> Result<()> {
         let length = self.snapshot.length(&node)?;
         self.budget.add(&path, length)?;
+
+        // Each further name of a file becomes a hard link to its first name.
         let first =
             identity(&node).map(|file| &*self.first_names.entry(file).or_insert_with(|| path.clone()));
         let (kind, link) = match (&node.node_type, first) {
@@ -180,6 +184,7 @@ impl<W: Write> Archive<'_, W> {
             (NodeType::Dir, _) => (EntryType::Directory, None),
             (NodeType::Fifo, _) => (EntryType::Fifo, None),
         };
+
         let mut header = Header::new_gnu();
         header.set_entry_type(kind);
         header.set_mode(permissions(&node) & 0o1777);
@@ -194,16 +199,20 @@ impl<W: Write> Archive<'_, W> {
                 .cast_unsigned(),
         );
         header.set_size(if kind.is_file() { length } else { 0 });
-        // `append_link` normalizes a target that fits into the header.
-        match link.filter(|link| {
-            header
-                .set_link_name_literal(link.as_os_str().as_encoded_bytes())
+
+        // Use `append_link` only for a target that is too long for the header, because it would normalize a shorter target.
+        if let Some(target) = link
+            && header
+                .set_link_name_literal(target.as_os_str().as_encoded_bytes())
                 .is_err()
-        }) {
-            Some(long) => self.builder.append_link(&mut header, &path, long),
-            None => self.builder.append_data(&mut header, &path, io::empty()),
+        {
+            self.builder.append_link(&mut header, &path, target).at(&path)?;
+        } else {
+            self.builder
+                .append_data(&mut header, &path, io::empty())
+                .at(&path)?;
         }
-        .at(&path)?;
+
         if !kind.is_file() {
             return Ok(());
         }

@@ -15,24 +15,40 @@ use crate::protocol::{self, Outcome, Reply, Request};
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) struct Pipe {
-    ends: Mutex<(Box<dyn Read + Send>, Box<dyn Write + Send>)>,
+    ends: Mutex<Ends>,
     failure: OnceLock<Error>,
-    /// Bytes so far, and the time of their last report.
-    progress: Mutex<(u64, Instant)>,
+    progress: Mutex<Progress>,
+}
+
+struct Ends {
+    input: Box<dyn Read + Send>,
+    output: Box<dyn Write + Send>,
+}
+
+struct Progress {
+    /// Bytes that the job has read or written so far.
+    sum: u64,
+    reported_at: Instant,
 }
 
 impl Pipe {
     pub(crate) fn new(input: impl Read + Send + 'static, output: impl Write + Send + 'static) -> Self {
         Self {
-            ends: Mutex::new((Box::new(input), Box::new(output))),
+            ends: Mutex::new(Ends {
+                input: Box::new(input),
+                output: Box::new(output),
+            }),
             failure: OnceLock::new(),
-            progress: Mutex::new((0, Instant::now())),
+            progress: Mutex::new(Progress {
+                sum: 0,
+                reported_at: Instant::now(),
+            }),
         }
     }
 
     /// Returns the body of the reply, or `None` for a refusal.
     pub(crate) fn ask(&self, request: &Request, body: &[u8]) -> Result<Option<Vec<u8>>> {
-        let (input, output) = &mut *self.ends.lock();
+        let Ends { input, output } = &mut *self.ends.lock();
         self.check()?;
         match protocol::write(output, request, body).and_then(|()| protocol::read(input)) {
             Ok((Reply::Yes, body)) => Ok(Some(body)),
@@ -43,8 +59,10 @@ impl Pipe {
     }
 
     /// Counts bytes that were read or written. Fails if the job has failed.
+    ///
+    /// Long loops that move no bytes pass 0, to keep reporting progress and to stop after a failure.
     pub(crate) fn advance(&self, bytes: usize) -> Result<()> {
-        let (sum, reported_at) = &mut *self.progress.lock();
+        let Progress { sum, reported_at } = &mut *self.progress.lock();
         *sum += bytes as u64;
         if reported_at.elapsed() >= PROGRESS_INTERVAL {
             self.ask(&Request::Progress(*sum), &[])?;
@@ -68,6 +86,6 @@ impl Pipe {
             Err(error @ Error::NoRoom) => Request::NoRoom(error.to_string()),
             outcome => Request::Done(outcome.map_err(|error| error.to_string())),
         };
-        protocol::write(&mut self.ends.lock().1, &last, &[])
+        protocol::write(&mut self.ends.lock().output, &last, &[])
     }
 }

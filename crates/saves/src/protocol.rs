@@ -178,15 +178,12 @@ pub fn read<T: DeserializeOwned>(input: &mut impl Read) -> io::Result<(T, Vec<u8
 
 /// Reads a request of the helper with its body.
 pub async fn receive(input: &mut (impl AsyncRead + Unpin)) -> io::Result<(Request, Vec<u8>)> {
-    let mut parts = [
-        checked(input.read_u32().await?)?,
-        checked(input.read_u32().await?)?,
-    ]
-    .map(|length| vec![0; length as usize]);
-    for part in &mut parts {
-        input.read_exact(part).await?;
-    }
-    let [json, body] = parts;
+    let json_length = checked(input.read_u32().await?)?;
+    let body_length = checked(input.read_u32().await?)?;
+    let mut json = vec![0; json_length as usize];
+    let mut body = vec![0; body_length as usize];
+    input.read_exact(&mut json).await?;
+    input.read_exact(&mut body).await?;
     Ok((serde_json::from_slice(&json)?, body))
 }
 

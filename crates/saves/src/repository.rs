@@ -39,6 +39,15 @@ const VERSION: u32 = 2;
 /// Content of a file. `None` for other entries, and for a file that the parent snapshot certainly has.
 pub(crate) type Content = Option<Box<dyn Read + Send>>;
 
+/// Way to open a repository.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OpenMode {
+    /// Fails if the repository is missing.
+    Existing,
+    /// Creates a missing repository, and always adds a key file.
+    CreateIfMissing,
+}
+
 pub(crate) struct Repository {
     backend: Arc<Backend>,
     closed: rustic_core::Repository<()>,
@@ -48,18 +57,21 @@ pub(crate) struct Repository {
 }
 
 impl Repository {
-    pub(crate) fn open(pipe: &Arc<Pipe>, password: &str, may_create: bool) -> Result<Self> {
+    pub(crate) fn open(pipe: &Arc<Pipe>, password: &str, mode: OpenMode) -> Result<Self> {
         let backend = Arc::new(Backend::new(pipe.clone()));
         let options = RepositoryOptions::default().no_cache(true);
         let closed = rustic_core::Repository::new(&options, &RepositoryBackends::new(backend.clone(), None))?;
-        // The key file is only for restic. Opening it takes 128 MiB and half a second.
+
+        // Derive the master key from the password. The key file is only for restic: opening it takes 128 MiB and half a second.
         let bytes = Sha512::digest(password);
         let mut key = MasterKey::new();
         key.encrypt = bytes[..32].to_vec();
         key.mac.k = bytes[32..48].to_vec();
         key.mac.r = bytes[48..].to_vec();
         let key = Credentials::Masterkey(key);
+
         let config = new_config();
+        let may_create = mode == OpenMode::CreateIfMissing;
         let is_new = may_create && backend.find(FileType::Config, &Id::default())?.is_none();
         let open = if is_new {
             closed
@@ -68,7 +80,7 @@ impl Repository {
         } else {
             closed.clone().open(&key)?
         };
-        // Also if an interrupted job has left a key: no save lists that one, so nodes do not copy it.
+        // Add a key file even if an interrupted job has left one: no save lists the old file, so nodes do not copy it.
         if may_create {
             open.add_key(password, &KeyOptions::default())?;
         }
@@ -94,6 +106,7 @@ impl Repository {
     /// Loads a published snapshot. Further snapshots share its chunks.
     pub(crate) fn load(&self, id: Id) -> Result<Snapshot> {
         let mut file: SnapshotFile = self.unlock()?.get_file(&id.into())?;
+        // `publish` has listed the index files of the snapshot in its description.
         let indexes = file.description.iter().flat_map(|text| text.split_whitespace());
         let mut indexes = indexes.map(str::parse).collect::<RusticResult<BTreeSet<_>>>()?;
         if self.backend.tolerates_damage.load(Ordering::Relaxed) {
@@ -118,21 +131,27 @@ impl Repository {
     ) -> Result<Snapshot> {
         let pipe = self.backend.pipe.clone();
         let entries = entries.map_while(move |entry| {
-            let (Entry { path, node }, open) = pipe
-                .advance(0)
-                .and(entry)
-                .map_err(|error| pipe.fail(error))
-                .ok()?;
-            Some(Ok(ReadSourceEntry { path, node, open }))
+            match pipe.advance(0).and(entry) {
+                Ok((Entry { path, node }, open)) => Some(Ok(ReadSourceEntry { path, node, open })),
+                // `rustic_core` would skip the entry and go on. Fail the job and end the entries instead.
+                Err(error) => {
+                    pipe.fail(error);
+                    None
+                }
+            }
         });
+
         let mut options = BackupOptions::default();
-        options
-            .parent_opts
-            .parents
-            .extend(parent.map(|parent| parent.file.id.to_hex().to_string()));
+        if let Some(parent) = parent {
+            options
+                .parent_opts
+                .parents
+                .push(parent.file.id.to_hex().to_string());
+        }
         options.parent_opts.force = parent.is_none();
         // Version 0.13 has this condition the wrong way round, and compares inodes only if it is set.
         options.parent_opts.ignore_inode = true;
+
         let source = Source(Mutex::new(Some(entries.fuse())));
         let file = self.unlock()?.to_indexed_ids()?.archive(
             &options,
@@ -192,6 +211,13 @@ fn new_config() -> ConfigFile {
     }
 }
 
+/// Owner and permissions of the top folder of a home.
+pub(crate) struct TopFolder {
+    pub(crate) user: u32,
+    pub(crate) group: u32,
+    pub(crate) mode: u32,
+}
+
 /// One state of a home.
 #[derive(Clone)]
 pub(crate) struct Snapshot {
@@ -204,13 +230,13 @@ impl Snapshot {
         self.file.tree
     }
 
-    /// Returns the user, group and mode of the top folder.
-    pub(crate) fn top(&self) -> Option<(u32, u32, u32)> {
-        Some((
-            self.file.uid,
-            self.file.gid,
-            u32::from_str_radix(&self.file.label, 8).ok()?,
-        ))
+    /// Returns the top folder as [`Repository::publish`] has recorded it, or `None` if the label is not a mode.
+    pub(crate) fn top(&self) -> Option<TopFolder> {
+        Some(TopFolder {
+            user: self.file.uid,
+            group: self.file.gid,
+            mode: u32::from_str_radix(&self.file.label, 8).ok()?,
+        })
     }
 
     pub(crate) fn has_tag(&self, tag: &str) -> bool {
@@ -228,13 +254,15 @@ impl Snapshot {
         path: PathBuf,
         tree: TreeId,
     ) -> impl Iterator<Item = Result<Entry>> + Send + use<> {
-        let this = self.clone();
+        let snapshot = self.clone();
         let mut stack = Vec::new();
+        // A folder is read in the call after its own entry, so an error always follows the folder that it is about.
         let mut unread = Some((path, tree));
         let mut next = move || {
             if let Some((folder, tree)) = unread.take() {
                 stack.extend(
-                    this.folder(tree)?
+                    snapshot
+                        .folder(tree)?
                         .into_iter()
                         .rev()
                         .map(|node| Entry::new(&folder, node)),
@@ -256,27 +284,30 @@ impl Snapshot {
             let is_special = matches!(name.as_bytes(), b"" | b"." | b"..");
             !is_special && !name.as_bytes().contains(&b'/') && node.is_dir() == node.subtree.is_some()
         };
-        let nodes = serde_json::from_slice(&self.blob(BlobType::Tree, *id)?)
-            .ok()
-            .map(|tree: Tree| tree.nodes);
-        nodes
-            .filter(|nodes| nodes.iter().all(is_valid) && nodes.is_sorted_by(|a, b| a.name() < b.name()))
-            .ok_or_else(|| Error::Damaged(format!("folder {id} has invalid entries")))
+        let damaged = || Error::Damaged(format!("folder {id} has invalid entries"));
+        let blob = self.blob(BlobType::Tree, *id)?;
+        let nodes = serde_json::from_slice::<Tree>(&blob)
+            .map_err(|_| damaged())?
+            .nodes;
+        if !nodes.iter().all(is_valid) || !nodes.is_sorted_by(|a, b| a.name() < b.name()) {
+            return Err(damaged());
+        }
+        Ok(nodes)
     }
 
     /// Returns the length of a file. That differs from its recorded size if it shrank while it was read.
     pub(crate) fn length(&self, node: &Node) -> Result<u64> {
-        node.content
-            .iter()
-            .flatten()
-            .enumerate()
-            .try_fold(0, |sum, (number, id)| {
-                let location = self.blobs.get_index_entry(id)?.location;
-                let length = location.uncompressed_length.map(|length| u64::from(length.get()));
-                let length = length
-                    .filter(|length| *length <= CHUNK_BYTES as u64 && sum == (number * CHUNK_BYTES) as u64);
-                Ok(sum + length.ok_or_else(|| Error::Damaged(format!("chunk {id} has a wrong length")))?)
-            })
+        let mut sum = 0_u64;
+        for (number, id) in node.content.iter().flatten().enumerate() {
+            let location = self.blobs.get_index_entry(id)?.location;
+            // A restore writes chunks by position, so only the last chunk may be short.
+            let follows_full_chunks = sum == (number * CHUNK_BYTES) as u64;
+            match location.uncompressed_length.map(|length| u64::from(length.get())) {
+                Some(length) if follows_full_chunks && length <= CHUNK_BYTES as u64 => sum += length,
+                _ => return Err(Error::Damaged(format!("chunk {id} has a wrong length"))),
+            }
+        }
+        Ok(sum)
     }
 
     pub(crate) fn chunk(&self, id: DataId) -> Result<Bytes> {

@@ -1,7 +1,15 @@
 //! Makes a home equal to a save, from any earlier state, including that of a broken restore.
 //!
-//! It writes only the chunks that differ. If the home has the fingerprint of the base, that save says which chunks each file has.
-//! Otherwise the files are read and hashed; their sizes and times prove nothing.
+//! A restore goes through the save three times:
+//!
+//! 1. `needed_space` checks the save against the limits of a home, and estimates its size on the disk.
+//! 2. `prune` deletes the entries that the save lacks.
+//! 3. `restore_folder` reuses or creates each entry, writes its content, and then sets its metadata.
+//!
+//! Throughout this module, `wanted` is an entry or folder of the save, and `known` is its counterpart in the base.
+//!
+//! Only the chunks that differ are written. If the home has the fingerprint of the base, the base says which chunks each file
+//! has. Otherwise the files are read and hashed; their sizes and times prove nothing.
 //!
 //! Invariant: a file with several names is kept as it is or replaced, but never changed, because its other names may need
 //! another content.
@@ -31,7 +39,7 @@ use crate::backend::hash;
 use crate::entry::{ATTRIBUTE_PREFIX, Budget, Entry, identity, permissions};
 use crate::error::{At as _, Error, Result};
 use crate::protocol::{Job, Mark, Outcome};
-use crate::repository::{CHUNK_BYTES, Repository, Snapshot};
+use crate::repository::{CHUNK_BYTES, OpenMode, Repository, Snapshot, TopFolder};
 use crate::save::EXACT;
 use crate::stable::wait_for_tick;
 use crate::walk::{Handle, Home};
@@ -50,23 +58,17 @@ const LOCK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(50);
 
 pub(crate) fn run(home: &Home, job: &Job, save: Id, keeps_owners: bool) -> Result<Outcome> {
     let top = Path::new("");
-    // The helper of an agent that was killed may still be writing.
-    let folder = allow(&home.root, 0o700)
-        .and_then(|()| File::open(home.root.path()))
-        .at(top)?;
-    while matches!(folder.try_lock(), Err(fs::TryLockError::WouldBlock)) {
-        home.pipe.advance(0)?;
-        std::thread::sleep(LOCK_INTERVAL);
-    }
-    let repository = Repository::open(&home.pipe, &job.password, false)?;
-    // A home that cannot be saved can still be restored.
+    let folder = lock_home(home)?;
+    let repository = Repository::open(&home.pipe, &job.password, OpenMode::Existing)?;
+
+    // Ignore a failed scan: a home that cannot be saved can still be restored.
     let scan = || home.scan(|_| {}).unwrap_or_default();
     let before = scan();
-    let base = job
-        .base
-        .filter(|base| before.equals(base) && before.skipped.is_none())
-        .map(|base| repository.load(base.save))
-        .transpose()?;
+    // The base describes the home only if nothing has changed since, and the scan has skipped no entry.
+    let base = match job.base {
+        Some(base) if before.equals(&base) && before.skipped.is_none() => Some(repository.load(base.save)?),
+        _ => None,
+    };
     let target = repository.load(save)?;
     let known = base.as_ref().map(Snapshot::root);
     let threads = ThreadPoolBuilder::new().num_threads(THREADS).build();
@@ -82,37 +84,54 @@ pub(crate) fn run(home: &Home, job: &Job, save: Id, keeps_owners: bool) -> Resul
         first_names: HashMap::new(),
         kept_inodes: Mutex::default(),
     };
+
+    // Fail before deleting anything if the save does not fit. Existing files are reused or deleted, so only the growth counts.
     let needed = restore.needed_space()?;
+    let occupied_bytes = before.used_bytes + before.entries * BLOCK_BYTES as u64;
     let growth = Amount {
-        bytes: needed
-            .bytes
-            .saturating_sub(before.used_bytes + before.entries * BLOCK_BYTES as u64),
+        bytes: needed.bytes.saturating_sub(occupied_bytes),
         files: needed.files.saturating_sub(before.entries),
     };
     restore.require_room(growth)?;
+
     restore.prune(&home.root, top, target.root(), known)?;
+    // Pruning has counted folders, which must not count twice.
     restore.budget = home.budget;
-    restore.folder(&home.root, top, target.root(), known)?;
-    if let Some((user, group, mode)) = target.top().filter(|_| keeps_owners) {
-        fchown(&folder, Some(user), Some(group))
-            .and_then(|()| folder.set_permissions(Permissions::from_mode(mode)))
-            .at(top)?;
+    restore.restore_folder(&home.root, top, target.root(), known)?;
+    if keeps_owners && let Some(TopFolder { user, group, mode }) = target.top() {
+        fchown(&folder, Some(user), Some(group)).at(top)?;
+        folder.set_permissions(Permissions::from_mode(mode)).at(top)?;
     }
     syncfs(&folder).at(top)?;
-    let scan = scan();
-    if let Some(time) = scan.changed_at {
+
+    // A write in the same tick as the restore would keep the fingerprint, so wait before a program may use the home.
+    let after = scan();
+    if let Some(time) = after.changed_at {
         wait_for_tick(time);
     }
-    let mark = Mark {
-        save,
-        fingerprint: scan.fingerprint.filter(|_| !restore.has_excluded),
+    let fingerprint = if restore.has_excluded {
+        None
+    } else {
+        after.fingerprint
     };
     Ok(Outcome {
-        mark,
+        mark: Mark { save, fingerprint },
         is_exact: target.has_tag(EXACT),
         bytes: restore.budget.bytes,
         ..Outcome::default()
     })
+}
+
+/// Locks the top folder until the returned file is closed. The helper of an agent that was killed may still be writing.
+fn lock_home(home: &Home) -> Result<File> {
+    let top = Path::new("");
+    allow(&home.root, 0o700).at(top)?;
+    let folder = File::open(home.root.path()).at(top)?;
+    while matches!(folder.try_lock(), Err(fs::TryLockError::WouldBlock)) {
+        home.pipe.advance(0)?;
+        std::thread::sleep(LOCK_INTERVAL);
+    }
+    Ok(folder)
 }
 
 struct Restore<'a> {
@@ -137,7 +156,7 @@ struct Place<'a> {
     folder: &'a Handle,
     /// Relative to the home.
     path: PathBuf,
-    /// For system calls. Its last component can be a link.
+    /// Path through the descriptor of `folder`, for system calls. Its last component can be a link.
     short: PathBuf,
     wanted: &'a Node,
     /// Entry of the base at this place.
@@ -156,7 +175,8 @@ impl Restore<'_> {
             let length = self.target.length(&node)?;
             budget.add(&path, length)?;
             self.home.pipe.advance(0)?;
-            if identity(&node).is_none_or(|file| linked.insert(file)) {
+            let is_first_name = identity(&node).is_none_or(|file| linked.insert(file));
+            if is_first_name {
                 let holes = chunks_of(&node).iter().filter(|id| **id == hole).count();
                 needed.bytes += length
                     .saturating_sub((holes * CHUNK_BYTES) as u64)
@@ -179,9 +199,15 @@ impl Restore<'_> {
         } else {
             MARGIN
         };
-        let is_short = (size.bytes > 0 && free.bytes.saturating_sub(reserve.bytes) < bytes + margin.bytes)
-            || (size.files > 0 && free.files < reserve.files + files + margin.files);
-        if is_short { Err(Error::NoRoom) } else { Ok(()) }
+
+        // A size of 0 means that the file system has no fixed number of blocks or inodes.
+        if size.bytes > 0 && free.bytes.saturating_sub(reserve.bytes) < bytes + margin.bytes {
+            return Err(Error::NoRoom);
+        }
+        if size.files > 0 && free.files < reserve.files + files + margin.files {
+            return Err(Error::NoRoom);
+        }
+        Ok(())
     }
 
     /// Deletes the entries that the save lacks. Runs first, so that a file which has moved does not need its space twice.
@@ -192,19 +218,23 @@ impl Restore<'_> {
         self.budget.add(path, 0)?;
         allow(folder, 0o700).at(path)?;
         let wanted = self.target.folder(wanted)?;
-        let known = self.known(known)?;
+        let known = self.base_folder(known)?;
         for item in fs::read_dir(folder.path()).at(path)? {
             let item = item.at(path)?;
             let path = path.join(item.file_name());
             let is_folder = item.file_type().at(&path)?.is_dir();
-            match named(&wanted, &path).map(|node| node.subtree) {
-                _ if self.home.excludes(&path, is_folder) => {}
-                None => remove(&item.path()).at(&path)?,
-                Some(Some(tree)) if is_folder => {
-                    let known = named(&known, &path).and_then(|node| node.subtree);
-                    self.prune(&folder.child(&item.file_name()).at(&path)?, &path, tree, known)?;
+            if !self.home.excludes(&path, is_folder) {
+                match named(&wanted, &path) {
+                    None => remove(&item.path()).at(&path)?,
+                    Some(Node {
+                        subtree: Some(tree), ..
+                    }) if is_folder => {
+                        let known = named(&known, &path).and_then(|node| node.subtree);
+                        self.prune(&folder.child(&item.file_name()).at(&path)?, &path, *tree, known)?;
+                    }
+                    // `fill` updates or replaces this entry later.
+                    Some(_) => {}
                 }
-                Some(_) => {}
             }
             self.home.pipe.advance(0)?;
         }
@@ -212,11 +242,23 @@ impl Restore<'_> {
     }
 
     /// Restores the entries of a folder. The budget limits the depth of the recursion.
-    fn folder(&mut self, folder: &Handle, path: &Path, wanted: TreeId, known: Option<TreeId>) -> Result<()> {
+    fn restore_folder(
+        &mut self,
+        folder: &Handle,
+        path: &Path,
+        wanted: TreeId,
+        known: Option<TreeId>,
+    ) -> Result<()> {
         allow(folder, 0o700).at(path)?;
+        // A folder that is the same in the base and in the save is read only once.
         let is_same = known == Some(wanted);
-        let known = self.known(known.filter(|_| !is_same))?;
+        let known = if is_same {
+            Vec::new()
+        } else {
+            self.base_folder(known)?
+        };
         let nodes = self.target.folder(wanted)?;
+
         let mut files = Vec::new();
         for wanted in &nodes {
             let path = path.join(wanted.name());
@@ -238,16 +280,16 @@ impl Restore<'_> {
             if wanted.is_file() && identity(wanted).is_none() {
                 files.push(place);
             } else {
-                // The packs have the files in this order.
-                self.files(&std::mem::take(&mut files))?;
-                self.entry(&place)?;
+                // Restore the collected files first, to read the packs in the order in which they were written.
+                self.restore_files(&std::mem::take(&mut files))?;
+                self.restore_entry(&place)?;
             }
         }
-        self.files(&files)
+        self.restore_files(&files)
     }
 
     /// Restores files that have one name each, in parallel.
-    fn files(&self, places: &[Place<'_>]) -> Result<()> {
+    fn restore_files(&self, places: &[Place<'_>]) -> Result<()> {
         let restore = |place| self.finish(&self.fill(place)?, place);
         if places.len() < 2 {
             return places.iter().try_for_each(restore);
@@ -255,14 +297,16 @@ impl Restore<'_> {
         self.threads.install(|| places.par_iter().try_for_each(restore))
     }
 
-    fn known(&self, folder: Option<TreeId>) -> Result<Vec<Node>> {
-        self.base
-            .as_ref()
-            .zip(folder)
-            .map_or(Ok(Vec::new()), |(base, tree)| base.folder(tree))
+    /// Returns the entries of a folder of the base. The list is empty without a base or without such a folder.
+    fn base_folder(&self, folder: Option<TreeId>) -> Result<Vec<Node>> {
+        match (&self.base, folder) {
+            (Some(base), Some(tree)) => base.folder(tree),
+            _ => Ok(Vec::new()),
+        }
     }
 
-    fn entry(&mut self, place: &Place<'_>) -> Result<()> {
+    /// Restores an entry, and everything below it if it is a folder.
+    fn restore_entry(&mut self, place: &Place<'_>) -> Result<()> {
         let Place { path, wanted, .. } = place;
         self.home.pipe.advance(0)?;
         if let Some(file) = identity(wanted) {
@@ -273,12 +317,12 @@ impl Restore<'_> {
         }
         let handle = self.fill(place)?;
         if let Some(tree) = wanted.subtree {
-            self.folder(&handle, path, tree, place.known.and_then(|known| known.subtree))?;
+            self.restore_folder(&handle, path, tree, place.known.and_then(|known| known.subtree))?;
         }
         self.finish(&handle, place)
     }
 
-    /// Gives a place an entry of the right type, and a file its content.
+    /// Reuses or creates the entry at a place, and writes its content if it is a file.
     fn fill(&self, place: &Place<'_>) -> Result<Handle> {
         let Place { path, wanted, .. } = place;
         self.home.pipe.advance(0)?;
@@ -323,12 +367,13 @@ impl Restore<'_> {
         let Some((handle, stat)) = place.folder.find(&name)? else {
             return Ok(None);
         };
-        if !handle
+        let has_wanted_type = handle
             .describe(&name, &stat)
-            .is_ok_and(|node| node.node_type == wanted.node_type)
-        {
+            .is_ok_and(|node| node.node_type == wanted.node_type);
+        if !has_wanted_type {
             return Ok(None);
         }
+
         let chunks = match place.known {
             _ if !stat.is_file() => Vec::new(),
             Some(known) => chunks_of(known).to_vec(),
@@ -338,14 +383,19 @@ impl Restore<'_> {
                 chunks => chunks?,
             },
         };
-        let is_usable = stat.is_dir()
-            || stat.nlink() == 1
-            || (chunks == chunks_of(wanted)
-                && self.has_metadata(&handle, wanted)
-                && self.kept_inodes.lock().insert(inode(&stat)));
-        Ok(is_usable.then_some((handle, chunks)))
+        if stat.is_dir() || stat.nlink() == 1 {
+            return Ok(Some((handle, chunks)));
+        }
+
+        // The file has several names, so it must not be changed. Keep it only if it is right already, and only for one entry.
+        if chunks != chunks_of(wanted) || !self.has_metadata(&handle, wanted) {
+            return Ok(None);
+        }
+        let is_first_use = self.kept_inodes.lock().insert(inode(&stat));
+        Ok(is_first_use.then_some((handle, chunks)))
     }
 
+    /// Returns the ids of the first `limit` chunks of an existing file.
     fn read_chunks(&self, file: &Handle, limit: usize) -> io::Result<Vec<DataId>> {
         let file = File::open(file.path())?;
         let mut chunk = Vec::new();
@@ -370,50 +420,49 @@ impl Restore<'_> {
         file.set_len(length).at(path)?;
         let chunks = chunks_of(place.wanted).iter().enumerate();
         let changed = chunks.filter(|(number, id)| existing.get(*number) != Some(id));
-        // A large hole is the same chunk many times.
+        // Fetch a repeated chunk only once: a large hole is the same chunk many times.
         for (id, run) in &changed.chunk_by(|(_, id)| **id) {
             let chunk = self.target.chunk(id)?;
             for (number, _) in run {
                 self.require_room(Amount::default())?;
-                write_chunk(
-                    &file,
-                    (number * CHUNK_BYTES) as u64,
-                    &chunk,
-                    number >= existing.len(),
-                )
-                .at(path)?;
+                // Beyond the former end of the file, `set_len` has left a hole.
+                let is_hole = number >= existing.len();
+                write_chunk(&file, (number * CHUNK_BYTES) as u64, &chunk, is_hole).at(path)?;
                 self.home.pipe.advance(chunk.len())?;
             }
         }
         Ok(())
     }
 
+    /// Returns whether an entry has the wanted metadata. Metadata that cannot be read counts as different.
     fn has_metadata(&self, handle: &Handle, wanted: &Node) -> bool {
-        let compare = || {
-            let stat = handle.stat()?;
-            let mut node = handle.describe(&wanted.name(), &stat)?;
-            let has_basics = (permissions(&node), node.meta.mtime)
-                == (safe_permissions(wanted, &stat), wanted.meta.mtime)
-                && (!self.keeps_owners || has_owner(wanted, &stat));
-            io::Result::Ok(
-                has_basics
-                    && handle.open(&mut node).is_ok()
-                    && node.meta.extended_attributes == wanted.meta.extended_attributes,
-            )
+        let Ok(stat) = handle.stat() else {
+            return false;
         };
-        compare().unwrap_or(false)
+        let Ok(mut node) = handle.describe(&wanted.name(), &stat) else {
+            return false;
+        };
+        if permissions(&node) != safe_permissions(wanted, &stat) || node.meta.mtime != wanted.meta.mtime {
+            return false;
+        }
+        if self.keeps_owners && !has_owner(wanted, &stat) {
+            return false;
+        }
+        // Opening the entry adds its extended attributes to `node`.
+        handle.open(&mut node).is_ok() && node.meta.extended_attributes == wanted.meta.extended_attributes
     }
 
     fn set_metadata(&self, handle: &Handle, Place { short, wanted, .. }: &Place<'_>) -> io::Result<()> {
         if wanted.is_file() || wanted.is_dir() {
             allow(handle, 0o600)?;
             match set_attributes(short, wanted) {
-                // As `cp -a` does on such a file system.
+                // The file system has no extended attributes. Go on without them, as `cp -a` does.
                 Err(error) if error.kind() == io::ErrorKind::Unsupported => {}
                 set => set?,
             }
         }
-        // Before the permissions, because it clears setuid.
+
+        // Set the owner before the permissions, because a change of the owner clears setuid.
         if self.keeps_owners {
             lchown(short, wanted.meta.uid, wanted.meta.gid)?;
         }
@@ -423,6 +472,8 @@ impl Restore<'_> {
                 Permissions::from_mode(safe_permissions(wanted, &handle.stat()?)),
             )?;
         }
+
+        // Before 1970, jiff has negative nanoseconds, which the kernel rejects.
         let time = wanted.meta.mtime.unwrap_or_default();
         let time = Timespec {
             tv_sec: time.as_second() - i64::from(time.subsec_nanosecond() < 0),
@@ -485,7 +536,7 @@ fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Writes only the blocks of a chunk that differ, so that holes stay holes. `is_hole` saves the read.
+/// Writes only the blocks of a chunk that differ, so that holes stay holes. If the range `is_hole`, it is not read first.
 fn write_chunk(file: &File, offset: u64, chunk: &[u8], is_hole: bool) -> io::Result<()> {
     let mut old = vec![0; chunk.len()];
     if !is_hole {
@@ -513,7 +564,7 @@ fn set_attributes(path: &Path, wanted: &Node) -> io::Result<()> {
         .meta
         .extended_attributes
         .iter()
-        .filter(|one| one.name.starts_with(ATTRIBUTE_PREFIX))
+        .filter(|attribute| attribute.name.starts_with(ATTRIBUTE_PREFIX))
     {
         xattr::set(
             path,
@@ -526,12 +577,11 @@ fn set_attributes(path: &Path, wanted: &Node) -> io::Result<()> {
 
 /// Drops setuid and setgid from a file with another owner than in the save, as `cp -a` does.
 fn safe_permissions(wanted: &Node, stat: &fs::Metadata) -> u32 {
-    permissions(wanted)
-        & if wanted.is_dir() || has_owner(wanted, stat) {
-            0o7777
-        } else {
-            0o1777
-        }
+    if wanted.is_dir() || has_owner(wanted, stat) {
+        permissions(wanted) & 0o7777
+    } else {
+        permissions(wanted) & 0o1777
+    }
 }
 
 fn has_owner(wanted: &Node, stat: &fs::Metadata) -> bool {

@@ -21,11 +21,11 @@ use jiff::Timestamp;
 use crate::entry::{Entry, Stamp};
 use crate::error::{At as _, Error, Result};
 use crate::protocol::{Job, Mark, Outcome, Request};
-use crate::repository::{Content, Repository, Snapshot};
+use crate::repository::{Content, OpenMode, Repository, Snapshot};
 use crate::stable::StableReads;
 use crate::walk::Home;
 
-/// A program that changes more than can be copied usually goes on doing so.
+/// Limit of passes. More rarely help: a program that changes more than can be copied usually goes on doing so.
 const MAX_PASSES: usize = 3;
 /// Memory of a copied entry besides its content.
 const ENTRY_BYTES: u64 = 1024;
@@ -54,12 +54,19 @@ pub(crate) fn compare(home: &Home, job: &Job) -> Result<Outcome> {
 
 pub(crate) fn run(home: &Home, job: &Job, max_copy_bytes: u64, is_last: bool) -> Result<Outcome> {
     let top = Path::new("");
+    // On tmpfs, a write through `mmap` sets no time. The last save must not miss such a write, so it reads all files.
     let trusts_times = !is_last || rustix::fs::statfs(home.root.path()).at(top)?.f_type != TMPFS;
     let compared = compare(home, job)?;
     if compared.is_exact && trusts_times {
         return Ok(compared);
     }
-    let repository = Repository::open(&home.pipe, &job.password, job.base.is_none())?;
+
+    let mode = if job.base.is_some() {
+        OpenMode::Existing
+    } else {
+        OpenMode::CreateIfMissing
+    };
+    let repository = Repository::open(&home.pipe, &job.password, mode)?;
     let parent = job.base.map(|base| repository.load(base.save)).transpose()?;
     repository.reuse(&job.uploaded)?;
     let save = Save {
@@ -68,28 +75,35 @@ pub(crate) fn run(home: &Home, job: &Job, max_copy_bytes: u64, is_last: bool) ->
         max_copy_bytes,
     };
 
-    let mut draft = save.pass(parent.as_ref().filter(|_| trusts_times))?;
+    // Write drafts until the remaining changes fit into memory. Without a parent, a pass reads all files.
+    let trusted_parent = if trusts_times { parent.as_ref() } else { None };
+    let mut draft = save.pass(trusted_parent)?;
     let mut changes = save.changes(&draft)?;
     for _ in 1..MAX_PASSES {
-        if changes.bytes > Some(max_copy_bytes) {
-            draft = save.pass(Some(&draft.snapshot))?;
-            changes = save.changes(&draft)?;
+        if !changes.exceed(max_copy_bytes) {
+            break;
         }
+        draft = save.pass(Some(&draft.snapshot))?;
+        changes = save.changes(&draft)?;
     }
-    let (draft, is_exact) = match changes.bytes {
-        None => (draft, true),
-        Some(bytes) if bytes > max_copy_bytes => (draft, false),
-        Some(_) => save
-            .frozen_pass(&draft)?
-            .map_or((draft, false), |frozen| (frozen, true)),
-    };
+
+    // If the home has changed since the draft, only a freeze can make the save exact.
+    let home_equals_draft = changes.bytes.is_none();
+    let mut is_exact = home_equals_draft;
+    if !home_equals_draft
+        && !changes.exceed(max_copy_bytes)
+        && let Some(frozen) = save.frozen_pass(&draft)?
+    {
+        draft = frozen;
+        is_exact = true;
+    }
+
+    let tag = if is_exact { EXACT } else { INEXACT };
     let mark = Mark {
-        save: save.repository.publish(
-            &draft.snapshot,
-            if is_exact { EXACT } else { INEXACT },
-            &home.root.stat().at(top)?,
-        )?,
-        fingerprint: changes.bytes.is_none().then_some(draft.fingerprint),
+        save: save
+            .repository
+            .publish(&draft.snapshot, tag, &home.root.stat().at(top)?)?,
+        fingerprint: home_equals_draft.then_some(draft.fingerprint),
     };
     Ok(Outcome {
         mark,
@@ -127,6 +141,12 @@ struct Changes {
     skipped: Option<Error>,
 }
 
+impl Changes {
+    fn exceed(&self, max_bytes: u64) -> bool {
+        self.bytes.is_some_and(|bytes| bytes > max_bytes)
+    }
+}
+
 /// A frozen home, as the difference from a draft.
 #[derive(Default)]
 struct Frozen {
@@ -137,7 +157,8 @@ struct Frozen {
 type Entries = Box<dyn Iterator<Item = Result<(Entry, Content)>> + Send>;
 
 impl Save<'_> {
-    /// Writes a draft. One that has met unreadable entries has only parts of them, so it is repeated without those.
+    /// Writes a draft. If entries turn out to be unreadable, the draft has only parts of them,
+    /// and is written again without them.
     fn pass(&self, parent: Option<&Snapshot>) -> Result<Draft> {
         let mut parent = parent.cloned();
         for _ in 0..MAX_PASSES {
@@ -192,37 +213,28 @@ impl Save<'_> {
         })
     }
 
-    /// Returns `None` if the session was not frozen for long enough.
+    /// Freezes the session, and writes an exact draft of that moment. Returns `None` if the freeze was refused or has ended
+    /// early, or if the changes have become too large.
     fn frozen_pass(&self, draft: &Draft) -> Result<Option<Draft>> {
         if self.home.pipe.ask(&Request::Freeze, &[])?.is_none() {
             return Ok(None);
         }
+        // Thaw the session before returning an error of the copy.
         let frozen = self.copy_changes(draft);
         let was_in_time = self.home.pipe.ask(&Request::Thaw, &[])?.is_some();
-        let Some(frozen) = frozen?.filter(|_| was_in_time).map(Arc::new) else {
+        let Some(frozen) = frozen? else {
             return Ok(None);
         };
-        let merged = self.write(Some(&draft.snapshot), &|| {
-            let (frozen, copies) = (frozen.clone(), frozen.copies.clone().into_iter());
-            let copies =
-                copies.map(|(entry, bytes)| Ok((entry, Content::Some(Box::new(Cursor::new(bytes))))));
-            let unchanged = draft
-                .snapshot
-                .entries()
-                .filter_ok(move |entry| frozen.unchanged.contains(&entry.stamp()));
-            Box::new(
-                unchanged
-                    .map_ok(|entry| (entry, None))
-                    .merge_by(copies, |a, b| match (a, b) {
-                        (Ok((a, _)), Ok((b, _))) => a.path < b.path,
-                        _ => true,
-                    }),
-            )
-        });
-        merged.map(Some)
+        if !was_in_time {
+            return Ok(None);
+        }
+
+        let frozen = Arc::new(frozen);
+        let merged = self.write(Some(&draft.snapshot), &|| frozen_entries(draft, frozen.clone()))?;
+        Ok(Some(merged))
     }
 
-    /// Returns `None` if the changes have become too large.
+    /// Copies the entries that differ from the draft into memory. Returns `None` if they have become too large.
     fn copy_changes(&self, draft: &Draft) -> Result<Option<Frozen>> {
         let mut frozen = Frozen::default();
         let mut bytes = 0;
@@ -243,7 +255,7 @@ impl Save<'_> {
             let mut content = Vec::with_capacity(usize::try_from(size).unwrap_or_default());
             if let Some(file) = file {
                 file.take(size).read_to_end(&mut content).at(&entry.path)?;
-                // A stable read would take too long. With this time, the next save reads the file again.
+                // A stable read would prolong the freeze. Record a wrong change time, so that the next save reads the file again.
                 entry.node.meta.ctime = Some(Timestamp::UNIX_EPOCH);
             }
             frozen.copies.push((entry, content.into()));
@@ -256,11 +268,12 @@ impl Save<'_> {
     /// If a chunk equals the list of a folder, `rustic_core` 0.13 may store only one of them. A file with `{"nodes":[]}` and an
     /// empty folder are enough. A second attempt adds the other one.
     fn write(&self, parent: Option<&Snapshot>, entries: &dyn Fn() -> Entries) -> Result<Draft> {
-        let attempt = || {
+        let attempt = || -> Result<Draft> {
             let count = Arc::new(AtomicUsize::new(0));
             let counter = count.clone();
             let entries = entries().inspect(move |_| _ = counter.fetch_add(1, Ordering::Relaxed));
             let snapshot = self.repository.write(parent, entries)?;
+
             let mut stamps = HashSet::new();
             let mut fingerprint = 0_u128;
             for entry in snapshot.entries() {
@@ -272,15 +285,39 @@ impl Save<'_> {
                 // Fails if the index lacks a chunk.
                 snapshot.length(&entry.node)?;
             }
-            let is_complete = stamps.len() == count.load(Ordering::Relaxed);
-            is_complete
-                .then_some(Draft {
-                    snapshot,
-                    stamps,
-                    fingerprint,
-                })
-                .ok_or(Error::Incomplete)
+            if stamps.len() != count.load(Ordering::Relaxed) {
+                return Err(Error::Incomplete);
+            }
+            Ok(Draft {
+                snapshot,
+                stamps,
+                fingerprint,
+            })
         };
-        attempt().or_else(|_| self.home.pipe.check().and_then(|()| attempt()))
+
+        if let Ok(draft) = attempt() {
+            return Ok(draft);
+        }
+        // Do not retry if the whole job has failed.
+        self.home.pipe.check()?;
+        attempt()
     }
+}
+
+/// Returns all entries of a frozen home, sorted by path: the unchanged entries of the draft, and the copies.
+fn frozen_entries(draft: &Draft, frozen: Arc<Frozen>) -> Entries {
+    let copies = frozen.copies.clone().into_iter();
+    let copies = copies.map(|(entry, bytes)| Ok((entry, Content::Some(Box::new(Cursor::new(bytes))))));
+    let unchanged = draft
+        .snapshot
+        .entries()
+        .filter_ok(move |entry| frozen.unchanged.contains(&entry.stamp()))
+        .map_ok(|entry| (entry, None));
+    Box::new(
+        unchanged.merge_by(copies, |unchanged, copy| match (unchanged, copy) {
+            (Ok((unchanged, _)), Ok((copy, _))) => unchanged.path < copy.path,
+            // Reading the draft has failed. Pass the error on at once.
+            _ => true,
+        }),
+    )
 }

@@ -30,15 +30,23 @@ const MAX_SINGLE_SYNCS: usize = 256;
 /// Opens the files of one pass over a home.
 pub(crate) struct StableReads {
     home: Home,
-    /// Files that were read, and the time at which the sync of the file system began.
-    syncs: Mutex<(usize, Timestamp)>,
+    syncs: Mutex<Syncs>,
+}
+
+struct Syncs {
+    files_read: usize,
+    /// Time at which the sync of the whole file system began, or `Timestamp::MIN` before that sync.
+    all_synced_at: Timestamp,
 }
 
 impl StableReads {
     pub(crate) fn new(home: Home) -> Arc<Self> {
         Arc::new(Self {
             home,
-            syncs: Mutex::new((0, Timestamp::MIN)),
+            syncs: Mutex::new(Syncs {
+                files_read: 0,
+                all_synced_at: Timestamp::MIN,
+            }),
         })
     }
 
@@ -53,17 +61,21 @@ impl StableReads {
         })
     }
 
+    /// Applies the three remedies from the table above, in that order.
     fn stabilize(&self, mut file: &File, changed_at: Timestamp) -> io::Result<()> {
         wait_for_tick(changed_at);
-        // Only for its lock. It fails for a file without data.
+
+        // Seek only to take the lock of the inode. Ignore the result: the call fails for a file without data.
         let _ = seek(file, SeekFrom::Data(0));
         file.rewind()?;
-        let (count, synced_at) = &mut *self.syncs.lock();
-        *count += 1;
-        if *count == MAX_SINGLE_SYNCS {
-            *synced_at = Timestamp::now();
+
+        let mut syncs = self.syncs.lock();
+        syncs.files_read += 1;
+        if syncs.files_read == MAX_SINGLE_SYNCS {
+            syncs.all_synced_at = Timestamp::now();
             syncfs(file)?;
-        } else if changed_at + tick_of(changed_at) >= *synced_at {
+        } else if changed_at + tick_of(changed_at) >= syncs.all_synced_at {
+            // No sync of the file system is known to cover the last change of this file.
             file.sync_data()?;
         }
         Ok(())
@@ -77,7 +89,7 @@ pub(crate) fn wait_for_tick(changed_at: Timestamp) {
     std::thread::sleep(tick_of(changed_at).saturating_sub(age));
 }
 
-/// Some file systems store only whole seconds.
+/// Returns the resolution of a time. A time without a fraction may be from a file system that stores only whole seconds.
 fn tick_of(time: Timestamp) -> Duration {
     TICK + Duration::from_secs((time.subsec_nanosecond() == 0).into())
 }
@@ -90,13 +102,18 @@ struct Reader {
     unstable_since: Option<Timestamp>,
 }
 
+impl Reader {
+    fn read_stable(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if let Some(changed_at) = self.unstable_since.take() {
+            self.reads.stabilize(self.file.get_ref(), changed_at)?;
+        }
+        self.file.read(buffer)
+    }
+}
+
 impl Read for Reader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let stable = self
-            .unstable_since
-            .take()
-            .map_or(Ok(()), |time| self.reads.stabilize(self.file.get_ref(), time));
-        let read = stable.and_then(|()| self.file.read(buffer)).at(&self.path);
+        let read = self.read_stable(buffer).at(&self.path);
         let home = &self.reads.home;
         let bytes = read.unwrap_or_else(|error| {
             home.unreadable.lock().insert(self.path.clone(), error);

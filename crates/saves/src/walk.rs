@@ -81,14 +81,14 @@ impl Home {
 
     /// Visits all entries, and sums them up.
     pub(crate) fn scan(&self, mut visit: impl FnMut(&Entry)) -> Result<Scan> {
-        // The top folder has no stamp that would show a rename in it.
-        let top = || {
+        // The top folder has no stamp that would show a rename in it, so compare its change time before and after the walk.
+        let top_changed_at = || {
             self.root
                 .stat()
                 .map(|stat| (stat.ctime(), stat.ctime_nsec()))
                 .at(Path::new(""))
         };
-        let before = top()?;
+        let before = top_changed_at()?;
         let mut walk = self.walk();
         let mut sum = 0_u128;
         let mut changed_at = None;
@@ -98,9 +98,9 @@ impl Home {
             changed_at = changed_at.max(entry.node.meta.ctime);
             visit(&entry);
         }
-        let fingerprint = (!walk.has_missed && top()? == before).then_some(sum);
+        let is_complete = !walk.has_missed && top_changed_at()? == before;
         Ok(Scan {
-            fingerprint,
+            fingerprint: is_complete.then_some(sum),
             entries: walk.home.budget.entries as u64,
             changed_at,
             skipped: walk.skipped,
@@ -135,17 +135,21 @@ impl Handle {
     const FLAGS: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
     pub(crate) fn child(&self, name: &OsStr) -> io::Result<Self> {
-        let child = match openat2(&self.0, name, Self::FLAGS, Mode::empty(), ResolveFlags::NO_XDEV) {
-            Err(Errno::XDEV) => None,
-            // Before Linux 5.6, or under an old filter of system calls. This misses a bind mount of the same file system.
+        let mount_point = || io::Error::other("it is a mount point; unmount or exclude it");
+        match openat2(&self.0, name, Self::FLAGS, Mode::empty(), ResolveFlags::NO_XDEV) {
+            Err(Errno::XDEV) => Err(mount_point()),
+            // `openat2` is missing before Linux 5.6, and under an old filter of system calls. Compare the devices instead, which
+            // misses a bind mount of the same file system.
             Err(Errno::NOSYS | Errno::PERM) => {
                 let child = Self(openat(&self.0, name, Self::FLAGS, Mode::empty())?.into());
                 let stat = child.stat()?;
-                (!stat.is_dir() || stat.dev() == self.stat()?.dev()).then_some(child)
+                if stat.is_dir() && stat.dev() != self.stat()?.dev() {
+                    return Err(mount_point());
+                }
+                Ok(child)
             }
-            child => Some(Self(child?.into())),
-        };
-        child.ok_or_else(|| io::Error::other("it is a mount point; unmount or exclude it"))
+            child => Ok(Self(child?.into())),
+        }
     }
 
     /// Returns a child with its status, or `None` if it does not exist.
@@ -206,14 +210,21 @@ pub(crate) struct Walk {
     home: Home,
     /// The top folder is not listed yet.
     is_new: bool,
-    /// Open folders, with their remaining names.
-    levels: Vec<(PathBuf, Arc<Handle>, std::vec::IntoIter<OsString>)>,
+    /// Open folders, from the top folder down to the current folder.
+    levels: Vec<Level>,
     /// A listed name has vanished.
     has_missed: bool,
     used_bytes: u64,
     /// Inodes of the visited files that have several names.
     linked: HashSet<u64>,
     skipped: Option<Error>,
+}
+
+/// Folder that a walk has entered.
+struct Level {
+    path: PathBuf,
+    folder: Arc<Handle>,
+    remaining_names: std::vec::IntoIter<OsString>,
 }
 
 impl Iterator for Walk {
@@ -228,21 +239,19 @@ impl Walk {
     fn step(&mut self) -> Result<Option<Found>> {
         self.home.pipe.advance(0)?;
         if std::mem::take(&mut self.is_new) {
-            let names = self.list(Path::new(""), &self.home.root)?;
-            self.levels
-                .push((PathBuf::new(), self.home.root.clone(), names.into_iter()));
+            self.enter(PathBuf::new(), self.home.root.clone())?;
         }
-        while let Some((parent, folder, names)) = self.levels.last_mut() {
-            let Some(name) = names.next() else {
+        while let Some(level) = self.levels.last_mut() {
+            let Some(name) = level.remaining_names.next() else {
                 self.levels.pop();
                 continue;
             };
-            let path = parent.join(&name);
-            let folder = folder.clone();
+            let path = level.path.join(&name);
+            let folder = level.folder.clone();
             match self.visit(&folder, &name, path) {
                 Ok(Some(found)) => return Ok(Some(found)),
                 Ok(None) => self.has_missed = true,
-                // One bad entry must not cost all the others.
+                // Skip an entry that cannot be saved, so that the others still are.
                 Err(error) => {
                     self.skipped.get_or_insert(error);
                 }
@@ -262,17 +271,19 @@ impl Walk {
         };
         let handle = Arc::new(handle);
         let node = handle.describe(name, &stat).at(&path)?;
+
+        // Count on a copy, so that a skipped entry uses none of the budget.
         let mut budget = self.home.budget;
         budget.add(&path, node.meta.size)?;
         if node.is_dir() {
-            let names = self.list(&path, &handle)?;
-            self.levels
-                .push((path.clone(), handle.clone(), names.into_iter()));
+            self.enter(path.clone(), handle.clone())?;
         } else if stat.mode() & READABLE_BY_ALL != READABLE_BY_ALL {
-            // Each walk must skip the same entries, whether it reads them or not.
+            // The file may be unreadable. Try it now: each walk must skip the same entries, whether it reads them or not.
             handle.open(&mut node.clone()).at(&path)?;
         }
         self.home.budget = budget;
+
+        // Count a file with several names once, and leave out holes.
         if stat.is_file() && (stat.nlink() == 1 || self.linked.insert(stat.ino())) {
             self.used_bytes += stat.len().min(stat.blocks().max(1) * STAT_BLOCK_BYTES);
         }
@@ -282,14 +293,23 @@ impl Walk {
         }))
     }
 
+    fn enter(&mut self, path: PathBuf, folder: Arc<Handle>) -> Result<()> {
+        let remaining_names = self.list(&path, &folder)?.into_iter();
+        self.levels.push(Level {
+            path,
+            folder,
+            remaining_names,
+        });
+        Ok(())
+    }
+
+    /// Returns the sorted names in a folder, without those that are excluded.
     fn list(&self, path: &Path, folder: &Handle) -> Result<Vec<OsString>> {
         let mut names = Vec::new();
         for item in fs::read_dir(folder.path()).at(path)? {
             let item = item.at(path)?;
-            if !self.home.excludes(
-                &path.join(item.file_name()),
-                item.file_type().is_ok_and(|kind| kind.is_dir()),
-            ) {
+            let is_folder = item.file_type().is_ok_and(|kind| kind.is_dir());
+            if !self.home.excludes(&path.join(item.file_name()), is_folder) {
                 names.push(item.file_name());
             }
             if names.len() > MAX_FOLDER_ENTRIES {

@@ -11,24 +11,25 @@ use std::path::Path;
 ///
 /// Moves nested folders up instead of descending into them, so paths stay short and memory use is constant.
 pub fn empty_folder(top: &Path) -> io::Result<()> {
-    // Numbers of the moved folders, which are their names. From a random start, so that a session cannot take them.
+    // Moved folders get consecutive numbers as names. The first number is random, so that a session cannot occupy the names.
     let start = RandomState::new().hash_one(()) / 2;
     let mut moved = start..start;
     let mut is_empty = false;
-    while !std::mem::replace(&mut is_empty, true) {
+    while !is_empty {
+        is_empty = true;
         for entry in fs::read_dir(top)? {
             is_empty = false;
             let entry = entry?;
             if !delete_leaf(&entry)? {
-                dissolve(&entry.path(), top, &mut moved)?;
+                delete_one_level(&entry.path(), top, &mut moved)?;
             }
         }
-        // Without a new scan for each level, because a folder that was once large stays slow to read.
+        // Find the moved folders by number, not by scanning `top` again: a folder that was once large stays slow to read.
         while let Some(number) = moved.next() {
             let folder = top.join(number.to_string());
-            // The scan may have found it already.
+            // The scan above may have deleted this folder already.
             if fs::symlink_metadata(&folder).is_ok_and(|found| found.is_dir()) {
-                dissolve(&folder, top, &mut moved)?;
+                delete_one_level(&folder, top, &mut moved)?;
             }
         }
     }
@@ -36,7 +37,7 @@ pub fn empty_folder(top: &Path) -> io::Result<()> {
 }
 
 /// Deletes a folder and its files. Moves its other folders to `top`, and adds their numbers to `moved`.
-fn dissolve(folder: &Path, top: &Path, moved: &mut Range<u64>) -> io::Result<()> {
+fn delete_one_level(folder: &Path, top: &Path, moved: &mut Range<u64>) -> io::Result<()> {
     open_up(folder)?;
     for inner in fs::read_dir(folder)? {
         let inner = inner?;
